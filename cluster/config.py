@@ -52,6 +52,9 @@ class EngineConfig:
     a replica as many (`num_gpus`)."""
     dtype: Dtype = "bfloat16"
     """Dtype of the weights; the model card uses bfloat16."""
+    quantization: Literal["fp8"] | None = None
+    """`fp8` rounds the layers' weights at load, and their inputs, to 8-bit floats: about half the
+    memory, and rewards that are no longer the card's. `verify` says how far they move."""
     compute: Literal["auto", "model", "float32"] = "auto"
     """Dtype of the arithmetic, except in `reference`: `model` is that of the weights, `float32`
     widens them once at load; `auto` chooses float32 only on a CPU without bf16 instructions."""
@@ -101,24 +104,26 @@ class EngineConfig:
     """Compare a small set with the plain transformers pipeline before serving."""
 
 
-def parallel_problems(config: EngineConfig) -> Iterator[str]:
-    """Settings that a model over several devices does not have, one line each."""
-    if config.tensor_parallel == 1:
-        return
-    for name, given, remedy in (
+def conflicts(config: EngineConfig) -> Iterator[str]:
+    """Settings that a quantized model, or one over several devices, cannot have; one line each."""
+    of_both = [
         ("numerics: reference", config.numerics == "reference", "use invariant or fast"),
         ("adapters", config.adapters, "merge one into its base (peft's merge_and_unload)"),
+    ]
+    of_split = [
         ("prompt_cache_mib", config.prompt_cache_mib, "leave it out or set it to 0"),
         ("cuda_graph_rows", config.cuda_graph_rows, "set it to 0"),
         ("layers: compiled", config.layers == "compiled", "use auto"),
         ("verify_at_start", config.verify_at_start, "the pipeline it loads has one device"),
         ("a numbered device", ":" in config.device, "use cuda, which takes the first ones"),
+    ]
+    for key, is_set, others in (
+        ("quantization", config.quantization, of_both),
+        ("tensor_parallel", config.tensor_parallel > 1, [*of_both, *of_split]),
     ):
-        if given:
-            yield (
-                f"tensor_parallel is {config.tensor_parallel}, which does not go with {name}: "
-                f"{remedy}"
-            )
+        for name, given, remedy in others:
+            if is_set and given:
+                yield f"{key} is {getattr(config, key)}, which does not go with {name}: {remedy}"
 
 
 def split_revision(text: str) -> dict[str, Any]:

@@ -273,7 +273,8 @@ def _weights(config: EngineConfig) -> str:
             f"{config.model!r} has no tensor `score`, the head of {architectures[0]}: save the "
             "whole reward model, or train one with `reward-cluster train`"
         )
-    return f"{len(names)} tensors, {size(weight_bytes(config) or 0)} in {config.dtype}"
+    dtype = config.quantization or config.dtype
+    return f"{len(names)} tensors, {size(weight_bytes(config) or 0)} in {dtype}"
 
 
 def _memory(config: EngineConfig) -> Check:
@@ -282,8 +283,8 @@ def _memory(config: EngineConfig) -> Check:
     text = f"weights need {size(needed)}, and {size(free)} are free on {device}"
     if needed > free:
         remedy = (
-            "free some, use a smaller model, name a device that has room (--device), or split it "
-            "over several (--tensor-parallel)"
+            "free some, use a smaller model, name a device that has room (--device), split it "
+            "over several (--tensor-parallel), or round its weights (--quantization fp8)"
         )
         return Check("memory for it", "problem", f"{text}: {remedy}")
     if needed > 0.8 * free:

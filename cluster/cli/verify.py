@@ -23,7 +23,8 @@ def verify(**options: Any) -> None:
 
     Token ids must be equal. Rewards must be bit-equal with `--numerics reference` on a CPU;
     otherwise they may differ by a few rounding steps, which is checked again in float32. The
-    pipeline scores one chat at a time, the engine all in one call.
+    pipeline scores one chat at a time, the engine all in one call. With `--quantization` it also
+    says how far that moves the rewards.
 
     Exit status: 0 they agree; 1 they do not; 2 wrong usage, model or config.
     """
@@ -39,12 +40,18 @@ def verify(**options: Any) -> None:
 
 def _table(report: VerifyReport) -> Table:
     info = report.info
+    numbers = ["tokens", "same ids", "pipeline", "engine", "difference"]
+    rows = [[row.name, str(row.n_tokens), *_cells(row)] for row in report.rows]
+    if report.quantized is not None:
+        numbers.append(f"with {report.quantized.name}")
+        for cells, row in zip(rows, report.quantized.rows, strict=True):
+            cells.append(row.problem or f"{row.difference:.3g}")
     return table(
         f"{info.model} @ {info.revision}: {info.numerics}, weights {info.dtype}, "
         f"arithmetic {info.compute_dtype}, {info.device}, {info.forward} forward",
         ["chat"],
-        ["tokens", "same ids", "pipeline", "engine", "difference"],
-        ((row.name, str(row.n_tokens), *_cells(row)) for row in report.rows),
+        numbers,
+        rows,
     )
 
 

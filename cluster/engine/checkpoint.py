@@ -398,8 +398,14 @@ def revision(config: EngineConfig, commit: str | None) -> str:
         read = [
             path for name in ("*.safetensors", "config.json", FILE) for path in folder.glob(name)
         ]
-        return f"{LOCAL}{fingerprint(sorted(read))}"
-    return commit or config.revision or "unknown"
+        return as_quantized(config, f"{LOCAL}{fingerprint(sorted(read))}")
+    return as_quantized(config, commit or config.revision or "unknown")
+
+
+def as_quantized(config: EngineConfig, version: str) -> str:
+    """Quantized weights have a revision of their own, so that their rewards are never mixed with
+    the checkpoint's."""
+    return f"{version}+{config.quantization}" if config.quantization else version
 
 
 def contents(config: EngineConfig) -> str:

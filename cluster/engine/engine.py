@@ -13,6 +13,7 @@ import math
 import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from itertools import chain
 from threading import Lock
@@ -20,7 +21,7 @@ from typing import Any
 
 import torch
 
-from cluster.config import EngineConfig, Layers, parallel_problems
+from cluster.config import EngineConfig, Layers, conflicts
 from cluster.data.conversation import as_list
 from cluster.data.rewards import valid_items, with_errors
 from cluster.engine.attention import tiled
@@ -28,11 +29,13 @@ from cluster.engine.checkpoint import (
     LOCAL,
     adapter_configs,
     adapter_source,
+    as_quantized,
     is_headless,
     revision,
 )
 from cluster.engine.compiled import fuse, has_compiler, unfuse
 from cluster.engine.encoder import ChatEncoder
+from cluster.engine.fp8 import quantized, unrounded_inputs
 from cluster.engine.heads import HeadReader, Reading
 from cluster.engine.host_memory import HostMemory, give_back_cache, tensors_of
 from cluster.engine.invariance import (
@@ -103,7 +106,7 @@ class Engine:
         Raises ModelRefused with the reason and the remedy, ConfigError for a setting out of range.
         """
         check_config(config)
-        _refuse_alone_only(config)
+        _refuse_conflicts(config)
         if config.numerics == "invariant":
             forbid_split_k()
         encoder = ChatEncoder.load(config)
@@ -125,7 +128,7 @@ class Engine:
 
         Raises ModelRefused for an adapter that does not fit.
         """
-        _refuse_alone_only(config)
+        _refuse_conflicts(config)
         if self.info.headless and not config.adapters:
             raise ModelRefused(f"{config.model!r} has no reward head, and no adapter brings one")
         engine = copy.copy(self)
@@ -188,7 +191,8 @@ class Engine:
         """
         model.unread_ids = encoder.unread_ids
         if model.n_devices == 1:  # else it is settled
-            settle(model, encoder.max_tokens)
+            with unrounded_inputs(model.module):
+                settle(model, encoder.max_tokens)
         layers = config.layers if model.n_devices == 1 else "model"
         tune(model, largest_forward(config, model.device, encoder.max_tokens), layers)
         keep_promise(model, encoder.max_tokens)
@@ -232,7 +236,9 @@ class Engine:
         reader = self._reader
         if reader is not None:  # the trial's random ids have no token to look for
             self._reader = HeadReader(reader.head, lambda _: ())
-        if n_bytes and not prove(self.score, self.prompts, module, longest, exact):
+        with nullcontext() if exact else unrounded_inputs(self.model.module):
+            differs = n_bytes and not prove(self.score, self.prompts, module, longest, exact)
+        if differs:
             log.warning("no prompts are kept: this model needs more of them than keys and values")
             n_bytes = 0
         self._reader = reader
@@ -246,8 +252,10 @@ class Engine:
         if self.model.n_devices > 1:
             return {}
         head = self.model.described is None and not self.info.headless
-        tensors = self.model.module.state_dict().items()
-        return {n: tuple(t.shape) for n, t in tensors if head or not n.startswith("score.")}
+        tensors = self.model.module.state_dict()
+        for name in quantized(self.model.module):
+            tensors[name] = tensors.pop(f"{name.removesuffix('weight')}values")
+        return {n: tuple(t.shape) for n, t in tensors.items() if head or not n.startswith("score.")}
 
     @torch.no_grad()
     def load_weights(self, tensors: Mapping[str, Packed], version: str) -> None:
@@ -256,11 +264,15 @@ class Engine:
         They are rounded to the config's dtype, as a checkpoint's are. version: the revision from
         now on."""
         known, dtype = self.model.module.state_dict(), getattr(torch, self.config.dtype)
+        layers, version = quantized(self.model.module), as_quantized(self.config, version)
         for name, (given, shape, raw) in tensors.items():
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # it may not be written to, and is not
                 tensor = torch.from_numpy(raw).view(getattr(torch, given)).reshape(shape)
-            known[name].copy_(tensor if known[name].dtype is dtype else tensor.to(dtype))
+            if name in layers:
+                layers[name].load(tensor.to(dtype))
+            else:
+                known[name].copy_(tensor if known[name].dtype is dtype else tensor.to(dtype))
         self.prompts.clear()
         self._host_memory = None
         for name, each in self.adapters.items():
@@ -443,8 +455,8 @@ class Engine:
         return tuple(map(Step, reading.steps, ends, texts))
 
 
-def _refuse_alone_only(config: EngineConfig) -> None:
-    if problems := list(parallel_problems(config)):
+def _refuse_conflicts(config: EngineConfig) -> None:
+    if problems := list(conflicts(config)):
         raise ConfigError("\n".join(problems))
 
 
@@ -635,7 +647,7 @@ def _why_no_rows(module: Any) -> str:
 
 
 def _native_layers(model: PackedRewardModel) -> LlamaLayers | None:
-    if not is_taken(model.module):
+    if quantized(model.module) or not is_taken(model.module):
         return None
     if not layers_agree(model):
         log.warning("native layers differ from the model's own here; the model's own are used")

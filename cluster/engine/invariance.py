@@ -16,7 +16,10 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 from transformers.integrations.moe import ExpertsInterface
 
+from cluster.engine.fp8 import Fp8Linear
 from cluster.engine.packing import Batch, Segment
+
+Matmul = nn.Linear | Fp8Linear
 
 # Batch invariance: matmul row counts at which a row's bits do not depend on the batch.
 #
@@ -102,20 +105,19 @@ def candidate_sizes(device_type: str, token_budget: int) -> tuple[int, ...]:
 @torch.inference_mode()
 def sizes_that_agree(module: Any, sizes: tuple[int, ...]) -> tuple[int, ...]:
     """Those of `sizes` at which rows, taken at several places, have their bits of the largest."""
-    largest = sizes[-1]
-    weights = {tuple(w.shape): w for w in (layer.weight for layer in linears(module.base_model))}
-    generator = torch.Generator(next(module.parameters()).device).manual_seed(0)
-    for (_, width), weight in weights.items():
-        rows = torch.randn(2 * largest, width, generator=generator, device=weight.device)
-        rows = rows.to(weight.dtype)
-        expected = linear(rows[:largest], weight)
-        sizes = tuple(size for size in sizes if _agrees(weight, rows, expected, size))
+    largest, device = sizes[-1], next(module.parameters()).device
+    generator = torch.Generator(device).manual_seed(0)
+    for layer in _one_of_each_kind(linears(module.base_model)):
+        rows = torch.randn(2 * largest, layer.in_features, generator=generator, device=device)
+        rows = rows.to(_dtype(layer))
+        expected = _apply(layer, rows, largest)
+        sizes = tuple(size for size in sizes if _agrees(layer, rows, expected, size))
     return sizes
 
 
-def _agrees(weight: Tensor, rows: Tensor, expected: Tensor, size: int) -> bool:
+def _agrees(layer: Matmul, rows: Tensor, expected: Tensor, size: int) -> bool:
     for shift in (0, 1, 2, 3, 5, 7, 13):
-        found = linear(rows[shift : shift + size], weight)[: len(expected) - shift]
+        found = _apply(layer, rows[shift:], size)[: len(expected) - shift]
         if not torch.equal(found, expected[shift : shift + size]):
             return False
     return True
@@ -162,13 +164,14 @@ def lay_out(module: nn.Module) -> None:
     Needs the memory of the largest weight once more while it runs.
     """
     for layer in linears(module):
-        if layer.weight.stride(0) != 1:  # else it is, perhaps as a part that others share
+        # One that is transposed already may be a part that others share.
+        if isinstance(layer, nn.Linear) and layer.weight.stride(0) != 1:
             layer.weight.data = layer.weight.data.t().contiguous().t()
 
 
-def linears(module: nn.Module) -> list[nn.Linear]:
+def linears(module: nn.Module) -> list[Matmul]:
     """Every Linear below `module`."""
-    return [m for m in module.modules() if isinstance(m, nn.Linear)]
+    return [m for m in module.modules() if isinstance(m, Matmul)]
 
 
 def candidates(largest: int, step: int = ROW_STEP) -> list[int]:
@@ -184,20 +187,19 @@ def candidates(largest: int, step: int = ROW_STEP) -> list[int]:
 
 
 @torch.inference_mode()
-def agreeing_rows(
-    layers: Sequence[nn.Linear], largest: int, step: int = ROW_STEP
-) -> tuple[int, ...]:
+def agreeing_rows(layers: Sequence[Matmul], largest: int, step: int = ROW_STEP) -> tuple[int, ...]:
     """Row counts up to about `largest`, and at least to ANCHOR_ROWS, with the anchor's bits.
 
     Each distinct shape of `layers` is tried with every row at every place. Empty if the anchor does
     not agree with itself.
     """
-    kinds = {(tuple(m.weight.shape), m.bias is None): m for m in layers}.values()
-    sizes = _affordable(candidates(largest, step), sum(layer.weight.numel() for layer in kinds))
+    kinds = _one_of_each_kind(layers)
+    n_weights = sum(layer.in_features * layer.out_features for layer in kinds)
+    sizes = _affordable(candidates(largest, step), n_weights)
     n_most = sizes[-1]
     generator = torch.Generator().manual_seed(0)
     for layer in kinds:
-        few = torch.randn(_PERIOD, layer.in_features, generator=generator).to(layer.weight.dtype)
+        few = torch.randn(_PERIOD, layer.in_features, generator=generator).to(_dtype(layer))
         rows = _repeat(few, n_most)
         expected = _repeat(_apply(layer, rows, ANCHOR_ROWS)[:_PERIOD], n_most)
         sizes = [n for n in sizes if torch.equal(_apply(layer, rows, n), expected[:n])]
@@ -212,7 +214,20 @@ def _affordable(sizes: Sequence[int], n_weights: int) -> list[int]:
     return [n for n, spent in zip(sizes, work, strict=True) if spent <= LARGE_PROBE_FLOPS]
 
 
-def _apply(layer: nn.Linear, rows: Tensor, n_rows: int) -> Tensor:
+def _one_of_each_kind(layers: Sequence[Matmul]) -> list[Matmul]:
+    """A matmul with a bias has a kernel of its own."""
+    kinds = {(type(m), m.in_features, m.out_features, m.bias is None): m for m in layers}
+    return list(kinds.values())
+
+
+def _dtype(layer: Matmul) -> torch.dtype:
+    return layer.dtype if isinstance(layer, Fp8Linear) else layer.weight.dtype
+
+
+def _apply(layer: Matmul, rows: Tensor, n_rows: int) -> Tensor:
+    """The kernel alone, without the layer's hooks."""
+    if isinstance(layer, Fp8Linear):
+        return layer.forward(rows[:n_rows])
     return linear(rows[:n_rows], layer.weight, layer.bias)
 
 
@@ -232,7 +247,7 @@ GRAIN = 32768
 
 
 def invariant_rows(
-    layers: Sequence[nn.Linear], largest: int, widths: Collection[int]
+    layers: Sequence[Matmul], largest: int, widths: Collection[int]
 ) -> tuple[int, ...]:
     """Row counts up to about `largest` that keep a row's bits with the threads in use.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -305,7 +306,8 @@ def _refuse_gaps(model: str, told: Any, module: Any, head: Head | None) -> None:
         raise ModelRefused(
             f"{model!r} has {some(unused)}, which {architecture} does not use: the rewards would "
             "not be the model's. It is quantized, or of a newer architecture than its config says; "
-            "save it in its own class and in bfloat16 or float32"
+            "save it in its own class and in bfloat16 or float32, which `quantization: fp8` rounds "
+            "at load"
         )
 
 
@@ -319,12 +321,19 @@ CGROUP = Path("/sys/fs/cgroup")
 
 
 def weight_bytes(config: EngineConfig) -> int | None:
-    """Bytes of `config.model`'s weights on each device, once loaded in `config.dtype`.
+    """Bytes of `config.model`'s weights on each device, once loaded as `config` says.
 
     Read from the headers of its safetensors; None if it has none on this machine.
     """
     files = weight_files(config)
     n_bytes = sum(map(n_values, files)) * ITEM_BYTES[config.dtype]
+    if config.quantization:
+        n_quantized = sum(
+            math.prod(shape)
+            for name, shape in tensor_shapes(config).items()
+            if len(shape) == 2 and re.search(r"\.\d+\.", name) and ".lora_" not in name
+        )
+        n_bytes -= n_quantized * (ITEM_BYTES[config.dtype] - 1)
     return n_bytes // config.tensor_parallel if files else None
 
 

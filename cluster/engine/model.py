@@ -25,6 +25,7 @@ from cluster.engine.attention import (
     training_backend,
 )
 from cluster.engine.compiled import ForwardGraph
+from cluster.engine.fp8 import quantize, require_kernel
 from cluster.engine.head_layers import Chain, RewardHead
 from cluster.engine.heads import Places, Reading
 from cluster.engine.invariance import multiplies_bfloat16, pad_rows
@@ -97,7 +98,13 @@ class PackedRewardModel(nn.Module):
         widened = compute_dtype(config, device) is torch.float32
         if config.attention == "varlen" and widened:
             raise ConfigError("attention varlen takes half precision only; use auto for float32")
-        return cls.ready(load_module(config, getattr(torch, config.dtype), device), config)
+        dtype: torch.dtype = getattr(torch, config.dtype)
+        if not config.quantization:
+            return cls.ready(load_module(config, dtype, device), config)
+        require_kernel(device, compute_dtype(config, device))
+        module = load_module(config, dtype, torch.device("cpu"))
+        quantize(module, device)
+        return cls.ready(module, config)
 
     def with_adapter(self, config: EngineConfig, base: EngineConfig) -> PackedRewardModel:
         """The adapter of `config` over the weights of this model, whose own config is `base`.

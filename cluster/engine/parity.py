@@ -15,6 +15,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import combinations
+from statistics import fmean
 from typing import Any, cast
 
 import numpy as np
@@ -48,6 +50,10 @@ NOISE_ULP = {"bfloat16": 16.0, "float16": 16.0, "float32": 64.0}
 """Allowed where kernels or precision differ, about twice what random Llamas of 4 to 32 layers
 showed: 7.8 ulp from the pipeline (bfloat16 weights, float32 arithmetic) and 21 ulp (float32), and
 11 ulp between bfloat16 and its own float32 number."""
+QUANTIZED_SHARE = 0.5
+"""Of the rewards' standard deviation, which quantization may move them by (root mean square). At
+this noise one pair of unrelated chats in seven changes its order: a limit for what is broken, not
+for what is good enough."""
 GIB = 2**30
 
 
@@ -71,12 +77,48 @@ class VerifyRow:
 
 
 @dataclass(frozen=True, slots=True)
+class QuantizationCost:
+    """The quantized engine beside the pipeline, which is not quantized."""
+
+    name: str
+    rows: tuple[VerifyRow, ...]
+
+    @property
+    def share(self) -> float:
+        """Root mean square of the differences, in standard deviations of the pipeline's rewards."""
+        moved = math.sqrt(fmean(row.difference**2 for row in self.rows))
+        spread = float(np.std([row.pipeline for row in self.rows]))
+        return moved / spread if spread else math.inf
+
+    @property
+    def passed(self) -> bool:
+        return self.share <= QUANTIZED_SHARE
+
+    @property
+    def summary(self) -> str:
+        if failed := next((row for row in self.rows if row.problem), None):
+            return f"{self.name} does not score {failed.name!r}: {failed.problem}"
+        kept = [
+            (a.pipeline - b.pipeline) * (a.engine - b.engine) > 0
+            for a, b in combinations(self.rows, 2)
+            if a.pipeline != b.pipeline
+        ]
+        largest = max(abs(row.difference) for row in self.rows)
+        return (
+            f"{self.name} moves rewards by {self.share:.1%} of their standard deviation (root mean "
+            f"square; allowed {QUANTIZED_SHARE:.0%}) and by at most {largest:.3g}; {sum(kept)} of "
+            f"{len(kept)} pairs of chats keep their order"
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class VerifyReport:
     """What the check found.
 
     skipped: chats that the model does not take, and why.  bound_ulp: largest allowed difference,
     in units of `ulp`.  float32: the same in float32 arithmetic; None if this is exact already,
-    or not done for `no_float32`.
+    or not done for `no_float32`.  quantized: what the config's quantization costs; all the rest is
+    without it.
     """
 
     info: ModelInfo
@@ -85,6 +127,7 @@ class VerifyReport:
     bound_ulp: float
     float32: VerifyReport | None = None
     no_float32: str = ""
+    quantized: QuantizationCost | None = None
 
     @property
     def ulp(self) -> float:
@@ -100,8 +143,8 @@ class VerifyReport:
     def passed(self) -> bool:
         """Every chat scored, from the pipeline's ids, within the bound."""
         complete = bool(self.rows) and all(row.same_ids for row in self.rows)
-        finer = self.float32 is None or self.float32.passed
-        return complete and len(self._scored) == len(self.rows) and self._close and finer
+        others = all(each.passed for each in (self.float32, self.quantized) if each is not None)
+        return complete and len(self._scored) == len(self.rows) and self._close and others
 
     @property
     def rounding(self) -> tuple[float, float] | None:
@@ -148,6 +191,8 @@ class VerifyReport:
             )
         if self.no_float32:
             found.append(f"not compared in float32: {self.no_float32}")
+        if self.quantized is not None:
+            found.append(self.quantized.summary)
         return [*found, _forward_in_words(self.info)]
 
     @property
@@ -166,6 +211,8 @@ def verify(config: EngineConfig) -> VerifyReport:
     config = replace(config, bos="tokenizer", head_dtype="model", truncate="error", adapters={})
     refuse_unreadable(config)
     ChatEncoder.load(config)
+    if config.quantization:
+        return _verify_quantized(config, config.quantization)
     report = _compare(config)
     if config.numerics == "reference" or config.dtype == "float32":
         return report
@@ -176,6 +223,20 @@ def verify(config: EngineConfig) -> VerifyReport:
         reason = f"its weights need {need / GIB:.1f} GiB and {free / GIB:.1f} GiB are free"
         return replace(report, no_float32=reason)
     return replace(report, float32=_compare(finer))
+
+
+def _verify_quantized(config: EngineConfig, name: str) -> VerifyReport:
+    """The engine is held to its usual bounds without quantization, whose noise hides faults."""
+    plain, device = replace(config, quantization=None), resolve_device(config.device)
+    need, free = weight_bytes(replace(plain, tensor_parallel=1)), free_bytes(str(device))
+    if need is not None and need > free:
+        raise ModelRefused(
+            f"{name} is compared with the weights in {config.dtype}, which need {need / GIB:.1f} "
+            f"GiB, and {free / GIB:.1f} GiB are free on {device}. Verify on a device that has "
+            "room, such as --device cpu, and serve without verify_at_start"
+        )
+    rows = _compare(config).rows
+    return replace(verify(plain), quantized=QuantizationCost(name, rows) if rows else None)
 
 
 def _compare(config: EngineConfig) -> VerifyReport:

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from cluster.engine.attention import IMPLEMENTATION, AttentionFn, LayerAttention
 from cluster.engine.compiled import CudaRecorder, ForwardGraph, Recorder, Unrecorded
+from cluster.engine.fp8 import FP8
 from cluster.engine.head_layers import RewardHead
 from cluster.engine.invariance import candidate_sizes, pad_rows
 from cluster.engine.llama_layers import llama_layers
@@ -39,7 +40,7 @@ from cluster.types import Encoding, Score
 
 log = logging.getLogger(__name__)
 
-BOUND = {torch.float32: 2.0**-14, torch.float16: 2.0**-5, torch.bfloat16: 2.0**-3}
+BOUND = {torch.float32: 2.0**-14, torch.float16: 2.0**-5, torch.bfloat16: 2.0**-3, FP8: 2.0**-2}
 """Largest difference of a hidden state, relative to its norm; of a reward, relative to that norm
 times the head's."""
 PROMPT_TOKENS = 24

@@ -35,9 +35,10 @@ import torch
 import torch.distributed
 
 from cluster.config import EngineConfig
+from cluster.engine.fp8 import FP8, require_kernel
 from cluster.engine.invariance import forbid_split_k, lay_out
 from cluster.engine.loading import load_module
-from cluster.engine.model import PackedRewardModel, resolve_device
+from cluster.engine.model import PackedRewardModel, compute_dtype, resolve_device
 from cluster.engine.packing import Batch, pack
 from cluster.engine.proofs import (
     BOUND,
@@ -79,15 +80,17 @@ def load_split(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
     max_tokens: of the longest chat to come. Raises ModelRefused, and ConfigError if this process
     has too few devices.
     """
-    n_ranks = config.tensor_parallel
-    if resolve_device(config.device).type == "cuda" and torch.cuda.device_count() < n_ranks:
+    n_ranks, device = config.tensor_parallel, resolve_device(config.device)
+    if device.type == "cuda" and torch.cuda.device_count() < n_ranks:
         raise ConfigError(
             f"tensor_parallel is {n_ranks}, and this process has {torch.cuda.device_count()} GPU: "
             f"give a replica num_gpus: {n_ranks}, or set tensor_parallel to what there is"
         )
+    if fp8 := bool(config.quantization):
+        require_kernel(device, compute_dtype(config, device))
     module = _whole(config)
     name, n_parameters = type(module).__name__, sum(p.numel() for p in module.parameters())
-    cuts(module, n_ranks)
+    cuts(module, n_ranks, fp8)
     whole = PackedRewardModel(module, config.numerics)
     if reason := why_not_packed(whole, max_tokens):
         raise ModelRefused(
@@ -95,7 +98,7 @@ def load_split(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
             f"{reason}. Leave out tensor_parallel"
         )
     batch = pack(trial_chats(module.config, max_tokens), config.numerics, MIN_SHARED_TOKENS)
-    kept, bound = n_kept(module), BOUND[whole.dtype]
+    kept, bound = n_kept(module), BOUND[FP8 if fp8 else whole.dtype]
     with torch.inference_mode(), first_layers(module, kept):
         expected_ND = whole.pooled(batch).float()
     ranks = Ranks(config)
@@ -238,7 +241,7 @@ def _join(place: Place, module: Any) -> tuple[Any, PackedRewardModel]:
         options._timeout = TIMEOUT
         options._devices = [distributed.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
         group = distributed.ProcessGroupGloo(store, place.rank, n_ranks, options)
-    split(module, place.rank, group, device)
+    split(module, place.rank, group, device, bool(place.config.quantization))
     return group, PackedRewardModel.ready(module, place.config)
 
 

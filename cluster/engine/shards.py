@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from cluster.engine.fp8 import ALIGNMENT, Fp8Linear, quantizable
 from cluster.errors import ModelRefused
 
 CUT = {"colwise": 0, "rowwise": 1}
@@ -24,7 +25,7 @@ CUT = {"colwise": 0, "rowwise": 1}
 UNCUT = ("replicate", "replicated_with_grad_allreduce")
 
 
-def cuts(module: Any, n_ranks: int) -> dict[nn.Linear, int]:
+def cuts(module: Any, n_ranks: int, fp8: bool = False) -> dict[nn.Linear, int]:
     """The matrices of `module` that are split over `n_ranks`, each with the dimension that is cut.
 
     Raises ModelRefused for a model that cannot be split so.
@@ -61,13 +62,23 @@ def cuts(module: Any, n_ranks: int) -> dict[nn.Linear, int]:
                 f"tensor_parallel is {n_ranks}, which does not divide {what} of {name}, {size}; "
                 "set it to a number that does"
             )
+    if fp8:
+        taken = set(map(module.get_submodule, quantizable(module)))
+        for part, dim in found.items():
+            if part not in taken or part.weight.shape[dim] % (n_ranks * ALIGNMENT):
+                raise ModelRefused(
+                    f"{name} cannot be quantized over {n_ranks} devices: the parts of a matrix of "
+                    f"{tuple(part.weight.shape)} are no multiples of {ALIGNMENT}. Lower "
+                    "tensor_parallel or leave out quantization"
+                )
     return found
 
 
-def split(module: Any, rank: int, group: Any, device: torch.device) -> None:
+def split(module: Any, rank: int, group: Any, device: torch.device, fp8: bool = False) -> None:
     """Leave `module` with the part of `rank`, on `device`, and have `group` sum what is partial."""
     n_ranks = group.size()
     add = OrderedSum(group)
+    paths = {part: path for path, part in module.named_modules()}
     for part, dim in cuts(module, n_ranks).items():
         part.weight = _part(part.weight, dim, rank, n_ranks, device)
         if dim == 0:
@@ -78,7 +89,12 @@ def split(module: Any, rank: int, group: Any, device: torch.device) -> None:
             part.in_features //= n_ranks
             if rank:  # it is added once
                 part.register_parameter("bias", None)
-            part.register_forward_hook(add)
+        layer = Fp8Linear(part, device) if fp8 else part
+        if fp8:
+            module.set_submodule(paths[part], layer)
+            del part.weight  # now, so that the device never holds all of them
+        if dim == 1:
+            layer.register_forward_hook(add)
     module.to(device)
 
 

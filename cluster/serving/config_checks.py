@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from cluster.config import ClusterConfig, parallel_problems
+from cluster.config import ClusterConfig, conflicts
 from cluster.data.transforms import check as check_transforms
 from cluster.errors import ConfigError
 from cluster.rewards.checks import problems as reward_problems
@@ -26,7 +26,7 @@ def check_config(config: ClusterConfig) -> None:
     scored."""
     check_transforms(config.http.transforms)
     problems = [*_budgets(config), *_device(config), *reward_problems(config)]
-    problems += parallel_problems(config.engine)
+    problems += conflicts(config.engine)
     if problems:
         raise ConfigError("\n".join(problems))
 

@@ -185,7 +185,7 @@ async def publish(
         shapes |= {name: packed.shape for name, packed in chunk.items()}
         del chunk
     base = await _base(replicas, shapes, partial, deadline)
-    if version == base.checkpoint:
+    if base.checkpoint in (version, f"{version}+fp8"):
         raise InvalidInput(f"{version!r} names the checkpoint's weights; choose another version")
     since = await asyncio.to_thread(AppRecord(app, "weights").deployed_since)
     owner = _owner(app, since)

@@ -13,6 +13,7 @@ from support.varlen import engine_as_on_gpu, install
 from torch.nn.attention.varlen import varlen_attn
 
 from cluster.engine.attention import load_backend, training_backend, varlen
+from cluster.engine.fp8 import quantize
 from cluster.engine.invariance import candidate_sizes, pad_rows
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.packing import pack
@@ -60,6 +61,17 @@ def test_cuda_gives_a_chat_the_same_bits_alone_in_any_batch_and_in_a_graph(load,
     expected = alone(plain, mix)
     assert rewards(plain, mix) == expected
     assert alone(graphed, mix) == expected
+
+
+@needs_cuda
+def test_cuda_gives_fp8_rewards_near_the_cpus_and_the_same_bits_in_any_batch(load):
+    if torch.cuda.get_device_capability() < (8, 9):
+        pytest.skip("this GPU has no FP8")
+    chats = [Encoding(np.arange(1, n, dtype=np.int32), 5) for n in range(9, 400, 30)]
+    engine, on_cpu = (load(device=device, quantization="fp8") for device in ("cuda", "cpu"))
+    found, expected = rewards(engine, chats), rewards(on_cpu, chats)
+    assert (engine.info.forward, found) == ("packed", alone(engine, chats))
+    assert np.abs(np.subtract(found, expected)).mean() < 0.3 * np.std(expected)
 
 
 @needs_cuda
@@ -147,9 +159,11 @@ def test_a_model_that_was_moved_does_not_keep_the_kernel_of_its_old_device(load,
     assert asked == ["cuda"]
 
 
-@pytest.mark.parametrize("numerics", ["invariant", "fast"])
+@pytest.mark.parametrize(
+    ("numerics", "fp8"), [("invariant", False), ("fast", False), ("fast", True)]
+)
 def test_an_8b_forward_has_the_shapes_and_dtypes_of_the_kernel_and_stays_on_its_device(
-    numerics, monkeypatch
+    numerics, fp8, monkeypatch
 ):
     """On meta tensors, which refuse other devices beside them, and to be read by the host: torch
     without CUDA cannot index tensors that a FakeTensorMode pretends to be on it."""
@@ -171,6 +185,8 @@ def test_an_8b_forward_has_the_shapes_and_dtypes_of_the_kernel_and_stays_on_its_
     chats = [Encoding(np.append(prompt, [i, 7, 8]).astype(np.int32), 5000) for i in range(3)]
     batch = pack([*chats, Encoding(prompt[:30])], numerics)
     module = models.build("8b", torch.device("meta"))
+    if fp8:
+        quantize(module, torch.device("meta"))
     model = PackedRewardModel(module, numerics, attention="varlen")
     model.row_sizes = candidate_sizes("cuda", 16_384) if numerics == "invariant" else ()
     with torch.no_grad():

@@ -107,6 +107,15 @@ class TestMatmulsOfOtherBits:
         found = agreeing_rows(linears(Model()), 1024)
         assert {128, 512, 1024} <= set(found) <= set(candidates(1024)) - {256, 768}
 
+    def test_a_matmul_is_tried_with_its_bias(self, monkeypatch):
+        def fused(rows, weight, bias=None):
+            return rows[:, :1] + (bias is not None and len(rows) == 256)
+
+        monkeypatch.setattr(invariance, "linear", fused)
+        model = Model()
+        model.base_model.append(torch.nn.Linear(8, 8, bias=True))
+        assert sizes_that_agree(model, (256, 512)) == (512,)
+
     def test_none_is_kept_where_a_rows_bits_follow_its_place(self, monkeypatch):
         def uneven(rows, weight, bias):
             out = rows[:, :1].clone()

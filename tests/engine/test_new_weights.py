@@ -39,6 +39,7 @@ def give(engine, tensors, version="v2"):
         {"numerics": "fast", "compute": "float32"},
         {"numerics": "reference"},
         {"numerics": "invariant", "dtype": "float32"},
+        {"numerics": "fast", "quantization": "fp8"},
     ],
     ids=str,
 )
@@ -56,7 +57,8 @@ def test_they_score_as_their_own_checkpoint(tmp_path, kind, options):
     module.save_pretrained(folder)
     given = rewards(engine, CHATS)
     assert given == rewards(load_engine(folder, **options), CHATS) != first
-    assert {score.revision for score in engine.score(CHATS)} == {"v2"}
+    version = "v2+fp8" if "quantization" in options else "v2"
+    assert {score.revision for score in engine.score(CHATS)} == {version}
 
 
 def test_adapters_go_on_over_them(tmp_path, random_checkpoint):

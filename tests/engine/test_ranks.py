@@ -56,6 +56,14 @@ def test_two_devices_score_as_one_does_until_a_process_is_killed(random_checkpoi
     assert other_ranks() == before
 
 
+def test_each_device_quantizes_its_own_part(random_checkpoint, load):
+    engine = load_engine(random_checkpoint, quantization="fp8", tensor_parallel=2)
+    together, exact = rewards(engine, chats()), rewards(load(), chats())
+    assert together == alone(engine, chats())
+    assert 0.02 < np.abs(np.subtract(together, exact)).mean() / np.std(exact) < 0.3
+    engine.sleep(keep=False)
+
+
 def test_the_other_processes_end_with_the_engine_even_if_it_is_killed(smallest_checkpoint):
     command = [sys.executable, "-c", FOREVER, str(smallest_checkpoint)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:

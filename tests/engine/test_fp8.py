@@ -1,0 +1,113 @@
+"""`quantization: fp8`, by torch's own FP8 matmul: on the CPU, and on a GPU in test_gpu."""
+
+import math
+
+import numpy as np
+import pytest
+import torch
+from click.testing import CliRunner
+from support.architectures import save_random
+from support.checkpoints import changed, save_adapter
+from support.scoring import alone, load_engine, rewards
+from transformers import AutoModelForSequenceClassification
+
+from cluster import EngineConfig
+from cluster.cli import main
+from cluster.engine.loading import weight_bytes
+from cluster.engine.parity import verify
+from cluster.errors import ConfigError, ModelRefused
+from cluster.types import Encoding
+
+CHATS = [Encoding(np.arange(7, 7 + n, dtype=np.int32), 20) for n in (25, 30, 31, 90, 200)]
+FP8 = {"quantization": "fp8", "device": "cpu"}
+
+
+def rounded(x):
+    scale = x.abs().amax(-1, keepdim=True) / 448
+    return (x / scale).to(torch.float8_e4m3fn).float() * scale
+
+
+@torch.no_grad()
+def test_rewards_are_those_of_transformers_with_rounded_weights_and_inputs(tmp_path):
+    """Qwen2 has biases. An input halfway between two values may go either way, hence the median."""
+    folder = save_random(tmp_path, "Qwen2Config", {})
+    module = AutoModelForSequenceClassification.from_pretrained(folder, dtype=torch.float32)
+    for layer in module.base_model.modules():
+        if isinstance(layer, torch.nn.Linear):
+            layer.weight.copy_(rounded(layer.weight))
+            layer.register_forward_pre_hook(lambda _, inputs: rounded(inputs[0]))
+    expected = [module(torch.tensor(c.input_ids)[None].long()).logits.item() for c in CHATS]
+    found = rewards(load_engine(folder, dtype="float32", **FP8), CHATS)
+    assert np.median(np.abs(np.subtract(found, expected))) < 1e-5
+
+
+@pytest.mark.parametrize("compute", ["model", "float32"])
+def test_a_chat_has_the_same_bits_alone_in_a_batch_and_with_its_prompt_kept(load, compute):
+    engine = load(compute=compute, head_dtype="float32", **FP8)
+    assert engine.info.forward == "packed"
+    assert rewards(engine, CHATS) == alone(engine, CHATS)
+    assert engine.prompt_stats.hits
+
+
+def test_scores_name_weights_of_their_own_which_take_the_memory_foretold(load):
+    engine, plain = load(compute="model", head_dtype="float32", **FP8), load()
+    assert engine.score(CHATS)[0].revision == f"{plain.info.revision}+fp8"
+    assert (engine.changed(), engine.info.n_parameters) == (set(), plain.info.n_parameters)
+    held = sum(each.nbytes for each in engine.model.parameters())
+    assert held == weight_bytes(engine.config) < weight_bytes(plain.config)
+
+
+def test_an_adapter_as_the_model_stays_beside_its_quantized_base(tmp_path, random_checkpoint, load):
+    pytest.importorskip("peft")
+    adapter = save_adapter(tmp_path, random_checkpoint, task_type="SEQ_CLS")
+    exact, base = np.array(rewards(load_engine(adapter), CHATS)), rewards(load(), CHATS)
+    found = rewards(load_engine(adapter, **FP8), CHATS)
+    assert 0 < np.abs(exact - found).mean() < np.abs(exact - base).mean() / 3
+
+
+def test_an_infinite_weight_is_not_rounded_to_a_number(tmp_path, random_checkpoint):
+    def spoil(weights):
+        weights["model.layers.1.mlp.down_proj.weight"][3, 5] = math.inf
+
+    with pytest.raises(ModelRefused):
+        load_engine(changed(tmp_path / "model", random_checkpoint, spoil), **FP8)
+
+
+@pytest.mark.parametrize("given", [{"numerics": "reference"}, {"adapters": {"a": "folder"}}])
+def test_settings_that_need_the_checkpoints_weights_are_refused(given):
+    with pytest.raises(ConfigError, match=f"fp8, which does not go with {next(iter(given))}"):
+        load_engine("tiny", **given, **FP8)
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"), [("MixtralConfig", {}), ("LlamaConfig", {"intermediate_size": 72})]
+)
+def test_a_model_whose_weights_would_mostly_stay_is_refused(tmp_path, kind, fields):
+    with pytest.raises(ModelRefused, match=r"cannot be quantized: \d+% of"):
+        load_engine(save_random(tmp_path, kind, fields), **FP8)
+
+
+def test_a_device_without_the_kernel_is_refused(monkeypatch):
+    def ampere(*_, **__):
+        raise RuntimeError("needs compute capability 8.9")
+
+    monkeypatch.setattr(torch, "_scaled_mm", ampere)
+    with pytest.raises(ModelRefused, match=r"no FP8 matmul .*capability 8.9.*leave out quant"):
+        load_engine("tiny", **FP8)
+
+
+@pytest.mark.parametrize(("factor", "status"), [(1.0, 0), (0.5, 1)])
+def test_verify_says_what_it_costs_and_fails_a_wrong_kernel(monkeypatch, factor, status):
+    right = torch._scaled_mm
+    monkeypatch.setattr(torch, "_scaled_mm", lambda *a, **named: factor * right(*a, **named))
+    options = ["--quantization=fp8", "--dtype=float32", "--numerics=fast", "--max-tokens=200"]
+    done = CliRunner().invoke(main, ["verify", "--device=cpu", *options])
+    assert done.exit_code == status, done.output
+    assert "fp8 moves rewards by" in done.stdout
+
+
+def test_verify_says_where_to_compare_a_model_that_fits_only_in_fp8(monkeypatch):
+    config = EngineConfig(**FP8)
+    monkeypatch.setattr("cluster.engine.parity.free_bytes", lambda _: weight_bytes(config))
+    with pytest.raises(ModelRefused, match="Verify on a device that has room"):
+        verify(config)
