@@ -5,7 +5,7 @@ ids or batch; the engine gets all chats in one call. Token ids must be equal, an
 differ by no more than `bound_ulp`.
 
 The rounding of bfloat16 hides faults of several ulp, so a packed engine is held to a second
-comparison in float32, whose bound is 2^-17 of the largest reward: with the checkpoint's own
+comparison in float32, whose bound is 2^-14 of the largest reward: with the checkpoint's own
 weights, and skipped by name where these do not fit in memory.
 """
 
@@ -46,10 +46,10 @@ from cluster.errors import InvalidInput, ModelRefused, RewardError
 from cluster.types import Chat, ChatWithTools, Encoding, Message, ModelInfo, Score
 
 SIGNIFICANT_BITS = {"bfloat16": 8, "float16": 11, "float32": 24}
-NOISE_ULP = {"bfloat16": 16.0, "float16": 16.0, "float32": 64.0}
-"""Allowed where kernels or precision differ, about twice what random Llamas of 4 to 32 layers
-showed: 7.8 ulp from the pipeline (bfloat16 weights, float32 arithmetic) and 21 ulp (float32), and
-11 ulp between bfloat16 and its own float32 number."""
+NOISE_ULP = {"bfloat16": 16.0, "float16": 16.0, "float32": 512.0}
+"""Allowed where kernels or precision differ. Random Llamas of 4 to 32 layers are 11 ulp from their
+own float32 number in bfloat16. In float32 trained weights are noisier than random ones: with those
+of SmolLM2-135M, two attention kernels of transformers differ by 72 ulp."""
 QUANTIZED_SHARE = 0.5
 """Of the rewards' standard deviation, which quantization may move them by (root mean square). At
 this noise one pair of unrelated chats in seven changes its order: a limit for what is broken, not

@@ -101,6 +101,7 @@ def test_the_report_says_what_was_not_compared_and_why_a_model_is_not_packed(con
 
 INFO = model_info(numerics="reference")
 FLOAT32 = replace(INFO, dtype="float32")
+PACKED = replace(FLOAT32, numerics="fast")
 
 
 def report(*pairs, info=INFO, bound=0.0, **more):
@@ -118,6 +119,8 @@ def report(*pairs, info=INFO, bound=0.0, **more):
         (report((1.5, 1.5 + 2.0**-7), bound=0.5), False),
         (replace(report(), rows=(VerifyRow("a", 5, False, 1.5, 1.5),)), False),
         (replace(report(), rows=(VerifyRow("a", 5, True, problem="broken"),)), False),
+        # What transformers' own kernels differ by with trained weights.
+        (report((1.5, 1.5 + 72 * 2.0**-23), info=FLOAT32, bound=bound_ulp(PACKED)), True),
         # Nearer to float32 than the pipeline is right too.
         (report((2.2, 1.01), float32=report((1.0, 1.0), info=FLOAT32)), True),
         (report((1.01, 2.2), float32=report((1.0, 1.0), info=FLOAT32)), False),
