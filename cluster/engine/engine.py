@@ -370,6 +370,10 @@ class Engine:
             return self._score_batch(encodings)
         except torch.OutOfMemoryError:
             return None
+        except RuntimeError as error:
+            if "CUBLAS_STATUS_ALLOC_FAILED" in str(error):  # memory that torch does not manage
+                return None
+            raise
 
     def _provable(self, encodings: Sequence[Encoding], indices: list[int]) -> list[list[int]]:
         """Beyond the row counts that were tried, `invariant` runs one chat per forward."""

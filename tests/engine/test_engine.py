@@ -39,13 +39,16 @@ def test_a_score_says_what_was_scored_and_by_what(engine):
     assert engine.score([]) == []
 
 
-def test_out_of_memory_splits_the_batch_and_goes_on(engine, monkeypatch):
+@pytest.mark.parametrize(
+    "full", [torch.OutOfMemoryError(), RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED")]
+)
+def test_out_of_memory_splits_the_batch_and_goes_on(engine, monkeypatch, full):
     chats = noise(40, 5, 100, 30, 10)
     whole, original = rewards(engine, chats), engine.rewards
 
     def small_memory(batch, *rest):
         if batch.n_unique_tokens > 60:
-            raise torch.OutOfMemoryError("too much")
+            raise full
         return original(batch, *rest)
 
     monkeypatch.setattr(engine, "rewards", small_memory)
