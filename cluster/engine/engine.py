@@ -39,6 +39,7 @@ from cluster.engine.fp8 import quantized, unrounded_inputs
 from cluster.engine.heads import HeadReader, Reading
 from cluster.engine.host_memory import HostMemory, give_back_cache, tensors_of
 from cluster.engine.invariance import (
+    GPU_ROW_STEP,
     batch_invariant_sizes,
     candidate_sizes,
     forbid_split_k,
@@ -623,6 +624,12 @@ def tune(model: PackedRewardModel, forward_tokens: int, layers: Layers = "auto")
                 "%s runs one chat per forward: %s",
                 type(model.module).__name__,
                 _why_no_rows(model.module),
+            )
+        elif model.row_sizes[0] > GPU_ROW_STEP:
+            log.warning(
+                "small batches are filled up to %d tokens, since fewer give other bits on this "
+                "device; numerics fast does without that",
+                model.row_sizes[0],
             )
     elif on_cpu:  # few row counts: a kernel is made once for each
         model.row_sizes = candidate_sizes("cpu", forward_tokens)

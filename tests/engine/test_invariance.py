@@ -116,6 +116,13 @@ class TestMatmulsOfOtherBits:
         model.base_model.append(torch.nn.Linear(8, 8, bias=True))
         assert sizes_that_agree(model, (256, 512)) == (512,)
 
+    def test_a_warning_says_if_small_ones_are_missing(
+        self, smallest_checkpoint, monkeypatch, caplog
+    ):
+        monkeypatch.setattr(invariance, "linear", lambda x, *_: x[:, :1] + (len(x) < 1024))
+        load_engine(smallest_checkpoint)
+        assert "small batches are filled up to" in caplog.text
+
     def test_none_is_kept_where_a_rows_bits_follow_its_place(self, monkeypatch):
         def uneven(rows, weight, bias):
             out = rows[:, :1].clone()
