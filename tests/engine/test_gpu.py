@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from hypothesis import HealthCheck, given, settings
+from support.architectures import save_random
 from support.mixes import encoding_mixes
 from support.scoring import alone, load_engine, rewards
 from support.varlen import engine_as_on_gpu, install
@@ -103,6 +104,15 @@ def test_a_chat_too_large_with_others_is_scored_by_itself_at_little_more_than_it
     rng = np.random.default_rng(0)
     lengths = (300, 1270, 500, 400, 700)
     assert len(rewards(engine, [Encoding(rng.integers(0, 250, n, np.int32)) for n in lengths])) == 5
+
+
+@pytest.mark.parametrize("fields", [{"head_dim": 12}, {"head_dim": 264}, {"sliding_window": 300}])
+def test_heads_and_windows_that_the_kernel_treats_otherwise_stay_packed(
+    tmp_path, monkeypatch, fields
+):
+    install(monkeypatch)
+    engine = engine_as_on_gpu(save_random(tmp_path, "MistralConfig", fields), "fast")
+    assert engine.info.forward == "packed"
 
 
 def test_training_under_autocast_takes_a_step_through_varlen(load, monkeypatch):

@@ -62,6 +62,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
     ) -> Tensor | tuple[Tensor, Tensor]:
         calls.append((len(query), len(key)))
         _check(query, key, value, cu_seq_q, cu_seq_k, max_q, max_k, enable_gqa)
+        assert window_size[0] < max_k, "the window is dropped, by what else is in the batch"
         outs, lses = [], []
         bounds = zip(pairwise(cu_seq_q.tolist()), pairwise(cu_seq_k.tolist()), strict=True)
         for (q0, q1), (k0, k1) in bounds:
@@ -93,13 +94,15 @@ def _check(
         raise RuntimeError("query, key and value must have the same dtype")
     if not query.shape[2] == key.shape[2] == value.shape[2]:
         raise RuntimeError("query, key and value must have the same head size")
+    if query.shape[2] > 256 or query.shape[2] % 8:
+        raise RuntimeError("the head size must be a multiple of 8, and at most 256")
     if not enable_gqa and query.shape[1] != key.shape[1]:
         raise ValueError("try setting enable_gqa=True for GQA")
     for bounds, longest, states in ((cu_seq_q, max_q, query), (cu_seq_k, max_k, key)):
         assert bounds.dtype is torch.int32
         assert bounds.device == query.device
         assert int(bounds[-1]) == len(states)
-        assert int(bounds.diff().max()) == longest
+        assert int(bounds.diff().max()) <= longest
         assert states.is_contiguous()
 
 

@@ -48,7 +48,7 @@ def prepare(batch: Batch, device: torch.device, batch_invariant: bool) -> Attent
     def attend(
         query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
     ) -> Tensor:
-        if not _in_kernel(layer):
+        if not _in_kernel(layer, query_HTD.shape[-1]):
             return masked_attention(batch, query_HTD, key_KTD, value_KTD, layer)
         query, key, value = (x.transpose(0, 1) for x in (query_HTD, key_KTD, value_KTD))
         sinks = layer.sinks_H is not None
@@ -111,9 +111,11 @@ def _merged(
     return out_THD, lse_TH.index_copy(0, rows_Q, torch.logaddexp(own_QH, part_QH))
 
 
-def _in_kernel(layer: LayerAttention) -> bool:
-    """Soft-caps and ALiBi are not in the kernel; nor has its log-sum-exp, which sinks need, a
-    gradient."""
+def _in_kernel(layer: LayerAttention, head_size: int) -> bool:
+    """Soft-caps, ALiBi and some head sizes are not in the kernel; nor has its log-sum-exp, which
+    sinks need, a gradient."""
+    if head_size > 256 or head_size % 8:
+        return False
     sinks = layer.sinks_H is not None and torch.is_grad_enabled()
     return layer.softcap is None and layer.alibi_slopes_H is None and not sinks
 
@@ -199,7 +201,8 @@ class VarlenCall:
             self.bounds_q,
             self.bounds_k,
             self.longest_q,
-            self.longest_k,
+            # FlashAttention takes another kernel if no chat of the batch reaches the window.
+            max(self.longest_k, layer.window or 0),
             scale=layer.scale,
             window_size=(left, 0) if causal else (-1, -1),
             return_aux=AuxRequest(lse=True) if lse else None,
