@@ -23,6 +23,7 @@ from cluster.engine.attention import (
     ancestry,
     load_backend,
     training_backend,
+    upload,
 )
 from cluster.engine.compiled import ForwardGraph
 from cluster.engine.fp8 import quantize, require_kernel
@@ -180,9 +181,9 @@ class PackedRewardModel(nn.Module):
         # By the device of now: training moves the model after it is made.
         choose = training_backend if torch.is_grad_enabled() else load_backend
         backend = choose(self.attention, self.device, self._states_dtype)
-        last_N = torch.from_numpy(batch.last_token_N).to(self.device)
-        ids_T = torch.from_numpy(batch.input_ids_T).to(self.device, torch.long)
-        positions_T = torch.from_numpy(batch.position_ids_T).to(self.device, torch.long)
+        last_N = upload(batch.last_token_N, self.device)
+        ids_T = upload(batch.input_ids_T.astype(np.int64), self.device)
+        positions_T = upload(batch.position_ids_T.astype(np.int64), self.device)
         attend = backend(batch, self.device, self.numerics == "invariant")
         attend = wrap(attend) if wrap else attend
         if self.native_layers is not None and not torch.is_grad_enabled():

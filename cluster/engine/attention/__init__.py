@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any, Protocol
 
+import numpy as np
 import torch
 from torch import Tensor
 from transformers import AttentionInterface
@@ -159,6 +160,15 @@ def _segment_attention(
         value = torch.nn.functional.pad(value, (0, key.shape[-1] - size))
     out = segments(query[0], key[0], value[0], layer)
     return out[..., :size].unsqueeze(0), None
+
+
+def upload(array: np.ndarray, device: torch.device) -> Tensor:
+    """`array` on `device`. From memory that is not pinned, the host would wait for all kernels that
+    it has launched."""
+    tensor = torch.from_numpy(array)
+    if device.type == "cuda":
+        return tensor.pin_memory().to(device, non_blocking=True)
+    return tensor.to(device)
 
 
 def longest_context(batch: Batch) -> int:

@@ -23,7 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from cluster.engine.attention import AttentionFn, LayerAttention, ancestry
+from cluster.engine.attention import AttentionFn, LayerAttention, ancestry, upload
 from cluster.engine.attention.masked import masked_attention
 from cluster.engine.packing import Batch, Segment
 
@@ -231,11 +231,11 @@ def _index(runs: Sequence[Sequence[Run]], n_all: int, device: torch.device) -> T
     lengths = ends - starts
     places = np.cumsum(lengths) - lengths
     index = np.arange(lengths.sum()) + np.repeat(starts - places, lengths)
-    return torch.from_numpy(index).to(device)
+    return upload(index, device)
 
 
 def _bounds(lengths: list[int], device: torch.device) -> Tensor:
-    return torch.from_numpy(np.array([0, *accumulate(lengths)], np.int32)).to(device)
+    return upload(np.array([0, *accumulate(lengths)], np.int32), device)
 
 
 @cache
