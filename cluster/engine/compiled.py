@@ -131,7 +131,13 @@ class CudaRecorder:
         self._graph.capture_begin(self._pool, capture_error_mode="thread_local")
 
     def end(self) -> Launch:
-        self._graph.capture_end()
+        try:
+            self._graph.capture_end()
+        except RuntimeError:
+            # torch 2.11 leaves its allocator recording, which then asserts when memory runs out.
+            with contextlib.suppress(RuntimeError):
+                torch._C._cuda_endAllocateToPool(torch.cuda.current_device(), self._pool)
+            raise
         launch: Launch = self._graph.replay
         return launch
 

@@ -18,6 +18,7 @@ from cluster.engine.fp8 import quantize
 from cluster.engine.invariance import candidate_sizes, pad_rows
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.packing import pack
+from cluster.engine.proofs import use_graphs
 from cluster.lab.bench import models
 from cluster.types import Encoding
 
@@ -86,6 +87,16 @@ def test_a_sleeping_engine_holds_nothing_of_its_gpu(random_checkpoint):
         assert torch.cuda.memory_reserved() <= before < awake
         engine.wake()
         assert rewards(engine, chats) == first
+
+
+@needs_cuda
+def test_memory_runs_out_as_usual_after_a_recording_has_failed(random_checkpoint):
+    model = load_engine(random_checkpoint, device="cuda").model
+    model.module.base_model.norm.register_forward_hook(lambda _, __, out: out * out.max().item())
+    use_graphs(model, 256, 256)
+    assert model.graphs == {}
+    with pytest.raises(torch.OutOfMemoryError):
+        torch.empty(2**42, device="cuda")
 
 
 def test_a_chat_too_large_with_others_is_scored_by_itself_at_little_more_than_its_rows(
