@@ -297,8 +297,10 @@ def contenders(module: Any, token_budget: int, longest: int = 0) -> list[Baselin
 
 
 def _twin(module: Any) -> Any:
-    """A copy with a config of its own and transformers' default attention."""
-    twin = copy.deepcopy(module)
+    """A copy with a config of its own and transformers' default attention. Only a CPU, where
+    contenders widen and transpose them, has weights for each: eight of 8B would fill any GPU."""
+    shared = () if module.device.type == "cpu" else module.parameters()
+    twin = copy.deepcopy(module, {id(each): each for each in shared})
     twin.set_attn_implementation("sdpa")
     return twin
 
@@ -363,13 +365,13 @@ def _packed(
 
 
 def packed_model(module: Any, numerics: Numerics, largest_forward: int) -> PackedRewardModel:
-    """The engine's model with a copy of the weights, in the arithmetic that the engine chooses.
+    """The engine's model over the same weights, in the arithmetic that the engine chooses.
 
     largest_forward: tokens of the largest forward that the model is tuned for.
     """
     config = EngineConfig(numerics=numerics)
     dtype = compute_dtype(config, module.score.weight.device)
-    twin = copy.deepcopy(module).to(dtype)
+    twin = _twin(module).to(dtype)
     model = PackedRewardModel(twin, numerics, checkpoint_dtype=module.dtype)
     tune(model, largest_forward)
     return model
