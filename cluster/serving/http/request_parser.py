@@ -1,7 +1,7 @@
 """Request parsing: a JSON body -> the conversations to score, each with its place.
 
-What is wrong with one item is an error at its place; what is wrong with the body is raised. The
-contract in words is `schemas`.
+What is wrong with one item is an error at its place; what is wrong with the body is raised. Which
+forms and keys there are is said by `schemas` alone.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
-from typing import Any, NoReturn
+from itertools import combinations, islice
+from typing import Any, NoReturn, get_args
 
 import numpy as np
 
@@ -21,13 +21,12 @@ from cluster.data.conversation import check_messages, with_tools
 from cluster.errors import InvalidInput, TooLong
 from cluster.rewards.plan import Asked, check_asked
 from cluster.serving.calls import check_adapter, check_call_options, check_step, too_many_tokens
+from cluster.serving.http import schemas
 from cluster.serving.transformed_rewards import parse_transforms
 from cluster.types import ChatWithTools, Conversation, TokenIds
 
 CHARS_PER_TOKEN = 16
 """No tokenizer has longer tokens on average over a text (English: 4 to 5)."""
-CALL_OPTIONS = ("priority", "deadline_s", "transforms", "rewards", "adapter", "step")
-"""Keys of a body besides what is to be scored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +51,7 @@ class ScoreQuery:
 
 def score_query(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQuery:
     """The query of a body of /v1/score. Raises InvalidInput or TooLong."""
-    refuse_unknown_keys(body, {"conversations", *CALL_OPTIONS})
+    refuse_unknown_keys(body, set(schemas.ScoreRequest.model_fields))
     items = body.get("conversations")
     if not isinstance(items, list):
         found = kind(items) if "conversations" in body else "missing"
@@ -78,7 +77,7 @@ def flat_query(
 
 def rank_query(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQuery:
     """The query of a body of /v1/rank: one group. Raises InvalidInput or TooLong."""
-    refuse_unknown_keys(body, {"prompt", "responses", FIELDS, *TEMPLATE_OPTIONS, *CALL_OPTIONS})
+    refuse_unknown_keys(body, set(schemas.RankRequest.model_fields))
     found = islice(group_conversations(body), limits.max_items + 1)
     fields = _fields(body)
     group = [QueryItem(0, i, each, fields) for i, each in enumerate(found)]
@@ -91,7 +90,7 @@ def _query(body: Mapping[str, Any], wanted: list[QueryItem], limits: HttpConfig)
     least = least_tokens(wanted)
     if least > limits.max_tokens_per_request:
         raise too_many_tokens(limits.max_tokens_per_request)
-    given, deadline_s, asked, rewards, adapter, step = map(body.get, CALL_OPTIONS)
+    given, deadline_s, asked, step = map(body.get, ("priority", "deadline_s", "transforms", "step"))
     if (number := whole_number(step)) is not None:
         step = number
     whole = 0 if given is None else whole_number(given)
@@ -111,8 +110,8 @@ def _query(body: Mapping[str, Any], wanted: list[QueryItem], limits: HttpConfig)
         priority,
         float(min(deadline_s, limits.deadline_s)),
         limits.transforms if asked is None else parse_transforms(asked),
-        check_asked(rewards),
-        check_adapter(adapter),
+        check_asked(body.get("rewards")),
+        check_adapter(body.get("adapter")),
         step=check_step(step),
     )
 
@@ -165,11 +164,19 @@ def _too_many(max_items: int) -> TooLong:
 # Only the shape of an item is checked here; what a message, a text or a tool may be is judged by
 # `cluster.data.conversation` when the chat is encoded, as for every other caller.
 
-FORMS = "{messages}, {prompt, response}, {prompt, responses}, {text} or {ids}"
-TEMPLATE_OPTIONS = ("tools", "chat_template_kwargs")
-"""Keys that the chat template is given, beside messages or a prompt."""
-FIELDS = "fields"
-"""Key of an item for what else its row has, such as a reference answer."""
+
+def _keys(form: type[schemas.Body], required: bool) -> list[str]:
+    return [key for key, field in form.model_fields.items() if field.is_required() == required]
+
+
+*_FIRST, _LAST = ("{" + ", ".join(_keys(form, True)) + "}" for form in get_args(schemas.Item))
+FORMS = f"{', '.join(_FIRST)} or {_LAST}"
+FORM_BY_KEYS = {
+    frozenset((*_keys(form, True), *optional)): form
+    for form in get_args(schemas.Item)
+    for n in range(len(form.model_fields))
+    for optional in combinations(_keys(form, False), n)
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,14 +196,12 @@ def query_items(index: int, item: Any) -> Iterator[QueryItem]:
     try:
         if not isinstance(item, dict):
             raise InvalidInput(f"an item must be an object, {FORMS}, not {kind(item)}")
-        fields = _fields(item)
-        if FIELDS in item:
-            item = {key: value for key, value in item.items() if key != FIELDS}
-        if "responses" in item and item.keys() <= {"prompt", "responses", *TEMPLATE_OPTIONS}:
+        form, fields = FORM_BY_KEYS.get(frozenset(item)), _fields(item)
+        if form is schemas.Group:
             for response, found in enumerate(group_conversations(item)):
                 yield QueryItem(index, response, found, fields)
         else:
-            yield QueryItem(index, None, _conversation(item), fields)
+            yield QueryItem(index, None, _conversation(form, item), fields)
     except InvalidInput as error:
         yield QueryItem(index, None, error)
 
@@ -229,27 +234,26 @@ def group_conversations(item: Mapping[str, Any]) -> Iterator[Conversation | Inva
 
 def _fields(item: Mapping[str, Any]) -> Mapping[str, Any] | None:
     """Raises InvalidInput."""
-    fields = item.get(FIELDS)
+    fields = item.get("fields")
     if fields is not None and not isinstance(fields, dict):
-        raise InvalidInput(f"`{FIELDS}` must be an object, not {kind(fields)}")
+        raise InvalidInput(f"`fields` must be an object, not {kind(fields)}")
     return fields
 
 
-def _conversation(item: Mapping[str, Any]) -> Conversation:
-    if item.keys() == {"text"}:
+def _conversation(form: type[schemas.Body] | None, item: Mapping[str, Any]) -> Conversation:
+    if form is schemas.Templated:
         return _text(item, "text")
-    if item.keys() == {"ids"}:
+    if form is schemas.Ids:
         return token_ids(item["ids"], "ids")
-    form = item.keys() - set(TEMPLATE_OPTIONS)
-    if form == {"messages"}:
+    if form is schemas.Chat:
         return _with_template_options(item, _messages(item["messages"], "`messages` must be"))
-    if form == {"prompt", "response"}:
+    if form is schemas.Pair:
         return _with_template_options(item, (_prompt(item), _text(item, "response")))
     raise InvalidInput(f"an item must be {FORMS}; found {key_names(item)}")
 
 
 def _with_template_options(item: Mapping[str, Any], conversation: Conversation) -> Conversation:
-    return with_tools(conversation, *(item.get(name) for name in TEMPLATE_OPTIONS))
+    return with_tools(conversation, item.get("tools"), item.get("chat_template_kwargs"))
 
 
 def _prompt(item: Mapping[str, Any]) -> Any:

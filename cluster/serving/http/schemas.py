@@ -1,7 +1,8 @@
 """OpenAPI schemas: the contract of bodies and answers in words.
 
-No request is parsed with these models: `request_parser` reads bodies and `responses` writes
-answers, by hand and faster. Tests hold both to these models.
+`request_parser` takes the forms and keys of a request from these models. Their values go to the
+checks that callers through Ray meet too, so that both get the same errors. `responses` writes
+answers by hand, which is faster; tests hold it to these models.
 """
 
 from __future__ import annotations
