@@ -3,7 +3,7 @@
 Usage: python ops/environments.py [ENVIRONMENT ...]
 
 Makes an environment for each trainer (its pins, but no GPU packages) and one of the newest of
-everything, runs TESTS in it, and writes its row into docs/environments.md. PYTHON and TORCH_SPEC
+everything, runs TESTS in it, and writes its row into docs/clients.md. PYTHON and TORCH_SPEC
 are those of ops/setup.
 """
 
@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGE = ROOT / "ops" / "docs" / "environments.md"
+PAGE = ROOT / "ops" / "docs" / "clients.md"
 WORK = ROOT / "out" / "environments"
 PINS = {
     "OpenRLHF 0.11": ("ray[serve]==2.55.0", "transformers==5.15.0", "protobuf<7"),
@@ -79,7 +79,7 @@ def main() -> None:
     for name in sys.argv[1:] or PINS:
         found = row(name)
         print(found, flush=True)
-        page = re.sub(rf"^\| {re.escape(name)} \| .*$", found, PAGE.read_text(), flags=re.M)
+        page = re.sub(rf"^\| {re.escape(name)} \| 3\..*$", found, PAGE.read_text(), flags=re.M)
         PAGE.write_text(page)
 
 

@@ -59,7 +59,6 @@ nav:
       - Monitoring: monitoring.md
       - Runbook: runbook.md
       - Trainers and clients: clients.md
-      - Trainer environments: environments.md
       - Other servers' protocols: dialects.md
   - Models:
       - Models and numerics: models.md
