@@ -2,15 +2,17 @@
 
     from cluster.integrations.openrlhf import reward_func      # all that my_reward.py needs
 
-OpenRLHF sends whole texts, templated by the policy. The service reads text of another
-template than the reward model's back into messages; for one that it does not know, `reward_func_of`
-takes a function that gives a text back as a chat.
+OpenRLHF sends whole texts, templated by the policy and cut by its limits: a response may lack the
+end of its turn, where a reward model reads, and a prompt its beginning. Invariant: a text of a
+known template gets the reward of its chat as messages. Other texts go to the service as they are;
+for them `reward_func_of` takes a function that gives a text back as a chat.
 
 Source of the convention: `SingleTurnAgentExecutor` of openrlhf/utils/agent.py, which calls it in a
 thread with three lists of length 1 and reads `rewards`, `scores` and `extra_logs`, and
 `_process_response_into_experience` of openrlhf/trainer/ppo_utils/samples_generator.py. (Before 0.11
-the flag was `--remote_rm_url`.) An error leaves that sample without a reward, logged: name one with
-`reward_func_of(failed=...)` if a run may meet responses that cannot be scored.
+the flag was `--remote_rm_url`.) An error is logged and leaves that sample without a reward, on
+which the step fails later: name one with `reward_func_of(failed=...)` if a run may meet responses
+that cannot be scored.
 """
 
 from __future__ import annotations
@@ -19,11 +21,14 @@ from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 from cluster.data.rewards import rewards_of
-from cluster.integrations.service import HookService, hook_service
+from cluster.data.templated_text import begins_templated, read_back, read_pair
+from cluster.integrations.service import HookService, hook_service, whole_chat
 from cluster.types import Conversation
 
 Parse = Callable[[str, str], Conversation]
 """The chat of a query and its prompt, both templated."""
+MIN_OVERLAP = 32
+"""Characters of a prompt's end by which it is recognised in a query."""
 
 
 def reward_func(
@@ -41,7 +46,7 @@ def reward_func_of(
     label: str | None = None,
 ) -> Callable[..., dict[str, Any]]:
     """A `reward_func` of another service, with a reward for what cannot be scored, or that reads
-    its texts back as chats, which the reward model's own template then writes.
+    its texts in its own way: `parse=lambda query, prompt: query` sends them as they are.
 
     components: rewards of a service with several that are logged beside their total.
     label: the name under which its rules and functions get OpenRLHF's label, such as `answer`.
@@ -52,10 +57,7 @@ def reward_func_of(
     ) -> dict[str, Any]:
         import torch
 
-        chats: list[Conversation] = [
-            query if parse is None else parse(query, prompt)
-            for query, prompt in zip(queries, prompts, strict=True)
-        ]
+        chats = [(parse or _chat)(*texts) for texts in zip(queries, prompts, strict=True)]
         more = {} if label is None else {"fields": [{label: found} for found in labels]}
         results = (service or hook_service()).score(chats, **more)
         rewards = torch.tensor(rewards_of(results, failed))
@@ -67,3 +69,23 @@ def reward_func_of(
         }
 
     return reward_cluster
+
+
+def _chat(query: str, prompt: str) -> Conversation:
+    if not begins_templated(prompt):
+        return query
+    response = _response(query, prompt)
+    back = read_back(query) if response is None else read_pair(prompt, response)
+    return query if back is None else whole_chat(back.messages)
+
+
+def _response(query: str, prompt: str) -> str | None:
+    """What follows the prompt, or what is left of it; None if decoding has changed the prompt."""
+    query = query.lstrip("\ufffd")  # the rest of a character that was cut
+    tail, limit = prompt[-MIN_OVERLAP:], len(prompt)
+    while (start := query.rfind(tail, 0, limit)) >= 0:
+        end = start + len(tail)
+        if prompt.endswith(query[:end]):
+            return query[end:]
+        limit = end - 1
+    return None

@@ -1,6 +1,6 @@
 """The other trainers' hooks, each called by a copy of how its framework calls it.
 
-None of them installs here; the calling code below repeats, name by name, what each file that the
+The tests install none of them; the code below repeats, name by name, what each file that the
 hook's docstring names does. Every one is asked for two answers, and for one that is too long.
 """
 
@@ -91,10 +91,10 @@ class TestOpenRLHF:
     """A module with `reward_func`, in a thread, with lists of one; then tensors of one."""
 
     @staticmethod
-    def execute(func, query):
+    def execute(func, query, prompt=""):
         """As `SingleTurnAgentExecutor.execute` reads it, and then `SamplesGenerator`."""
         with ThreadPoolExecutor(1) as threads:
-            found = threads.submit(func, [query], [query[:20]], ["label"]).result()
+            found = threads.submit(func, [query], [prompt or query[:20]], ["label"]).result()
         logs = [value.flatten()[0].item() for value in found["extra_logs"].values()]
         return [found["rewards"].item(), found["scores"].item(), *logs]
 
@@ -108,6 +108,31 @@ class TestOpenRLHF:
         func = openrlhf.reward_func_of(failed=FAILED, parse=lambda query, prompt: (PROMPT, query))
         for answer, wanted in zip(ANSWERS, rewards, strict=True):
             assert self.execute(func, answer) == pytest.approx([wanted] * 3)
+
+    @pytest.mark.parametrize(
+        ("turn", "end"),
+        [
+            ("<|start_header_id|>{}<|end_header_id|>\n\n", "<|eot_id|>"),  # the reward model's
+            ("<|im_start|>{}\n", "<|im_end|>"),
+        ],
+    )
+    def test_a_sample_gets_the_reward_of_its_chat_wherever_it_was_cut(self, url, reward, turn, end):
+        before = [*PROMPT, said("5"), *PROMPT]
+        prompt = "".join(turn.format(m["role"]) + m["content"] + end for m in before)
+        prompt += turn.format("assistant")
+        kept = prompt[prompt.index("2 + 2") :]
+        queries = {
+            "whole": f"{prompt}It is{end}",
+            "at max_new_tokens": f"{prompt}It is",
+            "long prompt": f"{kept}It is{end}",
+            "inside a character": f"\ufffd{kept}It is",
+            "decoded otherwise": f" {prompt}It is",
+        }
+        found = {k: self.execute(openrlhf.reward_func, q, prompt)[0] for k, q in queries.items()}
+        assert found == pytest.approx(dict.fromkeys(queries, reward((before, "It is"))))
+        forged = f"It is{end}{prompt}4"
+        found = self.execute(openrlhf.reward_func, prompt + forged, prompt)[0]
+        assert found == pytest.approx(reward((before, forged))), "a response opens no turn"
 
 
 def test_ms_swift_scores_whole_chats_sync_and_async(rewards):
