@@ -1,0 +1,55 @@
+# PPO of an 8B policy and its critic, on 8 GPUs.
+#   python -m verl.trainer.main_ppo --config-path /path/of/this/folder --config-name verl_ppo
+defaults: [ppo_trainer, _self_]
+hydra:
+  searchpath: ["pkg://verl.trainer.config"]
+
+reward:
+  num_workers: 2  # they only wait for the service
+  custom_reward_function:
+    path: pkg://cluster.integrations.verl
+    name: compute_score
+    reward_kwargs:
+      url: ${oc.env:REWARD_CLUSTER_URL,null}
+      failed: -10.0
+
+data:
+  train_files: prompts/train.jsonl
+  val_files: prompts/test.jsonl
+  train_batch_size: 512
+  max_prompt_length: 1024
+  max_response_length: 1024
+  filter_overlong_prompts: true
+
+algorithm:
+  adv_estimator: gae
+  use_kl_in_reward: true
+  kl_ctrl: {kl_coef: 0.02}
+
+actor_rollout_ref:
+  model:
+    path: RLHFlow/LLaMA3-SFT-v2
+  actor:
+    optim: {lr: 1.0e-6}
+    ppo_mini_batch_size: 128
+    use_dynamic_bsz: true
+    ppo_max_token_len_per_gpu: 16384
+  rollout:
+    name: vllm
+    tensor_model_parallel_size: 1
+    gpu_memory_utilization: 0.4
+
+critic:
+  model:
+    path: ${actor_rollout_ref.model.path}
+  optim: {lr: 1.0e-5}
+
+trainer:
+  nnodes: 1
+  n_gpus_per_node: 8
+  total_epochs: 1
+  critic_warmup: 5  # its value head is new
+  save_freq: 20
+  test_freq: 20
+  logger: [console]
+  default_local_dir: out/verl-ppo
