@@ -231,6 +231,8 @@ _BEFORE_SYSTEM = "<｜begin▁of▁sentence｜>"
 _GPT_OSS = "<|start|>assistant"
 _LLAMA2_SYSTEM = re.compile(r"<<SYS>>\n(.*?)\n<</SYS>>\n\n", re.DOTALL)
 _NO_THOUGHT = re.compile(r"\s*(?:<think>\s*)?</think>\s*")
+MIN_OVERLAP = 32
+"""Characters of a prompt's end by which it is recognised in a query."""
 
 
 def mark_in(text: str) -> str | None:
@@ -302,6 +304,30 @@ def read_pair(
         return _messages([*turns[:-1], Turn("assistant", begun + answer, True)])
 
     return _only_reading(prompt, template, messages)
+
+
+def response_in(query: str, prompt: str) -> str | None:
+    """What follows the prompt, or what is left of it; None if decoding has changed the prompt."""
+    query = query.lstrip("\ufffd")  # the rest of a character that was cut
+    tail, limit = prompt[-MIN_OVERLAP:], len(prompt)
+    while (start := query.rfind(tail, 0, limit)) >= 0:
+        end = start + len(tail)
+        if prompt.endswith(query[:end]):
+            return query[end:]
+        limit = end - 1
+    return None
+
+
+def uncut(query: str, prompt: str) -> str:
+    """`query`, a templated `prompt` and its response, with what a trainer's limits have cut off:
+    the prompt's beginning, and the end of the turn, at which a reward model is read."""
+    response = response_in(query, prompt) if begins_templated(prompt) else None
+    if response is None or (back := read_pair(prompt, response)) is None:
+        return query
+    ends = _FRAMES[back.template].ends
+    closed = without_end(response) != response or any(end in response for end in ends)
+    is_open = ends and not closed and not prompt.rstrip().endswith(ends)
+    return prompt + response + (ends[0] if is_open else "")
 
 
 def _only_reading(

@@ -21,14 +21,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 from cluster.data.rewards import rewards_of
-from cluster.data.templated_text import begins_templated, read_back, read_pair
+from cluster.data.templated_text import begins_templated, read_back, read_pair, response_in
 from cluster.integrations.service import HookService, hook_service, whole_chat
 from cluster.types import Conversation
 
 Parse = Callable[[str, str], Conversation]
 """The chat of a query and its prompt, both templated."""
-MIN_OVERLAP = 32
-"""Characters of a prompt's end by which it is recognised in a query."""
 
 
 def reward_func(
@@ -74,18 +72,6 @@ def reward_func_of(
 def _chat(query: str, prompt: str) -> Conversation:
     if not begins_templated(prompt):
         return query
-    response = _response(query, prompt)
+    response = response_in(query, prompt)
     back = read_back(query) if response is None else read_pair(prompt, response)
     return query if back is None else whole_chat(back.messages)
-
-
-def _response(query: str, prompt: str) -> str | None:
-    """What follows the prompt, or what is left of it; None if decoding has changed the prompt."""
-    query = query.lstrip("\ufffd")  # the rest of a character that was cut
-    tail, limit = prompt[-MIN_OVERLAP:], len(prompt)
-    while (start := query.rfind(tail, 0, limit)) >= 0:
-        end = start + len(tail)
-        if prompt.endswith(query[:end]):
-            return query[end:]
-        limit = end - 1
-    return None

@@ -7,8 +7,10 @@ The scheduler joins posts that share a prompt, so one post a sample costs no pro
 
 from __future__ import annotations
 
+from itertools import chain, repeat
 from typing import Any
 
+from cluster.data.templated_text import uncut
 from cluster.serving.http.dialects.endpoint import (
     Body,
     Endpoint,
@@ -20,10 +22,15 @@ from cluster.serving.http.dialects.endpoint import (
 
 
 def _parse(body: Body) -> Parsed:
-    query = body["query"]
+    query, prompts = body["query"], body.get("prompts")
     if isinstance(query, str):
-        return Parsed(texts([query], "query"), form="scalar")
-    return Parsed(texts(query, "query"))
+        return Parsed(map(_sample, texts([query], "query"), [prompts]), form="scalar")
+    given = chain(prompts if isinstance(prompts, list) else (), repeat(None))
+    return Parsed(map(_sample, texts(query, "query"), given))
+
+
+def _sample(query: Any, prompt: Any) -> Any:
+    return uncut(query, prompt) if isinstance(query, str) and isinstance(prompt, str) else query
 
 
 def _render(parsed: Parsed, rewarded: Rewarded) -> Any:
