@@ -184,7 +184,7 @@ class Server(Generator):
             known = str(answer.get("model") or self._served)
         except (LookupError, TypeError, AttributeError):
             raise ConfigError(f"{self._url} answers without a response: {answer!r:.300}") from None
-        if not known.startswith(self._served):
+        if known not in (self._served, f"{self._served}@main"):  # so says `transformers serve`
             raise ConfigError(
                 f"{self._url} generates with {known!r} in place of this stage's {self._served!r}; "
                 "give `generation.command`, which starts a server for each policy"

@@ -10,7 +10,6 @@ import httpx
 import psutil
 import pytest
 import torch
-from support import generating_server
 from support.dying import PATIENCE_S
 from support.judge_server import judge_server, said
 
@@ -26,19 +25,39 @@ def of(tmp_path, **settings):
     return generator(GenerationConfig(**settings), "cpu", torch.float32, tmp_path / "log", print)
 
 
-@pytest.mark.slow
-def test_a_server_of_the_run_s_own_serves_the_policy_and_ends(tmp_path, small_policy):
-    command = f"{sys.executable} -P '{generating_server.__file__}' {{model}} {{port}}"
+SERVER = """
+import json, os, sys
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+_, model, port = sys.argv
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.send_response(200)
+        self.end_headers()
+        choice = {"message": {"content": f"{model} {os.getpid()}"}, "finish_reason": "stop"}
+        self.wfile.write(json.dumps({"model": model, "choices": [choice]}).encode())
+
+    do_POST = do_GET
+
+HTTPServer(("127.0.0.1", int(port)), Handler).serve_forever()
+"""
+
+
+def test_a_server_of_the_run_s_own_serves_each_policy_and_ends(tmp_path):
+    (script := tmp_path / "server.py").write_text(SERVER)
+    command = f"'{sys.executable}' '{script}' {{model}} {{port}}"
     with of(tmp_path, command=command, concurrency=4) as source:
-        source.use(str(small_policy))
-        samples = source.sample(CHATS, Sampling(n=2, max_new_tokens=60), 0)
+        source.use("first")
+        samples = source.sample(CHATS, Sampling(n=2), 0)
         url = source._url
         source.model = "renamed"  # the same weights, and no other server
-        cut = source.sample(CHATS[:1], Sampling(n=1, max_new_tokens=1), 0)
-    assert [len(drawn) for drawn in samples] == [2, 2, 2]
-    assert all(sample.text for drawn in samples for sample in drawn if sample.finished)
-    assert any(sample.finished for drawn in samples for sample in drawn)
-    assert not cut[0][0].finished
+        assert source.sample(CHATS, Sampling(n=2), 0) == samples
+        source.use("second")
+        [[later]] = source.sample(CHATS[:1], Sampling(n=1), 0)
+    assert [[sample.text.split()[0] for sample in of] for of in samples] == [["first"] * 2] * 3
+    assert later.text.startswith("second")
     with pytest.raises(httpx.ConnectError):
         httpx.get(f"{url}/models")
 
@@ -74,6 +93,18 @@ def test_a_running_server_is_asked_again_and_must_have_the_policy(tmp_path, monk
         server.replies = [(503, "busy", {})]
         with pytest.raises(NotReady, match="busy"):
             source.sample(CHATS, sampling, 0)
+
+
+def test_a_model_whose_name_only_begins_alike_is_another(tmp_path):
+    with judge_server() as server:
+        source = of(tmp_path, url=server.url)
+        source.use("org/policy")
+        server.replies = [said("Yes.", finish_reason="stop") | {"model": "org/policy@main"}]
+        source.sample(CHATS, Sampling(n=1), 0)
+        for other in ("org/policy-v2", "org/policy/stage-001", "org/policy@old"):
+            server.replies = [said("Yes.", finish_reason="stop") | {"model": other}]
+            with pytest.raises(ConfigError, match=f"generates with '{other}'"):
+                source.sample(CHATS, Sampling(n=1), 0)
 
 
 def test_a_command_that_serves_nothing_is_refused_with_its_last_words(tmp_path):
@@ -124,7 +155,7 @@ def ended(path):
 
 def test_what_a_crashed_server_has_started_ends_too(tmp_path):
     worker = tmp_path / "worker"
-    command = f"sh -c 'sleep 300 & echo $! > \"{worker}\"; exit 7' {{model}} {{port}}"
+    command = f"sh -c 'sleep 3000 & echo $! > \"{worker}\"; exit 7' {{model}} {{port}}"
     source = of(tmp_path, command=command)
     source.use("policy")
     with pytest.raises(ConfigError, match="does not serve"):
@@ -132,26 +163,22 @@ def test_what_a_crashed_server_has_started_ends_too(tmp_path):
     assert ended(worker)
 
 
-@pytest.mark.slow
-def test_an_interrupted_run_ends_a_server_that_ignores_the_interrupt(tmp_path):
+@pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
+def test_an_interrupted_or_killed_run_ends_a_command_that_ignores_the_interrupt(tmp_path, how):
     script, pid = tmp_path / "run.py", tmp_path / "pid"
-    server = f"sh -c 'trap \"\" INT; echo $$ > {pid}.new; mv {pid}.new {pid}; sleep 300'"
+    command = f"trap '' INT; sleep 3000 & echo $! > '{pid}.new'; mv '{pid}.new' '{pid}'; wait"
     script.write_text(f"""
 import signal
 from pathlib import Path
-import torch
-from cluster.rlhf.config import GenerationConfig, Sampling
-from cluster.rlhf.generation import generator
+from cluster.rlhf.child_process import ChildProcess
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job's is ignored
-config = GenerationConfig(command={server + " {model} {port}"!r})
-with generator(config, "cpu", torch.float32, Path({str(tmp_path / "log")!r})) as source:
-    source.sample([], Sampling(), 0)
+list(ChildProcess(["sh", "-c", {command!r}], Path({str(tmp_path / "log")!r})).lines())
 """)
     run = subprocess.Popen([sys.executable, str(script)], start_new_session=True)
     while not pid.exists():
         assert run.poll() is None
         time.sleep(0.02)
-    os.killpg(run.pid, signal.SIGINT)  # as Ctrl-C does
+    os.killpg(run.pid, how)  # as Ctrl-C does
     run.wait()
     assert ended(pid)
