@@ -13,6 +13,7 @@ import json
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Protocol
@@ -66,6 +67,7 @@ class Loop:
     answered once after every stage, with the same seed. score: a `Scorer`; if the prompts have
     fields, it gets `fields`, a mapping for each conversation. made_from: what else the stages
     depend on, such as the reward model; a run never continues stages made from something else.
+    names_steps: `score` gets the stage as the `step` of the responses to learn from.
     """
 
     def __init__(
@@ -80,6 +82,7 @@ class Loop:
         made_from: Mapping[str, Any],
         generator: Generator,
         say: Say = lambda text: None,
+        names_steps: bool = False,
     ) -> None:
         if len(prompts) < config.prompts:
             raise ConfigError(
@@ -95,6 +98,7 @@ class Loop:
         self._score = score
         self._generator = generator
         self._say = say
+        self._names_steps = names_steps
         self._log = folder.parent / "training.log"
         data = [digest(prompts), digest(evaluation)]
         self._stages = Stages(folder, {**made_from, "data": data}, config)
@@ -170,7 +174,7 @@ class Loop:
         rows = _made_once(folder / "generated.jsonl", generated)
         samples = [[Sample(text, ended, ()) for text, ended in row["responses"]] for row in rows]
         scored = _made_once(
-            folder / "scored.jsonl", lambda: map(asdict, self._scored(chosen, samples))
+            folder / "scored.jsonl", lambda: map(asdict, self._scored(chosen, samples, number))
         )
         return [Sampled(**row) for row in scored]
 
@@ -196,16 +200,15 @@ class Loop:
         return replace(stage, evaluation=_mean(rewards), n_evaluated=len(rewards))
 
     def _scored(
-        self, prompts: Sequence[Prompt], samples: Sequence[Sequence[Sample]]
+        self, prompts: Sequence[Prompt], samples: Sequence[Sequence[Sample]], stage: int
     ) -> Iterator[Sampled]:
         """With the rewards of the finished responses."""
         asked = [
             [(prompt, sample.text) for sample in drawn if sample.finished]
             for prompt, drawn in zip(prompts, samples, strict=True)
         ]
-        for prompt, drawn, results in zip(
-            prompts, samples, call_groups(asked, self._scores), strict=True
-        ):
+        score = partial(self._scores, step=stage) if self._names_steps else self._scores
+        for prompt, drawn, results in zip(prompts, samples, call_groups(asked, score), strict=True):
             found = iter(results)
             scored = [next(found) if sample.finished else None for sample in drawn]
             yield Sampled(
@@ -216,7 +219,9 @@ class Loop:
                 [_records(one.components) if isinstance(one, Score) else {} for one in scored],
             )
 
-    def _scores(self, pairs: Sequence[tuple[Prompt, str]]) -> Sequence[Score | RewardError]:
+    def _scores(
+        self, pairs: Sequence[tuple[Prompt, str]], **more: Any
+    ) -> Sequence[Score | RewardError]:
         """One result per pair. Raises a temporary error."""
         found: list[Score | RewardError] = []
         progress = Progress(self._say, "scoring, response", len(pairs))
@@ -224,7 +229,8 @@ class Loop:
         for start in range(0, len(pairs), SCORED_AT_ONCE):
             some = pairs[start : start + SCORED_AT_ONCE]
             fields = {"fields": [prompt.row for prompt, _ in some]} if with_fields else {}
-            results = self._score([(prompt.messages, text) for prompt, text in some], **fields)
+            chats = [(prompt.messages, text) for prompt, text in some]
+            results = self._score(chats, **fields, **more)
             raise_retryable(results)
             found += results
             progress.reach(len(found))

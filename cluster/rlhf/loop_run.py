@@ -120,13 +120,9 @@ def _run(
         policy, curve = run.folder / name / f"stage-{main.stages:03}", run.folder / "curve.json"
         was_finished = policy.exists() and curve.exists()
         sources = [config.prompts, *([config.evaluation] if config.evaluation else [])]
-        if config.policy == GENERATED and not (run.folder / "start").exists():
-            say("making the tiny policy to start from, in about a minute")
-        start = begin(config, main, sources, run, score, plan)
+        start = begin(config, main, sources, run, score, plan, say)
         made_from = start.made_from
         score = unchanging(score, made_from["reward"], app, plan)
-        if trainer is not None:
-            made_from = made_from | {"trainer": {"lora": trainer.lora, "dtype": trainer.dtype}}
         training, evaluation = _apart(config, main.seed, *start.prompts)
         made = {
             loop: Loop(
@@ -140,6 +136,8 @@ def _run(
                 made_from,
                 source,
                 say,
+                # The control's steps would take the place of the run's in the service's health.
+                names_steps=app is not None and loop == name,
             )
             for loop, settings in loops.items()
         }
@@ -216,7 +214,7 @@ def draw(curves: Curves, path: Path) -> None:
     right.set(title=f"{_TITLES[main]}: responses drawn in each stage", xlabel="stage")
     for axes in (left, right):
         axes.grid(alpha=0.3)
-        axes.legend()
+        axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.15), ncols=4, fontsize="small")
         axes.xaxis.get_major_locator().set_params(integer=True)
     save_figure(figure, path)
 

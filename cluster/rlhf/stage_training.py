@@ -11,15 +11,18 @@ on, and `trained/`. Of that the process that started it makes `policy/` and, las
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar
 
 import torch
+import yaml
 
 from cluster.data.jsonl import to_json_line, whole_folder, write_json, write_rows
 from cluster.errors import ConfigError
@@ -73,6 +76,10 @@ class TrainingTask:
     reference: str | None = None
     trainer: TrainerConfig = IN_THIS_PROCESS
 
+    @property
+    def on_cpu(self) -> bool:
+        return self.device == "cpu" or not torch.cuda.is_available()
+
 
 def require_trl() -> None:
     """Raises ConfigError if it is not installed."""
@@ -83,11 +90,15 @@ def require_trl() -> None:
 def check_trainer(trainer: TrainerConfig) -> None:
     """Before anything is generated. Raises ConfigError."""
     require_trl()
-    if trainer.accelerate is not None and not Path(trainer.accelerate).is_file():
-        raise ConfigError(
-            f"trainer.accelerate: there is no file {trainer.accelerate}; `accelerate config` or "
-            "`reward-cluster config fsdp` makes one"
-        )
+    if trainer.accelerate is None:
+        return
+    path, remedy = Path(trainer.accelerate), "`accelerate config` or `reward-cluster config fsdp`"
+    if not path.is_file():
+        raise ConfigError(f"trainer.accelerate: there is no file {path}; {remedy} makes one")
+    with suppress(yaml.YAMLError, UnicodeError):
+        if isinstance(yaml.safe_load(path.read_text()), dict):
+            return
+    raise ConfigError(f"trainer.accelerate: {path} is no YAML of settings; {remedy} makes one")
 
 
 def save_trained(policy: Policy, losses: Sequence[float], folder: Path) -> None:
@@ -100,9 +111,9 @@ def save_trained(policy: Policy, losses: Sequence[float], folder: Path) -> None:
 def train_stage(
     job: Job, rows: Sequence[Mapping[str, Any]], trainer: TrainerConfig | None, **what: Any
 ) -> None:
-    """Train on `rows`, in this process if there is no `trainer`. what: further fields of the task.
+    """Train on `rows`, in this process if there is no `trainer` or it asks for one on the CPU.
 
-    Raises ConfigError if a process fails.
+    what: further fields of the task. Raises ConfigError if a process fails.
     """
     write_rows(job.folder / "rows.jsonl", rows)
     task = TrainingTask(
@@ -112,13 +123,32 @@ def train_stage(
         trainer=trainer or IN_THIS_PROCESS,
         **what,
     )
-    if trainer is None:
+    _drop_unfit_checkpoints(task.trainer, job)
+    shutil.rmtree(job.folder / TRAINED, ignore_errors=True)  # it may be of another kind
+    if trainer is None or (trainer.processes == 1 and not trainer.accelerate and task.on_cpu):
         train(task, job.say)
     else:
         _launch(task, job)
     # Not by the training's processes, which load every model in shards.
     losses = json.loads((job.folder / TRAINED / LOSSES).read_text())
     save_trained(_whole_policy(task), losses, job.folder)
+
+
+def _drop_unfit_checkpoints(trainer: TrainerConfig, job: Job) -> None:
+    """Those of a killed training whose weights, rows or shards were other ones."""
+    launch = yaml.safe_load(Path(trainer.accelerate).read_text()) if trainer.accelerate else {}
+    shards = {key: launch[key] for key in ("fsdp_config", "deepspeed_config") if launch.get(key)}
+    if "deepspeed_config" in shards:  # it writes a file for each
+        shards["processes"] = trainer.processes or launch.get("num_processes")
+    given = json.loads(to_json_line(asdict(trainer)))
+    now = {key: given[key] for key in ("lora", "dtype", "max_length")} | {"accelerate": shards}
+    record, checkpoints = job.folder / "trainer.json", job.folder / "checkpoints"
+    before = json.loads(record.read_text()) if record.exists() else now
+    other = ", ".join(key for key in now if before.get(key) != now[key])
+    if other and checkpoints.exists():
+        job.say(f"this stage's training begins again, since `trainer` has another {other}")
+        shutil.rmtree(checkpoints)
+    write_json(record, now)
 
 
 def _launch(task: TrainingTask, job: Job) -> None:
@@ -192,6 +222,8 @@ def train(task: TrainingTask, say: Say) -> None:
             processing_class=tokenizer.tokenizer,
             **more,
         )
+        if trainer.is_fsdp_enabled:  # or every GPU keeps whole gradients between micro-batches
+            trainer.accelerator.gradient_state.plugin_kwargs["sync_each_batch"] = True
         _tell_of_lost_rows(len(rows), trainer, say)
         trainer.remove_callback(PrinterCallback)
         trainer.add_callback(_observer(trainer, say))
@@ -237,8 +269,7 @@ def _settings(task: TrainingTask, known: Any, max_tokens: int) -> dict[str, Any]
 
     trainer, loss = task.trainer, task.sft or task.dpo
     assert loss is not None
-    cpu = task.device == "cpu" or not torch.cuda.is_available()
-    processes = PartialState(cpu=cpu).num_processes
+    processes = PartialState(cpu=task.on_cpu).num_processes
     micro = trainer.micro_batch or max(1, loss.batch // processes)
     accumulated, rest = divmod(loss.batch, processes * micro)
     if rest or not accumulated:
@@ -261,7 +292,7 @@ def _settings(task: TrainingTask, known: Any, max_tokens: int) -> dict[str, Any]
         "max_grad_norm": loss.max_grad_norm,
         "max_length": min(trainer.max_length or max_tokens, max_tokens),
         "seed": task.seed,
-        "use_cpu": cpu,
+        "use_cpu": task.on_cpu,
         "bf16": trainer.dtype == "bfloat16",
         recompute: trainer.gradient_checkpointing,
         "logging_steps": 1,

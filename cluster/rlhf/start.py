@@ -24,7 +24,7 @@ from cluster.rewards.plan import RewardPlan
 from cluster.rlhf.config import LoopConfig, PolicyRun, PpoConfig, SftConfig
 from cluster.rlhf.policy import Example, Policy, PolicyTokenizer, fine_tune
 from cluster.rlhf.rewards import plan_record, scored_by
-from cluster.rlhf.runs import Run
+from cluster.rlhf.runs import Run, Say
 from cluster.rlhf.toy_preferences import Split, generated_groups, of_each
 
 GENERATED = "generated"
@@ -66,10 +66,13 @@ def begin(
     run: Run,
     score: Scorer,
     plan: RewardPlan | None = None,
+    say: Say = lambda text: None,
 ) -> Start:
     """Make the policy if need be, and read the prompts of `sources`, the broken rows into
     `run.rejects`. plan: of a service with several rewards."""
     check(loop.transforms)
+    if config.policy == GENERATED and not (run.folder / "start").exists():
+        say("making the tiny policy to start from, in about a minute")
     model = starting_policy(config.policy, run.folder, loop.seed)
     longest = loop.sampling.max_new_tokens
     with run.rejects as rejects:

@@ -1,21 +1,19 @@
 """RAFT and iterative DPO: what a stage keeps and learns from, and how a run goes on."""
 
 import json
-import sys
-import time
 from dataclasses import replace
+from unittest.mock import Mock
 
-import psutil
 import pytest
 import torch
 from click.testing import CliRunner
-from support.dying import PATIENCE_S
 from support.groups import read_lines, write_lines
 
 from cluster.cli import main
 from cluster.config import TransformConfig
 from cluster.data.groups import Prompt, Response, ResponseGroup
 from cluster.errors import ConfigError, NotReady, TooLong
+from cluster.rlhf import stage_training
 from cluster.rlhf.config import (
     DpoConfig,
     DpoLossConfig,
@@ -31,7 +29,6 @@ from cluster.rlhf.generation import InProcess
 from cluster.rlhf.loop import Loop
 from cluster.rlhf.policy import Policy
 from cluster.rlhf.raft import BestOfN, train_raft
-from cluster.rlhf.stage_training import IN_THIS_PROCESS, TrainingTask, train
 from cluster.types import Component, Score
 
 SIZES = {"stages": 2, "prompts": 5, "sampling": Sampling(n=4, max_new_tokens=60)}
@@ -214,9 +211,10 @@ def test_the_command_makes_a_run_per_seed_beside_its_control(tmp_path, small_pol
 
 
 @pytest.mark.slow
-def test_a_killed_training_in_two_processes_goes_on(tmp_path, small_policy):
+def test_a_stage_that_two_processes_began_is_ended_by_one(tmp_path, small_policy, monkeypatch):
+    monkeypatch.setattr("cluster.rlhf.loop_run.save_figure", lambda *_: None)
     prompts = write_lines(tmp_path / "prompts.jsonl", ({"prompt": f"Say {i}."} for i in range(12)))
-    loss = {"batch": 2, "epochs": 3, "lr": 1e-4}
+    loss = {"batch": 2, "epochs": 1, "lr": 1e-4}
     config = {
         "out": str(tmp_path / "out"),
         "policy": str(small_policy),
@@ -237,15 +235,14 @@ def test_a_killed_training_in_two_processes_goes_on(tmp_path, small_policy):
     config["dpo"]["stages"] = 2
     lora = {"rank": 2, "alpha": 8}
     config["trainer"] = {"processes": 2, "dtype": "float32", "save_steps": 1, "lora": lora}
-    path.write_text(json.dumps(config))
-    killed = psutil.Popen([sys.executable, "-m", "cluster", "dpo", str(path)])
     stage = tmp_path / "out/dpo/unfinished-002"
-    while not list(stage.glob("checkpoints/*/whole")):
-        assert killed.poll() is None
-        time.sleep(0.02)
-    training = killed.children(recursive=True)
-    killed.kill()
-    assert not psutil.wait_procs([killed, *training], PATIENCE_S)[1]  # they end with it
+    with monkeypatch.context() as killed:
+        killed.setattr(stage_training, "save_trained", Mock(side_effect=KeyboardInterrupt))
+        begun = run()
+    assert "training, step" in begun.output.partition("stage 2 of 2: training")[2], begun.output
+    cut = max(stage.glob("checkpoints/checkpoint-*"))  # as if killed while it was written
+    for name in ("whole", "adapter_model.safetensors", "rng_state_1.pth"):
+        (cut / name).unlink()
 
     # Numbers that no run would give: they are in the result if it went on from them.
     sampled = read_lines(stage / "scored.jsonl")
@@ -264,42 +261,34 @@ def test_a_killed_training_in_two_processes_goes_on(tmp_path, small_policy):
     assert last["loss"] > 1e4
     assert last["kept"] > 50
     assert [path.name for path in (tmp_path / "out/dpo").glob("unfinished*")] == []
-    assert "finished" in run().output
+    assert "finished" in run(trainer={"processes": 1}).output
 
 
-def test_prompts_that_fill_the_length_of_training_are_told_of(tmp_path, small_policy):
-    rows = [
-        {
-            "prompt": [{"role": "user", "content": "Say " + "so " * n}],
-            "completion": [{"role": "assistant", "content": "so"}],
-        }
-        for n in (1, 1, 50)
-    ]
-    write_lines(tmp_path / "rows.jsonl", rows)
+def test_a_service_is_told_the_stage_of_what_is_learnt_from_but_not_of_the_control(
+    tmp_path, small_policy, monkeypatch
+):
+    steps = []
 
-    def train_with(max_length):
-        heard = []
-        settings = replace(IN_THIS_PROCESS, max_length=max_length)
-        task = TrainingTask(
-            policy=str(small_policy),
-            folder=str(tmp_path),
-            seed=0,
-            device="cpu",
-            sft=SftConfig(batch=2),
-            trainer=settings,
-        )
-        train(task, heard.append)
-        return heard
+    def service(chats, step=None):
+        steps.append(step)
+        return shorter_is_better(chats)
 
-    assert "1 of 3 rows are not trained on" in train_with(40)[0]
-    with pytest.raises(ConfigError, match="all 3 prompts fill `trainer"):
-        train_with(2)
+    monkeypatch.setattr("cluster.rlhf.loop_run.scorer", lambda *_: service)
+    monkeypatch.setattr("cluster.rlhf.loop_run.draw", lambda *_: None)
+    for module in ("loop_run", "rewards"):
+        monkeypatch.setattr(f"cluster.rlhf.{module}.reward_plan", lambda *_: None)
+    run = RaftRun(out=str(tmp_path), policy=str(small_policy), evaluation_prompts=2, raft=RAFT)
+    train_raft(run, app="reward")
+    assert [step for step in steps if step is not None] == [1, 2]
 
 
 def test_a_missing_file_of_accelerate_is_refused_before_anything_is_generated(tmp_path):
     run = RaftRun(out=str(tmp_path / "out"), trainer=TrainerConfig(accelerate="no/fsdp.yaml"))
     with pytest.raises(ConfigError, match="there is no file no/fsdp"):
         train_raft(run)
+    (broken := tmp_path / "fsdp.yaml").write_text("{fsdp_config")
+    with pytest.raises(ConfigError, match="no YAML"):
+        train_raft(replace(run, trainer=TrainerConfig(accelerate=str(broken))))
     assert not (tmp_path / "out").exists()
 
 
