@@ -95,7 +95,8 @@ def policy_command(
 @policy_command(
     PpoRun,
     short={"ppo.steps": "--steps", "ppo.futures": "--futures/--blocking"},
-    what="Train a policy by PPO, GRPO or RLOO on Ray, with rewards from the actor client.",
+    what="Train a policy by PPO, GRPO or RLOO on Ray: the small complete example of rewards as "
+    "futures.",
     how="Each chunk of responses is scored while the next one is generated.",
 )
 def ppo(settings: PpoRun, say: Say, **options: Any) -> Sequence[PolicyReport]:

@@ -138,7 +138,8 @@ class TrainerConfig:
     __pydantic_config__: ClassVar[Any] = STRICT
 
     processes: Count | None = None
-    """Number of processes; null is that of the `accelerate` file, or else one per GPU."""
+    """Number of processes; null is that of the `accelerate` file, or else one per GPU. A single
+    one on the CPU is the run's own."""
     accelerate: str | None = None
     """File of `accelerate config`, for FSDP, DeepSpeed or several machines."""
     dtype: Literal["bfloat16", "float32"] = "bfloat16"
@@ -331,6 +332,8 @@ class PpoConfig:
     transforms: tuple[TransformConfig, ...] = ()
     """Applied to raw rewards in this order, before `reward_clip_range`; group transforms work on
     the responses to one prompt. The log keeps the raw `reward` beside `transformed_reward`."""
+    random: bool = False
+    """The random control: each step's rewards are shuffled among its responses."""
     advantage_estimator: AdvantageEstimator = "gae"
     """`gae` with a critic; `grpo` (group mean and deviation, KL in the loss, arXiv 2402.03300);
     `rloo` (the mean of the others, arXiv 2402.14740). The last two need `sampling.n` of 2 or more,
@@ -367,6 +370,8 @@ class PpoRun(PolicyRun):
     out: str = "out/ppo"
     """Folder for the policy and the run's record."""
     ppo: PpoConfig = field(default_factory=PpoConfig)
+    control: bool = False
+    """Also run the random control, from the same policy, in the folder `control`."""
 
 
 # Bradley-Terry training configuration; the defaults are the model card's.

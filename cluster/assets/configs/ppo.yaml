@@ -3,6 +3,7 @@
 out: out/ppo
 policy: generated          # or a causal language model with a chat template: a folder, a hub id
 prompts: generated         # or a .jsonl file of rows with `prompt`
+control: false             # true: the same run with shuffled rewards too, for comparison
 ppo:
   steps: 40
   prompts: 64              # a step

@@ -186,7 +186,8 @@ class Collector:
         """conversations: the reference to those of `prompts`."""
         rows = [prompt.row for prompt in prompts for _ in range(self._config.sampling.n)]
         fields = {"fields": rows} if any(rows) else {}
-        return self._client.score.remote(conversations, step=step, **fields)
+        named = None if self._config.random else step  # the service's health is of the run itself
+        return self._client.score.remote(conversations, step=named, **fields)
 
     def _awaited(self, scores: Sequence[Any]) -> list[list[Score | RewardError]]:
         """The results; while waiting for them, says so every `SAY_EVERY_S` seconds."""

@@ -1,4 +1,4 @@
-"""PPO run: generate, score, learn, repeat; resumes from checkpoints.
+"""PPO run, the small complete example of rewards as futures: generate, score, learn, repeat.
 
 Invariant: everything in the output folder is written atomically; a killed run resumes from its last
 checkpoint when its command is given again, and learns from the same rollouts as an uninterrupted
@@ -14,7 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -50,7 +50,7 @@ from cluster.rlhf.runs import (
     open_run,
     save_figure,
 )
-from cluster.rlhf.start import PolicyReport, begin, by_seed, check_prompts
+from cluster.rlhf.start import PolicyReport, begin, by_seed, check_prompts, starting_policy
 from cluster.serving.client.connect import connect
 from cluster.serving.deployment.local_cluster import local_service
 from cluster.serving.ray_session import join_service
@@ -103,11 +103,12 @@ def waiting_share(rows: Sequence[StepRow]) -> float:
     return sum(row.waiting_s for row in rows) / sum(row.step_s for row in rows)
 
 
-def draw(runs: Mapping[str, Sequence[StepRow]], path: Path) -> None:
-    """Reward, KL and unfinished responses by step: one line per run, and their mean if there are
-    several."""
+def draw(runs: Mapping[str, Sequence[Path]], path: Path) -> None:
+    """Reward, KL and unfinished responses by step. runs: their folders by label; each is a thin
+    line, and their mean a thick one."""
     from matplotlib.figure import Figure
 
+    logs = {label: [read_rows(run / "log.jsonl") for run in of] for label, of in runs.items()}
     figure = Figure(figsize=(12, 3.8), layout="constrained")
     titles = {
         "reward": "mean raw reward",
@@ -115,16 +116,22 @@ def draw(runs: Mapping[str, Sequence[StepRow]], path: Path) -> None:
         "unfinished": "responses cut off, %",
     }
     for axes, (name, title) in zip(figure.subplots(1, 3), titles.items(), strict=True):
-        curves = {label: [_value(row, name) for row in rows] for label, rows in runs.items()}
-        for label, curve in curves.items():
-            axes.plot(range(1, len(curve) + 1), curve, lw=1, alpha=0.7, label=label)
-        if len(curves) > 1:
-            mean = [sum(column) / len(column) for column in zip(*curves.values(), strict=False)]
-            axes.plot(range(1, len(mean) + 1), mean, color="black", lw=2, label="mean")
-            axes.legend()
+        for label, of_label in logs.items():
+            curves = [[_value(row, name) for row in rows] for rows in of_label]
+            mean = [sum(column) / len(column) for column in zip(*curves, strict=False)]
+            [line] = axes.plot(range(1, len(mean) + 1), mean, lw=2, label=label)
+            for curve in curves:
+                axes.plot(range(1, len(curve) + 1), curve, lw=0.8, alpha=0.5, c=line.get_color())
+        axes.legend()
+        axes.xaxis.get_major_locator().set_params(integer=True)
         axes.set(title=title, xlabel="step")
         axes.grid(alpha=0.3)
     save_figure(figure, path)
+
+
+def _label(config: PpoConfig) -> str:
+    name = "PPO" if config.advantage_estimator == "gae" else config.advantage_estimator.upper()
+    return "random control" if config.random else name
 
 
 def _value(row: StepRow, name: str) -> float:
@@ -183,7 +190,7 @@ def run_ppo(
         return found
 
     with open_run(config.out, config.report_to, strict) as run:
-        start = begin(config, ppo, [config.prompts], run, probe, plan)
+        start = begin(config, ppo, [config.prompts], run, probe, plan, say)
         [prompts] = start.prompts
         if len(prompts) < ppo.prompts:
             raise ConfigError(
@@ -202,7 +209,7 @@ def run_ppo(
             done = loop.resume()
             with run.log(asdict(config), done) as log:
                 loop.go(done, Collector(ppo, start.model, client, say), log, on_step)
-            draw({"": read_rows(log.path)}, run.folder / "ppo.png")
+            draw({_label(ppo): [run.folder]}, run.folder / "ppo.png")
             shutil.rmtree(made, ignore_errors=True)
             with whole_folder(made) as temp:
                 learner.policy.save(temp)
@@ -254,6 +261,8 @@ class _Loop:
         groups = [index // config.sampling.n for index, _ in scored]
         rewards = [score.reward for _, score in scored]
         transformed = apply_by_group(rewards, groups, config.transforms).tolist()
+        if config.random:
+            Random(f"{seed} control").shuffle(transformed)
         shuffle = Random(f"{seed} update").getrandbits(63)
         rollouts = [seen.rollouts[index] for index, _ in scored]
         update = self.learner.update(rollouts, transformed, groups, shuffle)
@@ -331,6 +340,8 @@ def train_ppo(
     check_prompts(config.prompts, config.ppo.prompts)
     check_fields(config.fields, app)
     reports = []
+    runs: dict[str, list[Path]] = {}
+    say("starting Ray and the reward service" if app is None else f"asking the service {app!r}")
     with _client(config, app) as client:
         plan = None if app is None else reward_plan(app, config.ppo.patience_s)
 
@@ -340,12 +351,19 @@ def train_ppo(
                 check_plan(plan, app, config.ppo.patience_s)
             on_step(row)
 
+        def run(one: PpoRun) -> PpoReport:
+            say(f"{_label(one.ppo)} with seed {one.ppo.seed}, in {one.out}")
+            runs.setdefault(_label(one.ppo), []).append(Path(one.out))
+            return run_ppo(one, client, of_this_plan, strict, say, plan)
+
         for one in by_seed(config, "ppo", seeds):
-            reports.append(run_ppo(one, client, of_this_plan, strict, say, plan))
+            reports.append(run(one))
+            if one.control:
+                start = starting_policy(one.policy, Path(one.out), one.ppo.seed)
+                blind = replace(one.ppo, random=True)
+                run(replace(one, out=f"{one.out}/control", policy=start, ppo=blind))
             on_run(reports[-1])
-    if len(reports) > 1:
-        logs = [read_rows(report.folder / "log.jsonl") for report in reports]
-        runs = {f"seed {seed}": log for seed, log in zip(seeds, logs, strict=True)}
+    if len(reports) > 1 or config.control:
         draw(runs, Path(config.out) / "ppo.png")
     return reports
 

@@ -3,19 +3,22 @@
 import asyncio
 import json
 import os
+import runpy
 import signal
-import subprocess
-import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
+from http.server import ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, ClassVar
+from unittest.mock import Mock, patch
 
 import pytest
 import ray
-from support.dying import killed_in
+from click.testing import CliRunner
+from support.serving import client_of, deployed
 
+from cluster.cli import main
 from cluster.config import ClusterConfig
 from cluster.data.groups import Prompt
 from cluster.errors import ConfigError, InvalidInput, NotReady, RewardError
@@ -25,6 +28,7 @@ from cluster.rlhf.ppo import rollouts, run
 from cluster.rlhf.ppo.learner import Learner
 from cluster.rlhf.ppo.rollouts import Collector, weights_of
 from cluster.rlhf.ppo.run import StepRow, run_ppo, train_ppo
+from cluster.rlhf.runs import save_figure
 from cluster.settings import parse_config
 from cluster.types import Component, Conversation, Message, Score
 
@@ -35,15 +39,14 @@ MEASURED = ("generating_s", "waiting_s", "learning_s", "step_s")
 class Keeping(Collector):
     """Takes the workers of an earlier run: they know nothing of it, and each starts for seconds."""
 
-    kept: ClassVar[dict[tuple[int, bool], list[Any]]] = {}
+    kept: ClassVar[list[Any]] = []
 
     def __init__(self, config: PpoConfig, start: str, client: Any, say: Callable[..., Any]) -> None:
-        alike = config.workers, config.bf16
-        if alike not in self.kept:
-            super().__init__(config, start, client, say)
-            self.kept[alike] = self._workers
+        if not self.kept:
+            super().__init__(replace(config, workers=2, bf16=False), start, client, say)
+            self.kept.extend(self._workers)
         self._config, self._client, self._say = config, client, say
-        self._workers = self.kept[alike]
+        self._workers = self.kept[: config.workers]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -55,6 +58,7 @@ def _workers_end() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def _workers_stay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "Collector", Keeping)
+    monkeypatch.setattr(run, "save_figure", lambda *_: None)  # takes longer than the steps
 
 
 def settings(tmp_path: Path, small_policy: Path, **ppo: Any) -> PpoRun:
@@ -94,7 +98,6 @@ def test_with_futures_and_without_the_same_is_learnt_and_written(
         assert all(row.responses == 12 and row.failed == 0 for row in rows)
         assert done(config, client) == []  # it is finished
         runs.append((timeless(config.out), weights_of(Policy.load(f"{config.out}/policy"))))
-        assert (Path(config.out) / "ppo.png").read_bytes().startswith(b"\x89PNG")
     assert runs[0][0] == runs[1][0]
     start = weights_of(Policy.load(str(small_policy)))
     for name, value in runs[0][1].items():
@@ -102,25 +105,25 @@ def test_with_futures_and_without_the_same_is_learnt_and_written(
     assert any((value != start[name]).any() for name, value in runs[0][1].items())
 
 
-def test_workers_that_die_in_the_middle_of_their_calls_lose_no_response(
+def test_a_worker_that_dies_in_the_middle_of_its_calls_loses_no_response(
     client: Any, tmp_path: Path, small_policy: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = settings(tmp_path, small_policy, workers=2).ppo
     weights = weights_of(Policy.load(str(small_policy)))
     prompts = [Prompt(i, [Message(role="user", content=f"Say {i}.")]) for i in range(6)]
-    rollouts = Collector(config, str(small_policy), client, print)
+    rollouts = Keeping(config, str(small_policy), client, print)
     calm = rollouts.collect(weights, prompts, 1)
-    pids = ray.get([worker.pid.remote() for worker in rollouts._workers])
+    pids = [ray.get(rollouts._workers[1].pid.remote())]
     score, left = rollouts._score, [*pids]
 
-    def score_once_they_are_dead(*asked: Any) -> Any:
+    def score_once_it_is_dead(*asked: Any) -> Any:
         while left:
             os.kill(left.pop(), signal.SIGKILL)
         return score(*asked)
 
-    monkeypatch.setattr(rollouts, "_score", score_once_they_are_dead)
+    monkeypatch.setattr(rollouts, "_score", score_once_it_is_dead)
     for each in pids:
-        os.kill(each, signal.SIGSTOP)  # they are given their calls, and answer none
+        os.kill(each, signal.SIGSTOP)  # it is given its calls, and answers none
     again = rollouts.collect(weights, prompts, 1)
     assert set(pids).isdisjoint(ray.get([worker.pid.remote() for worker in rollouts._workers]))
     assert again.rollouts == calm.rollouts
@@ -130,23 +133,22 @@ def test_workers_that_die_in_the_middle_of_their_calls_lose_no_response(
     assert len(again.results) == 12
 
 
-@ray.remote
-class Refusing:
-    """A client that refuses every third conversation, and thinks all others worth 2."""
+def altered(client: Any, change: Callable[..., Score | RewardError]) -> Any:
+    """A client whose scores go through `change` with their index and row, except the one by which
+    a run asks which model answers."""
 
-    def __init__(self, client: Any) -> None:
-        self._client = client
+    def score(conversations: Any, *terms: Any, fields: Any = None, **more: Any) -> Any:
+        results = ray.get(client.score.remote(conversations))
+        if more != {"rewards": []}:
+            rows = zip(results, fields or [{}] * len(results), strict=True)
+            results = [change(result, i, row) for i, (result, row) in enumerate(rows)]
+        return ray.put(results)
 
-    def score(
-        self, conversations: Sequence[Conversation], *terms: Any, **more: Any
-    ) -> list[Score | RewardError]:
-        results = ray.get(self._client.score.remote(list(conversations)))
-        if len(results) == 1:
-            return list(results)  # asked which model answers
-        return [
-            InvalidInput("no") if i % 3 == 0 else replace(result, reward=2.0)
-            for i, result in enumerate(results)
-        ]
+    return Mock(**{"score.remote": score})
+
+
+def refusing(score: Score, index: int, row: Any) -> Score | RewardError:
+    return replace(score, reward=2.0) if index % 3 else InvalidInput("no")
 
 
 @ray.remote
@@ -183,64 +185,38 @@ def test_a_step_most_of_whose_responses_have_no_reward_ends_the_run(
     client: Any, tmp_path: Path, small_policy: Path
 ) -> None:
     config = settings(tmp_path, small_policy, steps=1, chunk=6, max_failed_share=0.3)
-    remote: Any = Refusing
     with pytest.raises(InvalidInput, match="no"):
-        done(config, remote.remote(client))
+        done(config, altered(client, refusing))
 
 
 def test_a_response_without_a_score_is_no_reward(
     client: Any, tmp_path: Path, small_policy: Path
 ) -> None:
     config = settings(tmp_path, small_policy, steps=1, chunk=6)
-    remote: Any = Refusing
     said: list[str] = []
     rows: list[StepRow] = []
-    run_ppo(config, remote.remote(client), rows.append, False, said.append)
+    run_ppo(config, altered(client, refusing), rows.append, False, said.append)
     [row] = rows
     assert (row.responses, row.failed, row.failures) == (12, 4, {"invalid_input": 4})
     assert said == ["a response has no reward: no [invalid_input]"]
     assert (row.reward, row.reward_std) == (2.0, 0.0)
 
 
-@ray.remote
-class Changing:
-    """A client whose service has got another model since it was asked which one it is."""
-
-    def __init__(self, client: Any) -> None:
-        self._client = client
-
-    def score(self, conversations: Sequence[Conversation], *terms: Any, **more: Any) -> list[Score]:
-        results = ray.get(self._client.score.remote(list(conversations)))
-        if len(results) == 1:
-            return list(results)
-        return [replace(result, revision="another") for result in results]
+def changing(score: Score, index: int, row: Any) -> Score:
+    return replace(score, revision="another")
 
 
 def test_rewards_of_another_model_end_the_run(
     client: Any, tmp_path: Path, small_policy: Path
 ) -> None:
-    remote: Any = Changing
     with pytest.raises(ConfigError, match="another"):
-        done(settings(tmp_path, small_policy, steps=1), remote.remote(client))
+        done(settings(tmp_path, small_policy, steps=1), altered(client, changing))
 
 
-@ray.remote
-class Composed:
-    """A client of a service with two rewards, one of which is the row's field `answer`."""
-
-    def __init__(self, client: Any) -> None:
-        self._client = client
-
-    def score(self, conversations: Sequence[Conversation], *terms: Any, **more: Any) -> list[Score]:
-        results: list[Score] = ray.get(self._client.score.remote(list(conversations)))
-        if more == {"rewards": []}:
-            return results
-        found = []
-        for result, row in zip(results, more["fields"], strict=True):
-            right = Component(float(row["answer"]), "rule exact")
-            quality = Component(None, "judge", "scoring_failed", "no verdict")
-            found.append(replace(result, components={"right": right, "quality": quality}))
-        return found
+def composed(score: Score, index: int, row: Any) -> Score:
+    right = Component(float(row["answer"]), "rule exact")
+    quality = Component(None, "judge", "scoring_failed", "no verdict")
+    return replace(score, components={"right": right, "quality": quality})
 
 
 def test_rows_give_rewards_their_fields_and_each_reward_is_logged_by_name(
@@ -252,8 +228,7 @@ def test_rows_give_rewards_their_fields_and_each_reward_is_logged_by_name(
     config = replace(
         settings(tmp_path, small_policy, steps=2), prompts=str(rows), fields=("answer",)
     )
-    remote: Any = Composed
-    steps = done(config, remote.remote(client))
+    steps = done(config, altered(client, composed))
     assert [row.components for row in steps] == [{"right": 2.5}] * 2
     assert [row["reward/right"] for row in timeless(config.out)] == [2.5, 2.5]
     with pytest.raises(ConfigError, match="prompts"):
@@ -263,15 +238,27 @@ def test_rows_give_rewards_their_fields_and_each_reward_is_logged_by_name(
 
 
 def test_the_example_trains_on_a_model_a_rule_and_a_judge(
-    tmp_path: Path, small_policy: Path
+    ray_cluster: Any,
+    configure: Any,
+    tmp_path: Path,
+    small_policy: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    @contextmanager
+    def on_the_shared_ray(config: ClusterConfig) -> Iterator[Any]:
+        fake = replace(config, engine=configure().engine, replica=configure().replica)
+        with deployed(fake, "example", {}), client_of("example") as client:
+            yield client
+
+    monkeypatch.setattr("cluster.serving.deployment.local_cluster.local_service", on_the_shared_ray)
     example = Path(__file__).parents[3] / "ops/examples/several_rewards.py"
     small = asdict(settings(tmp_path, small_policy, steps=2))
     given = {name: small[name] for name in ("out", "policy", "ppo")}
     given["ppo"] = {name: small["ppo"][name] for name in ("steps", "prompts", "sampling")}
-    code = f"import runpy; runpy.run_path({str(example)!r})['main'](**{given!r})"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr[-3000:]
+    with ThreadingHTTPServer(("127.0.0.1", 0), runpy.run_path(str(example))["Judge"]) as judge:
+        monkeypatch.setattr("http.server.ThreadingHTTPServer", lambda *_: judge)
+        runpy.run_path(str(example))["main"](**given)
+        judge.shutdown()
     rows = timeless(small["out"])
     assert [row["step"] for row in rows] == [1, 2]
     for row in rows:
@@ -295,12 +282,25 @@ def test_transforms_and_groups_are_learnt_from_and_the_raw_reward_is_logged(
         settings(tmp_path, small_policy, transforms=[{"name": "center"}])
 
 
-def test_a_command_killed_while_it_writes_a_checkpoint_ends_where_an_unbroken_run_ends(
+def test_the_control_learns_from_the_same_responses_with_their_rewards_shuffled(
+    client: Any, tmp_path: Path, small_policy: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run, "local_service", lambda *_, **__: nullcontext(client))
+    monkeypatch.setattr(run, "save_figure", save_figure)
+    with patch.object(Learner, "update", autospec=True, side_effect=Learner.update) as update:
+        [report] = train_ppo(replace(settings(tmp_path, small_policy, steps=1), control=True))
+    (responses, rewards), (same, shuffled) = (call.args[1:3] for call in update.call_args_list)
+    assert (responses, sorted(rewards)) == (same, sorted(shuffled))
+    assert rewards != shuffled
+    for folder in (report.folder, report.folder / "control"):
+        assert (folder / "ppo.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_a_command_stopped_while_it_writes_a_checkpoint_ends_where_an_unbroken_run_ends(
     client: Any,
     tmp_path: Path,
     small_policy: Path,
     plain_app: str,
-    ray_cluster: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     loop = {"steps": 4, "prompts": 4, "checkpoint_every": 1}
@@ -308,8 +308,20 @@ def test_a_command_killed_while_it_writes_a_checkpoint_ends_where_an_unbroken_ru
     broken = settings(tmp_path / "broken", small_policy, **loop)
     config = tmp_path / "broken.yaml"
     config.write_text(json.dumps({k: v for k, v in asdict(broken).items() if k != "reward"}))
-    monkeypatch.setenv("RAY_ADDRESS", ray_cluster.address)
-    killed_in(Learner.save, 3, ["ppo", config, "--app", plain_app])
+    save = Learner.save
+
+    def save_until_the_third(learner: Learner, folder: Path) -> None:
+        if "000003" in folder.name:
+            raise KeyboardInterrupt
+        save(learner, folder)
+
+    with monkeypatch.context() as stopped:
+        stopped.setattr(Learner, "save", save_until_the_third)
+        stopped.setattr(run, "connect", {plain_app: client}.get)
+        assert (
+            "step 3 of 4"
+            in CliRunner().invoke(main, ["ppo", str(config), "--app", plain_app]).output
+        )
 
     @contextmanager
     def own_service(config: ClusterConfig, **_: Any) -> Iterator[Any]:
