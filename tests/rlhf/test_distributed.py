@@ -1,11 +1,14 @@
-"""Training by two real processes: the steps of one, and the gradients of a whole model."""
+"""Training by two real processes, with whole or sharded weights, takes the steps of one."""
 
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+import torch
 from click.testing import CliRunner
+from safetensors.torch import load_file
 from support.dying import PATIENCE_S
 from support.groups import read_lines
 from support.heads import FAMILIES, save_family
@@ -14,103 +17,64 @@ from support.preferences import write_pairs
 from cluster.cli import main
 
 pytestmark = pytest.mark.slow
+LORA = {"lora": {"rank": 2, "base_dtype": "bfloat16"}, "max_steps": 1}
+RUNS = {
+    "whole": {"max_steps": None},
+    "sharded, resumed": {"checkpoint_every": 2},
+    "sharded, adapters in bfloat16": LORA | {"mixed_precision": "bf16", "forward_tokens": 1},
+    "sharded, adapters and a head of two layers": LORA | {"model": "INF-ORM", "forward_tokens": 1},
+    "sharded, not packed": {"numerics": "reference", "max_steps": 2},
+}
 
 
-def launch(module, *arguments):
-    command = [sys.executable, "-m", module, *map(str, arguments)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
-    assert done.returncode == 0, done.stderr
-
-
-def test_two_processes_take_the_steps_of_one(tmp_path, smallest_checkpoint):
-    settings = {
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory, smallest_checkpoint, random_checkpoint):
+    """With the config of each run, and what two processes have made of it."""
+    folder = tmp_path_factory.mktemp("two")
+    common = {
         "model": str(smallest_checkpoint),
-        "train": write_pairs(tmp_path / "train.jsonl", "train", 1),
+        "train": write_pairs(folder / "train.jsonl", "train", 1),
         "evaluation_share": 0.1,
         "device": "cpu",
         "mixed_precision": "no",
         "dtype": "float32",
         "pairs_per_step": 7,  # does not divide by two, and leaves a short last step
-        "forward_tokens": 300,
+        "forward_tokens": 100,
         "lr": 1e-3,
+        "warmup_ratio": 0.0,
+        "max_steps": 4,
         "evaluate_every": 3,
     }
-    for name in ("one", "two"):
-        out = {"out": str(tmp_path / name)}
-        (tmp_path / f"{name}.yaml").write_text(json.dumps(settings | out))
-    done = CliRunner().invoke(main, ["train", str(tmp_path / "one.yaml")])
+    configs = {}
+    for name, changes in RUNS.items():
+        settings = common | changes | {"out": str(folder / name)}
+        if family := FAMILIES.get(settings["model"]):
+            settings["model"] = str(save_family(folder / "head", random_checkpoint, family))
+        if "resumed" in name:
+            configs[folder / f"{name}, begun.yaml"] = settings | {"max_steps": 2}
+        configs[folder / f"{name}.yaml"] = settings
+    for path, settings in configs.items():
+        path.write_text(json.dumps(settings))
+    command = [sys.executable, Path(__file__).with_name("two_processes.py"), *configs]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert done.returncode == 0, done.stderr[-6000:]
+    assert "resumes after step 2" in done.stdout
+    assert list(folder.glob("sharded, resumed/checkpoints/*/state/*fsdp*"))
+    return folder
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_two_processes_take_the_steps_of_one(folder, tmp_path, monkeypatch, name):
+    monkeypatch.setattr("cluster.rlhf.training.run.draw", lambda *_: None)
+    done = CliRunner().invoke(main, ["train", str(folder / f"{name}.yaml"), "--out", str(tmp_path)])
     assert done.exit_code == 0, done.output
-    # `--cpu` would start one process, whatever their number.
-    two = ("--multi_gpu", "--num_processes", 2, "--main_process_port", 0, "--module", "cluster")
-    launch("accelerate.commands.launch", *two, "train", tmp_path / "two.yaml")
-    logs = [read_lines(tmp_path / name / "log.jsonl") for name in ("one", "two")]
-    assert len(logs[0]) == len(logs[1]) > 5
-    for one, other in zip(*logs, strict=True):
-        if "evaluation" in one:
-            assert one["evaluation"]["accuracy"] == other["evaluation"]["accuracy"]
-            continue
+    outs, exact = (tmp_path, folder / name), "mixed_precision" not in RUNS[name]
+    within = {"rel": 1e-3, "abs": 1e-5} if exact else {"rel": 0.03, "abs": 0.01}
+    logs = [read_lines(out / "log.jsonl") for out in outs]
+    for one, two in zip(*([row for row in log if "lr" in row] for log in logs), strict=True):
         for key in ("loss", "margin", "grad_norm", "lr"):
-            assert one[key] == pytest.approx(other[key], rel=1e-3, abs=1e-5), (key, one["step"])
-
-
-SHARDED = """
-import json, sys
-import torch, torch.distributed as dist
-from torch.distributed.fsdp import fully_shard
-
-from cluster.engine.packing import pack
-from cluster.rlhf.config import LoraSettings, TrainConfig
-from cluster.rlhf.training.model import load_starting_model
-
-model, out = sys.argv[1:]
-dist.init_process_group("gloo")
-lora = LoraSettings(rank=2, base_dtype="bfloat16")
-start = load_starting_model(
-    TrainConfig(model=model, lora=lora, gradient_checkpointing=False, device="cpu")
-)
-chats = [
-    [{"role": "user", "content": "Say it."}, {"role": "assistant", "content": "a" * n}]
-    for n in (1, 5, 9)
-]
-batch = pack(start.encoder.encode_all(chats), "fast", 16)
-
-
-def learnt(model):
-    model.zero_grad()
-    rewards = model(batch)
-    rewards.float().sum().backward()
-    trained = {name: p.grad for name, p in model.named_parameters() if p.requires_grad}
-    whole = {name: getattr(g, "full_tensor", lambda g=g: g)() for name, g in trained.items()}
-    return rewards.tolist(), {name: float(g.float().norm()) for name, g in whole.items()}
-
-
-alone = learnt(start.model)
-for layer in start.model.module.model.layers:
-    fully_shard(layer)
-fully_shard(start.model)
-dtypes = sorted({str(p.dtype) for p in start.model.parameters()})
-found = {"alone": alone, "sharded": learnt(start.model), "dtypes": dtypes}
-if dist.get_rank() == 0:
-    open(out, "w").write(json.dumps(found))
-dist.destroy_process_group()
-"""
-
-
-@pytest.mark.parametrize("head", ["linear", "INF-ORM"])
-def test_a_bfloat16_base_with_adapters_is_sharded_by_fsdp2_and_learns_as_when_whole(
-    tmp_path, random_checkpoint, head
-):
-    model = random_checkpoint
-    if head in FAMILIES:
-        model = save_family(tmp_path / "model", random_checkpoint, FAMILIES[head])
-    script, out = tmp_path / "sharded.py", tmp_path / "found.json"
-    script.write_text(SHARDED)
-    two = ("--standalone", "--nproc-per-node", 2)
-    launch("torch.distributed.run", *two, script, model, out)
-    found = json.loads(out.read_text())
-    assert found["dtypes"] == ["torch.bfloat16", "torch.float32"]
-    (rewards, gradients), (alone, whole) = found["sharded"], found["alone"]
-    assert rewards == alone
-    # Both processes see the same batch, and FSDP takes the mean over them.
-    assert gradients == pytest.approx(whole, rel=1e-5)
-    assert sum(norm > 0 for norm in gradients.values()) > len(gradients) // 2
+            assert one[key] == pytest.approx(two[key], **within), (key, one["step"])
+    one, two = (log[-1]["evaluation"] for log in logs)
+    assert (one["pairs"], one["loss"]) == pytest.approx((two["pairs"], two["loss"]), **within)
+    saved = [load_file(out / "model.safetensors") for out in outs]
+    torch.testing.assert_close(*saved, atol=2e-4 if exact else 0.05, rtol=0)

@@ -40,7 +40,13 @@ from cluster.rlhf.training.pairs import (
     write_store,
 )
 from cluster.rlhf.training.run import train_reward_model
-from cluster.rlhf.training.trainer import ScoredPairs, Trainer, accuracy_table, bradley_terry_loss
+from cluster.rlhf.training.trainer import (
+    ScoredPairs,
+    Trainer,
+    accuracy_table,
+    bradley_terry_loss,
+    make_accelerator,
+)
 from cluster.types import Encoding
 
 FILES = ("model.safetensors", "value_head.safetensors")
@@ -65,7 +71,9 @@ def make_config(folder, model):
 
 
 @pytest.fixture
-def config(tmp_path, smallest_checkpoint):
+def config(tmp_path, smallest_checkpoint, monkeypatch):
+    """Its picture is not rendered, which takes longer than its steps."""
+    monkeypatch.setattr("cluster.rlhf.training.trainer.save_figure", lambda *_: None)
     return make_config(tmp_path, smallest_checkpoint)
 
 
@@ -126,6 +134,16 @@ def test_each_step_has_the_learning_rate_of_transformers_trainer(run):
         assert report.lr == pytest.approx(theirs.get_last_lr()[0])
         optimizer.step()
         theirs.step()
+
+
+def test_a_run_of_one_step_learns_and_one_that_is_stopped_there_says_that_it_does_not(config):
+    reports, said = [], []
+    config = replace(config, evaluation=None, max_steps=1)
+    train_reward_model(replace(config, pairs_per_step=512), reports.append, said.append)
+    assert [(report.n_steps, report.lr) for report in reports] == [(1, config.lr)]
+    assert "learning rate of 0" not in "".join(said)
+    train_reward_model(replace(config, out=f"{config.out}-stopped"), say=said.append)
+    assert "learning rate of 0" in "".join(said)
 
 
 @pytest.mark.parametrize(("margin", "centering"), [(0.0, 0.0), (0.5, 0.0), (0.5, 0.1)])
@@ -238,7 +256,7 @@ def test_a_run_goes_on_with_the_head_that_it_began_with(
 
     def train(out, steps):
         said, made = [], tmp_path / out
-        changed = {"out": str(made), "max_steps": steps, "checkpoint_every": 2}
+        changed = {"out": str(made), "max_steps": steps, "checkpoint_every": 2, "evaluation": None}
         train_reward_model(replace(config, model=str(begin), **changed), say=said.append)
         return [(made / name).read_bytes() for name in FILES if (made / name).exists()], said
 
@@ -275,6 +293,10 @@ def test_data_that_cannot_be_trained_on_is_refused(config, rows, changes, error,
     with pytest.raises(error, match=told):
         train_reward_model(config, strict="strict" in changes)
     assert not list(Path(config.out).glob("*.safetensors"))
+
+
+def test_processes_wait_for_hours_while_the_main_one_tokenizes(config):
+    assert make_accelerator(config).init_handler.timeout.total_seconds() > 3600
 
 
 def test_processes_that_would_train_alone_are_refused(config, monkeypatch):

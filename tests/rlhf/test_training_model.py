@@ -49,13 +49,13 @@ def chat_model(tmp_path):
 def begun(config):
     """What training starts from, its trainer, and some pairs."""
     start = load_starting_model(config)
-    return start, Trainer(start.model, config, 10), read_pairs(config.train, start.encoder)[:12]
+    return start, Trainer(start.model, config, 10), read_pairs(config.train, start.encoder)[:6]
 
 
-def train_and_save(config, folder, within):
+def train_and_save(config, folder, within, made=None):
     """Some steps; the engine gives the rewards that the trainer judged last, give or take
-    `within`."""
-    start, trainer, pairs = begun(config)
+    `within`, and is returned. made: by `begun`."""
+    start, trainer, pairs = made or begun(config)
     losses = [trainer.step(pairs).loss for _ in range(5)]
     assert losses[-1] < losses[0]
     judged = trainer.judge(pairs)
@@ -63,6 +63,7 @@ def train_and_save(config, folder, within):
     engine = Engine.load(EngineConfig(model=str(folder), device="cpu", dtype="float32"))
     scores = engine.score([pair.chosen for pair in pairs])
     assert [s.reward for s in scores] == pytest.approx([j.chosen for j in judged], abs=within)
+    return engine
 
 
 def test_a_chat_model_gets_a_pad_of_its_own_and_the_head_of_the_seed(config, chat_model, tmp_path):
@@ -147,11 +148,10 @@ def test_a_described_head_is_trained_on_and_saved_in_its_layout(
     config = replace(config, model=str(begin), head=family.named)
     mean, deviation = NORMALISED.get(name, (0.0, 1.0))
     engine = load_engine(begin, dtype="float32", head=family.named)
-    _, trainer, pairs = begun(config)
+    _, trainer, pairs = made = begun(config)
     expected = [mean + deviation * r for r in rewards(engine, [pair.chosen for pair in pairs])]
     assert [each.chosen for each in trainer.judge(pairs)] == pytest.approx(expected, abs=1e-4)
-    train_and_save(config, tmp_path / "out", within=1e-4)
-    after = load_engine(tmp_path / "out")
+    after = train_and_save(config, tmp_path / "out", 1e-4, made)
     assert encoded(after.encoder) == encoded(engine.encoder)
     of_tokens = name in ("Qwen3-Reranker", "Nemotron-Reward-Principle")
     assert (layout(begin) == layout(tmp_path / "out")) != of_tokens

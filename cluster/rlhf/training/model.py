@@ -85,7 +85,7 @@ def _load(config: TrainConfig, plain: bool) -> StartingModel:
     model = PackedRewardModel(module.requires_grad_(True), config.numerics)
     encoder = _encoder(module, tokenizer, config, head)
     settle(model, encoder.max_tokens)
-    _prepare(module, config)
+    prepare(module, config)
     return StartingModel(model, tokenizer, encoder)
 
 
@@ -105,7 +105,7 @@ def _encoder(module: Any, tokenizer: Any, config: TrainConfig, head: Head | None
     return ChatEncoder(tokenizer, text.vocab_size, limit, **settings)
 
 
-def _prepare(module: Any, config: TrainConfig) -> None:
+def prepare(module: Any, config: TrainConfig) -> None:
     """No dropout: both sides of a pair must meet the same network. Then LoRA and checkpointing."""
     for part in module.modules():
         if isinstance(part, nn.Dropout):

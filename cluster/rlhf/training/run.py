@@ -154,6 +154,11 @@ def _go_on(
             if run.main:
                 log.add(asdict(report))
             on_step(report)
+            if report.step == config.max_steps == 1 and not report.lr:
+                say(
+                    "the only step had a learning rate of 0, as the warm-up begins, and changed no "
+                    "weight; raise `max_steps` or give `warmup_ratio: 0`"
+                )
             if _due(report.step, config.evaluate_every):
                 evaluate()
             if _due(report.step, config.checkpoint_every):

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import math
 import os
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import torch
-from accelerate import Accelerator
+from accelerate import Accelerator, DistributedType, InitProcessGroupKwargs
 from accelerate.state import AcceleratorState
 from torch import Tensor, nn
 from torch.nn.functional import logsigmoid
@@ -31,6 +33,8 @@ from cluster.rlhf.training.pairs import Pair, forwards, n_steps, steps
 # collectives demand it. Shape legend: N pairs.
 
 MIN_SHARED_TOKENS = 16
+PATIENCE = timedelta(hours=3)
+"""Of the other processes while the main one tokenizes or saves; NCCL's own is ten minutes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +71,11 @@ def make_accelerator(config: TrainConfig) -> Accelerator:
     known = AcceleratorState._shared_state
     if known and AcceleratorState().mixed_precision != config.mixed_precision:
         AcceleratorState._reset_state()
-    made = Accelerator(mixed_precision=config.mixed_precision, cpu=config.device == "cpu")
+    made = Accelerator(
+        mixed_precision=config.mixed_precision,
+        cpu=config.device == "cpu",
+        kwargs_handlers=[InitProcessGroupKwargs(backend=None, timeout=PATIENCE)],
+    )
     launched = int(os.environ.get("WORLD_SIZE", "1"))
     if launched > made.num_processes:
         raise ConfigError(
@@ -80,7 +88,7 @@ def make_accelerator(config: TrainConfig) -> Accelerator:
 class Trainer:
     """A model, its optimizer and the devices they are on.
 
-    schedule: instead of `cosine_with_warmup`.
+    schedule: instead of `cosine_with_warmup`.  accelerator: instead of this process's.
     """
 
     def __init__(
@@ -89,12 +97,14 @@ class Trainer:
         config: TrainConfig,
         total_steps: int,
         schedule: Schedule | None = None,
+        accelerator: Any = None,
     ) -> None:
         self.config = config
         self.total_steps = total_steps
         self.step_number = 0
+        self._by_chat = model.numerics == "reference"
         self._schedule = schedule or cosine_with_warmup(config, total_steps)
-        self.accelerator = make_accelerator(config)
+        self.accelerator = accelerator or make_accelerator(config)
         optimizer = torch.optim.AdamW(
             [p for p in model.parameters() if p.requires_grad],
             lr=config.lr,
@@ -161,14 +171,18 @@ class Trainer:
 
         A process with fewer than the others repeats a pair that does not count.
         """
-        mine = forwards(self._mine(pairs), self.config.forward_tokens)
+        sharded = self.accelerator.distributed_type == DistributedType.FSDP
+        # A model that is not packed gathers its shards for each chat: all must have as many.
+        singly = sharded and self._by_chat
+        mine = forwards(self._mine(pairs), 0 if singly else self.config.forward_tokens)
         runs: list[tuple[Sequence[Pair], int]] = [(run, len(run)) for run in mine]
         n_here = torch.tensor([len(runs)], device=self.accelerator.device)
         n_most = int(self.accelerator.gather(n_here).max())
         runs += [(pairs[:1], 0)] * (n_most - len(runs))
         for index, (run, weight) in enumerate(runs, 1):
-            last = index == n_most
-            yield run, weight, nullcontext() if last else self.accelerator.no_sync(self.model)
+            # Without a sync FSDP keeps whole gradients on every GPU, and sums them in bfloat16.
+            syncs = sharded or index == n_most
+            yield run, weight, nullcontext() if syncs else self.accelerator.no_sync(self.model)
 
     def _backward(self, pairs: Sequence[Pair], share: float) -> Tensor:
         """Add the gradients of `share` of the mean; its loss, and sums of right preferences, of
@@ -199,21 +213,24 @@ def pair_rewards(
 ) -> tuple[Tensor, Tensor]:
     """chosen_N, rejected_N of a PackedRewardModel (or its wrapper) in one forward."""
     sides = [pair.chosen for pair in pairs] + [pair.rejected for pair in pairs]
-    rewards: Tensor = model(pack(sides, config.numerics, MIN_SHARED_TOKENS))
+    with warnings.catch_warnings():  # nothing changes the rewards in place
+        warnings.filterwarnings("ignore", r"FSDP2-wrapped module \(FSDPPackedRewardModel")
+        rewards: Tensor = model(pack(sides, config.numerics, MIN_SHARED_TOKENS))
     return rewards[: len(pairs)], rewards[len(pairs) :]
 
 
 def cosine_with_warmup(config: TrainConfig, total: int) -> Schedule:
     """transformers' `cosine_with_min_lr`: linear from 0, then half a cosine down to `min_lr_ratio`.
 
-    The warm-up has ceil(`warmup_ratio` * total) steps, as transformers' Trainer counts them.
+    The warm-up has ceil(`warmup_ratio` * total) steps, as transformers' Trainer counts them. A run
+    of one step has none, or it would learn nothing.
     """
     from transformers import get_scheduler
 
     made: Any = get_scheduler(
         "cosine_with_min_lr",
         torch.optim.SGD([torch.zeros(1)], lr=config.lr),
-        num_warmup_steps=math.ceil(config.warmup_ratio * total),
+        num_warmup_steps=math.ceil(config.warmup_ratio * total) if total > 1 else 0,
         num_training_steps=total,
         scheduler_specific_kwargs={"min_lr_rate": config.min_lr_ratio},
     )
