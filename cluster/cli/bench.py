@@ -179,18 +179,48 @@ def cluster(
 @click.option("--preset", type=click.Choice(["cpu"]), help="Random weights of this shape.")
 @click.option("--prompts", type=click.IntRange(min=2), default=16, show_default=True)
 @click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True)
+@click.option(
+    "--count",
+    "gpu",
+    type=click.Choice(["h100", "h200"]),
+    help="Count a step of an 8B model with FSDP on such GPUs, without having them; takes minutes.",
+)
+@click.option("--gpus", type=click.IntRange(2, 512), help="GPUs of --count. Default: 8.")
+@click.option(
+    "--curve",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Draw both trainers' loss on the same batches into this picture.",
+)
 @json_option
 def training(
-    preset: Literal["cpu"] | None, prompts: int, rounds: int, json_file: Path | None
+    preset: Literal["cpu"] | None,
+    prompts: int,
+    rounds: int,
+    gpu: str | None,
+    gpus: int | None,
+    curve: Path | None,
+    json_file: Path | None,
 ) -> None:
     """Measure training on preference pairs against TRL's RewardTrainer (extra: train).
 
     Without --preset the built-in model is trained. Prompts have 100 to 600 tokens and 4 responses
     each; one workload takes all 6 pairs of each prompt, the other one pair of each.
     """
-    from cluster.lab.bench.training import bench_training
+    if gpus and not gpu:
+        raise click.UsageError("--gpus belongs to --count")
+    if curve and (gpu or preset):
+        raise click.UsageError("--curve has a model of its own; leave out --count and --preset")
+    from cluster.lab.bench.training import bench_training, loss_curves
 
-    _show(bench_training(preset, prompts, rounds, _log), json_file)
+    if gpu:
+        from cluster.lab.bench.training_count import count_training
+
+        result = count_training(preset or "8b", gpu, gpus or 8, log=_log)
+    elif curve:
+        result = loss_curves(curve, log=_log)
+    else:
+        result = bench_training(preset, prompts, rounds, _log)
+    _show(result, json_file)
 
 
 @bench.command()
@@ -454,6 +484,38 @@ def _training(result: Mapping[str, Any]) -> View:
     )
 
 
+def _training_count(result: Mapping[str, Any]) -> View:
+    yield (
+        f"{result['preset']} on {result['gpus']} x {result['device']}, counted: prompts of "
+        f"{result['prompt']} tokens, responses of {result['response']}. held: weights and moments; "
+        "s is the roofline without communication, not a measurement"
+    )
+    yield table(
+        f"one GPU's part of a step of {result['rows'][0]['pairs']} pairs",
+        ["trained"],
+        ["tokens", "computed", "held GB", "peak GB", "TFLOP", "s"],
+        (
+            (
+                row["case"],
+                f"{row['tokens']:,}",
+                f"{row['unique_tokens']:,}",
+                f"{row['held_bytes'] / 1e9:.1f}",
+                f"{row['peak_bytes'] / 1e9:.1f}",
+                f"{(row['matmul_flops'] + row['attention_flops']) / 1e12:,.0f}",
+                f"{row['seconds']:.1f}",
+            )
+            for row in result["rows"]
+        ),
+    )
+
+
+def _training_curve(result: Mapping[str, Any]) -> View:
+    yield _machine(result)
+    for name, losses in result["losses"].items():
+        yield f"{name}: loss {losses[0]:.5f} at step 1, {losses[-1]:.5f} at step {len(losses)}"
+    yield f"largest difference of a step: {result['largest_difference']:.1e}"
+
+
 def _scale(result: Mapping[str, Any]) -> View:
     """A row per simulated service."""
     yield _machine(result)
@@ -505,6 +567,8 @@ VIEWS: dict[str, Callable[[Mapping[str, Any]], View]] = {
     "hops": _hops,
     "posts": _posts,
     "training": _training,
+    "training-count": _training_count,
+    "training-curve": _training_curve,
     "scale": _scale,
     "dialects": _dialects,
 }

@@ -12,8 +12,10 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import torch
@@ -23,13 +25,24 @@ from cluster.lab.bench import workloads
 from cluster.lab.bench.machine import describe
 from cluster.lab.bench.models import Preset, save
 from cluster.rlhf.config import TrainConfig
+from cluster.rlhf.runs import save_figure
+from cluster.rlhf.toy_preferences import generated_groups, of_each
 from cluster.rlhf.training.model import load_starting_model
-from cluster.rlhf.training.pairs import Pair
+from cluster.rlhf.training.pairs import Pair, steps
 from cluster.rlhf.training.trainer import new_trainer, train
 
 Log = Callable[[str], None]
 PAIRS_A_STEP = 32
 TRL_PAIRS_A_FORWARD = 8
+CURVE_LR = 3e-4
+ON_THE_CPU = TrainConfig(
+    device="cpu",
+    mixed_precision="no",
+    pairs_per_step=PAIRS_A_STEP,
+    forward_tokens=4096,
+    gradient_checkpointing=False,
+    max_tokens=None,
+)
 
 
 def bench_training(
@@ -46,22 +59,14 @@ def bench_training(
     with tempfile.TemporaryDirectory() as folder:
         if preset is not None:
             save(preset, Path(folder))
-        config = TrainConfig(
-            model="tiny" if preset is None else folder,
-            device="cpu",
-            mixed_precision="no",
-            pairs_per_step=PAIRS_A_STEP,
-            forward_tokens=4096,
-            gradient_checkpointing=False,
-            max_tokens=None,
-        )
+        config = replace(ON_THE_CPU, model="tiny" if preset is None else folder)
         for name, pairs in _loads(
             load_starting_model(config).encoder.vocab_size, n_prompts
         ).items():
             rates: dict[str, list[float]] = {"trl": [], "here": []}
             for number in range(rounds):
                 log(f"{name}: round {number + 1} of {rounds}")
-                rates["trl"].append(len(pairs) / _trl(config, pairs))
+                rates["trl"].append(len(pairs) / _trl(config, pairs)[-1]["train_runtime"])
                 rates["here"].append(len(pairs) / _here(config, pairs))
             results.append(_row(name, pairs, rates))
     return {
@@ -106,8 +111,70 @@ def _here(config: TrainConfig, pairs: Sequence[Pair]) -> float:
     return time.perf_counter() - start
 
 
-def _trl(config: TrainConfig, pairs: Sequence[Pair]) -> float:
-    """Seconds of one epoch, as TRL reports them. Raises ConfigError if TRL is not installed."""
+def loss_curves(picture: Path, n_steps: int = 48, log: Log = print) -> dict[str, Any]:
+    """Each step's loss in both trainers, from the same weights on the same batches; drawn too.
+
+    The recipe is the card's, but for the batch and the learning rate, which suit a model of the
+    built-in one's shape with random weights. Raises ConfigError if TRL is not installed.
+    """
+    with tempfile.TemporaryDirectory() as folder:
+        _save_untrained(folder)
+        config = replace(ON_THE_CPU, model=folder, lr=CURVE_LR)
+        start = load_starting_model(config)
+        encode = start.encoder.encode
+        groups = list(generated_groups("train", of_each(4 * n_steps), 0))
+        random, pairs = Random(0), []
+        for group in random.sample(groups, n_steps * PAIRS_A_STEP):
+            better, worse = (group.responses[i] for i in random.choice(list(group.pairs())))
+            pairs.append(Pair(encode((group.prompt, better)), encode((group.prompt, worse))))
+        log(f"{n_steps} steps by TRL")
+        history = _trl(
+            config,
+            [pair for step in steps(pairs, PAIRS_A_STEP, 1, config.seed) for pair in step],
+            train_sampling_strategy="sequential",
+            lr_scheduler_type="cosine",
+            warmup_steps=config.warmup_ratio,
+            logging_strategy="steps",
+            logging_steps=1,
+        )
+    log(f"{n_steps} steps here")
+    here: list[float] = []
+    train(new_trainer(start.model, pairs, config), pairs, lambda step: here.append(step.loss))
+    trl = [float(entry["loss"]) for entry in history if "loss" in entry]
+    _draw(here, trl, picture)
+    return {
+        "bench": "training-curve",
+        "machine": describe(torch.device("cpu")),
+        "losses": {"here": here, "trl": trl},
+        "largest_difference": max(abs(a - b) for a, b in zip(here, trl, strict=True)),
+    }
+
+
+def _save_untrained(folder: str) -> None:
+    start = load_starting_model(ON_THE_CPU)
+    shape = start.model.module.config
+    shape.initializer_range = 0.02  # Llama's
+    torch.manual_seed(0)
+    type(start.model.module)(shape).save_pretrained(folder)
+    start.tokenizer.save_pretrained(folder)
+
+
+def _draw(here: Sequence[float], trl: Sequence[float], path: Path) -> None:
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(8, 3.6), layout="constrained")
+    axes, numbers = figure.subplots(), range(1, len(here) + 1)
+    axes.plot(numbers, here, label="reward-cluster train")
+    axes.plot(numbers, trl, "o", fillstyle="none", label="TRL's RewardTrainer")
+    axes.set(title="Bradley-Terry loss on the same batches", xlabel="step", ylabel="loss")
+    axes.grid(alpha=0.3)
+    axes.legend()
+    path.parent.mkdir(parents=True, exist_ok=True)
+    save_figure(figure, path)
+
+
+def _trl(config: TrainConfig, pairs: Sequence[Pair], **more: Any) -> list[dict[str, Any]]:
+    """TRL's log of one epoch. more: of its settings. Raises ConfigError if it is not installed."""
     try:
         import trl
         from datasets import Dataset
@@ -140,7 +207,7 @@ def _trl(config: TrainConfig, pairs: Sequence[Pair]) -> float:
             save_strategy="no",
             report_to="none",
             disable_tqdm=True,
-            logging_strategy="no",
+            **{"logging_strategy": "no", **more},
         )
         trainer = library.RewardTrainer(
             module,
@@ -149,5 +216,5 @@ def _trl(config: TrainConfig, pairs: Sequence[Pair]) -> float:
             processing_class=start.tokenizer,
         )
         trainer.remove_callback(PrinterCallback)
-        done = trainer.train()
-    return float(done.metrics["train_runtime"])
+        trainer.train()
+    return list(trainer.state.log_history)
