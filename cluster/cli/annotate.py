@@ -116,6 +116,8 @@ def annotate(
 
     log, n_rows = out.with_name(f"{out.name}.log"), rows_of(source)
     say = logged(partial(click.echo, err=True), log)
+    if out.is_file() and not out.with_name(f"{out.name}.parts").exists():
+        say(f"{out} is there already, as after a finished run; all is scored anew to replace it")
     on_terminal = sys.stderr.isatty()  # it has a bar
     rows = Progress(logged(lambda _: None, log) if on_terminal else say, "scored row", n_rows)
 

@@ -61,6 +61,7 @@ class Progress:
         self._say, self._what, self._total = say, what, total
         self._first = self._done = done
         self._began = self._said = time.monotonic()
+        self._added = False
 
     def skip(self, done: int) -> None:
         """So many units were done before."""
@@ -79,7 +80,10 @@ class Progress:
         self._say(", ".join([*told, more] if more else told))
 
     def add(self) -> None:
-        """One more unit is done."""
+        """One more unit is done. The pace is counted from the first, before which models load."""
+        if not self._added:
+            self._added, self._first = True, self._done + 1
+            self._began = self._said = time.monotonic()
         self.reach(self._done + 1)
 
 

@@ -2,11 +2,11 @@
 
 import json
 import os
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 from support.groups import read_lines, write_lines
-from support.serving import until
 
 from cluster.cli import main
 from cluster.config import EngineConfig, TransformConfig
@@ -33,6 +33,20 @@ def run(source, out, model, *options):
     done = CliRunner().invoke(main, command)
     assert isinstance(done.exception, SystemExit | None), done.exception
     return done
+
+
+@pytest.fixture
+def engines_here(ray_cluster, monkeypatch):
+    """In this process: each actor would import torch anew."""
+    import ray
+
+    def actor(pool):
+        worker = _Worker(pool)
+        return Mock(**{"annotate.remote": lambda block: ray.put(worker.annotate(block))})
+
+    monkeypatch.setattr(ray, "remote", lambda _: Mock(**{"options.return_value.remote": actor}))
+    monkeypatch.setattr(ray, "kill", killed := Mock())
+    return killed
 
 
 @pytest.fixture(scope="module")
@@ -74,7 +88,7 @@ def test_rows_keep_their_order_and_get_the_engines_rewards(whole, smallest_check
 
 @pytest.mark.ray
 def test_a_run_that_was_cut_off_goes_on_and_ends_with_the_same_bytes(
-    whole, source, smallest_checkpoint, tmp_path
+    whole, engines_here, source, smallest_checkpoint, tmp_path
 ):
     out, rejects = tmp_path / "out.jsonl", tmp_path / "rejects.jsonl"
     config = EngineConfig(model=str(smallest_checkpoint))
@@ -103,7 +117,7 @@ def test_a_run_that_was_cut_off_goes_on_and_ends_with_the_same_bytes(
 
 @pytest.mark.ray
 def test_transforms_stand_beside_the_raw_rewards_of_a_folder_of_tables(
-    ray_cluster, tmp_path, smallest_checkpoint
+    engines_here, tmp_path, smallest_checkpoint
 ):
     import pyarrow as pa
     import pyarrow.parquet as pq
@@ -112,8 +126,10 @@ def test_transforms_stand_beside_the_raw_rewards_of_a_folder_of_tables(
     pq.write_table(pa.Table.from_pylist(ROWS[:5]), tmp_path / "in/a.parquet")
     (tmp_path / "in/b.json").write_text(json.dumps(ROWS[5:8], indent=1))
     options = ("--transform", "centre", "--transform", "{name: clip, parameters: {low: -0.1}}")
+    (tmp_path / "out.jsonl").write_text("{}\n")
     done = run(tmp_path / "in", tmp_path / "out.jsonl", smallest_checkpoint, *options)
     assert done.exit_code == 0, done.stderr
+    assert "out.jsonl is there already" in done.stderr
     found = read_lines(tmp_path / "out.jsonl")
     assert [row["prompt"] for row in found] == [row["prompt"] for row in ROWS[:8]]
     for row in found:
@@ -125,16 +141,13 @@ def test_transforms_stand_beside_the_raw_rewards_of_a_folder_of_tables(
 
 @pytest.mark.ray
 def test_strict_ends_at_the_first_broken_row_with_no_output_and_no_engine_left(
-    ray_cluster, tmp_path, source, smallest_checkpoint
+    engines_here, tmp_path, source, smallest_checkpoint
 ):
-    import ray
-
-    free = ray.available_resources()["CPU"]
     done = run(source, tmp_path / "out.jsonl", smallest_checkpoint, "--strict")
     assert done.exit_code == 2
     assert "line 4: not JSON" in done.stderr
     assert not (tmp_path / "out.jsonl").exists()
-    until(lambda: ray.available_resources().get("CPU") == free)
+    engines_here.assert_called_once()
 
 
 @pytest.mark.parametrize(

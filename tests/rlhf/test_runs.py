@@ -4,6 +4,7 @@ import dataclasses
 import importlib
 import json
 import os
+from types import SimpleNamespace
 from typing import ClassVar
 
 import pytest
@@ -179,3 +180,12 @@ def test_a_tracker_that_is_not_installed_names_the_extra(tmp_path, monkeypatch):
     monkeypatch.setattr(runs, "find_spec", lambda _: None)
     with pytest.raises(ConfigError, match=r"reward-cluster\[trackers\]"), open_run("x", ["wandb"]):
         pass
+
+
+def test_the_wait_for_the_first_row_is_no_part_of_the_time_left(monkeypatch):
+    clock, said = SimpleNamespace(now=0, monotonic=lambda: clock.now), []
+    monkeypatch.setattr(runs, "time", clock)
+    progress = runs.Progress(said.append, "row", 5)
+    for clock.now in (600, 610):
+        progress.add()
+    assert said == ["row 2 of 5, 0:00:30 left"]
