@@ -12,6 +12,7 @@ import typing
 import warnings
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, is_dataclass
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
@@ -41,15 +42,23 @@ def parse_config(cls: type[C], values: Mapping[str, Any]) -> C:
     A key by an old name (`renamed` of its class) is taken, with a FutureWarning. Raises ConfigError
     naming each bad key, what it expects, and the known keys.
     """
-    from pydantic import TypeAdapter, ValidationError
+    from pydantic import ValidationError
 
     try:
-        return TypeAdapter(cls).validate_python(dict(values))
+        return typing.cast(C, _adapter(typing.cast(Any, cls)).validate_python(dict(values)))
     except ValidationError as error:
         problems: list[Any] = error.errors()
         if (today := _by_new_names(cls, values, problems)) is not None:
             return parse_config(cls, today)
         raise ConfigError(_explain(cls, problems)) from None
+
+
+@cache
+def _adapter(cls: Any) -> Any:
+    """To make one, pydantic parses the source of the class, and a request's transforms need one."""
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(cls)
 
 
 def check_config(config: C) -> C:
@@ -161,7 +170,6 @@ def config_fields(cls: type[Any], default: Any = None) -> list[ConfigField]:
 def _schema(cls: type[Any]) -> Schema:
     """The JSON schema of `cls`; an inherited field has the text of the class that it comes from,
     which pydantic leaves out."""
-    from pydantic import TypeAdapter
     from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
     from pydantic_core import core_schema
 
@@ -169,12 +177,12 @@ def _schema(cls: type[Any]) -> Schema:
         def dataclass_schema(self, schema: core_schema.DataclassSchema) -> JsonSchemaValue:
             found = super().dataclass_schema(schema)
             for base in filter(is_dataclass, schema["cls"].__mro__[1:]):
-                for name, known in TypeAdapter(base).json_schema()["properties"].items():
+                for name, known in _adapter(base).json_schema()["properties"].items():
                     if text := known.get("description"):
                         found["properties"][name].setdefault("description", text)
             return found
 
-    return TypeAdapter(cls).json_schema(schema_generator=WithInheritedTexts)
+    return dict(_adapter(cls).json_schema(schema_generator=WithInheritedTexts))
 
 
 def _fields(
