@@ -12,7 +12,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any
 
 from cluster.config import (
@@ -177,13 +177,17 @@ ALIKE = 0.1
 """Probability from which on it may be the wanted one: Galician is close to Portuguese."""
 
 
-def language_rule(wanted: str) -> Rule:
+@cache
+def _language_identifier() -> Any:
     try:
         from py3langid.langid import MODEL_FILE, LanguageIdentifier
     except ModuleNotFoundError:
         raise ConfigError(not_installed("language")) from None
+    return LanguageIdentifier.from_model_file(MODEL_FILE, norm_probs=True)
 
-    identifier = LanguageIdentifier.from_model_file(MODEL_FILE, norm_probs=True)
+
+def language_rule(wanted: str) -> Rule:
+    identifier = _language_identifier()
     if wanted not in identifier.labels:
         known = ", ".join(sorted(identifier.labels))
         raise ConfigError(f"the rule `language` does not know {wanted!r:.20}; it knows {known}")
