@@ -57,7 +57,6 @@ nav:
       - Serving: serving.md
       - Deployment: deployment.md
       - Monitoring: monitoring.md
-      - Runbook: runbook.md
       - Trainers and clients: clients.md
       - Other servers' protocols: dialects.md
   - Models:
