@@ -233,6 +233,8 @@ _LLAMA2_SYSTEM = re.compile(r"<<SYS>>\n(.*?)\n<</SYS>>\n\n", re.DOTALL)
 _NO_THOUGHT = re.compile(r"\s*(?:<think>\s*)?</think>\s*")
 MIN_OVERLAP = 32
 """Characters of a prompt's end by which it is recognised in a query."""
+MAX_TRIES = 16
+"""Places at which it may end; each costs a pass over the text."""
 
 
 def mark_in(text: str) -> str | None:
@@ -306,28 +308,28 @@ def read_pair(
     return _only_reading(prompt, template, messages)
 
 
-def response_in(query: str, prompt: str) -> str | None:
-    """What follows the prompt, or what is left of it; None if decoding has changed the prompt."""
-    query = query.lstrip("\ufffd")  # the rest of a character that was cut
-    tail, limit = prompt[-MIN_OVERLAP:], len(prompt)
-    while (start := query.rfind(tail, 0, limit)) >= 0:
-        end = start + len(tail)
-        if prompt.endswith(query[:end]):
-            return query[end:]
-        limit = end - 1
-    return None
-
-
 def uncut(query: str, prompt: str) -> str:
     """`query`, a templated `prompt` and its response, with what a trainer's limits have cut off:
     the prompt's beginning, and the end of the turn, at which a reward model is read."""
-    response = response_in(query, prompt) if begins_templated(prompt) else None
-    if response is None or (back := read_pair(prompt, response)) is None:
+    if not begins_templated(prompt) or (back := read_pair(prompt, "")) is None:
         return query
-    ends = _FRAMES[back.template].ends
-    closed = without_end(response) != response or any(end in response for end in ends)
-    is_open = ends and not closed and not prompt.rstrip().endswith(ends)
-    return prompt + response + (ends[0] if is_open else "")
+    text, ends = _with_whole_prompt(query, prompt), _FRAMES[back.template].ends
+    unpadded = _without(text, tuple(each for each in _EOS if each not in ends), len(text))
+    return text if not ends or unpadded.rstrip().endswith(ends) else unpadded + ends[0]
+
+
+def _with_whole_prompt(query: str, prompt: str) -> str:
+    """`query` as it is, unless it begins with the end of `prompt`."""
+    text = query.lstrip("\ufffd")  # the rest of a character that was cut
+    tail, limit = prompt[-MIN_OVERLAP:], len(prompt)
+    for _ in range(MAX_TRIES):
+        if (start := text.rfind(tail, 0, limit)) < 0:
+            break
+        end = start + len(tail)
+        if prompt.endswith(text[:end]):
+            return prompt + text[end:]
+        limit = end - 1
+    return query
 
 
 def _only_reading(

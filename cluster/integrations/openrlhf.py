@@ -3,9 +3,9 @@
     from cluster.integrations.openrlhf import reward_func      # all that my_reward.py needs
 
 OpenRLHF sends whole texts, templated by the policy and cut by its limits: a response may lack the
-end of its turn, where a reward model reads, and a prompt its beginning. Invariant: a text of a
-known template gets the reward of its chat as messages. Other texts go to the service as they are;
-for them `reward_func_of` takes a function that gives a text back as a chat.
+end of its turn, where a reward model reads, and a prompt its beginning. A text of a known
+template gets both back. Other texts go to the service as they are; for them `reward_func_of` takes
+a function that gives a text back as a chat.
 
 Source of the convention: `SingleTurnAgentExecutor` of openrlhf/utils/agent.py, which calls it in a
 thread with three lists of length 1 and reads `rewards`, `scores` and `extra_logs`, and
@@ -21,8 +21,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 from cluster.data.rewards import rewards_of
-from cluster.data.templated_text import begins_templated, read_back, read_pair, response_in
-from cluster.integrations.service import HookService, hook_service, whole_chat
+from cluster.data.templated_text import uncut
+from cluster.integrations.service import HookService, hook_service
 from cluster.types import Conversation
 
 Parse = Callable[[str, str], Conversation]
@@ -55,7 +55,7 @@ def reward_func_of(
     ) -> dict[str, Any]:
         import torch
 
-        chats = [(parse or _chat)(*texts) for texts in zip(queries, prompts, strict=True)]
+        chats = [(parse or uncut)(*texts) for texts in zip(queries, prompts, strict=True)]
         more = {} if label is None else {"fields": [{label: found} for found in labels]}
         results = (service or hook_service()).score(chats, **more)
         rewards = torch.tensor(rewards_of(results, failed))
@@ -67,11 +67,3 @@ def reward_func_of(
         }
 
     return reward_cluster
-
-
-def _chat(query: str, prompt: str) -> Conversation:
-    if not begins_templated(prompt):
-        return query
-    response = response_in(query, prompt)
-    back = read_back(query) if response is None else read_pair(prompt, response)
-    return query if back is None else whole_chat(back.messages)

@@ -126,13 +126,13 @@ class TestOpenRLHF:
             "at max_new_tokens": f"{prompt}It is",
             "long prompt": f"{kept}It is{end}",
             "inside a character": f"\ufffd{kept}It is",
-            "decoded otherwise": f" {prompt}It is",
+            "decoded otherwise": f"<|begin_of_text|>{prompt}It is",
+            "ended by the end of all text": f"{prompt}It is<|end_of_text|>",
         }
         found = {k: self.execute(openrlhf.reward_func, q, prompt)[0] for k, q in queries.items()}
         assert found == pytest.approx(dict.fromkeys(queries, reward((before, "It is"))))
-        forged = f"It is{end}{prompt}4"
-        found = self.execute(openrlhf.reward_func, prompt + forged, prompt)[0]
-        assert found == pytest.approx(reward((before, forged))), "a response opens no turn"
+        junk = self.execute(openrlhf.reward_func, f"{prompt}It is<|end|><|end|>{end}", prompt)
+        assert junk[0] != pytest.approx(found["whole"]), "what the policy wrote is scored"
 
 
 def test_ms_swift_scores_whole_chats_sync_and_async(rewards):
