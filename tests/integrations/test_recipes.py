@@ -27,11 +27,11 @@ async def test_every_sample_of_verl_gets_a_reward(url, reward):
     func = resolve_name(f"{named['path'].removeprefix('pkg://')}:{named['name']}")
     options = named["reward_kwargs"] | {"url": url, "extra_info": {"prompt": "Hi"}}
     found = [(await func("toy", said, **options))["score"] for said in ("Hello!", LONG)]
-    assert found == [reward(("Hi", "Hello!")), -10.0]
+    assert found == [reward(("Hi", "Hello!")), -30.0]
 
 
 def test_every_sample_of_openrlhf_gets_a_reward(url, reward):
     func = run_path(str(RECIPES / "openrlhf_reward.py"))["reward_func"]
     prompt = "<|im_start|>user\nHi<|im_end|>\n<|im_start|>assistant\n"
     found = [func([prompt + said], [prompt], [""])["rewards"].item() for said in ("Hello!", LONG)]
-    assert found == pytest.approx([reward(("Hi", "Hello!")), -10.0])
+    assert found == pytest.approx([reward(("Hi", "Hello!")), -30.0])

@@ -2,4 +2,4 @@
 
 from cluster.integrations.openrlhf import reward_func_of
 
-reward_func = reward_func_of(failed=-10.0)
+reward_func = reward_func_of(failed=-30.0)

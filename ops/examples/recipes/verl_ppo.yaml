@@ -11,7 +11,7 @@ reward:
     name: compute_score
     reward_kwargs:
       url: ${oc.env:REWARD_CLUSTER_URL,null}
-      failed: -10.0
+      failed: -30.0
 
 data:
   train_files: prompts/train.jsonl
