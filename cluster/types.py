@@ -340,6 +340,11 @@ class EncodedBatch(Stored):
         return len(self.prompt_lens_N)
 
 
+def unquantized(revision: str) -> str:
+    """Of the weights that those of `revision` were rounded from, if they were."""
+    return revision.removesuffix("+fp8")
+
+
 class Packed(NamedTuple):
     """A tensor that other processes read without a copy. raw: its bytes."""
 

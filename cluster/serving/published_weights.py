@@ -30,6 +30,7 @@ from cluster.serving.ray_private import serve_controller
 from cluster.serving.retry import unwrap_ray_error
 from cluster.serving.sleeping import ASK_S
 from cluster.serving.weight_chunks import Chunk
+from cluster.types import unquantized
 
 LOOK_S = 10.0
 """Seconds between two looks of the weights' owner for its application."""
@@ -58,7 +59,7 @@ class Published:
 
     def is_over(self, model: str, checkpoint: str) -> bool:
         """Whether they replace those weights: others have been deployed since if not."""
-        return (model, checkpoint) == (self.model, self.checkpoint)
+        return (model, unquantized(checkpoint)) == (self.model, unquantized(self.checkpoint))
 
     def fetch(self, applied: Sequence[str]) -> list[Chunk]:
         """The chunks that are not `applied` yet, in order. Raises NotReady if they are lost."""
@@ -185,7 +186,7 @@ async def publish(
         shapes |= {name: packed.shape for name, packed in chunk.items()}
         del chunk
     base = await _base(replicas, shapes, partial, deadline)
-    if base.checkpoint in (version, f"{version}+fp8"):
+    if unquantized(version) == unquantized(base.checkpoint):
         raise InvalidInput(f"{version!r} names the checkpoint's weights; choose another version")
     since = await asyncio.to_thread(AppRecord(app, "weights").deployed_since)
     owner = _owner(app, since)
