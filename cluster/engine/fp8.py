@@ -73,12 +73,18 @@ def _by_row(x_RI: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def require_kernel(device: torch.device, dtype: torch.dtype) -> None:
-    """Raises ModelRefused unless torch multiplies FP8 on `device` with results in `dtype`."""
-    square = torch.ones(ALIGNMENT, ALIGNMENT, device=device, dtype=dtype)
-    layer = nn.Linear(ALIGNMENT, ALIGNMENT, bias=False, device="meta")
-    layer.weight = nn.Parameter(square)
+    """Raises ModelRefused unless torch multiplies FP8 correctly on `device`, into `dtype`."""
+    size, generator = 4 * ALIGNMENT, torch.Generator().manual_seed(0)
+    both = torch.randn(2, size, size, generator=generator) * torch.linspace(1, 4, size)[:, None]
+    x_RI, weight_OI = both.to(device, dtype)
+    layer = nn.Linear(size, size, bias=False, device="meta")
+    layer.weight = nn.Parameter(weight_OI)
     try:
-        Fp8Linear(layer, device)(square)
+        found_RO = Fp8Linear(layer, device)(x_RI).float()
+        x_RI, weight_OI = (values.float() * by for values, by in map(_by_row, (x_RI, weight_OI)))
+        exact_RO = x_RI @ weight_OI.t()
+        if not (apart := float((found_RO - exact_RO).norm() / exact_RO.norm())) < 0.01:
+            raise ValueError(f"its product is off by {apart:.0%}")
     except (RuntimeError, ValueError) as error:
         why = str(error).strip().partition("\n")[0].rstrip(".")
         raise ModelRefused(

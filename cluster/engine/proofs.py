@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from cluster.engine.attention import IMPLEMENTATION, AttentionFn, LayerAttention
 from cluster.engine.compiled import CudaRecorder, ForwardGraph, Recorder, Unrecorded
-from cluster.engine.fp8 import FP8
+from cluster.engine.fp8 import FP8, quantized
 from cluster.engine.head_layers import RewardHead
 from cluster.engine.invariance import candidate_sizes, pad_rows
 from cluster.engine.llama_layers import llama_layers
@@ -103,8 +103,9 @@ def _proven_outputs(module: Any, chats: Sequence[Encoding]) -> Outputs:
     except ModelRefused:
         raise
     except Exception as error:
+        remedy = "; leave out quantization" if quantized(module) else ""
         raise ModelRefused(
-            f"the forward of {type(module).__name__} fails: {_line(error)}"
+            f"the forward of {type(module).__name__} fails: {_line(error)}{remedy}"
         ) from error
 
 

@@ -16,6 +16,7 @@ from cluster.cli import main
 from cluster.engine.loading import weight_bytes
 from cluster.engine.parity import verify
 from cluster.errors import ConfigError, ModelRefused
+from cluster.serving.published_weights import Published
 from cluster.types import Encoding
 
 CHATS = [Encoding(np.arange(7, 7 + n, dtype=np.int32), 20) for n in (25, 30, 31, 90, 200)]
@@ -96,10 +97,22 @@ def test_a_device_without_the_kernel_is_refused(monkeypatch):
         load_engine("tiny", **FP8)
 
 
-@pytest.mark.parametrize(("factor", "status"), [(1.0, 0), (0.5, 1)])
-def test_verify_says_what_it_costs_and_fails_a_wrong_kernel(monkeypatch, factor, status):
+def test_so_is_one_whose_kernel_is_a_little_wrong(monkeypatch):
     right = torch._scaled_mm
-    monkeypatch.setattr(torch, "_scaled_mm", lambda *a, **named: factor * right(*a, **named))
+    monkeypatch.setattr(torch, "_scaled_mm", lambda *a, **named: 1.02 * right(*a, **named))
+    with pytest.raises(ModelRefused, match="off by 2%"):
+        load_engine("tiny", **FP8)
+
+
+def test_weights_of_a_training_job_outlast_a_change_of_quantization(load):
+    plain, rounded = load().info, load(compute="model", head_dtype="float32", **FP8).info
+    for before, now in ((plain, rounded), (rounded, plain)):
+        assert Published("v2", *before.source(), "owner", ()).is_over(*now.source())
+
+
+@pytest.mark.parametrize(("allowed", "status"), [(0.1, 0), (0.01, 1)])
+def test_verify_says_what_it_costs_and_fails_if_that_is_too_much(monkeypatch, allowed, status):
+    monkeypatch.setattr("cluster.engine.parity.QUANTIZED_SHARE", allowed)
     options = ["--quantization=fp8", "--dtype=float32", "--numerics=fast", "--max-tokens=200"]
     done = CliRunner().invoke(main, ["verify", "--device=cpu", *options])
     assert done.exit_code == status, done.output

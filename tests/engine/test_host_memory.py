@@ -1,6 +1,7 @@
 """Weights that come back from host memory are the same objects with the same bits."""
 
 import numpy as np
+import pytest
 from support.scoring import rewards
 
 from cluster.engine.host_memory import HostMemory, tensors_of
@@ -13,9 +14,10 @@ def held(module):
     return sum(tensor.untyped_storage().nbytes() for tensor in tensors_of(module))
 
 
-def test_a_models_storages_are_emptied_and_filled_in_place(load):
+@pytest.mark.parametrize("quantization", [None, "fp8"])
+def test_a_models_storages_are_emptied_and_filled_in_place(load, quantization):
     """On the CPU, whose own layers of C++ read copies of their own."""
-    engine = load(numerics="invariant", dtype="float32", layers="model", device="cpu")
+    engine = load(dtype="float32", layers="model", device="cpu", quantization=quantization)
     module, before = engine.model.module, rewards(engine, CHATS)
     n_bytes, memory = held(module), HostMemory(tensors_of(module))
     for _ in range(2):
