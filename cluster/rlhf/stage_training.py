@@ -143,7 +143,11 @@ def _drop_unfit_checkpoints(trainer: TrainerConfig, job: Job) -> None:
     given = json.loads(to_json_line(asdict(trainer)))
     now = {key: given[key] for key in ("lora", "dtype", "max_length")} | {"accelerate": shards}
     record, checkpoints = job.folder / "trainer.json", job.folder / "checkpoints"
-    before = json.loads(record.read_text()) if record.exists() else now
+    before, task = now, job.folder / "task.json"
+    if record.exists():
+        before = json.loads(record.read_text())
+    elif task.exists():  # an earlier release kept no other
+        before = json.loads(task.read_text())["trainer"] | {"accelerate": shards}
     other = ", ".join(key for key in now if before.get(key) != now[key])
     if other and checkpoints.exists():
         job.say(f"this stage's training begins again, since `trainer` has another {other}")

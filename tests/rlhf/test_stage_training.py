@@ -1,7 +1,7 @@
 """A stage's training by TRL: what it goes on from, and which rows it cannot use."""
 
 import json
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 import pytest
 
@@ -57,6 +57,14 @@ def test_a_half_trained_stage_ends_as_its_new_trainer_would_have_made_it(train, 
     losses, said = train("changed", **now)
     assert losses == pytest.approx(train("whole", **now)[0], rel=1e-5)
     assert told in said
+
+
+def test_so_does_one_of_which_only_the_task_is_known(train, tmp_path):
+    with pytest.raises(KeyboardInterrupt):
+        train("older", "step 2 of 3")
+    (tmp_path / "older/trainer.json").unlink()
+    (tmp_path / "older/task.json").write_text(json.dumps({"trainer": asdict(IN_THIS_PROCESS)}))
+    assert "has another lora" in train("older", **LORA)[1]
 
 
 def test_prompts_that_fill_the_length_of_training_are_told_of(train):
