@@ -167,7 +167,7 @@ def config_fields(cls: type[Any], default: Any = None) -> list[ConfigField]:
     return list(_fields(schema, schema.get("$defs", {}), values, ()))
 
 
-def _schema(cls: type[Any]) -> Schema:
+def _schema(cls: Any) -> Schema:
     """The JSON schema of `cls`; an inherited field has the text of the class that it comes from,
     which pydantic leaves out."""
     from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
