@@ -355,6 +355,8 @@ def snapshot_checks(now: Snapshot) -> Iterator[Check]:
         yield Check(deployment.name, "ok" if healthy else "problem", text + hint)
     for model in {info.model: info for info in now.models}.values():
         yield Check("model", "problem" if model.load_error else "ok", _model_text(model))
+    for line in now.full_disks:
+        yield Check("disk", "problem", line)
     if now.queue is not None:
         queue = now.queue
         text = f"{queue.queued_items} items ({queue.queued_tokens} tokens) wait"

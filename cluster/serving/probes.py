@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
+import socket
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from contextvars import Context
+from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from ray.exceptions import RayError
@@ -14,7 +17,7 @@ from ray.serve.exceptions import RayServeException
 
 from cluster.errors import NotReady
 from cluster.serving.protocol import ServedModel
-from cluster.serving.ray_private import call_each_replica
+from cluster.serving.ray_private import call_each_replica, session_folder
 from cluster.types import ModelInfo
 
 # Health probes: what each replica of a deployment answers, each with its own time limit.
@@ -130,6 +133,21 @@ def _required(found: ServedModel | None) -> ServedModel:
     if found is None:
         raise NotReady("no replica answers; see the replicas' log")
     return found
+
+
+LEAST_FREE_MIB = 256
+
+
+def full_disks() -> list[str]:
+    """A sentence if this node has no room for Ray's files; scoring needs none."""
+    folder = session_folder()
+    with contextlib.suppress(OSError):
+        if folder and (mib := shutil.disk_usage(folder).free // 2**20) < LEAST_FREE_MIB:
+            return [
+                f"the disk of {Path(folder).parent} on {socket.gethostname()} is full ({mib} MiB "
+                "free): logs are lost, and new processes may not start. Remove old sessions there"
+            ]
+    return []
 
 
 # Cached call: one serves all callers within a few seconds, so that polling costs little.

@@ -51,6 +51,14 @@ def jobs() -> dict[str, Job]:
     }
 
 
+def session_folder() -> str | None:
+    """Where Ray keeps its logs and sockets on this node; None in a process that is on none."""
+    from ray._private import worker
+
+    node: Any = worker.global_worker.node
+    return None if node is None else str(node.get_session_dir_path())
+
+
 def set_auth_mode(mode: str) -> None:
     """`token` or `disabled`, for this process and its children, even after Ray was imported."""
     if os.environ.get("RAY_AUTH_MODE") == mode:

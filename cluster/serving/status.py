@@ -27,7 +27,7 @@ from cluster.rewards.health import Health, RewardHealth, remarks, report
 from cluster.serving.batching.load_tracker import QueueState
 from cluster.serving.metrics import Shape, Totals, summed
 from cluster.serving.names import BATCHER, INGRESS, REPLICA
-from cluster.serving.probes import PROBE_S, every_answer
+from cluster.serving.probes import PROBE_S, every_answer, full_disks
 from cluster.serving.ray_private import http_proxy
 from cluster.serving.ray_session import serve_status
 from cluster.types import ModelInfo, PromptCacheStats
@@ -60,7 +60,8 @@ class Snapshot:
     status: Serve's, NOT_DEPLOYED, or UNKNOWN while Serve itself does not answer. queue, totals: of
     all batchers, None if none answers. models: what the running replicas have loaded. prompts:
     their prompt caches, summed. rewards: their health by training step, or by minute if no call
-    names one; remarks: what of it needs a look, in words.
+    names one; remarks: what of it needs a look, in words. full_disks: of this node and those of
+    replicas, in words.
     """
 
     app: str
@@ -74,6 +75,7 @@ class Snapshot:
     prompts: PromptCacheStats | None = None
     rewards: Mapping[int, Mapping[str, RewardHealth]] = field(default_factory=dict)
     remarks: tuple[str, ...] = ()
+    full_disks: tuple[str, ...] = ()
 
     @property
     def serves(self) -> bool:
@@ -122,9 +124,10 @@ async def read_status(app: str, patience_s: float = PROBE_S) -> Snapshot:
             return [None]
         return await every_answer(handle, method, timeout_s=patience_s)
 
-    infos, prompts, states, totals, refused, healths, proxies = await asyncio.gather(
+    infos, prompts, disks, states, totals, refused, healths, proxies = await asyncio.gather(
         ask(REPLICA, "info"),
         ask(REPLICA, "prompt_cache"),
+        ask(REPLICA, "disks"),
         ask(BATCHER, "state"),
         ask(BATCHER, "totals"),
         ask(INGRESS, "errors"),
@@ -149,6 +152,7 @@ async def read_status(app: str, patience_s: float = PROBE_S) -> Snapshot:
         summed(_only(PromptCacheStats, prompts)),
         rewards,
         to_look_at,
+        tuple(sorted(set(full_disks()).union(*_only(list, disks)))),
     )
 
 
@@ -269,7 +273,8 @@ def status_view(now: Snapshot, done: Throughput | None) -> RenderableType:
     words = [now.message, f"({', '.join(deaf)} not answering)" if deaf else ""]
     head = Text.assemble(now.app, " ", (now.status, color), *(f" {word}" for word in words if word))
     tables = (_deployments(now), _models(now), _numbers(now, done), _rewards(now))
-    return Group(head, *(table for table in tables if table.row_count), *now.remarks)
+    disks = (Text(line, "yellow") for line in now.full_disks)
+    return Group(head, *disks, *(table for table in tables if table.row_count), *now.remarks)
 
 
 def _deployments(now: Snapshot) -> Table:

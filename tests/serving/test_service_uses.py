@@ -12,10 +12,12 @@ import pytest
 import ray
 from click.testing import CliRunner
 from support.groups import read_lines, write_lines
+from support.processes import actors
+from support.serving import PATIENCE_S
 
 from cluster.cli import main
 from cluster.config import EngineConfig
-from cluster.doctor import app_checks
+from cluster.doctor import app_checks, snapshot_checks
 from cluster.engine.encoder import ChatEncoder
 from cluster.integrations import nemo_rl, service
 from cluster.integrations.ray_data import RewardProcessorConfig, build_processor
@@ -216,3 +218,19 @@ def test_the_doctor_scores_a_chat_of_a_running_application_and_names_it_beside_a
     [missing] = app_checks("another")
     assert missing.state == "problem"
     assert plain_app in missing.found
+
+
+def test_a_full_disk_of_a_replicas_node_is_a_problem_though_it_serves(plain_app):
+    def need(_, mib):
+        from cluster.serving import probes
+
+        before, probes.LEAST_FREE_MIB = probes.LEAST_FREE_MIB, mib
+        return before
+
+    replica, _ = actors("Replica", plain_app).values()
+    before = ray.get(replica.__ray_call__.remote(need, 2**50))
+    now = snapshot(plain_app, PATIENCE_S)
+    ray.get(replica.__ray_call__.remote(need, before))
+    (problem,) = [check for check in snapshot_checks(now) if check.state == "problem"]
+    assert (now.serves, problem.name) == (True, "disk")
+    assert "is full" in problem.found

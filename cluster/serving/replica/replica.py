@@ -44,7 +44,7 @@ from cluster.errors import (
 from cluster.serving.app_record import AppRecord
 from cluster.serving.metrics import WEIGHTS_REFUSED, PromptMetrics, prompt_stats
 from cluster.serving.names import BATCHER
-from cluster.serving.probes import CachedCall, every_answer
+from cluster.serving.probes import CachedCall, every_answer, full_disks
 from cluster.serving.protocol import (
     Asleep,
     BatchResult,
@@ -236,6 +236,10 @@ class Replica:
     async def prompt_cache(self) -> PromptCacheStats:
         """Prompt cache totals of the weights that serve; all 0 if no prompts are cached."""
         return prompt_stats(self._loaded and self._loaded.backend)
+
+    async def disks(self) -> list[str]:
+        """See `full_disks`."""
+        return await asyncio.to_thread(full_disks)
 
     async def check_health(self) -> None:
         """Called by Serve; raises if the replica should be replaced."""
