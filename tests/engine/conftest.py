@@ -12,17 +12,20 @@ from cluster.config import EngineConfig
 from cluster.engine.checkpoint import locate
 from cluster.engine.encoder import ChatEncoder
 
+OF_KERNELS = ("attention", "fp8", "invariance", "llama_layers", "numerics", "prefix_cache")
+
 
 @pytest.fixture(autouse=True)
-def _all_threads():
-    """As many as a user's engine has: bits may follow their number."""
+def _all_threads(request):
+    """As many as a user's engine has, for the tests of kernels: bits may follow their number."""
     before = torch.get_num_threads()
-    torch.set_num_threads(os.cpu_count() or 1)
+    if request.path.stem.removeprefix("test_") in OF_KERNELS:
+        torch.set_num_threads(os.cpu_count() or 1)
     yield
     torch.set_num_threads(before)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def load(random_checkpoint):
     """An engine of the random checkpoint with the given settings, loaded once each."""
     return cache(partial(load_engine, random_checkpoint))

@@ -30,7 +30,8 @@ def bench(*arguments):
 @pytest.fixture(autouse=True)
 def small_model(monkeypatch):
     small = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2}
-    monkeypatch.setitem(models._SHAPES, "cpu", models._SHAPES["cpu"] | small)
+    for preset in ("cpu", "small"):
+        monkeypatch.setitem(models._SHAPES, preset, models._SHAPES[preset] | small)
 
 
 FAST = ReplicaConfig(
@@ -88,7 +89,7 @@ ENGINE = ("engine", "--device=cpu", "--workload=grouped", "--rounds=1", "--box=0
         ([*ENGINE, "--only=one by one ("], "the card's pipeline"),
         (["engine", "--device=cpu", "--rounds=1", "--heads"], "two layers at each of 8 steps"),
         (["engine", "--count=h100"], "64 answers to 32k: 64 sequences"),
-        (["training", "--prompts=2", "--rounds=1"], "6 pairs a prompt"),
+        (["training", "--preset=cpu", "--prompts=2", "--rounds=1"], "6 pairs a prompt"),
         (["scale", "--gpus=2", "--seconds=4"], "2 │ 1 │ 160 │ 100% │"),
     ],
     ids=as_typed,

@@ -171,7 +171,7 @@ def test_a_roll_under_load_drops_no_request_and_each_call_is_of_one_model(client
 
     def load():
         for i in itertools.count():
-            if stop.is_set():
+            if stop.wait(0.03):
                 return
             chats = [*CHATS, ("Name a number.", str(i))]
             calls.append((chats, *ask(client, chats)))
@@ -208,7 +208,7 @@ def test_adapters_come_and_go_under_load_and_each_scores_its_own_calls(client, t
 
     def load(names):
         for name in itertools.cycle(names):
-            if stop.is_set():
+            if stop.wait(0.1):
                 return
             refs = client.score.remote(CHATS, 0, PATIENCE_S, adapter=name)
             calls.append((name, ray.get(refs)))

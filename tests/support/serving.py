@@ -91,11 +91,12 @@ def client_of(app: str) -> Iterator[Any]:
 
 
 def until(condition: Callable[[], bool]) -> None:
-    """Poll until true."""
-    end = time.monotonic() + PATIENCE_S
+    """Poll until true, less and less often: asking takes a core from what is waited for."""
+    end, pause_s = time.monotonic() + PATIENCE_S, 0.02
     while not condition():
         assert time.monotonic() < end, "waited too long"
-        time.sleep(0.02)
+        time.sleep(pause_s)
+        pause_s = min(1.3 * pause_s, 0.25)
 
 
 def sequences(n: int, rng: np.random.Generator) -> list[TokenIds]:
