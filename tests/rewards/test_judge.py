@@ -3,7 +3,9 @@
 import asyncio
 import json
 import time
+from functools import partial
 
+import aiohttp
 import pytest
 from support.judge_server import hang_up, judge_server, said
 
@@ -28,6 +30,8 @@ def server():
 def judge(server, monkeypatch):
     """`judge(attempts=1)`: one of the server, with these settings."""
     monkeypatch.setattr(module, "FIRST_PAUSE_S", 0.01)
+    # A judge keeps its connections as long as its process lives; here its event loop ends sooner.
+    monkeypatch.setattr(aiohttp, "TCPConnector", partial(aiohttp.TCPConnector, force_close=True))
 
     def make(count=lambda *_: None, **settings):
         return Judge(parse_config(JudgeConfig, {"url": server.url, **settings}), count)
