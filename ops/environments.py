@@ -61,7 +61,10 @@ def row(name: str) -> str:
     python = build(name)
     versions = subprocess.check_output([python, "-c", VERSIONS], text=True).split()
     command = [python, "-m", "pytest", "-rA", "--tb=short", *TESTS.values()]
-    done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
+    unforked = os.environ | {"FORK_SERVERS": ""}  # every process imports this Ray by itself
+    done = subprocess.run(
+        command, cwd=ROOT, env=unforked, stdout=subprocess.PIPE, text=True, check=False
+    )
     (WORK / f"{name.replace(' ', '-')}.log").write_text(done.stdout)
     if done.returncode > 1:  # neither passed nor failed
         sys.exit(f"{name}: pytest ran no tests\n{done.stdout}")

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import os
 import re
 import sys
 import traceback
 from collections.abc import Generator, Iterator
+from contextlib import ExitStack
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
+from support.serve_command import QUIET
 
 pytest_plugins = ["support.shared_service"]
 
@@ -26,15 +30,41 @@ os.environ.setdefault("HF_HUB_OFFLINE", "1")  # no test may reach for a network
 # One mode for every Ray that tests start, on loopback: Ray reads it once a process, and by default
 # would write a token into the home folder.
 os.environ["RAY_AUTH_MODE"] = "disabled"
+os.environ.update(QUIET)
 # Matrices this small only wait for a second thread; tests/engine has all of them.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # Waiting threads sleep: one that spins takes the core from the one it waits for, where others run.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 REPOSITORY = Path(__file__).resolve().parents[1]
-
-
+ON_A_SECOND_RAY = (
+    "test_beside_a_trainer",
+    "test_config_file",
+    "test_failures",
+    "test_served_model",
+)
 EXIT_STATUS = pytest.StashKey[int]()
+SESSION = ExitStack()
+
+
+def pytest_sessionstart() -> None:
+    """Processes that tests start are forked, see support/forking; `FORK_SERVERS= pytest` starts
+    each anew. All lanes share the servers."""
+    if "FORK_SERVERS" not in os.environ:
+        os.environ["FORK_SERVERS"] = SESSION.enter_context(TemporaryDirectory(dir="/tmp"))
+        paths = [str(REPOSITORY / "tests/support/forking"), os.environ.get("PYTHONPATH")]
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """The garbage collector need not walk through all that is imported, again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)
@@ -43,6 +73,7 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> Generator[
     `--last-failed`: of several processes, each adds the group to it."""
     session.config.stash[EXIT_STATUS] = int(exitstatus)
     yield
+    SESSION.close()
     cache = session.config.cache
     if cache is not None and not hasattr(session.config, "workerinput"):
         failed = cache.get("cache/lastfailed", {})
@@ -81,15 +112,32 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     return True
 
 
+def shares_ray(item: Any) -> bool:
+    return "ray_cluster" in item.fixturenames
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """What starts a Ray is slow: `bash ops/test -m "not slow"` is the inner loop. Of several
-    processes, one gets all tests that share a Ray, and no file is cut in two."""
+    """What starts a Ray is slow: `bash ops/test -m "not slow"` is the inner loop. It comes first,
+    so that short tests fill the end. Two lanes get the tests that share a Ray; of the others, no
+    file is cut in two."""
     for item in items:
         if item.get_closest_marker("ray"):
             item.add_marker(pytest.mark.slow)
-        shared = "ray_cluster" in item.fixturenames  # type: ignore[attr-defined]
-        file = f"{item.path.parent.name}/{item.path.stem}"
-        item.add_marker(pytest.mark.xdist_group("shared" if shared else file))
+        group = f"{item.path.parent.name}/{item.path.stem}"
+        if shares_ray(item):
+            group = "shared/second" if item.path.stem in ON_A_SECOND_RAY else "shared"
+        item.add_marker(pytest.mark.xdist_group(group))
+    with_own = {i.path for i in items if i.get_closest_marker("ray") and not shares_ray(i)}
+    items.sort(key=lambda item: 0 if shares_ray(item) else 1 if item.path in with_own else 2)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> object:
+    """The shared Ray ends with its last test, as if that were the last of all: a process joins one
+    Ray at a time, and an idle one costs a fifth of a core."""
+    if nextitem is not None and shares_ray(item) and not shares_ray(nextitem):
+        return item.ihook.pytest_runtest_protocol(item=item, nextitem=None)
+    return None
 
 
 @pytest.fixture(autouse=True, scope="session")

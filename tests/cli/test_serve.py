@@ -11,7 +11,6 @@ from importlib.metadata import version
 from pathlib import Path
 
 import httpx
-import psutil
 import pytest
 from click.testing import CliRunner
 from support.processes import frozen
@@ -88,12 +87,6 @@ def test_one_of_another_version_hears_both_and_the_way_by_http(service, env, por
         f"REWARD_CLUSTER_URL=http://127.0.0.1:{port}",
     ):
         assert part in said, done.stderr
-
-
-def test_its_processes_have_the_priority_of_the_command(service):
-    own = psutil.Process(service.process.pid)
-    replicas = [each for each in own.children(recursive=True) if "Replica" in each.name()]
-    assert {each.nice() for each in replicas} == {own.nice()}
 
 
 @pytest.fixture(scope="module")

@@ -2,6 +2,7 @@
 
 Both doors: requests over HTTP, and a trainer's calls to its client actor. The one replica is frozen
 from before the first of them until the doors are shut, so that all of them are under way meanwhile.
+No process of this service is forked: each imports what it does for a user.
 """
 
 import itertools
@@ -16,7 +17,7 @@ import psutil
 import pytest
 import yaml
 from support.processes import frozen
-from support.serve_command import PATIENCE_S, own_environment, process_of, serving
+from support.serve_command import PATIENCE_S, UNFORKED, own_environment, process_of, serving
 
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.deployment.serve_config import LOCAL
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.ray
 
 N_REQUESTS, N_CALLS, N_TOKENS = 59, 100, 101
 TRAINER = f"""
-import numpy as np, ray
+import time, numpy as np, ray
 from cluster.errors import NotReady
 from cluster.serving.client.connect import connect
 from cluster.serving.status import snapshot
@@ -47,7 +48,7 @@ print("ready", flush=True)
 input()
 refs = [client.score.remote([ids(first)]) for first in range(300, 300 + {N_CALLS})]
 while n_inside() < {(N_REQUESTS + N_CALLS) * N_TOKENS}:
-    pass
+    time.sleep(0.1)
 print("under way", flush=True)
 while not is_refused(client.score.remote([ids(1)], deadline_s=0.2)):
     pass
@@ -60,14 +61,10 @@ print("scored", sum(isinstance(item, Score) for item in answers), flush=True)
 
 
 def config_file(folder, port):
-    """One fake GPU, which takes as good as no time."""
     values = yaml.safe_load(LOCAL.read_text())
     values["http_options"]["port"] = port
     app = values["applications"][0]
-    app["args"] |= {
-        "engine": {"model": "tiny", "device": "cpu", "token_budget": 200},
-        "replica": {"backend": "sleep", "fake_gpu": {"flops_per_token": 1e-9, "flops": 1.0}},
-    }
+    app["args"]["engine"]["token_budget"] = 200
     app["deployments"][0]["health_check_timeout_s"] = PATIENCE_S  # a frozen one is not replaced
     path = folder / "config.yaml"
     path.write_text(yaml.safe_dump(values))
@@ -112,18 +109,27 @@ class Trainer:
         assert self._process.wait(PATIENCE_S) == 0
 
 
+def have_the_commands_priority_and_torch_only_for_a_model(service):
+    for part in ("Replica", "Ingress", "RewardClient"):
+        pid = process_of(part, service)
+        libraries = Path(f"/proc/{pid}/maps").read_text()
+        assert ("tokenizers" in libraries, "libtorch" in libraries) == (True, part == "Replica")
+        assert psutil.Process(pid).nice() == psutil.Process(service.process.pid).nice()
+
+
 def test_what_was_accepted_is_answered_what_comes_later_refused_and_nothing_is_left(tmp_path):
     env, port = own_environment(tmp_path), free_port()
     arguments: list[str | Path] = [config_file(tmp_path, port), f"--drain={PATIENCE_S}"]
     score = scoring(port)
     with (
-        serving(arguments, env, tmp_path / "log") as service,
+        serving(arguments, env | UNFORKED, tmp_path / "log") as service,
         Trainer(tmp_path, env) as trainer,
         ThreadPoolExecutor(N_REQUESTS) as pool,
     ):
         processes = psutil.Process(service.process.pid).children(recursive=True)
         assert score(0).status_code == 200
         trainer.said("ready")
+        have_the_commands_priority_and_torch_only_for_a_model(service)
         with frozen(process_of("Replica", service)):
             asked = [pool.submit(score, first) for first in range(1, N_REQUESTS + 1)]
             trainer.go_on()

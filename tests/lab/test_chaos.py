@@ -1,5 +1,8 @@
 """`reward-cluster chaos`: nothing is lost or wrong, and its ledger would see it if it were."""
 
+import sys
+from tempfile import TemporaryDirectory
+
 import pytest
 from support.serve_command import own_environment, run
 
@@ -11,8 +14,12 @@ from cluster.types import Score
 
 @pytest.mark.ray
 def test_ten_seconds_of_chaos_lose_nothing_and_show_no_wrong_number(tmp_path):
-    """This seed kills an Ingress, a batcher and a replica, and rolls the weights."""
-    done = run(["chaos", "--minutes=0.15", "--seed=2158"], own_environment(tmp_path))
+    """This seed kills an Ingress, a batcher and a replica, and rolls the weights. It looks for
+    them among its descendants, so it has a fork server of its own."""
+    with TemporaryDirectory(dir="/tmp") as servers:
+        env = own_environment(tmp_path) | {"FORK_SERVERS": servers}
+        program = [sys.executable, "-m", "cluster"]
+        done = run(["chaos", "--minutes=0.15", "--seed=2158"], env, program=program)
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]
     assert "0 violations" in done.stdout
     assert "kill" in done.stdout

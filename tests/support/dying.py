@@ -28,7 +28,8 @@ def killed_in(method: Callable[..., Any], call: int, arguments: Sequence[str | P
     where = [method.__module__, method.__qualname__, str(call)]
     done = subprocess.run(
         [sys.executable, "-m", "support.dying", *where, *map(str, arguments)],
-        env=os.environ | {"PYTHONPATH": os.pathsep.join([str(TESTS), str(TESTS.parent)])},
+        env=os.environ
+        | {"PYTHONPATH": os.pathsep.join([str(TESTS), os.environ.get("PYTHONPATH", "")])},
         capture_output=True,
         text=True,
         timeout=PATIENCE_S,

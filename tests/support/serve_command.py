@@ -16,11 +16,21 @@ import psutil
 PATIENCE_S = 600.0
 """Longer than any start takes on a starved machine; no test asserts how long one takes."""
 COMMAND = [sys.executable, "-c", "from cluster.cli import main; main()"]
+QUIET = {
+    "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.25",
+    "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "2000",
+    "RAY_task_events_report_interval_ms": "0",
+    "RAY_USAGE_STATS_ENABLED": "0",
+    "REPORTER_UPDATE_INTERVAL_MS": "60000",
+}
+"""For every Ray of the tests: an idle service takes a fifth of a core, much of it for reports."""
+UNFORKED = {"FORK_SERVERS": ""}
+"""Variables with which a command and its processes start as a user's do; see support/forking."""
 
 
 def own_environment(folder: Path) -> dict[str, str]:
     """Of somebody who has set nothing: the token lies in this home, services are told here."""
-    env = {key: value for key, value in os.environ.items() if not key.startswith("RAY_")}
+    env = {key: value for key, value in os.environ.items() if not key.startswith("RAY_")} | QUIET
     (folder / "tmp").mkdir(exist_ok=True)
     return env | {"HOME": str(folder), "TMPDIR": str(folder / "tmp"), "RAY_TMPDIR": "/tmp"}
 
@@ -68,7 +78,9 @@ def serving(
     """A service that has said that it serves (`says`); ended with the block."""
     with out.open("w") as sink:
         words = [*COMMAND, command, *map(str, arguments)]
-        process = subprocess.Popen(words, env=env, stdout=sink, stderr=sink, text=True)
+        process = subprocess.Popen(
+            words, env=env, cwd=out.parent, stdout=sink, stderr=sink, text=True
+        )
         made = Serving(process, out)
         try:
             end = time.monotonic() + PATIENCE_S
@@ -83,11 +95,12 @@ def serving(
 
 
 def process_of(part: str, service: Serving) -> int:
-    """The pid of the one process of a deployment."""
+    """The pid of the one process of a deployment or actor, which works in the service's folder."""
+    folder = psutil.Process(service.process.pid).cwd()
     found: list[int] = [
-        child.pid
-        for child in psutil.Process(service.process.pid).children(recursive=True)
-        if f":{part}" in "".join(child.cmdline()[:1])
+        each.pid
+        for each in psutil.process_iter(["cmdline", "cwd"], ad_value=())
+        if each.info["cwd"] == folder and f":{part}" in "".join(each.info["cmdline"][:1])
     ]
     assert len(found) == 1, found
     return found[0]

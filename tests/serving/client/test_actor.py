@@ -7,7 +7,6 @@ import time
 import numpy as np
 import pytest
 import ray
-from ray import serve
 from ray.exceptions import TaskCancelledError
 from support.processes import actors
 from support.serving import PATIENCE_S, sequences, until
@@ -57,16 +56,6 @@ def pending_for_ever():
     def never(): ...
 
     return never.remote()
-
-
-def test_processes_that_run_no_model_load_no_torch(client, plain_app):
-    get(client.score.remote([[*PROMPT, {"role": "assistant", "content": "4"}]]))
-    ingress = serve.get_deployment_handle("Ingress", plain_app)
-    until(lambda: ingress.is_ready.remote().result())
-    for process in (client, *actors("Ingress", plain_app).values()):
-        imported = get(process.__ray_call__.remote(lambda _: set(sys.modules)))
-        assert "transformers" in imported
-        assert "torch" not in imported
 
 
 def test_serve_runs_its_own_code_on_the_event_loop_of_each_part(plain_app):

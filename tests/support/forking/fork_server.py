@@ -1,0 +1,149 @@
+"""Program: a Python that has imported the large libraries, and forks for each program handed to it.
+
+The tests start hundreds of Ray workers and commands, and each would spend 2 to 7 s on the same
+imports. Forked ones are processes like any other, to be killed and frozen, but for two things:
+their parent is this server, and they have imported more than they asked for. A test that is about
+either starts its processes without FORK_SERVERS, the folder of the servers' sockets.
+
+    python fork_server.py base    for any program
+    python fork_server.py ray     forked from it, for the workers of one job and node: Ray's library
+                                  reads which these are when it is loaded
+
+Standard input is the listening socket. A server ends with that folder, or after ten idle minutes.
+"""
+
+import atexit
+import contextlib
+import gc
+import importlib
+import json
+import os
+import runpy
+import select
+import signal
+import socket
+import sys
+import tempfile
+import threading
+import time
+import traceback
+import types
+from unittest.mock import patch
+
+LIBRARIES = (
+    "aiohttp.web",
+    "fastapi",
+    "grpc",
+    "jsonschema",
+    "requests",
+    "transformers.models.auto.modeling_auto",
+    "transformers.models.auto.tokenization_auto",
+    "transformers.models.llama.modeling_llama",
+)
+IDLE_S = 600
+
+
+def import_each(*names):
+    for name in names:
+        with contextlib.suppress(ImportError):  # a trainer's environment has plain Ray alone
+            importlib.import_module(name)
+
+
+def import_serve():
+    """Its actor classes draw ids. If Ray's generator were seeded for that, all children would give
+    their tasks the same ids."""
+    from ray import ActorClassID
+
+    with patch("ray.actor.ActorClassID") as ids:
+        ids.from_random = lambda: ActorClassID(os.urandom(ActorClassID.nil().size()))
+        import_each("ray.serve", "ray.serve._private.replica", "cluster.serving.app")
+
+
+def serve(listener):
+    """Returns in each child, with what it is to run and its standard streams."""
+    children, busy = {}, time.monotonic()
+    while os.path.exists(listener.getsockname()) and time.monotonic() < busy + IDLE_S:
+        for ready in select.select([listener, *children], [], [], 0.2 if children else 2)[0]:
+            if ready is not listener:
+                number = signal.SIGKILL  # if the process in its place has gone
+                with contextlib.suppress(OSError, ValueError):
+                    number = int(ready.recv(16))
+                os.kill(children[ready], number)
+                continue
+            connection, _ = listener.accept()
+            start, streams, *_ = socket.recv_fds(connection, 2**20, 3)
+            children[connection] = os.fork()
+            if not children[connection]:
+                for each in (listener, *children):
+                    each.close()
+                return json.loads(start), streams
+            for stream in streams:
+                os.close(stream)
+        for connection, pid in list(children.items()):
+            busy = time.monotonic()
+            ended, status = os.waitpid(pid, os.WNOHANG)
+            if ended:
+                del children[connection]
+                with connection, contextlib.suppress(OSError):
+                    connection.send(b"%d" % os.waitstatus_to_exitcode(status))
+    for pid in children.values():
+        os.kill(pid, signal.SIGKILL)
+    os._exit(0)
+
+
+def run(first, *rest):
+    """As `python` would; returns the exit status."""
+    try:
+        sys.path.insert(0, os.getcwd() if first in ("-c", "-m") else os.path.dirname(first))
+        sys.argv = [first, *rest[1:]] if first in ("-c", "-m") else [first, *rest]
+        if first == "-c":
+            sys.modules["__main__"] = module = types.ModuleType("__main__")
+            exec(rest[0], vars(module))
+        elif first == "-m":
+            runpy.run_module(rest[0], run_name="__main__", alter_sys=True)
+        else:
+            runpy.run_path(first, run_name="__main__")
+    except SystemExit as end:
+        if isinstance(end.code, int | None):
+            return end.code or 0
+        print(end.code, file=sys.stderr)
+        return 1
+    except BaseException:
+        traceback.print_exc()
+        return 1
+    return 0
+
+
+def main():
+    own_path, own_variables = sys.path[:], dict(os.environ)
+    gc.disable()
+    import_each(*LIBRARIES)
+    if sys.argv[1] == "ray":
+        import_serve()
+    gc.freeze()
+    gc.enable()
+    added = dict(os.environ.items() - own_variables.items())
+
+    start, streams = serve(socket.socket(fileno=os.dup(0)))
+    os.setpgid(0, 0)  # Ray ends a worker's whole group
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+        os.close(stream)
+    os.chdir(start["cwd"])
+    os.environ.clear()
+    os.environ.update(added | start["variables"])
+    sys.path[:] = [*(each for each in sys.path if each not in own_path), *start["path"]]
+    tempfile.tempdir = None
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray blocks SIGINT in what it starts
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    if "torch" in sys.modules:  # what forgets its seed must not look reproducible
+        sys.modules["torch"].seed()
+        sys.modules["numpy"].random.seed()
+    status = run(*start["words"])
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    os._exit(status)  # taking the modules apart would cost a second
+
+
+if __name__ == "__main__":
+    main()

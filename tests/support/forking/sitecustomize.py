@@ -1,0 +1,70 @@
+"""Hands this Python's program to the fork server, if it is one of `PROGRAMS`; see fork_server.py.
+
+This process stays in the program's place: it passes signals on, and ends as the program does.
+"""
+
+import contextlib
+import fcntl
+import json
+import os
+import re
+import signal
+import socket
+import sys
+import zlib
+
+PROGRAMS = re.compile(
+    r"\S*/ray/\S*/(default_worker|monitor|log_monitor|dashboard|agent/main)\.py"
+    r"|\S*/fork_server\.py ray"
+    r"|\S*/two_processes\.py"
+    r"|-c (from cluster\.cli import main|import glob, torch)"
+    r"|-m cluster\.lab\.bench\.openrlhf_loop"
+    r"|-m (accelerate\.commands\.launch|cluster\.rlhf\.stage_training|cluster train)"
+    r"|-m support\.(dying|restarts)"
+)
+READ_AT_IMPORT = {
+    "base": ("HF_HUB_", "OMP_NUM_THREADS"),
+    "ray": ("HF_HUB_", "OMP_NUM_THREADS", "RAY_"),
+}
+"""Each setting of these variables has a server of its own."""
+
+
+def connect(folder, kind):
+    """To the server for this Python and environment, which the first process to ask starts."""
+    names = READ_AT_IMPORT[kind]
+    variables = sorted(each for each in os.environ.items() if each[0].startswith(names))
+    path = os.path.join(folder, str(zlib.crc32(repr((sys.prefix, variables)).encode())))
+    with open(f"{path}.log", "a") as log:
+        fcntl.lockf(log, fcntl.LOCK_EX)
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        if connection.connect_ex(path):
+            import subprocess  # not by every Python of the tests
+
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(path)
+            with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+                listener.bind(path)
+                listener.listen()
+                server = os.path.join(os.path.dirname(__file__), "fork_server.py")
+                streams = {"stdin": listener, "stdout": log, "stderr": log}
+                subprocess.Popen([sys.executable, "-u", server, kind], process_group=0, **streams)
+            connection.connect(path)
+    return connection
+
+
+def hand_over(connection, words):
+    start = {"words": words, "cwd": os.getcwd(), "path": sys.path, "variables": dict(os.environ)}
+    socket.send_fds(connection, [json.dumps(start).encode()], [0, 1, 2])
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda number, _: connection.send(b"%d" % number))
+    status = int(connection.recv(16) or 1)
+    if status < 0:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, signal.SIG_DFL)
+        os.kill(os.getpid(), -status)
+    os._exit(status)
+
+
+words = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
+if (folder := os.environ.get("FORK_SERVERS")) and PROGRAMS.match(" ".join(words)):
+    hand_over(connect(folder, "ray" if "default_worker" in words[0] else "base"), words)
