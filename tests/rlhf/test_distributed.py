@@ -78,3 +78,12 @@ def test_two_processes_take_the_steps_of_one(folder, tmp_path, monkeypatch, name
     assert (one["pairs"], one["loss"]) == pytest.approx((two["pairs"], two["loss"]), **within)
     saved = [load_file(out / "model.safetensors") for out in outs]
     torch.testing.assert_close(*saved, atol=2e-4 if exact else 0.05, rtol=0)
+
+
+def test_accelerate_launches_the_command(folder, tmp_path):
+    # `--cpu` would start one process, whatever their number.
+    two = ["--multi_gpu", "--num_processes=2", "--main_process_port=0", "--module", "cluster"]
+    command = [sys.executable, "-m", "accelerate.commands.launch", *two, "train"]
+    subprocess.run([*command, folder / "whole.yaml", "--out", tmp_path], check=True)
+    saved = [load_file(out / "model.safetensors") for out in (tmp_path, folder / "whole")]
+    torch.testing.assert_close(*saved)

@@ -15,10 +15,9 @@ from unittest.mock import Mock, patch
 
 import pytest
 import ray
-from click.testing import CliRunner
+from support.dying import killed_in
 from support.serving import client_of, deployed
 
-from cluster.cli import main
 from cluster.config import ClusterConfig
 from cluster.data.groups import Prompt
 from cluster.errors import ConfigError, InvalidInput, NotReady, RewardError
@@ -296,11 +295,12 @@ def test_the_control_learns_from_the_same_responses_with_their_rewards_shuffled(
         assert (folder / "ppo.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_a_command_stopped_while_it_writes_a_checkpoint_ends_where_an_unbroken_run_ends(
+def test_a_command_killed_while_it_writes_a_checkpoint_ends_where_an_unbroken_run_ends(
     client: Any,
     tmp_path: Path,
     small_policy: Path,
     plain_app: str,
+    ray_cluster: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     loop = {"steps": 4, "prompts": 4, "checkpoint_every": 1}
@@ -308,20 +308,8 @@ def test_a_command_stopped_while_it_writes_a_checkpoint_ends_where_an_unbroken_r
     broken = settings(tmp_path / "broken", small_policy, **loop)
     config = tmp_path / "broken.yaml"
     config.write_text(json.dumps({k: v for k, v in asdict(broken).items() if k != "reward"}))
-    save = Learner.save
-
-    def save_until_the_third(learner: Learner, folder: Path) -> None:
-        if "000003" in folder.name:
-            raise KeyboardInterrupt
-        save(learner, folder)
-
-    with monkeypatch.context() as stopped:
-        stopped.setattr(Learner, "save", save_until_the_third)
-        stopped.setattr(run, "connect", {plain_app: client}.get)
-        assert (
-            "step 3 of 4"
-            in CliRunner().invoke(main, ["ppo", str(config), "--app", plain_app]).output
-        )
+    monkeypatch.setenv("RAY_ADDRESS", ray_cluster.address)
+    killed_in(Learner.save, 3, ["ppo", config, "--app", plain_app])
 
     @contextmanager
     def own_service(config: ClusterConfig, **_: Any) -> Iterator[Any]:
