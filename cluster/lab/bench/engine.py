@@ -25,10 +25,10 @@ from typing import IO, Any, get_args
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.engine import forward_tokens, prompt_cache_bytes, tune
 from cluster.engine.model import PackedRewardModel, compute_dtype
 from cluster.engine.packing import pack, plan
 from cluster.engine.prefix_cache import PromptCache
+from cluster.engine.tuning import forward_tokens, prompt_cache_bytes, tune
 from cluster.errors import ConfigError
 from cluster.lab.bench import workloads
 from cluster.lab.bench.machine import (

@@ -22,11 +22,12 @@ import torch
 from transformers import AutoConfig, AutoModelForSequenceClassification
 
 from cluster.config import EngineConfig
-from cluster.engine.engine import Engine, forward_tokens
+from cluster.engine.engine import Engine
 from cluster.engine.invariance import batch_invariant_sizes, candidate_sizes, forbid_split_k
 from cluster.engine.model import compute_dtype
 from cluster.engine.packing import pack
 from cluster.engine.parity import verify
+from cluster.engine.tuning import forward_tokens
 from cluster.errors import RewardError
 from cluster.lab.bench import workloads
 from cluster.lab.bench.engine import ONE_BY_ONE, bench_engine
