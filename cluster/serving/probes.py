@@ -145,7 +145,7 @@ def full_disks() -> list[str]:
         if folder and (mib := shutil.disk_usage(folder).free // 2**20) < LEAST_FREE_MIB:
             return [
                 f"the disk of {Path(folder).parent} on {socket.gethostname()} is full ({mib} MiB "
-                "free): logs are lost, and new processes may not start. Remove old sessions there"
+                "free): logs are lost, and new processes cannot start. Remove old sessions there"
             ]
     return []
 
