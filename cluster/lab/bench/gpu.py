@@ -53,7 +53,7 @@ COLUMNS = (
     "share of the matmul peak",
     f"a chat of {CHAT_TOKENS} tokens",
 )
-COMPARED = ("workload", "contender", "tokens/s", "ratio", "share of the bfloat16 matmul peak")
+COMPARED = ("workload", "contender", "tokens/s", "ratio", "share of the matmul peak")
 ROW_COUNTS = ("layer of", "row counts that keep a row's bits", "those that do not")
 LAYERS = {
     "Llama-3-8B": ("llama", 4096, 14_336, 32, 8),
@@ -136,7 +136,7 @@ def against_transformers(preset: Preset, device: str, workload: workloads.Worklo
     )
     return [
         f"| {workload} | {row['contender']} | {row['tokens_per_s']:,.0f} | {row['ratios'][0]:.2f} "
-        f"| {row['fraction_of_peak']['bfloat16']:.0%} |"
+        f"| {min(row['fraction_of_peak'].values()):.0%} |"
         for row in found["rows"]
     ]
 
