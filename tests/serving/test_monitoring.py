@@ -129,6 +129,7 @@ def prometheus(folder):
     with (folder / "log").open("w") as log, subprocess.Popen(command, stderr=log) as process:
         try:
             with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=PATIENCE_S) as client:
+                until(lambda: "ready to receive" in (folder / "log").read_text())
                 yield client
         finally:
             process.terminate()
