@@ -273,8 +273,10 @@ def status_view(now: Snapshot, done: Throughput | None) -> RenderableType:
     words = [now.message, f"({', '.join(deaf)} not answering)" if deaf else ""]
     head = Text.assemble(now.app, " ", (now.status, color), *(f" {word}" for word in words if word))
     tables = (_deployments(now), _models(now), _numbers(now, done), _rewards(now))
-    disks = (Text(line, "yellow") for line in now.full_disks)
-    return Group(head, *disks, *(table for table in tables if table.row_count), *now.remarks)
+    errors = sorted({model.load_error for model in now.models if model.load_error})
+    refused = (f"requested weights failed to load: {why}" for why in errors)
+    problems = (Text(line, "yellow") for line in (*now.full_disks, *refused))
+    return Group(head, *problems, *(table for table in tables if table.row_count), *now.remarks)
 
 
 def _deployments(now: Snapshot) -> Table:
@@ -290,13 +292,11 @@ def _models(now: Snapshot) -> Table:
     names = ["model", "revision", "device", "dtype", "numerics", "replicas"]
     if adapted := any(model.adapters for model in now.models):
         names.append("adapters")
-    if refused := any(model.load_error for model in now.models):
-        names.append("requested weights failed to load")
     table = _table(*names)
     for model, count in Counter(now.models).items():
         row = [model.model, model.revision, model.device, model.dtype, model.numerics, str(count)]
         row += [", ".join(model.adapters)] if adapted else []
-        table.add_row(*row, *([model.load_error or ""] if refused else []))
+        table.add_row(*row)
     return table
 
 

@@ -22,6 +22,7 @@ import yaml
 from packaging.requirements import Requirement
 from support.serve_command import PATIENCE_S, own_environment, run, serving
 
+from cluster.engine.checkpoint import locate
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.deployment.serve_config import LOCAL
 
@@ -106,6 +107,8 @@ def test_a_service_on_a_started_ray_is_found_is_locked_stays_and_scores_for_a_tr
     config = tmp_path / "config.yaml"
     values = yaml.safe_load(LOCAL.read_text())
     values["http_options"]["port"] = port
+    (replica,) = values["applications"][0]["deployments"]
+    replica["user_config"] = {"model": values["applications"][0]["args"]["engine"].pop("model")}
     config.write_text(yaml.safe_dump(values))
     alone = run(["serve", config, "--address=auto"], env)
     assert alone.returncode == 2
@@ -130,3 +133,11 @@ def test_a_service_on_a_started_ray_is_found_is_locked_stays_and_scores_for_a_tr
     done = run(["-c", TRAINER], env, program=[sys.executable])
     assert done.returncode == 0, done.stderr
     assert re.search(r"^rewards -?\d+\.\d+ -?\d+\.\d+$", done.stdout, re.M), done.stdout
+
+    broken = shutil.copytree(locate("tiny"), tmp_path / "broken")
+    (broken / "model.safetensors").write_bytes(b"cut short")
+    replica["user_config"] = {"model": str(broken)}
+    config.write_text(yaml.safe_dump(values))
+    done = run(["serve", config, "--address=auto"], locked)
+    assert done.returncode == 2
+    assert "still has tiny at local-" in done.stderr.splitlines()[-1]

@@ -42,6 +42,7 @@ from cluster.serving.ray_private import http_host_and_port
 from cluster.serving.ray_session import announced, first_line, serve_status
 from cluster.serving.replica.replica import engine_of
 from cluster.settings import parse_config
+from cluster.types import ModelInfo
 
 Say = Callable[[str], None]
 START = re.compile(
@@ -77,6 +78,8 @@ def serve_until_signalled(
         for line in wait_until_running(schema, timeout_s):
             say(line)
         wait_until_ready(schema)
+        if not own:
+            check_weights(schema)
         at = ray.get_runtime_context().gcs_address
         say(f"Serving {_where(schema)}, {access}, Ray at {at}. {_how_it_ends(schema, own)}")
         if own and os.environ.get("RAY_AUTH_MODE") == "token":
@@ -354,6 +357,17 @@ def wait_until_ready(schema: ServeDeploySchema) -> None:
     while names and time.monotonic() < end:
         names = [name for name in names if True not in _answers(name, INGRESS, "is_ready")]
         time.sleep(LOOK_S if names else 0)
+
+
+def check_weights(schema: ServeDeploySchema) -> None:
+    """Raises ConfigError if a replica has kept its old weights, which Serve calls running."""
+    for app, _ in own_apps(schema):
+        for info in _answers(app.name, REPLICA, "info"):
+            if isinstance(info, ModelInfo) and info.load_error:
+                raise ConfigError(
+                    f"application {app.name!r} still has {info.model} at {info.revision}, since "
+                    f"the new weights cannot be loaded: {info.load_error}"
+                )
 
 
 def _reason(message: str) -> str:
