@@ -28,7 +28,7 @@ from cluster.config import ClusterConfig
     "RAY_ADDRESS, else a new Ray on this machine that ends with this command.",
 )
 @click.option(
-    "--timeout", default=1800.0, show_default=True, help="Seconds to wait for the first replica."
+    "--timeout", default=1800.0, show_default=True, help="Seconds to wait for its replicas."
 )
 @click.option(
     "--drain",
@@ -37,6 +37,7 @@ from cluster.config import ClusterConfig
     type=click.FloatRange(min=0),
     help="Seconds that accepted work may take after SIGTERM or Ctrl-C.",
 )
+@click.option("--non-blocking", is_flag=True, help="With --address: exit once it serves.")
 @setting_options(ClusterConfig)
 def serve(
     config: Path | None,
@@ -46,6 +47,7 @@ def serve(
     address: str,
     timeout: float,
     drain: float,
+    non_blocking: bool,
     **options: Any,
 ) -> None:
     """Serve the applications of CONFIG, a Serve YAML file, until interrupted.
@@ -60,12 +62,14 @@ def serve(
     SIGTERM and Ctrl-C let accepted work finish. Trainers and `status` on this machine find the
     service by themselves.
 
-    Exit status: 0 interrupted after serving, or the check passed; 2 the config cannot work.
+    Exit status: 0 it has served, or the check passed; 2 the config cannot work.
     """
     from cluster.serving.deployment.serve_config import LOCAL, load_config_file
 
     if local == (config is not None):
         raise click.UsageError("give a CONFIG, or --local for the built-in model")
+    if non_blocking and address == "local":
+        raise click.UsageError("--non-blocking needs --address: a new Ray ends with this command")
     path = config or LOCAL
     here = address in ("local", "auto")
     schema = load_config_file(path, given_settings(options), files_here=here or check)
@@ -79,4 +83,4 @@ def serve(
         return
     from cluster.serving.deployment.foreground import serve_until_signalled
 
-    serve_until_signalled(schema, address, timeout, drain, click.echo)
+    serve_until_signalled(schema, address, timeout, drain, click.echo, not non_blocking)

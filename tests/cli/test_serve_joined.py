@@ -141,3 +141,7 @@ def test_a_service_on_a_started_ray_is_found_is_locked_stays_and_scores_for_a_tr
     done = run(["serve", config, "--address=auto"], locked)
     assert done.returncode == 2
     assert "still has tiny at local-" in done.stderr.splitlines()[-1]
+    replica["user_config"] = {"model": "tiny"}
+    config.write_text(yaml.safe_dump(values))
+    done = run(["serve", config, "--address=auto", "--non-blocking"], locked)
+    assert done.returncode == 0, done.stderr

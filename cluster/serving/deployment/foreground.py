@@ -53,11 +53,17 @@ START = re.compile(
 
 
 def serve_until_signalled(
-    schema: ServeDeploySchema, address: str, timeout_s: float, drain_s: float, say: Say
+    schema: ServeDeploySchema,
+    address: str,
+    timeout_s: float,
+    drain_s: float,
+    say: Say,
+    blocking: bool = True,
 ) -> None:
     """Serve `schema` on a new Ray (`local`) or on the one at `address` until SIGINT or SIGTERM.
 
     drain_s: seconds for accepted work to be answered; a second signal ends at once.
+    blocking: False returns once it serves, on a Ray that outlives this process.
     Raises ConfigError or NotReady if it cannot be served.
     """
     schema, access = with_keys(with_contents(schema))
@@ -67,10 +73,10 @@ def serve_until_signalled(
             stack.enter_context(port_held(schema))
             set_proxy_errors()
             ray_session.start(logging_level=logging.WARNING)
-            stack.enter_context(_without_serves_start())
         else:
             ray_session.join(address, runtime_env=_environment(schema))
             check_http_options(schema)
+        stack.enter_context(_without_serves_start())
         stack.callback(ray.shutdown)
         stack.enter_context(_signals_interrupt())
         check_resources(schema)
@@ -82,6 +88,10 @@ def serve_until_signalled(
             check_weights(schema)
         at = ray.get_runtime_context().gcs_address
         say(f"Serving {_where(schema)}, {access}, Ray at {at}. {_how_it_ends(schema, own)}")
+        if not blocking:
+            return
+        if not own:
+            say("Its log follows until Ctrl-C; --non-blocking exits here.")
         if own and os.environ.get("RAY_AUTH_MODE") == "token":
             say(ray_session.token_lines(at))
         if own:
