@@ -38,6 +38,11 @@ from cluster.config import ClusterConfig
     help="Seconds that accepted work may take after SIGTERM or Ctrl-C.",
 )
 @click.option("--non-blocking", is_flag=True, help="With --address: exit once it serves.")
+@click.option(
+    "--metrics-port",
+    type=click.IntRange(1, 65535),
+    help="Without --address: the port for Prometheus.",
+)
 @setting_options(ClusterConfig)
 def serve(
     config: Path | None,
@@ -48,6 +53,7 @@ def serve(
     timeout: float,
     drain: float,
     non_blocking: bool,
+    metrics_port: int | None,
     **options: Any,
 ) -> None:
     """Serve the applications of CONFIG, a Serve YAML file, until interrupted.
@@ -70,6 +76,8 @@ def serve(
         raise click.UsageError("give a CONFIG, or --local for the built-in model")
     if non_blocking and address == "local":
         raise click.UsageError("--non-blocking needs --address: a new Ray ends with this command")
+    if metrics_port and address != "local":
+        raise click.UsageError("a running Ray has its port: `ray start --metrics-export-port`")
     path = config or LOCAL
     here = address in ("local", "auto")
     schema = load_config_file(path, given_settings(options), files_here=here or check)
@@ -83,4 +91,6 @@ def serve(
         return
     from cluster.serving.deployment.foreground import serve_until_signalled
 
-    serve_until_signalled(schema, address, timeout, drain, click.echo, not non_blocking)
+    serve_until_signalled(
+        schema, address, timeout, drain, click.echo, not non_blocking, metrics_port
+    )

@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner
 from support.processes import frozen
 from support.serve_command import PATIENCE_S, own_environment, process_of, run, serving
+from support.serving import until
 
 from cluster.cli import main
 from cluster.serving.deployment.local_cluster import free_port
@@ -50,8 +51,14 @@ def port():
 
 
 @pytest.fixture(scope="module")
-def service(env, home, port):
-    with serving(["--local", f"--port={port}", "--drain=1"], env, home / "serve.log") as made:
+def metrics_port():
+    return free_port()
+
+
+@pytest.fixture(scope="module")
+def service(env, home, port, metrics_port):
+    arguments = ["--local", f"--port={port}", f"--metrics-port={metrics_port}", "--drain=1"]
+    with serving(arguments, env, home / "serve.log") as made:
         yield made
 
 
@@ -145,6 +152,23 @@ def test_the_http_client_gets_rewards_and_an_error_in_its_place(service, env, po
     assert all(re.fullmatch(rf"\d {NUMBER}", line) for line in lines[1:4])
     assert lines[4].startswith("3 no reward: item 3: the conversation is empty")
     assert lines[5] == "lowest -100.0"
+
+
+def test_prometheus_finds_the_metrics_at_their_port_with_rays_token(service, home, metrics_port):
+    token = {"Authorization": f"Bearer {(home / '.ray/auth_token').read_text().strip()}"}
+    url = f"http://127.0.0.1:{metrics_port}/metrics"
+    until(lambda: "ray_reward_" in httpx.get(url, headers=token, timeout=PATIENCE_S).text)
+
+
+def test_options_that_do_not_fit_the_ray_are_refused(service, env, metrics_port):
+    taken = f"--metrics-port={metrics_port}"
+    for options, remedy in (
+        (["--non-blocking"], "needs --address"),
+        ([taken, "--address=auto"], "--metrics-export-port"),
+        ([taken], "choose another --metrics-port"),
+    ):
+        done = run(["serve", "--local", f"--port={free_port()}", *options], env)
+        assert (done.returncode, remedy in done.stderr) == (2, True), done.stderr
 
 
 def test_status_finds_the_service(service, env):

@@ -59,11 +59,13 @@ def serve_until_signalled(
     drain_s: float,
     say: Say,
     blocking: bool = True,
+    metrics_port: int | None = None,
 ) -> None:
     """Serve `schema` on a new Ray (`local`) or on the one at `address` until SIGINT or SIGTERM.
 
     drain_s: seconds for accepted work to be answered; a second signal ends at once.
     blocking: False returns once it serves, on a Ray that outlives this process.
+    metrics_port: of a new Ray, for Prometheus; None is any.
     Raises ConfigError or NotReady if it cannot be served.
     """
     schema, access = with_keys(with_contents(schema))
@@ -72,7 +74,9 @@ def serve_until_signalled(
         if own:
             stack.enter_context(port_held(schema))
             set_proxy_errors()
-            ray_session.start(logging_level=logging.WARNING)
+            if metrics_port is not None:
+                _check_free(metrics_port)
+            ray_session.start(logging_level=logging.WARNING, _metrics_export_port=metrics_port)
         else:
             ray_session.join(address, runtime_env=_environment(schema))
             check_http_options(schema)
@@ -143,6 +147,16 @@ def port_held(schema: ServeDeploySchema) -> Iterator[None]:
         ) from None
     with held:
         yield
+
+
+def _check_free(metrics_port: int) -> None:
+    """Ray would start without metrics, and say so in a log file only."""
+    try:
+        bound_alone("127.0.0.1", metrics_port).close()
+    except OSError as error:
+        raise ConfigError(
+            f"port {metrics_port} cannot be used ({error.strerror}); choose another --metrics-port"
+        ) from None
 
 
 def bound_alone(host: str, port: int) -> socket.socket:
