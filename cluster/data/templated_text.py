@@ -103,6 +103,8 @@ def _without(text: str, ends: tuple[str, ...], most: int) -> str:
 
 _ROLE = r"<\|(system|user|assistant|tool|observation)\|>"
 _ROLE_MARKS = ("<|user|>", "<|assistant|>", "<|system|>", "<|end|>", "</s>", "[gMASK]")
+_LINE = r"(?:\A|(?<=>)|(?<!\s{3})\s*\n)"
+"""Before a role in words. Tried from every blank of a long run, it would take quadratic time."""
 _IM = ("<|im_start|>", "<|im_end|>", "<|im_sep|>")
 _FRAMES: dict[ForeignTemplate, _Frame] = {
     "chatml": _Frame(r"<\|im_start\|>(\w+)\n", ("<|im_end|>",), _IM),
@@ -162,7 +164,7 @@ _FRAMES: dict[ForeignTemplate, _Frame] = {
         always_closed=False,
     ),
     "alpaca": _Frame(
-        r"(?:\A|(?<=>)|\s*\n)### (Instruction|Response): ?\n?",
+        rf"{_LINE}### (Instruction|Response): ?\n?",
         (),
         ("### Response:", "### Instruction:", "### Input:"),
         rf"{BEGINNING}(?:Below is an instruction that describes a task\. Write a response that "
@@ -171,7 +173,7 @@ _FRAMES: dict[ForeignTemplate, _Frame] = {
         in_words=True,
     ),
     "transcript": _Frame(
-        r"(?:\A|(?<=>)|\s*\n)(?:### ?)?(User|Human|Assistant): ?",
+        rf"{_LINE}(?:### ?)?(User|Human|Assistant): ?",
         (),
         ("Assistant:",),
         always_closed=False,
