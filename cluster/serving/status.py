@@ -152,7 +152,7 @@ async def read_status(app: str, patience_s: float = PROBE_S) -> Snapshot:
         summed(_only(PromptCacheStats, prompts)),
         rewards,
         to_look_at,
-        tuple(sorted(set(full_disks()).union(*_only(list, disks)))),
+        tuple(sorted(set(await asyncio.to_thread(full_disks)).union(*_only(list, disks)))),
     )
 
 

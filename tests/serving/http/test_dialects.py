@@ -288,3 +288,18 @@ def test_tritons_probes_need_no_key_and_those_of_readiness_a_replica(connect, sc
 def test_no_tensor_makes_the_service_fail(quiet, client, inputs, data):
     answer = infer(client, {"inputs": inputs}, data)
     assert answer.status_code in (200, 400), (inputs, data, answer.text)
+
+
+@pytest.mark.parametrize(("n_chars", "in_a_thread"), [(10, False), (200_000, True)])
+def test_templates_of_a_large_body_are_not_read_on_the_event_loop(
+    client, monkeypatch, n_chars, in_a_thread
+):
+    loops = []
+
+    def uncut(query, prompt):
+        loops.append(asyncio._get_running_loop())
+        return query
+
+    monkeypatch.setattr("cluster.serving.http.dialects.openrlhf.uncut", uncut)
+    done = client.post("/get_reward", json={"query": ["a"], "prompts": ["a" * n_chars]})
+    assert (done.status_code, loops == [None]) == (200, in_a_thread)

@@ -7,6 +7,7 @@ permanent failures; the items that got it are then listed in `X-Failed-Items`.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from collections.abc import Sequence
@@ -43,7 +44,7 @@ from cluster.serving.http.errors import (
     request_id_of,
     use_form,
 )
-from cluster.serving.http.request_parser import flat_query
+from cluster.serving.http.request_parser import CHEAP_BYTES, flat_query
 from cluster.serving.http.service import Service
 from cluster.types import Conversation, ForeignTemplate, Score
 
@@ -114,17 +115,20 @@ def _handler(service: Service, endpoints: Sequence[Endpoint]) -> Any:
             keys = sorted({f"`{key}`" for each in endpoints for key in each.keys})
             raise InvalidInput(f"the body must have one of {', '.join(keys)}")
         use_form(request.scope, endpoint.error)
-        return await answer(service, endpoint, body, request_id_of(request))
+        return await answer(service, endpoint, body, request_id_of(request), len(content))
 
     return handle
 
 
-async def answer(service: Service, endpoint: Endpoint, body: Body, request_id: str) -> Response:
+async def answer(
+    service: Service, endpoint: Endpoint, body: Body, request_id: str, n_bytes: int = 0
+) -> Response:
     """The response to `body` as `endpoint`'s clients read it. Raises the representative error if an
-    item has no reward."""
+    item has no reward. n_bytes: of the body; a large one's templates may take seconds to read."""
     parsed = endpoint.parse(body)
     first = islice(parsed.conversations_N, service.config.max_items + 1)
-    conversations = [_read_back(each, service.config.retemplate) for each in first]
+    read = (_read_back(each, service.config.retemplate) for each in first)
+    conversations = await asyncio.to_thread(list, read) if n_bytes > CHEAP_BYTES else list(read)
     query = flat_query(conversations, parsed.priority, service.config)
     query = replace(query, adapter=parsed.adapter, model=parsed.model)
     results = await service.results(query)
