@@ -1,6 +1,5 @@
 """One Ray and one service of fake GPUs for all tests that break neither, whichever folder they are
-in: to start them takes half a minute of a core. What the fixtures need is imported in them, since
-most tests start no Ray.
+in. What the fixtures need is imported in them, since most tests start no Ray.
 """
 
 from __future__ import annotations
