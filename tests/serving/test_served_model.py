@@ -213,15 +213,20 @@ def test_adapters_come_and_go_under_load_and_each_scores_its_own_calls(client, t
             refs = client.score.remote(CHATS, 0, PATIENCE_S, adapter=name)
             calls.append((name, ray.get(refs)))
 
+    def each_is_called_anew():
+        """Twice, since one call may have been under way."""
+        n = len(calls)
+        until(lambda: min(map([name for name, _ in calls[n:]].count, expected)) >= 2)
+
     roll("tiny", [first])
     threads = [threading.Thread(target=load, args=(names,)) for names in (["", "a"], ["b"])]
     for thread in threads:
         thread.start()
     try:
+        each_is_called_anew()
         for adapters in ([first, second], [first]):
             roll("tiny", adapters)
-            answered = len(calls)
-            until(lambda n=answered: len(calls) > n + 6)
+            each_is_called_anew()
     finally:
         stop.set()
         for thread in threads:
