@@ -1,19 +1,33 @@
-"""`reward-cluster train`: Bradley-Terry training from a config, or of the built-in model."""
+"""Commands that train: `train` a reward model; `ppo`, `raft` and `dpo` a policy."""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from cluster.cli.options import SettingsCommand, columns_option, given_settings, setting_options
-from cluster.rlhf.config import TrainConfig
+from cluster.cli.options import (
+    SettingsCommand,
+    columns_option,
+    given_settings,
+    refuse_beside_service,
+    setting_options,
+)
+from cluster.rlhf.config import DpoRun, PpoRun, RaftRun, TrainConfig
+from cluster.rlhf.runs import Say, logged
 from cluster.settings import layered, parse_config
 
 if TYPE_CHECKING:
+    from cluster.rlhf.loop import Stage
+    from cluster.rlhf.ppo.run import PpoReport, StepRow
+    from cluster.rlhf.start import PolicyReport
     from cluster.rlhf.training.trainer import OnStep, StepReport
+
 
 WANTED_ON_GENERATED, WANTED_ON_REAL = 0.9, 0.85
 OF_PRESET = {"out", "max_steps"}
@@ -91,3 +105,151 @@ def _printer(every: int) -> OnStep:
             )
 
     return show
+
+
+HELP = """{what}
+
+CONFIG is YAML (`reward-cluster config {name}` prints every key); the options below override it.
+Without CONFIG, a tiny policy is trained on generated prompts. {how} A killed run resumes when you
+give the command again. Several seeds make one run each, in folders of their own, and {name}.png
+shows all of them.
+
+Exit status: 0 done; 1 done, but some rows of prompts are broken; 2 wrong usage or config.
+"""
+STAGES = "Each stage is a folder. {name}.png compares the rewards with a control that {control}."
+
+
+def policy_command(
+    config_class: type[Any], *, short: dict[str, str], what: str, how: str
+) -> Callable[[Callable[..., Sequence[PolicyReport]]], click.Command]:
+    """Make a command of a function that takes the settings, app, seeds and strict.
+
+    short: see `setting_options`.  what, how: parts of its help.
+    """
+
+    def command(train: Callable[..., Sequence[PolicyReport]]) -> click.Command:
+        name = train.__name__
+        yaml = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+        @click.command(name, cls=SettingsCommand, help=HELP.format(name=name, what=what, how=how))
+        @click.argument("config", required=False, type=yaml)
+        @click.option(
+            "--seed",
+            "seeds",
+            type=int,
+            multiple=True,
+            help=f"Instead of `{name}.seed`; repeat for several runs.",
+        )
+        @click.option("--strict", is_flag=True, help="Stop at the first broken row.")
+        @click.option("--app", help="Use this running Serve application for rewards.")
+        @click.option(
+            "--field",
+            "--fields",
+            "fields",
+            multiple=True,
+            metavar="NAME",
+            help="Field of each row of prompts that the rewards of --app need, such as `answer`.",
+        )
+        @setting_options(config_class, skip=["fields"], short=short)
+        def run(
+            config: Path | None,
+            seeds: tuple[int, ...],
+            strict: bool,
+            app: str | None,
+            fields: tuple[str, ...],
+            **flags: Any,
+        ) -> None:
+            given = layered(config, given_settings({**flags, "fields": list(fields) or None}))
+            if "reward" in given:
+                refuse_beside_service(app, ["reward (of the config)"])
+            settings = parse_config(config_class, given)
+            say = logged(click.echo, Path(settings.out) / "run.log")
+            say(f"{name}: all files go to {settings.out}, these lines to run.log there")
+            reports = train(settings, app=app, seeds=seeds, strict=strict, say=say)
+            sys.exit(1 if any(report.n_broken for report in reports) else 0)
+
+        return run
+
+    return command
+
+
+@policy_command(
+    PpoRun,
+    short={"ppo.steps": "--steps", "ppo.futures": "--futures/--blocking"},
+    what="Train a policy by PPO, GRPO or RLOO on Ray: the small complete example of rewards as "
+    "futures.",
+    how="Each chunk of responses is scored while the next one is generated.",
+)
+def ppo(settings: PpoRun, say: Say, **options: Any) -> Sequence[PolicyReport]:
+    from cluster.rlhf.ppo.run import train_ppo
+
+    def on_step(row: StepRow) -> None:
+        say(_step(row, settings.ppo.steps))
+
+    return train_ppo(settings, on_step=on_step, on_run=_show_ppo, say=say, **options)
+
+
+@policy_command(
+    RaftRun,
+    short={"raft.stages": "--stages"},
+    what="Sample from a policy, keep the best of n by reward, fine-tune on it, repeat (RAFT).",
+    how=STAGES.format(name="raft", control="keeps random responses"),
+)
+def raft(settings: RaftRun, say: Say, **options: Any) -> Sequence[PolicyReport]:
+    from cluster.rlhf.raft import train_raft
+
+    on_stage = partial(_show_stage, say)
+    return train_raft(settings, on_stage=on_stage, on_run=_show_loop, say=say, **options)
+
+
+@policy_command(
+    DpoRun,
+    short={"dpo.stages": "--stages"},
+    what="Sample from a policy, pair by reward, train by DPO, repeat (iterative DPO).",
+    how=STAGES.format(name="dpo", control="has random preferences"),
+)
+def dpo(settings: DpoRun, say: Say, **options: Any) -> Sequence[PolicyReport]:
+    from cluster.rlhf.dpo import train_dpo
+
+    on_stage = partial(_show_stage, say)
+    return train_dpo(settings, on_stage=on_stage, on_run=_show_loop, say=say, **options)
+
+
+def _step(row: StepRow, steps: int) -> str:
+    left = timedelta(seconds=round(row.step_s * (steps - row.step)))
+    return (
+        f"step {row.step} of {steps}, {left} left  reward {row.reward:.3f} +- "
+        f"{row.reward_std:.3f}  kl {row.kl:.2f}  clip_fraction {row.clip_fraction:.3f}  "
+        f"explained_variance {row.explained_variance:.2f}  cut off {row.unfinished}  "
+        f"failed {row.failed}  {row.step_s:.1f} s: generating {row.generating_s:.1f}, "
+        f"waiting {row.waiting_s:.2f}, learning {row.learning_s:.1f}"
+    )
+
+
+def _show_ppo(report: PpoReport) -> None:
+    how = "with futures" if report.futures else "blocking"
+    click.echo(f"{how}: {100 * report.waiting_share:.1f}% of the time waiting for rewards")
+    _show_end(report.broken, f"{report.folder}/policy")
+
+
+def _show_stage(say: Say, loop: str, stage: Stage) -> None:
+    drawn = ""
+    if stage.kept is not None:
+        worse = "" if stage.rejected is None else f", rejected {stage.rejected:.3f}"
+        drawn = (
+            f"  sampled: first {stage.first:.3f}, all {stage.mean:.3f}, kept {stage.kept:.3f}"
+            f"{worse} ({stage.n_kept}; {stage.n_unfinished} cut off, {stage.n_failed} not scored)"
+        )
+    say(f"{loop:<7} stage {stage.stage}  evaluation {stage.evaluation:.3f}{drawn}")
+
+
+def _show_loop(report: PolicyReport) -> None:
+    if report.was_finished:
+        click.echo(f"{report.folder} was already finished; raise `stages` to continue", err=True)
+    _show_end(report.broken, report.policy)
+
+
+def _show_end(broken: Sequence[str], policy: object) -> None:
+    for line in broken:
+        click.echo(line, err=True)
+    click.echo(f"the policy is in {policy}", err=True)

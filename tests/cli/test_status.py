@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 from support.model_info import model_info
 
-from cluster.cli.status import as_record
+from cluster.cli.serve import as_record
 from cluster.serving.batching.load_tracker import QueueState
 from cluster.serving.metrics import ServingMetrics
 from cluster.serving.status import Deployment, Snapshot, status_view, throughput
