@@ -1,12 +1,13 @@
-"""Weight loading, and whether the device has room for it."""
+"""Weights on a device: loaded if they fit, and kept in host memory while it is lent to others."""
 
 from __future__ import annotations
 
 import copy
+import gc
 import logging
 import math
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
@@ -14,7 +15,7 @@ from typing import Any
 
 import torch
 from safetensors import safe_open
-from torch import Tensor
+from torch import Tensor, UntypedStorage, nn
 
 from cluster.config import EngineConfig
 from cluster.engine import internlm2
@@ -41,7 +42,6 @@ from cluster.engine.checkpoint import (
     weight_options,
     wrapper_of,
 )
-from cluster.engine.classifiers import register_classifier
 from cluster.engine.head_layers import RewardHead
 from cluster.engine.heads import FILE, LANGUAGE_HEADS, LOGITS, Head, is_part
 from cluster.engine.tokenizer import load_tokenizer
@@ -361,3 +361,112 @@ def _cgroup_left() -> int:
     except OSError:
         return 2**63
     return 2**63 if limit == "max" else int(limit) - used + int(stat.get("inactive_file", 0))
+
+
+def register_classifier(config: Any) -> None:
+    """Have transformers' `AutoModelForSequenceClassification` know the architecture of `config`.
+
+    It becomes what transformers' own classifiers are: the language model's body, and one linear
+    `score` that reads the last token. Nothing happens where there is one, or no language model.
+    """
+    from transformers import (
+        MODEL_FOR_CAUSAL_LM_MAPPING,
+        MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING,
+        MODEL_MAPPING,
+        AutoModelForSequenceClassification,
+        PreTrainedModel,
+    )
+    from transformers.modeling_layers import GenericForSequenceClassification
+
+    kind = type(config)
+    if kind in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING or kind not in MODEL_FOR_CAUSAL_LM_MAPPING:
+        return
+    body: Any = MODEL_MAPPING[kind]
+    common = next(base for base in body.__mro__[1:] if issubclass(base, PreTrainedModel))
+    name = f"{body.__name__.removesuffix('Model')}ForSequenceClassification"
+    made = type(name, (GenericForSequenceClassification, common), {"config_class": kind})
+    # transformers takes a class for one of its own configs only so.
+    AutoModelForSequenceClassification.register(kind, made, exist_ok=True)
+
+
+class HostMemory:
+    """Of `tensors`, which are all on one device.
+
+    A tensor's storage is emptied and filled again in place, so that parameters, their ties and
+    views, and adapters that share them stay the objects that they are. The copy on the host is
+    kept, so that nothing has to be copied there the next time; weights that were changed need a new
+    `HostMemory`.
+    """
+
+    def __init__(self, tensors: Iterable[Tensor]) -> None:
+        found = (tensor.untyped_storage() for tensor in tensors)
+        self._storages = list({each.data_ptr(): each for each in found if each.nbytes()}.values())
+        self._copies: list[Tensor] = []
+        self._away = False
+
+    def move_there(self) -> None:
+        """The device's memory is free afterwards."""
+        if not self._copies:
+            copies = [_room(storage.nbytes()) for storage in self._storages]
+            for kept, storage in zip(copies, self._storages, strict=True):
+                kept.copy_(_bytes(storage), non_blocking=True)
+            self._synchronize()
+            self._copies = copies
+        self.drop()
+
+    def drop(self) -> None:
+        """Free the device's memory, whether or not there is a copy."""
+        self._away = True
+        for storage in self._storages:
+            storage.resize_(0)
+
+    def move_back(self) -> None:
+        """Raises torch.OutOfMemoryError, and then holds nothing of the device."""
+        if not self._away:
+            return
+        try:
+            for kept, storage in zip(self._copies, self._storages, strict=True):
+                storage.resize_(len(kept))
+                _bytes(storage).copy_(kept, non_blocking=True)
+            self._synchronize()
+        except torch.OutOfMemoryError:
+            self._synchronize()
+            self.drop()
+            give_back_cache()
+            raise
+        self._away = False
+
+    def _synchronize(self) -> None:
+        if any(storage.device.type == "cuda" for storage in self._storages):
+            torch.cuda.synchronize()
+
+
+def tensors_of(module: nn.Module) -> Iterator[Tensor]:
+    """Every tensor that `module` holds, those that it has not registered included."""
+    yield from module.parameters()
+    yield from module.buffers()
+    for part in module.modules():
+        yield from (value for value in vars(part).values() if isinstance(value, Tensor))
+
+
+def give_back_cache() -> None:
+    """Return what torch holds of CUDA devices for its next tensors."""
+    gc.collect()
+    if not _uses_cuda():
+        return
+    untyped: Any = torch._C
+    if hasattr(untyped, "_cuda_clearCublasWorkspaces"):
+        untyped._cuda_clearCublasWorkspaces()
+    torch.cuda.empty_cache()
+
+
+def _room(n_bytes: int) -> Tensor:
+    return torch.empty(n_bytes, dtype=torch.uint8, pin_memory=_uses_cuda())
+
+
+def _uses_cuda() -> bool:
+    return bool(torch.cuda.is_initialized())  # type: ignore[no-untyped-call]
+
+
+def _bytes(storage: UntypedStorage) -> Tensor:
+    return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)

@@ -33,12 +33,17 @@ from cluster.engine.checkpoint import (
     pretrained_options,
     renamings,
 )
-from cluster.engine.classifiers import register_classifier
 from cluster.engine.encoder import ChatEncoder
 from cluster.engine.engine import OfflineScorer
 from cluster.engine.head_layers import RewardHead
 from cluster.engine.heads import Head, HeadReader
-from cluster.engine.loading import free_bytes, load_module, refuse_unreadable, weight_bytes
+from cluster.engine.loading import (
+    free_bytes,
+    load_module,
+    refuse_unreadable,
+    register_classifier,
+    weight_bytes,
+)
 from cluster.engine.model import resolve_device
 from cluster.engine.templates import ChatTemplate
 from cluster.engine.tokenizer import ids_of, last_read, load_tokenizer

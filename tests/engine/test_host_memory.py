@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from support.scoring import rewards
 
-from cluster.engine.host_memory import HostMemory, tensors_of
+from cluster.engine.loading import HostMemory, tensors_of
 from cluster.types import Encoding
 
 CHATS = [Encoding(np.arange(1, n, dtype=np.int32), 5) for n in (9, 30, 31)]

@@ -25,7 +25,7 @@ time.sleep(600)
 
 def other_ranks(process=None):
     found = (process or psutil.Process()).children()
-    return {each for each in found if "cluster.engine.ranks" in each.cmdline()}
+    return {each for each in found if "cluster.engine.tensor_parallel" in each.cmdline()}
 
 
 def chats():

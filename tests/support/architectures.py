@@ -13,7 +13,7 @@ from support.architecture_variants import SMALL
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from cluster.engine.checkpoint import locate
-from cluster.engine.classifiers import register_classifier
+from cluster.engine.loading import register_classifier
 from cluster.types import Encoding
 
 

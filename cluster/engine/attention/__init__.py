@@ -70,9 +70,9 @@ class Backend(Protocol):
 
 
 _BACKENDS = {
-    "cascade": "cluster.engine.attention.cascade:prepare",
-    "eager": "cluster.engine.attention.eager:prepare",
-    "padded": "cluster.engine.attention.padded:prepare",
+    "cascade": "cluster.engine.attention.torch_kernels:cascade",
+    "eager": "cluster.engine.attention.torch_kernels:eager",
+    "padded": "cluster.engine.attention.torch_kernels:padded",
     "tiled": "cluster.engine.attention.tiled:prepare",
     "varlen": "cluster.engine.attention.varlen:prepare",
 }

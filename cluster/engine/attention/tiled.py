@@ -23,8 +23,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from cluster.engine.attention import AttentionFn, LayerAttention, cascade
-from cluster.engine.attention.masked import masked_attention, masking
+from cluster.engine.attention import AttentionFn, LayerAttention
+from cluster.engine.attention.torch_kernels import cascade, masked_attention, masking
 from cluster.engine.native import load_library
 from cluster.engine.packing import Batch, Segment, pack
 from cluster.types import Encoding
@@ -106,7 +106,7 @@ def _ancestors(segments: tuple[Segment, ...], segment: Segment) -> list[int]:
 
 def prepare(batch: Batch, device: torch.device, batch_invariant: bool) -> AttentionFn:
     """An AttentionFn for one batch; `device` is the CPU."""
-    elsewhere = functools.cache(lambda: cascade.prepare(batch, device, batch_invariant))
+    elsewhere = functools.cache(lambda: cascade(batch, device, batch_invariant))
     plan = functools.cache(lambda group: _Plan.of(batch, group))
 
     def attend(

@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from cluster.engine.attention import AttentionFn, LayerAttention, ancestry, upload
-from cluster.engine.attention.masked import masked_attention
+from cluster.engine.attention.torch_kernels import masked_attention
 from cluster.engine.packing import Batch, Segment
 
 CASCADE_DEPTH = 4096

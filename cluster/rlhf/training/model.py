@@ -22,11 +22,10 @@ from cluster.engine.checkpoint import (
     renamings,
     weight_options,
 )
-from cluster.engine.classifiers import register_classifier
 from cluster.engine.encoder import ChatEncoder
 from cluster.engine.head_layers import RewardHead
 from cluster.engine.heads import Head
-from cluster.engine.loading import refuse_missing
+from cluster.engine.loading import refuse_missing, register_classifier
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.proofs import settle
 from cluster.engine.tokenizer import around, read_tokenizer
