@@ -34,7 +34,6 @@ from cluster.data.jsonl import (
 )
 from cluster.data.reader import parse_text, read_texts, usable_rows
 from cluster.data.rewards import Scorer, raise_retryable
-from cluster.data.scored_rows import score_rows
 from cluster.data.transforms import check, record
 from cluster.engine.checkpoint import adapter_source, load_config, require_adapter, revision
 from cluster.engine.encoder import ChatEncoder
@@ -51,6 +50,7 @@ from cluster.rlhf.rewards import (
     scorer,
 )
 from cluster.rlhf.runs import ENGINE_FREE, NAME, claim, save_figure
+from cluster.rlhf.score_file import score_rows
 from cluster.types import Conversation, Score
 
 # Annotation pool: rewards for rows by engines on Ray or a running service, in order.

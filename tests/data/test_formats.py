@@ -9,8 +9,8 @@ from support.http import made_score
 from cluster.data.conversation import Reader
 from cluster.data.formats import ask_of, check_columns, hh_messages
 from cluster.data.jsonl import BrokenRow, Row
-from cluster.data.scored_rows import score_rows
 from cluster.errors import ConfigError, InvalidInput, TooLong
+from cluster.rlhf.score_file import score_rows
 from cluster.types import ChatWithTools, Message
 
 

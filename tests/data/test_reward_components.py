@@ -7,9 +7,9 @@ from support.http import made_score
 
 from cluster.data.groups import group_of
 from cluster.data.jsonl import Row
-from cluster.data.scored_rows import score_rows
 from cluster.errors import InvalidInput, ScoringFailed
 from cluster.rewards.plan import failed_component
+from cluster.rlhf.score_file import score_rows
 from cluster.rlhf.selection import best_of_n_file, dpo_pairs_file
 from cluster.types import Component
 

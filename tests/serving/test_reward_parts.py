@@ -12,8 +12,8 @@ from support.http_server import listening
 from cluster import Step
 from cluster.config import HttpConfig
 from cluster.data.jsonl import Row
-from cluster.data.scored_rows import score_rows
 from cluster.errors import NotFinite
+from cluster.rlhf.score_file import score_rows
 from cluster.serving.client.http_client import HttpClient
 from cluster.serving.http.app import build_http_app
 from cluster.serving.protocol import BatchResult
