@@ -213,7 +213,7 @@ def training(
     from cluster.lab.bench.training import bench_training, loss_curves
 
     if gpu:
-        from cluster.lab.bench.training_count import count_training
+        from cluster.lab.bench.training import count_training
 
         result = count_training(preset or "8b", gpu, gpus or 8, log=_log)
     elif curve:

@@ -14,7 +14,7 @@ from cluster.cli import main
 from cluster.config import FakeGpuConfig, ReplicaConfig
 from cluster.errors import Overloaded
 from cluster.lab.bench import cluster, dialects, hops, models, posts, workloads
-from cluster.lab.bench.load import closed_loop
+from cluster.lab.bench.cluster import closed_loop
 from cluster.serving.deployment.local_cluster import free_port, local_service
 from cluster.types import Score
 

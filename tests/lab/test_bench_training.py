@@ -4,8 +4,7 @@ import pytest
 
 from cluster.cli.bench import VIEWS
 from cluster.lab.bench import models
-from cluster.lab.bench.training import loss_curves
-from cluster.lab.bench.training_count import count_training
+from cluster.lab.bench.training import count_training, loss_curves
 from cluster.rlhf.config import LoraSettings, TrainConfig
 
 pytestmark = pytest.mark.slow

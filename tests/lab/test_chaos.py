@@ -8,7 +8,7 @@ from support.serve_command import own_environment, run
 
 from cluster.errors import InvalidInput, NotReady
 from cluster.lab.chaos.ledger import Ask, Ledger, Serving
-from cluster.lab.chaos.processes import GROWTH_MIB, JUDGED_FROM, Memory
+from cluster.lab.chaos.world import GROWTH_MIB, JUDGED_FROM, Memory
 from cluster.types import Score
 
 

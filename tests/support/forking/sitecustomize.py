@@ -18,7 +18,7 @@ PROGRAMS = re.compile(
     r"|\S*/fork_server\.py ray"
     r"|\S*/two_processes\.py"
     r"|-c (from cluster\.cli import main|import glob, torch)"
-    r"|-m cluster\.lab\.bench\.openrlhf_loop"
+    r"|-m cluster\.lab\.bench\.posts"
     r"|-m (accelerate\.commands\.launch|cluster\.rlhf\.stage_training|cluster train)"
     r"|-m support\.(dying|restarts)"
 )
