@@ -1,24 +1,25 @@
-"""Components: the rewards of a plan that no model gives, each a value or an error."""
+"""Components: the rewards of a plan that no model gives, and the checks of their settings."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence, Set
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from functools import partial
+from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from cluster.config import RewardConfig
+from cluster.config import ClusterConfig, JudgeConfig, RewardConfig, TotalConfig
 from cluster.data.conversation import Reader
 from cluster.data.rewards import or_error, valid_items, with_errors
 from cluster.data.templated_text import read_back
-from cluster.errors import IncompleteInput, InvalidInput, RewardError
-from cluster.rewards.judge import Judge
-from cluster.rewards.plan import RewardPlan, failed_component, source_of
-from cluster.rewards.processes import Workers
-from cluster.rewards.rules import Response
-from cluster.rewards.worker import Work
+from cluster.errors import ConfigError, IncompleteInput, InvalidInput, RewardError
+from cluster.rewards.judge import Judge, prompt_template, verdict_pattern
+from cluster.rewards.plan import RewardPlan, failed_component, rule_of, source_of
+from cluster.rewards.rules import PACKAGES, Response, make_rule, not_installed
+from cluster.rewards.workers import Work, Workers
 from cluster.types import ChatWithTools, Component, Conversation
 
 CountTokens = Callable[[str, int, int], None]
@@ -101,3 +102,113 @@ def _response(read: Reader, question: Question) -> Response:
     if last["role"] != "assistant":
         raise InvalidInput(f"the last message must be the assistant's, not of {last['role']!r:.40}")
     return Response(messages, last["content"], question.fields)
+
+
+SOURCES = ("model", "app", "adapter", "rule", "call", "judge")
+"""Keys of a `RewardConfig` that say what gives the reward."""
+
+
+def problems(config: ClusterConfig) -> Iterator[str]:
+    """What is wrong with `rewards` and `total`, a line each."""
+    if not config.rewards:
+        if config.total != TotalConfig():
+            yield "total is set and there are no rewards for it; add `rewards`"
+        return
+    for name, reward in config.rewards.items():
+        yield from (f"rewards.{name}: {problem}" for problem in _reward_problems(name, reward))
+    yield from (f"total: {problem}" for problem in _clip_problems(config.total.clip))
+    yield from _route_problems(config)
+    rewards = config.rewards.values()
+    n_models = sum(reward.model for reward in rewards)
+    adapted = any(reward.adapter and not reward.app for reward in rewards)
+    if n_models > 1 or not (n_models or adapted):
+        yield (
+            f"rewards has {n_models} entries with `model: true` and needs one, for the "
+            "application's own model, or an adapter of it; with `weight: 0` it is only reported"
+        )
+
+
+def _route_problems(config: ClusterConfig) -> Iterator[str]:
+    if (config.total.route is None) != (not config.total.routes):
+        yield "total.route and total.routes belong together; set both or none"
+    for value, names in config.total.routes.items():
+        if unknown := [name for name in names if name not in config.rewards]:
+            yield f"total.routes.{value} has {unknown[0]!r}, which is none of `rewards`"
+        if not names:
+            yield f"total.routes.{value} has no rewards"
+
+
+def check_installed(config: ClusterConfig) -> None:
+    """Raises ConfigError if a rule needs a package that is not in this environment."""
+    for name, reward in config.rewards.items():
+        rule = "" if reward.rule is None else rule_of(reward.rule)[0]
+        if rule in PACKAGES and find_spec(PACKAGES[rule]) is None:
+            raise ConfigError(f"rewards.{name}: {not_installed(rule)}")
+
+
+def _reward_problems(name: str, config: RewardConfig) -> Iterator[str]:
+    if not name.isidentifier():
+        yield "a name consists of letters, digits and underscores, and begins with no digit"
+    given = [source for source in SOURCES if getattr(config, source)]
+    if len(given) != 1 and given != ["app", "adapter"]:
+        found = " and ".join(given) or "none"
+        yield f"exactly one of {', '.join(SOURCES)} must be set, not {found}"
+    yield from _clip_problems(config.clip)
+    if config.rule is not None:
+        try:
+            if rule_of(config.rule)[0] not in PACKAGES:  # which this machine may lack
+                make_rule(config.rule)
+        except ConfigError as error:
+            yield error.message
+    if config.judge is not None:
+        yield from _judge_problems(config.judge)
+    if config.call is not None and not _is_path(config.call):
+        yield f"call is {config.call!r}; write package.module:function"
+
+
+def _judge_problems(config: JudgeConfig) -> Iterator[str]:
+    if not re.fullmatch(r"https?://[^\s/?#@]+(/[^\s?#]*)?", config.url):
+        yield f"judge.url is {config.url!r}; write it like https://host:8000/v1"
+    low, high = config.range
+    if low >= high:
+        yield f"judge.range is [{low:g}, {high:g}]; the smaller bound comes first"
+    yield from _rubric_problems(config)
+    for check in (prompt_template, verdict_pattern):
+        try:
+            check(config)
+        except ConfigError as error:
+            yield error.message
+
+
+def _rubric_problems(config: JudgeConfig) -> Iterator[str]:
+    if config.rubric is None:
+        return
+    if not config.rubric:
+        yield "judge.rubric has no criterion"
+    if config.against or config.pattern:
+        other = "against" if config.against else "pattern"
+        yield f"judge.rubric and judge.{other} exclude each other; leave out one"
+    for name, criterion in config.rubric.items():
+        low, high = criterion.range
+        if low >= high:
+            yield (
+                f"judge.rubric.{name}.range is [{low:g}, {high:g}]; the worst score comes first, "
+                "and it is the smaller one"
+            )
+        if not name.isidentifier() or name == "reason":
+            yield (
+                f"judge.rubric has {name!r:.60}; a criterion's name consists of letters, digits "
+                "and underscores, begins with no digit, and is not `reason`"
+            )
+
+
+def _is_path(call: str) -> bool:
+    module, _, function = call.partition(":")
+    return function.isidentifier() and all(part.isidentifier() for part in module.split("."))
+
+
+def _clip_problems(bounds: Iterable[float] | None) -> Iterator[str]:
+    if bounds is not None:
+        low, high = bounds
+        if low >= high:
+            yield f"clip is [{low:g}, {high:g}]; the lower bound comes first"

@@ -24,7 +24,7 @@ from ray.serve.exceptions import RayServeException
 
 from cluster.config import ClusterConfig
 from cluster.errors import ConfigError, RewardError
-from cluster.rewards.checks import check_installed
+from cluster.rewards.components import check_installed
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.batching.batcher import Batcher
 from cluster.serving.config_checks import check_config

@@ -15,7 +15,7 @@ from typing import Any
 from cluster.config import ClusterConfig, conflicts
 from cluster.data.transforms import check as check_transforms
 from cluster.errors import ConfigError
-from cluster.rewards.checks import problems as reward_problems
+from cluster.rewards.components import problems as reward_problems
 
 LOOPBACK = frozenset({"127.0.0.1", "::1", "localhost"})
 _DEVICE = re.compile(r"auto|cpu|cuda(:\d+)?")
