@@ -29,7 +29,7 @@ class CallOptions:
     """Options of one call. deadline: on `time.monotonic`, None means no deadline. job: the caller's
     Ray job.
 
-    transforms: recorded next to the raw rewards; see `cluster.serving.transformed_rewards`.
+    transforms: recorded next to the raw rewards; see `cluster.data.transforms`.
     fields: of the rows that the conversations belong to, none or one mapping each.
     rewards: those that are wanted of a service with several, see `RewardPlan.weights`.
     adapter: by its name, that scores; "" is the model itself.

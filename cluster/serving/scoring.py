@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from cluster.config import EngineConfig
+from cluster.data.transforms import with_transformed
 from cluster.engine.encoder import ChatEncoder
 from cluster.errors import (
     DeadlineExceeded,
@@ -33,7 +34,6 @@ from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, CallTokens, pause
 from cluster.serving.protocol import ServedModel
 from cluster.serving.retry import pause_s
-from cluster.serving.transformed_rewards import with_transformed
 from cluster.types import ChatWithTools, Encoding, Score
 
 Pieces = AsyncIterator[Mapping[int, Any]]

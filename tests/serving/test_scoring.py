@@ -27,8 +27,8 @@ from cluster.rewards.health import LENGTH, REPETITION, Health, report
 from cluster.rewards.plan import RewardPlan, failed_component
 from cluster.serving import scoring
 from cluster.serving.calls import CallOptions
-from cluster.serving.composed_scorer import ComposedScorer
 from cluster.serving.protocol import ServedModel
+from cluster.serving.rewards import ComposedScorer
 from cluster.serving.scoring import AT_ONCE_CHARS, AT_ONCE_ITEMS, ConversationScorer, size
 from cluster.settings import parse_config
 from cluster.types import Component, Encoding, Score

@@ -26,13 +26,14 @@ from cluster.rewards.health import Health, report
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.batching.dispatcher import Dispatcher
 from cluster.serving.batching.load_tracker import LoadTracker, QueueState, autoscaling_stats
-from cluster.serving.batching.request_table import (
+from cluster.serving.batching.scheduler import (
     PendingCall,
+    PrefixAffinity,
     QueuedSequence,
     RequestTable,
     Result,
+    Scheduler,
 )
-from cluster.serving.batching.scheduler import PrefixAffinity, Scheduler
 from cluster.serving.calls import Deadline, check_call_options, receive
 from cluster.serving.metrics import ServingMetrics, Totals
 from cluster.serving.probes import CachedCall, ModelProbe

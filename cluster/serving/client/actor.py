@@ -48,10 +48,10 @@ from cluster.serving.ray_session import end_with_job
 from cluster.types import Chat, Conversation, Score
 
 if TYPE_CHECKING:
+    from cluster.data.transforms import Transforms
     from cluster.rewards.plan import Asked, RewardPlan
     from cluster.serving.batching.batcher_client import BatcherClient
-    from cluster.serving.composed_scorer import ComposedScorer
-    from cluster.serving.transformed_rewards import Transforms
+    from cluster.serving.rewards import ComposedScorer
 
 
 Item = Score | RewardError
@@ -111,7 +111,7 @@ class RewardClient:
         `conversations`, or any item of it, may be an ObjectRef. Raises InvalidInput if the call
         itself is malformed."""
 
-        from cluster.serving.transformed_rewards import parse_transforms
+        from cluster.data.transforms import parse_transforms
 
         n = _length(conversations)
         options = self._options(priority, deadline_s, deadline, job, adapter)
@@ -279,8 +279,7 @@ class RewardClient:
     @cached_property
     def _scorer(self) -> ComposedScorer:
         from cluster.serving.batching.batcher_client import BatcherClient
-        from cluster.serving.composed_scorer import ComposedScorer
-        from cluster.serving.other_rewards import OtherRewards
+        from cluster.serving.rewards import ComposedScorer, OtherRewards
 
         return ComposedScorer(self._submitter, OtherRewards(self._app, BatcherClient))
 

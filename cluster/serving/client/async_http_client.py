@@ -39,9 +39,9 @@ from cluster.serving.client.http_call import (
 from cluster.types import Conversation, Score
 
 if TYPE_CHECKING:
+    from cluster.data.transforms import Transforms
     from cluster.rewards.plan import Asked
     from cluster.serving.calls import Fields
-    from cluster.serving.transformed_rewards import Transforms
 
 CLOSE_S = 1.0
 """Seconds in which connections may end in good order."""

@@ -31,8 +31,8 @@ from cluster.types import Conversation, Score
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
+    from cluster.data.transforms import Transforms
     from cluster.rewards.plan import Asked, RewardPlan
-    from cluster.serving.transformed_rewards import Transforms
 
 
 CREATE_S = 30.0

@@ -40,8 +40,8 @@ from cluster.types import ChatWithTools, Component, Conversation, Score, Step
 
 if TYPE_CHECKING:
     from cluster.config import TransformConfig
+    from cluster.data.transforms import Transforms
     from cluster.rewards.plan import Asked
-    from cluster.serving.transformed_rewards import Transforms
 
 
 URL = "http://127.0.0.1:8000"
@@ -160,7 +160,7 @@ class ScoreCall:
             raise error
         if not self._steps:
             return items
-        from cluster.serving.transformed_rewards import with_transformed
+        from cluster.data.transforms import with_transformed
 
         return with_transformed(self._conversations, items, self._steps)
 
@@ -215,7 +215,7 @@ def _steps(transforms: Transforms) -> tuple[TransformConfig, ...]:
     """Checking them takes packages that a trainer's process may lack. Raises InvalidInput."""
     if not transforms:
         return ()
-    from cluster.serving.transformed_rewards import parse_transforms
+    from cluster.data.transforms import parse_transforms
 
     return parse_transforms(transforms)
 

@@ -32,9 +32,9 @@ from cluster.serving.client.http_call import (
 from cluster.types import Conversation, ModelInfo, Score
 
 if TYPE_CHECKING:
+    from cluster.data.transforms import Transforms
     from cluster.rewards.plan import Asked
     from cluster.serving.calls import Fields
-    from cluster.serving.transformed_rewards import Transforms
 
 
 class HttpClient:

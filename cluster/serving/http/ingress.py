@@ -25,7 +25,6 @@ from cluster.rewards.plan import Asked, check_asked
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, check_adapter, check_call_options, check_fields
 from cluster.serving.client.service_client import keep_service_client
-from cluster.serving.composed_scorer import ComposedScorer
 from cluster.serving.config_checks import open_problem
 from cluster.serving.http.api_keys import KeyDigest, KeyRing
 from cluster.serving.http.app import BodyInScope, build_http_app, latest_http_app
@@ -34,10 +33,10 @@ from cluster.serving.http.request_parser import one_conversation
 from cluster.serving.http.service import TokenizedChat, tokenized
 from cluster.serving.metrics import ServingMetrics, event
 from cluster.serving.names import DRAINING, REPLICA
-from cluster.serving.other_rewards import OtherRewards
 from cluster.serving.probes import FRESH_S, CachedCall, ModelProbe
 from cluster.serving.ray_metrics import RaySink
 from cluster.serving.ray_private import http_host_and_port, on_one_loop, on_this_loop
+from cluster.serving.rewards import ComposedScorer, OtherRewards
 from cluster.serving.scoring import ServedEncoder
 from cluster.serving.sleeping import fall_asleep, is_asleep, wake_up
 from cluster.serving.status import Snapshot, read_status

@@ -18,11 +18,11 @@ import numpy as np
 
 from cluster.config import HttpConfig, TransformConfig
 from cluster.data.conversation import check_messages, with_tools
+from cluster.data.transforms import parse_transforms
 from cluster.errors import InvalidInput, TooLong
 from cluster.rewards.plan import Asked, check_asked
 from cluster.serving.calls import check_adapter, check_call_options, check_step, too_many_tokens
 from cluster.serving.http import schemas
-from cluster.serving.transformed_rewards import parse_transforms
 from cluster.types import ChatWithTools, Conversation, TokenIds
 
 CHARS_PER_TOKEN = 16

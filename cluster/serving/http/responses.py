@@ -16,6 +16,7 @@ from typing import Any
 from fastapi import Response
 from pydantic_core import to_json
 
+from cluster.data.transforms import as_json
 from cluster.errors import Overloaded, RewardError
 from cluster.serving.http.errors import (
     detail,
@@ -26,7 +27,6 @@ from cluster.serving.http.errors import (
 )
 from cluster.serving.http.request_parser import QueryItem, ScoreQuery
 from cluster.serving.http.service import TokenizedChat
-from cluster.serving.transformed_rewards import as_json
 from cluster.types import Component, Score
 
 Result = Score | RewardError

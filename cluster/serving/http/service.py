@@ -13,6 +13,7 @@ from fastapi import Request
 
 from cluster.config import HttpConfig
 from cluster.data.rewards import valid_items, with_errors
+from cluster.data.transforms import with_transformed
 from cluster.engine.encoder import ChatEncoder
 from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.rewards.plan import Asked
@@ -23,7 +24,6 @@ from cluster.serving.http.request_parser import ScoreQuery, parse_object
 from cluster.serving.metrics import ServingMetrics
 from cluster.serving.retry import pause_s
 from cluster.serving.status import Snapshot
-from cluster.serving.transformed_rewards import with_transformed
 from cluster.types import Conversation, Encoding, ModelInfo, Score
 
 T = TypeVar("T")

@@ -12,7 +12,7 @@ from support.replicas import Replicas, after, ask, batcher, question, shown, unt
 
 from cluster.errors import InvalidInput, NotFinite, Overloaded
 from cluster.serving.batching import batcher as module
-from cluster.serving.batching.request_table import JOINED_FOR_S
+from cluster.serving.batching.scheduler import JOINED_FOR_S
 from cluster.serving.calls import Deadline
 from cluster.serving.protocol import Source
 
