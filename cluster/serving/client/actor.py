@@ -24,12 +24,13 @@ import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from functools import cache, cached_property
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import ray
 from ray.exceptions import RayTaskError
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from cluster.data.conversation import ONE_EACH, as_list
 from cluster.errors import InvalidInput, NotReady, RewardError
@@ -43,11 +44,15 @@ from cluster.serving.calls import (
     check_step,
     receive,
 )
-from cluster.serving.names import APP
+from cluster.serving.names import APP, NAMESPACE
 from cluster.serving.ray_session import end_with_job
 from cluster.types import Chat, Conversation, Score
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from ray.actor import ActorHandle
+
     from cluster.data.transforms import Transforms
     from cluster.rewards.plan import Asked, RewardPlan
     from cluster.serving.batching.batcher_client import BatcherClient
@@ -364,3 +369,70 @@ def holds_many(value: Any) -> bool:
         return False
     first = value[0]
     return isinstance(first, str | list | tuple | np.ndarray) and not isinstance(first, Mapping)
+
+
+# Creation of client actors. Needs plain Ray alone.
+
+MAX_CALLS = 5000
+"""Maximum pending calls of one handle; beyond it `.remote()` raises PendingCallsLimitExceeded. A
+waiting call takes about 55 KiB of the actor's memory, nearly all of it Ray's."""
+
+
+def create_actor(
+    kind: type[RewardClient],
+    name: str,
+    *args: Any,
+    node: str = "",
+    environment: Mapping[str, Any] | None = None,
+) -> ActorHandle[RewardClient]:
+    """Find or create the actor `name`, which Ray restarts and whose calls it repeats.
+
+    args: of its constructor. node: on which it runs, if that lives; "" for any. environment: its
+    `runtime_env`; None or an empty one is that of this process."""
+    options: dict[str, Any] = {"runtime_env": dict(environment)} if environment else {}
+    if node:
+        where = NodeAffinitySchedulingStrategy(node_id=node, soft=True)
+        options["scheduling_strategy"] = where
+    actor = _actor_class(cast(Any, kind)).options(
+        name=name,
+        namespace=NAMESPACE,
+        get_if_exists=True,
+        lifetime="detached",  # of the worker that made it; the actor itself knows when to end
+        num_cpus=0,
+        max_restarts=-1,
+        max_task_retries=-1,
+        max_concurrency=MAX_CALLS,
+        max_pending_calls=MAX_CALLS,
+        **options,
+    )
+    return cast("ActorHandle[RewardClient]", actor.remote(*args))
+
+
+@cache
+def _actor_class(kind: type[RewardClient]) -> Any:
+    # Ray's types do not know concurrency groups.
+    in_groups: Any = ray.remote(concurrency_groups={CONTROL: 1})  # type: ignore[call-overload]
+    return in_groups(kind)
+
+
+# Client actors by their names in Ray.
+
+
+def find_actor(name: str) -> ActorHandle[Any] | None:
+    """The actor of this name, None if there is none. A process keeps the names that it has looked
+    up, so an actor that has just ended may still be found."""
+    try:
+        return ray.get_actor(name, namespace=NAMESPACE)
+    except ValueError:
+        return None
+
+
+def wait_until_unknown(name: str, ended: str, patience_s: float) -> None:
+    """Return once this process no longer finds the actor of id `ended` (hexadecimal) by `name`, at
+    the latest after `patience_s`: an actor that is being restarted keeps its name."""
+    end = time.monotonic() + patience_s
+    while time.monotonic() < end:
+        found = find_actor(name)
+        if found is None or found._actor_id.hex() != ended:
+            return
+        time.sleep(0.005)

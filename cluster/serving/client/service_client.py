@@ -20,8 +20,7 @@ from typing import Any
 
 import ray
 
-from cluster.serving.client.actor import CONTROL, RewardClient
-from cluster.serving.client.client_actors import create_actor
+from cluster.serving.client.actor import CONTROL, RewardClient, create_actor
 from cluster.serving.names import APP
 
 logger = logging.getLogger(__name__)

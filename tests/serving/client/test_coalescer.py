@@ -6,7 +6,7 @@ import pytest
 from support.http import made_score
 
 from cluster.errors import InvalidInput, NotReady, TooLong
-from cluster.serving.client.coalescer import Coalescer
+from cluster.integrations.service import Coalescer
 from cluster.types import Score
 
 RAISED = {"refused": TooLong("the body"), "down": NotReady("nobody"), "broken": ZeroDivisionError()}

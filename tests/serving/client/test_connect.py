@@ -14,9 +14,8 @@ from ray.exceptions import PendingCallsLimitExceeded
 from support.serving import PATIENCE_S, sequences, until
 
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
-from cluster.serving.client import client_actors
-from cluster.serving.client.actor import RewardClient
-from cluster.serving.client.client_actors import create_actor
+from cluster.serving.client import actor as client_actors
+from cluster.serving.client.actor import RewardClient, create_actor
 from cluster.serving.client.connect import AsyncRewardService, RewardService, connect, disconnect
 from cluster.serving.names import NAMESPACE
 from cluster.serving.ray_session import announced
