@@ -300,6 +300,6 @@ def test_templates_of_a_large_body_are_not_read_on_the_event_loop(
         loops.append(asyncio._get_running_loop())
         return query
 
-    monkeypatch.setattr("cluster.serving.http.dialects.openrlhf.uncut", uncut)
+    monkeypatch.setattr("cluster.serving.http.dialects.trainers.uncut", uncut)
     done = client.post("/get_reward", json={"query": ["a"], "prompts": ["a" * n_chars]})
     assert (done.status_code, loops == [None]) == (200, in_a_thread)

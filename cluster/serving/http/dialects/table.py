@@ -10,11 +10,9 @@ from collections.abc import Sequence
 
 from cluster.serving.http.dialects import (
     infinity,
-    llamafactory,
-    openrlhf,
     sglang,
-    slime,
     tei,
+    trainers,
     triton,
     vllm,
 )
@@ -23,9 +21,9 @@ from cluster.serving.http.errors import ErrorForm
 from cluster.types import Dialect
 
 TABLE: dict[Dialect, tuple[Endpoint, ...]] = {
-    "openrlhf": openrlhf.ENDPOINTS,
-    "slime": slime.ENDPOINTS,
-    "llamafactory": llamafactory.ENDPOINTS,
+    "openrlhf": trainers.OPENRLHF,
+    "slime": trainers.SLIME,
+    "llamafactory": trainers.LLAMAFACTORY,
     "infinity": infinity.ENDPOINTS,
     "vllm": vllm.ENDPOINTS,
     "sglang": sglang.ENDPOINTS,

@@ -1,0 +1,105 @@
+"""Trainers' own posts: OpenRLHF, slime and LLaMA-Factory."""
+
+from __future__ import annotations
+
+from itertools import chain, repeat
+from typing import Any
+
+from cluster.data.templated_text import uncut
+from cluster.errors import InvalidInput
+from cluster.serving.http.dialects.endpoint import (
+    CUT_BY_THE_SERVICE,
+    Body,
+    Endpoint,
+    Parsed,
+    Rewarded,
+    messages,
+    plain_error,
+    required,
+    texts,
+)
+from cluster.serving.http.request_parser import kind
+
+
+def _parse_openrlhf(body: Body) -> Parsed:
+    """OpenRLHF: `POST /get_reward` with `query`, of one sample (0.9.1 on) or many.
+
+    Rewards are always lists and `extra_logs` has always the same keys, since OpenRLHF concatenates
+    them across samples. An empty `query`, which it sends to every URL but the first, is answered
+    with 200. The scheduler joins posts that share a prompt, so one post a sample costs no prompt
+    twice.
+    """
+    query, prompts = body["query"], body.get("prompts")
+    if isinstance(query, str):
+        return Parsed(map(_sample, texts([query], "query"), [prompts]), form="scalar")
+    given = chain(prompts if isinstance(prompts, list) else (), repeat(None))
+    return Parsed(map(_sample, texts(query, "query"), given))
+
+
+def _sample(query: Any, prompt: Any) -> Any:
+    return uncut(query, prompt) if isinstance(query, str) and isinstance(prompt, str) else query
+
+
+def _render_openrlhf(parsed: Parsed, rewarded: Rewarded) -> Any:
+    rewards: Any = list(rewarded.rewards_N)
+    if parsed.form == "scalar":
+        (rewards,) = rewards
+    return {"rewards": rewards, "scores": rewards, "extra_logs": {"rm_raw": rewards}}
+
+
+OPENRLHF = (
+    Endpoint(
+        ("/get_reward",), frozenset({"query"}), _parse_openrlhf, _render_openrlhf, plain_error
+    ),
+)
+
+
+def _parse_slime(body: Body) -> Parsed:
+    """slime: a post of one sample, whose answer is the reward itself.
+
+    `prompt` is text or messages, `response` the answer to it; `label` is not needed.
+    """
+    prompt, response = required(body, "prompt"), body["response"]
+    if not isinstance(response, str):
+        raise InvalidInput(f"`response` must be a string, not {kind(response)}")
+    if isinstance(prompt, str):
+        return Parsed([(prompt, response)])
+    chat: Any = messages(prompt, "prompt")
+    return Parsed([(chat, response)])
+
+
+def _render_slime(parsed: Parsed, rewarded: Rewarded) -> Any:
+    (reward,) = rewarded.rewards_N
+    return reward
+
+
+SLIME = (
+    Endpoint(("/get_reward",), frozenset({"response"}), _parse_slime, _render_slime, plain_error),
+)
+
+
+def _parse_llamafactory(body: Body) -> Parsed:
+    """LLaMA-Factory: `reward_model_type: api`, a list of templated texts as `messages`."""
+    if body.get("max_length") is not None:
+        raise InvalidInput(f"`max_length` must be null; {CUT_BY_THE_SERVICE}")
+    return Parsed(texts(body["messages"], "messages"))
+
+
+def _render_llamafactory(parsed: Parsed, rewarded: Rewarded) -> Any:
+    return {
+        "id": f"scoreval-{rewarded.request_id}",
+        "object": "score.evaluation",
+        "model": rewarded.model,
+        "scores": list(rewarded.rewards_N),
+    }
+
+
+LLAMAFACTORY = (
+    Endpoint(
+        ("/v1/score/evaluation", "/get_reward"),
+        frozenset({"messages"}),
+        _parse_llamafactory,
+        _render_llamafactory,
+        plain_error,
+    ),
+)
