@@ -1,168 +1,119 @@
 """What the metrics and log events say after batches, errors and retries."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections import Counter
+from functools import partial
 
 import numpy as np
 import pytest
 from ray._common.formatters import JSONFormatter
 
 from cluster.rewards.health import LENGTH, REPETITION, Moments, report
-from cluster.serving import ray_metrics
-from cluster.serving.metrics import (
-    ALL,
-    COMPONENT_METRICS,
-    LOGGER,
-    PROMPT_METRICS,
-    SHAPE_EVERY_S,
-    ComponentMetrics,
-    PromptMetrics,
-    ServingMetrics,
-    Window,
-    event,
-    prompt_stats,
-    summed,
-)
+from cluster.serving import metrics, ray_metrics
 from cluster.types import PromptCacheStats
 
 
-class Recorder(Counter):
-    """Counters summed, the last value of everything else, by name and tags."""
-
-    def record(self, metric, value, tags):
-        assert set(tags) == set(metric.tags)
-        key = " ".join([metric.name, *tags.values()])
-        self[key] = value + (self[key] if metric.kind == "counter" else 0)
+@pytest.fixture
+def sink():
+    return ray_metrics.RaySink()
 
 
 @pytest.fixture
-def recorder():
-    return Recorder()
+def exported(monkeypatch):
+    """What Ray is told, by name and tags: counters summed, the last value of everything else."""
+    found = Counter()
+
+    def record(metric, value, tags):
+        assert set(tags) == set(metric.tags)
+        key = " ".join([metric.name.removeprefix("reward_"), *tags.values()])
+        found[key] = value + (found[key] if metric.kind == "counter" else 0)
+
+    monkeypatch.setattr(ray_metrics, "_make", lambda metric: partial(record, metric))
+    return found
 
 
 def test_every_metric_has_a_name_of_its_own_and_only_histograms_have_buckets():
-    every = [*ALL, *PROMPT_METRICS, *COMPONENT_METRICS]
-    assert len({metric.name for metric in every}) == len(every)
+    every = [*metrics.ALL, *metrics.PROMPT_METRICS, *metrics.COMPONENT_METRICS]
+    assert len({metric.name for metric in every if metric.name.startswith("reward_")}) == len(every)
     for metric in every:
-        assert metric.name.startswith("reward_")
         assert bool(metric.buckets) == (metric.kind == "histogram")
         assert list(metric.buckets) == sorted(set(metric.buckets))
 
 
-def test_a_batch_says_how_full_it_was_and_what_its_prefixes_saved(recorder):
-    metrics = ServingMetrics(recorder)
-    metrics.batch_cut(tokens=400, unique=100, budget=200)
-    metrics.batch_cut(tokens=100, unique=100, budget=200)
-    metrics.batch_done(0, queue_s=0.0, forward_s=0.25, rewards=[])
-    assert "reward_mean" not in recorder, "a batch without a reward has no distribution"
-    metrics.batch_done(400, queue_s=0.5, forward_s=0.25, rewards=[1.0, 2.0])
-    metrics.error("too_long", 2)
-    expected = {
-        "reward_batch_fill": 0.5,
-        "reward_prefix_saved_tokens": 300,
-        "reward_prefix_saved_share": 0,
-        "reward_scored_tokens": 400,
-        "reward_scored_items": 2,
-        "reward_forward_seconds": 0.25,
-        "reward_mean": 1.5,
-        "reward_errors too_long": 2,
-    }
-    assert recorder.items() >= expected.items()
-    totals = metrics.totals
+def test_a_batch_says_how_full_it_was_and_what_its_prefixes_saved(sink, exported):
+    serving = metrics.ServingMetrics(sink)
+    serving.batch_cut(tokens=400, unique=100, budget=200)
+    serving.batch_cut(tokens=100, unique=100, budget=200)
+    assert exported == {"batch_fill": 0.5, "prefix_saved_tokens": 300, "prefix_saved_share": 0}
+    serving.batch_done(0, queue_s=0.0, forward_s=0.25, rewards=[])
+    assert "mean" not in exported, "a batch without a reward has no distribution"
+    serving.batch_done(400, queue_s=0.5, forward_s=0.25, rewards=[1.0, 2.0])
+    expected = {"scored_tokens": 400, "scored_items": 2, "forward_seconds": 0.25, "mean": 1.5}
+    assert exported.items() >= expected.items()
+    totals = serving.totals
     assert (totals.batches, totals.items, totals.tokens, totals.saved_tokens) == (2, 2, 400, 300)
 
 
-def test_each_of_several_rewards_says_how_it_spreads_and_what_explains_it(recorder):
+def test_each_of_several_rewards_says_how_it_spreads_and_what_explains_it(sink, exported):
     columns = {LENGTH: [10, 20, 30], REPETITION: [0, 0, 0], "long": [1, 2, 3], "same": [1, 1, 1]}
-    ServingMetrics(recorder).health(report(Moments.of(columns)))
-    costs = ComponentMetrics(recorder)
-    costs.error("long", "scoring_failed", 2)
-    costs.judged("long", read=7, written=0)
-    assert recorder == {
-        "reward_component_mean long": 2,
-        "reward_component_std long": pytest.approx((2 / 3) ** 0.5),
-        "reward_component_saturation long": pytest.approx(1 / 3),
-        "reward_component_length_correlation long": pytest.approx(1),
-        "reward_component_repetition_correlation long": 0,
-        "reward_component_agreement long same": 0,
-        "reward_component_mean same": 1,
-        "reward_component_std same": 0,
-        "reward_component_saturation same": 1,
-        "reward_component_length_correlation same": 0,
-        "reward_component_repetition_correlation same": 0,
-        "reward_component_agreement same long": 0,
-        "reward_component_errors long scoring_failed": 2,
-        "reward_judge_tokens long read": 7,
-    }
+    metrics.ServingMetrics(sink).health(report(Moments.of(columns)))
+    names = "mean", "std", "saturation", "length_correlation", "repetition_correlation"
+    for reward, values in (("long", [2, (2 / 3) ** 0.5, 1 / 3, 1, 0]), ("same", [1, 0, 1, 0, 0])):
+        assert [exported.pop(f"component_{n} {reward}") for n in names] == pytest.approx(values)
+    assert exported == {"component_agreement long same": 0, "component_agreement same long": 0}
 
 
-def test_every_gauge_is_set_again_to_its_last_value_and_nothing_is_counted_twice(
-    recorder, monkeypatch
-):
-    monkeypatch.setattr(
-        ray_metrics,
-        "_make",
-        lambda metric: lambda value, tags: recorder.record(metric, value, tags),
-    )
-    sink = ray_metrics.RaySink()
-    metrics = ServingMetrics(sink)
+def test_failed_rewards_and_the_tokens_of_judges_are_counted(sink, exported):
+    metrics.ComponentMetrics(sink).error("kind", "scoring_failed", 2)
+    metrics.ComponentMetrics(sink).judged("kind", read=7, written=0)
+    assert exported == {"component_errors kind scoring_failed": 2, "judge_tokens kind read": 7}
+
+
+def test_gauges_that_ray_forgets_are_set_again_and_nothing_is_counted_twice(sink, exported):
+    serving = metrics.ServingMetrics(sink)
     for items in (3, 2):
-        metrics.queue(items, tokens=50)
-    metrics.batch_cut(tokens=400, unique=100, budget=200)
-    metrics.batch_done(400, queue_s=0.5, forward_s=0.25, rewards=[1.0, 2.0])
-    metrics.error("overloaded")
-    before = dict(recorder)
-    gauges = {metric.name for metric in ALL if metric.kind == "gauge"}
-    for key in [key for key in recorder if key.split()[0] in gauges]:
-        del recorder[key]
-    assert recorder != before
+        serving.queue(items, tokens=50)
+    serving.batch_done(1, queue_s=0.5, forward_s=0.25, rewards=[1.0])
+    serving.error("too_long", 2)
+    before = dict(exported)
+    del exported["queued_items"], exported["quantile 0.5"]
     sink.repeat_gauges()
-    assert recorder == before
+    assert exported == before | {"queued_items": 2, "errors too_long": 2}
 
 
-def test_the_distribution_is_refreshed_when_its_time_has_come(recorder):
-    now = 0.0
-    metrics = ServingMetrics(recorder, lambda: now)
-    for reward, later_s, mean in ((-3.0, 0, -3), (5.0, 0, -3), (1.0, SHAPE_EVERY_S, 1)):
-        now += later_s
-        metrics.batch_done(1, 0.0, 0.1, [reward])
-        assert recorder["reward_mean"] == mean
-    assert recorder["reward_quantile 0.5"] == metrics.totals.rewards.mean == 1
+def test_the_distribution_is_of_the_last_8192_rewards_and_made_once_a_second(sink, exported):
+    now, seen, rng = 0, [], np.random.default_rng(0)
+    serving = metrics.ServingMetrics(sink, lambda: now)
+    for n in (1, 8190, 1, 20_000, 3000, 8192, 7):
+        now += 1
+        rewards = rng.normal(size=n).tolist()
+        last = (seen + rewards)[-8192:]
+        for batch in (rewards, [100.0]):  # the second comes too soon to show
+            serving.batch_done(1, 0.0, 0.1, batch)
+            seen += batch
+        found = serving.totals.rewards.n, *(exported[k] for k in ("mean", "std", "quantile 0.25"))
+        expected = len(last), np.mean(last), np.std(last), np.quantile(last, 0.25)
+        assert found == pytest.approx(expected)
 
 
-def test_the_window_holds_the_last_rewards_in_any_portions():
-    rng = np.random.default_rng(0)
-    window, seen = Window(100), np.zeros(0)
-    with pytest.raises(ValueError, match="nothing was added"):
-        window.shape()
-    for n in (1, 99, 1, 250, 30, 100, 7):
-        part = rng.normal(size=n)
-        window.add(part.tolist())
-        seen = np.concatenate([seen, part])[-100:]
-        shape = window.shape()
-        found = [shape.n, shape.mean, shape.std, shape.quantiles[0.25]]
-        assert found == pytest.approx([len(seen), seen.mean(), seen.std(), np.quantile(seen, 0.25)])
-
-
-def test_counters_of_kept_prompts_grow_by_what_is_new_and_go_on_under_other_weights(recorder):
-    metrics = PromptMetrics(recorder)
+def test_counters_of_kept_prompts_grow_by_what_is_new_and_go_on_under_other_weights(sink, exported):
+    prompts = metrics.PromptMetrics(sink)
     for hits, misses, tokens, size in ((1, 2, 10, 300), (4, 2, 40, 300), (0, 1, 0, 100)):
-        metrics.show(PromptCacheStats(hits, misses, tokens, bytes=size))
+        prompts.show(PromptCacheStats(hits, misses, tokens, bytes=size))
     names = ("hits", "misses", "hit_tokens", "bytes")
-    assert [recorder[f"reward_prompt_cache_{name}"] for name in names] == [4, 3, 40, 100]
-    assert prompt_stats(object()) == summed([]) == PromptCacheStats()
-    assert summed([PromptCacheStats(1, 2), PromptCacheStats(3, 4, bytes=5)]).misses == 6
+    assert [exported[f"prompt_cache_{name}"] for name in names] == [4, 3, 40, 100]
+    assert metrics.summed([PromptCacheStats(1, 2), PromptCacheStats(3, 4)]) == PromptCacheStats(
+        4, 6
+    )
 
 
 def test_an_event_reads_as_text_and_keeps_its_fields_in_rays_json(caplog):
-    with caplog.at_level(logging.INFO, LOGGER):
-        event("batch_done", items=3, seconds=0.123456, route=None)
-    with caplog.at_level(logging.WARNING, LOGGER):
-        event("http_request", status=200)
-        event("device_lost", level=logging.ERROR, node="a")
+    with caplog.at_level(logging.INFO, metrics.LOGGER):
+        metrics.event("batch_done", items=3, seconds=0.123456, route=None)
+    with caplog.at_level(logging.WARNING, metrics.LOGGER):
+        metrics.event("http_request", status=200)
+        metrics.event("device_lost", level=logging.ERROR, node="a")
     done, lost = caplog.records
     assert done.getMessage() == "batch_done items=3 seconds=0.1235"
     assert lost.getMessage() == "device_lost node=a"

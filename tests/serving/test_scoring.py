@@ -1,595 +1,356 @@
 """Conversations to rewards over a service that a test scripts: one revision a call, the served
-model's tokenizer, a few windows at a time."""
-
-from __future__ import annotations
+model's tokenizer, a few windows at a time, several rewards. All seconds are virtual."""
 
 import asyncio
 import threading
 import time
-from asyncio import create_task as start
-from dataclasses import replace
+from asyncio import create_task, gather, sleep
+from itertools import chain, count, cycle, repeat
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from support.model_info import model_info
 
-from cluster.config import ClusterConfig, EngineConfig, TransformConfig
-from cluster.engine.encoder import ChatEncoder
-from cluster.errors import (
-    EncoderChanged,
-    InvalidInput,
-    RevisionChanged,
-    RewardError,
-    ScoringFailed,
-    UnknownAdapter,
-)
+from cluster import ClusterConfig, Encoding, EngineConfig, RewardError, Score, errors
+from cluster.config import TransformConfig
+from cluster.errors import InvalidInput
 from cluster.rewards.health import LENGTH, REPETITION, Health, report
 from cluster.rewards.plan import RewardPlan, failed_component
 from cluster.serving import scoring
 from cluster.serving.calls import CallOptions
 from cluster.serving.protocol import ServedModel
 from cluster.serving.rewards import ComposedScorer
-from cluster.serving.scoring import AT_ONCE_CHARS, AT_ONCE_ITEMS, ConversationScorer, size
 from cluster.settings import parse_config
-from cluster.types import Component, Encoding, Score
+from cluster.types import Component
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
+LATE, INVALID = "deadline_exceeded", "invalid_input"
+MODEL, RULE = {"model": True}, {"rule": {"length": {}}}
+
 
 class Encoder:
-    """Encodes text as its code points; text longer than `limit` is refused."""
+    """Text as its code points. It refuses the text that is its own fingerprint."""
 
-    def __init__(self, fingerprint, limit=50):
-        self.fingerprint, self.limit = fingerprint, limit
-        self.n_calls, self.thread = 0, None
+    def __init__(self, fingerprint):
+        self.fingerprint = fingerprint
 
     def encode_all(self, conversations):
-        self.n_calls, self.thread = self.n_calls + 1, threading.get_ident()
+        self.thread = threading.current_thread()
         return [
-            Encoding(
-                np.array([ord(c) for c in "".join(text)], np.int32), fingerprint=self.fingerprint
-            )
-            if len(text) <= self.limit
-            else InvalidInput("too long", i)
-            for i, text in enumerate(conversations)
+            Encoding(np.array([*map(ord, text)], np.int32), fingerprint=self.fingerprint)
+            if text != self.fingerprint
+            else InvalidInput("refused")
+            for text in map(str, conversations)
         ]
 
 
-def served(fingerprint, model="m", revision="r1"):
-    info = model_info(model=model, revision=revision, encoder=fingerprint)
-    return ServedModel(info, EngineConfig(model=model, revision=revision))
-
-
 class Service:
-    """The batcher client of a service. An item's reward is the sum of its ids.
-
-    serves: what a replica says. up: cleared, none says anything. revisions: what the answers to the
-    coming calls name, one a call; the last one stays. deployed: its plan of several rewards.
-    """
+    """A scorer, and the service that it asks. The model's reward is the sum of an item's ids, in a
+    second; any other is the row's field `gives`, after its `takes_s`."""
 
     def __init__(self):
+        self.tokenizer, self.engine = "x", EngineConfig(model="m")  # of the replicas
+        self.named = iter(())  # tokenizers that they name instead, one a look
+        self.silent_s = 0  # until they name it
+        self.revisions, self.heads = repeat("r1"), repeat({"", "kind"})  # one a call
         self.plan = self.deployed = None
-        self.serves, self.revisions = served("f1"), ["r1"]
-        self.up = asyncio.Event()
-        self.up.set()
-        self.n_looks = 0
-        self.asked, self.options = [], []
-        self.health = Health()
+        self.asked, self.others_asked, self.loaded, self.n_looks = [], [], [], 0
+        self.health, self.scorer = Health(), ComposedScorer(self, self)
 
-    async def observe(self, found):
-        self.health.add(found)
+    async def score(self, *known, deadline_s=3600, **options):
+        options = CallOptions(deadline=deadline_s and time.monotonic() + deadline_s, **options)
+        return await self.scorer.score(sum(map(len, known)), pieces(*known), options)
+
+    async def ask(self, *texts, **options):
+        return shown(await self.score(dict(enumerate(texts)), **options))
+
+    def deploy(self, total=None, **rewards):
+        config = {"rewards": rewards, "total": total or {}}
+        self.deployed = RewardPlan.of(parse_config(ClusterConfig, config))
+
+    def load(self, engine):
+        self.loaded.append((engine.model, self.last_named))
+        return Encoder(self.last_named)
 
     async def served(self, deadline):
         self.n_looks += 1
-        await self.up.wait()
-        return self.serves
+        assert self.n_looks < 1000, "asked without a pause"
+        await sleep(self.silent_s)
+        self.last_named = next(self.named, self.tokenizer)
+        return ServedModel(model_info(encoder=self.last_named), self.engine)
+
+    async def observe(self, found):
+        self.health.add(found)
 
     async def reward_plan(self, deadline):
         return self.deployed
 
     async def adapters(self, deadline):
-        return {"new"}
+        return {"kind"}
 
     async def results(self, encodings, *options):
-        self.plan = "" if self.deployed is None else self.deployed.id
-        revision = self.revisions.pop(0) if len(self.revisions) > 1 else self.revisions[0]
         self.asked.append(list(encodings))
-        self.options.append(options)
-        for i, encoding in encodings.items():
-            if encoding.fingerprint != self.serves.info.encoder:
-                yield i, EncoderChanged("another encoder", i)
+        self.options, revision, heads = options, next(self.revisions), next(self.heads)
+        await sleep(1)
+        self.plan = self.deployed.id if self.deployed else ""
+        for i, e in encodings.items():
+            if e.fingerprint != self.tokenizer:
+                yield i, errors.EncoderChanged("another encoder")
+            elif e.adapter not in heads:
+                yield i, errors.UnknownAdapter("no such head")
             else:
-                reward = float(encoding.input_ids.sum())
-                yield i, Score(reward, 1, 0, False, 0.0, 0.0, "m", revision, "invariant")
+                source = f"m:{e.adapter}", revision, "invariant"
+                yield i, Score(float(e.input_ids.sum()), 1, 0, False, 0, 0, *source)
+
+    async def answer(self, plan, questions, options):
+        self.others_asked.append([q.names for q in questions])
+        await sleep(max(q.fields.get("takes_s", 0) for q in questions))
+        usual = 1.0 if plan is self.deployed else errors.RevisionChanged("ask again")
+        return [dict.fromkeys(q.names, component(q.fields.get("gives", usual))) for q in questions]
 
 
-@pytest.fixture
-def service():
-    return Service()
-
-
-@pytest.fixture
-def encoders():
-    """By model. One that is not here has the fingerprint that is served."""
-    return {}
-
-
-@pytest.fixture
-def loaded():
-    """Models whose tokenizers were loaded."""
-    return []
-
-
-@pytest.fixture
-def scorer(service, encoders, loaded, monkeypatch):
-    def load(engine):
-        loaded.append(engine.model)
-        return encoders.get(engine.model) or Encoder(service.serves.info.encoder)
-
-    monkeypatch.setattr(ChatEncoder, "load", load)
-    return ConversationScorer(service)
+def component(value):
+    failed = isinstance(value, RewardError)
+    return failed_component("rule length", value) if failed else Component(value, "rule length")
 
 
 async def pieces(*known):
-    for piece in known:
-        yield piece
+    """Conversations by index, ten seconds apart."""
+    for i, piece in enumerate(known):
+        yield await sleep(10 if i else 0, piece)
 
 
 def shown(items):
+    """Rewards, or codes of errors."""
+    assert all(isinstance(item, Score) or item.item == i for i, item in enumerate(items))
     return [item.reward if isinstance(item, Score) else item.code for item in items]
 
 
-async def ask(scorer, *texts, seconds=None, **options):
-    """Rewards, or codes of errors."""
-    deadline = None if seconds is None else time.monotonic() + seconds
-    known = pieces(dict(enumerate(texts)))
-    return shown(await scorer.score(len(texts), known, CallOptions(deadline=deadline, **options)))
+@pytest.fixture
+def service(monkeypatch):
+    service = Service()
+    monkeypatch.setattr(scoring.ChatEncoder, "load", service.load)
+    return service
 
 
-async def test_a_call_is_scored_by_its_options_and_loads_one_tokenizer(scorer, service, loaded):
-    assert not scorer.encoder.ready()
-    assert await asyncio.gather(*(ask(scorer, "a", priority=3, job="0100") for _ in range(5))) == (
-        [[97.0]] * 5
-    )
-    assert scorer.encoder.ready()
-    assert service.options == [(3, None, False, "0100")] * 5
-    assert (service.n_looks, loaded) == (1, ["m"])
+async def test_calls_are_scored_by_their_options_and_share_one_tokenizer(service):
+    assert not service.scorer.encoder.ready()
+    calls = [service.ask("a", priority=3, deadline_s=None, job="0100") for _ in range(5)]
+    assert await gather(*calls) == [[97]] * 5
+    assert service.scorer.encoder.ready()
+    assert (service.options, service.n_looks) == ((3, None, False, "0100"), 1)
 
 
-async def test_a_roll_takes_the_tokenizer_with_it_and_the_way_back_loads_nothing(
-    scorer, service, encoders, loaded
-):
-    """What a replica refuses as another model's is encoded again, and never a number."""
-    encoders |= {"m": Encoder("f1"), "n": Encoder("f2")}
-    for serves in (served("f1"), served("f2", "n"), served("f1")):
-        service.serves = serves
-        assert await ask(scorer, "a", "b") == [97.0, 98.0]
-    assert service.asked == [[0, 1]] * 5, "refused once after each roll"
-    assert loaded == ["m", "n"]
-    encoders["m"] = Encoder("f3")
-    service.serves = served("f3")
-    assert await ask(scorer, "a") == [97.0], "other files under the same name"
+async def test_a_roll_takes_the_tokenizer_with_it_and_the_way_back_loads_nothing(service):
+    for model, tokenizer in (("m", "x"), ("n", "y"), ("m", "x"), ("m", "other files")):
+        service.engine, service.tokenizer = EngineConfig(model=model), tokenizer
+        assert await service.ask("a", "b") == [97, 98]
+    assert service.loaded == [("m", "x"), ("n", "y"), ("m", "other files")]
+    assert service.asked == [[0, 1]] * 7, "refused once after each roll"
 
 
-async def test_without_a_fingerprint_the_config_tells_a_change(scorer, service, loaded):
+async def test_without_a_fingerprint_the_config_tells_a_change(service):
     for revision, n_loaded in (("r1", 1), ("r1", 1), ("r2", 2)):
-        service.serves = served("", revision=revision)
-        await scorer.encoder.refresh(None)
-        assert len(loaded) == n_loaded
+        service.engine, service.tokenizer = EngineConfig(model="m", revision=revision), ""
+        await service.scorer.encoder.refresh(None)
+        assert len(service.loaded) == n_loaded
 
 
-async def test_files_that_encode_otherwise_here_than_on_the_replicas_are_refused(scorer, encoders):
-    encoders["m"] = Encoder("elsewhere")
-    assert await ask(scorer, "a") == ["model_refused"]
+async def test_files_that_encode_otherwise_than_on_the_replicas_are_refused(service, monkeypatch):
+    monkeypatch.setattr(scoring.ChatEncoder, "load", lambda engine: Encoder("elsewhere"))
+    assert await service.ask("a") == ["model_refused"]
 
 
-async def test_an_encoder_that_stays_stale_ends_with_the_error_at_the_deadline(scorer, service):
-    await ask(scorer, "a")
-
-    async def others(encodings, *_):
-        for i in encodings:
-            yield i, EncoderChanged("another replica's tokenizer", i)
-
-    service.results = others
-    assert await ask(scorer, "a", seconds=10) in (["encoder_changed"], ["deadline_exceeded"])
-
-
-async def test_a_stale_encoder_refuses_nothing_that_the_served_model_takes(
-    scorer, service, encoders
-):
-    encoders |= {"m": Encoder("f1", limit=2), "n": Encoder("f2", limit=4)}
-    assert await ask(scorer, "aaa", "b") == ["invalid_input", 98.0]
-    await asyncio.sleep(10)
-    service.serves = served("f2", model="n")
-    assert await ask(scorer, "aaa", "b") == [291.0, 98.0]
-    await asyncio.sleep(10)
-    service.up.clear()
-    assert await ask(scorer, "aaaaa") == ["invalid_input"], "not asked for ever"
+async def test_a_stale_encoder_refuses_nothing_that_the_served_model_takes(service):
+    assert await service.ask("x", "b") == [INVALID, 98]
+    await sleep(10)
+    service.tokenizer = "y"
+    assert await service.ask("x", "b") == [120, 98]
+    await sleep(10)
+    service.silent_s = 1e9
+    assert await asyncio.wait_for(service.ask("y"), 10) == [INVALID], "not asked for ever"
 
 
-async def test_models_that_answer_by_turns_cost_a_refusal_no_busy_loop(
-    scorer, service, encoders, monkeypatch
-):
+@pytest.mark.parametrize("named", ["y", "yz"], ids=["stays stale", "changes by turns"])
+async def test_a_roll_that_never_ends_is_waited_for_until_the_deadline(service, named, monkeypatch):
     monkeypatch.setattr(scoring, "CONFIRMED_S", 0.0)
-    encoders |= {"m": Encoder("f1", limit=2), "n": Encoder("f2", limit=2)}
-    n_asked = 0
-
-    async def by_turns(deadline):
-        nonlocal n_asked
-        n_asked += 1
-        assert n_asked < 1000, "asked without a pause"
-        return served("f1") if n_asked % 2 else served("f2", model="n")
-
-    monkeypatch.setattr(service, "served", by_turns)
-    assert await ask(ConversationScorer(service), "aaa", seconds=60) == ["deadline_exceeded"]
+    service.named = cycle(named)
+    assert (await service.ask("a", "y", "z", deadline_s=60))[0] in ("encoder_changed", LATE)
 
 
-async def test_an_adapter_that_only_some_replicas_have_yet_is_asked_for_until_one_answers(
-    scorer, service
-):
-    """As while a deploy adds or removes it. One that none has is refused, by that item alone."""
-    has = iter([False, False, True])
-
-    async def rolling(encodings, *_):
-        known = next(has)
-        for i, encoding in encodings.items():
-            error = UnknownAdapter.among(encoding.adapter, ["new"])
-            yield i, Score(1.0, 1, 0, False, 0, 0, "m:new", "r1", "invariant") if known else error
-
-    service.results = rolling
-    assert await ask(scorer, "a", adapter="new") == [1.0]
-    has = iter([False])
-    assert await ask(scorer, "a", adapter="old") == ["unknown_adapter"]
+async def test_an_adapter_that_only_some_replicas_have_is_asked_for_until_one_answers(service):
+    service.heads = cycle([{""}, {""}, {"", "kind"}])
+    assert await service.ask("a", adapter="kind") == [97]
+    assert await service.ask("a", adapter="of none") == ["unknown_adapter"]
+    assert len(service.asked) == 3 + 1
 
 
-async def test_a_call_is_answered_by_the_one_revision_that_stays(scorer, service):
-    service.revisions = ["r1", "r2", "r3"]
-    known = pieces({0: "a", 1: "b"}, {2: "c", 3: InvalidInput("x")})
-    items = await scorer.score(4, known, CallOptions())
-    assert shown(items) == [97.0, 98.0, 99.0, "invalid_input"]
+async def test_a_call_is_answered_by_the_one_revision_that_stays(service):
+    service.revisions = chain(["r1", "r2"], repeat("r3"))
+    items = await service.score({0: "a", 1: "b"}, {2: "c", 3: InvalidInput("x")}, deadline_s=None)
+    assert shown(items) == [97, 98, 99, INVALID]
     assert {item.revision for item in items[:3]} == {"r3"}
 
 
-async def test_a_call_that_never_agrees_says_so_at_its_deadline(scorer, service):
-    service.revisions = [f"r{i}" for i in range(10_000)]
-    options = CallOptions(deadline=time.monotonic() + 10)
-    items = await scorer.score(2, pieces({0: "a"}, {1: "b"}), options)
-    codes = {item.code for item in items if isinstance(item, RewardError)}
-    assert codes
-    assert codes <= {"revision_changed", "deadline_exceeded"}
-    assert len({item.revision for item in items if isinstance(item, Score)}) <= 1
+async def test_a_call_whose_revisions_never_agree_says_so_at_its_deadline(service):
+    service.revisions = map(str, count())
+    found = shown(await service.score({0: "a"}, {1: "a"}, deadline_s=10.5))
+    assert found == ["revision_changed", 97]
 
 
-async def test_what_is_there_is_scored_though_the_rest_never_comes(scorer):
-    async def known():
-        yield {0: "a", 2: InvalidInput("its reference failed")}
-        await asyncio.Event().wait()
-
-    items = await scorer.score(3, known(), CallOptions(deadline=time.monotonic() + 1))
-    assert shown(items) == [97.0, "deadline_exceeded", "invalid_input"]
-    assert [item.item for item in items[1:]] == [1, 2]
+async def test_what_is_there_is_scored_though_the_rest_comes_too_late(service):
+    items = await service.score({0: "a", 2: InvalidInput("x")}, {1: "b"}, deadline_s=5)
+    assert shown(items) == [97, LATE, INVALID]
 
 
-async def test_a_call_without_an_answer_from_any_replica_ends_at_its_own_deadline(scorer, service):
-    service.up.clear()
-    patient = start(ask(scorer, "a"))
-    assert await ask(scorer, "a", seconds=5) == ["deadline_exceeded"]
-    assert not patient.done()
-    service.up.set()
-    assert await patient == [97.0]
-    assert await ask(scorer, "a", seconds=-1) == ["deadline_exceeded"]
+async def test_while_no_replica_answers_each_call_ends_at_its_own_deadline(service):
+    service.silent_s, patient = 100, create_task(service.ask("a"))
+    assert await asyncio.wait_for(service.ask("a", deadline_s=5), 6) == [LATE]
+    assert await patient == [97]
+    assert await service.ask("a", deadline_s=-1) == [LATE]
     assert len(service.asked) == 1, "a deadline that is past starts nothing"
 
 
-async def test_a_stream_hands_on_what_is_there_while_the_rest_is_awaited(scorer):
-    late, order = asyncio.Event(), []
-
-    async def known():
-        yield {1: "a"}
-        await late.wait()
-        yield {0: "b"}
-
-    async for i, _ in scorer.stream(2, known(), CallOptions()):
-        order.append(i)
-        late.set()
-    assert order == [1, 0]
+async def test_a_stream_hands_on_what_is_there_while_the_rest_is_awaited(service):
+    stream = service.scorer.stream(2, pieces({1: "a"}, {0: "b"}), CallOptions())
+    assert [(i, len(service.asked)) async for i, _ in stream] == [(1, 1), (0, 2)]
 
 
-async def test_an_unexpected_error_ends_a_call_and_a_stream(scorer, service):
-    async def broken(*_):
-        raise KeyError("a mistake of ours")
-        yield
-
-    service.results = broken
+async def test_an_unexpected_error_ends_a_call_and_a_stream(service):
+    service.results = Mock(side_effect=KeyError("a mistake of ours"))
     with pytest.raises(KeyError):
-        await ask(scorer, "a")
+        await service.ask("a")
     with pytest.raises(KeyError):
-        async for _ in scorer.stream(1, pieces({0: "a"}), CallOptions()):
-            pass
+        await anext(service.scorer.stream(1, pieces({0: "a"}), CallOptions()))
 
 
 @pytest.mark.parametrize("limit", ["WINDOW_ITEMS", "WINDOW_CHARS"])
-async def test_a_large_call_is_held_in_a_few_windows_at_a_time(scorer, service, monkeypatch, limit):
+async def test_a_large_call_is_held_in_a_few_windows_at_a_time(service, monkeypatch, limit):
     monkeypatch.setattr(scoring, limit, 2)
-    running, most, answer = 0, 0, service.results
-
-    async def counted(*args):
-        nonlocal running, most
-        running += 1
-        most = max(most, running)
-        await asyncio.sleep(1)
-        async for result in answer(*args):
-            yield result
-        running -= 1
-
-    service.results = counted
-    texts = ["longer than a window", *map(chr, range(100, 160))]
-    assert await ask(scorer, *texts) == [sum(map(ord, text)) for text in texts]
-    assert most == scoring.WINDOWS
-    assert {len(items) for items in service.asked} <= {1, 2}
+    texts = ["longer than a window", *map(chr, range(50, 110))]
+    call = create_task(service.ask(*texts))
+    await sleep(0.5)
+    assert len(service.asked) == scoring.WINDOWS
+    assert await call == [sum(map(ord, text)) for text in texts]
+    assert set(map(len, service.asked)) == {1, 2}
 
 
-async def test_less_urgent_calls_hold_up_no_others(scorer, service, monkeypatch):
+async def test_a_window_waits_only_for_those_of_its_own_priority(service, monkeypatch):
     monkeypatch.setattr(scoring, "WINDOWS_PER_PRIORITY", 1)
-    opened, answer = asyncio.Event(), service.results
-
-    async def held(encodings, priority, *more):
-        if priority == 0:
-            await opened.wait()
-        async for result in answer(encodings, priority, *more):
-            yield result
-
-    service.results = held
-    idle = [start(ask(scorer, text)) for text in "ab"]
-    await asyncio.sleep(1)
-    assert await ask(scorer, "c", seconds=5) == ["deadline_exceeded"], "a window waits, of its kind"
-    assert await ask(scorer, "d", priority=1) == [100.0]
-    opened.set()
-    assert await asyncio.gather(*idle) == [[97.0], [98.0]]
+    calls = [service.ask("a", priority=priority, deadline_s=0.5) for priority in (0, 0, 1)]
+    assert await gather(*calls, service.ask("b")) == [[97], [LATE], [97], [98]]
 
 
-@pytest.mark.parametrize(
-    ("texts", "at_once"),
-    [
-        (["x"] * AT_ONCE_ITEMS, True),
-        (["x"] * (AT_ONCE_ITEMS + 1), False),
-        (["x" * AT_ONCE_CHARS], True),
-        (["x" * (AT_ONCE_CHARS + 1)], False),
-    ],
-)
-async def test_only_what_is_short_is_encoded_on_the_event_loop(scorer, encoders, texts, at_once):
-    encoder = encoders["m"] = Encoder("f1", limit=10**9)
-    assert await ask(scorer, *texts) == [ord("x") * len(text) for text in texts]
-    assert (encoder.thread == threading.get_ident()) == at_once
+SIZES = {
+    "16 chats": (["a" * 250] * 16, True),
+    "17 chats": (["a"] * 17, False),
+    "4001 characters": (["a" * 4001], False),
+    "in parts": ([[{"content": [{"text": "a" * 1500}] * 3}]], False),
+    "in prompt and response": ([([{"content": "a" * 3000}], "b" * 1001)], False),
+}
 
 
-def test_text_in_parts_counts_as_text():
-    parts = [{"type": "text", "text": "x" * 1000}] * 3
-    assert size([{"role": "user", "content": parts}]) >= 3000
-    assert size(([{"role": "user", "content": "x" * 3000}], "y" * 500)) >= 3500
+@pytest.mark.parametrize(("chats", "at_once"), SIZES.values(), ids=SIZES)
+async def test_only_what_is_short_is_encoded_on_the_event_loop(service, chats, at_once):
+    assert await service.ask(*chats) == [sum(map(ord, str(chat))) for chat in chats]
+    encoder = await service.scorer.encoder.get(None)
+    assert (encoder.thread is threading.current_thread()) == at_once
 
 
-class Rewards:
-    """The `OtherRewards` of a service: each is the row's field `give`.
-
-    asked: the names of each call. hold: until it is set, a row with `late` has no answer.
-    """
-
-    def __init__(self):
-        self.asked, self.hold = [], asyncio.Event()
-
-    async def answer(self, plan, questions, options):
-        self.asked.append([question.names for question in questions])
-        if any("late" in question.fields for question in questions):
-            await self.hold.wait()
-        return [
-            {name: given(question.fields.get("give", 1.0)) for name in question.names}
-            for question in questions
-        ]
+# Several rewards.
 
 
-def given(value):
-    if isinstance(value, RewardError):
-        return failed_component("rule length", value)
-    return Component(value, "rule length")
-
-
-def plan_of(**rewards):
-    rewards = {"quality": {"model": True}, **rewards}
-    return RewardPlan.of(parse_config(ClusterConfig, {"rewards": rewards}))
-
-
-RULE = {"rule": {"length": {}}}
-
-
-@pytest.fixture
-def rewards():
-    return Rewards()
-
-
-@pytest.fixture
-def composed(scorer, service, rewards):
-    return ComposedScorer(service, rewards)
-
-
-async def test_a_service_with_one_reward_is_asked_for_no_other(composed, service, rewards):
-    assert await ask(composed, "a") == [97.0]
-    assert await ask(composed, "a", fields=[{"answer": "b"}]) == [97.0]
-    assert rewards.asked == []
+async def test_a_service_with_one_reward_is_asked_for_no_other(service):
+    assert (await service.ask("a", fields=[{"answer": "b"}]), service.others_asked) == ([97], [])
     with pytest.raises(InvalidInput, match="model's reward only"):
-        await ask(composed, "a", rewards=["quality"])
+        await service.ask("a", rewards=["quality"])
 
 
-async def test_each_result_has_all_rewards_and_their_total(composed, service, rewards):
-    service.deployed = plan_of(brief={**RULE, "weight": 2}, seen={**RULE, "weight": 0})
-    fields = [{"give": 0.5}, {}, {"give": ScoringFailed("hangs")}, {"give": 0.5}]
-    known = {0: "a", 1: InvalidInput("its reference failed"), 2: "c", 3: "a" * 51}
-    for _ in range(2):  # the first call does not know the plan
-        options = CallOptions(fields=fields)
-        items = await composed.score(4, pieces(known), options)
-        assert shown(items) == [98.0, "invalid_input", "scoring_failed", "invalid_input"]
-        assert [item.item for item in items[1:]] == [1, 2, 3]
-        assert {name: one.value for name, one in items[0].components.items()} == {
-            "quality": 97.0,
-            "brief": 0.5,
-            "seen": 0.5,
-        }
-        assert items[2].components["quality"].value == 99.0
-    assert await ask(composed, "a", rewards={"brief": 3}) == [3.0]
-    assert rewards.asked[-1] == [{"brief"}]
-    assert await ask(composed, "a", rewards=["quality"]) == [97.0]
-    (item,) = await composed.score(1, pieces({0: "a"}), CallOptions(rewards=[]))
-    assert (item.reward, item.components) == (97.0, {})
-    assert len(rewards.asked) == 3, "nothing but the model's was wanted"
-    with pytest.raises(InvalidInput, match="no reward 'other'"):
-        await ask(composed, "a", rewards=["other"])
+async def test_each_result_has_all_rewards_and_their_total_which_is_transformed(service):
+    service.deploy(quality=MODEL, brief={**RULE, "weight": 2}, seen={**RULE, "weight": 0})
+    fields = [{"gives": 0.5}, {}, {"gives": errors.ScoringFailed("hangs")}, {}]
+    known = {0: "a", 1: InvalidInput("its reference failed"), 2: "c", 3: "x"}
+    double = TransformConfig("affine", {"mean": 0, "std": 0.5})
+    items = await service.score(known, fields=fields, transforms=(double,))
+    assert shown(items) == [98, INVALID, "scoring_failed", INVALID]
+    values = {name: one.value for name, one in items[0].components.items()}
+    assert values == {"quality": 97, "brief": 0.5, "seen": 0.5}
+    assert (items[0].transformed_reward, items[2].components["quality"].value) == (196, 99)
 
 
-async def test_a_call_follows_rewards_that_are_deployed_anew_while_they_are_computed(
-    composed, service, rewards
-):
-    service.deployed = plan_of(brief=RULE)
-    assert await ask(composed, "a") == [98.0]
-    answer, old = rewards.answer, service.deployed
-
-    async def changing(plan, questions, options):
-        """The model's answer still names the old plan, which nobody computes any more."""
-        await asyncio.sleep(1)
-        service.deployed = anew
-        if plan.id != old.id:
-            return await answer(plan, questions, options)
-        gone = failed_component("rule length", RevisionChanged("ask again"))
-        return [dict.fromkeys(question.names, gone) for question in questions]
-
-    rewards.answer = changing
-    anew = plan_of(brief={**RULE, "weight": 5})
-    assert await ask(composed, "a", "b") == [102.0, 103.0]
-    service.deployed, anew = old, None
-    assert await ask(composed, "a", "b") == [97.0, 98.0]
+async def test_a_call_that_names_rewards_or_an_adapter_gets_and_costs_no_others(service):
+    service.deploy(quality=MODEL, brief=RULE, long=RULE)
+    assert await service.ask("a", rewards={"brief": 3}) == [3]
+    assert await service.ask("a", rewards=["quality"]) == [97]
+    for alone, model in (({"rewards": []}, "m:"), ({"adapter": "kind"}, "m:kind")):
+        (item,) = await service.score({0: "a"}, **alone)
+        assert (item.reward, item.model, item.components) == (97, model, {})
+    assert service.others_asked == [[{"brief"}]]
+    for adapter, why in (("", "no reward 'other'"), ("kind", "leave out one")):
+        with pytest.raises(InvalidInput, match=why):
+            await service.ask("a", adapter=adapter, rewards=["other"])
 
 
-async def test_where_all_rewards_are_others_an_adapter_scores_in_place_of_the_model(
-    composed, service
-):
-    """Which may be a language model without a head."""
-    two = {"kind": {"adapter": "a"}, "brief": RULE}
-    service.deployed = RewardPlan.of(parse_config(ClusterConfig, {"rewards": two}))
-    answer = service.results
-
-    async def headless(encodings, *options):
-        async for i, score in answer(encodings, *options):
-            name = encodings[i].adapter
-            yield i, replace(score, model=f"m:{name}") if name else UnknownAdapter("no head")
-
-    service.results = headless
-    for _ in range(2):
-        assert await ask(composed, "a") == [2.0]
-    (item,) = await composed.score(1, pieces({0: "a"}), CallOptions(rewards=[]))
-    assert (item.reward, item.model, item.components) == (97.0, "m:a", {}), "as totals name it"
+async def test_an_adapter_scores_in_place_of_a_model_without_a_head(service):
+    service.deploy(kindness={"adapter": "kind"}, brief=RULE)
+    service.heads = repeat({"kind"})
+    assert await service.ask("a") == await service.ask("a") == [2]
+    (item,) = await service.score({0: "a"}, rewards=[])
+    assert (item.reward, item.model, item.components) == (97, "m:kind", {})
 
 
-async def test_an_adapter_that_a_call_names_scores_alone(composed, service, rewards):
-    """Its score is neither the reward `quality`, which is the model's, nor a total."""
-    service.deployed, answer = plan_of(brief=RULE), service.results
-
-    async def adapted(encodings, *options):
-        async for i, score in answer(encodings, *options):
-            yield i, replace(score, model=f"m:{encodings[i].adapter}")
-
-    assert await ask(composed, "a") == [98.0]
-    service.results = adapted
-    (item,) = await composed.score(1, pieces({0: "a"}), CallOptions(adapter="kind"))
-    assert (item.reward, item.model, item.components) == (97.0, "m:kind", {})
-    with pytest.raises(InvalidInput, match="leave out one"):
-        await ask(composed, "a", adapter="kind", rewards=["brief"])
-
-
-async def test_each_row_gets_the_rewards_of_its_route(composed, service, rewards):
-    config = {"brief": RULE, "long": RULE, "quality": {"model": True}}
+async def test_each_row_gets_the_rewards_of_its_route(service):
     routes = {"math": ["brief"], "chat": ["quality"], "both": ["quality", "long"]}
-    total = {"route": "domain", "routes": routes}
-    found = parse_config(ClusterConfig, {"rewards": config, "total": total})
-    service.deployed = RewardPlan.of(found)
-    fields = [{"domain": domain} for domain in ("math", "chat", "both", "law")]
-    assert await ask(composed, *"abcd", fields=fields) == [1.0, 98.0, 100.0, "incomplete_input"]
-    assert rewards.asked == [[{"brief"}, {"long"}]]
-    assert await ask(composed, "a", rewards=["quality"]) == [97.0], "a call's choice needs no route"
+    service.deploy({"route": "domain", "routes": routes}, quality=MODEL, brief=RULE, long=RULE)
+    fields = [{"domain": domain} for domain in (*routes, "law")]
+    assert await service.ask(*"abcd", fields=fields) == [1, 98, 100, "incomplete_input"]
+    assert service.others_asked == [[{"brief"}, {"long"}]]
+    assert await service.ask("a", rewards=["quality"]) == [97], "a call's choice needs no route"
 
 
-async def test_the_health_of_rewards_is_told_by_training_step(composed, service):
-    async def scored(**options):
-        chats = {0: ("Hi", "a b"), 1: ("Hi", "a b a b a b a b"), 2: "a"}
-        await composed.score(3, pieces(chats), CallOptions(**options))
+@pytest.mark.parametrize("at", [0.5, 2], ids=["while the model scores", "while rules are computed"])
+async def test_a_call_follows_a_new_deployment(service, at):
+    for rewards, total in (({"quality": MODEL, "brief": {**RULE, "weight": 5}}, 102), ({}, 97)):
+        service.deploy(quality=MODEL, brief=RULE)
+        assert await service.ask("a") == [98]
+        call = create_task(service.ask("a", "b", fields=[{"takes_s": 5}] * 2))
+        await sleep(at)
+        service.deploy(**rewards)
+        assert await call == await service.ask("a", "b") == [total, total + 1]
+    service.deploy(quality=MODEL, long=RULE)
+    assert await service.ask("a") == [98]
 
-    await scored()
-    await asyncio.sleep(10)
+
+async def test_other_rewards_are_computed_while_the_model_scores(service):
+    service.deploy(quality=MODEL, brief=RULE)
+    assert await asyncio.wait_for(service.ask("a", fields=[{"takes_s": 1}]), 1.5) == [98]
+
+
+async def test_a_stream_waits_for_nothing_but_an_items_own_rewards(service):
+    service.deploy(quality=MODEL, brief=RULE)
+    options = CallOptions(fields=[{"takes_s": 100}, {}])
+    stream = service.scorer.stream(2, pieces({0: "a"}, {1: "b"}), options)
+    assert [(i, item.reward) async for i, item in stream] == [(1, 99), (0, 98)]
+
+
+async def test_the_health_of_rewards_is_told_by_training_step(service):
+    chats = ("Hi", "a b"), ("Hi", "a b a b a b a b"), "a"
+    await gather(service.ask(*chats), sleep(10))
     assert not service.health.steps, "a model's reward alone is watched where a step is named"
-    await scored(step=7)
-    service.deployed = plan_of(brief=RULE)
-    await scored(step=8)
-    await scored(step=8)
-    while 8 not in (steps := service.health.latest()):
-        await asyncio.sleep(1)
-    assert list(steps) == [7, 8]
-    (alone,), several = report(steps[7]).items(), report(steps[8])
-    assert (alone[0], alone[1].n) == ("reward", 3)
-    assert several.keys() == {"reward", "quality", "brief"}
-    assert (several["brief"].n, several["brief"].std, several["brief"].saturated) == (6, 0, 1)
+    await service.ask(*chats, step=7)
+    service.deploy(quality=MODEL, brief=RULE)
+    for step, rewards in ((8, None), (8, None), (9, ["brief"]), (9, ["quality"])):
+        await service.ask(*chats, step=step, rewards=rewards)
+    await sleep(10)
+    steps = service.health.latest()
+    assert {i: {name: one.n for name, one in report(steps[i]).items()} for i in steps} == {
+        7: {"reward": 3},
+        8: {"reward": 6, "quality": 6, "brief": 6},
+        9: {"quality": 3, "brief": 3},
+    }
+    brief = report(steps[9])["brief"]
+    assert (brief.std, brief.saturated, brief.agrees) == (0, 1, {}), "never seen beside another"
     assert steps[8].n(LENGTH) == 4, "a text without its prompt does not say where it begins"
     assert steps[8].mean(REPETITION) == pytest.approx((0 + 0.6) / 2)
-
-
-async def test_rewards_that_are_asked_for_one_by_one_are_told_apart(composed, service):
-    """As by a trainer that weighs them itself; how two of them agree is then not known."""
-    service.deployed = plan_of(brief=RULE)
-    for name in ("brief", "quality"):
-        options = CallOptions(step=1, rewards=[name])
-        await composed.score(1, pieces({0: ("Hi", "a b")}), options)
-    await asyncio.sleep(10)
-    found = report(service.health.latest()[1])
-    assert {name: (one.n, dict(one.agrees)) for name, one in found.items()} == {
-        "brief": (1, {}),
-        "quality": (1, {}),
-    }
-
-
-async def test_transforms_are_of_the_total(composed, service):
-    service.deployed = plan_of(brief=RULE)
-    options = CallOptions(transforms=(TransformConfig("affine", {"mean": 0, "std": 0.5}),))
-    (item,) = await composed.score(1, pieces({0: "a"}), options)
-    assert (item.reward, item.transformed_reward) == (98.0, 196.0)
-
-
-async def test_other_rewards_are_computed_while_the_model_scores(composed, service, rewards):
-    service.deployed = plan_of(brief=RULE)
-    await ask(composed, "a")
-    service.up.clear()
-    service.serves = served("f2")  # the model's answer waits for its new tokenizer
-    call = start(ask(composed, "a", seconds=60))
-    while len(rewards.asked) < 2:
-        await asyncio.sleep(0.1)
-    assert not call.done()
-    service.up.set()
-    await call
-
-
-async def test_a_new_deployment_is_followed_from_its_first_answer_on(composed, service):
-    for deployed, reward in (
-        (plan_of(brief=RULE), 98.0),
-        (plan_of(brief={**RULE, "weight": 3}), 100.0),
-        (None, 97.0),
-        (plan_of(long=RULE), 98.0),
-    ):
-        service.deployed = deployed
-        assert await ask(composed, "a") == [reward]
-
-
-async def test_a_stream_waits_for_nothing_but_an_items_own_rewards(composed, service, rewards):
-    service.deployed = plan_of(brief=RULE)
-    await ask(composed, "a")
-    order = []
-    options = CallOptions(fields=[{"late": True}, {}])
-    async for i, item in composed.stream(2, pieces({0: "a"}, {1: "b"}), options):
-        order.append((i, item.reward))
-        rewards.hold.set()
-    assert order == [(1, 99.0), (0, 98.0)]

@@ -1,15 +1,11 @@
 """Record of a loaded model, for tests in which none is loaded."""
 
-from __future__ import annotations
-
-from typing import Any
-
-from cluster.types import ModelInfo
+from cluster import ModelInfo
 
 
-def model_info(**changes: Any) -> ModelInfo:
+def model_info(**changes):
     """An invariant Llama in bfloat16 on the CPU, with `changes`."""
-    values: dict[str, Any] = {
+    values = {
         "model": "m",
         "revision": "r1",
         "architecture": "LlamaForSequenceClassification",

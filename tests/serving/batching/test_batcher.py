@@ -1,407 +1,470 @@
-"""What a call gets from the batcher over scripted replicas; over real ones: test_failures."""
-
-from __future__ import annotations
+"""What a call gets from the batcher over scripted replicas. All seconds are virtual."""
 
 import asyncio
-from asyncio import create_task as start
+from asyncio import create_task, gather, sleep
+from collections import defaultdict
+from contextlib import suppress
+from copy import copy
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+from unittest.mock import Mock
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.replicas import Replicas, after, ask, batcher, question, shown, until
+from ray.exceptions import ActorDiedError
+from ray.serve.exceptions import DeploymentUnavailableError
 
-from cluster.errors import InvalidInput, NotFinite, Overloaded
-from cluster.serving.batching import batcher as module
-from cluster.serving.batching.scheduler import JOINED_FOR_S
+from cluster import ClusterConfig, Encoding, EngineConfig, RewardError
+from cluster.config import ReplicaConfig, SchedulerConfig
+from cluster.errors import InvalidInput, NotFinite, NotReady, Overloaded
+from cluster.serving import protocol
+from cluster.serving.batching import batcher
 from cluster.serving.calls import Deadline
-from cluster.serving.protocol import Source
+from cluster.serving.names import routers
+from cluster.serving.protocol import Asleep, BatchResult, ItemResult, NotBegun, Source
+from cluster.serving.replica.replica import ExclusiveAccess
+from cluster.types import EncodedBatch
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
+LATE, FAILED = "deadline_exceeded", "scoring_failed"
+
+
+class Service:
+    """A batcher, and Serve's handle of its replicas, each named by a letter. An item's reward is
+    its id, and 100 more for each letter of its adapter."""
+
+    def __init__(self, replicas="a", budget=8, takes_s=10, stuck_after_s=300, **scheduler):
+        self.takes_s = dict.fromkeys(replicas, takes_s)  # to answer, by running replica
+        self.frozen = set()  # replicas that answer nothing, not even a ping
+        self.poison = set()  # ids that kill a replica, with all batches that it holds
+        self.raises = {}  # by replica or id: what every batch raises
+        self.mishaps = []  # what the next batches raise
+        self.errors = {}  # of single items, by id
+        self.revision, self.load, self.computed_tokens = "r1", "first", 0
+        self.batches, self.where = [], []  # the ids of each batch, and who got it
+        self._access, self._deaths = defaultdict(ExclusiveAccess), defaultdict(asyncio.Event)
+        self.app_name, self.deployment_name = "app", "scripted"
+        routers["app", "scripted"] = self
+        self.config = ClusterConfig(
+            engine=EngineConfig(token_budget=budget),
+            scheduler=SchedulerConfig(**scheduler),
+            replica=ReplicaConfig(stuck_after_s=stuck_after_s),
+        )
+        self.batcher = batcher.Batcher(self, self.config)
+
+    async def result(self, *ids, at=0, deadline_s=None, priority=0, wait=False, job=None, **form):
+        await sleep(at)
+        asked, deadline = question(*ids, **form), Deadline.after(deadline_s)
+        return await self.batcher.score_batch(asked, priority, deadline, wait, job)
+
+    async def ask(self, *ids, leaves_at=3600, **options):
+        """Rewards, or codes of errors; None for a caller that has left."""
+        with suppress(TimeoutError):
+            return shown(await asyncio.wait_for(self.result(*ids, **options), leaves_at))
+
+    async def fill(self):
+        """Leave the replica no room for nine seconds."""
+        self.filling = create_task(self.ask(100, 101, n_tokens=8))
+        await sleep(1)
+        self.batches.clear()
+
+    @property
+    def curr_replicas(self):
+        return {
+            name: SimpleNamespace(
+                replica_id=SimpleNamespace(unique_id=name), ping=partial(self._thawed, name)
+            )
+            for name in self.takes_s
+        }
+
+    def options(self, method_name):
+        return SimpleNamespace(remote=getattr(self, method_name))
+
+    async def served(self):
+        if self.mishaps:
+            raise self.mishaps.pop()
+        await asyncio.Event().wait()
+
+    async def hold(self, only):
+        return await self._access[only].hold()
+
+    async def score_bytes(self, asked, hold=None, *, only):
+        encodings, access = protocol.from_bytes(asked).encodings(), self._access[only]
+        ids, adapter = [int(e.input_ids[0]) for e in encodings], encodings[0].adapter
+        self.batches.append(ids)
+        self.where.append(only)
+        await self._thawed(only)
+        async with access.shared() if hold is None else access.alone(hold):
+            await self._forward(only, ids)
+        source = Source(f"m{adapter}", self.revision, "invariant")
+        items = [self.errors.get(i, ItemResult(i + 100 * len(adapter), 0, 1, source)) for i in ids]
+        result = BatchResult.from_items(items, self.load)
+        return protocol.to_bytes(replace(result, wall_s=1, computed_tokens=self.computed_tokens))
+
+    async def _forward(self, replica, ids):
+        if self.mishaps:
+            raise self.mishaps.pop()
+        if causes := self.raises.keys() & {replica, *ids}:
+            raise self.raises[causes.pop()]
+        death = self._deaths[replica]
+        if self.poison & set(ids):
+            asyncio.get_running_loop().call_later(0.7 * self.takes_s[replica], death.set)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(death.wait(), self.takes_s[replica])
+            self._deaths.pop(replica, None)
+            raise ActorDiedError()
+
+    async def _thawed(self, replica):
+        while replica in self.frozen:
+            await sleep(0.1)
+
+
+def question(*ids, n_tokens=2, **form):
+    encodings = [Encoding(np.full(n_tokens, i, np.int32), **form) for i in ids]
+    return EncodedBatch.from_encodings(encodings)
+
+
+def shown(result):
+    return [i.code if isinstance(i, RewardError) else i.reward for i in result.items()]
+
 
 @pytest.fixture
-def replicas():
-    return Replicas()
+def service():
+    return Service()
 
 
-async def filled(replicas, **scheduler):
-    """A batcher, and the calls of two batches that are on its one replica, which has room for no
-    third and does not answer before `opened` is set."""
-    replicas.opened.clear()
-    service = batcher(replicas, **scheduler)
-    calls = []
-    for i in range(2):
-        calls.append(start(ask(service, *range(4 * i, 4 * i + 4))))
-        await until(lambda n=i: len(replicas.batches) > n)
-    return service, asyncio.gather(*calls)
+CALL = {
+    "n_tokens": st.integers(1, 60),
+    "priority": st.integers(-2, 2),
+    "wait": st.booleans(),
+    "at": st.floats(0, 5),
+    "deadline_s": st.none() | st.floats(0, 5),
+    "leaves_at": st.just(3600) | st.floats(0, 10),
+}
+IDS = st.lists(st.integers(0, 30), min_size=1, max_size=8)
 
 
-async def test_a_call_is_answered_in_order_within_the_token_budget(replicas):
-    assert await ask(batcher(replicas), *range(10)) == list(range(10))
-    assert max(map(len, replicas.batches)) == 4, "eight tokens, two a sequence"
-    assert sorted(replicas.scored) == list(range(10))
-
-
-calls = st.fixed_dictionaries(
-    {
-        "ids": st.lists(st.integers(0, 30), min_size=1, max_size=8),
-        "n_tokens": st.integers(1, 60),
-        "priority": st.integers(-2, 2),
-        "wait": st.booleans(),
-        "comes_s": st.floats(0, 5),
-        "patience_s": st.none() | st.floats(0, 5),
-        "leaves_s": st.none() | st.floats(0, 5),
-    }
-)
-
-
-@given(st.lists(calls, max_size=30))
+@given(st.lists(st.tuples(IDS, st.fixed_dictionaries(CALL)), max_size=30))
 @settings(max_examples=60)
-def test_after_any_history_of_calls_each_item_has_its_reward_or_error_and_nothing_is_left(history):
-    async def forward(ids):
-        await asyncio.sleep(1)
-
-    async def make(service, *, ids, comes_s, patience_s, leaves_s, wait, **options):
-        await asyncio.sleep(comes_s)
-        asked = ask(service, *ids, wait=wait, deadline=Deadline.after(patience_s), **options)
-        try:
-            async with asyncio.timeout(leaves_s):
-                found = await asked
-        except TimeoutError:
-            return
-        except Overloaded:
-            assert not wait
-            return
-        late = "deadline_exceeded" if patience_s is not None else None
-        assert all(item in (i, late) for i, item in zip(ids, found, strict=True))
-
+def test_after_any_calls_each_item_has_its_reward_or_error_and_nothing_is_left(calls):
     async def main():
-        service = batcher(Replicas(forward, ids=("a", "b")), budget=100, max_queued_tokens=400)
-        async with asyncio.timeout(3600):
-            await asyncio.gather(*(make(service, **call) for call in history))
-        await asyncio.sleep(10)
-        state = await service.state()
-        assert state.queued_items == state.queued_tokens == state.running_tokens == 0
-        assert state.oldest_s == 0
+        service = Service("ab", budget=100, takes_s=1, max_queued_tokens=400)
+        found = await gather(
+            *(service.ask(*i, **call) for i, call in calls), return_exceptions=True
+        )
+        for (ids, call), answer in zip(calls, found, strict=True):
+            if answer is None:
+                assert call["leaves_at"] <= 10
+            elif isinstance(answer, Overloaded):
+                assert not call["wait"]
+            else:
+                late = None if call["deadline_s"] is None else LATE
+                assert all(item in (i, late) for i, item in zip(ids, answer, strict=True))
+        await sleep(10)
+        left = await service.batcher.state()
+        assert left.queued_items == left.queued_tokens == left.running_tokens == left.oldest_s == 0
 
     asyncio.run(main())
 
 
-async def test_a_stream_names_every_item_once(replicas):
-    found = {}
-    async for index, part in batcher(replicas).score_stream(question(*range(10))):
-        assert not found.keys() & set(index)
-        found |= dict(zip(index, shown(part), strict=True))
-    assert found == {i: i for i in range(10)}
+async def test_a_stream_names_every_item_once(service):
+    found = []
+    async for index, part in service.batcher.score_stream(question(*range(10))):
+        found += zip(index, shown(part), strict=True)
+    assert sorted(found) == [(i, i) for i in range(10)]
 
 
-async def test_the_same_question_is_scored_once_until_its_answer_is_forgotten(replicas):
-    service = batcher(replicas, dedupe_s=60)
-    await asyncio.gather(*(ask(service, 1, 2, 1) for _ in range(3)))
-    await asyncio.sleep(59)
-    assert await ask(service, 2, 1) == [2, 1]
-    assert replicas.batches == [[1, 2]]
-    await asyncio.sleep(2)
-    await ask(service, 1)
-    assert replicas.batches == [[1, 2], [1]]
+async def test_an_error_is_of_one_item_and_is_not_remembered(service):
+    service.errors = {1: NotFinite("NaN")}
+    assert await service.ask(1, 2) == ["not_finite", 2]
+    service.errors = {}
+    assert await service.ask(1, 2) == [1, 2]
+    assert await service.ask(3, n_tokens=0) == ["invalid_input"]
 
 
-async def test_the_same_ids_split_elsewhere_or_of_another_tokenizer_are_another_question(replicas):
-    service = batcher(replicas)
-    for different in ({}, {"prompt_len": 1}, {"fingerprint": "a"}, {"fingerprint": "b"}):
-        await service.score_batch(question(1, **different))
-    assert replicas.scored == [1, 1, 1, 1]
+async def test_at_its_deadline_a_call_gets_what_is_there_while_a_replica_still_works(service):
+    await service.ask(1)
+    assert await service.ask(1, 2, deadline_s=1) == [1, LATE]
 
 
-async def test_an_item_without_tokens_and_an_error_are_of_one_item_and_not_remembered(replicas):
-    replicas.errors = {1: NotFinite("NaN")}
-    service = batcher(replicas)
-    assert await ask(service, 1, 2) == ["not_finite", 2]
-    replicas.errors = {}
-    assert await ask(service, 1, 2) == [1, 2]
-    result = await service.score_batch(question(3, n_tokens=0))
-    assert isinstance(result.errors[0], InvalidInput)
-
-
-@pytest.mark.parametrize("gives_up", [True, False])
-async def test_who_asks_again_for_what_is_on_a_device_is_answered_by_that_forward(
-    replicas, gives_up
-):
-    """Its new deadline is later, its priority higher, and a second replica is idle."""
-    replicas.ids = ["a", "b"]
-    replicas.opened.clear()
-    service = batcher(replicas)
-    first = start(ask(service, 1, 2, deadline=Deadline.after(10.0)))
-    await until(lambda: replicas.batches)
-    if gives_up:
-        first.cancel()
-        await asyncio.wait([first])
-    again = start(ask(service, 1, 2, priority=1, deadline=Deadline.after(20.0)))
-    await asyncio.sleep(0)
-    other = start(ask(service, 3))
-    await until(lambda: len(replicas.batches) == 2)
-    replicas.opened.set()
-    assert [await again, await other] == [[1, 2], [3]]
-    assert replicas.batches == [[1, 2], [3]]
-    assert (await service.state()).oldest_s == 0.0
-
-
-async def test_what_does_not_come_back_from_its_device_is_not_joined_for_ever(replicas):
-    replicas.opened.clear()
-    service = batcher(replicas, stuck_after_s=10 * JOINED_FOR_S)
-    calls = [start(ask(service, 1))]
-    for n_sent in (1, 2):
-        await asyncio.sleep(JOINED_FOR_S - 1)
-        calls.append(start(ask(service, 1)))
-        await asyncio.sleep(2)
-        assert len(replicas.batches) == n_sent
-    replicas.opened.set()
-    assert await asyncio.gather(*calls) == [[1]] * 3
-
-
-async def test_callers_of_one_queued_question_share_its_forward_and_keep_their_own_deadlines(
-    replicas,
-):
-    """As concurrent HTTP requests do, each of which ends a little later than the one before."""
-    service, full = await filled(replicas)
-    asked = [start(ask(service, 50, deadline=Deadline.after(s))) for s in (5.0, 20.0, 30.0)]
-    await asyncio.sleep(10.0)
-    assert await asked[0] == ["deadline_exceeded"]
-    replicas.opened.set()
-    assert [await asked[1], await asked[2]] == [[50], [50]]
-    await full
-    assert replicas.scored.count(50) == 1
-
-
-async def test_a_question_whose_last_deadline_passes_in_the_queue_is_not_scored(replicas):
-    service, full = await filled(replicas)
-    asked = [ask(service, 50, deadline=Deadline.after(seconds)) for seconds in (5.0, 8.0)]
-    assert await asyncio.gather(*asked) == [["deadline_exceeded"]] * 2
-    replicas.opened.set()
-    await full
-    await ask(service, 60)
-    assert 50 not in replicas.scored
-
-
-async def test_at_its_deadline_a_call_is_answered_while_a_replica_still_works(replicas):
-    service = batcher(replicas)
-    await ask(service, 1)
-    replicas.opened.clear()
-    found = await ask(service, 1, 2, deadline=Deadline.after(0.01))
-    assert found == [1, "deadline_exceeded"]
-
-
-async def test_each_caller_learns_its_own_wait_and_a_kept_answer_cost_it_none():
-    replicas = Replicas(forward_s=1.0)
-    replicas.opened.clear()
-    service = batcher(replicas)
-    calls = [start(service.score_batch(question(1)))]
-    await asyncio.sleep(8)
-    calls.append(start(service.score_batch(question(1))))
-    await asyncio.sleep(2)
-    replicas.opened.set()
-    results = [*await asyncio.gather(*calls), await service.score_batch(question(1))]
+async def test_each_caller_learns_its_own_wait_and_a_kept_answer_cost_it_none(service):
+    results = await gather(*(service.result(1, at=at) for at in (0, 8, 11)))
     times = [(r.queue_s_N[0], r.forward_s_N[0]) for r in results]
     assert times == [pytest.approx(each, abs=0.01) for each in ((9, 1), (1, 1), (0, 0))]
 
 
-async def test_a_refused_call_leaves_nothing_behind(replicas):
-    service, full = await filled(replicas, max_queued_tokens=8)
-    queued = start(ask(service, *range(8, 12)))
-    await asyncio.sleep(0)
-    retried = start(ask(service, *range(8, 12)))
-    with pytest.raises(Overloaded) as refused:
-        await ask(service, 77, 0)
-    with pytest.raises(InvalidInput):
-        await ask(service, 77, priority=10**400)
-    assert refused.value.retry_after_s == 1.0, "while no speed is known"
-    assert (await service.state()).queued_tokens == 8
-    patient = start(ask(service, 78, wait=True))
-    await asyncio.sleep(0)
-    assert (await service.state()).waiting_tokens == 2, "beyond the queue's limit"
-    replicas.opened.set()
-    await asyncio.gather(full, queued, retried, patient)
-    assert (await service.state()).queued_tokens == 0
-    assert 77 not in replicas.scored
-    assert await ask(service, 77) == [77]
+# The options of calls for the same item, their answers, and how often it is scored.
+REPEATED = {
+    "own deadlines": ([{"deadline_s": s} for s in (5, 25, 30)], [[LATE], [1], [1]], 1),
+    "all deadlines pass": ([{"deadline_s": 5}, {"deadline_s": 8}], [[LATE], [LATE]], 0),
+    "the only caller leaves": ([{"leaves_at": 1}], [None], 0),
+    "one of two leaves": ([{"leaves_at": 1}, {}], [None, [1]], 1),
+    "an urgent one stays": ([{"leaves_at": 1}, {"priority": 1}, {"at": 2}], [None, [1], [1]], 1),
+    "on a device": ([{"deadline_s": 25}, {"at": 12, "priority": 1}], [[1], [1]], 1),
+    "left on a device": ([{"leaves_at": 11}, {"at": 12, "priority": 1}], [None, [1]], 1),
+    "answered lately": ([{}, {"at": 19 + 59}], [[1], [1]], 1),
+    "answered too long ago": ([{}, {"at": 19 + 61}], [[1], [1]], 2),
+    "split elsewhere": ([{}, {"prompt_len": 1}], [[1], [1]], 2),
+    "other tokenizers": ([{}, {"fingerprint": "a"}, {"fingerprint": "b"}], [[1]] * 3, 3),
+}
 
 
-async def test_after_a_quiet_moment_a_refused_caller_learns_the_speed_of_work_not_of_the_trickle():
-    replicas = Replicas(forward_s=0.1)
-    service = batcher(replicas, max_queued_tokens=8)
-    await ask(service, 1, n_tokens=8)
-    await asyncio.sleep(1000)
-    replicas.opened.clear()
-    calls = [start(ask(service, *range(4), n_tokens=80, wait=True))]
-    await until(lambda: len(replicas.batches) == 3)
-    with pytest.raises(Overloaded) as refused:
-        await ask(service, 77)
-    assert refused.value.retry_after_s == pytest.approx((160 + 2 - 8) / 80)
-    replicas.opened.set()
-    await asyncio.gather(*calls)
+@pytest.mark.parametrize(("calls", "answers", "n_scored"), REPEATED.values(), ids=REPEATED)
+async def test_a_question_is_scored_no_more_often_than_its_callers_need(calls, answers, n_scored):
+    """It is in the queue until second 9, and on the device until second 19."""
+    service = Service(dedupe_s=60)
+    await service.fill()
+    assert await gather(*(service.ask(1, **call) for call in calls)) == answers
+    await sleep(30)
+    assert sum(map(len, service.batches)) == n_scored
 
 
-async def test_what_a_cancelled_caller_asked_for_never_reaches_a_replica(replicas):
-    service, full = await filled(replicas)
-    dropped, shared = start(ask(service, 50, 51)), start(ask(service, 51))
-    await asyncio.sleep(0)
-    dropped.cancel()
-    replicas.opened.set()
-    await asyncio.gather(full, shared)
-    assert (await service.state()).queued_tokens == 0
-    assert replicas.batches[2:] == [[51]]
+@pytest.mark.parametrize(("at", "n_sent"), [(299, 1), (301, 2)])
+async def test_what_does_not_come_back_from_its_device_is_joined_for_five_minutes(at, n_sent):
+    service = Service(takes_s=310, stuck_after_s=3000)
+    assert await gather(service.ask(1, 1), service.ask(1, at=at)) == [[1, 1], [1]]
+    assert service.batches == [[1]] * n_sent
 
 
-async def test_a_caller_that_leaves_does_not_end_the_more_urgent_wait_for_the_same(replicas):
-    service, full = await filled(replicas)
-    first = start(ask(service, 50))
-    await asyncio.sleep(0)
-    urgent = start(ask(service, 50, priority=1))
-    await asyncio.sleep(0)
-    first.cancel()
-    await asyncio.wait([first])
-    later = start(ask(service, 50))
-    await asyncio.sleep(0)
-    replicas.opened.set()
-    await asyncio.gather(full, urgent, later)
-    assert replicas.scored.count(50) == 1
+async def test_answers_are_kept_as_long_as_the_weights_that_made_them_serve():
+    service = Service(takes_s=0.1)
+
+    async def is_scored_anew(*ids):
+        service.batches.clear()
+        assert [await service.ask(i) for i in ids] == [[i] for i in ids]
+        return service.batches == [[i] for i in ids]
+
+    await service.ask(1)
+    for revision, load in (("r2", "new"), ("r1", "rolled back"), ("r1", "other files")):
+        source = Source("m", revision, "invariant")
+        await service.batcher.weights_loaded([service.load, load], source)
+        service.revision, service.load = revision, load
+        assert await is_scored_anew(1), load
+        assert not await is_scored_anew(1)
+    service.revision, service.load = "r2", "new"
+    assert await is_scored_anew(2, 2), "a replica that rolls later is not remembered"
+    assert not await is_scored_anew(1), "nor does it end what is"
+    service.revision, service.load = "r3", "never announced"
+    assert await is_scored_anew(3, 1)
 
 
-async def test_a_higher_priority_overtakes_what_waits_the_same_question_included(replicas):
-    service, full = await filled(replicas, dedupe_s=0)
-    calls = []
-    for i, priority in ((13, 0), (14, 1), (15, 0), (15, 2)):
-        calls.append(start(ask(service, i, n_tokens=8, priority=priority)))
-        await asyncio.sleep(0)
-    replicas.opened.set()
-    await asyncio.gather(full, *calls)
-    assert replicas.batches[2:] == [[15], [14], [13], [15]]
+async def test_each_adapter_has_its_own_batches_and_its_answers_are_kept_until_it_changes(service):
+    async def ask_all():
+        return await gather(*(service.ask(1, adapter=name) for name in ("", "a", "bb")))
 
-
-async def test_answers_are_kept_as_long_as_the_weights_that_made_them_serve(replicas):
-    service = batcher(replicas)
-
-    async def scored_anew():
-        before = len(replicas.scored)
-        assert await ask(service, 1, 2) == [1, 2]
-        return replicas.scored[before:]
-
-    async def loaded(revision, *loads):
-        """Announced by a replica before its first answer."""
-        await service.weights_loaded(loads, Source("m", revision, "invariant"))
-        replicas.revision, replicas.load = revision, loads[-1]
-
-    assert await scored_anew() == [1, 2]
-    assert await scored_anew() == []
-    await loaded("r2", "r1", "second")
-    assert await scored_anew() == [1, 2], "the weights changed"
-    assert await scored_anew() == []
-    await loaded("r1", "second", "third")
-    assert await scored_anew() == [1, 2], "an older revision came back"
-    assert await scored_anew() == []
-    await loaded("r1", "third", "again")
-    assert await scored_anew() == [1, 2], "other files may have come under the same name"
-    replicas.revision, replicas.load = "r2", "second"
-    assert await ask(service, 3) == [3]
-    assert await ask(service, 3) == [3]
-    assert replicas.scored[-2:] == [3, 3], "a replica that rolls later is not remembered"
-    assert await scored_anew() == [], "nor does it end what is"
-    replicas.revision, replicas.load = "r3", "fourth"
-    await ask(service, 4)
-    assert await scored_anew() == [1, 2], "new weights whose announcement was lost"
-
-
-async def test_the_same_chat_for_two_adapters_is_two_questions_whose_answers_are_kept_apart(
-    replicas,
-):
-    service = batcher(replicas)
-
-    async def rewards():
-        """Of all three at once."""
-        batches = [question(1, 2, adapter=name) for name in ("", "a", "bb")]
-        found = await asyncio.gather(*map(service.score_batch, batches))
-        return [reward for result in found for reward in shown(result)]
-
-    expected = [1, 2, 101, 102, 201, 202]
-    assert await rewards() == expected
-    assert len(replicas.batches) == 3, "each of one adapter"
-    assert await rewards() == expected
-    assert len(replicas.batches) == 3, "kept for a retry"
+    assert await ask_all() == await ask_all() == [[1], [101], [201]]
+    assert len(service.batches) == 3
     new = {name: Source(f"m{name}", "r2", "invariant") for name in ("a", "bb")}
-    await service.weights_loaded(["r1", "r2"], Source("m", "r1", "invariant"), new)
-    assert await rewards() == expected
-    assert len(replicas.batches) == 6, "the adapters changed"
+    await service.batcher.weights_loaded(["first", "next"], Source("m", "r1", "invariant"), new)
+    await ask_all()
+    assert len(service.batches) == 6
 
 
-async def test_the_calls_of_a_finished_job_end_and_those_of_others_go_on(replicas, monkeypatch):
-    looks = [{"gone"}, ConnectionError("no head node now")]
-
-    def finished_jobs():
-        if len(looks) > 1:
-            raise looks.pop()
-        return looks[0]
-
-    monkeypatch.setattr(module, "finished_jobs", finished_jobs)
-    service = batcher(replicas, dedupe_s=3600)
-    await ask(service, 1)
-    for i in (10, 20):  # the watch ends with the last call of a job, and begins anew
-        replicas.opened.clear()
-        gone = [ask(service, 1, i, job="gone"), ask(service, i + 1, job="gone")]
-        others = [start(ask(service, i + 2, job=job)) for job in ("alive", None)]
-        assert await asyncio.gather(*gone) == [[1, "cancelled"], ["cancelled"]]
-        assert not any(other.done() for other in others)
-        replicas.opened.set()
-        assert await asyncio.gather(*others) == [[i + 2]] * 2
-        await asyncio.sleep(60)
+async def test_a_higher_priority_overtakes_what_waits_the_same_question_included(service):
+    await service.fill()
+    calls = (1, 0), (2, 1), (3, 0), (3, 2)
+    await gather(*(service.ask(i, n_tokens=8, priority=priority) for i, priority in calls))
+    assert service.batches == [[3], [2], [1], [3]]
 
 
-async def test_a_retry_is_counted_and_running_tokens_return_to_zero(replicas):
-    replicas.behave = after(ConnectionError("lost"))
-    service = batcher(replicas)
-    await ask(service, 1, 2)
-    totals = await service.totals()
-    assert (totals.retries, totals.items, totals.batches) == (1, 2, 1)
-    assert (await service.state()).running_tokens == 0
+async def test_a_full_queue_takes_retries_and_patient_calls_and_keeps_nothing_of_others():
+    service = Service(max_queued_tokens=4)
+    await service.fill()
+    taken = gather(service.ask(1, 2), service.ask(1, 2), service.ask(3, wait=True))
+    with pytest.raises(Overloaded):
+        await service.ask(77, 1, at=1)
+    with pytest.raises(InvalidInput):
+        await service.ask(77, priority=10**400)
+    state = await service.batcher.state()
+    assert (state.queued_tokens, state.waiting_tokens, state.running_tokens) == (4, 2, 16)
+    assert (await taken, await service.ask(77)) == ([[1, 2], [1, 2], [3]], [77])
+    assert service.batches == [[1, 2, 3], [77]]
 
 
-async def healthy(service, seconds):
-    """Asked all the time, as Serve does."""
-    for _ in range(int(seconds)):
-        await service.check_health()
-        await asyncio.sleep(1)
+async def test_a_refused_caller_is_told_to_wait_by_the_speed_of_work_even_after_a_quiet_time():
+    service = Service(max_queued_tokens=8)
+    await service.ask(1, n_tokens=80)
+    with pytest.raises(Overloaded) as refused:
+        await gather(service.ask(2, 3, 4, 5, n_tokens=80, at=1000), service.ask(6, at=1001))
+    assert refused.value.retry_after_s == pytest.approx((160 + 2 - 8) / 80)
 
 
-def lose_sight_of(replicas):
-    """Serve's router knows no replica any more, whether they are well or not."""
-    replicas.served, replicas.ids = asyncio.Event().wait, []
+async def test_the_calls_of_a_finished_job_end_and_those_of_others_go_on(service, monkeypatch):
+    looks = [ConnectionError("no head node now"), *[{"gone"}] * 100]
+    monkeypatch.setattr(batcher, "finished_jobs", Mock(side_effect=looks))
+    for i in (1, 2):  # the watch ends with the last call of a job, and begins anew
+        calls = [service.ask(i, job=job, at=60) for job in ("gone", "gone", "alive", None)]
+        assert await gather(*calls) == [["cancelled"], ["cancelled"], [i], [i]]
 
 
-async def test_work_beside_an_idle_replica_that_does_not_move_fails_the_health_check(replicas):
-    service = batcher(replicas)
-    await ask(service, 1)
-    await healthy(service, 60)
-    lose_sight_of(replicas)
-    waiting = start(ask(service, 2))
+# Which replica gets a batch.
+
+
+async def test_a_batch_is_cut_within_the_token_budget_and_only_when_a_replica_has_room():
+    service = Service("ab")
+    await gather(*(service.ask(i, at=i) for i in range(9)))
+    assert service.batches == [[0], [1], [2], [3], [4, 5, 6, 7], [8]]
+
+
+async def test_a_new_replica_is_found_while_the_others_are_full(service):
+    await service.fill()
+    asyncio.get_running_loop().call_later(1, service.takes_s.update, {"b": 1})
+    assert await service.ask(1, leaves_at=5) == [1]
+
+
+async def test_a_slow_replica_gets_less_work_and_holds_nothing_back():
+    service = Service(budget=2)
+    service.takes_s = {"slow": 9, "fast": 1}
+    assert await service.ask(*range(50), leaves_at=60) == [*range(50)]
+    assert 2 <= service.where.count("slow") < 10
+
+
+async def test_responses_go_to_the_replica_that_has_their_prompt_unless_it_is_busy_or_gone():
+    service = Service("abc", budget=50)
+    respond = partial(service.ask, 1, prompt_len=5)
+    for n_tokens in range(6, 18):
+        await respond(n_tokens=n_tokens)
+    await gather(*(respond(n_tokens=20 + at, at=at) for at in range(3)))
+    (home,) = set(service.where[:13])
+    assert sorted(service.where[12:]) == ["a", "b", "c"]
+    del service.takes_s[home]
+    assert await respond(n_tokens=30) == [1]
+
+
+# Replicas that fail. Real ones: test_failures.
+
+
+@pytest.mark.parametrize(
+    ("mishaps", "retries"),
+    [
+        pytest.param([ActorDiedError()], 1, id="died"),
+        pytest.param([asyncio.CancelledError()], 1, id="cancelled"),
+        pytest.param([NotBegun()] * 5, 5, id="never began"),
+        pytest.param([Asleep()] * 5, 0, id="asleep"),
+    ],
+)
+async def test_a_batch_that_is_lost_through_no_fault_of_its_own_is_sent_again(mishaps, retries):
+    service = Service("ab", max_attempts=1)
+    service.mishaps += mishaps
+    assert await service.ask(1) == [1]
+    totals, state = await service.batcher.totals(), await service.batcher.state()
+    assert (totals.retries, totals.items, totals.batches, state.running_tokens) == (
+        retries,
+        1,
+        1,
+        0,
+    )
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2, 3])
+@pytest.mark.parametrize(("budget", "poison"), [(2, {1}), (8, {2}), (8, {0, 3}), (8, {0, 1, 2, 3})])
+async def test_what_kills_replicas_fails_alone_and_is_not_tried_again(max_attempts, budget, poison):
+    service = Service(budget=budget, takes_s=1, max_attempts=max_attempts)
+    service.poison = poison
+    assert await service.ask(*range(6)) == [FAILED if i in poison else i for i in range(6)]
+    service.batches.clear()
+    assert await service.ask(6, *poison) == [6, *[FAILED] * len(poison)]
+    assert service.batches == [[6]]
+
+
+async def test_nothing_is_sent_to_a_replica_while_it_runs_a_suspect(service):
+    service.mishaps = [ActorDiedError()]
+    assert await gather(service.ask(1), service.ask(2, at=1, leaves_at=9)) == [[1], None]
+    assert service.batches == [[1], [1]]
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2])
+async def test_two_batchers_on_the_same_replicas_never_blame_a_bystander(max_attempts):
+    first = Service("ab", budget=2, takes_s=1, max_attempts=max_attempts)
+    first.poison, second = set(range(5)), copy(first)
+    second.batcher = batcher.Batcher(first, first.config)
+    found = await gather(first.ask(*range(15)), second.ask(*range(20, 60)))
+    assert found == [[*[FAILED] * 5, *range(5, 15)], [*range(20, 60)]]
+
+
+async def test_an_exception_fails_the_item_that_causes_it_and_tells_only_its_class(service):
+    service.raises = {1: RuntimeError("a secret")}
+    result = await service.result(0, 1, 2, 3)
+    assert shown(result) == [0, FAILED, 2, 3]
+    assert "RuntimeError" in str(result.errors[1])
+    assert "secret" not in str(result.errors[1])
+
+
+async def test_a_replica_that_lacks_its_weights_costs_no_item_while_another_scores():
+    service = Service("ab", budget=2, takes_s=0.01)
+    service.raises = {"a": NotReady("the weights are lost")}
+    assert await service.ask(*range(40)) == [*range(40)]
+    assert service.where.count("a") < 4, "though it refuses at once, and so is the idlest"
+    del service.takes_s["b"]
+    assert await service.ask(50, 51, n_tokens=1) == ["not_ready"] * 2
+
+
+async def test_where_no_replica_can_be_started_everything_that_waits_is_refused():
+    service = Service(replicas="", budget=2)
+    service.mishaps = [DeploymentUnavailableError("Replica")]
+    assert await service.ask(0, 1) == ["not_ready"] * 2
+
+
+async def struck(service, at=0):
+    await sleep(at)
+    return (await service.batcher.state()).struck
+
+
+async def test_what_a_frozen_replica_holds_is_scored_elsewhere_or_after_the_thaw():
+    service = Service("ab", budget=2, takes_s=0.1)
+    service.frozen = {"a"}
+    assert await service.ask(*range(12), leaves_at=5) == [*range(12)], "long before it is late"
+    assert (service.where.count("a"), await struck(service)) == (2, ("a",))
+    service.frozen = {"a", "b"}
+    waiting = create_task(service.ask(20, 21, 22))
+    assert await struck(service, at=100) == ("a", "b")
+    service.frozen = {"b"}
+    assert (await waiting, await struck(service)) == ([20, 21, 22], ("b",))
+
+
+@pytest.mark.parametrize(("raises", "by"), [({}, 70), ({"b": RuntimeError()}, 110)])
+async def test_a_late_batch_is_asked_for_elsewhere_too_and_the_first_reward_wins(raises, by):
+    service = Service(takes_s=100, stuck_after_s=60, max_attempts=1)
+    waiting = create_task(service.ask(1, leaves_at=by))
+    assert await struck(service, at=61) == ("a",)
+    service.takes_s["b"], service.raises = 1, raises
+    assert (await waiting, service.where) == ([1], ["a", "b"])
+    assert await struck(service, at=50) == ()
+    assert (await service.batcher.totals()).items == 1
+
+
+@pytest.mark.parametrize(("computed_tokens", "late"), [(100, ("a",)), (1, ()), (0, ("a",))])
+async def test_a_batch_is_late_by_the_speed_at_which_its_replica_computes(computed_tokens, late):
+    """Not by the rate at which it drains the queue, of which kept prompts are a part."""
+    service = Service(takes_s=30)
+    service.computed_tokens = computed_tokens
+    await service.ask(1, n_tokens=100)
+    assert (await service.batcher.state()).replica_tokens_per_s == 100
+    assert await gather(service.ask(2, n_tokens=100), struck(service, at=20)) == [[2], late]
+
+
+async def stays_healthy(service):
+    for _ in range(60):
+        await service.batcher.check_health()
+        await sleep(1)
+
+
+async def test_a_batcher_is_unhealthy_only_while_work_waits_beside_an_idle_replica_that_answers():
+    service = Service(budget=2, takes_s=50)
+    await gather(service.ask(1, 2, 3), stays_healthy(service))
+    await stays_healthy(service)
+    service.takes_s, service.frozen = {}, {"a"}  # Serve's router has lost sight of it
+    waiting = create_task(service.ask(4))
+    await stays_healthy(service)
+    service.frozen = set()
     with pytest.raises(RuntimeError, match="wait beside an idle replica"):
-        await healthy(service, 60)
-    state = await service.state()
-    assert min(state.oldest_s, state.since_dispatch_s) > 0
-    replicas.ids = ["a"]
-    assert await waiting == [2]
-    await healthy(service, 60)
-    assert (await service.state()).oldest_s == 0
-
-
-async def test_work_that_waits_for_busy_or_silent_replicas_is_no_fault_of_the_batcher(replicas):
-    service, full = await filled(replicas)
-    queued = start(ask(service, 50))
-    await healthy(service, 60)
-    replicas.opened.set()
-    await asyncio.gather(full, queued)
-    replicas.frozen.add("a")
-    lose_sight_of(replicas)
-    waiting = start(ask(service, 51))
-    await healthy(service, 60)
-    replicas.frozen.clear()
-    replicas.ids = ["a"]
-    assert await waiting == [51]
+        await stays_healthy(service)
+    state = await service.batcher.state()
+    assert state.since_dispatch_s > state.oldest_s > 60
+    service.takes_s = {"a": 1}
+    assert await waiting == [4]
+    await stays_healthy(service)

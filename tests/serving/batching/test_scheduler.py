@@ -1,7 +1,5 @@
 """Who gets into the queue, who is first in line, and what rides in one batch."""
 
-from __future__ import annotations
-
 import weakref
 from dataclasses import dataclass
 
@@ -11,22 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
+from cluster import Encoding
 from cluster.config import SchedulerConfig
 from cluster.engine.packing import pack
 from cluster.errors import MAX_RETRY_AFTER_S, Overloaded
-from cluster.serving.batching import scheduler as module
-from cluster.serving.batching.scheduler import (
-    LOOK_PAST,
-    WAITING_SHARE,
-    PrefixAffinity,
-    Scheduler,
-    prompt_id,
-)
-from cluster.types import Encoding
+from cluster.serving.batching.scheduler import LOOK_PAST, PrefixAffinity, Scheduler, prompt_id
 
-BUDGET = 100
-AGEING_S = 10.0
-LIMIT = 300
+BUDGET, LIMIT, AGEING_S = 100, 300, 10.0
 
 
 @dataclass(eq=False)
@@ -84,8 +73,7 @@ class Life(RuleBasedStateMachine):
         self.now = 0.0
         self.scheduler = scheduler(max_queued_tokens=LIMIT)
         self.waiting = []
-        self.gone = set()
-        self.kept = []  # keeps ids from being used again
+        self.added = []
 
     @rule(new=st.lists(requests, min_size=1, max_size=6), later=st.floats(0, 5), wait=st.booleans())
     def add(self, new, later, wait):
@@ -104,7 +92,7 @@ class Life(RuleBasedStateMachine):
         else:
             assert wait or ahead or not before or before <= LIMIT
             self.waiting += new
-            self.kept += new
+            self.added += new
 
     @rule(data=st.data(), cached=st.booleans())
     def take(self, data=None, cached=False):
@@ -127,32 +115,24 @@ class Life(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def cancel(self, data):
-        if self.kept:
-            victim = data.draw(st.sampled_from(self.kept))
-            waits = any(r is victim for r in self.waiting)
+        if self.added:
+            victim = data.draw(st.sampled_from(self.added))
+            waits = victim in self.waiting
             assert self.scheduler.cancel(victim) == waits
             self._leave([victim] if waits else [])
 
     def _leave(self, leaving):
         for r in leaving:
-            assert id(r) not in self.gone, "left twice"
-            self.gone.add(id(r))
-        self.waiting = [r for r in self.waiting if id(r) not in self.gone]
+            assert r in self.waiting, "left twice"
+            self.waiting.remove(r)
 
     @invariant()
     def the_queue_is_what_waits(self):
         assert len(self.scheduler) == len(self.waiting)
-        prompts = {
-            (
-                r.encoding.adapter,
-                r.encoding.prompt_len,
-                int(r.encoding.input_ids[0]),
-            ): r.encoding.prompt_len
-            for r in self.waiting
-            if r.encoding.prompt_len
-        }
-        own = sum(r.encoding.n_tokens - r.encoding.prompt_len for r in self.waiting)
-        assert self.scheduler.queued_tokens == own + sum(prompts.values())
+        encodings = [r.encoding for r in self.waiting]
+        prompts = {(e.adapter, e.input_ids[0], e.prompt_len) for e in encodings}
+        own = sum(e.n_tokens - e.prompt_len for e in encodings)
+        assert self.scheduler.queued_tokens == own + sum(length for *_, length in prompts)
 
     def teardown(self):
         for _ in range(len(self.waiting)):
@@ -177,15 +157,6 @@ def test_what_has_left_is_not_kept_alive():
     assert sum(ids() is not None for ids in gone) < 100
 
 
-def test_a_level_of_priority_is_worth_its_seconds_of_waiting():
-    s = scheduler()
-    old = request(1, 0, 90)
-    in_time, too_late = request(2, 0, 90, priority=1), request(3, 0, 90, priority=1)
-    for one, entered in ((old, 0.0), (in_time, AGEING_S - 1), (too_late, AGEING_S + 1)):
-        s.add([one], entered)
-    assert drain(s) == [[in_time], [old], [too_late]]
-
-
 @pytest.mark.parametrize(
     ("waiting", "tokens_per_s", "wait_s"),
     [(500, 100.0, 4.52), (5000, 0.0, 1.0), (5000, 0.001, MAX_RETRY_AFTER_S)],
@@ -199,20 +170,19 @@ def test_overloaded_admits_nothing_and_says_when_to_come_back(waiting, tokens_pe
     assert len(s) == 1
 
 
-def test_a_call_larger_than_the_queue_gets_in_whole_while_a_quarter_of_it_is_free():
-    s = scheduler(max_queued_tokens=400)
-    s.add([request(1, 0, 300)], 0.0)
-    s.add([request(2, 0, 50) for _ in range(40)], 0.0)
-    with pytest.raises(Overloaded):
-        s.add([request(3, 0, 1)], 0.0)
-
-
-def test_the_line_of_those_who_wait_for_room_has_an_end():
+@pytest.mark.parametrize(
+    ("calls", "wait"),
+    [
+        pytest.param([[75], [50] * 40], False, id="any call while a quarter is free"),
+        pytest.param([[100]] * 64, True, id="64 times its size of calls that wait"),
+    ],
+)
+def test_the_queue_takes_no_more_than(calls, wait):
     s = scheduler(max_queued_tokens=100)
-    for _ in range(WAITING_SHARE):
-        s.add([request(1, 0, 100)], 0.0, wait=True)
+    for lengths in calls:
+        s.add([request(1, 0, n_tokens) for n_tokens in lengths], 0.0, wait=wait)
     with pytest.raises(Overloaded, match="send less at once"):
-        s.add([request(1, 0, 1)], 0.0, wait=True)
+        s.add([request(1, 0, 1)], 0.0, wait=wait)
 
 
 # Batches: (prompt, tokens of the prompt, tokens of the response), by their place in line.
@@ -222,10 +192,6 @@ BATCHES = {
         [[0, 2, 3, 4], [1]],
     ),
     "a whole batch under the prompt that is first": ([(1, 40, 2)] * 30, [list(range(30))]),
-    "nothing beside a request over the budget": (
-        [(1, 0, 60), (2, 0, 500), (3, 0, 50)],
-        [[0], [1], [2]],
-    ),
     "what fits past what does not, which is first in the next batch": (
         [(1, 0, 60), (2, 0, 50), (3, 0, 40), (4, 0, 30)],
         [[0, 2], [1, 3]],
@@ -295,18 +261,11 @@ def test_a_sequence_that_is_all_prompt_shares_nothing_as_in_packing():
     assert s.queued_tokens == unique_tokens(batch) == 90
 
 
-def test_a_replica_has_the_prompts_that_it_was_sent_last(monkeypatch):
-    monkeypatch.setattr(module, "PROMPTS_PER_REPLICA", 2)
-    monkeypatch.setattr(module, "REPLICAS", 2)
-
-    def response(prompt, split=5):
-        return Encoding(np.array([*[prompt] * 5, 0], np.int32), split)
-
-    affinity = PrefixAffinity()
-    for prompt in (1, 2, 1, 3):
-        affinity.sent("a", [response(prompt), response(9, split=0), response(9, split=6)])
-    assert [bool(affinity.of(response(p))) for p in (1, 2, 3, 9)] == [True, False, True, False]
-    assert list(affinity.held_by("a")) == [prompt_id(response(p)) for p in (1, 3)]
-    for replica in ("b", "a", "c"):
-        affinity.sent(replica, [response(8)])
-    assert affinity.of(response(8)) == {"a", "c"}
+def test_the_last_1024_prompts_of_the_last_256_replicas_are_known():
+    affinity, responses = PrefixAffinity(), [request(i, 5, 1).encoding for i in range(1025)]
+    affinity.sent("a", [*responses[:-1], responses[0], responses[-1], request(9, 0, 6).encoding])
+    assert [affinity.of(response) for response in responses[:3]] == [{"a"}, set(), {"a"}]
+    assert list(affinity.held_by("a"))[-1] == prompt_id(responses[-1])
+    for replica in ("b", "a", *range(255)):
+        affinity.sent(replica, responses[:1])
+    assert affinity.of(responses[0]) == {"a", *range(255)}

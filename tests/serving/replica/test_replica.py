@@ -1,439 +1,276 @@
 """A replica scores batches one after another, refuses foreign ids, and changes its weights between
 two batches, or keeps the old ones and says why. No Ray."""
 
-from __future__ import annotations
-
 import asyncio
-import dataclasses
 import os
 import threading
 import weakref
+from asyncio import create_task, gather, sleep
+from contextlib import asynccontextmanager
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
-from cluster.config import EngineConfig, FakeGpuConfig
+from cluster import Encoding, EngineConfig, RewardError
+from cluster.config import FakeGpuConfig
 from cluster.engine import loading
-from cluster.errors import ConfigError, DeviceLost, ModelRefused, NotFinite, NotReady, RewardError
+from cluster.errors import ConfigError, DeviceLost, NotReady
 from cluster.serving import ray_metrics
-from cluster.serving.metrics import WEIGHTS_REFUSED
-from cluster.serving.protocol import Asleep
+from cluster.serving.protocol import Asleep, NotBegun
 from cluster.serving.replica import replica as module
 from cluster.serving.replica.backends import SleepBackend, backend_factory, fake_reward
-from cluster.serving.replica.replica import HOLD_S, HoldLost, Replica
 from cluster.serving.sleeping import Sleep
-from cluster.types import EncodedBatch, Encoding, PromptCacheStats, Score
+from cluster.types import EncodedBatch, PromptCacheStats
 
-CONFIG = EngineConfig(model="m", revision="r1")
-FAST = FakeGpuConfig(flops_per_token=0.0)
-BATCH = EncodedBatch.from_encodings([Encoding(np.arange(1, n, dtype=np.int32)) for n in (3, 9)])
+CONFIG, FAST = EngineConfig(model="m", revision="r1"), FakeGpuConfig(flops_per_token=0.0)
+OLD, NEW = [fake_reward([1], "r1")], [fake_reward([1], "r2")]
 
 
-class Fake(SleepBackend):
-    """before: runs in each forward. info: what differs from the sleeping backend's."""
+class Backend(SleepBackend):
+    """Tells `device`, a mock, all that it is asked to do. What is named "broken" does not load."""
 
-    def __init__(self, config, before=lambda: None, **info):
+    def __init__(self, config, device, loads="model"):
+        if "broken" in (config.revision, *config.adapters):
+            raise OSError("no such revision")
         super().__init__(config, FAST)
-        self.info = dataclasses.replace(self.info, **info)
-        self._before = before
+        self.info = replace(self.info, device="cpu", encoder="mine", vocab_size=100, max_tokens=10)
+        self.device, self.changed = device, device.changed
+        self.sleep, self.wake = device.sleep, device.wake
+        device.load(loads, beside=len(device.backends))
+        device.backends.add(self)
 
     def score(self, encodings):
-        self._before()
+        self.device.forward(encodings[0].input_ids[0])
         return super().score(encodings)
 
-
-class Gate:
-    """A forward that lasts until the test opens it."""
-
-    def __init__(self):
-        self.running, self.opened = threading.Event(), threading.Event()
-
-    def __call__(self):
-        self.running.set()
-        assert self.opened.wait(300)
+    def with_adapters(self, config):
+        return Backend(config, self.device, "adapters")
 
 
-def breakable(config):
-    if config.revision == "broken":
-        raise OSError("no such revision")
-    return Fake(config)
+@pytest.fixture
+def device():
+    return Mock(backends=weakref.WeakSet(), changed=Mock(return_value=set()))
 
 
-async def started(make=Fake, stuck_after_s=60.0):
-    replica = Replica(CONFIG, make, stuck_after_s)
-    await replica.reconfigure({})
+@pytest.fixture
+def replica(device):
+    return asyncio.run(started(device))
+
+
+async def started(device, **weights):
+    replica = module.Replica(CONFIG, lambda config: Backend(config, device), stuck_after_s=0.0)
+    await replica.reconfigure(weights)
     return replica
 
 
-async def results(replica, batch=BATCH):
+def item(*ids, **form):
+    return Encoding(np.array(ids, np.int32), **form)
+
+
+async def score(replica, *items, hold=None):
+    return await replica.score(EncodedBatch.from_encodings(items or [item(1)]), hold)
+
+
+async def ask(replica, *items):
     """Rewards, or codes of errors."""
-    scores = (await replica.score(batch)).scores(batch.encodings())
-    return [s.code if isinstance(s, RewardError) else s.reward for s in scores]
+    result = await score(replica, *items)
+    return [i.code if isinstance(i, RewardError) else i.reward for i in result.items()]
 
 
-async def revision(replica):
-    return (await replica.score(BATCH)).sources[0].revision
+@asynccontextmanager
+async def during_a_forward(replica, device, *calls):
+    """Begins `calls` while a batch is on the device, which gets the old weights' reward."""
+    meeting = threading.Barrier(2, timeout=300)
+    device.forward.side_effect = lambda _: (meeting.wait(), meeting.wait())
+    running = create_task(ask(replica))
+    await asyncio.to_thread(meeting.wait)
+    device.forward.side_effect = None
+    tasks = [create_task(call) for call in calls]
+    await sleep(0.01)
+    try:
+        yield tasks
+    finally:
+        meeting.wait()
+    assert await running == OLD
 
 
-async def test_a_batch_is_scored_in_order_and_an_items_error_is_a_value():
-    class Nan(Fake):
-        def score(self, encodings):
-            return [NotFinite("the logit is NaN"), *super().score(encodings)[1:]]
-
-    right = [fake_reward(e.input_ids, "r1") for e in BATCH.encodings()]
-    assert await results(await started()) == right
-    assert await results(await started(Nan)) == ["not_finite", right[1]]
-
-
-async def test_the_loop_answers_during_a_forward_and_a_stuck_one_fails_the_health_check():
-    gate = Gate()
-    replica = await started(lambda config: Fake(config, gate), stuck_after_s=0.0)
-    await replica.check_health()
-    forward = asyncio.create_task(replica.score(BATCH))
-    await asyncio.to_thread(gate.running.wait)
-    with pytest.raises(RuntimeError, match="stuck"):
-        await replica.check_health()
-    gate.opened.set()
-    await forward
-    await replica.check_health()
-
-
-async def test_ids_of_another_encoder_never_get_a_number():
-    ids = np.array([1, 2], np.int32)
-    right, invalid = fake_reward(ids, "r1"), "invalid_input"
+async def test_each_item_gets_its_reward_and_ids_of_another_encoder_never_get_one(replica):
     cases = [
-        (ids, "another", "encoder_changed"),
-        (ids, "mine", right),
-        (ids, "", right),
-        ([1, -1], "", invalid),
-        ([1, 100], "", invalid),
-        (range(11), "", "too_long"),
-        ([], "", invalid),
+        (item(1, fingerprint="another"), "encoder_changed"),
+        (item(1, 2, fingerprint="mine"), fake_reward([1, 2], "r1")),
+        (item(1, adapter="a"), "unknown_adapter"),
+        (item(*range(9), 99), fake_reward([*range(9), 99], "r1")),
+        (item(1, -1), "invalid_input"),
+        (item(1, 100), "invalid_input"),
+        (item(*range(11)), "too_long"),
+        (item(), "invalid_input"),
     ]
-    batch = EncodedBatch.from_encodings(
-        [Encoding(np.array(ids, np.int32), fingerprint=encoder) for ids, encoder, _ in cases]
-    )
-    made = await started(lambda c: Fake(c, encoder="mine", vocab_size=100, max_tokens=10))
-    assert await results(made, batch) == [expected for *_, expected in cases]
+    items, expected = zip(*cases, strict=True)
+    assert await ask(replica, *items) == list(expected)
+
+
+async def test_a_forward_that_is_stuck_fails_the_health_check(replica, device):
+    async with during_a_forward(replica, device):
+        with pytest.raises(RuntimeError, match="stuck"):
+            await replica.check_health()
+    await replica.check_health()
 
 
 @pytest.mark.parametrize(
-    ("error", "ends"),
-    [
-        (RuntimeError("CUDA error: an illegal memory access"), True),
-        (DeviceLost("one of two devices"), True),
-        (RuntimeError("bad shape"), False),
-    ],
+    ("error", "exits"),
+    [(RuntimeError("CUDA error: x"), [1]), (DeviceLost("x"), [1]), (RuntimeError("shape"), [])],
 )
-async def test_the_process_ends_after_a_fatal_device_error_only(error, ends, monkeypatch):
-    def fail():
-        raise error
-
-    exits = []
-    monkeypatch.setattr(os, "_exit", exits.append)
+async def test_only_a_lost_device_ends_the_process(replica, device, error, exits, monkeypatch):
+    device.forward.side_effect, statuses = error, []
+    monkeypatch.setattr(os, "_exit", statuses.append)
     with pytest.raises(type(error), match=str(error)):
-        await results(await started(lambda config: Fake(config, fail)))
-    assert exits == ([1] if ends else [])
+        await ask(replica)
+    assert statuses == exits
 
 
-async def test_new_weights_are_loaded_between_two_batches():
-    gate, n_made = Gate(), 0
-
-    def make(config):
-        nonlocal n_made
-        n_made += 1
-        return Fake(config, gate if n_made == 1 else lambda: None)
-
-    replica = await started(make)
-    before = asyncio.create_task(revision(replica))
-    await asyncio.to_thread(gate.running.wait)
-    reload = asyncio.create_task(replica.reconfigure({"revision": "r2"}))
-    await asyncio.sleep(0)
-    gate.opened.set()
-    await reload
-    assert [await before, await revision(replica)] == ["r1", "r2"]
+async def test_new_weights_are_loaded_between_two_batches(replica, device):
+    before = await score(replica)
+    async with during_a_forward(replica, device, replica.reconfigure({"revision": "r2"})) as calls:
+        assert device.load.call_count == 1
+    await gather(*calls)
+    assert await ask(replica) == NEW
+    assert (await score(replica)).load != before.load
 
 
-async def test_weights_that_cannot_be_loaded_leave_the_old_ones_serving_and_show(monkeypatch):
-    """At every health check, as Ray forgets a gauge that is not set again."""
-    shown = {}
-    monkeypatch.setattr(
-        ray_metrics, "_make", lambda metric: lambda value, tags: shown.update({metric.name: value})
-    )
+REFUSED = {
+    "weights": ({"revision": "broken"}, "no such revision"),
+    "an adapter": ({"adapters": {"broken": "y"}}, "no such revision"),
+    "a misspelt setting": ({"revison": "r2"}, "revison"),
+}
+
+
+@pytest.mark.parametrize(("weights", "why"), REFUSED.values(), ids=REFUSED)
+async def test_a_load_that_fails_leaves_the_old_weights_and_shows(
+    device, weights, why, monkeypatch
+):
+    gauges = Mock()
+    monkeypatch.setattr(ray_metrics, "_make", lambda metric: getattr(gauges, metric.name))
     monkeypatch.setattr(module, "_inside_serve", lambda: True)
-    replica = await started(breakable)
-    for given, serves, why in (
-        ({"revision": "broken"}, "r1", "no such revision"),
-        ({"revison": "r2"}, "r1", "revison"),
-        ({"revision": "r2"}, "r2", None),
-    ):
-        await replica.reconfigure(given)
-        assert await revision(replica) == serves
-        refused = (await replica.info()).load_error
-        assert refused is None if why is None else why in refused
-        shown.clear()
-        await replica.check_health()
-        assert shown[WEIGHTS_REFUSED.name] == (why is not None)
+    replica = await started(device, adapters={"a": "x"})
+    await replica.reconfigure(weights)
+    assert await ask(replica, item(1), item(1, adapter="a")) == [*OLD, fake_reward([1], "x+r1")]
+    assert why in (await replica.info()).load_error
+    await replica.check_health()  # sets the gauge again, which Ray would forget
+    await replica.reconfigure({"revision": "r2"})
+    assert (await ask(replica), (await replica.info()).load_error) == (NEW, None)
+    assert [call.args[0] for call in gauges.reward_weights_refused.mock_calls] == [0, 1, 1, 0]
 
 
-@pytest.mark.parametrize(
-    ("before", "given"),
-    [
-        ([], {"revision": "broken"}),
-        ([], {"revison": "r2"}),
-        ([{}], {"revision": "broken", "drop_old_first": True}),
-    ],
-)
-async def test_a_load_that_fails_where_no_weights_are_left_fails_the_replica(before, given):
-    replica = Replica(CONFIG, breakable, 60.0)
-    for loaded in before:
-        await replica.reconfigure(loaded)
-    with pytest.raises((OSError, ConfigError), match="revis"):
-        await replica.reconfigure(given)
+async def test_a_load_that_fails_where_no_weights_are_left_fails_the_replica(replica, device):
+    for weights, why in REFUSED.values():
+        with pytest.raises((OSError, ConfigError), match=why):
+            await started(device, **weights)
+    with pytest.raises(OSError, match="no such revision"):
+        await replica.reconfigure({"revision": "broken", "drop_old_first": True})
     with pytest.raises(NotReady):
         await replica.info()
 
 
-class Lent(Fake):
-    """A device that others may use: `free` says whether they do not."""
-
-    free = True
-
-    def __init__(self, config):
-        super().__init__(config)
-        self.held = True
-
-    def sleep(self, keep):
-        self.held = False
-
-    def wake(self):
-        if not self.free:
-            raise MemoryError("the device is in use")
-        self.held = True
+async def test_weights_that_do_not_fit_are_refused_with_the_remedy(replica, device, monkeypatch):
+    monkeypatch.setattr(loading, "free_bytes", lambda device: 1)
+    await replica.reconfigure({"model": "tiny"})
+    assert "drop_old_first" in (await replica.info()).load_error
+    assert await ask(replica) == OLD
+    await replica.reconfigure({"model": "tiny", "drop_old_first": True})
+    assert (await score(replica)).sources[0].model == "tiny"
+    device.load.assert_called_with("model", beside=0)
 
 
-async def test_asleep_it_holds_no_device_and_refuses_batches_unscored():
-    gate, made = Gate(), []
+@pytest.mark.parametrize(
+    ("adapters", "other_files", "loads"),
+    [("a", [], []), ("ab", [], ["adapters"]), ("a", ["a"], ["adapters"]), ("a", [""], ["model"])],
+    ids=["nothing", "one more adapter", "an adapter's files", "the model's files"],
+)
+async def test_only_what_has_changed_is_loaded_again(device, adapters, other_files, loads):
+    replica = await started(device, adapters={"a": "x"})
+    device.changed.return_value = set(other_files)
+    await replica.reconfigure({"adapters": dict.fromkeys(adapters, "x"), "content": "new"})
+    assert [call.args[0] for call in device.load.mock_calls] == ["model", *loads]
+    result = await score(replica, item(1), item(1, adapter="a"), item(1, adapter="b"))
+    assert [source.model for source in result.sources] == ["m", *(f"m:{a}" for a in adapters)]
 
-    def make(config):
-        made.append(Lent(config))
-        return made[-1]
 
-    replica = await started(make)
-    made[0]._before = gate
-    before = asyncio.create_task(results(replica))
-    await asyncio.to_thread(gate.running.wait)
-    sleeping = asyncio.create_task(replica.fall_asleep(Sleep(1)))
-    await asyncio.sleep(0)
-    late = asyncio.create_task(results(replica))
-    await asyncio.sleep(0)
-    assert made[0].held, "a batch is in hand"
-    gate.opened.set()
-    rewards = await before
-    await sleeping
+async def test_asleep_it_holds_no_device_and_refuses_batches_until_it_can_wake(replica, device):
+    calls = replica.fall_asleep(Sleep(1)), ask(replica)
+    async with during_a_forward(replica, device, *calls) as tasks:
+        device.sleep.assert_not_called()
     with pytest.raises(Asleep):
-        await late
-    assert not made[0].held
-    made[0].free = False
+        await gather(*tasks)
+    device.sleep.assert_called_once_with(True)
+    device.wake.side_effect = [MemoryError("the device is in use"), None]
     with pytest.raises(MemoryError):
         await replica.wake_up()
     with pytest.raises(Asleep):
-        await results(replica)
-    made[0].free = True
+        await ask(replica)
     await replica.wake_up()
-    assert (await results(replica), len(made)) == (rewards, 1)
+    assert (await ask(replica), device.load.call_count) == (OLD, 1)
 
 
 @pytest.mark.parametrize("level", [1, 2])
-async def test_weights_that_are_asked_for_while_it_sleeps_serve_when_it_wakes(level):
-    replica = await started(Lent)
+async def test_weights_that_are_asked_for_while_it_sleeps_serve_when_it_wakes(replica, level):
     served = await replica.served()
     await replica.fall_asleep(Sleep(level, served))
     await replica.reconfigure({"revision": "r2"})
     assert await replica.served() == served
     await replica.wake_up()
-    assert await revision(replica) == "r2"
+    assert await ask(replica) == NEW
 
 
-async def test_the_same_weights_again_are_not_loaded_again():
-    replica = await started()
-    loads = [(await replica.score(BATCH)).load]
-    for given in ({"revision": "r1", "drop_old_first": True}, {"revision": "r2"}):
-        await replica.reconfigure(given)
-        loads.append((await replica.score(BATCH)).load)
-    assert loads[0] == loads[1] != loads[2]
+async def test_a_holders_batch_waits_for_earlier_ones_and_later_ones_wait_for_it(replica, device):
+    calls = replica.hold(), replica.hold(), ask(replica, item(3))
+    async with during_a_forward(replica, device, *calls) as (first, second, later):
+        assert not first.done()
+    token = await first
+    assert not second.done(), "one holder at a time"
+    await score(replica, item(2), hold=token)
+    await gather(score(replica, item(2), hold=await second), later)
+    assert [call.args[0] for call in device.forward.mock_calls] in ([1, 2, 2, 3], [1, 2, 3, 2])
 
 
-async def test_weights_that_do_not_fit_beside_the_old_ones_are_refused_with_the_remedy(monkeypatch):
-    monkeypatch.setattr(loading, "free_bytes", lambda device: 1)
-    alive, old_lives = [], []
-
-    def make(config):
-        old_lives.extend(ref() is not None for ref in alive)
-        alive.append(weakref.ref(backend := Fake(config, device="cpu")))
-        return backend
-
-    replica = await started(make)
-    await replica.reconfigure({"model": "tiny"})
-    assert "drop_old_first" in (await replica.info()).load_error
-    assert (await replica.score(BATCH)).sources[0].model == "m"
-    await replica.reconfigure({"model": "tiny", "drop_old_first": True})
-    assert (await replica.score(BATCH)).sources[0].model == "tiny"
-    assert old_lives == [False], "the old weights were gone before the new ones were made"
+async def test_a_holder_that_gives_up_while_it_waits_lets_the_others_in(replica, device):
+    async with during_a_forward(replica, device, replica.hold()) as (holding,):
+        holding.cancel()
+    assert await asyncio.wait_for(ask(replica), 60) == OLD
 
 
-async def test_other_adapters_load_no_weights_again_and_bad_ones_leave_those_that_serve():
-    """By a backend that takes them; another one is made anew."""
-    made = []
-
-    class Adapted(Fake):
-        def with_adapters(self, config):
-            if "broken" in config.adapters:
-                raise ModelRefused("adapter 'broken': trained over another base")
-            made.append(config)
-            return Adapted(config)
-
-    def make(config):
-        made.append(config)
-        return Adapted(config)
-
-    replica = await started(make)
-    ids = Encoding(np.array([1, 2], np.int32))
-    asked = EncodedBatch.from_encodings([ids, *(replace(ids, adapter=a) for a in "ab")])
-    assert (await results(replica, asked))[1:] == ["unknown_adapter"] * 2
-    for given, serves in (({"a": "x"}, "a"), ({"broken": "y"}, "a"), ({"a": "x", "b": "y"}, "ab")):
-        await replica.reconfigure({"adapters": given})
-        info = await replica.info()
-        assert (set(info.adapters), bool(info.load_error)) == ({*serves}, "broken" in given)
-        found = (await replica.score(asked)).scores(asked.encodings())
-        named = [each.model for each in found if isinstance(each, Score)]
-        assert named == ["m", *(f"m:{name}" for name in serves)]
-    assert len(made) == 3
-
-
-async def test_what_has_other_files_by_now_is_loaded_again_though_its_name_is_the_same():
-    made, files = [], set()
-
-    class Read(Fake):
-        def with_adapters(self, config):
-            made.append("adapters")
-            return Read(config)
-
-        def changed(self):
-            return set(files)
-
-    def make(config):
-        made.append("model")
-        return Read(config)
-
-    replica = await started(make)
-    config = {"adapters": {"a": "x"}}
-    for now in ((), (), ("a",), ("a", "")):
-        files.clear()
-        files.update(now)
-        await replica.reconfigure(config | {"content": str(now)})
-    assert made == ["model", "adapters", "adapters", "model"]
-
-
-# A suspect batch runs alone: it is sent with the token of a `hold`.
-
-
-def batch(i):
-    return EncodedBatch.from_encodings([Encoding(np.array([i], np.int32))])
-
-
-async def test_a_holders_batch_waits_for_earlier_ones_and_later_ones_wait_for_it():
-    gate, order = Gate(), []
-
-    class Watched(Fake):
-        def score(self, encodings):
-            order.append(int(encodings[0].input_ids[0]))
-            return super().score(encodings)
-
-    replica = await started(lambda config: Watched(config, gate))
-    tasks = [asyncio.create_task(replica.score(batch(1)))]
-    await asyncio.to_thread(gate.running.wait)
-    holding, next_holding = (asyncio.create_task(replica.hold()) for _ in range(2))
-    await asyncio.sleep(0)
-    tasks.append(asyncio.create_task(replica.score(batch(3))))
-    await asyncio.sleep(0.01)
-    assert not holding.done()
-    gate.opened.set()
-    token = await holding
-    assert order == [1]
-    assert not next_holding.done(), "one holder at a time"
-    await replica.score(batch(2), token)
-    await replica.score(batch(2), await next_holding)
-    await asyncio.gather(*tasks)
-    assert order in ([1, 2, 2, 3], [1, 2, 3, 2])
-
-
-async def test_a_holder_that_gives_up_while_it_waits_lets_the_others_in():
-    gate = Gate()
-    replica = await started(lambda config: Fake(config, gate))
-    before = asyncio.create_task(replica.score(BATCH))
-    await asyncio.to_thread(gate.running.wait)
-    holding = asyncio.create_task(replica.hold())
-    await asyncio.sleep(0)
-    holding.cancel()
-    gate.opened.set()
-    async with asyncio.timeout(60):
-        await asyncio.gather(before, replica.score(BATCH))
-
-
-@pytest.mark.usefixtures("virtual_time")
-async def test_a_hold_that_is_not_used_is_over_and_blocks_nobody():
-    replica = await started()
-    token = await replica.hold()
-    waiting = asyncio.create_task(replica.score(BATCH))
-    await asyncio.sleep(HOLD_S / 2)
+async def test_a_hold_that_is_not_used_is_over_and_blocks_nobody(replica, virtual_time):
+    token, waiting = await replica.hold(), create_task(ask(replica))
+    await sleep(module.HOLD_S / 2)
     assert not waiting.done()
-    async with asyncio.timeout(HOLD_S):
-        await waiting
-    with pytest.raises(HoldLost):
-        await replica.score(BATCH, token)
+    assert await asyncio.wait_for(waiting, module.HOLD_S) == OLD
+    with pytest.raises(NotBegun):
+        await score(replica, hold=token)
 
 
-# With the real engine.
+async def with_engine(checkpoint, **settings):
+    config = EngineConfig(model=str(checkpoint), device="cpu", token_budget=16384, **settings)
+    replica = module.Replica(config, backend_factory("engine", FAST), 60.0)
+    assert await replica.prompt_cache() == PromptCacheStats()
+    await replica.reconfigure({})
+    return replica
 
 
 async def test_a_replica_tells_what_its_engine_computed_and_keeps(smallest_checkpoint):
-    prompt = np.arange(50, dtype=np.int32)
-    config = EngineConfig(model=str(smallest_checkpoint), device="cpu")
-    replica = Replica(config, backend_factory("engine", FAST), 60.0)
-    assert await replica.prompt_cache() == PromptCacheStats()
-    await replica.reconfigure({})
-    computed = []
-    for i in range(3):
-        ids = np.append(prompt, [i]).astype(np.int32)
-        result = await replica.score(EncodedBatch.from_encodings([Encoding(ids, 50)]))
-        computed.append(result.computed_tokens)
-    assert computed == [51, 1, 1]
+    replica = await with_engine(smallest_checkpoint)
+    results = [await score(replica, item(*range(50), i, prompt_len=50)) for i in range(3)]
+    assert [result.computed_tokens for result in results] == [51, 1, 1]
     kept = await replica.prompt_cache()
     assert (kept.hits, kept.misses, kept.hit_tokens) == (2, 1, 100)
 
 
-async def test_a_batch_names_its_arithmetic_and_the_seconds_of_all_its_forwards(
-    smallest_checkpoint,
-):
-    """A CPU cuts a batch into forwards. Rewards of two kinds of device are not compared bit for
-    bit."""
-    rng = np.random.default_rng(0)
-    many = [Encoding(rng.integers(5, 200, 400).astype(np.int32)) for _ in range(16)]
-    sources = []
-    for compute in ("model", "float32"):
-        config = EngineConfig(
-            model=str(smallest_checkpoint), device="cpu", compute=compute, token_budget=16384
-        )
-        replica = Replica(config, backend_factory("engine", FAST), 60.0)
-        await replica.reconfigure({})
-        result = await replica.score(EncodedBatch.from_encodings(many))
-        forwards = set(result.forward_s_N.tolist())
-        assert len(forwards) > 1, "the batch was one forward"
-        assert result.wall_s >= sum(forwards)
-        sources += result.sources
-    first, second = sources
+async def test_a_batch_names_its_arithmetic_and_the_time_of_all_its_forwards(smallest_checkpoint):
+    many = [item(*ids) for ids in np.random.default_rng(0).integers(5, 200, (16, 400))]
+    result = await score(await with_engine(smallest_checkpoint, compute="model"), *many)
+    forwards = set(result.forward_s_N)
+    assert result.wall_s >= sum(forwards) > max(forwards)
+    in_float32 = await score(await with_engine(smallest_checkpoint, compute="float32"))
+    first, second = *result.sources, *in_float32.sources
     assert first.arithmetic.startswith("cpu ")
-    assert first != second
-    assert first._replace(arithmetic="") == second._replace(arithmetic="")
+    assert first != second == first._replace(arithmetic=second.arithmetic)
