@@ -1,15 +1,19 @@
 """Measures how every architecture is scored and writes the tables of models.md.
 
 Usage: python ops/architectures_page.py. About a hundred small random checkpoints are made, scored
-in each dtype and numerics and held to transformers (see tests/support/architecture_matrix.py); a
+in each dtype and numerics and held to transformers (see tests/support/architectures.py); a
 wrong reward or bit ends the run, and the page stays. The test suite does this for a few of them.
 """
 
 from __future__ import annotations
 
+import re
 import sys
 import warnings
+from collections.abc import Sequence
 from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
 
 import torch
 
@@ -18,10 +22,293 @@ PAGE = ROOT / "ops" / "docs" / "models.md"
 BEGIN, END = "<!-- matrix: begin -->\n", "<!-- matrix: end -->\n"
 sys.path.insert(0, str(ROOT / "tests"))
 
-from support.architecture_matrix import THREADS, TITLES, row, table_line  # noqa: E402
-from support.architecture_variants import GROUPS, Variant  # noqa: E402
+from support.architectures import SMALL, proven_engines, save_random  # noqa: E402
 
+from cluster.errors import ModelRefused  # noqa: E402
 from cluster.lab.bench.machine import describe  # noqa: E402
+
+THREADS = 1
+"""Matrices this small only wait for a second one."""
+TITLES = "model", "float32", "bfloat16", "prompts kept", "why not packed, or refused"
+Variant = tuple[str, dict[str, Any]]
+"""Config class of transformers, and its arguments beside SMALL. Windows, rope scaling and soft-caps
+are set so that the chats reach beyond them."""
+
+
+def of(config: str, *shared: dict[str, Any], **own: Any) -> Variant:
+    """A variant whose config has what `shared` and `own` name."""
+    changes = {name: value for part in shared for name, value in part.items()}
+    return config, changes | own
+
+
+HEAD = {"head_dim": 8}
+WINDOW = {"sliding_window": 32}
+UPPER_WINDOW = {**WINDOW, "use_sliding_window": True, "max_window_layers": 1}
+EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16}
+LATENT = {
+    "num_key_value_heads": 4,
+    "q_lora_rank": 16,
+    "kv_lora_rank": 16,
+    "qk_rope_head_dim": 8,
+    "qk_nope_head_dim": 8,
+    "v_head_dim": 8,
+}
+DEEPSEEK = {
+    **LATENT,
+    "n_routed_experts": 4,
+    "num_experts_per_tok": 2,
+    "n_group": 2,
+    "topk_group": 1,
+    "moe_intermediate_size": 16,
+    "first_k_dense_replace": 1,
+}
+GPT_OSS = {**HEAD, **WINDOW, "num_local_experts": 4, "num_experts_per_tok": 2}
+LINEAR = {
+    **HEAD,
+    **EXPERTS,
+    "linear_key_head_dim": 8,
+    "linear_value_head_dim": 8,
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 4,
+    "shared_expert_intermediate_size": 16,
+    "layer_types": ["linear_attention", "full_attention"],
+}
+JAMBA = {
+    "num_experts": 2,
+    "attn_layer_period": 2,
+    "attn_layer_offset": 1,
+    "mamba_d_state": 4,
+    "use_mamba_kernels": False,
+}
+VISION = {**SMALL, "image_size": 16, "patch_size": 8}
+ALTERNATING = {"layer_types": ["sliding_attention", "full_attention"]}
+
+
+def _rope(kind: str, **more: Any) -> dict[str, Any]:
+    return {"rope_parameters": {"rope_type": kind, "rope_theta": 10000.0, **more}}
+
+
+YARN = _rope("yarn", factor=4.0, original_max_position_embeddings=64)
+LLAMA31 = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 64}
+LONGROPE = {
+    **_rope(
+        "longrope",
+        short_factor=[1.0] * 4,
+        long_factor=[4.0] * 4,
+        original_max_position_embeddings=48,
+    ),
+    "original_max_position_embeddings": 48,
+}
+
+LLAMA_LIKE: dict[str, Variant] = {
+    "llama": of("LlamaConfig"),
+    "llama_bias": of("LlamaConfig", attention_bias=True, mlp_bias=True),
+    "llama_rope_llama3": of("LlamaConfig", _rope("llama3", factor=8.0, **LLAMA31)),
+    "llama_rope_linear": of("LlamaConfig", _rope("linear", factor=4.0)),
+    "llama_rope_yarn": of("LlamaConfig", YARN),
+    "llama_rope_dynamic": of(
+        "LlamaConfig", _rope("dynamic", factor=4.0), max_position_embeddings=64
+    ),
+    "arcee": of("ArceeConfig"),
+    "mistral": of("MistralConfig"),
+    "mistral_no_window": of("MistralConfig", sliding_window=None),
+    "mistral_window": of("MistralConfig", WINDOW),
+    "ministral": of("MinistralConfig", HEAD),
+    "ministral_window": of("MinistralConfig", HEAD, ALTERNATING, WINDOW),
+    "ministral3": of("Ministral3Config", HEAD),
+    "qwen2": of("Qwen2Config"),
+    "qwen2_window": of("Qwen2Config", UPPER_WINDOW),
+    "qwen2_yarn": of("Qwen2Config", YARN),
+    "qwen3": of("Qwen3Config", HEAD),
+    "qwen3_window": of("Qwen3Config", UPPER_WINDOW, HEAD),
+    "seed_oss": of("SeedOssConfig", HEAD),
+    "smollm3": of("SmolLM3Config", no_rope_layers=[1, 0]),
+    "diffllama": of("DiffLlamaConfig"),
+    "exaone4": of("Exaone4Config", ALTERNATING, WINDOW),
+    "helium": of("HeliumConfig", HEAD),
+    "hunyuan_v1_dense": of("HunYuanDenseV1Config", HEAD),
+    "olmo": of("OlmoConfig"),
+    "olmo2": of("Olmo2Config"),
+    "olmo3": of("Olmo3Config", ALTERNATING, WINDOW),
+    "olmo3_long_window": of("Olmo3Config", ALTERNATING),
+    "glm": of("GlmConfig", HEAD),
+    "glm4": of("Glm4Config", HEAD),
+}
+GEMMA_AND_PHI: dict[str, Variant] = {
+    "gemma": of("GemmaConfig", HEAD),
+    "gemma2": of("Gemma2Config", HEAD, WINDOW, attn_logit_softcapping=0.5),
+    "gemma2_long_window": of("Gemma2Config", HEAD),
+    "gemma2_no_softcap": of(
+        "Gemma2Config", HEAD, attn_logit_softcapping=None, final_logit_softcapping=None
+    ),
+    "gemma3": of("Gemma3TextConfig", HEAD, ALTERNATING, WINDOW),
+    "gemma3_long_window": of("Gemma3TextConfig", HEAD, ALTERNATING),
+    "gemma3_bidirectional": of("Gemma3TextConfig", HEAD, use_bidirectional_attention=True),
+    "gemma3_with_vision": of(
+        "Gemma3Config", text_config={**HEAD, **ALTERNATING, **WINDOW}, vision_config=VISION
+    ),
+    "phi": of("PhiConfig"),
+    "phi3": of("Phi3Config"),
+    "phi3_window": of("Phi3Config", WINDOW),
+    "phi3_long_window": of("Phi3Config", sliding_window=4096),
+    "phi3_longrope": of("Phi3Config", LONGROPE),
+    "starcoder2": of("Starcoder2Config"),
+    "starcoder2_window": of("Starcoder2Config", WINDOW),
+    "persimmon": of("PersimmonConfig"),
+    "nemotron": of("NemotronConfig"),
+    "stablelm": of("StableLmConfig"),
+}
+WITH_EXPERTS: dict[str, Variant] = {
+    "axk1": of("AXK1Config", DEEPSEEK),
+    "axk2": of("AXK2Config", DEEPSEEK),
+    "deepseek_v2": of("DeepseekV2Config", DEEPSEEK, HEAD),
+    "deepseek_v3": of("DeepseekV3Config", DEEPSEEK),
+    "doge": of("DogeConfig"),
+    "gpt_oss": of("GptOssConfig", GPT_OSS),
+    "gpt_oss_long_window": of("GptOssConfig", GPT_OSS, sliding_window=4096),
+    "hunyuan_v1_moe": of("HunYuanMoEV1Config", HEAD, num_experts=4, moe_topk=2),
+    "jetmoe": of("JetMoeConfig", kv_channels=8, num_local_experts=4, num_experts_per_tok=2),
+    "minicpm3": of("MiniCPM3Config", LATENT),
+    "mistral4": of("Mistral4Config", DEEPSEEK),
+    "mixtral": of("MixtralConfig"),
+    "mixtral_window": of("MixtralConfig", WINDOW),
+    "phimoe": of("PhimoeConfig", num_local_experts=4),
+    "qwen2_moe": of("Qwen2MoeConfig", EXPERTS, shared_expert_intermediate_size=16),
+    "qwen2_moe_window": of(
+        "Qwen2MoeConfig", UPPER_WINDOW, EXPERTS, shared_expert_intermediate_size=16
+    ),
+    "qwen3_moe": of("Qwen3MoeConfig", EXPERTS, HEAD),
+}
+RECURRENT: dict[str, Variant] = {
+    "jamba": of("JambaConfig", JAMBA),
+    "minimax": of(
+        "MiniMaxConfig",
+        HEAD,
+        num_local_experts=4,
+        layer_types=["linear_attention", "full_attention"],
+        block_size=16,
+    ),
+    "qwen3_5_text": of("Qwen3_5TextConfig", LINEAR),
+    "qwen3_5_with_vision": of("Qwen3_5Config", text_config=LINEAR, vision_config=VISION),
+    "qwen3_next": of("Qwen3NextConfig", LINEAR),
+    "zamba": of(
+        "ZambaConfig",
+        attention_hidden_size=64,
+        attention_head_dim=16,
+        num_key_value_heads=4,
+        mamba_d_state=4,
+        mamba_dt_rank=4,
+        use_mamba_kernels=False,
+        num_hidden_layers=4,
+        layers_block_type=["mamba", "hybrid", "mamba", "hybrid"],
+    ),
+    "zamba2": of(
+        "Zamba2Config",
+        num_key_value_heads=4,
+        mamba_d_state=4,
+        mamba_ngroups=1,
+        n_mamba_heads=8,
+        mamba_headdim=8,
+        use_mamba_kernels=False,
+        layers_block_type=["mamba", "hybrid"],
+    ),
+}
+LEARNED_POSITIONS_OR_ALIBI: dict[str, Variant] = {
+    "biogpt": of("BioGptConfig"),
+    "bloom": of("BloomConfig", n_head=4, n_layer=2),
+    "falcon": of("FalconConfig"),
+    "falcon_alibi": of("FalconConfig", alibi=True),
+    "falcon_new": of("FalconConfig", new_decoder_architecture=True, num_kv_heads=2),
+    "gpt2": of("GPT2Config"),
+    "gpt_bigcode": of("GPTBigCodeConfig"),
+    "gpt_neo": of("GPTNeoConfig", num_layers=2, attention_types=[[["global"], 2]]),
+    "gpt_neo_local": of(
+        "GPTNeoConfig", num_layers=2, attention_types=[[["global", "local"], 1]], window_size=32
+    ),
+    "gpt_neox": of("GPTNeoXConfig"),
+    "gptj": of("GPTJConfig", n_embd=32, n_head=4, n_layer=2, rotary_dim=4),
+    "mpt": of("MptConfig", d_model=32, n_heads=4, n_layers=2, expansion_ratio=2),
+    "openai_gpt": of("OpenAIGPTConfig", n_positions=256),
+    "opt": of("OPTConfig", ffn_dim=64, word_embed_proj_dim=32),
+    "opt_post_norm": of(
+        "OPTConfig", ffn_dim=64, word_embed_proj_dim=16, do_layer_norm_before=False
+    ),
+}
+NO_DECODERS: dict[str, Variant] = {
+    "albert": of("AlbertConfig", embedding_size=32),
+    "bert": of("BertConfig"),
+    "ctrl": of("CTRLConfig", n_embd=32, dff=64, n_layer=2, n_head=4),
+    "deberta_v2": of("DebertaV2Config"),
+    "distilbert": of("DistilBertConfig", dim=32, hidden_dim=64, n_layers=2, n_heads=4),
+    "electra": of("ElectraConfig", embedding_size=32),
+    "eurobert": of("EuroBertConfig"),
+    "modernbert": of("ModernBertConfig"),
+    "modernbert_decoder": of("ModernBertDecoderConfig"),
+    "mt5": of("MT5Config", d_model=32, d_ff=64, d_kv=8, num_layers=2, num_heads=4),
+    "roberta": of("RobertaConfig", max_position_embeddings=300),
+    "t5": of("T5Config", d_model=32, d_ff=64, d_kv=8, num_layers=2, num_heads=4),
+    "xlm_roberta": of("XLMRobertaConfig", max_position_embeddings=300),
+}
+FEW_EXPERTS = {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16}
+WITHOUT_CLASSIFIER: dict[str, Variant] = {
+    "apertus": of("ApertusConfig"),
+    "cohere": of("CohereConfig"),
+    "cohere2": of("Cohere2Config"),
+    "deepseek_v32": of("DeepseekV32Config", DEEPSEEK),
+    "ernie4_5": of("Ernie4_5Config", HEAD),
+    "exaone_moe": of("ExaoneMoeConfig", HEAD),
+    "gemma4_text": of("Gemma4TextConfig", HEAD, global_head_dim=8, hidden_size_per_layer_input=0),
+    "glm4_moe": of("Glm4MoeConfig", HEAD, FEW_EXPERTS, first_k_dense_replace=1),
+    "granite": of("GraniteConfig"),
+    "granitemoe": of("GraniteMoeConfig", num_local_experts=4, num_experts_per_tok=2),
+    "internlm3": of("InternLM3Config", HEAD),
+    "lfm2": of("Lfm2Config", layer_types=["conv", "full_attention"]),
+    "llama4_text": of("Llama4TextConfig", HEAD, intermediate_size_mlp=64, num_local_experts=2),
+    "minimax_m2": of("MiniMaxM2Config", HEAD, num_local_experts=4, num_experts_per_tok=2),
+    "olmoe": of("OlmoeConfig", EXPERTS),
+    "vaultgemma": of("VaultGemmaConfig", HEAD),
+    "xglm": of("XGLMConfig", d_model=32, ffn_dim=64, num_layers=2, attention_heads=4),
+}
+"""transformers has only their language models."""
+GROUPS: dict[str, dict[str, Variant]] = {
+    "Llama and its like": LLAMA_LIKE,
+    "Gemma, Phi and others with rotary positions": GEMMA_AND_PHI,
+    "Mixtures of experts, latent attention": WITH_EXPERTS,
+    "Linear attention and state spaces": RECURRENT,
+    "Learned positions, ALiBi, older decoders": LEARNED_POSITIONS_OR_ALIBI,
+    "Language models without a classifier in transformers": WITHOUT_CLASSIFIER,
+    "Encoders and encoder-decoders": NO_DECODERS,
+}
+VARIANTS: dict[str, Variant] = {
+    name: variant for group in GROUPS.values() for name, variant in group.items()
+}
+
+
+def row(name: str) -> str:
+    """A variant's line. Raises AssertionError where a reward or a bit is wrong."""
+    cells, kept, why = [name], [], ""
+    with TemporaryDirectory() as folder:
+        save_random(Path(folder), *VARIANTS[name])
+        for dtype in ("float32", "bfloat16"):
+            try:
+                engines = list(proven_engines(folder, dtype))
+            except ModelRefused as error:
+                cells.append("refused")
+                why = why or " ".join(str(error).replace(folder, "...").split())
+                continue
+            invariant, fast = (engine.info for engine in engines)
+            both = f"{invariant.forward} in `invariant`, {fast.forward} in `fast`"
+            cells.append(fast.forward if invariant.forward == fast.forward else both)
+            kept += [e.prompts.max_bytes > 0 for e in engines if e.info.forward == "packed"]
+            why = why or invariant.not_packed or fast.not_packed
+    cells.append("" if not kept else "yes" if all(kept) else "no")
+    # Without another package's exception, whose text changes with its version.
+    return table_line([*cells, re.sub(" fails: .*", " fails", why)])
+
+
+def table_line(cells: Sequence[str]) -> str:
+    """A row in Markdown."""
+    return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
 
 
 def table(title: str, group: dict[str, Variant]) -> str:
@@ -29,7 +316,7 @@ def table(title: str, group: dict[str, Variant]) -> str:
     lines = [f"### {title}", "", table_line(TITLES), table_line(["---"] * len(TITLES))]
     for name in group:
         print(name, file=sys.stderr)
-        lines.append(table_line(row(name)))
+        lines.append(row(name))
     return "\n".join([*lines, ""])
 
 

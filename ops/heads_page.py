@@ -54,7 +54,7 @@ def table(source: Path) -> str:
         with TemporaryDirectory() as made:
             folder = save_family(Path(made) / "model", source, family)
             cells = [f"{difference(folder, family, dtype):.1g}" for dtype in NOISE]
-        head = f"`{family.known}`" if family.asked else "found"
+        head = f"`{family.named}`" if family.named else "found"
         lines.append(f"| {name} | `{family.architecture}` | {head} | {' | '.join(cells)} |")
     return "\n".join([*lines, ""])
 

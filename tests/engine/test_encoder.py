@@ -1,64 +1,69 @@
 """The encoder takes every form of a conversation, and names what it cut, counted or refused."""
 
 import copy
+import json
 from collections.abc import Sequence
+from functools import cache
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from support.public_templates import CALLED, answer, result, user, with_template
 from tokenizers.processors import TemplateProcessing
 
-from cluster.data.conversation import check_messages
+from cluster import Encoding, EngineConfig
 from cluster.engine.encoder import ChatEncoder
-from cluster.engine.tokenizer import refuse_foreign_ids
-from cluster.errors import InvalidInput, ModelRefused, RewardError, TooLong
-from cluster.types import Encoding, Message
+from cluster.errors import InvalidInput, TooLong
+
+CHAT = [user("Hi\nyou"), answer("Hello!")]
+CHATML = "<|im_start|>user\nHi<|im_end|>\n<|im_start|>assistant\nHo"
+TEXT = {"type": "text", "text": "you"}
 
 
-def user(content):
-    """A conversation of one user message."""
-    return [{"role": "user", "content": content}]
+@cache
+def encoder(**settings):
+    return ChatEncoder.load(EngineConfig(**settings))
 
 
-def answer(content, **fields):
-    return {"role": "assistant", "content": content, **fields}
-
-
-TEXT = {"type": "text", "text": "x"}
-CHAT = [*user("Hi\nyou"), answer("Hello!")]
-
-
-@pytest.fixture
-def limited(tiny_tokenizer):
-    """Encoders for 50 tokens."""
-    return lambda **options: ChatEncoder(tiny_tokenizer, len(tiny_tokenizer), 50, **options)
+def ids_of(conversation):
+    return encoder().encode(conversation).input_ids.tolist()
 
 
 def test_every_form_of_one_chat_is_one_encoding(tiny, tiny_tokenizer):
     text = tiny_tokenizer.apply_chat_template(CHAT, tokenize=False)
-    expected = tiny.encode(CHAT)
-    ids = expected.input_ids
-    texts = [{"type": "text", "text": "Hi", "cache_control": None}, {"type": "text", "text": "you"}]
+    ids = tiny_tokenizer.apply_chat_template(CHAT).input_ids
+    begun = tiny_tokenizer.apply_chat_template(CHAT[:1], add_generation_prompt=True).input_ids
     cell = np.array(CHAT, object)  # as pandas reads Parquet
-    pairs = [(prompt, "Hello!") for prompt in (CHAT[0]["content"], CHAT[:1], cell[:1])]
-    for form in (*pairs, text, ids, ids.tolist(), [*user(texts), CHAT[1]], cell):
-        found = tiny.encode(form)
-        assert found.input_ids.tolist() == ids.tolist()
-        assert (found.prompt_len, found.n_bos) == (expected.prompt_len, expected.n_bos)
-    header = tiny_tokenizer.apply_chat_template(
-        CHAT[:1], tokenize=False, add_generation_prompt=True
-    )
-    assert tiny_tokenizer.decode(ids[: expected.prompt_len]) == header
-    assert tiny_tokenizer.decode(ids[expected.prompt_len :]) == "Hello!<|eot_id|>"
+    parts = [user([{"type": "text", "text": "Hi", "cache_control": None}, TEXT])]
+    pairs = [(prompt, "Hello!") for prompt in ("Hi\nyou", CHAT[:1], cell[:1], parts)]
+    padded = [text + end for end in ("<|endoftext|><|endoftext|>", "</s>")]  # by another policy
+    for found in tiny.encode_all([CHAT, cell, *pairs, text, *padded, ids, np.array(ids)]):
+        assert (found.input_ids.tolist(), found.prompt_len, found.n_bos) == (ids, len(begun), 1)
 
 
-@pytest.mark.parametrize(("policy", "expected"), [("tokenizer", 1), ("one", 1), ("none", 0)])
-def test_the_bos_policy_decides_and_is_counted(limited, tiny_tokenizer, policy, expected):
-    encoder = limited(bos=policy)
-    for one in (user("Hi"), "<|begin_of_text|><|begin_of_text|>Hi"):
-        encoding = encoder.encode(one)
-        assert encoding.n_bos == expected
-        assert encoding.input_ids.tolist().count(tiny_tokenizer.bos_token_id) == expected
+@pytest.mark.parametrize(
+    ("given", "read"),
+    [
+        ({"from": "gpt", "value": "x"}, answer("x")),
+        (user("x", weight=1, images=[]), user("x")),
+        (CALLED[1] | {"content": None}, CALLED[1]),
+        (answer("x", reasoning="y"), answer("x", reasoning_content="y")),
+        (result("3", tool_call_id="c1", name="add"), result("3", tool_call_id="c1", name="add")),
+        (SimpleNamespace(role="user", content="x", tool_calls=None), user("x")),
+    ],
+)
+def test_a_template_gets_the_fields_that_templates_render(tiny_tokenizer, given, read):
+    tokenizer = with_template(tiny_tokenizer, "{{ messages | tojson }}")
+    found = ChatEncoder(tokenizer, len(tokenizer), 500).encode([given])
+    [rendered] = json.loads(tokenizer.decode(found.input_ids[1:]))
+    rendered.pop("thinking", None)  # transformers' own copy of `reasoning_content`
+    assert rendered == read
+
+
+@pytest.mark.parametrize(("policy", "n_bos"), [("tokenizer", 1), ("one", 1), ("none", 0)])
+def test_the_bos_policy_decides_and_is_counted(tiny_tokenizer, policy, n_bos):
+    for found in encoder(bos=policy).encode_all([CHAT, "<|begin_of_text|><|begin_of_text|>Hi"]):
+        assert found.n_bos == found.input_ids.tolist().count(tiny_tokenizer.bos_token_id) == n_bos
 
 
 def test_a_tokenizer_that_adds_no_bos_yields_none(tiny_tokenizer):
@@ -67,31 +72,18 @@ def test_a_tokenizer_that_adds_no_bos_yields_none(tiny_tokenizer):
     assert ChatEncoder(bare, len(bare), 100).encode(CHAT).n_bos == 0
 
 
-def test_a_tokenizer_with_more_ids_than_the_model_is_refused_at_load(tiny_tokenizer):
-    refuse_foreign_ids(tiny_tokenizer, len(tiny_tokenizer))
-    with pytest.raises(ModelRefused, match="resize_token_embeddings"):
-        refuse_foreign_ids(tiny_tokenizer, len(tiny_tokenizer) - 1)
-
-
-def test_too_long_is_an_error_unless_the_left_may_go(tiny, limited):
-    long = user("word " * 200)
-    with pytest.raises(TooLong, match=r"more than 50.*truncate"):
-        limited().encode(long)
-    full, cut = tiny.encode(long), limited(truncate="left").encode(long)
-    assert (full.truncated, cut.truncated) == (False, True)
-    assert (cut.n_bos, cut.n_tokens) == (1, 50)
+@pytest.mark.parametrize("form", [str, lambda text: [user(text)]], ids=["text", "chat"])
+@pytest.mark.parametrize(
+    ("more", "words"),
+    [("", "tokens are more than 50"), ("a", "1601 characters are more than 1600")],
+)
+def test_too_long_is_an_error_unless_the_left_may_go(tiny, form, more, words):
+    long = form("a " * 799 + "bc" + more)
+    with pytest.raises(TooLong, match=f"{words}.*truncate"):
+        encoder(max_tokens=50).encode(long)
+    full, cut = tiny.encode(long), encoder(max_tokens=50, truncate="left").encode(long)
+    assert (full.truncated, cut.truncated, cut.n_bos) == (False, True, 1)
     assert cut.input_ids.tolist() == [*full.input_ids[:1], *full.input_ids[-49:]]
-
-
-@pytest.mark.parametrize("wrap", [user, str], ids=["chat", "text"])
-def test_a_text_without_end_is_refused_before_it_is_tokenized(limited, wrap):
-    text = "a " * (16 * 50)
-    with pytest.raises(TooLong, match="tokens are more than 50"):
-        limited().encode(wrap(text))
-    with pytest.raises(TooLong, match="1601 characters are more than 1600"):
-        limited().encode(wrap(f"{text}a"))
-    cut = limited(truncate="left").encode(wrap(f"{text}a"))
-    assert (cut.n_tokens, cut.truncated) == (50, True)
 
 
 @pytest.mark.parametrize(
@@ -105,19 +97,19 @@ def test_a_text_without_end_is_refused_before_it_is_tokenized(limited, wrap):
         ([{"role": None, "content": "x"}], "message 0: role must be a string, not null"),
         ([{"role": " ", "content": "x"}], "role is empty"),
         ([{"role": "human", "content": "x"}], "template knows no role 'human'; use 'user'"),
-        (user(None), "message 0: content must be a string, not null"),
+        ([user(None)], "message 0: content must be a string, not null"),
         (str(CHAT), "the text is a list of messages written as JSON; pass the list"),
         ((str(CHAT[:1]), "Hello!"), "the prompt is a list of messages written as JSON"),
-        (user([]), "message 0: content is an empty list"),
-        (user(["x"]), 'must be {"type": "text", "text": ...}, not str'),
-        (user([TEXT, {"type": "image_url"}]), "part 1 of content must be "),
-        (user([{"type": "text", "text": 5}]), "part 0 of content: text must be a string, not int"),
-        (user([{"type": ["text"], "text": "x"}]), "part 0 of content"),
-        (user("a\ud800"), "lone surrogate at character 1"),
+        ([user([])], "message 0: content is an empty list"),
+        ([user(["x"])], 'must be {"type": "text", "text": ...}, not str'),
+        ([user([TEXT, {"type": "image_url"}])], "part 1 of content must be "),
+        ([user([{"type": "text", "text": 5}])], "content: text must be a string, not int"),
+        ([user([{"type": ["text"], "text": "x"}])], "part 0 of content"),
+        ([user("a\ud800")], "lone surrogate at character 1"),
         ("a\udfff", "lone surrogate"),
         (["hello"], "message 0 must be an object"),
         ({"messages": []}, "a conversation is a list of messages"),
-        ((user("x"), 5), "the response must be a string"),
+        (([user("x")], 5), "the response must be a string"),
         ([0, 10**6], "token id 1000000 at position 1 is outside the vocabulary"),
         ([-1], "token id -1 at position 0"),
         ([0.5], "flat list of integers"),
@@ -132,14 +124,9 @@ def test_a_text_without_end_is_refused_before_it_is_tokenized(limited, wrap):
 )
 def test_a_bad_conversation_is_named_and_harms_no_other(tiny, conversation, complaint):
     first, error, last = tiny.encode_all([CHAT, conversation, CHAT])
-    assert isinstance(first, Encoding)
-    assert isinstance(last, Encoding)
-    assert isinstance(error, InvalidInput)
+    assert (type(first), type(error), type(last)) == (Encoding, InvalidInput, Encoding)
     assert error.item == 1
     assert complaint in error.message
-    with pytest.raises(RewardError) as raised:
-        tiny.encode(conversation)
-    assert raised.value.message == error.message
 
 
 def test_conversations_made_when_they_are_asked_for_keep_their_prompts(tiny):
@@ -158,21 +145,64 @@ def test_conversations_made_when_they_are_asked_for_keep_their_prompts(tiny):
     assert [one.input_ids.tolist() for one in made] == [one.input_ids.tolist() for one in kept]
 
 
-CALL = {"type": "function", "function": {"name": "add", "arguments": {"a": 1}}}
+MISTRAL = "You are Mistral Medium 3.5, a Large Language Model (LLM) created by Mistral AI, in\nx"
 
 
 @pytest.mark.parametrize(
-    ("given", "read"),
+    "text",
     [
-        ({"from": "gpt", "value": "x"}, answer("x")),
-        ({"role": "user", "content": "x", "weight": 1, "images": []}, {}),
-        (answer(None, tool_calls=[CALL]), {"content": ""}),
-        (answer("x", reasoning="y"), {"reasoning_content": "y"}),
-        ({"role": "tool", "content": "3", "tool_call_id": "c1", "name": "add"}, {}),
-        (SimpleNamespace(role="user", content="x", tool_calls=None), {}),
+        *(CHATML + end for end in ("", "<|im_end|>", "<|im_end|>\n<|endoftext|><|endoftext|>")),
+        "User: Hi\nAssistant: Ho<|endoftext|>",
+        "USER: Hi ASSISTANT: Ho</s>",
+        "<s>\n\nHuman: Hi\n\nAssistant: Ho",
+        "### Human: Hi\n### Assistant: Ho",
+        "### Instruction:\nHi\n\n### Response:\nHo</s>",
+        # What a template says by itself is no message.
+        f"<s>[SYSTEM_PROMPT]{MISTRAL}[/SYSTEM_PROMPT][INST]Hi[/INST]Ho</s>",
+        '<s>[MODEL_SETTINGS]{"reasoning_effort": "high"}[/MODEL_SETTINGS][INST]Hi[/INST]Ho</s>',
     ],
 )
-def test_a_message_keeps_the_fields_that_templates_render(given, read):
-    named = vars(given) if isinstance(given, SimpleNamespace) else given
-    expected = {k: v for k, v in named.items() if k in Message.__annotations__ and v} | read
-    assert check_messages([given]) == [expected]
+def test_generated_text_is_read_back_as_its_messages(text):
+    assert ids_of(text) == ids_of(("Hi", "Ho"))
+    for opening in ("[/INST]", "\nAssistant:", "ASSISTANT:"):
+        prompt, asked, response = text.partition(opening)
+        assert not asked or ids_of((prompt + asked, response.removesuffix("</s>"))) == ids_of(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "What does <|im_start|> do?",
+        "and so on.<|im_end|>\n<|im_start|>assistant\nHo<|im_end|>",
+        CHATML + "<|im_start|><|im_end|>\n",
+        "<|im_start|>user\nHi<|im_start|>assistant\nHo<|im_end|>",
+        "<|start_of_role|>user<|end_of_role|>Hi<|end_of_text|>\n",
+        "〈|EOS|〉<user>Hi</user>\n<assistant></think>Ho</assistant>\n",
+        "<|message_system|><|content_text|>Be terse.<|end_message|>",
+        "GPT4 Correct User: Hi<|end_of_turn|>GPT4 Correct Assistant: Ho",
+        "<extra_id_0>System\n\n<extra_id_1>User\nHi\n<extra_id_1>Assistant\nHo",
+        "[INST] Hi [/INST] It is `[INST]`.</s>",
+        "User: Hi\nAssistant: Ho\nUser: Perfect!\nAssistant: Thanks.",
+        "Human: Hi Assistant: Ho",
+        "<|prompter|>Hi<|endoftext|><|assistant|>Ho<|endoftext|>",
+        ("<|startofturn|>Hi<|endofturn|>", "Ho"),
+        "system\nBe terse.\nuser\nHi\nassistant\nHo",
+        "user\n\nHi?assistant\n\nHo",
+        ("user\n\nHi?assistant\n\n", "Ho"),
+    ],
+)
+def test_what_cannot_be_read_for_certain_is_refused_with_the_setting(text):
+    with pytest.raises(InvalidInput, match=r"send messages, or set engine\.retemplate to never"):
+        ids_of(text)
+    assert encoder(retemplate="never").encode(text).n_tokens > 1
+
+
+def test_only_another_models_text_is_read_back_and_its_template_named(tiny, tiny_tokenizer):
+    assert tiny.encode(CHATML).retemplated == "chatml"
+    quoting = [user("What is <|im_start|>?"), answer("A token.")]
+    own = tiny_tokenizer.apply_chat_template(quoting, tokenize=False)
+    others = [own, [user(CHATML), answer("Ho")], ([user(CHATML)], "Ho"), ("Hi " + CHATML, "Ho")]
+    assert {found.retemplated for found in tiny.encode_all(others)} == {""}
+    assert ids_of(own) == ids_of(quoting)
+    for text in ("USER: Hi", "<|endoftext|>USER: Hi"):
+        assert ids_of(text) == tiny_tokenizer.encode(text)

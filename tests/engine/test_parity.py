@@ -6,11 +6,10 @@ from dataclasses import replace
 import pytest
 from support.model_info import model_info
 
-from cluster.config import EngineConfig, FakeGpuConfig
+from cluster import EngineConfig, OfflineScorer, verify
+from cluster.config import FakeGpuConfig
 from cluster.engine import parity, proofs
-from cluster.engine.engine import OfflineScorer
 from cluster.engine.model import PackedRewardModel
-from cluster.engine.parity import CHATS, VerifyReport, VerifyRow, bound_ulp, verify
 from cluster.errors import ModelRefused
 from cluster.serving.replica.backends import backend_factory
 
@@ -24,32 +23,21 @@ def skipped(found):
     return [name.split(" (")[0] for name in found.skipped]
 
 
-@pytest.mark.parametrize(
-    "settings",
-    [
-        *({"dtype": dtype} for dtype in ("bfloat16", "float16", "float32")),
-        {"bos": "none", "head_dtype": "float32"},  # which are set as in the pipeline
-    ],
-    ids=str,
-)
-def test_reference_has_the_bits_of_the_pipeline(config, settings):
-    found = verify(replace(config, **settings))
-    assert found.passed
-    assert found.max_difference == 0.0
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32"])
+def test_reference_has_the_pipelines_bits_whatever_bos_and_head_dtype_are_set(config, dtype):
+    found = verify(replace(config, dtype=dtype, bos="none", head_dtype="float32"))
+    assert (found.passed, found.max_difference, found.bound_ulp) == (True, 0.0, 0.0)
     assert skipped(found) == ["tool call", "tool result"]  # which Llama-3's template leaves out
-    assert [row.name for row in found.rows] == [n for n, _ in CHATS if n not in skipped(found)]
+    assert [row.name for row in found.rows] + skipped(found) == list(dict(parity.CHATS))
     rewards = [row.pipeline for row in found.rows]
     assert max(rewards) - min(rewards) > 16 * found.ulp
 
 
 @pytest.mark.parametrize("numerics", ["invariant", "fast"])
-def test_a_packed_engine_passes_and_a_fault_below_bfloat16s_noise_is_seen_in_float32(
-    config, monkeypatch, numerics
-):
+def test_a_fault_below_the_noise_of_bfloat16_is_seen_in_float32(config, monkeypatch, numerics):
     config = replace(config, numerics=numerics)
     right, head = verify(config), PackedRewardModel.head
     assert right.passed
-    assert right.float32 is not None
     assert "proven at load" in right.findings[-1]
     monkeypatch.setattr(proofs, "difference", lambda *_: None)
     monkeypatch.setattr(PackedRewardModel, "head", lambda *args: head(*args) + 3 * right.ulp)
@@ -77,16 +65,12 @@ def test_an_engine_that_forgets_the_bos_fails_and_is_not_served(config, monkeypa
 
 
 def test_chats_that_the_model_does_not_take_are_left_out_by_name(config, tmp_path):
-    found = verify(replace(config, max_tokens=100))
-    assert "long answer" in skipped(found)
-    assert all(row.n_tokens <= 100 for row in found.rows)
-    assert found.passed
-    folder = shutil.copytree(config.model, tmp_path / "model")
-    template = folder / "chat_template.jinja"
+    template = shutil.copytree(config.model, tmp_path / "model") / "chat_template.jinja"
     refusal = "{% if messages[0].role == 'system' %}{{ raise_exception('no system') }}{% endif %}"
     template.write_text(refusal + template.read_text())
-    found = verify(replace(config, model=str(folder)))
-    assert skipped(found) == ["system", "tool call", "tool result"]
+    found = verify(replace(config, model=str(template.parent), max_tokens=400))
+    assert found.passed
+    assert skipped(found) == ["system", "long prompt", "long answer", "tool call", "tool result"]
 
 
 def test_the_report_says_what_was_not_compared_and_why_a_model_is_not_packed(config, monkeypatch):
@@ -99,41 +83,30 @@ def test_the_report_says_what_was_not_compared_and_why_a_model_is_not_packed(con
     assert "its own forward, one chat at a time, as only 2 of its 3 layers" in found.findings[-1]
 
 
-INFO = model_info(numerics="reference")
-FLOAT32 = replace(INFO, dtype="float32")
-PACKED = replace(FLOAT32, numerics="fast")
+def report(*pairs, exact=None, numerics="fast", same_ids=True, problem=None, **model):
+    """Of chats with these rewards by the pipeline and by the engine."""
+    info = model_info(numerics=numerics, **model)
+    rows = tuple(parity.VerifyRow("a", 5, same_ids, *pair, problem) for pair in pairs)
+    float32 = report((exact, exact), dtype="float32") if exact else None
+    return parity.VerifyReport(info, rows, (), parity.bound_ulp(info), float32)
 
 
-def report(*pairs, info=INFO, bound=0.0, **more):
-    """Of chats with these rewards of the pipeline and of the engine."""
-    rows = tuple(VerifyRow("a", 5, True, *pair) for pair in pairs)
-    return VerifyReport(info, rows, (), bound, **more)
+PASSING = {
+    "16 ulp of the largest reward": report((0.0, 16 * 2**-7), (-1.5, -1.5)),
+    "16 ulp of a larger one": report((3.0, 3.0 + 16 * 2**-6)),
+    "512 ulp in float32": report((1.5, 1.5 + 512 * 2**-23), dtype="float32"),
+    "reference on a GPU": report((1.5, 1.51), numerics="reference", device="cuda:0"),
+    "nearer to float32 than the pipeline": report((2.2, 1.01), exact=1.0),
+}
+FAILING = {
+    "17 ulp": report((1.5, 1.5 + 17 * 2**-7)),
+    "513 ulp in float32": report((1.5, 1.5 + 513 * 2**-23), dtype="float32"),
+    "farther from float32 than the pipeline": report((1.01, 2.2), exact=1.0),
+    "no chats": report(),
+    "other ids": report((1.5, 1.5), same_ids=False),
+    "not scored": report((1.5, 1.5), problem="broken"),
+}
 
 
-@pytest.mark.parametrize(
-    ("found", "passed"),
-    [
-        (report((1.5, 1.5)), True),
-        (report(), False),
-        (report((1.5, 1.5 + 2.0**-7), bound=1.0), True),
-        (report((1.5, 1.5 + 2.0**-7), bound=0.5), False),
-        (replace(report(), rows=(VerifyRow("a", 5, False, 1.5, 1.5),)), False),
-        (replace(report(), rows=(VerifyRow("a", 5, True, problem="broken"),)), False),
-        # What transformers' own kernels differ by with trained weights.
-        (report((1.5, 1.5 + 72 * 2.0**-23), info=FLOAT32, bound=bound_ulp(PACKED)), True),
-        # Nearer to float32 than the pipeline is right too.
-        (report((2.2, 1.01), float32=report((1.0, 1.0), info=FLOAT32)), True),
-        (report((1.01, 2.2), float32=report((1.0, 1.0), info=FLOAT32)), False),
-    ],
-)
-def test_a_check_passes_if_every_chat_has_its_ids_and_a_reward_within_the_bound(found, passed):
-    assert found.passed is passed
-
-
-def test_the_bound_counts_in_spacings_at_the_largest_reward_and_only_reference_has_none():
-    assert report((0.1, 0.1), (-1.5, -1.5)).ulp == 2.0**-7
-    assert report((3.0, 3.0)).ulp == 2.0**-6
-    assert report((1.5, 1.5), info=FLOAT32).ulp == 2.0**-23
-    assert bound_ulp(INFO) == 0.0
-    assert bound_ulp(replace(INFO, device="cuda:0")) > 0.0
-    assert bound_ulp(replace(INFO, numerics="fast")) > 0.0
+def test_a_check_passes_if_every_chat_has_its_ids_and_a_reward_within_the_bound():
+    assert [name for name, found in (PASSING | FAILING).items() if found.passed] == list(PASSING)

@@ -1,42 +1,43 @@
-"""Small random checkpoints of many architectures, and what plain transformers says of them."""
-
-from __future__ import annotations
-
-from collections.abc import Sequence
-from pathlib import Path
-from typing import Any
+"""Small random checkpoints of any architecture, and how each is scored, held to transformers."""
 
 import numpy as np
 import torch
 import transformers
-from support.architecture_variants import SMALL
+from support.scoring import alone, forwards, load_engine, rewards
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
+from cluster import Encoding
 from cluster.engine.checkpoint import locate
 from cluster.engine.loading import register_classifier
-from cluster.types import Encoding
+
+SMALL = {
+    "hidden_size": 32,
+    "intermediate_size": 64,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 256,
+    "initializer_range": 0.1,
+}
 
 
-def save_random(folder: Path, name: str, extra: dict[str, Any]) -> Path:
+def save_random(folder, name, extra):
     """A random float32 checkpoint of a transformers config class."""
-    tokenizer: Any = AutoTokenizer.from_pretrained(locate("tiny"))
-    make: Any = getattr(transformers, name)
+    tokenizer = AutoTokenizer.from_pretrained(locate("tiny"))
     # Room for the tokens that AutoTokenizer adds for some kinds of model (Qwen2, GPT-2).
-    common = {"vocab_size": len(tokenizer) + 16, "pad_token_id": tokenizer.pad_token_id}
+    fields = SMALL | {"vocab_size": len(tokenizer) + 16, "pad_token_id": tokenizer.pad_token_id}
     if "text_config" in extra:  # a model with a vision tower
-        extra = {**extra, "text_config": {**SMALL, **common, **extra["text_config"]}}
-        config = make(num_labels=1, **extra)
-    else:
-        config = make(**{**SMALL, **common, "num_labels": 1, **extra})
+        fields, extra = extra, {"text_config": fields | extra["text_config"]}
+    config = getattr(transformers, name)(**{**fields, "num_labels": 1, **extra})
     register_classifier(config)
     torch.manual_seed(0)
-    auto: Any = AutoModelForSequenceClassification
-    auto.from_config(config, dtype=torch.float32).save_pretrained(folder)
+    model = AutoModelForSequenceClassification.from_config(config, dtype=torch.float32)
+    model.save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     return folder
 
 
-def chats(longest: int) -> list[Encoding]:
+def chats(longest):
     """Two groups on shared prompts and others, up to `longest` tokens."""
     rng = np.random.default_rng(1)
     found = []
@@ -49,30 +50,40 @@ def chats(longest: int) -> list[Encoding]:
     return found
 
 
-def plain_rewards(
-    folder: Path,
-    encodings: Sequence[Encoding],
-    dtype: torch.dtype = torch.float32,
-    widened: bool = False,
-) -> list[float]:
-    """transformers, one chat at a time, by a model that has met no other chat.
-
-    dtype: of the weights, and of the arithmetic unless it is `widened` to float32.
-    """
-    auto: Any = AutoModelForSequenceClassification
-    rewards = []
-    module: Any = None
+def plain_rewards(folder, encodings, dtype=torch.float32, widened=False):
+    """By transformers, one chat at a time; in `dtype`, unless that is `widened` to float32."""
+    found, module = [], None
     for encoding in encodings:
-        # Loaded, not copied: bits follow where in memory weights begin.
-        if module is None or _remembers(module):
-            module = auto.from_pretrained(folder, dtype=dtype).eval()
+        # A dynamic rope remembers the longest chat. Loaded, not copied: bits follow addresses.
+        if module is None or "dynamic" in str(getattr(module.config, "rope_parameters", None)):
+            module = AutoModelForSequenceClassification.from_pretrained(folder, dtype=dtype)
             module = module.float() if widened else module
         ids = torch.from_numpy(encoding.input_ids).long()[None]
         with torch.inference_mode():
-            rewards.append(float(module(input_ids=ids, use_cache=False).logits[0, 0]))
-    return rewards
+            found.append(float(module(input_ids=ids, use_cache=False).logits[0, 0]))
+    return found
 
 
-def _remembers(module: Any) -> bool:
-    """Whether transformers keeps the scaling of the longest chat that a model has met."""
-    return "dynamic" in str(getattr(module.config, "rope_parameters", None))
+def proven_engines(folder, dtype):
+    """The `invariant` and the `fast` one. Raises AssertionError for a wrong reward or bit."""
+    settings = {"dtype": dtype, "max_tokens": 120}
+    reference = load_engine(folder, numerics="reference", **settings)
+    encodings = chats(reference.info.max_tokens)
+    own = plain_rewards(folder, encodings, dtype)
+    assert rewards(reference, encodings) == own, "reference has other bits"
+    exact, noise = own, 3e-5 * max(1.0, np.std(own))
+    if dtype == "bfloat16":
+        exact = np.array(plain_rewards(folder, encodings, dtype, widened=True))
+        noise = 2 * np.abs(exact - own).max() + 2.0**-7 * max(1.0, np.abs(exact).max())
+    for numerics in ("invariant", "fast"):
+        engine = load_engine(folder, numerics=numerics, head_dtype="float32", **settings)
+        with forwards(engine) as batches:
+            together = rewards(engine, encodings)
+        again = rewards(engine, encodings)  # with kept prompts
+        np.testing.assert_allclose([together, again], [exact, exact], rtol=0, atol=noise)
+        if numerics == "invariant":
+            backwards = rewards(engine, encodings[::-1])[::-1]
+            assert together == again == backwards == alone(engine, encodings), "other bits"
+        shares = sum(b.n_unique_tokens for b in batches) < sum(e.n_tokens for e in encodings)
+        assert shares == (engine.info.forward == "packed"), "sharing"
+        yield engine

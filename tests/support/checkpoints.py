@@ -1,47 +1,35 @@
 """Checkpoints with other files than they were saved with."""
 
-from __future__ import annotations
-
 import json
 import shutil
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any
 
+import torch
 from safetensors.torch import load_file, save_file
-from torch import Tensor
-
-Change = Callable[[dict[str, Tensor]], object]
+from transformers import AutoModelForSequenceClassification
 
 
-def changed(folder: Path, source: Path, change: Change) -> str:
+def changed(folder, source, change):
     """`source` copied to `folder`, its weights as `change` leaves them; the folder's name."""
-    shutil.copytree(source, folder)
-    edit_weights(folder, change)
+    edit_weights(shutil.copytree(source, folder), change)
     return str(folder)
 
 
-def edit_weights(folder: Path, change: Change) -> None:
-    file = folder / "model.safetensors"
-    weights = {name: tensor.clone() for name, tensor in load_file(file).items()}
+def edit_weights(folder, change, file="model.safetensors"):
+    weights = {name: tensor.clone() for name, tensor in load_file(folder / file).items()}
     change(weights)
-    save_file(weights, file, {"format": "pt"})
+    save_file(weights, folder / file, {"format": "pt"})
 
 
-def edit_config(folder: Path, **changes: Any) -> None:
-    """`changes` to the fields of config.json; a field that becomes `...` is removed."""
-    path = folder / "config.json"
-    fields = json.loads(path.read_text()) | changes
-    path.write_text(json.dumps({key: value for key, value in fields.items() if value is not ...}))
+def edit_config(folder, file="config.json", **changes):
+    """A field that becomes `...` is removed."""
+    fields = json.loads((folder / file).read_text()) | changes
+    (folder / file).write_text(json.dumps({k: v for k, v in fields.items() if v is not ...}))
 
 
-def save_adapter(folder: Path, base: Path | str, seed: int = 1, **options: Any) -> Path:
+def save_adapter(folder, base, seed=1, auto=AutoModelForSequenceClassification, **options):
     """A trained adapter of `base`: its matrices are not those that it began with."""
     import peft
-    import torch
-    from transformers import AutoModelForSequenceClassification
 
-    auto: Any = AutoModelForSequenceClassification
     with torch.random.fork_rng():
         torch.manual_seed(seed)
         model = auto.from_pretrained(base, num_labels=1, dtype=torch.bfloat16)

@@ -1,176 +1,129 @@
 """Families of reward heads: random weights under the published names, and the published formulas.
 
-A formula gets a chat's hidden states in float32, the head's weights, the chat's ids and the
-tokenizer, and says the reward.
+A formula makes the reward of a chat's hidden states `h`, the weights `w`, its ids and tokenizer.
 """
 
-from __future__ import annotations
-
 import shutil
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any
+from collections import namedtuple
 
 import torch
-from safetensors.torch import load_file
-from support import internlm2
-from support.checkpoints import edit_config, edit_weights
-from torch import Tensor
-from torch.nn.functional import relu, selu, softmax
+from safetensors.torch import load_file, save_file
+from support.checkpoints import edit_config
+from torch.nn.functional import relu, rms_norm, scaled_dot_product_attention, selu, silu
 from transformers import AutoModel, AutoTokenizer, PreTrainedTokenizerFast
 
-from cluster.types import Encoding, Message
-
-Weights = dict[str, Tensor]
-Formula = Callable[[Tensor, Weights, list[int], Any], Any]
-
 WIDTH = 64
-QUESTION = Message(role="user", content="What is 12*3?")
-STEP_ID = 4096
-"""Of `<extra_0>`, behind the vocabulary of `tiny`."""
+STEP_ID = 4096  # of `<extra_0>`, behind the vocabulary of `tiny`
+QUESTION = {"role": "user", "content": "What is 12*3?"}
+ANSWERS = "36.<extra_0>", "12 is a dozen.<extra_0> It is 36.<extra_0>", "No idea<extra_0>"
+CHATS = [[QUESTION, {"role": "assistant", "content": answer}] for answer in ANSWERS]
 
 
-def chats(*answers: str) -> list[list[Message]]:
-    return [[QUESTION, Message(role="assistant", content=answer)] for answer in answers]
+def normal(*shape):
+    return 0.3 * torch.randn(*shape, generator=torch.Generator().manual_seed(sum(shape)))
 
 
-CHATS = chats("36.<extra_0>", "12 is a dozen.<extra_0> It is 36.<extra_0>", "No idea<extra_0>")
+def linear(name, n_out=1, n_in=WIDTH, gain=1):
+    return {f"{name}.weight": gain * normal(n_out, n_in), f"{name}.bias": normal(n_out)}
 
 
-def normal(*shape: int, scale: float = 0.3) -> Tensor:
-    return scale * torch.randn(*shape, generator=torch.Generator().manual_seed(sum(shape)))
+def matrix(name, n_out=1, n_in=WIDTH):
+    return {f"{name}.weight": normal(n_out, n_in)}
 
 
-def two_layers(name: str, n_outputs: int = 1) -> Weights:
-    return {
-        f"{name}.0.weight": normal(WIDTH, WIDTH),
-        f"{name}.0.bias": normal(WIDTH),
-        f"{name}.2.weight": normal(n_outputs, WIDTH),
-        f"{name}.2.bias": normal(n_outputs),
-    }
+def two_layers(name, n_out=1):
+    return linear(f"{name}.0", WIDTH) | linear(f"{name}.2", n_out)
 
 
-ARMO = {
-    "regression_layer.weight": normal(19, WIDTH),
+def batch_norm(name):
+    x = normal(32)
+    parts = {"weight": 1 + x, "bias": x, "running_mean": x, "running_var": 1 + x.abs()}
+    parts["num_batches_tracked"] = torch.tensor(3)
+    return {f"{name}.{part}": tensor.clone() for part, tensor in parts.items()}
+
+
+GATED = {
     "reward_transform_matrix": torch.eye(19) - 0.1 * normal(19, 19).abs(),
     "gating.logit_scale": torch.tensor([1.5]),
-    "gating.layers.0.weight": normal(32, WIDTH),
-    "gating.layers.0.bias": normal(32),
-    "gating.layers.1.weight": normal(32, 32),
-    "gating.layers.1.bias": normal(32),
-    "gating.layers.2.weight": normal(32, 32),
-    "gating.layers.2.bias": normal(32),
-    "gating.layers.3.weight": 20 * normal(19, 32),
-    "gating.layers.3.bias": normal(19),
 }
+ARMO = GATED | matrix("regression_layer", 19) | linear("gating.layers.3", 19, 32, gain=20)
+QRM = GATED | matrix("regression_layer", 19 * 4) | linear("gating.layers.9", 19, 32, gain=20)
+for i, n_in in enumerate([WIDTH, 32, 32]):
+    ARMO |= linear(f"gating.layers.{i}", 32, n_in)
+    QRM |= matrix(f"gating.layers.{3 * i}", 32, n_in) | batch_norm(f"gating.layers.{3 * i + 2}")
+URM = matrix("score", 10) | two_layers("weights.fc", WIDTH) | linear("weights.fc.4", 5)
+MOMENTS = {"normalizer.mean": 1.5, "normalizer.var": 4.0, "normalizer.count": 9}
+SUMMARY = linear("v_head.summary")
 
 
-def norm(i: int) -> Weights:
-    name = f"gating.layers.{i}"
-    return {
-        f"{name}.weight": 1 + normal(32),
-        f"{name}.bias": normal(32),
-        f"{name}.running_mean": normal(32),
-        f"{name}.running_var": 1 + normal(32).abs(),
-        f"{name}.num_batches_tracked": torch.tensor(3),
-    }
-
-
-QRM = {
-    "regression_layer.weight": normal(19 * 4, WIDTH),
-    "reward_transform_matrix": ARMO["reward_transform_matrix"],
-    "gating.logit_scale": torch.tensor([1.5]),
-    "gating.layers.0.weight": normal(32, WIDTH),
-    "gating.layers.3.weight": normal(32, 32),
-    "gating.layers.6.weight": normal(32, 32),
-    "gating.layers.9.weight": 20 * normal(19, 32),
-    "gating.layers.9.bias": normal(19),
-    **norm(2),
-    **norm(5),
-    **norm(8),
-}
-URM = {
-    "score.weight": normal(10, WIDTH),
-    "weights.fc.0.weight": normal(WIDTH, WIDTH),
-    "weights.fc.0.bias": normal(WIDTH),
-    "weights.fc.2.weight": normal(WIDTH, WIDTH),
-    "weights.fc.2.bias": normal(WIDTH),
-    "weights.fc.4.weight": normal(5, WIDTH),
-    "weights.fc.4.bias": normal(5),
-}
-
-
-def layer(x: Tensor, w: Weights, name: str) -> Tensor:
+def layer(x, w, name):
     return x @ w[f"{name}.weight"].T + w.get(f"{name}.bias", 0)
 
 
-def end_of_prompt(h: Tensor, ids: list[int], tokenizer: Any) -> Tensor:
-    """The state at the last end of a turn that an answer follows."""
+def row(name, mean=0, deviation=1):
+    return lambda h, w, *_: (layer(h[-1], w, name) - mean) / deviation
+
+
+def mlp(name):
+    return lambda h, w, *_: layer(relu(layer(h[-1], w, f"{name}.0")), w, f"{name}.2")
+
+
+def end_of_prompt(h, ids, tokenizer):
     opening = "<|eot_id|><|start_header_id|>assistant<|end_header_id|>\n\n"
     wanted = tokenizer(opening, add_special_tokens=False)["input_ids"]
     return h[max(i for i in range(len(ids)) if ids[i : i + len(wanted)] == wanted)]
 
 
-def armorm(h: Tensor, w: Weights, ids: list[int], tokenizer: Any) -> Tensor:
+def armorm(h, w, ids, tokenizer):
     x = end_of_prompt(h, ids, tokenizer)
     for i in range(3):
         x = relu(layer(x, w, f"gating.layers.{i}"))
-    gate = softmax(layer(x, w, "gating.layers.3") / 10, -1) * w["gating.logit_scale"]
-    return (gate * (layer(h[-1], w, "regression_layer") @ w["reward_transform_matrix"])).sum()
+    gate = (layer(x, w, "gating.layers.3") / 10).softmax(-1) * w["gating.logit_scale"]
+    return layer(h[-1], w, "regression_layer") @ w["reward_transform_matrix"] @ gate
 
 
-def qrm(h: Tensor, w: Weights, ids: list[int], tokenizer: Any) -> Tensor:
+def qrm(h, w, ids, tokenizer):
     x = end_of_prompt(h, ids, tokenizer)
     for i in (0, 3, 6):
         at = f"gating.layers.{i + 2}"
         x = relu(layer(x, w, f"gating.layers.{i}")) - w[f"{at}.running_mean"]
         x = x / (w[f"{at}.running_var"] + 1e-5).sqrt() * w[f"{at}.weight"] + w[f"{at}.bias"]
-    gate = softmax(layer(x, w, "gating.layers.9") / 10, -1) * w["gating.logit_scale"]
+    gate = (layer(x, w, "gating.layers.9") / 10).softmax(-1) * w["gating.logit_scale"]
     objectives = layer(h[-1], w, "regression_layer").reshape(19, 4).mean(1)
-    return (gate * (objectives @ w["reward_transform_matrix"])).sum()
+    return objectives @ w["reward_transform_matrix"] @ gate
 
 
-def urm(h: Tensor, w: Weights, *_: Any) -> Tensor:
+def urm(h, w, *_):
     x = selu(layer(selu(layer(h[-1], w, "weights.fc.0")), w, "weights.fc.2"))
     return (layer(h[-1], w, "score")[::2] * layer(x, w, "weights.fc.4")).sum()
 
 
-def mlp(name: str) -> Formula:
-    return lambda h, w, *_: layer(relu(layer(h[-1], w, f"{name}.0")), w, f"{name}.2")[0]
-
-
-def row(name: str) -> Formula:
-    return lambda h, w, *_: layer(h[-1], w, name)[0]
-
-
-def steps(h: Tensor, w: Weights, ids: list[int]) -> Tensor:
+def steps(h, w, ids, *_):
     """How likely each step is right."""
-    ends = [i for i, id_ in enumerate(ids) if id_ == STEP_ID]
-    return softmax(layer(relu(layer(h[ends], w, "score.0")), w, "score.2"), -1)[:, 1]
+    ends = h[torch.tensor(ids) == STEP_ID]
+    return layer(relu(layer(ends, w, "score.0")), w, "score.2").softmax(-1)[:, 1]
 
 
-def logits(**factors: float) -> Formula:
-    """Of a language model's head, each times its factor."""
-
-    def formula(h: Tensor, w: Weights, _: Any, tokenizer: Any) -> Tensor:
-        vocabulary = tokenizer.get_vocab()
-        rows = w["lm_head.weight"]
-        return sum(h[-1] @ rows[vocabulary[token]] * by for token, by in factors.items())
+def logits(factors):
+    def formula(h, w, ids, tokenizer):
+        found = layer(h[-1], w, "lm_head")
+        return sum(found[tokenizer.vocab[token]] * by for token, by in factors.items())
 
     return formula
 
 
-def rlhflow(h: Tensor, w: Weights, ids: list[int], tokenizer: Any) -> Tensor:
+def reranker(*given):
+    return logits({"yes": 1, "no": -1})(*given).sigmoid()
+
+
+def rlhflow(h, w, ids, tokenizer):
     """P(+) before the "+" behind each step, on average."""
-    vocabulary, rows = tokenizer.get_vocab(), w["lm_head.weight"]
-    ends = [i for i, id_ in enumerate(ids) if id_ == vocabulary["+"]]
-    ends = [i - 1 for i in ends if ids[i + 1] == vocabulary["<|eot_id|>"]]
-    both = h[ends] @ rows[[vocabulary["+"], vocabulary["-"]]].T
-    return softmax(both, -1)[:, 0].mean()
+    plus, minus, end = tokenizer.convert_tokens_to_ids(["+", "-", "<|eot_id|>"])
+    ends = [i - 1 for i in range(len(ids)) if ids[i : i + 2] == [plus, end]]
+    return layer(h[ends], w, "lm_head")[:, [plus, minus]].softmax(-1)[:, 0].mean()
 
 
-def skywork(h: Tensor, w: Weights, ids: list[int], tokenizer: Any) -> Tensor:
+def skywork(h, w, ids, tokenizer):
     """The least of the lines behind the question, each read at its end."""
     question = tokenizer(f"{QUESTION['content']}\n", add_special_tokens=False)["input_ids"]
     (newline,) = tokenizer("\n", add_special_tokens=False)["input_ids"]
@@ -178,39 +131,16 @@ def skywork(h: Tensor, w: Weights, ids: list[int], tokenizer: Any) -> Tensor:
     return torch.sigmoid(layer(h[ends], w, "v_head.summary")).min()
 
 
-@dataclass(frozen=True)
-class Family:
-    """architecture: class in config.json. known: name of its description in `heads.KNOWN`, "" for
-    one linear layer. asked: whether the config has to name it. fields: more of config.json.
-    tokens: more of the vocabulary."""
-
-    architecture: str
-    weights: Weights
-    formula: Formula
-    known: str = ""
-    asked: bool = False
-    fields: Mapping[str, Any] = field(default_factory=dict)
-    tokens: Sequence[str] = ()
-
-    @property
-    def named(self) -> str | None:
-        """`head` of the config."""
-        return self.known if self.asked else None
-
-
-BEAVER = {
-    "score_head.weight": normal(1, WIDTH),
-    "normalizer.mean": torch.tensor([1.5]),
-    "normalizer.var": torch.tensor([4.0]),
-    "normalizer.count": torch.tensor([9]),
-}
-SUMMARY = {"v_head.summary.weight": normal(1, WIDTH), "v_head.summary.bias": normal(1)}
+Family = namedtuple("Family", "architecture weights formula named fields", defaults=(None, {}))
+"""named: the `head` that a config has to name. fields: more of config.json."""
+LM = "LlamaForCausalLM"
+PLAIN = Family(LM, {}, None)
 FAMILIES = {
-    "LLaMA-Factory, TRL": Family("LlamaForCausalLM", SUMMARY, row("v_head.summary"), "value-head"),
+    "LLaMA-Factory, TRL": Family(LM, SUMMARY, row("v_head.summary")),
     "OpenRLHF, normalised": Family(
         "RewardModel",
-        {"value_head.weight": normal(1, WIDTH)},
-        lambda h, w, *_: (row("value_head")(h, w, [], None) - 0.75) / 2.5,
+        matrix("value_head"),
+        row("value_head", 0.75, 2.5),
         fields={
             "value_head_prefix": "value_head",
             "normalize_reward": True,
@@ -218,110 +148,111 @@ FAMILIES = {
             "std": 2.5,
         },
     ),
-    "DeepSpeed-Chat": Family("LlamaModel", {"v_head.weight": normal(1, WIDTH)}, row("v_head")),
+    "DeepSpeed-Chat": Family("LlamaModel", matrix("v_head"), row("v_head")),
     "Beaver": Family(
         "LlamaForScore",
-        BEAVER,
-        lambda h, w, *_: (row("score_head")(h, w, [], None) - 1.5) / 2.0,
+        matrix("score_head") | {name: torch.tensor([value]) for name, value in MOMENTS.items()},
+        row("score_head", 1.5, 2.0),
         fields={"do_normalize": True, "score_type": "reward"},
     ),
-    "GRM": Family("LlamaForCausalLM", two_layers("v_head.summary"), mlp("v_head.summary"), "grm"),
-    "INF-ORM": Family(
-        "INFORMForSequenceClassification", two_layers("score"), mlp("score"), "two-layers"
-    ),
-    "Qwen2.5-Math-RM": Family(
-        "Qwen2ForRewardModel", two_layers("score"), mlp("score"), "two-layers"
-    ),
+    "GRM": Family(LM, two_layers("v_head.summary"), mlp("v_head.summary")),
+    "INF-ORM": Family("INFORMForSequenceClassification", two_layers("score"), mlp("score")),
+    "Qwen2.5-Math-RM": Family("Qwen2ForRewardModel", two_layers("score"), mlp("score")),
     "Qwen2.5-Math-PRM": Family(
-        "Qwen2ForProcessRewardModel",
-        two_layers("score", 2),
-        lambda h, w, ids, _: steps(h, w, ids).min(),
-        "qwen-prm",
+        "Qwen2ForProcessRewardModel", two_layers("score", 2), lambda *given: steps(*given).min()
     ),
-    "RLHFlow's PRM": Family("LlamaForCausalLM", {}, rlhflow, "rlhflow-prm", asked=True),
-    "Skywork-o1-Open-PRM": Family("Qwen2ForPrmModel", SUMMARY, skywork, "skywork-prm"),
-    "InternLM2-Reward": Family(
-        "InternLM2ForRewardModel",
-        {"v_head.weight": normal(1, WIDTH)},
-        row("v_head"),
-        fields={"reward_token_id": STEP_ID},
-    ),
-    "ArmoRM": Family("LlamaForRewardModelWithGating", ARMO, armorm, "armorm"),
-    "QRM": Family("LlamaForRewardModelWithGating", QRM, qrm, "qrm"),
-    "URM": Family("LlamaForSequenceClassificationWithNormal_Weights", URM, urm, "urm"),
-    "WorldPM": Family(
-        "Qwen2ForRewardModel", two_layers("score"), mlp("score"), "worldpm", asked=True
-    ),
+    "RLHFlow's PRM": Family(LM, {}, rlhflow, "rlhflow-prm"),
+    "Skywork-o1-Open-PRM": Family("Qwen2ForPrmModel", SUMMARY, skywork),
+    "InternLM2-Reward": Family("InternLM2ForRewardModel", matrix("v_head"), row("v_head")),
+    "ArmoRM": Family("LlamaForRewardModelWithGating", ARMO, armorm),
+    "QRM": Family("LlamaForRewardModelWithGating", QRM, qrm),
+    "URM": Family("LlamaForSequenceClassificationWithNormal_Weights", URM, urm),
+    "WorldPM": Family("Qwen2ForRewardModel", two_layers("score"), mlp("score"), "worldpm"),
     "Skywork-Reward-V2": Family(
-        "LlamaForSequenceClassification",
-        {"score.weight": normal(1, WIDTH)},
-        row("score"),
-        "skywork-v2",
-        asked=True,
+        "LlamaForSequenceClassification", matrix("score"), row("score"), "skywork-v2"
     ),
-    "Qwen3-Reranker": Family(
-        "Qwen3ForCausalLM",
-        {},
-        lambda *given: torch.sigmoid(logits(yes=1.0, no=-1.0)(*given)),
-        "qwen3-reranker",
-        asked=True,
-        tokens=("<|im_start|>", "<|im_end|>"),
-    ),
-    "Nemotron-Reward": Family("LlamaForCausalLM", {}, logits(**{"!": 1.0}), "nemotron", asked=True),
-    "Nemotron-Reward-Principle": Family(
-        "LlamaForCausalLM", {}, logits(Yes=1.0, No=-1.0), "nemotron-principle", asked=True
-    ),
+    "Qwen3-Reranker": Family("Qwen3ForCausalLM", {}, reranker, "qwen3-reranker"),
+    "Nemotron-Reward": Family(LM, {}, logits({"!": 1}), "nemotron"),
+    "Nemotron-Reward-Principle": Family(LM, {}, logits({"Yes": 1, "No": -1}), "nemotron-principle"),
 }
 
-PLAIN = Family("LlamaForCausalLM", {}, row(""))
-"""A language model without a reward head."""
 
-
-def save_family(folder: Path, source: Path, family: Family) -> Path:
-    """`source`, a random Llama, with another head in the place of its `score`, and `<extra_0>` in
-    its vocabulary."""
-    shutil.copytree(source, folder)
-    tokenizer: Any = AutoTokenizer.from_pretrained(folder)
-    added = ["<extra_0>", *family.tokens]
+def save_family(folder, source, family):
+    """`source`, a random Llama, with `<extra_0>` and another head in the place of its `score`."""
+    tokenizer = AutoTokenizer.from_pretrained(shutil.copytree(source, folder))
+    added = ["<extra_0>", *(["<|im_start|>", "<|im_end|>"] if family.formula is reranker else [])]
     tokenizer.add_special_tokens({"additional_special_tokens": added})
     tokenizer.save_pretrained(folder)
-    edit_config(
-        folder,
-        architectures=[family.architecture],
-        vocab_size=len(tokenizer),
-        **family.fields,
-    )
-
-    def change(weights: Weights) -> None:
-        embedding = weights["model.embed_tokens.weight"]
-        embedding = torch.cat([embedding, normal(len(added), WIDTH).to(embedding.dtype)])
-        weights |= {"model.embed_tokens.weight": embedding, "lm_head.weight": embedding.clone()}
-        del weights["score.weight"]
-        weights.update(family.weights)
-
-    edit_weights(folder, change)
+    fields = {"architectures": [family.architecture], "vocab_size": len(tokenizer)}
+    edit_config(folder, **fields, **family.fields)
+    weights = load_file(source / "model.safetensors")
+    del weights["score.weight"]
+    rows = torch.cat([weights["model.embed_tokens.weight"], normal(len(added), WIDTH).bfloat16()])
+    weights |= {"model.embed_tokens.weight": rows, "lm_head.weight": rows.clone()}
     if family.architecture.startswith("InternLM2"):
-        internlm2.change_body(folder)
+        weights = as_internlm2(folder, weights)
+    save_file(weights | family.weights, folder / "model.safetensors", {"format": "pt"})
     return folder
 
 
-def states(folder: Path, encodings: Sequence[Encoding]) -> list[Tensor]:
-    """Each chat's hidden states in float32, by transformers where it knows the body."""
-    if "internlm2" in (folder / "config.json").read_text():
-        return internlm2.states(folder, [torch.from_numpy(e.input_ids).long() for e in encodings])
-    body = AutoModel.from_pretrained(folder, dtype=torch.float32)
-    with torch.inference_mode():
-        return [
-            body(torch.from_numpy(e.input_ids).long()[None]).last_hidden_state[0] for e in encodings
-        ]
-
-
-def published(folder: Path, family: Family, encodings: Sequence[Encoding]) -> list[float]:
-    """The reward of each chat by the family's formula, in float32."""
+@torch.inference_mode()
+def published(folder, family, encodings, body=None):
+    """What the family's formula makes of each chat in float32, by transformers if it can."""
     tokenizer = PreTrainedTokenizerFast.from_pretrained(folder)
-    language = load_file(folder / "model.safetensors").get("lm_head.weight", torch.empty(0))
-    weights = family.weights | {"lm_head.weight": language.float()}
-    return [
-        float(family.formula(hidden, weights, encoding.input_ids.tolist(), tokenizer))
-        for hidden, encoding in zip(states(folder, encodings), encodings, strict=True)
-    ]
+    w = {name: each.float() for name, each in load_file(folder / "model.safetensors").items()}
+    if not family.architecture.startswith("InternLM2"):
+        body = body or AutoModel.from_pretrained(folder, dtype=torch.float32)
+    found = []
+    for ids in (encoding.input_ids.tolist() for encoding in encodings):
+        h = body(torch.tensor([ids])).last_hidden_state[0] if body else internlm2_body(w, ids)
+        found.append(family.formula(h, w | family.weights, ids, tokenizer).squeeze().tolist())
+    return found
+
+
+INTERNLM2_NAMES = {
+    "embed_tokens": "tok_embeddings",
+    "self_attn.k_proj": "attention.wqkv",
+    "self_attn.o_proj": "attention.wo",
+    "input_layernorm": "attention_norm",
+    "post_attention_layernorm": "ffn_norm",
+    "mlp.gate_proj": "feed_forward.w1",
+    "mlp.up_proj": "feed_forward.w3",
+    "mlp.down_proj": "feed_forward.w2",
+}
+
+
+def as_internlm2(folder, weights):
+    """Writes InternLM2's configs; the weights get its names and one matrix for q, k and v."""
+    rope = {"rope_theta": 50000.0, "rope_scaling": {"type": "dynamic", "factor": 2.0}}
+    edit_config(folder, model_type="internlm2", head_dim=..., rope_parameters=..., **rope)
+    edit_config(folder, bias=False, reward_token_id=STEP_ID, auto_map={"AutoConfig": "own.Config"})
+    code = {"auto_map": {"AutoTokenizer": ["own.InternLM2Tokenizer", "own.Fast"]}}
+    edit_config(folder, "tokenizer_config.json", tokenizer_class="InternLM2Tokenizer", **code)
+    found, seeded = {}, torch.Generator().manual_seed(0)
+    for name, weight in sorted(weights.items()):
+        for llamas, theirs in INTERNLM2_NAMES.items():
+            name = name.replace(llamas, theirs)
+        if "wqkv" in name:
+            weight = (0.2 * torch.randn(2 * WIDTH, WIDTH, generator=seeded)).bfloat16()
+        if "self_attn" not in name and "lm_head" not in name:
+            found[name] = weight
+    return found
+
+
+def internlm2_body(w, ids):
+    """By the published formula: two groups, each of two queries, a key and a value of 16."""
+    angles = torch.arange(len(ids))[:, None] * 50000.0 ** (-torch.arange(0, 16, 2) / 16)
+    cos, sin = angles.cos(), angles.sin()
+    x = w["model.tok_embeddings.weight"][ids]
+    for at in ("model.layers.0", "model.layers.1"):
+        y = rms_norm(x, [WIDTH], w[f"{at}.attention_norm.weight"], 1e-6)
+        groups = layer(y, w, f"{at}.attention.wqkv").view(-1, 2, 4, 16).movedim(0, 2)
+        first, second = groups.chunk(2, -1)
+        turned = torch.cat([first * cos - second * sin, second * cos + first * sin], -1)
+        queries, key, value = turned[:, :2], turned[:, 2:3], groups[:, 3:]
+        heads = scaled_dot_product_attention(queries, key, value, is_causal=True, enable_gqa=True)
+        x = x + layer(heads.movedim(2, 0).flatten(1), w, f"{at}.attention.wo")
+        y = rms_norm(x, [WIDTH], w[f"{at}.ffn_norm.weight"], 1e-6)
+        w1, w2, w3 = (w[f"{at}.feed_forward.w{n}.weight"] for n in (1, 2, 3))
+        x = x + (silu(y @ w1.T) * (y @ w3.T)) @ w2.T
+    return rms_norm(x, [WIDTH], w["model.norm.weight"], 1e-6)

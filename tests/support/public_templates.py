@@ -1,17 +1,13 @@
 """The chat templates of public models, as TRL ships them, and chats that meet their rules."""
 
-from __future__ import annotations
-
 import copy
 import re
+from contextlib import suppress
 from importlib.resources import files
-from typing import Any
 
-from support.templates import CALL, pipeline_ids
 from tokenizers import AddedToken
 
-from cluster.engine.encoder import ChatEncoder
-from cluster.types import ChatWithTools, Encoding, Message
+from cluster import ChatWithTools, Encoding
 
 _CONTROL = re.compile(
     r"<\|/?\w+\|?>|<\w+\|>|<｜[\w▁]+｜>|\[/?[A-Z_]+\]|</?s>|</?(?:start|end)_of_\w+>"
@@ -22,81 +18,65 @@ _PLAIN = re.compile(r"</?(?:think|tool_call|tool_response|arg_key|arg_value)>|<�
 _JOINED = ("<|system|>", "<|user|>", "<|assistant|>", "<|tool|>")
 """Tokens that some templates put together from the role."""
 
-TOOLS = [
-    {
-        "type": "function",
-        "function": {
-            "name": "get_weather",
-            "description": "The weather of a city",
-            "parameters": {
-                "type": "object",
-                "properties": {"city": {"type": "string", "description": "Its name"}},
-                "required": ["city"],
-            },
-        },
-    }
-]
+
+def message(role):
+    return lambda content, **fields: {"role": role, "content": content, **fields}
 
 
-def _user(text: str = "What is 12*3?") -> Message:
-    return {"role": "user", "content": text}
+system, user, answer, result = map(message, ("system", "user", "assistant", "tool"))
 
 
-def _answer(text: str = "36.") -> Message:
-    return {"role": "assistant", "content": text}
+def call(arguments):
+    function = {"name": "get_weather", "arguments": arguments}
+    return answer("", tool_calls=[{"id": "abcdef123", "type": "function", "function": function}])
 
 
-_CALLED: list[Message] = [
-    _user("Weather in Rome?"),
-    {"role": "assistant", "content": "", "tool_calls": [CALL]},
-]
-_RESULT: Message = {
-    "role": "tool", "content": "sunny", "tool_call_id": "abcdef123", "name": "get_weather"
-}  # fmt: skip
-_THOUGHT = "<think>\n12*3 is 36.\n</think>\n\n36."
-CHATS: dict[str, dict[str, ChatWithTools]] = {
+def tools(description="The weather of a city"):
+    city = {"type": "string", "description": "Its name"}
+    parameters = {"type": "object", "properties": {"city": city}, "required": ["city"]}
+    function = {"name": "get_weather", "description": description, "parameters": parameters}
+    return [{"type": "function", "function": function}]
+
+
+_ASKED, _SAID = user("What is 12*3?"), answer("36.")
+_THOUGHT = answer("<think>\n12*3 is 36.\n</think>\n\n36.")
+CALLED = [user("Weather in Rome?"), call({"city": "Rome"})]
+_RESULT = result("sunny", tool_call_id="abcdef123", name="get_weather")
+CHATS = {
     "plain": {
-        "one turn": ChatWithTools([_user(), _answer()]),
-        "two turns": ChatWithTools([_user(), _answer(), _user("Sure?"), _answer("Yes.")]),
-        "empty": ChatWithTools([_user(), _answer("")]),
+        "one turn": [_ASKED, _SAID],
+        "two turns": [_ASKED, _SAID, user("Sure?"), answer("Yes.")],
+        "empty": [_ASKED, answer("")],
     },
     "systems": {
-        "system": ChatWithTools([{"role": "system", "content": "Be terse."}, _user(), _answer()]),
-        "empty": ChatWithTools([{"role": "system", "content": ""}, _user(), _answer()]),
-        "late": ChatWithTools([_user(), {"role": "system", "content": "Be terse."}, _answer()]),
-        "repeated": ChatWithTools([_user(), _user("And 1+1?"), _answer(), _answer("2.")]),
+        "system": [system("Be terse."), _ASKED, _SAID],
+        "empty": [system(""), _ASKED, _SAID],
+        "late": [_ASKED, system("Be terse."), _SAID],
+        "repeated": [_ASKED, user("And 1+1?"), _SAID, answer("2.")],
     },
     "thoughts": {
-        "in the answer": ChatWithTools([_user(), _answer(_THOUGHT)]),
-        "not closed": ChatWithTools([_user(), _answer("<think>\nWell")]),
-        "not opened": ChatWithTools([_user(), _answer("Well\n</think>\n36.")]),
-        "earlier": ChatWithTools([_user(), _answer(_THOUGHT), _user("Sure?"), _answer("Yes.")]),
-        "as a field": ChatWithTools(
-            [_user(), {"role": "assistant", "content": "36.", "reasoning_content": "12*3 is 36."}]
-        ),
+        "in the answer": [_ASKED, _THOUGHT],
+        "not closed": [_ASKED, answer("<think>\nWell")],
+        "not opened": [_ASKED, answer("Well\n</think>\n36.")],
+        "earlier": [_ASKED, _THOUGHT, user("Sure?"), answer("Yes.")],
+        "as a field": [_ASKED, answer("36.", reasoning_content="12*3 is 36.")],
     },
     "tools": {
-        "offered": ChatWithTools([_user("Weather in Rome?"), _answer("Sunny.")], TOOLS),
-        "called": ChatWithTools(_CALLED, TOOLS),
-        "called, not offered": ChatWithTools(_CALLED),
-        "result": ChatWithTools([*_CALLED, _RESULT, _answer("It is sunny.")], TOOLS),
+        "offered": ChatWithTools([CALLED[0], answer("Sunny.")], tools()),
+        "called": ChatWithTools(CALLED, tools()),
+        "called, not offered": ChatWithTools(CALLED),
+        "result": ChatWithTools([*CALLED, _RESULT, answer("It is sunny.")], tools()),
     },
 }
-"""What the table of `ops/docs/templates.md` has columns for."""
 
 
-def sources() -> dict[str, str]:
+def sources():
     """Each template's text by its name, without TRL's own variants for training."""
-    folder = files("trl") / "chat_templates"
-    found = sorted(folder.iterdir(), key=lambda file: file.name)
-    return {
-        file.name.removesuffix(".jinja"): file.read_text(encoding="utf-8")
-        for file in found
-        if file.name.endswith(".jinja") and not file.name.endswith("_training.jinja")
-    }
+    found = sorted((files("trl") / "chat_templates").glob("*.jinja"))
+    return {f.stem: f.read_text("utf-8") for f in found if not f.stem.endswith("_training")}
 
 
-def with_template(tokenizer: Any, source: str) -> Any:
+def with_template(tokenizer, source):
     """A copy of `tokenizer` with the template and its control tokens."""
     found = copy.deepcopy(tokenizer)
     found.chat_template = source
@@ -108,7 +88,18 @@ def with_template(tokenizer: Any, source: str) -> Any:
     return found
 
 
-def outcome(encoder: ChatEncoder, tokenizer: Any, chat: ChatWithTools) -> str:
+def pipeline_ids(tokenizer, chat):
+    """As the model card's snippet makes them; none where the template raises."""
+    chat = chat if isinstance(chat, ChatWithTools) else ChatWithTools(chat)
+    for_deepseek = [call('{"city": "Rome"}') if m == CALLED[1] else m for m in chat.messages]
+    for messages in (chat.messages, for_deepseek):
+        with suppress(Exception):  # templates raise what they like
+            text = tokenizer.apply_chat_template(messages, chat.tools or None, tokenize=False)
+            return tokenizer.encode(text.replace(tokenizer.bos_token or "", ""))
+    return []
+
+
+def outcome(encoder, tokenizer, chat):
     """How the encoder's ids compare with the pipeline's."""
     expected = pipeline_ids(tokenizer, chat)
     found = encoder.encode_all([chat])[0]
