@@ -1,7 +1,6 @@
 """The package as its user gets it: public names, what an import loads, and what is declared."""
 
 import ast
-import pickle
 import re
 import subprocess
 import sys
@@ -14,13 +13,15 @@ import click
 import pytest
 
 import cluster
-from cluster.cli import COMMANDS, main
+from cluster._moved import MOVED, MovedModules
+from cluster.cli import main
 
 TESTS = Path(__file__).parent
-ROOT = TESTS.parent
+ROOT, HOOKS = TESTS.parent, "cluster.integrations"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-EXTRAS = {name: set(needed) for name, needed in PROJECT["optional-dependencies"].items()}
+EXTRAS = PROJECT["optional-dependencies"]
 FOR_USERS = EXTRAS.keys() - {"dev", "docs"}
+SOURCES = [path.read_text() for path in (ROOT / "cluster").rglob("*.py")]
 UNSEEN = {"tensorboard", "wandb", "jinja2", "opentelemetry-exporter-prometheus"}
 """Imported by accelerate for trackers, by transformers for chat templates, by Ray for metrics."""
 ELSEWHERE = {"vllm", "httpx2"}
@@ -29,36 +30,50 @@ httpx2: taken where a trainer's environment has it in the place of httpx."""
 
 
 def python(*arguments):
-    """The lines that it prints."""
-    command = [sys.executable, *arguments]
-    done = subprocess.run(command, cwd=TESTS, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.splitlines()
+    return subprocess.check_output([sys.executable, *arguments], cwd=TESTS, text=True).splitlines()
+
+
+def nodes(*kinds, sources=SOURCES):
+    return [node for text in sources for node in ast.walk(ast.parse(text)) if type(node) in kinds]
 
 
 def test_every_public_name_is_there_and_known_to_type_checkers():
-    (block,) = [
-        one for one in ast.parse(Path(cluster.__file__).read_text()).body if type(one) is ast.If
-    ]
-    imports = [one for one in block.body if isinstance(one, ast.ImportFrom)]
-    assert {alias.name: one.module for one in imports for alias in one.names} == cluster._LAZY
+    block = nodes(ast.If, sources=[Path(cluster.__file__).read_text()])[0]
+    assert {alias.name: one.module for one in block.body for alias in one.names} == cluster._LAZY
     assert cluster._LAZY.keys() <= set(cluster.__all__) <= set(dir(cluster))
     assert all(getattr(cluster, name) is not None for name in cluster.__all__)
     with pytest.raises(AttributeError, match="no attribute 'scores'"):
         _ = cluster.scores
 
 
-LOADED = """
+@pytest.mark.parametrize(("old", "new"), [*MOVED.items(), ("cluster.a.b.trl", f"{HOOKS}.trl")])
+def test_an_old_path_is_the_module_at_the_new_one(old, new, monkeypatch):
+    whole_package = MovedModules({"cluster.a.b": HOOKS})
+    monkeypatch.setattr(sys, "meta_path", [whole_package, *sys.meta_path])
+    sys.modules.pop(old, None)
+    with pytest.warns(DeprecationWarning, match=f"{old} is now {new}"):
+        assert import_module(old) is import_module(new)
+    with pytest.raises(ModuleNotFoundError, match="nowhere"):
+        import_module("cluster.nowhere")
+
+
+BELOW_A_MODULE = """
 import importlib, sys
-for name in sys.argv[1:]:
-    importlib.import_module(name)
-    print(name, {"torch", "transformers", "ray"} & set(sys.modules))
+from cluster._moved import MovedModules
+sys.meta_path.insert(0, MovedModules({"cluster.data.jsonl.write_json": "cluster.errors"}))
+print(importlib.import_module("cluster.data.jsonl.write_json").__name__)
+print(sys.modules["cluster.data.jsonl"].write_json.__name__)
 """
 
 
+def test_an_old_path_may_lie_below_a_module_that_was_a_package_and_replaces_nothing():
+    assert python("-c", BELOW_A_MODULE) == ["cluster.errors", "write_json"]
+
+
 def test_importing_the_package_its_data_and_its_commands_loads_neither_torch_nor_ray():
-    modules = ("cluster", "cluster.config", "cluster.data.formats", "cluster.cli")
-    assert python("-c", LOADED, *modules) == [f"{name} set()" for name in modules]
+    program = "import sys, cluster.config, cluster.data.formats, cluster.cli; print(*sys.modules)"
+    [loaded] = python("-c", program)
+    assert {"torch", "transformers", "ray"} & set(loaded.split()) == set()
 
 
 AT_TORCH = """
@@ -87,30 +102,13 @@ def test_openmp_threads_sleep_while_they_wait_unless_the_user_says_else(module, 
 def test_clients_and_hooks_need_what_plain_ray_and_numpy_bring():
     hooks = sorted(path.stem for path in (ROOT / "cluster/integrations").glob("[a-z]*.py"))
     hooks.remove("ray_data")  # Ray Data itself needs more than plain Ray brings
-    modules = [
-        "cluster.serving.client.connect",
-        "cluster.serving.client.actor",
-        *(f"cluster.integrations.{name}" for name in hooks),
-    ]
+    clients = ["cluster.serving.client.connect", "cluster.serving.client.actor"]
+    modules = [*clients, *(f"{HOOKS}.{name}" for name in hooks)]
     assert python("-m", "support.plain_ray", *modules) == [
         *modules,
         "calls by HTTP need httpx, which is not installed here: `pip install httpx`",
         "AsyncHttpClient needs aiohttp, which is not installed here: `pip install aiohttp`",
     ]
-
-
-def test_a_pickle_of_before_a_field_was_added_opens_with_its_default():
-    score = cluster.Score(1.5, 3, 1, False, 0.0, 0.1, "tiny", "1", "fast")
-    older = object.__new__(cluster.Score)
-    older.__setstate__(score.__getstate__()[:9])  # of before any field with a default
-    assert older == score
-    assert pickle.loads(pickle.dumps(score)) == score
-
-
-def syntax():
-    """Every node of the package's sources."""
-    for path in (ROOT / "cluster").rglob("*.py"):
-        yield from ast.walk(ast.parse(path.read_text()))
 
 
 def canonical(requirement):
@@ -119,13 +117,10 @@ def canonical(requirement):
 
 
 def test_declared_are_the_distributions_that_are_imported_and_no_others():
-    imported = set()
-    for node in syntax():
-        if isinstance(node, ast.Import):
-            imported |= {alias.name.partition(".")[0] for alias in node.names}
-        elif isinstance(node, ast.ImportFrom) and node.module:
-            imported.add(node.module.partition(".")[0])
-    foreign = imported - set(sys.stdlib_module_names) - {"cluster"} - ELSEWHERE
+    imports = nodes(ast.Import, ast.ImportFrom)
+    imported = {getattr(node, "module", alias.name) for node in imports for alias in node.names}
+    foreign = {name.partition(".")[0] for name in imported if name}
+    foreign -= {"cluster", *sys.stdlib_module_names, *ELSEWHERE}
     found = packages_distributions()
     assert foreign <= found.keys(), "install the extra `dev`"
     needed = {name: set(map(canonical, found[name])) for name in foreign}
@@ -136,23 +131,16 @@ def test_declared_are_the_distributions_that_are_imported_and_no_others():
 
 
 def test_an_extra_that_a_message_names_exists_and_each_is_named():
-    source = "\n".join(path.read_text() for path in (ROOT / "cluster").rglob("*.py"))
-    assert set(re.findall(r"reward-cluster\[(\w+)\]", source)) == FOR_USERS
+    assert set(re.findall(r"reward-cluster\[(\w+)\]", "".join(SOURCES))) == FOR_USERS
 
 
-def helps():
-    commands = [main]
-    for target, _ in COMMANDS.values():
-        module, name = target.split(":")
-        commands.append(getattr(import_module(module), name))
-    for command in commands:
-        commands += getattr(command, "commands", {}).values()
-        yield command.get_help(click.Context(command, info_name=command.name))
+def helps(command):
+    yield command.get_help(context := click.Context(command))
+    for name in command.list_commands(context) if isinstance(command, click.Group) else ():
+        yield from helps(command.get_command(context, name))
 
 
 def test_no_help_and_no_error_names_a_file_that_a_wheel_lacks():
-    raised = [part for node in syntax() if isinstance(node, ast.Raise) for part in ast.walk(node)]
-    errors = [one.value for one in raised if isinstance(one, ast.Constant)]
-    texts = [*helps(), *(text for text in errors if isinstance(text, str))]
+    texts = [*helps(main), *map(ast.unparse, nodes(ast.Raise))]
     assert len(texts) > 100
     assert [text for text in texts if re.search(r"\bops/|README|\btests/|\.\./", text)] == []

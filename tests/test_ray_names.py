@@ -1,9 +1,7 @@
 """The package uses only names of Ray that the oldest supported one has."""
 
-from __future__ import annotations
-
 import ast
-from collections.abc import Iterator
+import re
 from pathlib import Path
 from pkgutil import resolve_name
 
@@ -13,7 +11,7 @@ KNOWN = Path(__file__).with_name("ray_names.txt")
 """Each environment of ops/environments.py looks whether its Ray has them."""
 
 
-def used(tree: ast.AST) -> Iterator[str]:
+def used(tree):
     """Dotted names that begin with `ray`, with the attributes that are read of them."""
     bound = {}
     for node in ast.walk(tree):
@@ -26,13 +24,11 @@ def used(tree: ast.AST) -> Iterator[str]:
                 bound[alias.asname or alias.name] = f"{node.module}.{alias.name}"
     bound = {name: origin for name, origin in bound.items() if f"{origin}.".startswith("ray.")}
     yield from bound.values()
-    for node in ast.walk(tree):
-        attributes: list[str] = []
-        while isinstance(node, ast.Attribute):
-            attributes.insert(0, node.attr)
-            node = node.value
-        if attributes and isinstance(node, ast.Name) and node.id in bound:
-            yield ".".join([bound[node.id], *attributes])
+    for node in ast.walk(tree) if bound else ():
+        if isinstance(node, ast.Attribute) and re.fullmatch(r"[\w.]+", text := ast.unparse(node)):
+            first, _, rest = text.partition(".")
+            if first in bound:
+                yield f"{bound[first]}.{rest}"
 
 
 def test_every_name_that_is_used_is_known_to_be_in_the_oldest_ray():

@@ -1,14 +1,38 @@
 """A service over HTTP for the trainers' hooks: real sockets, rewards that a test can predict."""
 
+import socket
+from dataclasses import replace
+
 import pytest
 from support.http import FakeScorer
 from support.http_server import listening
 
 from cluster.config import EngineConfig, HttpConfig
 from cluster.engine.encoder import ChatEncoder
+from cluster.errors import ScoringFailed
 from cluster.integrations import service
 from cluster.serving.http.app import build_http_app
 from cluster.serving.replica.backends import fake_reward
+from cluster.types import Component, Score
+
+HANGS = Component(None, "rule exact", "scoring_failed", "no answer within 10 s")
+
+
+class Several(FakeScorer):
+    """Rows with a field also get `quality`, the model's, and `correct`, which compares with it."""
+
+    async def score(self, chats, *, fields=(), rewards=None, **options):
+        results = await super().score(chats, fields=fields, rewards=rewards, **options)
+        for i, (chat, row, score) in enumerate(zip(chats, fields, results, strict=False)):
+            if row and isinstance(score, Score):
+                text = chat[-1] if isinstance(chat[-1], str) else chat[-1]["content"]
+                right = float([*row.values()] == [text])
+                correct = HANGS if text == "hangs" else Component(right, "rule exact")
+                both = {"quality": Component(score.reward, "model"), "correct": correct}
+                asked = {name: both[name] for name in rewards or both}
+                failed = ScoringFailed("reward 'correct' failed").made_of(asked)
+                results[i] = failed if HANGS in asked.values() else replace(score, components=asked)
+        return results
 
 
 @pytest.fixture(scope="session")
@@ -16,23 +40,23 @@ def encoder():
     return ChatEncoder.load(EngineConfig(model="tiny"))
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture
 def reward(encoder):
-    """What the service gives for a conversation."""
-    return lambda conversation: fake_reward(encoder.encode(conversation).input_ids, "r1")
+    return lambda chat: fake_reward(encoder.encode(chat).input_ids, "r1")
 
 
 @pytest.fixture
 def scorer(encoder):
-    """Behind the service."""
-    return FakeScorer(encoder)
+    return Several(encoder)
 
 
 @pytest.fixture
 def url(scorer, monkeypatch):
-    """Of a service that every hook finds by the environment."""
-    with listening(build_http_app(scorer, HttpConfig())) as (host, port):
-        monkeypatch.setenv(service.URL_VARIABLE, f"http://{host}:{port}")
+    """Of a service that hooks find by the environment. At their default address nobody answers."""
+    with listening(build_http_app(scorer, HttpConfig())) as (host, port), socket.socket() as silent:
+        silent.bind((host, 0))
+        monkeypatch.setattr(service, "URL", "http://{}:{}".format(*silent.getsockname()))
+        monkeypatch.setenv("REWARD_CLUSTER_URL", f"http://{host}:{port}")
         service.hook_service.cache_clear()
         yield f"http://{host}:{port}"
     service.hook_service.cache_clear()

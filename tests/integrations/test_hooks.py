@@ -1,253 +1,297 @@
-"""The other trainers' hooks, each called by a copy of how its framework calls it.
-
-The tests install none of them; the code below repeats, name by name, what each file that the
-hook's docstring names does. Every one is asked for two answers, and for one that is too long.
-"""
+"""Trainers' hooks over HTTP. Each is called as in the file that the hook's docstring names."""
 
 import asyncio
-import importlib
 import inspect
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+import pickle
+from importlib import import_module
+from pathlib import Path
+from pkgutil import resolve_name
+from runpy import run_path
 from types import SimpleNamespace
 
 import pytest
 import torch
+import yaml
+from pydantic import BaseModel
 
-from cluster.errors import InvalidInput, TooLong
-from cluster.integrations import ms_swift, nemo_rl, openrlhf, service, skyrl, verifiers
-from cluster.integrations.service import chat, whole_chat
-from cluster.types import Message
+from cluster.errors import ConfigError, InvalidInput, NotReady, ScoringFailed, TooLong
+from cluster.integrations import ms_swift, nemo_rl, openrlhf, service, skyrl, trl, verifiers, verl
 
-QUESTION = "What is 2 + 2?"
-PROMPT = [Message(role="user", content=QUESTION)]
+pytestmark = pytest.mark.usefixtures("url")
+RECIPES = Path(__file__).parents[2] / "ops" / "examples" / "recipes"
+PROMPT = [{"role": "user", "content": "Hi"}]
+TEMPLATED = "<|im_start|>user\nHi<|im_end|>\n<|im_start|>assistant\n"
 LONG = "word " * 10_000
-ANSWERS = ("4", "5", LONG)
-FAILED = -3.0
-
-
-@pytest.fixture
-def rewards(url, reward):
-    """Of ANSWERS."""
-    return [reward((PROMPT, "4")), reward((PROMPT, "5")), FAILED]
 
 
 def said(answer):
     return {"role": "assistant", "content": answer}
 
 
-class TestVerl:
-    """`pkg://` loading, the reward loop's and the batch manager's calls."""
-
-    @staticmethod
-    def loaded(name, **reward_kwargs):
-        """As verl's `get_custom_reward_fn`: its wrapper is a partial of one of two functions."""
-        raw = getattr(importlib.import_module("cluster.integrations.verl"), name)
-
-        def call(raw_fn, extra, **kwargs):
-            return raw_fn(**{**kwargs, **extra})
-
-        async def call_async(raw_fn, extra, **kwargs):
-            return await raw_fn(**{**kwargs, **extra})
-
-        chosen = call_async if inspect.iscoroutinefunction(raw) else call
-        return partial(chosen, raw, reward_kwargs)
-
-    @staticmethod
-    def sample(response, **prompt):
-        """As the reward managers' `run_single` names it."""
-        info = prompt | {"num_turns": None, "rollout_reward_scores": {}}
-        named = {"data_source": "openai/gsm8k", "ground_truth": "4", "extra_info": info}
-        return named | {"solution_str": response}
-
-    async def test_concurrent_samples_get_their_rewards(self, url, rewards, monkeypatch):
-        score = self.loaded("compute_score", failed=FAILED)
-        assert inspect.iscoroutinefunction(score)
-        calls = [score(**self.sample(answer, question=QUESTION)) for answer in ANSWERS]
-        assert await asyncio.gather(*calls) == [{"score": reward} for reward in rewards]
-        monkeypatch.delenv("REWARD_CLUSTER_URL")
-        router = {"reward_router_address": url.removeprefix("http://")}
-        found = await score(
-            **self.sample("4", prompt=PROMPT), **router, reward_model_tokenizer=None
-        )
-        assert found == {"score": rewards[0]}
-
-    def test_the_remote_manager_gets_a_function_that_is_not_awaited(self, rewards):
-        score = self.loaded("compute_score_sync")
-        assert not inspect.iscoroutinefunction(score)
-        assert score(**self.sample("4", question=QUESTION)) == {"score": rewards[0]}
-
-    def test_a_batch_is_one_call(self, scorer, rewards):
-        columns = {"data_sources": ["a"] * 3, "solution_strs": ANSWERS, "ground_truths": ["4"] * 3}
-        infos = [{"problem": prompt} for prompt in (QUESTION, PROMPT, PROMPT)]
-        score = self.loaded("compute_score_batch", prompt_key="problem", failed=FAILED)
-        assert score(**columns, extra_infos=infos) == [{"score": reward} for reward in rewards]
-        assert len(scorer.asked) == 1
-        with pytest.raises(InvalidInput, match="prompt_key"):
-            score(**columns, extra_infos=None)
+def float32(numbers):
+    return torch.tensor(numbers, dtype=torch.float32).tolist()
 
 
-class TestOpenRLHF:
-    """A module with `reward_func`, in a thread, with lists of one; then tensors of one."""
-
-    @staticmethod
-    def execute(func, query, prompt=""):
-        """As `SingleTurnAgentExecutor.execute` reads it, and then `SamplesGenerator`."""
-        with ThreadPoolExecutor(1) as threads:
-            found = threads.submit(func, [query], [prompt or query[:20]], ["label"]).result()
-        logs = [value.flatten()[0].item() for value in found["extra_logs"].values()]
-        return [found["rewards"].item(), found["scores"].item(), *logs]
-
-    def test_whole_texts_are_scored_or_read_back_by_a_function(self, reward, rewards):
-        templated = "<|begin_of_text|><|start_header_id|>user<|end_header_id|>\n\nHi<|eot_id|>"
-        for text in (templated, "Hi"):
-            found = self.execute(openrlhf.reward_func, text)
-            assert found == pytest.approx([reward(text)] * 3)
-        with pytest.raises(TooLong):
-            self.execute(openrlhf.reward_func, LONG)
-        func = openrlhf.reward_func_of(failed=FAILED, parse=lambda query, prompt: (PROMPT, query))
-        for answer, wanted in zip(ANSWERS, rewards, strict=True):
-            assert self.execute(func, answer) == pytest.approx([wanted] * 3)
-
-    @pytest.mark.parametrize(
-        ("turn", "end"),
-        [
-            ("<|start_header_id|>{}<|end_header_id|>\n\n", "<|eot_id|>"),  # the reward model's
-            ("<|im_start|>{}\n", "<|im_end|>"),
-        ],
-    )
-    def test_a_sample_gets_the_reward_of_its_chat_wherever_it_was_cut(self, url, reward, turn, end):
-        before = [*PROMPT, said("5"), *PROMPT]
-        prompt = "".join(turn.format(m["role"]) + m["content"] + end for m in before)
-        prompt += turn.format("assistant")
-        kept = prompt[prompt.index("2 + 2") :]
-        queries = {
-            "whole": f"{prompt}It is{end}",
-            "at max_new_tokens": f"{prompt}It is",
-            "long prompt": f"{kept}It is{end}",
-            "inside a character": f"\ufffd{kept}It is",
-            "decoded otherwise": f"<|begin_of_text|>{prompt}It is",
-            "ended by the end of all text": f"{prompt}It is<|end_of_text|>",
-        }
-        found = {k: self.execute(openrlhf.reward_func, q, prompt)[0] for k, q in queries.items()}
-        assert found == pytest.approx(dict.fromkeys(queries, reward((before, "It is"))))
-        junk = self.execute(openrlhf.reward_func, f"{prompt}It is<|end|><|end|>{end}", prompt)
-        assert junk[0] != pytest.approx(found["whole"]), "what the policy wrote is scored"
+def call(func, *args, **kwargs):
+    """Trainers await only what `inspect` says is to be awaited."""
+    awaited = inspect.iscoroutinefunction(func)
+    return asyncio.run(func(*args, **kwargs)) if awaited else func(*args, **kwargs)
 
 
-def test_ms_swift_scores_whole_chats_sync_and_async(rewards):
-    def made(kind):
-        """As `_prepare_rewards` of swift's GRPOTrainer: an entry of `orms`, by its signature."""
-        args = SimpleNamespace(beta=0.04)
-        names = inspect.signature(kind.__init__).parameters
-        known = [n for n in names if n not in ("self", "args", "kwargs") and hasattr(args, n)]
-        return kind(args=args, **{n: getattr(args, n) for n in known})
+def by_trl(func, answers):
+    columns = {"answer": ["4"] * len(answers), "failed": answers, "score": answers}
+    columns |= {"trainer_state": SimpleNamespace(global_step=12), "log_metric": print}
+    completions = [[said(answer)] for answer in answers]
+    return call(func, prompts=[PROMPT] * len(answers), completions=completions, **columns)
 
-    columns = {"messages": [[*PROMPT, said(a)] for a in ANSWERS[:2]], "trainer_state": None}
-    assert made(ms_swift.RewardCluster)(ANSWERS[:2], **columns) == rewards[:2]
-    func = made(ms_swift.AsyncRewardCluster)
-    assert inspect.iscoroutinefunction(func.__call__)
-    assert asyncio.run(func(ANSWERS[:2], **columns)) == rewards[:2]
+
+def by_verl(func, answer, **settings):
+    sample = {"data_source": "gsm8k", "ground_truth": "4", "extra_info": {"question": "Hi"}}
+    return call(func, solution_str=answer, reward_model_tokenizer=None, **sample | settings)
+
+
+def by_verl_batch(answers, **settings):
+    n = len(answers)
+    columns = {"data_sources": ["gsm8k"] * n, "extra_infos": [{"task": PROMPT}] * n}
+    return verl.compute_score_batch(solution_strs=answers, **columns | settings)
+
+
+def by_openrlhf(func, answers):
+    n = len(answers)
+    return func([TEMPLATED + answer for answer in answers], [TEMPLATED] * n, ["4"] * n)
+
+
+def by_swift(kind, answers, **settings):
+    func = type("Configured", (kind,), settings)(args=SimpleNamespace(beta=0.04))
+    chats = [[*PROMPT, said(answer)] for answer in answers]
+    return call(func.__call__, answers, messages=chats, answer=["4"] * len(answers))
+
+
+def by_nemo_rl(answers, prompt=PROMPT, **settings):
+    logs = [[*prompt, said(answer) | {"token_ids": torch.ones(2)}] for answer in answers]
+    return nemo_rl.RewardModel(settings).step(logs, [{"answer": "4"}] * len(answers))
+
+
+def skyrl_env(base=object, **settings):
+    env = skyrl.environment(base)(env_config={}, extras={"answer": "4", "index": 3}, **settings)
+    assert env.init(PROMPT) == (PROMPT, {})
+    return env
+
+
+def rewards_by(hook, answers, **settings):
+    match hook:
+        case "trl":
+            return by_trl(trl.reward_func(**settings) if settings else trl.reward_cluster, answers)
+        case "trl async":
+            func = trl.async_reward_func(**settings) if settings else trl.reward_cluster_async
+            return by_trl(func, answers)
+        case "verl":
+            return [by_verl(verl.compute_score, one, **settings)["score"] for one in answers]
+        case "verl batch":
+            return [one["score"] for one in by_verl_batch(answers, prompt_key="task", **settings)]
+        case "openrlhf":
+            func = openrlhf.reward_func_of(**settings) if settings else openrlhf.reward_func
+            return by_openrlhf(func, answers)["rewards"].tolist()
+        case "swift":
+            return by_swift(ms_swift.RewardCluster, answers, **settings)
+        case "swift async":
+            return by_swift(ms_swift.AsyncRewardCluster, answers, **settings)
+        case "nemo-rl":
+            return by_nemo_rl(answers, **settings).rewards.tolist()
+        case "skyrl":
+            return [skyrl_env(**settings).step(one)["reward"] for one in answers]
+
+
+OF_BATCHES = ["trl", "trl async", "verl batch", "openrlhf", "swift", "swift async", "nemo-rl"]
+
+
+@pytest.fixture
+def rewards(reward):
+    """Of the answers "4" and "5"."""
+    return [reward(("Hi", "4")), reward(("Hi", "5"))]
+
+
+@pytest.mark.parametrize("hook", [*OF_BATCHES, "verl", "skyrl"])
+def test_a_reward_is_the_services_or_the_one_named_for_failures(hook, rewards, scorer):
+    rewards = float32(rewards) if hook in ("openrlhf", "nemo-rl") else rewards
+    assert rewards_by(hook, ["4", "5"]) == rewards
+    assert len(scorer.asked) == (1 if hook in OF_BATCHES else 2)
+    assert rewards_by(hook, ["4", "5", LONG], failed=-3.0) == [*rewards, -3]
+    with pytest.raises(TooLong, match="item 2" if hook in OF_BATCHES else "item 0"):
+        rewards_by(hook, ["4", "5", LONG])
+
+
+def test_an_outage_never_gets_the_reward_of_a_failed_response():
+    with pytest.raises(NotReady):
+        by_trl(trl.reward_func(lambda chats: [NotReady("no replica")], failed=-5.0), ["4"])
+
+
+def test_a_sample_that_lacks_what_is_needed_is_refused():
+    with pytest.raises(InvalidInput, match="prompt_key"):
+        by_verl_batch(["4"], extra_infos=None)
     with pytest.raises(InvalidInput, match="messages"):
         ms_swift.RewardCluster()(["4"])
+    with pytest.raises(InvalidInput, match="no column 'solution'; its columns are answer, fail"):
+        by_trl(*trl.reward_funcs("correct", fields=["solution"]), ["4"])
 
 
-def test_an_episode_of_skyrl_is_one_turn(rewards):
+def test_texts_parts_and_tools_become_the_chats_that_are_scored(reward, rewards):
+    parts = [{"type": "text", "text": "4"}]
+    tools = [said("One."), {"role": "tool", "content": "ok"}, said("1")]
+    found = trl.reward_cluster(["Hi", TEMPLATED, PROMPT, PROMPT], ["4", "5", [said(parts)], tools])
+    assert found == [*rewards, rewards[0], reward([*PROMPT, *tools])]
+    assert by_swift(ms_swift.RewardCluster, [parts]) == rewards[:1]
+
+
+@pytest.mark.parametrize("make", [trl.reward_func, trl.async_reward_func])
+def test_a_function_for_trl_reaches_another_process_whole(make, rewards):
+    sent = pickle.loads(pickle.dumps(make(failed=None)))
+    assert (by_trl(sent, ["4", "5", LONG]), sent.failed) == ([*rewards, None], None)
+    assert sent.__name__ == getattr(sent, "func", sent).__name__ == "reward_cluster", "in its logs"
+
+
+def test_trl_gets_a_function_for_each_reward(rewards, scorer):
+    functions = trl.reward_funcs("quality", "correct", fields=["answer"], failed=None)
+    found = {func.__name__: by_trl(func, ["4", "5", LONG]) for func in functions}
+    assert found == {"quality": [*rewards, None], "correct": [1, 0, None]}
+    assert scorer.steps == [12, 12]
+    with pytest.raises(ScoringFailed, match="item 1: no answer within 10 s"):
+        by_trl(*trl.reward_funcs("correct", fields=["answer"]), ["4", "hangs"])
+
+
+def test_verls_remote_manager_awaits_nothing_and_may_name_a_router(url, rewards, monkeypatch):
+    monkeypatch.delenv("REWARD_CLUSTER_URL")
+    router = {"reward_router_address": url.removeprefix("http://")}
+    assert verl.compute_score_sync("", "4", "", {"prompt": "Hi"}, **router) == {"score": rewards[0]}
+
+
+def test_verl_gets_each_reward_under_a_key_of_its_own(reward, rewards):
+    settings = {"components": ["quality", "correct"], "fields": ["ground_truth"], "failed": -1.0}
+    good, bad = (by_verl(verl.compute_score, answer, **settings) for answer in ("4", "hangs"))
+    assert good == {"score": rewards[0], "quality": rewards[0], "correct": 1}
+    assert bad == {"score": -1, "quality": reward(("Hi", "hangs")), "correct": -1}
+    with pytest.raises(ConfigError, match="gave no reward 'style'; its rewards are quality, corr"):
+        by_verl(verl.compute_score, "4", **settings | {"components": ["style"]})
+
+
+def test_openrlhf_logs_each_reward_of_the_chat_that_a_function_reads(rewards):
+    settings = {"components": ["correct"], "label": "answer"}
+    func = openrlhf.reward_func_of(parse=lambda query, prompt: (prompt, query), **settings)
+    found = func(["4", "5"], ["Hi", "Hi"], ["4", "4"])
+    assert found["rewards"].tolist() == found["scores"].tolist() == float32(rewards)
+    logs = {name: values.tolist() for name, values in found["extra_logs"].items()}
+    assert logs == {"reward_model": float32(rewards), "correct": [1, 0]}
+
+
+LLAMA = ("<|start_header_id|>{}<|end_header_id|>\n\n", "<|eot_id|>")
+
+
+@pytest.mark.parametrize(("turn", "end"), [LLAMA, ("<|im_start|>{}\n", "<|im_end|>")])
+def test_a_sample_of_openrlhf_gets_the_reward_of_its_chat_wherever_it_was_cut(reward, turn, end):
+    def scored(query, prompt):
+        return openrlhf.reward_func([query], [prompt], ["label"])["rewards"].item()
+
+    before = [{"role": "user", "content": "What is 2 + 2?"}, said("5"), *PROMPT]
+    prompt = "".join(turn.format(m["role"]) + m["content"] + end for m in before)
+    prompt += turn.format("assistant")
+    kept, wanted = prompt[prompt.index("2 + 2") :], float32(reward((before, "It is")))
+    for start in (prompt, kept, f"\ufffd{kept}", f"<|begin_of_text|>{prompt}"):
+        for stop in (end, "", "<|end_of_text|>"):
+            assert scored(f"{start}It is{stop}", prompt) == wanted
+    assert scored(f"{prompt}It is<|end|><|end|>{end}", prompt) != wanted, "the policy wrote these"
+    for no_sample in ("Hi", f"<|begin_of_text|>{LLAMA[0].format('user')}Hi<|eot_id|>"):
+        assert scored(no_sample, no_sample[:20]) == float32(reward(no_sample))
+
+
+@pytest.mark.parametrize("hook", ["swift", "swift async"])
+def test_ms_swift_names_the_reward_that_it_wants(hook):
+    assert rewards_by(hook, ["4", "5"], component="correct", fields=["answer"]) == [1, 0]
+
+
+def test_an_episode_of_skyrl_is_one_turn_that_logs_each_reward(rewards):
     class BaseTextEnv:
         def __init__(self):
             self.max_turns = 1
 
-    made = skyrl.environment(BaseTextEnv)
-    assert issubclass(made, BaseTextEnv)  # skyrl_gym.make asks for it
-    env = made(env_config={}, extras={"reward_spec": {"ground_truth": "4"}}, failed=FAILED)
-    assert env.max_turns == 1
-    assert env.init(PROMPT) == (PROMPT, {})
-    outputs = [env.step(answer) for answer in ANSWERS]
-    assert [output["reward"] for output in outputs] == rewards
-    assert all(output["done"] and output["observations"] == [] for output in outputs)
+    env = skyrl_env(BaseTextEnv, components=["correct", "quality"], fields=["answer"])
+    output, logs = env.step("4"), {"reward/correct": 1, "reward/quality": rewards[0]}
+    assert (output["reward"], output["done"], output["observations"]) == (rewards[0], True, [])
+    assert (output["metadata"], env.get_metrics(), env.max_turns) == (logs, logs, 1)
 
 
-class Dumped(SimpleNamespace):
-    """As a pydantic model of verifiers 0.4."""
-
-    def model_dump(self):
-        plain = dict(vars(self))
-        if isinstance(plain.get("content"), list):
-            plain["content"] = [part.model_dump() for part in plain["content"]]
-        return plain
-
-
-class TestVerifiers:
-    """A rubric passes what the signature names, or all; plural names mean a group."""
-
-    @staticmethod
-    def is_group(func):
-        """As `Rubric._is_group_func`."""
-        plural = {"states", "prompts", "completions", "answers", "tasks", "infos"}
-        return bool(set(inspect.signature(func).parameters) & plural)
-
-    async def test_a_rollout_and_a_group_get_the_services_rewards(self, scorer, rewards):
-        completions = [[said(answer)] for answer in ANSWERS]
-        func = verifiers.reward_func(failed=FAILED)
-        assert not self.is_group(func)
-        state = {"answer": "4", "state": {}, "info": {}, "task": None}
-        assert await func(prompt=PROMPT, completion=completions[0], **state) == rewards[0]
-        group = verifiers.group_reward_func(failed=FAILED)
-        assert self.is_group(group)
-        scorer.asked.clear()
-        found = await group(prompts=[PROMPT] * 3, completions=completions, states=[{}] * 3)
-        assert found == rewards
-        assert len(scorer.asked) == 1
-        assert func.__name__ == "reward_cluster"  # the metric's name
-
-    async def test_messages_of_a_trace_are_objects(self, rewards, reward):
-        message = partial(SimpleNamespace, tool_calls=None)
-        chat = [message(role="user", content=QUESTION), message(role="assistant", content="4")]
-        assert await verifiers.trace_reward(SimpleNamespace(messages=chat)) == rewards[0]
-        part = Dumped(type="text", text=QUESTION)
-        thought = Dumped(role="assistant", content=None, reasoning_content="Hm.", tool_calls=None)
-        trace = SimpleNamespace(messages=[Dumped(role="user", content=[part]), thought])
-        wanted = reward([*PROMPT, said("") | {"reasoning_content": "Hm."}])
-        assert await verifiers.trace_reward(trace) == wanted
-
-    def test_calls_of_a_trace_get_the_form_that_templates_read(self):
-        function = {"name": "add", "arguments": '{"a": 2}'}
-        calls = [{"id": "1", "type": "function", "namespace": None, **function}]
-        [found] = service.messages([Dumped(role="assistant", content=None, tool_calls=calls)])
-        assert found["tool_calls"] == [{"id": "1", "type": "function", "function": function}]
-        assert service.messages([found]) == [found]
+def test_a_rubric_of_verifiers_scores_a_rollout_or_a_group(rewards, scorer):
+    assert by_trl(verifiers.group_reward_func(-3.0), ["4", "5", LONG]) == [*rewards, -3]
+    assert len(scorer.asked) == 1
+    total = verifiers.reward_func(-3.0)
+    assert [*inspect.signature(total).parameters][:-1] == ["prompt", "completion"], "not a group"
+    assert call(total, prompt=PROMPT, completion=[said("4")], state={}) == rewards[0]
+    correct = verifiers.reward_func(-3.0, component="correct", fields=["answer"])
+    assert [call(correct, PROMPT, one, answer="4", info={}) for one in ("4", "hangs")] == [1, -3]
+    assert (total.__name__, correct.__name__) == ("reward_cluster", "correct"), "of its metrics"
 
 
-class TestNemoRL:
-    def test_a_step_ends_every_episode_with_the_services_rewards(self, rewards):
-        env = nemo_rl.RewardModel({"failed": FAILED})
-        user = {"role": "user", "content": QUESTION, "token_ids": torch.tensor([1, 2])}
-        logs = [[user, said(answer)] for answer in ANSWERS]
-        observations, metadata, stops, found, done, answers = env.step(logs, [{"n": 0}, {}, None])
-        assert torch.equal(found, torch.tensor(rewards, dtype=torch.float32))
-        assert done.dtype == torch.bool
-        assert done.all()
-        assert [o["role"] for o in observations] == ["environment"] * 3
-        assert metadata == [{"n": 0}, {}, None]
-        assert stops == [None] * 3
-        assert answers == [*ANSWERS]
-        _, metrics = env.global_post_process_and_metrics({"rewards": found})
-        assert metrics["reward_cluster/max"] == pytest.approx(max(rewards))
-        assert callable(nemo_rl.RewardClusterEnvironment.options), "as the trainer makes it"
-
-    @pytest.mark.parametrize("system", [[], [{"role": "system", "content": "Be terse."}]])
-    def test_a_prompt_that_its_data_processor_templated_is_read_back(self, url, reward, system):
-        text = "<|im_start|>user\nWhat is 2 + 2?<|im_end|>\n<|im_start|>assistant\n<think>\n"
-        log = [*system, {"role": "user", "content": text}, said("Hm.\n</think>\n\n4")]
-        found = nemo_rl.RewardModel().step([log], [None])
-        thought = "<think>\nHm.\n</think>\n\n4"
-        assert found.rewards.tolist() == [pytest.approx(reward(([*system, *PROMPT], thought)))]
-        log[-2] = {"role": "user", "content": "<|unknown|>Hi<|end|>"}
-        with pytest.raises(InvalidInput, match="cannot be read back into messages"):
-            nemo_rl.RewardModel().step([log], [None])
+class Model(BaseModel, extra="allow"):
+    """A message of verifiers 0.4, or a part of one."""
 
 
-def test_an_answer_in_parts_is_scored_as_its_text(reward):
-    answer = said([{"type": "text", "text": "there"}])
-    for made in (chat(PROMPT, [answer]), whole_chat([*PROMPT, answer])):
-        assert reward(made) == reward((PROMPT, "there"))
+def test_a_trace_of_verifiers_is_made_of_objects(reward, rewards):
+    chat = [SimpleNamespace(**message, tool_calls=None) for message in (*PROMPT, said("4"))]
+    trace = SimpleNamespace(messages=chat, task=SimpleNamespace(data=SimpleNamespace(answer="4")))
+    assert call(verifiers.trace_reward, trace) == rewards[0]
+    assert call(verifiers.trace_reward_func("correct", fields=["answer"]), trace) == 1
+    chat[0] = Model(role="user", content=[Model(type="text", text="Hi")])
+    chat[1] = Model(role="assistant", content=None, reasoning_content="Hm.")
+    thought = said("") | {"reasoning_content": "Hm."}
+    assert call(verifiers.trace_reward, trace) == reward([*PROMPT, thought])
+
+
+def test_tool_calls_of_a_trace_get_the_form_that_templates_read():
+    function = {"name": "add", "arguments": '{"a": 2}'}
+    flat, nested = {"id": "1", **function}, {"id": "1", "type": "function", "function": function}
+    [found] = service.messages([Model(role="assistant", content=None, tool_calls=[flat, nested])])
+    assert found["tool_calls"] == [nested, nested]
+
+
+def test_a_step_of_nemo_rl_ends_every_episode(rewards):
+    observations, metadata, stops, found, done, answers = by_nemo_rl(["4", "5"])
+    assert [one["role"] for one in observations] == ["environment"] * 2
+    assert (metadata, stops, answers) == ([{"answer": "4"}] * 2, [None] * 2, ["4", "5"])
+    assert (found.dtype, done.dtype, done.tolist()) == (torch.float32, torch.bool, [True] * 2)
+    _, metrics = nemo_rl.RewardModel().global_post_process_and_metrics({"rewards": found})
+    assert metrics["reward_cluster/max"] == float32(max(rewards))
+
+
+def test_nemo_rl_gets_each_reward_by_name_in_place_of_the_total():
+    step = by_nemo_rl(["4", "5", "hangs"], components=["correct"], fields=["answer"], failed=-1.0)
+    assert list(step.rewards) == ["reward/correct"]
+    assert step.rewards["reward/correct"].tolist() == [1, 0, -1]
+
+
+@pytest.mark.parametrize("system", [[], [{"role": "system", "content": "Be terse."}]])
+def test_a_prompt_that_nemo_rl_has_templated_is_read_back(reward, system):
+    prompt = [*system, {"role": "user", "content": f"{TEMPLATED}<think>\n"}]
+    found = by_nemo_rl(["Hm.\n</think>\n\n4"], prompt).rewards.item()
+    assert found == float32(reward(([*system, *PROMPT], "<think>\nHm.\n</think>\n\n4")))
+    with pytest.raises(InvalidInput, match="cannot be read back into messages"):
+        by_nemo_rl(["4"], [*system, {"role": "user", "content": "<|unknown|>Hi<|end|>"}])
+
+
+@pytest.mark.parametrize("method", ["grpo", "rloo"])
+def test_trl_knows_every_key_of_its_recipe_and_of_the_toy_run(rewards, method):
+    toy = run_path(str(RECIPES / "trl_toy.py"))["TOY"].split()
+    parser = import_module(f"trl.scripts.{method}").make_parser()
+    script, *_ = parser.parse_args_and_config(["--config", f"{RECIPES}/trl_{method}.yaml", *toy])
+    assert by_trl(resolve_name(*script.reward_funcs), ["4", "5"]) == rewards
+
+
+def test_the_recipe_for_verl_rewards_every_sample(url, rewards):
+    config = yaml.safe_load((RECIPES / "verl_ppo.yaml").read_text())
+    named = config["reward"]["custom_reward_function"]
+    func = resolve_name(f"{named['path'].removeprefix('pkg://')}:{named['name']}")
+    settings = named["reward_kwargs"] | {"url": url, "extra_info": {"prompt": "Hi"}}
+    assert [by_verl(func, one, **settings)["score"] for one in ("4", "5", LONG)] == [*rewards, -30]
+
+
+def test_the_recipe_for_openrlhf_rewards_every_sample(rewards):
+    func = run_path(str(RECIPES / "openrlhf_reward.py"))["reward_func"]
+    assert by_openrlhf(func, ["4", "5", LONG])["rewards"].tolist() == float32([*rewards, -30])

@@ -1,65 +1,80 @@
-"""Where a hook finds its service."""
+"""Where a hook finds its service, and how its concurrent calls go out together."""
 
 import asyncio
-import socket
 import threading
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from support.http import made_score
 
-from cluster.errors import NotReady
+from cluster.errors import NotReady, TooLong
 from cluster.integrations import service
-from cluster.integrations.service import HookService, hook_service
+from cluster.integrations.service import Coalescer, HookService, hook_service
 
-CHATS = [("Hi", "Hello!")]
-
-
-@pytest.fixture
-def nobody():
-    """The address of a port that is taken, and where nobody answers."""
-    with socket.socket() as bound:
-        bound.bind(("127.0.0.1", 0))
-        yield "http://{}:{}".format(*bound.getsockname())
+CHAT = ("Hi", "Hello!")
 
 
-def test_a_url_in_code_goes_before_that_of_the_environment(url, nobody, monkeypatch):
-    monkeypatch.setenv(service.URL_VARIABLE, nobody)
-    assert len(HookService(url).score(CHATS)) == 1
+def test_a_url_in_code_goes_first_and_without_any_the_error_says_what_to_set(url, monkeypatch):
+    monkeypatch.setenv("REWARD_CLUSTER_URL", service.URL)
+    assert len(hook_service(url).score([CHAT])) == 1
+    monkeypatch.delenv("REWARD_CLUSTER_URL")
+    with pytest.raises(NotReady, match=r"no reward service found.*REWARD_CLUSTER_URL"):
+        hook_service().score([CHAT])
 
 
 def test_the_environment_names_the_adapter_for_calls_of_both_kinds(url, scorer, monkeypatch):
-    monkeypatch.setenv(service.ADAPTER_VARIABLE, "kind")
-    hook = HookService(url)
-    hook.score(CHATS)
-    asyncio.run(hook.score_async(CHATS))
+    monkeypatch.setenv("REWARD_CLUSTER_ADAPTER", "kind")
+    assert hook_service().score([CHAT]) == asyncio.run(hook_service().score_async([CHAT]))
     assert scorer.by == ["kind", "kind"]
 
 
-def test_where_there_is_none_the_error_says_how_to_name_one(nobody, monkeypatch):
-    monkeypatch.delenv(service.URL_VARIABLE, raising=False)
-    monkeypatch.setattr(service, "URL", nobody)
-    with pytest.raises(NotReady, match=r"no reward service found.*REWARD_CLUSTER_URL"):
-        HookService().score(CHATS)
-
-
-def test_a_process_has_one_service_of_each_kind():
-    assert hook_service("http://a") is hook_service("http://a")
-    assert hook_service("http://a") is not hook_service("http://b")
-
-
-async def test_the_first_calls_connect_once_and_beside_the_event_loop(monkeypatch):
-    hook, runs, connected = HookService(url="http://nowhere"), threading.Event(), []
-
-    async def answer(chats):
-        return []
-
-    def connect():
-        assert runs.wait(60), "the event loop stands still"
-        connected.append(answer)
-        return answer
-
-    monkeypatch.setattr(hook, "_connected_async", connect)
-    calls = [asyncio.create_task(hook.score_async([])) for _ in range(3)]
+async def test_the_first_calls_connect_once_and_beside_the_event_loop():
+    hook, loop_runs = HookService(), threading.Event()
+    hook._connected_async = Mock(side_effect=lambda: loop_runs.wait(60) and AsyncMock())
+    calls = asyncio.gather(*(hook.score_async([]) for _ in range(3)))
     await asyncio.sleep(0)
-    runs.set()
-    await asyncio.gather(*calls)
-    assert len(connected) == 1
+    loop_runs.set()
+    await calls
+    hook._connected_async.assert_called_once()
+
+
+async def test_calls_for_the_same_rewards_are_one_request_with_results_for_each(url, scorer):
+    [score], bad = await hook_service().score_async([CHAT]), ("Hi", "word " * 10_000)
+    calls = [hook_service().score_async(chats) for chats in ([CHAT, bad], [], [bad, CHAT])]
+    other = hook_service().rewards_async([CHAT], component="correct", fields=[{"a": "Hello!"}])
+    first, empty, third, correct = await asyncio.gather(*calls, other)
+    assert (first[0], first[1].item, third[0].item, third[1]) == (score, 1, 0, score)
+    assert (empty, correct) == ([], [1])
+    assert sorted(len(chats) for chats, *_ in scorer.asked) == [1, 1, 4]
+
+
+async def test_what_comes_while_all_are_under_way_goes_out_together_unless_cancelled():
+    sizes, answers, calls = [], asyncio.Event(), []
+
+    async def ask(numbers):
+        sizes.append(len(numbers))
+        await answers.wait()
+        return list(map(made_score, numbers))
+
+    coalescer = Coalescer(ask, under_way=2, max_items=8)
+    for n in range(21):
+        calls.append(asyncio.create_task(coalescer.score([n])))
+        for _ in ("the call begins", "it is sent"):
+            await asyncio.sleep(0)
+    calls.pop().cancel()
+    answers.set()
+    assert await asyncio.gather(*calls) == [[made_score(n)] for n in range(20)]
+    assert sizes == [1, 1, 8, 8, 2]
+
+
+@pytest.mark.parametrize("error", [TooLong("the body"), NotReady("nobody"), ZeroDivisionError()])
+async def test_only_an_unexpected_error_of_a_call_reaches_its_neighbours(error):
+    async def ask(numbers):
+        if 0 in numbers:
+            raise error
+        return list(map(made_score, numbers))
+
+    calls = map(Coalescer(ask).score, [[1], [0], [2]])
+    found = await asyncio.gather(*calls, return_exceptions=True)
+    alone = [[made_score(1)], error, [made_score(2)]]
+    assert found == ([error] * 3 if isinstance(error, ZeroDivisionError) else alone)

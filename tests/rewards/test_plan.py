@@ -5,22 +5,15 @@ import pickle
 import pytest
 from support.http import made_score
 
-from cluster.config import ClusterConfig
-from cluster.errors import (
-    ConfigError,
-    InvalidInput,
-    NotFinite,
-    NotReady,
-    RevisionChanged,
-    ScoringFailed,
-)
+from cluster import ClusterConfig, RewardError
+from cluster.errors import ConfigError, InvalidInput, NotReady, ScoringFailed
 from cluster.rewards.plan import RewardPlan, failed_component
 from cluster.serving.config_checks import check_config
 from cluster.settings import parse_config
 from cluster.types import Component
 
-RULE = {"rule": {"length": {}}}
-MODEL = {"quality": {"model": True}}
+MODEL, RULE = {"model": True}, {"rule": {"length": {}}}
+HANGS, AWAY = ScoringFailed("hangs"), NotReady("away")
 
 
 def plan_of(total=None, **rewards):
@@ -29,132 +22,112 @@ def plan_of(total=None, **rewards):
     return RewardPlan.of(config)
 
 
-def total(plan, model, asked=None, **values):
-    """The total, or its error. values: of the other rewards, or their errors."""
+PLAN = plan_of(
+    {"clip": [-5, 5], "gated": -1},
+    quality={**MODEL, "clip": [-2, 2]},
+    long={**RULE, "weight": -0.5},
+    form={**RULE, "weight": 0, "gate": 1},
+    spare={**RULE, "if_failed": 0.5},
+)
+
+
+def composed(quality=1.5, asked=None, **others):
     components = {
-        name: Component(value, "rule length")
-        if isinstance(value, float)
-        else failed_component("rule length", value)
-        for name, value in values.items()
+        name: failed_component("", one) if isinstance(one, RewardError) else Component(one, "")
+        for name, one in ({"long": 1, "form": 1, "spare": 0} | others).items()
+        if one is not None
     }
-    found = plan.composed(made_score(model), components, plan.weights(asked))
-    return getattr(found, "reward", found)
+    return PLAN.composed(made_score(quality), components, PLAN.weights(asked))
 
 
-def test_the_total_is_the_weighted_sum_within_its_bounds():
-    plan = plan_of(
-        {"clip": [-5, 5]},
-        quality={"model": True, "clip": [-2, 2]},
-        brevity={**RULE, "weight": -0.5},
-        seen={**RULE, "weight": 0},
-    )
-    assert total(plan, 1.5, brevity=1.0, seen=9.0) == 1.0
-    assert total(plan, 8.0, brevity=1.0, seen=9.0) == 1.5
-    assert total(plan, 1.0, brevity=-100.0, seen=9.0) == 5.0
+TOTALS = {
+    "a weighted sum": ({}, 1.5 - 0.5),
+    "a reward is clipped": ({"quality": 8}, 2 - 0.5),
+    "the total is clipped": ({"long": -100}, 5),
+    "a call chooses rewards": ({"asked": ["long"], "form": None}, -0.5),
+    "a call chooses weights": ({"asked": {"quality": 2, "long": 1}}, 4),
+    "a gate decides alone": ({"form": 0}, -1),
+    "a failed gate decides nothing": ({"form": HANGS}, "scoring_failed"),
+    "a lasting error goes first": ({"long": AWAY, "form": HANGS}, "scoring_failed"),
+    "if_failed stands for a bad response": ({"spare": HANGS}, 1.5),
+    "not for an outage": ({"spare": AWAY}, "not_ready"),
+    "not for a bad row": ({"spare": InvalidInput("no field")}, "invalid_input"),
+    "not for a reward that is gone": ({"spare": None}, "revision_changed"),
+}
 
 
-def test_a_call_chooses_rewards_and_weights():
-    plan = plan_of(quality={"model": True}, brevity={**RULE, "weight": 2})
-    assert total(plan, 1.0, ["brevity"], brevity=0.25) == 0.5
-    assert total(plan, 1.0, ["quality"]) == 1.0
-    assert total(plan, 1.0, {"quality": 3, "brevity": 4}, brevity=0.25) == 4.0
-    for wrong in ("quality", 7, ["other"], [1], {"quality": "1"}, {"quality": float("nan")}):
-        with pytest.raises(InvalidInput):
-            plan.weights(wrong)
-
-
-def test_a_field_of_the_row_chooses_its_rewards():
-    routes = {"gsm8k": ["correct"], "7": {"quality": 2, "correct": 1}, "*": ["quality"]}
-    rewards = {"quality": {"model": True}, "correct": {**RULE, "weight": 3}}
-    plan = plan_of({"route": "source", "routes": routes}, **rewards)
-    assert plan.routed({"source": "gsm8k"}) == {"correct": 3}
-    assert plan.routed({"source": 7}) == {"quality": 2, "correct": 1}
-    assert plan.routed({"source": "else"}) == {"quality": 1}
-    with pytest.raises(InvalidInput, match="field 'source' chooses its rewards and is None"):
-        plan.routed({})
-    del routes["*"]
-    with pytest.raises(InvalidInput, match=r"is 'else'; .* has gsm8k, 7"):
-        plan_of({"route": "source", "routes": routes}, **rewards).routed({"source": "else"})
-
-
-def test_adapters_and_other_applications_are_models_of_their_own():
-    plan = plan_of(
-        **MODEL,
-        a={"adapter": "kind"},
-        b={"app": "other"},
-        c={"app": "other", "adapter": "x"},
-        d=RULE,
-    )
-    assert plan_of(a={"adapter": "kind"}, d=RULE).adapter == "kind", "the model may have no head"
-    assert plan.models == {"a": (None, "kind"), "b": ("other", ""), "c": ("other", "x")}
-    assert plan.computed == {"d"}
-
-
-def test_a_gate_decides_alone():
-    plan = plan_of({"gated": -1}, quality={"model": True}, form={**RULE, "weight": 0, "gate": 1})
-    assert total(plan, 3.0, form=1.0) == 3.0
-    assert total(plan, 3.0, form=0.0) == -1.0
-    assert isinstance(total(plan, 3.0, form=ScoringFailed("hangs")), ScoringFailed)
-
-
-def test_a_failed_reward_is_an_error_of_the_total_with_all_that_is_known():
-    plan = plan_of(quality={"model": True}, a=RULE, b={**RULE, "weight": 0})
-    error = pickle.loads(pickle.dumps(total(plan, 1.5, a=1.0, b=ScoringFailed("hangs")).at(3)))
-    assert (error.code, error.item, error.message) == ("scoring_failed", 3, "reward 'b': hangs")
-    assert {name: component.value for name, component in error.components.items()} == {
-        "quality": 1.5,
-        "a": 1.0,
-        "b": None,
-    }
-    assert error.components["b"].code == "scoring_failed"
-    assert error.components["quality"].source == "model fake@r1"
-    both = total(plan, 1.5, a=NotReady("starting"), b=ScoringFailed("hangs"))
-    assert isinstance(both, ScoringFailed), "a retry does not help"
-    assert isinstance(total(plan, 1.5, a=NotReady("starting"), b=1.0), NotReady)
-
-
-def test_only_a_configured_value_replaces_a_failed_reward():
-    plan = plan_of(quality={"model": True}, a={**RULE, "if_failed": 0.5})
-    assert total(plan, 1.0, a=ScoringFailed("hangs")) == 1.5
-    for other in (InvalidInput("no field"), NotReady("the judge is away")):
-        assert isinstance(total(plan, 1.0, a=other), type(other))
-    assert isinstance(total(plan, 1.0), RevisionChanged), "a deployment that has it no longer"
+@pytest.mark.parametrize(("given", "total"), TOTALS.values(), ids=TOTALS)
+def test_the_total_is_a_number_or_an_error(given, total):
+    found = composed(**given)
+    assert (found.code if isinstance(found, RewardError) else found.reward) == total
 
 
 def test_a_total_beyond_floats_is_an_error():
-    plan = plan_of(quality={"model": True})
-    assert isinstance(total(plan, 1e10, {"quality": 1e308}), NotFinite)
+    assert plan_of(a=MODEL).composed(made_score(1e10), {}, {"a": 1e308}).code == "not_finite"
 
 
-def rubric(judge=None, **criteria):
-    return {"rewards": {**MODEL, "style": {"judge": {"rubric": criteria, **(judge or {})}}}}
+def test_the_error_of_a_total_keeps_all_that_is_known():
+    error = pickle.loads(pickle.dumps(composed(asked=["quality", "form"], form=HANGS).at(3)))
+    assert (error.item, error.message) == (3, "reward 'form': hangs")
+    failed = Component(None, "", "scoring_failed", "hangs")
+    assert error.components == {"quality": Component(1.5, "model fake@r1"), "form": failed}
 
 
-@pytest.mark.parametrize(
-    ("config", "why"),
-    [
-        ({"rewards": {"a": RULE}}, "0 entries with `model: true`"),
-        ({"rewards": {"a": {"model": True}, "b": {"model": True}}}, "2 entries"),
-        ({"rewards": {"a": {"model": True, **RULE}}}, "not model and rule"),
-        ({"rewards": {"a": {"model": True}, "b": {}}}, "rewards.b: exactly one of .* not none"),
-        ({"rewards": {"a": {"model": True}, "b": {"rule": {}}}}, "rewards.b: a rule is exactly"),
-        ({"rewards": {"a b": {"model": True}}}, "letters, digits"),
-        ({"rewards": {"a": {"model": True, "clip": [1, 0]}}}, "the lower bound comes first"),
-        (
-            {"rewards": {"a": {"model": True}, "b": {"call": "os.system"}}},
-            "package.module:function",
-        ),
-        ({"rewards": {"a": {"model": True, "wieght": 1}}}, "known keys: model"),
-        (rubric(), "judge.rubric has no criterion"),
-        (rubric(reason={}), "is not `reason`"),
-        (rubric(tone={"range": [5, 1]}), "the worst score comes first"),
-        (rubric({"against": "chosen"}, tone={}), "rubric and judge.against exclude each other"),
-        ({"total": {"gated": 1}}, "add `rewards`"),
-        ({"rewards": MODEL, "total": {"route": "a"}}, "belong together"),
-        ({"rewards": MODEL, "total": {"route": "a", "routes": {"b": ["c"]}}}, "has 'c', which"),
-        ({"rewards": MODEL, "total": {"route": "a", "routes": {"b": []}}}, "b has no rewards"),
-    ],
-)
-def test_settings_that_cannot_work_are_refused(config, why):
+@pytest.mark.parametrize("asked", ["long", 7, ["no"], [1], {"long": "1"}, {"long": float("nan")}])
+def test_a_call_asks_by_known_names_and_finite_weights(asked):
+    with pytest.raises(InvalidInput):
+        composed(asked=asked)
+
+
+def test_a_field_of_the_row_chooses_its_rewards():
+    routes = {"gsm8k": ["b"], "7": {"a": 2, "b": 1}, "*": ["a"]}
+    plan = plan_of({"route": "source", "routes": routes}, a=MODEL, b={**RULE, "weight": 3})
+    found = [plan.routed({"source": source}) for source in ("gsm8k", 7, "else")]
+    assert found == [{"b": 3}, {"a": 2, "b": 1}, {"a": 1}]
+    with pytest.raises(InvalidInput, match="field 'source' chooses its rewards and is None"):
+        plan.routed({})
+    with pytest.raises(InvalidInput, match=r"is 'else'; .* has gsm8k"):
+        plan_of({"route": "source", "routes": {"gsm8k": ["a"]}}, a=MODEL).routed({"source": "else"})
+
+
+def test_an_adapter_of_its_own_stands_in_for_a_model_that_may_have_no_head():
+    plan = plan_of(a={"app": "other", "adapter": "x"}, b={"adapter": "kind"}, c=RULE)
+    assert (plan.adapter, plan.models) == ("kind", {"a": ("other", "x"), "b": (None, "kind")})
+    assert plan.computed == {"c"}
+
+
+def test_a_plan_with_another_rule_has_another_id():
+    assert plan_of(a=MODEL, b=RULE).id != plan_of(a=MODEL, b={"rule": {"length": {"max": 1}}}).id
+
+
+REFUSED = {
+    "0 entries with `model: true`": {"a": RULE},
+    "2 entries": {"a": MODEL, "b": MODEL},
+    "not model and rule": {"a": MODEL | RULE},
+    "rewards.a: exactly one of .* not none": {"a": {}},
+    "letters, digits": {"a b": MODEL},
+    "the lower bound comes first": {"a": {**MODEL, "clip": [1, 0]}},
+    "known keys: model": {"a": {**MODEL, "wieght": 1}},
+    "package.module:function": {"a": {"call": "os.system"}},
+    "rewards.a: a rule is exactly .* 0 are set": {"a": {"rule": {}}},
+    "2 are set": {"a": {"rule": {"exact": {}, "json": {}}}},
+    "not valid: missing": {"a": {"rule": {"regex": {"pattern": "("}}}},
+    "not valid: 'texts'": {"a": {"rule": {"json": {"schema": {"type": "texts"}}}}},
+    "no valid template": {"a": {"judge": {"prompt": "{{ chat"}}},
+    "judge's pattern .* not valid": {"a": {"judge": {"pattern": "("}}},
+    "must have one group": {"a": {"judge": {"pattern": "score"}}},
+    "judge.rubric has no criterion": {"a": {"judge": {"rubric": {}}}},
+    "is not `reason`": {"a": {"judge": {"rubric": {"reason": {}}}}},
+    "the worst score comes first": {"a": {"judge": {"rubric": {"tone": {"range": [5, 1]}}}}},
+    "judge.against exclude each other": {"a": {"judge": {"rubric": {"tone": {}}, "against": "b"}}},
+    "add `rewards`": {"total": {"gated": 1}},
+    "belong together": {"a": MODEL, "total": {"route": "a"}},
+    "has 'c', which": {"a": MODEL, "total": {"route": "a", "routes": {"b": ["c"]}}},
+    "b has no rewards": {"a": MODEL, "total": {"route": "a", "routes": {"b": []}}},
+}
+
+
+@pytest.mark.parametrize("why", REFUSED)
+def test_settings_that_cannot_work_are_refused(why):
     with pytest.raises(ConfigError, match=why):
-        check_config(parse_config(ClusterConfig, config))
+        plan_of(**REFUSED[why])

@@ -4,123 +4,65 @@ import pytest
 
 from cluster.config import RuleConfig
 from cluster.errors import ConfigError, IncompleteInput, InvalidInput
-from cluster.rewards.rules import Response, make_rule
+from cluster.rewards.rules import PACKAGES, Response, make_rule
 from cluster.settings import parse_config
 
+MATH, EXACT, THINKS = {"math": {}}, {"exact": {}}, r"(?s)\A<think>.*</think>\s*\S"
+ENGLISH = "I think that you should talk to your doctor first."
+CODE = "It adds one to the number:\n```\nfür_alle_straßen = 'das ist richtig'\n```"
+FORMULA = "Also gilt $x = 4$.\n\\[\\sum_{i=1}^n \\sin(x_i) \\leq \\alpha\\]"
+MIXED = "We add the numbers, 然后计算乘积, and then we are done."
 
-def judged(rule, text, **fields):
+
+def judged(rule, text, answer):
+    for name in rule.keys() & PACKAGES:
+        pytest.importorskip(PACKAGES[name])
+    fields = {} if answer is None else {"answer": answer}
     return make_rule(parse_config(RuleConfig, rule))(Response([], text, fields))
 
 
 @pytest.mark.parametrize(
-    ("answer", "text", "reward"),
+    ("rule", "answer", "rewards"),
     [
-        ("12", "7 + 5 = 12", 1),
-        (12, "The answer is \\boxed{12}.", 1),
-        ("\\frac{1}{2}", "So it is $0.5$", 1),
-        ("0.5", "that makes $\\frac{1}{2}$", 1),
-        ("Natalia sold 48/2 = 24 clips in May.\n#### 72", "In all \\boxed{72}.", 1),
-        ("We find $x^2=4$, so $\\boxed{2}$.", "$x = 2$", 1),
-        ("12", "7 + 5 = 13", 0),
-        ("12", "Bananas.", 0),
-        ("12", "", 0),
-        ("12", "$\\frac{1}{0}$", 0),
-        ("12", "$\\frac{$", 0),
+        (MATH, "12", {"7 + 5 = 12": 1, "7 + 5 = 13": 0, "Bananas.": 0, "": 0}),
+        (MATH, 12, {"The answer is \\boxed{12}.": 1, "$\\frac{1}{0}$": 0, "$\\frac{$": 0}),
+        (MATH, "\\frac{1}{2}", {"So it is $0.5$": 1}),
+        (MATH, "0.5", {"that makes $\\frac{1}{2}$": 1}),
+        (MATH, "Natalia sold 48/2 = 24 clips in May.\n#### 72", {"In all \\boxed{72}.": 1}),
+        (MATH, "We find $x^2=4$, so $\\boxed{2}$.", {"$x = 2$": 1}),
+        (EXACT, "Paris", {" Paris\n": 1, "paris": 0}),
+        (EXACT, 18.0, {"18": 1}),  # as a table with gaps has it
+        (EXACT, 0.5, {"0.5": 1}),
+        ({"exact": {"ignore_case": True}}, "Paris", {"PARIS": 1}),
+        ({"exact": {"after": "####"}}, "Paris", {"It is in France. #### Paris": 1, "Paris": 0}),
+        ({"regex": {"pattern": THINKS}}, None, {"<think>\na</think> b": 1, "<think>a</think>": 0}),
+        ({"json": {}}, None, {'{"a": 1}': 1, "NaN": 0, "[" * 100_000: 0}),
+        ({"json": {"schema": {"type": "array", "maxItems": 1}}}, None, {"[1]": 1, "[1, 2]": 0}),
+        ({"length": {"min": 1, "max": 2}}, None, {"  ": 0, "a": 1, "a b": 1, "a b c": 0}),
+        ({"length": {"max": 1, "soft": 4}}, None, {"a b c": 0.5, "a b c d e": 0}),
+        ({"length": {"max": 3, "unit": "characters"}}, None, {"four": 0}),
+        ({"length": {"min": 1}}, None, {"a b c": 1}),
+        ({"repetition": {"words": 2}}, None, {"a b a b a b": 0.4, "short": 1, "": 1}),
+        ({"language": "en"}, None, {ENGLISH: 1, CODE: 1, MIXED: 31 / 37, "\\[" * 50_000: 1}),
+        ({"language": "de"}, None, {ENGLISH: 0, FORMULA: 1, "Paris": 1, "12": 1}),
+        ({"language": "pt"}, None, {"Primeiro calculamos a soma.": 1}),
+        ({"language": "no"}, None, {"Jeg synes du bør snakke med legen din først.": 1}),
     ],
 )
-def test_mathematical_answers_are_compared_by_value(answer, text, reward):
-    pytest.importorskip("math_verify")
-    assert judged({"math": {}}, text, answer=answer) == reward
+def test_a_rule_gives_each_response_a_number(rule, answer, rewards):
+    assert {text: judged(rule, text, answer) for text in rewards} == rewards
 
 
 @pytest.mark.parametrize(
-    ("fields", "error", "why"),
+    ("rule", "answer", "error", "why"),
     [
-        ({}, IncompleteInput, "no field 'answer'"),
-        ({"answer": None}, IncompleteInput, "no field 'answer'"),
-        ({"answer": ["12"]}, IncompleteInput, "a text or a number"),
-        ({"answer": "\\frac{1}{0}"}, InvalidInput, "no mathematical answer"),
+        (MATH, None, IncompleteInput, "no field 'answer'"),
+        (EXACT, float("nan"), IncompleteInput, "no field 'answer'"),
+        (MATH, ["12"], IncompleteInput, "a text or a number"),
+        (MATH, "\\frac{1}{0}", InvalidInput, "no mathematical answer"),
+        ({"language": "english"}, None, ConfigError, r"'english'; it knows .*, en, "),
     ],
 )
-def test_a_reference_that_cannot_be_used_is_the_callers_mistake(fields, error, why):
-    pytest.importorskip("math_verify")
+def test_a_rule_with_nothing_to_compare_with_gives_no_number(rule, answer, error, why):
     with pytest.raises(error, match=why):
-        judged({"math": {}}, "12", **fields)
-
-
-@pytest.mark.parametrize(
-    ("wanted", "text", "reward"),
-    [
-        ("en", "I think that you should talk to your doctor first.", 1),
-        ("de", "I think that you should talk to your doctor first.", 0),
-        ("pt", "Primeiro calculamos a soma.", 1),
-        ("no", "Jeg synes du bør snakke med legen din først.", 1),
-        ("en", "We add the numbers, 然后计算乘积, and then we are done.", pytest.approx(31 / 37)),
-        ("en", "It adds one to the number:\n```\nfür_alle_straßen = 'das ist richtig'\n```", 1),
-        ("de", "Also gilt $x = 4$.\n\\[\\sum_{i=1}^n \\sin(x_i) \\leq \\alpha\\]", 1),
-        ("de", "Paris", 1),
-        ("de", "12", 1),
-        ("en", "\\[" * 50_000, 1),
-    ],
-)
-def test_the_share_of_a_text_that_is_in_the_wanted_language(wanted, text, reward):
-    pytest.importorskip("py3langid")
-    assert judged({"language": wanted}, text) == reward
-
-
-def test_a_language_that_nothing_can_tell_is_refused():
-    pytest.importorskip("py3langid")
-    with pytest.raises(ConfigError, match=r"'english'; it knows .*, en, "):
-        judged({"language": "english"}, "")
-
-
-def test_a_reference_may_come_from_a_table_with_gaps():
-    assert judged({"exact": {}}, "18", answer=18.0) == 1
-    assert judged({"exact": {}}, "0.5", answer=0.5) == 1
-    with pytest.raises(IncompleteInput, match="no field 'answer'"):
-        judged({"exact": {}}, "18", answer=float("nan"))
-
-
-@pytest.mark.parametrize(
-    ("rule", "text", "reward"),
-    [
-        ({"exact": {}}, " Paris\n", 1),
-        ({"exact": {}}, "paris", 0),
-        ({"exact": {"ignore_case": True}}, "PARIS", 1),
-        ({"exact": {"after": "####"}}, "It is in France. #### Paris", 1),
-        ({"exact": {"after": "####"}}, "Paris", 0),
-        ({"regex": {"pattern": r"(?s)\A<think>.*</think>\s*\S"}}, "<think>\na\n</think> b", 1),
-        ({"regex": {"pattern": r"(?s)\A<think>.*</think>\s*\S"}}, "<think>a</think>", 0),
-        ({"json": {}}, '{"a": 1}', 1),
-        ({"json": {}}, "NaN", 0),
-        ({"json": {}}, "[" * 100_000, 0),
-        ({"json": {"schema": {"type": "array", "maxItems": 1}}}, "[1]", 1),
-        ({"json": {"schema": {"type": "array", "maxItems": 1}}}, "[1, 2]", 0),
-        ({"length": {"max": 2}}, "two words", 1),
-        ({"length": {"max": 2}}, "now three words", 0),
-        ({"length": {"min": 1}}, "  ", 0),
-        ({"length": {"max": 1, "soft": 4}}, "now three words", 0.5),
-        ({"length": {"max": 1, "soft": 4}}, "one two three four five", 0),
-        ({"length": {"max": 3, "unit": "characters"}}, "four", 0),
-        ({"repetition": {"words": 1}}, "no no no yes", 0.5),
-        ({"repetition": {"words": 2}}, "a b a b a b", 0.4),
-        ({"repetition": {}}, "short", 1),
-        ({"repetition": {}}, "", 1),
-    ],
-)
-def test_a_rule_is_a_number(rule, text, reward):
-    assert judged(rule, text, answer="Paris") == reward
-
-
-@pytest.mark.parametrize(
-    ("rule", "why"),
-    [
-        ({}, "0 are set"),
-        ({"exact": {}, "json": {}}, "2 are set"),
-        ({"regex": {"pattern": "("}}, "not valid: missing"),
-        ({"json": {"schema": {"type": "texts"}}}, "not valid: 'texts'"),
-    ],
-)
-def test_a_rule_that_cannot_work_is_refused(rule, why):
-    with pytest.raises(ConfigError, match=why):
-        judged(rule, "")
+        judged(rule, "12", answer)

@@ -1,191 +1,185 @@
-"""A deployed service with several rewards: of two models, a rule, a function and a judge."""
+"""A service with several rewards, and rewards with parts: what reaches clients, files and runs."""
 
+import math
+import pickle
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from unittest.mock import Mock
 
 import httpx
 import pytest
 import ray
+from ray import serve
 from support.groups import read_lines, write_lines
-from support.judge_server import judge_server, said
-from support.serving import PATIENCE_S, client_of, deploy, deployed, until
+from support.http import made_score
+from support.http_server import listening
+from support.judge_server import judge_server
+from support.serving import PATIENCE_S, client_of, deploy, until
 
-from cluster.config import ClusterConfig
-from cluster.errors import ConfigError, RevisionChanged
-from cluster.rewards.components import Question
-from cluster.rewards.plan import RewardPlan
-from cluster.rlhf.annotate import annotate_file
+from cluster import HttpClient, annotate_file, train_raft
+from cluster.config import HttpConfig
+from cluster.data.jsonl import Row
+from cluster.errors import ConfigError, NotFinite, RevisionChanged
 from cluster.rlhf.config import RaftConfig, RaftRun, Sampling
-from cluster.rlhf.raft import train_raft
-from cluster.serving.client.http_client import HttpClient
-from cluster.serving.protocol import from_bytes, to_bytes
+from cluster.rlhf.score_file import score_rows
+from cluster.serving.http.app import build_http_app
+from cluster.serving.protocol import BatchResult, to_bytes
 from cluster.serving.rewards import Rewards
-from cluster.settings import parse_config
+from cluster.types import Component, Encoding, Step
 
-CHATS = [("What is 2 + 2?", "4"), ("What is 2 + 2?", "It is five.")]
-FIELDS = [{"answer": "4"}, {"answer": "4", "do": "die"}]
+APP, EXACT = "several", {"rule": {"exact": {}}}
+CHATS = [("What is 2 + 2?", "4"), ("What is 2 + 2?", "Five, surely.")]
 
 
-async def test_rewards_are_computed_by_the_plan_that_is_asked_for():
-    """While a deploy changes a rule, processes of both plans run."""
-    old, new = (
-        parse_config(ClusterConfig, {"rewards": {"brief": {"rule": {"length": {"max": most}}}}})
-        for most in (1, 2)
-    )
-    replica = Rewards(old)
-    questions = [Question(("Hi", "two words"), {}, {"brief"})]
-    (found,) = from_bytes(await replica.answer(to_bytes((RewardPlan.of(old).id, questions, None))))
-    assert found["brief"].value == 0
+@pytest.fixture
+def deploy_with(ray_cluster, configure):
+    """Deploys APP with these rewards beside the model's, or deploys it anew."""
+
+    def deploy_with(**rewards):
+        rewards = rewards and {"quality": {"model": True, "weight": 0}, **rewards}
+        config = configure(rewards=rewards, engine={"adapters": {"kind": "k1"}})
+        deploy(config, APP, {}, route_prefix=f"/{APP}")
+
+    yield deploy_with
+    serve.delete(APP)
+
+
+def brief(most, weight):
+    return {"rule": {"length": {"max": most, "soft": 8}}, "weight": weight}
+
+
+def scored(actor, **options):
+    return ray.get(actor.score.remote(CHATS, **options), timeout=PATIENCE_S)
+
+
+@pytest.mark.ray
+def test_every_client_gets_each_reward_or_its_error(deploy_with, plain_app, client, http_port):
+    fields, url = [{"answer": "4"}, {"answer": "4", "do": "die"}], f"http://127.0.0.1:{http_port}"
+    with judge_server() as judge:
+        deploy_with(
+            other={"app": plain_app, "weight": 0},
+            kind={"adapter": "kind", "weight": 0},
+            correct={**EXACT, "weight": 10},
+            own={"call": "support.reward_functions:as_asked"},
+            style={"judge": {"url": judge.url}},
+        )
+        with client_of(APP) as actor, HttpClient(f"{url}/{APP}") as http:
+            (good, bad), over_http = scored(actor, fields=fields), http.score(CHATS, fields=fields)
+            chosen, _ = http.score(CHATS, fields=fields, rewards={"correct": 2})
+    assert (good.reward, bad.code, bad.item) == (10 + 1 + 7, "scoring_failed", 1)
+    assert bad.message == over_http[1].message == "reward 'own': its process died with status 3"
+    assert [item.components for item in over_http] == [good.components, bad.components]
+    assert (chosen.reward, list(chosen.components)) == (2, ["correct"])
+    assert good.components["kind"].source.endswith(":kind@k1+r1")
+    computed = [{"correct": 1, "own": 1, "style": 7}, {"correct": 0, "own": None, "style": 7}]
+    for item, alone, wanted in zip((good, bad), scored(client), computed, strict=True):
+        values = {name: one.value for name, one in item.components.items()}
+        assert values.pop("kind") not in (None, alone.reward)
+        assert values == {"quality": alone.reward, "other": alone.reward, **wanted}
+    group = {"prompt": "2 + 2?", "responses": ["4", "5"], "fields": {"answer": "4"}}
+    body = {"conversations": [group], "rewards": ["correct"]}
+    right, wrong = httpx.post(f"{url}/{APP}/v1/score", json=body).json()["results"]
+    assert (right["reward"], wrong["reward"]) == (10, 0)
+    assert right["components"] == {"correct": {"value": 1.0, "source": "rule exact"}}
+
+
+async def test_a_process_that_is_left_from_another_plan_computes_nothing(configure):
     with pytest.raises(RevisionChanged):
-        await replica.answer(to_bytes((RewardPlan.of(new).id, questions, None)))
+        await Rewards(configure(rewards={"a": EXACT})).answer(to_bytes(("another", [], None)))
 
 
 @pytest.mark.ray
-def test_each_total_is_of_one_plan_while_another_is_deployed(ray_cluster, configure):
-    def several(weight, most):
-        brief = {"rule": {"length": {"max": most, "soft": 2}}, "weight": weight}
-        return configure(rewards={"quality": {"model": True, "weight": 0}, "brief": brief})
-
-    with deployed(several(10, 1), "changing", {}), client_of("changing") as client:
-
-        def scored():
-            (score,) = ray.get(client.score.remote([("Hi", "two words")]), timeout=PATIENCE_S)
-            return score
-
-        totals = [scored().reward]
-        with ThreadPoolExecutor(1) as other:
-            deploying = other.submit(deploy, several(1, 2), "changing", {})
-            while not (deploying.done() and totals[-1] == 1):
-                totals.append(scored().reward)
-        assert set(totals) == {10 * 0.5, 1 * 1}
-        deploy(configure(), "changing", {})
-        until(lambda: not scored().components)
+def test_each_total_is_of_one_plan_while_another_is_deployed(deploy_with):
+    deploy_with(brief=brief(most=1, weight=8))
+    with client_of(APP) as actor, ThreadPoolExecutor(1) as other:
+        totals = [scored(actor)[1].reward]
+        deploying = other.submit(deploy_with, brief=brief(most=2, weight=1))
+        while not (deploying.done() and totals[-1] == 1):
+            totals.append(scored(actor)[1].reward)
+        assert set(totals) == {8 * 7 / 8, 1 * 1}
+        deploy_with()
+        until(lambda: not scored(actor)[1].components)
 
 
 @pytest.mark.ray
-def test_a_file_never_holds_totals_of_two_plans(ray_cluster, configure, tmp_path):
-    def several(**correct):
-        correct = {"rule": {"exact": {}}, **correct}
-        return configure(rewards={"quality": {"model": True, "weight": 0}, "correct": correct})
-
-    source, out = tmp_path / "in.jsonl", tmp_path / "out.jsonl"
+def test_a_file_never_holds_totals_of_two_plans(deploy_with, tmp_path):
     rows = [{"prompt": "2 + 2?", "response": str(i), "answer": "4"} for i in range(200)]
-    write_lines(source, rows)
-
-    def annotated(on_row=lambda row: None):
-        options = {"app": "annotated", "fields": ["answer"], "part_rows": 10, "on_row": on_row}
-        annotate_file(str(source), out, patience_s=PATIENCE_S, **options)
-
-    def killed(row, seen=[]):  # noqa: B006
-        seen.append(row)
-        if len(seen) == 100:
-            raise KeyboardInterrupt
-
-    with deployed(several(), "annotated", {}):
-        with pytest.raises(KeyboardInterrupt):
-            annotated(killed)
-        deploy(several(weight=2), "annotated", {})
-        with pytest.raises(ConfigError, match=r"another rewards.correct.weight \(1.0, now 2.0\)"):
-            annotated()
-        deploy(several(processes=2), "annotated", {})
-        annotated()
+    source, out = write_lines(tmp_path / "in.jsonl", rows), tmp_path / "out.jsonl"
+    options = {"app": APP, "fields": ["answer"], "part_rows": 10, "patience_s": PATIENCE_S}
+    annotate = partial(annotate_file, str(source), out, **options)
+    deploy_with(correct=EXACT)
+    with pytest.raises(KeyboardInterrupt):
+        annotate(on_row=Mock(side_effect=[None] * 99 + [KeyboardInterrupt]))
+    deploy_with(correct={**EXACT, "weight": 2})
+    with pytest.raises(ConfigError, match=r"another rewards.correct.weight \(1.0, now 2.0\)"):
+        annotate()
+    deploy_with(correct={**EXACT, "processes": 2})
+    annotate()
     assert [row["reward"] for row in read_lines(out)] == [float(i == 4) for i in range(200)]
 
 
 @pytest.mark.ray
-def test_a_policy_is_never_trained_on_totals_of_two_plans(
-    ray_cluster, configure, tmp_path, small_policy
-):
-    def weighted(weight):
-        brief = {"rule": {"length": {"max": 3, "soft": 9}}, "weight": weight}
-        return configure(rewards={"quality": {"model": True, "weight": 0}, "brief": brief})
-
+def test_a_policy_is_never_trained_on_totals_of_two_plans(deploy_with, tmp_path, small_policy):
     source = write_lines(tmp_path / "prompts.jsonl", [{"prompt": f"Say {i}."} for i in range(9)])
-    sampling = Sampling(n=4, max_new_tokens=60)
+    paths = {"out": str(tmp_path / "out"), "policy": str(small_policy), "prompts": str(source)}
 
-    def trained(stages, on_stage=lambda loop, stage: None):
-        run = RaftRun(
-            out=str(tmp_path / "out"),
-            policy=str(small_policy),
-            prompts=str(source),
-            evaluation_prompts=2,
-            control=False,
-            device="cpu",
-            raft=RaftConfig(stages=stages, prompts=4, sampling=sampling),
-        )
-        return train_raft(run, app="trained", on_stage=on_stage)
+    def train(stages, **options):
+        raft = RaftConfig(stages=stages, prompts=4, sampling=Sampling(n=4, max_new_tokens=60))
+        run = RaftRun(**paths, evaluation_prompts=2, control=False, device="cpu", raft=raft)
+        train_raft(run, app=APP, **options)
 
-    with deployed(weighted(1), "trained", {}):
-        trained(1)
-        deploy(weighted(2), "trained", {})
-        with pytest.raises(ConfigError, match=r"another rewards.brief.weight \(1.0, now 2.0\)"):
-            trained(2)
-        deploy(weighted(1), "trained", {})
-        with pytest.raises(ConfigError, match="other rewards than when this run began"):
-            trained(2, lambda loop, stage: deploy(weighted(3), "trained", {}))
-        deploy(configure(), "trained", {})
-        with pytest.raises(ConfigError, match="another reward_names"):
-            trained(2)
+    deploy_with(brief=brief(4, weight=1))
+    train(1)
+    with pytest.raises(ConfigError, match="other rewards than when this run began"):
+        train(2, on_stage=lambda *_: deploy_with(brief=brief(4, weight=2)))
+    with pytest.raises(ConfigError, match=r"another rewards.brief.weight \(1.0, now 2.0\)"):
+        train(2)
+    deploy_with()
+    with pytest.raises(ConfigError, match="another reward_names"):
+        train(2)
 
 
-def values(item):
-    return {name: one.value for name, one in item.components.items()}
+STEPS = replace(made_score(0.25), steps=(Step(0.75, 12, "A dozen."), Step(0.25, 20, "So 35.")))
+OBJECTIVES, PLAIN = replace(made_score(1.5), objectives={"tone": 1, "truth": 2}), made_score(-1)
+SCORES = [STEPS, OBJECTIVES, PLAIN]
+TOTALS = [replace(score, components={"a": Component(1.0, "rule length")}) for score in SCORES]
+LOW, HIGH = pytest.approx(1 / (1 + math.e)), pytest.approx(math.e / (1 + math.e))
 
 
-@pytest.mark.ray
-def test_every_client_gets_all_rewards_by_name_and_an_error_for_what_failed(
-    configure, plain_app, http_port
-):
-    with judge_server() as judge:
-        judge.replies = [said("Score: 7")]
-        rewards = {
-            "quality": {"model": True, "weight": 0},
-            "other": {"app": plain_app, "weight": 0},
-            "kind": {"adapter": "kind", "weight": 0},
-            "correct": {"rule": {"exact": {}}, "weight": 10},
-            "own": {"call": "support.reward_functions:as_asked"},
-            "style": {"judge": {"url": judge.url}},
-        }
-        config = configure(rewards=rewards, engine={"adapters": {"kind": "k1"}})
-        with (
-            deployed(config, "several", {}, route_prefix="/several"),
-            client_of("several") as actor,
-            client_of(plain_app) as plain,
-        ):
-            asked = actor.score.remote(CHATS, fields=FIELDS)
-            good, bad = ray.get(asked, timeout=PATIENCE_S)
-            alone = ray.get(plain.score.remote(CHATS[:1]), timeout=PATIENCE_S)[0]
-            assert good.reward == 10 + 1 + 7
-            assert values(good) == {
-                "quality": alone.reward,  # the same fake model
-                "other": alone.reward,
-                "kind": good.components["kind"].value,
-                "correct": 1,
-                "own": 1,
-                "style": 7,
-            }
-            assert good.components["kind"].source.endswith(":kind@k1+r1")
-            assert good.components["kind"].value not in (None, alone.reward)
-            assert (bad.code, bad.item) == ("scoring_failed", 1)
-            assert "reward 'own': its process died with status 3" in bad.message
-            models = {"quality": 0, "other": 0, "kind": 0}
-            assert values(bad) | models == {
-                **models,
-                "correct": 0,
-                "own": None,
-                "style": 7,
-            }
-            url = f"http://127.0.0.1:{http_port}/several"
-            with HttpClient(url) as client:
-                over_http = client.score(CHATS, fields=FIELDS)
-                assert over_http[0].components == good.components
-                assert (over_http[1].message, over_http[1].components) == (
-                    bad.message,
-                    bad.components,
-                )
-                (chosen,) = client.score(CHATS[:1], fields=FIELDS[:1], rewards={"correct": 2})
-                assert (chosen.reward, list(chosen.components)) == (2, ["correct"])
-            item = {"prompt": "2 + 2?", "responses": ["4", "5"], "fields": {"answer": "4"}}
-            body = {"conversations": [item], "rewards": ["correct"]}
-            found = httpx.post(f"{url}/v1/score", json=body).json()["results"]
-            assert [one["reward"] for one in found] == [10, 0]
-            assert found[0]["components"]["correct"] == {"value": 1.0, "source": "rule exact"}
+@pytest.fixture
+def url(scorer):
+    with listening(build_http_app(scorer, HttpConfig())) as (host, port):
+        yield f"http://{host}:{port}"
+
+
+def test_steps_and_objectives_travel_from_a_replica_over_http_into_a_file(scorer, url):
+    sent = pickle.dumps(BatchResult.from_scores([STEPS, NotFinite("inf"), OBJECTIVES, PLAIN]))
+    scorer.instead = pickle.loads(sent).scores([Encoding([1, 2, 3], n_bos=1)] * 4)
+    assert isinstance(scorer.instead.pop(1), NotFinite)
+    assert HttpClient(url).score(CHATS[:1] * 3) == SCORES
+    rows = [Row(i, {"prompt": "Hi", "response": "Hello!"}) for i in range(3)]
+    first, second, third = (row.value for row in score_rows(rows, HttpClient(url).score))
+    assert first["reward_steps"][1] == {"reward": 0.25, "position": 20, "text": "So 35."}
+    assert second["reward_objectives"] == {"tone": 1.0, "truth": 2.0}
+    assert third.keys() == {"prompt", "response", "reward"}
+
+
+@pytest.mark.parametrize(
+    ("scores", "path", "options", "key", "values"),
+    [
+        ([STEPS], "pooling", {}, "data", [[[0.25, 0.75], [0.75, 0.25]]]),
+        ([STEPS], "pooling", {"encoding_format": "base64"}, "data", ["AACAPgAAQD8AAEA/AACAPg=="]),
+        ([OBJECTIVES, PLAIN], "classify", {}, "probs", [[LOW, HIGH], [-1]]),
+        ([OBJECTIVES, PLAIN], "classify", {"use_activation": True}, "probs", [[LOW, HIGH], [LOW]]),
+        ([OBJECTIVES, PLAIN], "classify", {"use_activation": False}, "probs", [[1, 2], [-1]]),
+        ([OBJECTIVES, PLAIN], "classify", {}, "label", ["truth", "LABEL_0"]),
+        ([OBJECTIVES, PLAIN], "classify", {}, "num_classes", [2, 1]),
+        (TOTALS, "pooling", {}, "data", [[0.25], [1.5], [-1]]),
+        (TOTALS, "classify", {}, "probs", [[0.25], [1.5], [-1]]),
+    ],
+)
+def test_clients_of_vllm_get_parts_or_the_total(scorer, url, scores, path, options, key, values):
+    scorer.instead = scores
+    answer = httpx.post(f"{url}/{path}", json={"input": ["templated"] * len(scores), **options})
+    assert [entry[key] for entry in answer.json()["data"]] == values

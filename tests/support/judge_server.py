@@ -1,14 +1,9 @@
 """A small server that speaks OpenAI's protocol on loopback and does what a test scripts."""
 
-from __future__ import annotations
-
-import asyncio
+import json
 import threading
-from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
-
-from aiohttp import web
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 
 def said(text, **choice):
@@ -17,62 +12,34 @@ def said(text, **choice):
     return {"choices": choices, "usage": {"prompt_tokens": 7, "completion_tokens": 3}}
 
 
-class JudgeServer:
-    """replies: to the coming requests, the last one to all that follow: a body, (status, body,
-    headers), or an awaitable function of the request.  asked: the requests' bodies.  most: under
-    way at a time."""
-
-    def __init__(self):
-        self.replies: list[Any] = [said("Score: 7")]
-        self.asked: list[dict[str, Any]] = []
-        self.headers: list[Any] = []
-        self.now = self.most = 0
-        self.url = ""
-
-    async def answer(self, request):
-        self.asked.append(await request.json())
-        self.headers.append(request.headers)
-        reply = self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]
-        self.now += 1
-        self.most = max(self.most, self.now)
-        try:
-            if callable(reply):
-                reply = await reply(request)
-        finally:
-            self.now -= 1
+class Scripted(BaseHTTPRequestHandler):
+    def do_POST(self):
+        server = self.server
+        asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        with server.lock:
+            server.asked.append(asked)
+            server.headers.append(self.headers)
+            reply = server.replies.pop(0) if len(server.replies) > 1 else server.replies[0]
+        reply = reply(asked) if callable(reply) else reply
+        if reply is None:
+            return
         status, body, headers = reply if isinstance(reply, tuple) else (200, reply, {})
-        if isinstance(body, str):
-            return web.Response(text=body, status=status, headers=headers)
-        return web.json_response(body, status=status, headers=headers)
-
-
-async def hang_up(request):
-    """In place of an answer."""
-    request.transport.abort()
-    return {}
+        self.send_response_only(status if self.path == "/v1/chat/completions" else 404)
+        for header in {"Content-Type": "application/json", **headers}.items():
+            self.send_header(*header)
+        self.end_headers()
+        self.wfile.write((body if isinstance(body, str) else json.dumps(body)).encode())
 
 
 @contextmanager
-def judge_server() -> Iterator[JudgeServer]:
-    """Listens in a thread of its own."""
-    server, loop = JudgeServer(), asyncio.new_event_loop()
-    app = web.Application()
-    app.router.add_post("/v1/chat/completions", server.answer)
-    runner = web.AppRunner(app, shutdown_timeout=0.1)
-
-    async def listen():
-        await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
-        host, port = runner.addresses[0][:2]
-        server.url = f"http://{host}:{port}/v1"
-
-    loop.run_until_complete(listen())
-    thread = threading.Thread(target=loop.run_forever)
-    thread.start()
-    try:
-        yield server
-    finally:
-        asyncio.run_coroutine_threadsafe(runner.cleanup(), loop).result()
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join()
-        loop.close()
+def judge_server():
+    """Its `replies` go to the coming requests, the last one to all that follow: a body, (status,
+    body, headers), None to hang up, or a function of the request. `asked` has their bodies."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), Scripted) as server:
+        server.replies, server.asked, server.headers = [said("Score: 7")], [], []
+        server.url, server.lock = f"http://127.0.0.1:{server.server_port}/v1", threading.Lock()
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()

@@ -1,4 +1,4 @@
-"""Functions that a service may call for rewards, most of them broken."""
+"""Functions that a service may call for rewards. They do what the row's field `do` says."""
 
 import asyncio
 import os
@@ -6,50 +6,35 @@ import time
 
 from cluster.errors import ScoringFailed
 
+arrived = []
 
-class Refused(ScoringFailed):
-    """An error that cannot be unpickled."""
 
-    def __init__(self, why):
-        super().__init__(f"refused: {why}")
+class CannotBeUnpickled(ScoringFailed):
+    def __init__(self):
+        super().__init__("refused")
 
 
 def as_asked(response, messages, do="length", **_):
-    """What the row's field `do` says."""
-    if do == "length":
-        return len(response)
-    if do == "prompt":
-        return len(messages[-1]["content"])
-    if do == "hang":
-        time.sleep(600)
     if do == "hang up":
         os.closerange(3, 100)
+    if do in ("hang", "hang up"):
         time.sleep(600)
     if do == "die":
         os._exit(3)
     if do == "exit":
         raise SystemExit
     if do == "ask a server":
-        try:
-            raise ConnectionRefusedError("nobody listens")
-        except OSError as error:
-            raise RuntimeError("no verdict of the sandbox") from error
+        raise RuntimeError("no verdict") from ConnectionRefusedError()
     if do == "refuse":
-        raise Refused("no reason")
+        raise CannotBeUnpickled
     if do == "grow":
         return len(bytearray(2**33))
-    return {"text": "1", "none": None, "nan": float("nan"), "true": True}[do]
+    numbers = {"length": len(response), "prompt": len(messages[-1]["content"]), "true": True}
+    return (numbers | {"text": "1", "none": None, "nan": float("nan")})[do]
 
 
-async def awaited(response, do="length", meet=0, **_):
-    """meet: how many responses wait for each other."""
-    global arrived
-    arrived += 1
-    if do == "block":
-        time.sleep(600)
-    while do == "hang" or arrived < meet:
+async def awaited(response, do="length", **row):
+    arrived.append(response)
+    while do == "wait for 60" and len(arrived) < 60:
         await asyncio.sleep(0.01)
-    return len(response)
-
-
-arrived = 0
+    return as_asked(response, do="hang" if do == "hang" else "length", **row)
