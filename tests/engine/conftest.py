@@ -1,18 +1,19 @@
 """Engines, encoders and tokenizers that more than one file needs."""
 
 import os
-from functools import cache, partial
+from functools import cache, partial, wraps
 
 import pytest
 import torch
 from support.scoring import load_engine
+from support.varlen import emulated
 from transformers import AutoTokenizer
 
-from cluster.config import EngineConfig
+from cluster import EngineConfig
 from cluster.engine.checkpoint import locate
 from cluster.engine.encoder import ChatEncoder
 
-OF_KERNELS = ("attention", "fp8", "invariance", "llama_layers", "numerics", "prefix_cache")
+OF_KERNELS = ("attention", "fp8", "llama_layers", "numerics", "prefix_cache")
 
 
 @pytest.fixture(autouse=True)
@@ -40,3 +41,17 @@ def tiny():
 @pytest.fixture(scope="session")
 def tiny_tokenizer():
     return AutoTokenizer.from_pretrained(locate("tiny"))
+
+
+@pytest.fixture
+def varlen_calls(monkeypatch):
+    """Emulates the attention kernel of GPUs; the number of queries in each call of it."""
+    calls = []
+
+    @wraps(emulated)
+    def counted(query, *args, **kwargs):
+        calls.append(len(query))
+        return emulated(query, *args, **kwargs)
+
+    monkeypatch.setattr("torch.nn.attention.varlen.varlen_attn", counted)
+    return calls

@@ -1,21 +1,25 @@
 """Every chat is answered once, in order, and never with a number the model did not give."""
 
 import re
-import sys
-from pathlib import Path
+import shutil
+from dataclasses import replace
 from runpy import run_path
 
-import numpy as np
 import pytest
 import torch
-from support.scoring import alone, rewards
+from support.architectures import save_random
+from support.checkpoints import save_adapter
+from support.scoring import BF16_BOUND, alone, group, load_engine, rewards, unrelated
+from transformers import AutoModelForSequenceClassification
 
-from cluster.config import EngineConfig
-from cluster.engine.engine import FORWARDS_A_STEP, Engine, OfflineScorer
+from cluster import OfflineScorer, Score
+from cluster.engine.engine import FORWARDS_A_STEP
+from cluster.engine.loading import HostMemory, tensors_of
 from cluster.errors import ConfigError, InvalidInput, NotFinite, ScoringFailed
-from cluster.types import Encoding, Score
+from cluster.serving.weight_chunks import chunks_of
 
-EXAMPLE = Path(__file__).resolve().parents[2] / "ops" / "examples" / "offline_scoring.py"
+CHATS = group(3)
+HI = [{"role": "user", "content": "Hi"}]
 
 
 @pytest.fixture
@@ -23,14 +27,8 @@ def engine(load):
     return load(numerics="fast")
 
 
-def noise(*lengths):
-    """Sequences that share no prefix."""
-    ids = (np.random.default_rng(n).integers(0, 250, n, dtype=np.int32) for n in lengths)
-    return [Encoding(one) for one in ids]
-
-
 def test_a_score_says_what_was_scored_and_by_what(engine):
-    encoding = engine.encoder.encode([{"role": "user", "content": "Hi"}])
+    encoding = engine.encoder.encode(HI)
     (score,) = engine.score([encoding])
     assert (score.n_tokens, score.n_bos, score.truncated) == (encoding.n_tokens, 1, False)
     assert (score.numerics, score.queue_s) == ("fast", 0.0)
@@ -40,34 +38,32 @@ def test_a_score_says_what_was_scored_and_by_what(engine):
 
 
 @pytest.mark.parametrize(
-    "full", [torch.OutOfMemoryError(), RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED")]
+    "full", [torch.OutOfMemoryError, RuntimeError("CUBLAS_STATUS_ALLOC_FAILED")]
 )
-def test_out_of_memory_splits_the_batch_and_goes_on(engine, monkeypatch, full):
-    chats = noise(40, 5, 100, 30, 10)
+def test_out_of_memory_drops_kept_prompts_splits_the_batch_and_goes_on(engine, monkeypatch, full):
+    chats = unrelated(40, 5, 100, 30, 10)
     whole, original = rewards(engine, chats), engine.rewards
+    rewards(engine, CHATS)
 
     def small_memory(batch, *rest):
-        if batch.n_unique_tokens > 60:
+        if batch.n_unique_tokens > 60 or engine.prompt_stats.prompts:
             raise full
         return original(batch, *rest)
 
     monkeypatch.setattr(engine, "rewards", small_memory)
     results = engine.score(chats)
     error = results.pop(2)
-    assert isinstance(error, ScoringFailed)
-    assert (error.item, "out of memory on 100 tokens alone" in error.message) == (2, True)
-    found = [result.reward for result in results]
-    np.testing.assert_allclose(found, whole[:2] + whole[3:], rtol=0, atol=2**-4)
+    assert (type(error), error.item) == (ScoringFailed, 2)
+    assert "out of memory on 100 tokens alone" in error.message
+    assert [r.reward for r in results] == pytest.approx(whole[:2] + whole[3:], abs=BF16_BOUND)
 
 
-@pytest.mark.parametrize("bad", [float("nan"), float("inf"), float("-inf")])
-def test_a_number_that_is_none_is_an_error_of_its_item(engine, monkeypatch, bad):
-    original = engine.rewards
-    monkeypatch.setattr(engine, "rewards", lambda *args: [bad, *original(*args)[1:]])
-    results = engine.score(noise(10, 20, 30))
-    [error] = [result for result in results if isinstance(result, NotFinite)]
-    assert error.item == results.index(error)
-    assert sum(isinstance(result, Score) for result in results) == 2
+@pytest.mark.parametrize("bad", ["nan", "inf", "-inf"])
+def test_a_reward_that_is_not_finite_is_an_error_of_its_item(engine, monkeypatch, bad):
+    monkeypatch.setattr(engine, "rewards", lambda *_: [1.0, float(bad), 2.0])
+    results = engine.score(CHATS)
+    [error] = [result for result in results if not isinstance(result, Score)]
+    assert (type(error), error.item) == (NotFinite, results.index(error))
 
 
 @pytest.mark.parametrize(
@@ -78,43 +74,101 @@ def test_a_number_that_is_none_is_an_error_of_its_item(engine, monkeypatch, bad)
         ({"max_tokens": 0}, "max_tokens: .* greater than or equal to 1"),
         ({"attention": "magic"}, "use one of auto, cascade, eager"),
         ({"attention": "varlen", "dtype": "float32"}, "half precision"),
+        ({"quantization": "fp8", "numerics": "reference"}, "fp8, which does not go with numerics"),
+        ({"quantization": "fp8", "adapters": {"a": "b"}}, "fp8, which does not go with adapters"),
+        ({"tensor_parallel": 2, "numerics": "reference"}, "parallel is 2, .*use invariant or fast"),
+        ({"tensor_parallel": 2, "adapters": {"a": "b"}}, "parallel is 2, .*merge_and_unload"),
+        ({"tensor_parallel": 2, "cuda_graph_rows": 256}, "parallel is 2, .*set it to 0"),
+        ({"tensor_parallel": 2, "device": "cuda:1"}, "parallel is 2, .*use cuda"),
     ],
 )
 def test_a_setting_that_cannot_work_is_refused_at_load(random_checkpoint, settings, words):
     with pytest.raises(ConfigError, match=words):
-        Engine.load(EngineConfig(model=str(random_checkpoint), **settings))
+        load_engine(random_checkpoint, **settings)
 
 
-@pytest.fixture
-def scorer(load):
-    return OfflineScorer(load(device="cpu", token_budget=64))
-
-
-@pytest.mark.parametrize(
-    "one", ["a text", {"prompt": "a"}, ("Hi", "Ho"), ([{"role": "user", "content": "Hi"}], "Ho")]
-)
-def test_one_chat_in_the_place_of_several_is_refused(scorer, one):
+@pytest.mark.parametrize("one", ["a text", {"prompt": "a"}, ("Hi", "Ho"), (HI, "Ho")])
+def test_one_chat_in_the_place_of_several_is_refused(engine, one):
     """Its characters, keys or sides would be scored."""
     with pytest.raises(InvalidInput, match="conversations must be a list"):
-        scorer.score(one)
+        OfflineScorer(engine).score(one)
 
 
-def test_steps_change_no_reward_count_their_tokens_and_leave_an_error_in_its_place(load, scorer):
-    counted = []
+def test_steps_change_no_reward_count_their_tokens_and_leave_an_error_in_its_place(load):
+    engine, counted = load(device="cpu", token_budget=64), []
+    scorer = OfflineScorer(engine)
     scorer.on_tokens = counted.append
     chats = [("Say it.", f"number {n} " * (1 + n % 7)) for n in range(24)]
     *scores, bad = scorer.score([*chats, []])
-    expected = alone(load(device="cpu", token_budget=64), scorer.encode(chats))
-    assert [score.reward for score in scores] == expected
+    assert [score.reward for score in scores] == alone(engine, scorer.encode(chats))
     assert (type(bad), bad.item) == (InvalidInput, 24)
     assert sum(counted) == sum(score.n_tokens for score in scores)
-    assert len(counted) > 1
     assert min(counted[:-1]) >= FORWARDS_A_STEP * 64
 
 
-def test_the_example_of_offline_scoring_prints_a_reward_a_response(monkeypatch, capsys):
-    monkeypatch.setattr(sys, "argv", ["offline_scoring.py"])
-    run_path(str(EXAMPLE), run_name="__main__")
-    _, *lines = capsys.readouterr().out.splitlines()
-    assert len(lines) == 3
-    assert all(re.search(r": -?\d+\.\d+$", line) for line in lines)
+def test_the_example_of_offline_scoring_prints_three_rewards(pytestconfig, monkeypatch, capsys):
+    monkeypatch.setattr("sys.argv", ["offline_scoring.py"])
+    run_path(f"{pytestconfig.rootpath}/ops/examples/offline_scoring.py", run_name="__main__")
+    assert re.fullmatch(r".*\n(.*: -?\d+\.\d+\n){3}", capsys.readouterr().out)
+
+
+@pytest.mark.parametrize("quantization", [None, "fp8"])
+def test_a_sleeping_engine_holds_no_prompts_or_weights_and_wakes_with_its_bits(load, quantization):
+    """A CPU's weights would stay, so they are moved here as a GPU's are."""
+    engine = load(dtype="float32", layers="model", device="cpu", quantization=quantization)
+    before, memory = rewards(engine, CHATS), HostMemory(tensors_of(engine.model.module))
+    for _ in range(2):
+        engine.sleep()
+        memory.move_there()
+        held = sum(each.untyped_storage().nbytes() for each in engine.model.parameters())
+        assert (held, engine.prompt_stats.prompts) == (0, 0)
+        memory.move_back()
+        engine.wake()
+        assert rewards(engine, CHATS) == before
+
+
+def train_and_give(engine):
+    """The engine's model after a step, in float32 as an optimizer has it."""
+    module = AutoModelForSequenceClassification.from_pretrained(engine.info.model, dtype="float32")
+    torch.manual_seed(1)
+    for parameter in module.parameters():
+        parameter.data += 0.02 * torch.randn_like(parameter)
+    for chunk in chunks_of(module.state_dict()):
+        engine.load_weights(chunk, "v2")
+    assert not engine.changed()
+    return module
+
+
+@pytest.mark.parametrize(
+    ("options", "revision"),
+    [
+        ({"numerics": "invariant"}, "v2"),
+        ({"numerics": "invariant", "dtype": "float32"}, "v2"),
+        ({"numerics": "reference"}, "v2"),
+        ({"numerics": "fast", "compute": "float32"}, "v2"),
+        ({"numerics": "fast", "quantization": "fp8"}, "v2+fp8"),
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("kind", ["LlamaConfig", "Qwen2Config"])
+def test_new_weights_score_as_a_checkpoint_that_has_them(tmp_path, kind, options, revision):
+    """Qwen2 has biases, of which the native layers keep a copy."""
+    engine = load_engine(save_random(tmp_path, kind, {}), **options)
+    first, saved = rewards(engine, CHATS), (tmp_path / "model.safetensors").read_bytes()
+    module = train_and_give(engine)
+    assert engine.shapes == {name: tensor.shape for name, tensor in module.state_dict().items()}
+    assert (tmp_path / "model.safetensors").read_bytes() == saved
+    module.save_pretrained(tmp_path)
+    assert rewards(engine, CHATS) == rewards(load_engine(tmp_path, **options), CHATS) != first
+    assert {score.revision for score in engine.score(CHATS)} == {revision}
+
+
+def test_adapters_go_on_over_new_weights(tmp_path, random_checkpoint):
+    pytest.importorskip("peft")
+    base = shutil.copytree(random_checkpoint, tmp_path / "base")
+    adapters = {"kind": str(save_adapter(tmp_path / "adapter", base, task_type="SEQ_CLS"))}
+    engine = load_engine(base, adapters=adapters)
+    train_and_give(engine).bfloat16().save_pretrained(base)
+    assert engine.info.adapters["kind"].endswith("+v2")
+    chats = [*CHATS, *(replace(chat, adapter="kind") for chat in CHATS)]
+    assert rewards(engine, chats) == rewards(load_engine(base, adapters=adapters), chats)

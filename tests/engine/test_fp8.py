@@ -1,6 +1,7 @@
 """`quantization: fp8`, by torch's own FP8 matmul: on the CPU, and on a GPU in test_gpu."""
 
 import math
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -11,13 +12,11 @@ from support.checkpoints import changed, save_adapter
 from support.scoring import alone, load_engine, rewards
 from transformers import AutoModelForSequenceClassification
 
-from cluster import EngineConfig
+from cluster import Encoding, EngineConfig, verify
 from cluster.cli import main
 from cluster.engine.loading import weight_bytes
-from cluster.engine.parity import verify
-from cluster.errors import ConfigError, ModelRefused
+from cluster.errors import ModelRefused
 from cluster.serving.published_weights import Published
-from cluster.types import Encoding
 
 CHATS = [Encoding(np.arange(7, 7 + n, dtype=np.int32), 20) for n in (25, 30, 31, 90, 200)]
 FP8 = {"quantization": "fp8", "device": "cpu"}
@@ -58,6 +57,12 @@ def test_scores_name_weights_of_their_own_which_take_the_memory_foretold(load):
     assert held == weight_bytes(engine.config) < weight_bytes(plain.config)
 
 
+def test_weights_of_a_training_job_outlast_a_change_of_quantization(load):
+    plain, rounded = load().info, load(compute="model", head_dtype="float32", **FP8).info
+    for before, now in ((plain, rounded), (rounded, plain)):
+        assert Published("v2", *before.source(), "owner", ()).is_over(*now.source())
+
+
 def test_an_adapter_as_the_model_stays_beside_its_quantized_base(tmp_path, random_checkpoint, load):
     pytest.importorskip("peft")
     adapter = save_adapter(tmp_path, random_checkpoint, task_type="SEQ_CLS")
@@ -74,12 +79,6 @@ def test_an_infinite_weight_is_not_rounded_to_a_number(tmp_path, random_checkpoi
         load_engine(changed(tmp_path / "model", random_checkpoint, spoil), **FP8)
 
 
-@pytest.mark.parametrize("given", [{"numerics": "reference"}, {"adapters": {"a": "folder"}}])
-def test_settings_that_need_the_checkpoints_weights_are_refused(given):
-    with pytest.raises(ConfigError, match=f"fp8, which does not go with {next(iter(given))}"):
-        load_engine("tiny", **given, **FP8)
-
-
 @pytest.mark.parametrize(
     ("kind", "fields"), [("MixtralConfig", {}), ("LlamaConfig", {"intermediate_size": 72})]
 )
@@ -88,26 +87,13 @@ def test_a_model_whose_weights_would_mostly_stay_is_refused(tmp_path, kind, fiel
         load_engine(save_random(tmp_path, kind, fields), **FP8)
 
 
-def test_a_device_without_the_kernel_is_refused(monkeypatch):
-    def ampere(*_, **__):
-        raise RuntimeError("needs compute capability 8.9")
-
-    monkeypatch.setattr(torch, "_scaled_mm", ampere)
-    with pytest.raises(ModelRefused, match=r"no FP8 matmul .*capability 8.9.*leave out quant"):
+@pytest.mark.parametrize("said", ["no FP8 matmul .*capability 8.9.*leave out quant", "off by 2%"])
+def test_a_device_whose_kernel_is_missing_or_a_little_wrong_is_refused(monkeypatch, said):
+    right, missing = torch._scaled_mm, Mock(side_effect=RuntimeError("needs capability 8.9"))
+    kernel = missing if "no FP8" in said else lambda *args, **named: 1.02 * right(*args, **named)
+    monkeypatch.setattr(torch, "_scaled_mm", kernel)
+    with pytest.raises(ModelRefused, match=said):
         load_engine("tiny", **FP8)
-
-
-def test_so_is_one_whose_kernel_is_a_little_wrong(monkeypatch):
-    right = torch._scaled_mm
-    monkeypatch.setattr(torch, "_scaled_mm", lambda *a, **named: 1.02 * right(*a, **named))
-    with pytest.raises(ModelRefused, match="off by 2%"):
-        load_engine("tiny", **FP8)
-
-
-def test_weights_of_a_training_job_outlast_a_change_of_quantization(load):
-    plain, rounded = load().info, load(compute="model", head_dtype="float32", **FP8).info
-    for before, now in ((plain, rounded), (rounded, plain)):
-        assert Published("v2", *before.source(), "owner", ()).is_over(*now.source())
 
 
 @pytest.mark.parametrize(("allowed", "status"), [(0.1, 0), (0.01, 1)])

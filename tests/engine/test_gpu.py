@@ -1,59 +1,44 @@
-"""What a GPU runs: on one where there is one, and anywhere on an emulator of its attention kernel.
+"""What a GPU runs: on one if there is one, and anywhere on an emulator of its attention kernel."""
 
-Shapes, dtypes and devices of an 8B forward are checked on tensors without values.
-"""
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 import torch
-from hypothesis import HealthCheck, given, settings
 from support.architectures import save_random
-from support.mixes import encoding_mixes
-from support.scoring import alone, load_engine, rewards
-from support.varlen import engine_as_on_gpu, install
-from torch.nn.attention.varlen import varlen_attn
+from support.scoring import BF16_BOUND, alone, for_mixes, group, load_engine, rewards, unrelated
+from support.varlen import engine_as_on_gpu
 
-from cluster.engine.attention import load_backend, training_backend, varlen
+from cluster import Encoding
+from cluster.engine.attention import load_backend, training_backend
 from cluster.engine.fp8 import quantize
-from cluster.engine.invariance import candidate_sizes, pad_rows
+from cluster.engine.invariance import pad_rows
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.packing import pack
 from cluster.engine.proofs import use_graphs
 from cluster.lab.bench import models
-from cluster.types import Encoding
 
-BF16_BOUND = 2.0**-4
-"""As on the CPU, see test_numerics."""
-few = settings(max_examples=10, suppress_health_check=[HealthCheck.function_scoped_fixture])
 needs_cuda = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")
 
 
-@pytest.fixture(scope="module", params=["emulated", pytest.param("cuda", marks=needs_cuda)])
-def on_gpu(request, random_checkpoint):
-    """Engines that share every prefix, by their numerics."""
-    both = ("invariant", "fast")
+@pytest.fixture(params=["emulated", pytest.param("cuda", marks=needs_cuda)])
+def engine(request, load, random_checkpoint, numerics):
     if request.param == "cuda":
-        options = {"device": "cuda", "head_dtype": "float32", "min_shared_tokens": 1}
-        yield {n: load_engine(random_checkpoint, numerics=n, **options) for n in both}
-        return
-    with pytest.MonkeyPatch.context() as patch:
-        calls = install(patch)
-        yield {n: engine_as_on_gpu(random_checkpoint, n, min_shared_tokens=1) for n in both}
-        assert calls
+        return load(numerics=numerics, device="cuda", head_dtype="float32", min_shared_tokens=1)
+    request.getfixturevalue("varlen_calls")
+    return engine_as_on_gpu(random_checkpoint, numerics, min_shared_tokens=1)
 
 
-@few
-@given(mix=encoding_mixes())
 @pytest.mark.parametrize("numerics", ["invariant", "fast"])
-def test_random_trees_are_scored_as_by_the_plain_model(on_gpu, load, numerics, mix):
-    assert on_gpu[numerics].info.forward == "packed"
+@for_mixes(10)
+def test_random_trees_are_scored_as_by_the_plain_model(engine, load, mix):
+    assert engine.info.forward == "packed"
     plain = rewards(load(numerics="reference", dtype="float32", device="cpu"), mix)
-    np.testing.assert_allclose(rewards(on_gpu[numerics], mix), plain, rtol=0, atol=BF16_BOUND)
+    assert rewards(engine, mix) == pytest.approx(plain, abs=BF16_BOUND)
 
 
 @needs_cuda
-@few
-@given(mix=encoding_mixes())
+@for_mixes(10)
 def test_cuda_gives_a_chat_the_same_bits_alone_in_any_batch_and_in_a_graph(load, mix):
     plain, graphed = (
         load(device="cuda", numerics="invariant", head_dtype="float32", cuda_graph_rows=rows)
@@ -99,50 +84,33 @@ def test_memory_runs_out_as_usual_after_a_recording_has_failed(random_checkpoint
         torch.empty(2**42, device="cuda")
 
 
-def test_a_chat_too_large_with_others_is_scored_by_itself_at_little_more_than_its_rows(
-    on_gpu, monkeypatch
-):
-    """A device that holds 1,280 rows: no chat of that many tokens is lost to padding."""
-    engine = on_gpu["invariant"]
-    original = engine.model.pooled
-
-    def small(batch, wrap=None):
+@pytest.mark.parametrize("numerics", ["invariant"])
+def test_no_chat_that_fits_the_device_is_lost_to_padding(engine, monkeypatch):
+    def small(batch, wrap=None, original=engine.model.pooled):
         if pad_rows(batch, engine.model.row_sizes).n_unique_tokens > 1280:
             raise torch.OutOfMemoryError("too much")
         return original(batch, wrap)
 
     monkeypatch.setattr(engine.model, "pooled", small)
-    rng = np.random.default_rng(0)
-    lengths = (300, 1270, 500, 400, 700)
-    assert len(rewards(engine, [Encoding(rng.integers(0, 250, n, np.int32)) for n in lengths])) == 5
+    assert len(rewards(engine, unrelated(300, 1270, 500, 400, 700))) == 5
 
 
 @pytest.mark.parametrize("fields", [{"head_dim": 12}, {"head_dim": 264}, {"sliding_window": 300}])
-def test_heads_and_windows_that_the_kernel_treats_otherwise_stay_packed(
-    tmp_path, monkeypatch, fields
-):
-    install(monkeypatch)
+def test_unusual_heads_and_windows_stay_packed(tmp_path, varlen_calls, fields):
     engine = engine_as_on_gpu(save_random(tmp_path, "MistralConfig", fields), "fast")
     assert engine.info.forward == "packed"
 
 
-def test_training_under_autocast_takes_a_step_through_varlen(load, monkeypatch):
+def test_training_under_autocast_takes_a_step_through_varlen(random_checkpoint, varlen_calls):
     """float32 weights, rotary embeddings in float32, values in bfloat16: what accelerate makes."""
-    calls = install(monkeypatch)
-    module = load(numerics="fast", dtype="float32").model.module
-    rng = np.random.default_rng(0)
-    batch = pack([Encoding(rng.integers(0, 250, n, dtype=np.int32)) for n in (30, 50)])
-    module.requires_grad_(True)
-    grads = []
+    model, grads = load_engine(random_checkpoint, numerics="fast", dtype="float32").model, []
     for attention in ("varlen", "padded"):
-        model = PackedRewardModel(module, "fast", attention=attention)
+        trained = PackedRewardModel(model.module.requires_grad_(), "fast", attention=attention)
         with torch.autocast("cpu", torch.bfloat16):
-            loss = model(batch).square().sum()
-        grads.append(torch.autograd.grad(loss, list(module.parameters())))
-    module.requires_grad_(False)
-    assert calls
+            loss = trained(pack(unrelated(30, 50))).square().sum()
+        grads.append(torch.autograd.grad(loss, list(model.parameters())))
+    assert varlen_calls
     for found, expected in zip(*grads, strict=True):
-        assert found.isfinite().all()
         torch.testing.assert_close(found, expected, rtol=0.2, atol=0.05 * expected.abs().max())
 
 
@@ -166,53 +134,18 @@ def test_the_attention_follows_the_device_and_the_arithmetic(
 
 def test_a_model_that_was_moved_does_not_keep_the_kernel_of_its_old_device(load, monkeypatch):
     """accelerate moves a model after it is made, and evaluates without gradients."""
-    model = PackedRewardModel(load(numerics="fast", dtype="float32").model.module, "fast")
-    asked = []
-
-    def chosen(name, device, dtype):
-        asked.append(device.type)
-        raise InterruptedError
-
-    monkeypatch.setattr("cluster.engine.model.load_backend", chosen)
+    engine = load(numerics="fast", device="cpu", compute="model")
     monkeypatch.setattr(PackedRewardModel, "device", torch.device("cuda"))
-    with torch.no_grad(), pytest.raises(InterruptedError):
-        model(pack([Encoding(np.arange(5, dtype=np.int32))]))
-    assert asked == ["cuda"]
+    monkeypatch.setattr(torch.cuda, "get_device_capability", Mock(side_effect=InterruptedError))
+    with pytest.raises(InterruptedError):
+        engine.score(unrelated(5))
 
 
-@pytest.mark.parametrize(
-    ("numerics", "fp8"), [("invariant", False), ("fast", False), ("fast", True)]
-)
-def test_an_8b_forward_has_the_shapes_and_dtypes_of_the_kernel_and_stays_on_its_device(
-    numerics, fp8, monkeypatch
-):
-    """On meta tensors, which refuse other devices beside them, and to be read by the host: torch
-    without CUDA cannot index tensors that a FakeTensorMode pretends to be on it."""
-    seen, original = [], varlen.prepare
-
-    def watched(*args):
-        attend = original(*args)
-
-        def run(*states):
-            out = attend(*states)
-            seen.append((out.device.type, out.dtype, tuple(out.shape)))
-            return out
-
-        return run
-
-    monkeypatch.setattr(varlen, "prepare", watched)
-    monkeypatch.setattr("torch.nn.attention.varlen.varlen_attn", varlen_attn)  # not the emulator
-    prompt = np.arange(5000, dtype=np.int32)
-    chats = [Encoding(np.append(prompt, [i, 7, 8]).astype(np.int32), 5000) for i in range(3)]
-    batch = pack([*chats, Encoding(prompt[:30])], numerics)
+def test_an_8b_forward_in_fp8_stays_on_its_device():
+    """Meta tensors refuse other devices beside them, and to be read. bfloat16: lab/test_bench."""
     module = models.build("8b", torch.device("meta"))
-    if fp8:
-        quantize(module, torch.device("meta"))
-    model = PackedRewardModel(module, numerics, attention="varlen")
-    model.row_sizes = candidate_sizes("cuda", 16_384) if numerics == "invariant" else ()
+    quantize(module, torch.device("meta"))
+    batch = pack([*group(3, prompt=5000), *unrelated(30)], "fast")
     with torch.no_grad():
-        found = model(batch)
-    assert (found.device.type, found.dtype, tuple(found.shape)) == ("meta", torch.float32, (4,))
-    rows, config = pad_rows(batch, model.row_sizes).n_unique_tokens, module.config
-    out = "meta", torch.bfloat16, (rows, config.num_attention_heads, config.head_dim)
-    assert seen == [out] * config.num_hidden_layers
+        found = PackedRewardModel(module, "fast", attention="varlen")(batch)
+    assert (found.device.type, found.dtype, found.shape) == ("meta", torch.float32, (4,))

@@ -7,13 +7,13 @@ import transformers
 from support.scoring import alone, load_engine, rewards
 from torch import nn
 
+from cluster import Encoding
 from cluster.engine import llama_layers, proofs
 from cluster.engine.llama_layers import LlamaLayers, is_taken
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.native import find_compiler
 from cluster.engine.packing import pack
 from cluster.engine.tuning import tune
-from cluster.types import Encoding
 
 pytestmark = pytest.mark.skipif(
     not torch.cpu._is_avx512_bf16_supported() or find_compiler() is None,

@@ -1,159 +1,224 @@
-"""What each of the three numerics promises, through the engine, held to the transformers model."""
+"""What each of the three numerics promises, and how `invariant` keeps its promise on any device."""
 
+import os
 import platform
-from dataclasses import replace
+from itertools import pairwise
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
 import torch
-from hypothesis import HealthCheck, given, settings
 from support.architectures import save_random
-from support.mixes import PAD_ID, encoding_mixes
-from support.scoring import alone, load_engine, rewards
+from support.scoring import (
+    BF16_BOUND,
+    PAD_ID,
+    alone,
+    for_mixes,
+    forwards,
+    group,
+    load_engine,
+    rewards,
+    unrelated,
+)
 
+from cluster import Encoding, EngineConfig
+from cluster.engine import invariance, proofs
 from cluster.engine.model import compute_dtype
-from cluster.types import Encoding
+from cluster.engine.packing import pack
 
-few = settings(max_examples=12, suppress_health_check=[HealthCheck.function_scoped_fixture])
-BF16_BOUND = 2.0**-4
-"""On the random checkpoint, whose rewards have a standard deviation of 0.7: over 250 random mixes
-(1,278 sequences) packing moved no reward by more than 0.033; twice that is the bound."""
 FLOAT32_BOUND = 1e-5
+ARITHMETICS = [{}, {"compute": "model"}, {"dtype": "float32"}]
 
 
-def plain_logits(engine, encodings):
-    """The transformers model's own forward, one sequence at a time."""
-    module = engine.model.module
-    with torch.inference_mode():
-        ids = (torch.from_numpy(e.input_ids)[None].long() for e in encodings)
-        return [module(input_ids=i, use_cache=False).logits.item() for i in ids]
-
-
-@few
-@given(mix=encoding_mixes())
+@for_mixes(12)
 def test_reference_has_the_bits_of_the_plain_model_in_any_batch(load, mix):
     engine = load(numerics="reference")
     assert engine.info.compute_dtype == "bfloat16"
-    assert rewards(engine, mix) == plain_logits(engine, mix)
+    plain = (engine.model.module(torch.tensor(e.input_ids)[None], use_cache=False) for e in mix)
+    assert rewards(engine, mix) == [output.logits.item() for output in plain]
 
 
-@pytest.mark.parametrize(
-    ("options", "bound"),
-    [
-        ({}, BF16_BOUND),
-        ({"compute": "model"}, BF16_BOUND),
-        ({"dtype": "float32"}, FLOAT32_BOUND),
-        ({"dtype": "float32", "attention": "eager"}, FLOAT32_BOUND),
-    ],
-    ids=["widened", "bfloat16", "float32", "eager"],
-)
+@pytest.mark.parametrize("how", [*ARITHMETICS, {"dtype": "float32", "attention": "eager"}], ids=str)
 @pytest.mark.parametrize("numerics", ["invariant", "fast"])
-@few
-@given(mix=encoding_mixes())
-def test_packed_rewards_are_the_plain_models_within_the_bound(load, numerics, options, bound, mix):
-    engine = load(numerics=numerics, min_shared_tokens=1, **options)
-    plain = load(numerics="reference", dtype=options.get("dtype", "bfloat16"))
-    expected = rewards(plain, mix)
+@for_mixes(12)
+def test_packed_rewards_are_the_plain_models_within_the_bound(load, numerics, how, mix):
+    engine = load(numerics=numerics, min_shared_tokens=1, **how)
+    expected = rewards(load(numerics="reference", dtype=engine.info.dtype), mix)
     for found in (rewards(engine, mix), alone(engine, mix)):
-        np.testing.assert_allclose(found, expected, rtol=0, atol=bound)
+        assert found == pytest.approx(expected, abs=FLOAT32_BOUND if "dtype" in how else BF16_BOUND)
 
 
-@pytest.mark.parametrize("options", [{}, {"compute": "model"}, {"dtype": "float32"}], ids=str)
-@few
-@given(mix=encoding_mixes())
-def test_invariant_gives_a_chat_its_bits_in_any_batch_and_order(load, options, mix):
-    engine = load(numerics="invariant", head_dtype="float32", **options)
-    small = load(numerics="invariant", head_dtype="float32", token_budget=128, **options)
-    expected = alone(engine, mix)
-    assert rewards(engine, mix) == expected
-    assert rewards(small, mix[::-1]) == expected[::-1]
-
-
-WIDE = {"hidden_size": 64, "intermediate_size": 128, "max_position_embeddings": 1024}
-ODD = {**WIDE, "hidden_size": 128, "intermediate_size": 344}
-"""A width that three threads do not deal out in whole vectors."""
-ARCHITECTURES = {
-    "llama": ("LlamaConfig", ODD),
-    "mixtral": ("MixtralConfig", WIDE),
-    "mixtral, odd": ("MixtralConfig", {**ODD, "num_local_experts": 2, "num_experts_per_tok": 1}),
-    "qwen3_moe": (
-        "Qwen3MoeConfig",
-        {**WIDE, "num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 64},
-    ),
-    "gpt_oss": (
-        "GptOssConfig",
-        {
-            **WIDE,
-            "head_dim": 16,
-            "num_local_experts": 4,
-            "num_experts_per_tok": 2,
-            "sliding_window": 64,
-        },
-    ),
-}
-
-
-@pytest.mark.parametrize(
-    ("name", "n_threads", "options"),
-    [
-        *(("llama", n, {"dtype": "float32"}) for n in (1, 3)),
-        *(("llama", n, {"compute": "float32"}) for n in (1, 3)),
-        ("llama", 3, {"compute": "model"}),
-        pytest.param("llama", 6, {"dtype": "float32"}, marks=pytest.mark.slow),
-        ("mixtral", 2, {}),
-        ("mixtral, odd", 3, {"dtype": "float32"}),
-        ("qwen3_moe", 2, {"dtype": "float32"}),
-        ("gpt_oss", 2, {"dtype": "float32"}),
-    ],
-)
-def test_threads_and_experts_leave_a_chat_its_bits(tmp_path, name, n_threads, options):
-    """Float32 heads: the grid of a bfloat16 one would hide what is looked for."""
-    torch.set_num_threads(n_threads)
-    folder = save_random(tmp_path, *ARCHITECTURES[name])
-    engine = load_engine(folder, head_dtype="float32", prompt_cache_mib=0, **options)
-    assert engine.info.forward == "packed"
-    rng = np.random.default_rng(3)
-    mix = [Encoding(rng.integers(0, 250, n, dtype=np.int32)) for n in rng.integers(3, 300, 20)]
-    expected = alone(engine, mix)
-    assert rewards(engine, mix) == expected
-    assert rewards(engine, mix[:9]) + rewards(engine, mix[9:]) == expected
-
-
-def test_ids_that_end_in_pad_are_pooled_at_their_last_token_by_length(load):
+def test_ids_that_end_in_pad_are_pooled_at_their_last_token(load):
     """transformers searches for the pad id instead, and would pool the token before it."""
-    engine = load(numerics="reference", dtype="float32")
-    assert engine.model.module.config.pad_token_id == PAD_ID
-    ends = np.array([7, 8, 9, PAD_ID], np.int32)
-    with torch.inference_mode():
-        hidden_TD = engine.model.module.model(torch.from_numpy(ends)[None].long())[0][0]
-        by_length = engine.model.module.score(hidden_TD)[:, 0].tolist()
-    (reward,) = rewards(engine, [Encoding(ends)])
-    (searched,) = plain_logits(engine, [Encoding(ends)])
-    assert reward == pytest.approx(by_length[-1], abs=FLOAT32_BOUND)
-    assert searched == pytest.approx(by_length[-2], abs=FLOAT32_BOUND)
-    assert abs(reward - searched) > 100 * FLOAT32_BOUND
+    engine, ids = load(numerics="reference", dtype="float32"), np.int32([7, 8, 9, PAD_ID])
+    module = engine.model.module
+    assert module.config.pad_token_id == PAD_ID
+    last = module.score(module.model(torch.tensor(ids)[None]).last_hidden_state[0, -1])
+    assert rewards(engine, [Encoding(ids)]) == pytest.approx(last.tolist(), abs=FLOAT32_BOUND)
 
 
-def test_the_head_is_on_the_models_grid_unless_float32_is_asked_for(load):
-    mix = [Encoding(np.arange(n, dtype=np.int32)) for n in range(5, 60)]
-    on_grid = rewards(load(numerics="fast"), mix)
-    finer = rewards(load(numerics="fast", head_dtype="float32"), mix)
-    assert torch.tensor(on_grid).bfloat16().tolist() == on_grid
-    assert torch.tensor(finer).bfloat16().tolist() != finer
+@pytest.mark.parametrize("head_dtype", ["model", "float32"])
+def test_the_head_is_on_the_models_grid_unless_float32_is_asked_for(load, head_dtype):
+    found = rewards(load(numerics="fast", head_dtype=head_dtype), group(50))
+    assert (torch.tensor(found).bfloat16().tolist() == found) is (head_dtype == "model")
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="other CPUs are asked through oneDNN")
-@pytest.mark.parametrize("avx512_bf16", [True, False])
-@pytest.mark.parametrize("amx", [True, False])
-def test_arithmetic_is_widened_only_where_the_cpu_has_no_bf16_instructions(
-    load, avx512_bf16, amx, monkeypatch
-):
+@pytest.mark.parametrize("has", ["avx512_bf16", "amx", None])
+def test_arithmetic_is_widened_only_where_the_cpu_has_no_bf16_instructions(monkeypatch, has):
     """oneDNN alone would say yes on any CPU with AVX-512."""
-    monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: avx512_bf16)
-    monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: amx)
-    config, cpu = load(numerics="fast").config, torch.device("cpu")
-    expected = torch.bfloat16 if avx512_bf16 or amx else torch.float32
-    assert compute_dtype(config, cpu) is expected
-    assert compute_dtype(config, torch.device("cuda")) is torch.bfloat16
-    for asked in ({"compute": "model"}, {"numerics": "reference"}):
-        assert compute_dtype(replace(config, **asked), cpu) is torch.bfloat16
+    monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: has == "avx512_bf16")
+    monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: has == "amx")
+    cpu, cuda = torch.device("cpu"), torch.device("cuda")
+    assert compute_dtype(EngineConfig(), cpu) is (torch.bfloat16 if has else torch.float32)
+    for asked, on in (({}, cuda), ({"compute": "model"}, cpu), ({"numerics": "reference"}, cpu)):
+        assert compute_dtype(EngineConfig(**asked), on) is torch.bfloat16
+
+
+@pytest.mark.parametrize("how", ARITHMETICS, ids=str)
+@for_mixes(12)
+def test_invariant_gives_a_chat_its_bits_in_any_batch_and_order(load, how, mix):
+    """Float32 heads: the grid of a bfloat16 one would hide what is looked for."""
+    engine, small = (load(head_dtype="float32", token_budget=n, **how) for n in (16_384, 128))
+    assert alone(engine, mix) == rewards(engine, mix) == rewards(small, mix[::-1])[::-1]
+
+
+WIDE = {"hidden_size": 64, "intermediate_size": 128, "max_position_embeddings": 1024}
+ODD = {"hidden_size": 128, "intermediate_size": 344}
+"""A width that three threads do not deal out in whole vectors."""
+QWEN = {"num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
+GPT = {"num_local_experts": 4, "num_experts_per_tok": 2, "head_dim": 16, "sliding_window": 64}
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields", "n_threads", "how"),
+    [
+        *(("Llama", ODD, n, {key: "float32"}) for n in (1, 3) for key in ("dtype", "compute")),
+        ("Llama", ODD, 3, {"compute": "model"}),
+        pytest.param("Llama", ODD, 6, {"dtype": "float32"}, marks=pytest.mark.slow),
+        ("Mixtral", {}, 2, {}),
+        ("Mixtral", dict(ODD, num_local_experts=2, num_experts_per_tok=1), 3, {"dtype": "float32"}),
+        ("Qwen3Moe", QWEN, 2, {"dtype": "float32"}),
+        ("GptOss", GPT, 2, {"dtype": "float32"}),
+    ],
+)
+def test_threads_and_experts_leave_a_chat_its_bits(tmp_path, kind, fields, n_threads, how):
+    torch.set_num_threads(n_threads)
+    save_random(tmp_path, f"{kind}Config", WIDE | fields)
+    engine = load_engine(tmp_path, head_dtype="float32", prompt_cache_mib=0, **how)
+    assert engine.info.forward == "packed"
+    mix = unrelated(*np.random.default_rng(3).integers(3, 300, 20))
+    in_two = rewards(engine, mix[:9]) + rewards(engine, mix[9:])
+    assert alone(engine, mix) == rewards(engine, mix) == in_two
+
+
+def test_threads_that_are_no_power_of_two_have_row_counts_of_their_own(random_checkpoint):
+    torch.set_num_threads(3)
+    sizes = load_engine(random_checkpoint, dtype="float32").model.row_sizes
+    assert [size for size in sizes if size % 128 and size > 64]
+    assert not [size for size in sizes if size % 192 and size > 1024]
+
+
+@pytest.mark.parametrize(
+    ("n", "sizes", "n_rows"),
+    [(257, (256, 512, 768), 512), (1100, (256, 512), 1280), (1100, (256, 1024), 2048)],
+    ids=["to the next size", "in steps of the first", "or of the largest where some do not agree"],
+)
+def test_a_batch_is_filled_up_with_short_segments_at_position_0(n, sizes, n_rows):
+    batch = invariance.pad_rows(pack(unrelated(n)), sizes)
+    assert batch.position_ids_T[n:].tolist() == [0] * (n_rows - n)
+    assert all(
+        (s.depth, s.parent) == (0, -1) and s.end - s.start <= 128 for s in batch.segments[1:]
+    )
+
+
+def test_weights_are_laid_out_so_that_most_row_counts_agree_on_this_machine():
+    torch.manual_seed(0)
+    layers = torch.nn.Sequential(torch.nn.Linear(512, 1536, bias=False), torch.nn.Linear(1536, 512))
+    invariance.lay_out(layers)
+    assert [layer.weight.stride() for layer in layers] == [(1, 1536), (1, 512)]
+    assert {1024, 2048} <= set(invariance.agreeing_rows(layers, 3000))
+    if invariance.multiplies_bfloat16():  # else it takes minutes
+        assert {1024, 2048} <= set(invariance.agreeing_rows(layers.bfloat16(), 3000))
+
+
+def test_a_cpu_tries_few_close_row_counts_for_so_much_work_and_not_for_a_time(monkeypatch):
+    monkeypatch.setattr(invariance, "linear", lambda rows, *_: rows)
+    layers = [torch.nn.Linear(10, 10)]
+    sizes = invariance.agreeing_rows(layers, 20_000)
+    assert (len(sizes) < 50, sizes[-1]) == (True, 20_480)
+    assert all(b - a <= max(128, a / 8) for a, b in pairwise(sizes))
+    monkeypatch.setattr(invariance, "LARGE_PROBE_FLOPS", 2 * 100 * (2304 + 2560))
+    assert invariance.agreeing_rows(layers, 20_000)[-3:] == (2048, 2304, 2560)
+
+
+@pytest.mark.parametrize(
+    ("error", "kept", "warning"),
+    [
+        (lambda n, bias: n in (256, 768), {512, 1024}, ""),
+        (lambda n, bias: n == 256 and bias is not None, {512, 768, 1024}, ""),
+        (lambda n, bias: n < 1024, {1024}, "small batches are filled up to 1024"),
+        (lambda n, bias: torch.arange(n)[:, None] % 8 == 7, set(), "no row count gives"),
+    ],
+    ids=["at some", "only with a bias", "at all small ones", "by a row's place"],
+)
+def test_row_counts_of_other_bits_are_left_out(tmp_path, monkeypatch, caplog, error, kept, warning):
+    torch.set_num_threads(2)
+    monkeypatch.setattr(invariance, "linear", lambda rows, _, bias: rows + error(len(rows), bias))
+    module = load_engine(save_random(tmp_path, "Qwen2Config", {}), dtype="float32").model.module
+    tried = invariance.candidate_sizes("cuda", 1000)
+    as_on_gpu = invariance.sizes_that_agree(module, tried)
+    assert (
+        set(invariance.batch_invariant_sizes(module, 1024)) & set(tried) == set(as_on_gpu) == kept
+    )
+    assert warning in caplog.text
+
+
+def chats_a_forward(engine):
+    with forwards(engine) as batches:
+        rewards(engine, group(3, prompt=150))
+    return max(map(len, batches))
+
+
+def test_experts_without_fixed_row_counts_run_one_chat_a_forward(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(invariance, "fix_expert_rows", lambda *_: False)
+    engine = load_engine(save_random(tmp_path, "MixtralConfig", {}), dtype="float32")
+    assert (engine.info.forward, engine.info.numerics) == ("alone", "invariant")
+    assert chats_a_forward(engine) == caplog.text.count("one chat per forward") == 1
+
+
+def test_chats_beyond_the_row_counts_that_were_tried_run_alone(load, monkeypatch):
+    monkeypatch.setattr(load().model, "row_sizes", (64, 128))
+    assert chats_a_forward(load()) == 1
+
+
+@pytest.mark.parametrize(("device", "tried"), [("cpu", ()), ("cuda", (1024, 2048, 4096))])
+def test_a_layer_whose_bits_follow_its_batch_is_found_out(random_checkpoint, caplog, device, tried):
+    def by_rows(module, args, output):
+        return output * 1.01 if output.shape[1] >= max(tried, default=512) else output
+
+    engine = load_engine(random_checkpoint, head_dtype="float32", layers="model")
+    engine.model.row_sizes = invariance.candidate_sizes("cuda", 4352)
+    engine.model.module.base_model.layers[0].mlp.register_forward_hook(by_rows)
+    with patch.object(type(engine.model), "device", torch.device(device)):
+        assert proofs.trial_sizes(engine.model) == tried
+    with patch.object(proofs, "trial_sizes", return_value=tried):
+        proofs.keep_promise(engine.model, 2048)
+    assert chats_a_forward(engine) == caplog.text.count("one chat per forward") == 1
+
+
+def test_split_k_is_off_unless_the_environment_decides(smallest_checkpoint, monkeypatch):
+    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    monkeypatch.delenv("CUBLASLT_WORKSPACE_SIZE", raising=False)
+    load_engine(smallest_checkpoint)
+    assert [os.environ[name] for name in invariance.WORKSPACES] == [":4096:8", "1"]
+    assert not torch.backends.cuda.matmul.allow_bf16_reduced_precision_reduction_split_k
+    assert not torch.backends.cuda.matmul.allow_fp16_reduced_precision_reduction_split_k
+
+
+def test_a_head_sums_over_as_many_rows_as_settle_its_order_on_a_gpu(load):
+    """CUDA gives a row of a sum fewer threads from 16 rows on; see `HEAD_ROWS`."""
+    head, summed = load().model.head, Mock(wraps=torch.sum)
+    with patch.object(torch.Tensor, "sum", lambda *args: summed(*args)):
+        assert torch.equal(head(torch.ones(3, 64)), head(torch.ones(40, 64))[:3])
+    assert [len(call.args[0]) for call in summed.call_args_list] == [16, 40]

@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.mixes import encoding_mixes
+from support.scoring import mixes
 
+from cluster import Encoding
 from cluster.engine.attention import ancestry
 from cluster.engine.packing import pack, plan, prompt_key
-from cluster.types import Encoding
 
 NUMERICS = ["reference", "invariant", "fast"]
 every_numerics = pytest.mark.parametrize("numerics", NUMERICS)
@@ -19,7 +19,7 @@ def encodings(*chats, split=0):
 
 
 @every_numerics
-@given(mix=encoding_mixes(max_id=3), min_shared=st.sampled_from([1, 4, 16]), keep=st.integers(0, 3))
+@given(mix=mixes(max_id=3), min_shared=st.sampled_from([1, 4, 16]), keep=st.integers(0, 3))
 def test_every_sequence_reads_back_with_positions_from_zero(numerics, mix, min_shared, keep):
     """With some of the prompts kept from an earlier batch, whose ids are not computed again."""
     prompts = {key: e.input_ids[: e.prompt_len] for e in mix if (key := prompt_key(e))}
@@ -36,7 +36,7 @@ def test_every_sequence_reads_back_with_positions_from_zero(numerics, mix, min_s
 
 
 @every_numerics
-@given(mix=encoding_mixes(max_id=3), budget=st.integers(1, 300))
+@given(mix=mixes(max_id=3), budget=st.integers(1, 300))
 def test_a_plan_covers_each_index_once_and_keeps_to_the_budget(numerics, mix, budget):
     groups = plan(mix, numerics, budget, 4)
     assert sorted(i for group in groups for i in group) == list(range(len(mix)))

@@ -1,137 +1,62 @@
-"""Every benchmark runs to its table, as its user types it; an option that cannot work says so."""
+"""Every benchmark runs to its table as its user types it, and what is counted is counted right."""
 
-import asyncio
 import json
+import shlex
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import ray
+import torch
 from click.testing import CliRunner
+from support.scoring import unrelated
 
+from cluster import Score
 from cluster.cli import main
+from cluster.cli.bench import VIEWS
 from cluster.config import FakeGpuConfig, ReplicaConfig
 from cluster.errors import Overloaded
-from cluster.lab.bench import cluster, dialects, hops, models, posts, workloads
-from cluster.lab.bench.cluster import closed_loop
-from cluster.serving.deployment.local_cluster import free_port, local_service
-from cluster.types import Score
+from cluster.lab.bench import cluster, dialects, gpu, hops, models, posts, training
+from cluster.lab.bench.count import DEVICES, META, BatchShape, Kernel, Peaks, count, forward_s
+from cluster.rlhf.config import LoraSettings, TrainConfig
+
+ENGINE = "engine --device=cpu --workload=grouped --rounds=1 --box=0.01"
 
 
-def as_typed(value):
-    return " ".join(value) if isinstance(value, list) else ""
-
-
-def bench(*arguments):
-    return CliRunner().invoke(main, ["bench", *map(str, arguments)])
-
-
-@pytest.fixture(autouse=True)
-def small_model(monkeypatch):
+@pytest.fixture
+def bench(tmp_path, monkeypatch):
+    """Runs one on a small model: what it prints, on one line."""
     small = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2}
     for preset in ("cpu", "small"):
         monkeypatch.setitem(models._SHAPES, preset, models._SHAPES[preset] | small)
 
+    def run(typed, status=0):
+        done = CliRunner().invoke(main, ["bench", *shlex.split(typed), f"--json={tmp_path}/out"])
+        assert done.exit_code == status, done.output
+        assert status or json.loads((tmp_path / "out").read_text())["bench"]
+        return " ".join(done.output.split())
 
-FAST = ReplicaConfig(
-    backend="sleep", fake_gpu=FakeGpuConfig(launch_s=0.0, flops_per_token=1e-9, flops=1.0)
-)
-
-
-class KeptService:
-    """`local_service` for several benchmarks, with a fake GPU that takes no time: each takes over
-    the service that an earlier one has started, unless it wants processes with an environment of
-    its own."""
-
-    def __init__(self):
-        self.port = free_port()
-        self.running = ExitStack()
-        self._client = None
-
-    @contextmanager
-    def __call__(self, config, *, runtime_env=None, http_port=None, **options):
-        if self._client is None or runtime_env is not None:
-            self.running.close()
-            service = local_service(
-                replace(config, replica=FAST),
-                runtime_env=runtime_env,
-                http_port=self.port,
-                **options,
-            )
-            self._client = self.running.enter_context(service)
-            # The file of `--hops` goes with it; each process opens it at its first call.
-            ray.get(self._client.score.remote(["a text"]))
-        yield self._client
-
-
-@pytest.fixture(scope="module")
-def kept_service():
-    kept = KeptService()
-    with kept.running:
-        yield kept
-
-
-@pytest.fixture
-def _one_service(kept_service, monkeypatch):
-    monkeypatch.setattr(cluster, "local_service", kept_service)
-    for module in (cluster, dialects, hops, posts):
-        monkeypatch.setattr(module, "free_port", lambda: kept_service.port)
-
-
-ENGINE = ("engine", "--device=cpu", "--workload=grouped", "--rounds=1", "--box=0.01")
+    return run
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("arguments", "shown"),
+    ("typed", "status", "shown"),
     [
-        ([*ENGINE, "--only=one by one ("], "the card's pipeline"),
-        (["engine", "--device=cpu", "--rounds=1", "--heads"], "two layers at each of 8 steps"),
-        (["engine", "--count=h100"], "64 answers to 32k: 64 sequences"),
-        (["training", "--preset=cpu", "--prompts=2", "--rounds=1"], "6 pairs a prompt"),
-        (["scale", "--gpus=2", "--seconds=4"], "2 │ 1 │ 160 │ 100% │"),
-    ],
-    ids=as_typed,
-)
-def test_a_benchmark_prints_its_table_and_writes_its_figures(tmp_path, arguments, shown):
-    done = bench(*arguments, "--json", tmp_path / "figures.json")
-    assert done.exit_code == 0, done.output
-    assert shown in " ".join(done.output.split())
-    assert json.loads((tmp_path / "figures.json").read_text())["bench"]
-
-
-@pytest.mark.ray
-@pytest.mark.usefixtures("_one_service")
-@pytest.mark.parametrize(
-    ("arguments", "shown"),
-    [
-        (["cluster", "--hops"], "40 of 40 requests have every time stamp"),
-        (["cluster", "--calls=3", "--rounds=1"], "engine alone"),
-        (["cluster", "--fake-gpu=1", "--seconds=0.1"], "1 fake GPUs"),
-        (["cluster", "--posts=16", "--rounds=1"], "OpenRLHF's loop, one sample a post"),
-        (["dialects", "--rounds=1"], "Triton, binary"),
-    ],
-    ids=as_typed,
-)
-def test_so_does_one_of_a_service(tmp_path, arguments, shown):
-    test_a_benchmark_prints_its_table_and_writes_its_figures(tmp_path, arguments, shown)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("arguments", "said"),
-    [
-        (["cluster", "--hops", "--posts=16"], "give only one of --fake-gpu, --hops and --posts"),
-        ([*ENGINE, "--only=nobody"], "'nobody'"),
-        ([*ENGINE, "--heads"], "measure these alone"),
-        ([*ENGINE, "--vllm=/no/python"], "/no/python: No such file or directory ["),
+        ("engine --device=cpu --rounds=1 --heads", 0, "two layers at each of 8 steps"),
+        ("engine --count=h100", 0, "64 answers to 32k: 64 sequences"),
+        ("training --preset=cpu --prompts=2 --rounds=1", 0, "6 pairs a prompt"),
+        ("scale --gpus=2 --seconds=4", 0, "2 │ 1 │ 160 │ 100% │"),
+        ("cluster --hops --posts=16", 2, "give only one of --fake-gpu, --hops and --posts"),
+        (f"{ENGINE} --only=nobody", 2, "'nobody'"),
+        (f"{ENGINE} --heads", 2, "measure these alone"),
+        (f"{ENGINE} --vllm=/no/python", 2, "/no/python: No such file or directory ["),
     ],
 )
-def test_an_option_that_cannot_work_is_refused_with_the_cause(arguments, said):
-    done = bench(*arguments)
-    assert done.exit_code == 2
-    assert said in done.output
+def test_a_benchmark_prints_its_table_or_why_it_cannot(bench, typed, status, shown):
+    assert shown in bench(typed, status)
 
 
 VLLM = """
@@ -147,22 +72,164 @@ class LLM:
 
 
 @pytest.mark.slow
-def test_vllm_runs_in_a_python_of_its_own(tmp_path, monkeypatch):
-    package = tmp_path / "vllm"
-    package.mkdir()
-    (package / "__init__.py").write_text(VLLM)
-    (package / "pooling_params.py").write_text("PoolingParams = dict\n")
+def test_vllm_runs_beside_the_pipeline_in_a_python_of_its_own(bench, tmp_path, monkeypatch):
+    (tmp_path / "vllm").mkdir()
+    (tmp_path / "vllm/__init__.py").write_text(VLLM)
+    (tmp_path / "vllm/pooling_params.py").write_text("PoolingParams = dict\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    done = bench(*ENGINE, "--only=one by one (", "--vllm", sys.executable)
-    assert done.exit_code == 0, done.output
-    assert "vLLM 0.0, prefix cache" in done.output
+    shown = bench(f"{ENGINE} --only='one by one (' --vllm='{sys.executable}'")
+    assert "the card's pipeline" in shown
+    assert "vLLM 0.0, prefix cache" in shown
 
 
-def test_an_item_without_a_score_counts_as_an_error_and_adds_to_no_rate():
-    async def first_only(encodings):
-        score = Score(1.0, 5, 1, False, 0.25, 0.5, "m", "r1", "invariant")
-        return [score, *(Overloaded("full") for _ in encodings[1:])]
-
-    calls = [workloads.uniform(100, 3, 5, seed) for seed in range(2)]
-    report = asyncio.run(closed_loop(first_only, calls, under_way=1))
+async def test_an_item_without_a_score_counts_as_an_error_and_adds_to_no_rate():
+    score = Score(1.0, 5, 1, False, 0.25, 0.5, "m", "r1", "invariant")
+    service = AsyncMock(return_value=[score, Overloaded("full"), Overloaded("full")])
+    report = await cluster.closed_loop(service, [unrelated(5, 5, 5)] * 2, under_way=1)
     assert (report.sequences, report.tokens, report.errors) == (2, 10, 4)
+
+
+def gpu_check(folder, *options):
+    out = folder / "new" / "table.md"
+    done = CliRunner().invoke(gpu.main, ["--device=cpu", "--no-tests", f"--out={out}", *options])
+    return done.exit_code, out.read_text()
+
+
+@pytest.mark.slow
+def test_the_gpu_check_writes_a_row_for_a_configuration(tmp_path):
+    status, table = gpu_check(tmp_path, "--numerics=reference")
+    assert (status, table.count("| tiny | reference | off | yes, 0 of 0 ulp off | ")) == (0, 1)
+
+
+def test_it_makes_a_row_of_each_step_that_fails_and_goes_on(tmp_path):
+    status, table = gpu_check(tmp_path, "--minutes=0")
+    assert (status, table.count("| TimeoutError: the time is up")) == (1, 10)
+
+
+def test_it_tries_row_counts_with_and_without_biases():
+    assert [int(line.split(" | ")[1]) > 0 for line in gpu.row_counts("cpu")] == [True, True]
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
+def test_it_says_if_there_is_no_gpu():
+    done = CliRunner().invoke(gpu.main)
+    assert (done.exit_code, done.output.count("no GPU here")) == (3, 1)
+
+
+GROUP = BatchShape("a group", prompts=1, prompt=40, n=4, response=10)
+LAYERS = 8
+
+
+def counted(numerics, shape=GROUP, graphs=False):
+    return count(models.build("cpu", META), numerics, shape, 256, DEVICES["h200"], graphs)
+
+
+def test_flops_follow_from_the_rows_computed_and_what_each_sees():
+    found, pairs = counted("fast"), 40 * 41 // 2 + 4 * (10 * 40 + 10 * 11 // 2)
+    assert found["matmul_flops"] == models.flops_per_token(models.build("cpu", META)) * 80
+    assert found["attention_flops"] == 4 * pairs * 512 * LAYERS
+    assert (found["unique_tokens"], counted("reference")["rows"]) == (80, 4 * 50)
+
+
+@pytest.mark.parametrize(
+    ("shape", "rows", "padded", "uploads"),
+    [  # ids, positions, last tokens, and where each query's and each context's tokens begin
+        (BatchShape("alone", prompts=3, prompt=0, n=1, response=30), 90, 256, 5),
+        (GROUP, 80, 256, 6),  # and whose keys a response sees
+        (replace(GROUP, n=64, kept=True), 640, 768, 6),
+        (replace(GROUP, prompts=2, prompt=5000), 10_080, 10_240, 9),  # two calls a layer
+    ],
+)
+def test_a_packed_forward_is_uploaded_once_and_the_host_never_waits(shape, rows, padded, uploads):
+    for found, n_rows in ((counted("fast", shape), rows), (counted("invariant", shape), padded)):
+        assert (found["rows"], found["host_syncs"], found["host_copies"]) == (n_rows, 0, uploads)
+
+
+def test_responses_to_a_long_prompt_do_not_gather_it_each():
+    few, many = (counted("fast", replace(GROUP, prompt=5000, n=n)) for n in (8, 64))
+    prompt_bytes = 5000 * 2 * 2 * 2 * 64 * LAYERS  # keys and values, bf16, 2 heads of 64
+    assert many["bytes"]["gather"] - few["bytes"]["gather"] < 8 * prompt_bytes
+
+
+def test_cuda_graphs_run_the_same_kernels_in_three_launches_a_layer(monkeypatch):
+    """The graph, attention, and the copy of what attention answers."""
+    alone = BatchShape("alone", 1, 0, 1, 256)
+    plain, graphed = (counted("invariant", alone, graphs) for graphs in (False, True))
+    assert graphed["kernels"] == plain["kernels"] + LAYERS + 2  # copies: answers, ids, positions
+    assert all(graphed[key] == plain[key] for key in ("matmul_flops", "host_syncs", "host_copies"))
+    monkeypatch.setitem(models._SHAPES["cpu"], "num_hidden_layers", LAYERS - 1)
+    assert counted("invariant", alone, graphs=True)["launches"] == graphed["launches"] - 3
+
+
+def test_the_time_is_the_longer_of_work_and_launches():
+    peaks = Peaks("a device", 100.0, 50.0, 10.0, launch_s=1.0)
+    kernels = [Kernel("mm", "matmul", 400.0, 1.0), Kernel("add", "elementwise", 0.0, 20.0)]
+    assert forward_s(kernels, 100.0, peaks, 2) == 4.0 + 2.0 + 2.0
+    assert forward_s(kernels, 0.0, Peaks("slow host", 1e9, 1.0, 1e9, launch_s=3.0), 2) == 6.0
+
+
+@pytest.mark.slow
+def test_in_training_each_gpu_holds_its_share_and_computes_a_prompt_once(monkeypatch):
+    monkeypatch.setitem(models._SHAPES["8b"], "num_hidden_layers", 1)
+    unsharded = Mock(side_effect=AssertionError("whole gradients would stay on each GPU"))
+    monkeypatch.setattr("torch.distributed.fsdp.FSDPModule.set_requires_gradient_sync", unsharded)
+    step = {"pairs_per_step": 16, "forward_tokens": 1000}
+    of_all = TrainConfig(**step, gradient_checkpointing=False)
+    of_lora = TrainConfig(**step, lora=LoraSettings(base_dtype="bfloat16"))
+    result = training.count_training(cases=[("all", of_all, 2), ("LoRA", of_lora, 2)])
+    full, lora = result["rows"]
+    share, weights_a_layer = full["parameters"] / 8, 218_103_808
+    assert (full["forwards"], full["tokens"], full["unique_tokens"]) == (2, 2800, 2000)
+    assert full["matmul_flops"] == pytest.approx(6 * weights_a_layer * 2000, rel=1e-3)
+    assert full["held_bytes"] == pytest.approx(12 * share, rel=1e-3)
+    assert lora["held_bytes"] == pytest.approx(2 * share + 12 * lora["parameters"] / 8, rel=1e-3)
+    assert full["peak_bytes"] > max(16 * share + 2 * full["parameters"], lora["peak_bytes"])
+    head, table = VIEWS[result["bench"]](result)
+    assert ("not a measurement" in head, table.row_count) == (True, 2)
+
+
+@pytest.mark.slow
+def test_the_cards_recipe_has_the_losses_of_trl(tmp_path):
+    result = training.loss_curves(tmp_path / "loss.png", n_steps=3)
+    assert len(set(result["losses"]["here"])) == 3
+    assert result["largest_difference"] < 1e-4
+    assert (tmp_path / "loss.png").read_bytes().startswith(b"\x89PNG")
+    assert "largest difference" in list(VIEWS[result["bench"]](result))[-1]
+
+
+@pytest.fixture(scope="module")
+def one_service():
+    """With a fake GPU that takes no time. A benchmark takes over the service of an earlier one,
+    unless it wants processes with an environment of its own."""
+    fast = ReplicaConfig(backend="sleep", fake_gpu=FakeGpuConfig(flops_per_token=1e-9))
+    start, port, clients = cluster.local_service, cluster.free_port(), []
+
+    def kept(config, http_port, **options):
+        if not clients or options["runtime_env"]:
+            running.close()
+            service = start(replace(config, replica=fast), http_port=port, **options)
+            clients.append(running.enter_context(service))
+            # The file of `--hops` goes with it; each process opens it at its first call.
+            ray.get(clients[-1].score.remote(["a text"]))
+        return nullcontext(clients[-1])
+
+    with ExitStack() as running, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cluster, "local_service", kept)
+        for module in (cluster, dialects, hops, posts):
+            patch.setattr(module, "free_port", lambda: port)
+        yield
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize(
+    ("typed", "shown"),
+    [
+        ("cluster --hops", "40 of 40 requests have every time stamp"),
+        ("cluster --calls=3 --rounds=1", "engine alone"),
+        ("cluster --fake-gpu=1 --seconds=0.1", "1 fake GPUs"),
+        ("cluster --posts=16 --rounds=1", "OpenRLHF's loop, one sample a post"),
+        ("dialects --rounds=1", "Triton, binary"),
+    ],
+)
+def test_a_benchmark_of_a_service_prints_its_table(bench, one_service, typed, shown):
+    assert shown in bench(typed)

@@ -24,23 +24,25 @@ from cluster.types import EncodedBatch
 
 WORDS = "the quick brown fox jumps over the lazy dog again "
 PIECE = 65536
+
+
+def ranking(prompt, n, response=""):
+    return "/v1/rank", {"prompt": prompt, "responses": [f"r{i}{response}" for i in range(n)]}
+
+
+def most_chats_allowed():
+    chats = [{"prompt": f"{i} {WORDS * 20}", "response": WORDS * 18} for i in range(4096)]
+    return "/v1/score", {"conversations": chats}
+
+
 KINDS = {
-    # Half a megabyte that asks for 500 million tokens: the finding.
-    "long prompt, 4000 responses": lambda: {
-        "prompt": WORDS * 10_000,
-        "responses": [f"r{i}" for i in range(4000)],
-    },
+    # Half a megabyte that asks for 500 million tokens.
+    "long prompt, 4000 responses": lambda: ranking(WORDS * 10_000, 4000),
     # As many tokens as are encoded before the limit is found: the worst.
-    "prompt, 4000 long responses": lambda: {
-        "prompt": WORDS * 80,
-        "responses": [f"r{i} {WORDS * 20}" for i in range(4000)],
-    },
-    # One text, as long as a body may be.
-    "text without end": lambda: {"prompt": WORDS * 160_000, "responses": ["yes"]},
-    "150000 messages, 1000 responses": lambda: {
-        "prompt": [{"role": "user", "content": ""}] * 150_000,
-        "responses": [f"r{i}" for i in range(1000)],
-    },
+    "prompt, 4000 long responses": lambda: ranking(WORDS * 80, 4000, f" {WORDS * 20}"),
+    "one text as long as a body may be": lambda: ranking(WORDS * 160_000, 1),
+    "many messages": lambda: ranking([{"role": "user", "content": ""}] * 150_000, 1000),
+    "chats": most_chats_allowed,
 }
 
 
@@ -72,45 +74,25 @@ class Scorer:
         return await self._scorer.score(len(conversations), at_once(), options)
 
 
-async def status_of(app, path, body):
-    """Of a POST whose body arrives in pieces."""
-
+async def measured(app, path, body):
     async def pieces():
         for start in range(0, len(body), PIECE):
             yield body[start : start + PIECE]
 
-    transport = httpx.ASGITransport(app)
-    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
-        return (await client.post(path, content=pieces())).status_code
-
-
-def peak_bytes():
-    """The most that this process has held so far."""
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
-
-
-def chats():
-    """As many and as long as the default limits let in."""
-    pairs = ((f"{i} {WORDS * 20}", WORDS * 18) for i in range(4096))
-    return {"conversations": [{"prompt": prompt, "response": said} for prompt, said in pairs]}
-
-
-def measured(app, kind):
-    """The status and the growth."""
-    path, made = ("/v1/score", chats()) if kind == "chats" else ("/v1/rank", KINDS[kind]())
-    body = json.dumps(made).encode()
-    del made
-    before = peak_bytes()
-    status = asyncio.run(status_of(app, path, body))
-    grown = peak_bytes() - before
-    return {"kind": kind, "status": status, "body_bytes": len(body), "grown_bytes": grown}
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:
+        response = await client.post(f"http://localhost{path}", content=pieces())
+    grown = 1024 * (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
+    return {"status": response.status_code, "body_bytes": len(body), "grown_bytes": grown}
 
 
 if __name__ == "__main__":
     app = build_http_app(Scorer(HttpConfig()), HttpConfig())
-    asyncio.run(status_of(app, "/v1/rank", b'{"prompt": "a", "responses": ["b"]}'))  # the tokenizer
-    for each in [*KINDS, "chats"]:
+    asyncio.run(measured(app, "/v1/rank", b'{"prompt": "a", "responses": ["b"]}'))  # the tokenizer
+    for kind, request in KINDS.items():
         if (child := os.fork()) == 0:
-            print(json.dumps(measured(app, each)), flush=True)
+            path, body = request()
+            body = json.dumps(body).encode()
+            print(json.dumps({"kind": kind} | asyncio.run(measured(app, path, body))), flush=True)
             os._exit(0)
         assert os.waitpid(child, 0)[1] == 0

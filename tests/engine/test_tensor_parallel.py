@@ -1,4 +1,4 @@
-"""A model split over several devices (`tensor_parallel`), here two processes on the CPU."""
+"""A model split over several devices, here two processes on the CPU."""
 
 import subprocess
 import sys
@@ -8,10 +8,8 @@ import psutil
 import pytest
 from support.scoring import alone, load_engine, rewards
 
-from cluster.config import EngineConfig
-from cluster.engine.engine import Engine
+from cluster import Encoding
 from cluster.errors import ConfigError, DeviceLost, ModelRefused
-from cluster.types import Encoding
 
 FOREVER = """
 import sys, time
@@ -75,20 +73,6 @@ def test_the_other_processes_end_with_the_engine_even_if_it_is_killed(smallest_c
     assert len(others) == 1
     _, alive = psutil.wait_procs(others, timeout=60)
     assert not alive
-
-
-@pytest.mark.parametrize(
-    ("settings", "named"),
-    [
-        ({"numerics": "reference"}, "use invariant or fast"),
-        ({"adapters": {"a": "folder"}}, "merge_and_unload"),
-        ({"cuda_graph_rows": 256}, "set it to 0"),
-        ({"device": "cuda:1"}, "use cuda"),
-    ],
-)
-def test_what_needs_one_device_is_refused_with_the_remedy(settings, named):
-    with pytest.raises(ConfigError, match=f"tensor_parallel is 2, .*{named}"):
-        Engine.load(EngineConfig(tensor_parallel=2, **settings))
 
 
 def test_a_number_that_does_not_divide_the_heads_is_refused(random_checkpoint):
