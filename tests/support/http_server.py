@@ -1,19 +1,15 @@
-"""An ASGI app behind a real server on loopback, in a thread of the test's process."""
-
-from __future__ import annotations
+"""Real servers on loopback, each in a thread of the test's process."""
 
 import socket
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any
+from contextlib import ExitStack, contextmanager
 
 import uvicorn
 
 
 @contextmanager
-def listening(app: Any, **options: Any) -> Iterator[tuple[str, int]]:
-    """The address while the block runs. options: of uvicorn."""
+def listening(app, **options):
+    """The host and port of an ASGI app. options: of uvicorn."""
     with socket.create_server(("127.0.0.1", 0)) as bound:
         config = uvicorn.Config(app, log_config=None, lifespan="off", loop="asyncio", **options)
         server = uvicorn.Server(config)
@@ -27,19 +23,17 @@ def listening(app: Any, **options: Any) -> Iterator[tuple[str, int]]:
 
 
 @contextmanager
-def behaving(behaviour: Callable[[socket.socket], object]) -> Iterator[int]:
+def behaving(behaviour):
     """The port of a server that does this with each connection, and closes all at the end."""
-    held: list[socket.socket] = []
-    with socket.create_server(("127.0.0.1", 0)) as server:
+    with socket.create_server(("127.0.0.1", 0)) as server, ExitStack() as connections:
 
-        def serve() -> None:
+        def serve():
             while True:
                 try:
                     connection, _ = server.accept()
                 except OSError:
                     return
-                held.append(connection)
-                behaviour(connection)
+                behaviour(connections.enter_context(connection))
 
         thread = threading.Thread(target=serve)
         thread.start()
@@ -48,5 +42,3 @@ def behaving(behaviour: Callable[[socket.socket], object]) -> Iterator[int]:
         finally:
             server.shutdown(socket.SHUT_RDWR)
             thread.join()
-            for connection in held:
-                connection.close()

@@ -1,47 +1,73 @@
-"""Both HTTP clients before a real server: each item's reward or error, in order, whatever happens.
-
-What is asked, in how many bodies and how often, is decided by `ScoreCall`, which does no I/O.
-"""
+"""Both HTTP clients before real servers: each item's reward or error, whatever happens."""
 
 import asyncio
+import contextlib
 import dataclasses
+import gc
 import json
-from typing import cast
+import logging
+import shutil
+import subprocess
+from concurrent.futures import Future
+from unittest.mock import AsyncMock, Mock
 
 import httpx
 import numpy as np
 import pytest
-from support.http import INFO, FakeSleeper, made_score
-from support.http_server import listening
+from starlette.responses import RedirectResponse
+from support.http import INFO, made_score
+from support.http_server import behaving, listening
 
-from cluster.config import HttpConfig
-from cluster.errors import (
-    DeadlineExceeded,
-    InvalidInput,
-    NotReady,
-    Overloaded,
-    RewardError,
-    TooLong,
-    Unauthorized,
-)
-from cluster.serving.client.async_http_client import AsyncHttpClient
-from cluster.serving.client.http_call import PAUSE_S, Answer, ScoreCall
-from cluster.serving.client.http_client import HttpClient
-from cluster.serving.http.app import build_http_app
-from cluster.types import Message, Score
+from cluster import AsyncHttpClient, HttpClient, Score, errors
+from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady
+from cluster.serving.client.http_call import Answer, ScoreCall
 
-CHAT = [Message(role="user", content="Hi"), Message(role="assistant", content="Hello!")]
+CHAT = ("Hi", "Hello!")
+LARGE = ("Hi", "x" * 6_000_000)  # more than the sockets between two processes hold
+KEY = "a-key-of-this-test"
+SCORE = dataclasses.asdict(made_score(0.5))
+RESULTS = json.dumps({"results": [SCORE]}).encode()
+ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(RESULTS), RESULTS)
+small_and_large = pytest.mark.parametrize("chat", [CHAT, LARGE], ids=["small", "large"])
+
+
+class Awaited:
+    """An `AsyncHttpClient` that is called like an `HttpClient`."""
+
+    def __init__(self, url, **options):
+        if "pause" in options:
+            options["pause"] = AsyncMock(side_effect=options["pause"])
+        self.options = options | {"url": url}
+
+    def __getattr__(self, method):
+        async def call(*args, **kwargs):
+            async with AsyncHttpClient(**self.options) as client:
+                return await getattr(client, method)(*args, **kwargs)
+
+        return lambda *args, **kwargs: asyncio.run(call(*args, **kwargs))
+
+
+@pytest.fixture(params=[HttpClient, Awaited])
+def connect(request):
+    return request.param
 
 
 @pytest.fixture
-def ask(scored, scorer):
-    """Makes one call of a client to the app of `HttpConfig(**config)`."""
+def url(listen, http_app):
+    return listen(http_app())
 
-    def make(conversations, pause=lambda _: None, config=None, **options):
-        with listening(build_http_app(scorer, HttpConfig(**(config or {})))) as (host, port):
-            return scored(conversations, f"{host}:{port}", pause=pause, **options)
 
-    return make
+@pytest.fixture
+def silent():
+    with behaving(lambda _: None) as port:
+        yield f"127.0.0.1:{port}"
+
+
+@pytest.fixture(autouse=True)
+def _no_proxies(monkeypatch):
+    for name in ("http_proxy", "https_proxy", "all_proxy", "no_proxy"):
+        monkeypatch.delenv(name, raising=False)
+        monkeypatch.delenv(name.upper(), raising=False)
 
 
 def kinds(results):
@@ -49,12 +75,11 @@ def kinds(results):
     return [Score if isinstance(r, Score) else (type(r), r.item) for r in results]
 
 
-def test_every_form_of_a_conversation_is_scored_as_by_the_service_itself(ask, scorer):
-    text = "templated text"
-    ids = scorer.encoder.encode(text).input_ids
-    chats = [CHAT, (CHAT[:1], "Hello!"), ("Hi", "Hello!"), text, ids, list(ids)]
-    found = ask(iter(chats), priority=-3, deadline_s=20.0)
-    rewards = [one.reward for one in found]
+def test_every_form_of_a_conversation_is_scored_as_by_the_service_itself(connect, url, scorer):
+    messages = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello!"}]
+    ids = scorer.encoder.encode("templated").input_ids
+    chats = iter([CHAT, messages, (messages[:1], "Hello!"), "templated", ids, list(ids)])
+    rewards = [one.reward for one in connect(url).score(chats, priority=-3, deadline_s=20.0)]
     assert rewards == [rewards[0]] * 3 + [rewards[3]] * 3
     assert rewards[0] != rewards[3]
     [(_, priority, deadline_s)] = scorer.asked
@@ -62,204 +87,311 @@ def test_every_form_of_a_conversation_is_scored_as_by_the_service_itself(ask, sc
     assert 0 < deadline_s <= 20.0
 
 
-def test_an_items_error_stays_at_its_place_and_names_it(ask):
-    bad = [Message(role="", content="x")]
-    surrogate = [CHAT[0], Message(role="assistant", content="\ud800")]
-    no_json = [None, object(), surrogate, [1, 2**70], np.zeros((2, 2), int)]
-    found = ask([CHAT, bad, *no_json, CHAT])
+def test_an_items_error_stays_at_its_place_and_names_it(connect, url):
+    score, bad = connect(url).score, [{"role": "", "content": "x"}]
+    no_json = [
+        None,
+        [{"role": "user", "content": "\ud800"}],
+        [1, 2**70],
+        object(),
+        np.eye(2, dtype=int),
+    ]
+    found = score([CHAT, bad, *no_json, CHAT])
     assert kinds(found) == [Score, *((InvalidInput, i) for i in range(1, 7)), Score]
-    for error, why in zip(found[2:6], ("not null", "", "lone surrogate", "integers"), strict=True):
+    for error, why in zip(found[2:5], ("not null", "lone surrogate", "integers"), strict=True):
         assert why in str(error)
-    for alone in ([bad], no_json):  # the whole call fails, or nothing is left to send
-        assert kinds(ask(alone)) == [(InvalidInput, i) for i in range(len(alone))]
+    for alone in ([bad], no_json, []):  # the whole call fails, or nothing is left to send
+        assert kinds(score(alone)) == [(InvalidInput, i) for i in range(len(alone))]
     with pytest.raises(InvalidInput, match="item 1"):
-        ask([CHAT, bad], strict=True)
+        score([CHAT, bad], strict=True)
+
+
+def test_a_malformed_call_is_refused_before_it_is_sent(connect, silent):
     with pytest.raises(InvalidInput, match="conversations must be a list"):
-        ask("a text")
+        connect(silent, patience_s=0.0).score("a text")
     with pytest.raises(InvalidInput, match="finite"):
-        ask([CHAT], deadline_s=float("nan"))
-    assert ask([]) == []
+        connect(silent).score([CHAT], deadline_s=float("nan"))
 
 
-def test_a_busy_service_is_asked_again_after_the_time_that_it_names(ask, scorer):
-    scorer.fail = Overloaded("the queue is full", retry_after_s=2.0)
-    pauses = []
-
-    def pause(seconds):
-        pauses.append(seconds)
-        scorer.fail = None if len(pauses) == 3 else scorer.fail
-
-    assert kinds(ask([CHAT], pause)) == [Score]
+def test_a_call_refused_whole_or_in_part_is_repeated_after_the_time_named(connect, url, scorer):
+    score, busy, pauses = made_score(1.0), errors.Overloaded("full", retry_after_s=2.0), []
+    scorer.score = AsyncMock(side_effect=[busy, busy, [score, busy], [score, score]])
+    assert connect(url, pause=pauses.append).score([CHAT, CHAT]) == [score, score]
     assert pauses == [2.0] * 3
 
 
-def test_a_call_of_which_a_part_was_refused_is_asked_again(ask, scorer):
-    scorer.instead = [made_score(1.0), Overloaded("the queue is full", 1, retry_after_s=2.0)]
-    pauses = []
-
-    def pause(seconds):
-        pauses.append(seconds)
-        scorer.instead = None
-
-    assert kinds(ask([CHAT, ("Hi", "Yes")], pause)) == [Score] * 2
-    assert pauses == [2.0]
-
-
-def test_a_call_that_is_too_large_is_made_in_halves_and_transformed_whole(ask, scorer):
-    """The groups of a transform may lie in different halves."""
-    chats = [("Hi", "a"), ("Ho", "b"), ("Hi", "cc")]
-    first, second, third = cast(
-        list[Score], ask(chats, config={"max_items": 2}, transforms=["centre"])
-    )
-    assert sorted(len(asked) for asked, _, _ in scorer.asked) == [1, 2]
-    half = (first.reward - third.reward) / 2
+def test_a_call_that_is_too_large_is_made_in_halves_and_transformed_whole(
+    connect, listen, http_app
+):
+    client = connect(listen(http_app(max_items=2, max_body_bytes=2000)))
+    chats = [("Hi", "a"), ("Hi", "x" * 4000), ("Ho", "b"), ("Hu", "b"), ("Hi", "cc")]
+    first, *_, last = found = client.score(chats, transforms=["centre"])
+    assert kinds(found) == [Score, (errors.TooLong, 1), Score, Score, Score]
+    half = (first.reward - last.reward) / 2
     assert half
-    found = [one.transformed_reward for one in (first, second, third)]
-    assert found == pytest.approx([half, 0.0, -half])
+    assert [one.transformed_reward for one in found[::2]] == pytest.approx([half, 0.0, -half])
 
 
-def test_a_conversation_that_is_too_large_costs_the_others_nothing(ask):
-    large = ("Hi", "x" * 4000)
-    found = ask([CHAT, large, CHAT, CHAT], config={"max_body_bytes": 2000})
-    assert kinds(found) == [Score, (TooLong, 1), Score, Score]
+@pytest.mark.filterwarnings("error:Sending a large body")  # aiohttp's
+def test_a_large_body_is_sent_without_a_warning(connect, url):
+    assert kinds(connect(url).score([("Hi", "one two " * 150)] * 1500)) == [Score] * 1500
 
 
-# The meaning of answers.
+def test_a_service_is_put_to_sleep_and_woken(connect, scorer, http_app):
+    with listening(http_app()) as (host, port):
+        client = connect(f"{host}:{port}")
+        client.sleep(2)
+        assert (scorer.sleep_level, client.is_sleeping()) == (2, True)
+        client.wake()
+        assert not client.is_sleeping()
+        scorer.fail = NotReady("its memory is in use")
+        with pytest.raises(NotReady, match="memory is in use"):
+            client.wake()
+        scorer.wake_s = 1.0
+        with pytest.raises(DeadlineExceeded, match="go on by themselves"):
+            client.wake(0.2)
+    with pytest.raises(NotReady, match="does not answer"):
+        client.sleep()
+
+
+def test_a_client_says_what_is_served_and_whether(url, scorer):
+    with HttpClient(url) as client:
+        assert (client.ready(), client.model()) == (True, INFO)
+        scorer.serving = False
+        absent = {"503": client, "has no /v1/model: nothing is at '/rm/": HttpClient(f"{url}/rm")}
+        for why, asked in (absent | {"refused": answering(httpx.ConnectError("refused"))}).items():
+            assert not asked.ready()
+            with pytest.raises(NotReady, match=why):
+                asked.model()
+    with pytest.raises(NotReady, match=NO_SERVICE):
+        answering(httpx.Response(200, text="hello")).model()
+
+
+# Answers that are none.
 
 
 def answering(answer, **options):
-    def handle(request):
-        if isinstance(answer, Exception):
-            raise answer
-        answer.headers["asked-with"] = repr(request.extensions["timeout"])
-        return answer
-
-    client = httpx.Client(base_url="http://x", transport=httpx.MockTransport(handle), **options)
+    transport = httpx.MockTransport(Mock(side_effect=[answer] * 2))
+    client = httpx.Client(base_url="http://x", transport=transport, **options)
     return HttpClient(client=client, patience_s=0.0)
 
 
-SCORE = dataclasses.asdict(made_score(0.5))
-NAN = json.dumps({"results": [SCORE | {"reward": float("nan")}]})
 NO_SERVICE = "is not a reward service"
+NO_RESULTS = ([], [0.5], [None], ["reward"], [{"reward": 1.0}], [SCORE, SCORE])
+NO_BODIES = ("[]", "[" * 100_000, json.dumps({"results": [SCORE | {"reward": float("nan")}]}))
+NO_ANSWERS = [
+    (httpx.ConnectError("refused"), NotReady, "did not answer for 0 s: refused"),
+    (httpx.Response(503, text="<html>"), NotReady, f"answered 503 and {NO_SERVICE}"),
+    (httpx.Response(404, text="Path not found"), NotReady, "no /v1/score.* route_prefix"),
+    (httpx.Response(404, json={"error": {"message": "why"}}), NotReady, "no /v1/score: why"),
+    (httpx.Response(401, json={}), errors.Unauthorized, "not authorized; give the service's API"),
+    (httpx.Response(400, json={"error": {"code": ["x"], "message": 3}}), errors.RewardError, "3"),
+    *((httpx.Response(200, text=text), NotReady, NO_SERVICE) for text in NO_BODIES),
+    *((httpx.Response(200, json={"results": each}), NotReady, NO_SERVICE) for each in NO_RESULTS),
+]
 
 
-@pytest.mark.parametrize(
-    ("answer", "error", "complaint"),
-    [
-        (httpx.ConnectError("refused"), NotReady, "did not answer for 0 s: refused"),
-        (httpx.Response(503, text="<html>"), NotReady, f"answered 503 and {NO_SERVICE}"),
-        (httpx.Response(404, text="Path not found"), NotReady, "no /v1/score.* route_prefix"),
-        (httpx.Response(401, json={}), Unauthorized, "not authorized; give the service's API key"),
-        (httpx.Response(400, json={"error": {"code": ["x"], "message": 3}}), RewardError, "3"),
-        (httpx.Response(200, json=[]), NotReady, NO_SERVICE),
-        (httpx.Response(200, text="[" * 100_000), NotReady, NO_SERVICE),
-        (httpx.Response(200, text=NAN), NotReady, NO_SERVICE),
-        *(
-            (httpx.Response(200, json={"results": results}), NotReady, NO_SERVICE)
-            for results in ([], [0.5], [None], ["reward"], [{"reward": 1.0}], [SCORE, SCORE])
-        ),
-    ],
-)
+@pytest.mark.parametrize(("answer", "error", "complaint"), NO_ANSWERS)
 def test_what_is_no_answer_ends_the_call(answer, error, complaint):
     with pytest.raises(error, match=complaint):
         answering(answer).score([CHAT])
 
 
 def test_a_client_of_httpx_keeps_its_timeouts():
-    answer = httpx.Response(200, json={"results": [SCORE]})
-    assert answering(answer, timeout=5.0).score([CHAT]) == [made_score(0.5)]
-    assert answer.headers["asked-with"].count("5.0") == 4
+    answer = httpx.Response(200, content=RESULTS)
+    assert answering(answer, timeout=7.0).score([CHAT]) == [made_score(0.5)]
+    assert set(answer.request.extensions["timeout"].values()) == {7.0}
 
 
-def test_a_client_says_what_is_served_and_whether(scorer):
-    with listening(build_http_app(scorer, HttpConfig())) as (host, port):
-        with HttpClient(f"{host}:{port}") as client:
-            assert client.ready()
-            assert client.model() == INFO
-            scorer.serving = False
-            assert not client.ready()
-            with pytest.raises(NotReady, match="503"):
-                client.model()
-        with HttpClient(f"{host}:{port}/rm") as client:
-            for ask in (lambda: client.score([CHAT]), client.model):
-                with pytest.raises(NotReady, match="nothing is at '/rm/v1/"):
-                    ask()
-    with pytest.raises(NotReady, match=NO_SERVICE):
-        answering(httpx.Response(200, text="hello")).model()
-    refused = answering(httpx.ConnectError("refused"))
-    assert not refused.ready()
-    with pytest.raises(NotReady, match="refused"):
-        refused.model()
+@small_and_large
+def test_a_service_that_takes_a_call_and_says_nothing_is_given_up(connect, silent, chat):
+    with pytest.raises(NotReady, match="did not answer for 1 s"):
+        connect(silent, patience_s=1.0).score([chat])
+    assert kinds(connect(silent).score([chat], deadline_s=0.2)) == [(DeadlineExceeded, 0)]
 
 
-@pytest.mark.parametrize("of", [HttpClient, AsyncHttpClient])
-def test_a_service_is_put_to_sleep_and_woken(scorer, of):
-    def call(url, method, *args):
-        async def asked():
-            async with AsyncHttpClient(url) as client:
-                return await getattr(client, method)(*args)
+@contextlib.contextmanager
+def sending(*answers):
+    """The address of a server that ends each connection with the next answer, and what it read."""
+    asked = []
 
-        if of is AsyncHttpClient:
-            return asyncio.run(asked())
-        with HttpClient(url) as client:
-            return getattr(client, method)(*args)
+    def answer(connection):
+        with connection:
+            asked.append(connection.recv(65536))
+            connection.sendall(answers[len(asked) - 1])
 
-    sleeper = FakeSleeper()
-    with listening(build_http_app(scorer, HttpConfig(), sleeper=sleeper)) as (host, port):
-        url = f"{host}:{port}"
-        call(url, "sleep", 2)
-        assert (sleeper.level, call(url, "is_sleeping")) == (2, True)
-        call(url, "wake")
-        assert (sleeper.level, call(url, "is_sleeping")) == (0, False)
-        with pytest.raises(NotReady, match="nothing is at '/rm/sleep'"):
-            call(f"{url}/rm", "sleep")
-        sleeper.fail = NotReady("its memory is in use")
-        with pytest.raises(NotReady, match="memory is in use"):
-            call(url, "wake")
-        sleeper.pause_s = 1.0
-        with pytest.raises(DeadlineExceeded, match="go on by themselves"):
-            call(url, "wake", 0.2)
-    with pytest.raises(NotReady, match="does not answer"):
-        call(url, "sleep")
+    with behaving(answer) as port:
+        yield f"127.0.0.1:{port}", asked
 
 
-# The bodies of a call, and its pauses.
+def test_an_answer_that_breaks_off_is_asked_for_again(connect):
+    with sending(ANSWER[:-10], ANSWER) as (address, _):
+        assert connect(address, pause=lambda _: None).score([CHAT]) == [made_score(0.5)]
 
 
-def test_a_wait_that_is_no_number_of_seconds_is_not_waited_for():
-    busy = json.dumps({"error": {"code": "overloaded", "message": "full"}}).encode()
-    for asked in ("nan", "inf", "soon", None):
-        call = ScoreCall("http://x", [CHAT], 600.0)
-        call.next_body()
-        call.take(Answer(429, busy, asked))
-        assert call.pause_s == PAUSE_S
+@pytest.mark.parametrize("retry_after", ["nan", "inf", "soon", None])
+def test_a_wait_that_is_no_number_of_seconds_is_one_second(retry_after):
+    call = ScoreCall("http://x", [CHAT], 600.0)
+    call.take(Answer(429, b'{"error": {"code": "overloaded"}}', retry_after))
+    assert call.pause_s == 1.0
 
 
 def test_a_call_of_many_bytes_goes_out_in_parts_and_in_smaller_ones_where_it_breaks_off():
-    """Each part that is answered renews the patience."""
-    now = [0.0]
-    chats = ["x" * 1_000_000 for _ in range(10)]
-    call = ScoreCall("http://x", chats, 600.0, clock=lambda: now[0])
-    sizes = []
-    for breaks_off in (False, True, True, False):
-        now[0] += 250.0
-        body = json.loads(call.next_body() or b"")
-        sizes.append(len(body["conversations"]))
+    now = 0.0
+    call = ScoreCall("http://x", ["x" * 1_000_000] * 10, 600.0, clock=lambda: now)
+    for size, breaks_off in ((7, False), (3, True), (1, True), (1, False)):
+        now += 250.0  # each part that is answered renews the patience
+        assert len(json.loads(call.next_body())["conversations"]) == size
         if breaks_off:
             call.failed(ConnectionResetError())
         else:
-            call.take(Answer(200, json.dumps({"results": [SCORE] * sizes[-1]}).encode()))
-    assert sizes == [7, 3, 1, 1]
+            call.take(Answer(200, json.dumps({"results": [SCORE] * size}).encode()))
 
 
-def test_after_its_deadline_a_silent_service_leaves_an_error_for_each_item():
-    now = [100.0]
-    call = ScoreCall("http://x", [CHAT, "a"], 600.0, deadline_s=3.0, clock=lambda: now[0])
-    attempts = 0
-    while body := call.next_body():
-        assert len(json.loads(body)["conversations"]) == 2, "a small call stays whole"
-        call.failed(httpx.ConnectError("refused"))
-        attempts += 1
-        now[0] += call.pause_s
-    assert attempts == 3
+def test_a_small_call_is_repeated_whole_until_its_deadline_leaves_an_error_for_each_item():
+    now = 100.0
+    call = ScoreCall("http://x", [CHAT, "a"], 600.0, deadline_s=3.0, clock=lambda: now)
+    for _ in range(3):
+        assert len(json.loads(call.next_body())["conversations"]) == 2
+        call.failed(ConnectionRefusedError())
+        now += call.pause_s
+    assert call.next_body() is None
     assert kinds(call.results()) == [(DeadlineExceeded, 0), (DeadlineExceeded, 1)]
+
+
+# The way to a service: addresses, keys, proxies, certificates.
+
+NO_URLS = ["", "http://", "ftp://gpu-7", "two words", "h..x:80", "h\x7f:8", "http://xn--:80"]
+NO_URLS += ["h" * 64, "gpu-7?", "gpu-7#x", "gpu-7:0", "gpu-7:65536", "me:secret@gpu-7:port"]
+UNUSABLE = [
+    *((url, None, "http://host:8000") for url in NO_URLS),
+    ("http://me:secret@gpu-7", None, "cannot hold a user or password"),
+    *(("gpu-7", key, "an HTTP header cannot carry") for key in ("secret\nlines", "secret-ü")),
+]
+
+
+@pytest.mark.parametrize("client", [HttpClient, AsyncHttpClient])
+def test_address_and_key_are_checked_at_once_and_no_secret_is_shown(client):
+    assert client("HTTPS://GPU-7/my%20rewards/").url == "https://gpu-7/my%20rewards"
+    assert client("[::1]:8000").url == "http://[::1]:8000"
+    for url, key, why in UNUSABLE:
+        with pytest.raises(ConfigError, match=why) as refused:
+            client(url, key)
+        assert "secret" not in str(refused.value)
+
+
+def test_an_address_that_only_aiohttp_refuses_is_not_asked_again_and_again(silent):
+    with pytest.raises(ConfigError, match="aiohttp does not accept the URL"):
+        Awaited(silent.replace("127.0.0.1", "127.1")).score([CHAT])
+
+
+def test_a_key_does_not_follow_a_redirect(connect, listen, url):
+    with pytest.raises(NotReady, match="answered 307"):
+        connect(listen(RedirectResponse(f"{url}/v1/score")), key=KEY).score([CHAT])
+
+
+def test_an_unusable_proxy_is_refused_where_the_environment_names_no_other_way(monkeypatch):
+    monkeypatch.setenv("ALL_PROXY", "socks5://proxy:1080")
+    monkeypatch.setenv("HTTPS_PROXY", "proxy:3128")
+    monkeypatch.setenv("NO_PROXY", "gpu-8,gpu-9:80,::1")
+    for url in ("gpu-8:8000", "gpu-9:80", "[::1]:8000", "https://gpu-7"):
+        HttpClient(url).close()
+    with pytest.raises(ConfigError, match="NO_PROXY=gpu-7"):
+        HttpClient("gpu-7")
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_a_proxy_learns_no_key_and_its_password_is_not_told(connect, silent, scheme, monkeypatch):
+    with sending(b"HTTP/1.1 407 No\r\nContent-Length: 0\r\n\r\n") as (proxy, asked):
+        monkeypatch.setenv(f"{scheme.upper()}_PROXY", f"http://me:secret@{proxy}")
+        with pytest.raises(NotReady, match=silent) as refused:
+            connect(f"{scheme}://{silent}", key=KEY, patience_s=0.0).score([CHAT])
+    assert "secret" not in str(refused.value)
+    [head] = asked
+    assert b"proxy-authorization: basic " in head.lower()
+    assert head.count(KEY.encode()) == (scheme == "http")  # where the service itself must read it
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="no openssl")
+def test_https_is_believed_only_with_its_certificate(connect, http_app, tmp_path, monkeypatch):
+    public, private = str(tmp_path / "certificate.pem"), str(tmp_path / "key.pem")
+    make = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=localhost"]
+    make += ["-addext", "subjectAltName=DNS:localhost", "-out", public, "-keyout", private]
+    subprocess.run(make, check=True)
+    with listening(http_app(keys=KEY), ssl_certfile=public, ssl_keyfile=private) as (_, port):
+        with pytest.raises(NotReady, match=r"(?i)certificate"):
+            connect(f"HTTPS://localhost:{port}", patience_s=0.0).score([CHAT])
+        monkeypatch.setenv("SSL_CERT_FILE", public)
+        key = f"{KEY}\n"  # as read from a file
+        assert kinds(connect(f"https://localhost:{port}", key=key).score([CHAT])) == [Score]
+
+
+# The asynchronous client, its event loops and its connections.
+
+
+async def test_many_calls_at_once_each_get_their_own_rewards(url):
+    chats = [("Hi", "Hello" + "!" * i) for i in range(300)]
+    async with AsyncHttpClient(url) as client:
+        one_by_one = await asyncio.gather(*(client.score([chat]) for chat in chats))
+        assert [only for (only,) in one_by_one] == await client.score(chats)
+
+
+async def test_a_second_event_loop_is_refused_while_the_first_one_runs(url):
+    async with AsyncHttpClient(url) as client:
+        before = await client.score([CHAT])
+        with pytest.raises(RuntimeError, match="one event loop"):
+            await asyncio.to_thread(asyncio.run, client.score([CHAT]))
+        assert await client.score([CHAT]) == before
+
+
+def test_a_client_outlives_event_loops_and_is_dropped_without_complaint(url, caplog, recwarn):
+    client, other, stopped = AsyncHttpClient(url), AsyncHttpClient(url), asyncio.new_event_loop()
+    for run in (stopped.run_until_complete, asyncio.run, asyncio.run):
+        assert kinds(run(client.score([CHAT]))) == [Score]
+    stopped.run_until_complete(other.score([CHAT]))
+    del client, other
+    stopped.close()
+    gc.collect()
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+    # The sockets of a loop that has ended are the collector's, and Python does not show that.
+    assert not [each for each in recwarn if each.category is not ResourceWarning]
+
+
+@small_and_large
+async def test_a_closed_client_ends_its_calls_and_takes_no_more(silent, chat):
+    async with AsyncHttpClient(silent) as client:
+        running = asyncio.create_task(client.score([chat]))
+        await asyncio.sleep(0.2)
+    for call in (running, client.score([chat])):
+        with pytest.raises(RuntimeError, match="has been closed"):
+            await call
+
+
+def bytes_until_closed(connection):
+    """Raises TimeoutError if it stays open."""
+    connection.settimeout(10.0)
+    n_bytes = 0
+    with contextlib.suppress(ConnectionError):
+        while part := connection.recv(2**20):
+            n_bytes += len(part)
+    return n_bytes
+
+
+async def test_a_dropped_client_closes_its_connections_while_its_loop_runs():
+    def answer(connection):
+        connection.recv(65536)
+        connection.sendall(ANSWER)
+        accepted.set_result(connection)
+
+    accepted = Future()
+    with behaving(answer) as port:
+        await AsyncHttpClient(f"127.0.0.1:{port}").score([CHAT])
+        await asyncio.to_thread(bytes_until_closed, accepted.result())
+
+
+async def test_what_is_given_up_is_not_sent_on_and_its_connection_ends():
+    accepted = Future()
+    with behaving(accepted.set_result) as port:
+        async with AsyncHttpClient(f"127.0.0.1:{port}") as client:
+            assert kinds(await client.score([LARGE], deadline_s=0.1)) == [(DeadlineExceeded, 0)]
+            assert await asyncio.to_thread(bytes_until_closed, accepted.result(10)) < len(LARGE[1])

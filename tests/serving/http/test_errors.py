@@ -1,117 +1,112 @@
-"""Failed requests: one class of error has one status, in the form that the dialect's clients read.
+"""Failed requests: a class of error has one status, in the form that a dialect's clients read."""
 
-The same holds for a request that is not read, and for one whose Ingress process has died.
-"""
-
-from __future__ import annotations
-
-from typing import Any, NamedTuple, get_args
+from unittest.mock import ANY, AsyncMock
 
 import pytest
+from starlette.responses import JSONResponse, PlainTextResponse
 from starlette.testclient import TestClient
 
-from cluster.errors import (
-    EmptyInput,
-    InvalidInput,
-    NotReady,
-    Overloaded,
-    RewardError,
-    TooLong,
-    Unauthorized,
-    all_error_classes,
-    error_of,
-)
+from cluster import errors
 from cluster.serving.http.proxy_errors import ProxyErrors
-from cluster.types import Dialect
 
-OPENAI = {"message", "type", "param", "code"}
-KINDS = {400: "Empty", 413: "Validation", 422: "Validation", 429: "Overloaded", 503: "Unhealthy"}
-FORMS = {
-    "native": lambda body, status: body["error"].keys() == {"code", "message", "item"},
-    "openai": lambda body, status: (
-        body["error"].keys() == OPENAI and body["error"]["code"] == status
-    ),
-    "flat": lambda body, status: body.keys() == OPENAI | {"object"} and body["code"] == status,
-    "infinity": lambda body, status: (
-        body == {"detail": "Unauthorized"} if status == 401 else FORMS["openai"](body, status)
-    ),
-    "sglang": lambda body, status: body["error"].keys() == {"message"},
-    "tei": lambda body, status: (
-        isinstance(body["error"], str) and body["error_type"] == KINDS.get(status, "Backend")
-    ),
-    "triton": lambda body, status: body.keys() == {"error"} and isinstance(body["error"], str),
-}
-"""Whether a body has the form of an error of that status."""
-STATUSES = {
-    "vllm": {413: 400},
-    "sglang": {413: 400},
-    "tei": {400: 422, 500: 424},
-}
+STATUSES = {"vllm": {413: 400}, "sglang": {413: 400}, "tei": {400: 422, 500: 424}}
 """Where a dialect's status is not that of the error's class; EmptyInput keeps 400 in all."""
-
-
-class Asked(NamedTuple):
-    """A request of a dialect's clients, and the form of its errors."""
-
-    dialect: Dialect
-    path: str
-    body: dict[str, Any]
-    form: str
-
-
+KINDS = {400: "Empty", 413: "Validation", 422: "Validation", 429: "Overloaded", 503: "Unhealthy"}
 SENTENCE = {"name": "sentences", "shape": [1], "datatype": "BYTES", "data": ["a"]}
-ASKED = [
-    Asked("openrlhf", "/get_reward", {"query": ["a"]}, "native"),
-    Asked("slime", "/get_reward", {"prompt": "a", "response": "b"}, "native"),
-    Asked("llamafactory", "/v1/score/evaluation", {"messages": ["a"]}, "native"),
-    Asked("infinity", "/classify", {"input": ["a"], "raw_scores": True}, "infinity"),
-    Asked("infinity", "/infinity/classify", {"input": ["a"]}, "infinity"),
-    Asked("vllm", "/classify", {"input": "a"}, "openai"),
-    Asked("vllm", "/v1/score", {"text_1": "a", "text_2": "b"}, "openai"),
-    Asked("sglang", "/classify", {"text": "a"}, "sglang"),
-    Asked("sglang", "/v1/embeddings", {"input": "a"}, "flat"),
-    Asked("tei", "/predict", {"inputs": "a"}, "tei"),
-    Asked("triton", "/v2/models/reward_model/infer", {"inputs": [SENTENCE]}, "triton"),
+REQUESTS = [
+    ("openrlhf", "/get_reward", {"query": ["a"]}, "plain"),
+    ("slime", "/get_reward", {"prompt": "a", "response": "b"}, "plain"),
+    ("llamafactory", "/v1/score/evaluation", {"messages": ["a"]}, "plain"),
+    ("infinity", "/classify", {"input": ["a"], "raw_scores": True}, "infinity"),
+    ("infinity", "/infinity/classify", {"input": ["a"]}, "infinity"),
+    ("vllm", "/classify", {"input": "a"}, "openai"),
+    ("sglang", "/classify", {"text": "a"}, "sglang"),
+    ("sglang", "/v1/embeddings", {"input": "a"}, "flat"),
+    ("tei", "/predict", {"inputs": "a"}, "tei"),
+    ("triton", "/v2/models/reward_model/infer", {"inputs": [SENTENCE]}, "triton"),
+    ("native", "/v1/score", {"conversations": [{"text": "a"}]}, "native"),
 ]
-asked = pytest.mark.parametrize("ask", ASKED, ids=[f"{a.dialect}{a.path}" for a in ASKED])
+AT_THE_NATIVE_PATH = ("vllm", "/v1/score", {"text_1": "a", "text_2": "b"}, "openai")
 
 
-def check(answer, dialect, error, form):
-    """Whether `answer` tells that class of error as the dialect does."""
-    own = {} if issubclass(error, EmptyInput) else STATUSES.get(dialect, {})
+def assert_error(answer, error, dialect, form):
+    own = {} if error is errors.EmptyInput else STATUSES.get(dialect, {})
     status = own.get(error.http_status, error.http_status)
-    assert answer.status_code == status, answer.text
-    assert FORMS[form](answer.json(), status), answer.text
+    native = {"code": error.code, "message": ANY, "item": None}
+    openai = {"code": status, "message": ANY, "type": ANY, "param": ANY}
+    forms = {
+        "native": {"error": native, "request_id": ANY},
+        "plain": {"error": native},
+        "openai": {"error": openai},
+        "flat": openai | {"object": "error"},
+        "infinity": {"detail": "Unauthorized"} if status == 401 else {"error": openai},
+        "sglang": {"error": {"message": ANY}},
+        "tei": {"error": ANY, "error_type": KINDS.get(status, "Backend")},
+        "triton": {"error": str(answer.json().get("error"))},
+    }
+    assert (answer.status_code, answer.json()) == (status, forms[form])
+    assert ("Retry-After" in answer.headers) == (error.http_status in (429, 503))
+    assert (answer.headers.get("Connection") == "close") == (error.http_status in (408, 413))
 
 
-@asked
-def test_every_class_of_error_in_the_form_of_the_dialect(connect, metrics, scorer, ask):
-    """With all dialects at their paths: the body tells whose request it is."""
-    client = connect()
-    for error in all_error_classes():
-        scorer.fail = error("why")
-        answer = client.post(ask.path, json=ask.body)
-        check(answer, ask.dialect, error, ask.form)
-        assert ("Retry-After" in answer.headers) == (error.http_status in (429, 503))
-        assert ("Connection" in answer.headers) == (error.http_status in (408, 413))
-    assert metrics.totals.errors == {error.code: 1 for error in all_error_classes()}
-    scorer.fail = ZeroDivisionError("a secret")
-    answer = client.post(ask.path, json=ask.body, headers={"X-Request-Id": "abc"})
-    check(answer, ask.dialect, RewardError, ask.form)
-    assert "request id abc" in answer.text
-    assert "secret" not in answer.text
+@pytest.mark.parametrize(("dialect", "path", "body", "form"), [*REQUESTS, AT_THE_NATIVE_PATH])
+class TestAnErrorHasTheFormOfTheBodysDialect:
+    def test_whatever_its_class(self, client, scorer, metrics, dialect, path, body, form):
+        for error in errors.all_error_classes():
+            scorer.fail = error("why")
+            assert_error(client.post(path, json=body), error, dialect, form)
+        assert metrics.totals.errors == {error.code: 1 for error in errors.all_error_classes()}
+
+    def test_and_only_the_log_explains_a_bug(
+        self, client, scorer, caplog, dialect, path, body, form
+    ):
+        scorer.fail = RuntimeError("a secret")
+        answer = client.post(path, json=body, headers={"X-Request-Id": "find-me"})
+        assert_error(answer, errors.RewardError, dialect, form)
+        assert ("find-me" in answer.text, "secret" in answer.text) == (True, False)
+        assert ("find-me" in caplog.text, "secret" in caplog.text) == (True, True)
 
 
-@asked
-def test_a_request_that_is_not_read(connect, ask):
-    dialect, path, body, form = ask
-    form = "native" if path == "/v1/score" else form  # until its body says whose it is
-    own = "native" if path == "/v1/score" else dialect
-    locked = connect(key="k", dialects=(dialect,))
-    check(locked.post(path, json=body), own, Unauthorized, form)
-    small = connect(dialects=(dialect,), max_body_bytes=2)
-    check(small.post(path, json=body), own, TooLong, form)
-    check(small.post(path, content=b"{"), own, InvalidInput, form)
+@pytest.mark.parametrize(("dialect", "path", "body", "form"), REQUESTS)
+class TestAnUnreadRequestIsAnsweredInTheFormOfItsPath:
+    def test_by_the_app_under_any_prefix(self, http_app, dialect, path, body, form):
+        dialects = ["vllm" if dialect == "native" else dialect]
+        app = http_app(keys="key", max_body_bytes=2, dialects=dialects)
+        client = TestClient(app, "http://localhost/reward", root_path="/reward")
+        assert_error(client.post(path, json=body), errors.Unauthorized, dialect, form)
+        client.headers["Authorization"] = "Bearer key"
+        assert_error(client.post(path, json=body), errors.TooLong, dialect, form)
+        assert_error(client.post(path, content=b"{"), errors.InvalidInput, dialect, form)
+
+    def test_by_serves_proxy_when_the_ingress_has_died(self, dialect, path, body, form):
+        """At a shared path as vLLM does: its form has the fields that the others' clients read."""
+        for proxy in (AsyncMock(), PlainTextResponse("", 503), PlainTextResponse("", 408)):
+            answer = TestClient(ProxyErrors(proxy)).post(f"/reward{path}", json=body)
+            assert_error(
+                answer, errors.NotReady, dialect, "openai" if path == "/classify" else form
+            )
+
+
+def test_an_unread_request_at_a_shared_path_is_refused_as_vllm_does(connect):
+    assert_error(connect(keys="key").post("/classify"), errors.Unauthorized, "vllm", "openai")
+
+
+QUESTIONS = [
+    ("vllm", "/v1/models", "openai"),
+    ("sglang", "/v1/models", "flat"),
+    ("sglang", "/get_model_info", "sglang"),
+    ("tei", "/info", "tei"),
+]
+
+
+@pytest.mark.parametrize(("dialect", "path", "form"), QUESTIONS)
+def test_questions_about_the_model_need_the_key_and_a_replica(connect, scorer, dialect, path, form):
+    client, key = connect(keys="key", dialects=[dialect]), {"Authorization": "Bearer key"}
+    assert_error(client.get(path), errors.Unauthorized, dialect, form)
+    assert client.get(path, headers=key).status_code == 200
+    scorer.serving = False
+    assert_error(client.get(path, headers=key), errors.NotReady, dialect, form)
+    assert client.get("/health").status_code == 503
 
 
 def test_an_error_of_an_item_is_counted_once(client, metrics):
@@ -119,118 +114,43 @@ def test_an_error_of_an_item_is_counted_once(client, metrics):
     assert metrics.totals.errors == {"invalid_input": 1}
 
 
-def test_every_dialect_is_asked():
-    assert {ask.dialect for ask in ASKED} == set(get_args(Dialect))
-
-
 @pytest.mark.parametrize(("seconds", "header"), [(0.01, "1"), (2.2, "3")])
 def test_overload_says_in_whole_seconds_when_to_come_back(client, scorer, seconds, header):
-    scorer.instead = [Overloaded("the queue is full", retry_after_s=seconds)]
-    answer = client.post("/get_reward", json={"query": ["a"]})
-    assert (answer.status_code, answer.headers["Retry-After"]) == (429, header)
+    scorer.instead = [errors.Overloaded("the queue is full", retry_after_s=seconds)]
+    assert client.post("/get_reward", json={"query": ["a"]}).headers["Retry-After"] == header
 
 
-def test_an_unread_request_at_a_shared_path_is_answered_as_vllm_does(connect):
-    """Its form has the fields that clients of SGLang and infinity read."""
-    answer = connect(key="k").post("/classify", json={"raw_scores": True})
-    check(answer, "vllm", Unauthorized, "openai")
+def test_a_call_without_a_reward_fails_by_its_first_temporary_error_or_its_first(client, scorer):
+    for error in errors.all_error_classes():
+        scorer.instead = [errors.TooLong("why"), error("why"), error("why")]
+        answer = client.post("/v1/score", json={"conversations": [{"text": "a"}] * 3})
+        chosen = 1 if error.retryable or error.http_status in (503, 504) else 0
+        assert answer.status_code == scorer.instead[chosen].http_status
+        assert answer.json()["error"] == answer.json()["results"][chosen]["error"]
 
 
-def test_the_form_is_known_under_a_prefix(connect):
-    app = connect(dialects=("tei",)).app
-    client = TestClient(app, base_url="http://localhost:8000", root_path="/reward")
-    check(client.post("/reward/predict", content=b"{"), "tei", InvalidInput, "tei")
+PROXIES = [  # what one answers is its table of routes as well
+    (PlainTextResponse("{}", 404), "/v1/score", 503, "try again"),
+    (PlainTextResponse("{}", 404), "/reward/v1/embeddings", 503, "try again"),
+    (PlainTextResponse("Route table is not populated", 404), "/reward/readyz", 503, "try again"),
+    (PlainTextResponse('{"/rm": "reward"}', 404), "/get_reward", 404, "one before it: /rm"),
+    (PlainTextResponse("of another app", 404), "/elsewhere", 404, "of another app"),
+    (JSONResponse("of the ingress", 503), "/v1/score", 503, "of the ingress"),
+]
 
 
-@pytest.mark.parametrize(
-    ("dialect", "path", "form"),
-    [
-        ("vllm", "/v1/models", "openai"),
-        ("sglang", "/v1/models", "flat"),
-        ("sglang", "/get_model_info", "sglang"),
-        ("tei", "/info", "tei"),
-    ],
-)
-def test_questions_about_the_model_need_the_key_and_a_replica(connect, scorer, dialect, path, form):
-    client, key = connect(key="k", dialects=(dialect,)), {"Authorization": "Bearer k"}
-    check(client.get(path), dialect, Unauthorized, form)
-    assert client.get(path, headers=key).status_code == 200
-    scorer.serving = False
-    check(client.get(path, headers=key), dialect, NotReady, form)
-    assert connect(dialects=("vllm", "sglang", "tei", "infinity")).get("/health").status_code == 503
-
-
-@pytest.mark.parametrize(
-    ("codes", "status"),
-    [
-        (("overloaded", "overloaded"), 429),
-        (("invalid_input", "overloaded"), 429),
-        (("too_long", "deadline_exceeded"), 504),
-        (("scoring_failed", "not_finite"), 400),
-    ],
-)
-def test_a_call_without_a_reward_has_the_status_of_its_first_temporary_error_or_the_first(
-    client, scorer, codes, status
-):
-    scorer.instead = [error_of(code, "why") for code in codes]
-    items = [{"ids": [True]}, {"text": "a"}, {"text": "b"}]
-    answer = client.post("/v1/score", json={"conversations": items})
-    errors = [result["error"] for result in answer.json()["results"]]
-    assert [error["code"] for error in errors] == ["invalid_input", *codes]
+@pytest.mark.parametrize(("proxy", "path", "status", "says"), PROXIES)
+def test_only_a_proxy_that_knows_no_routes_yet_asks_to_come_back(proxy, path, status, says):
+    answer = TestClient(ProxyErrors(proxy)).get(path)
     assert answer.status_code == status
-    assert answer.json()["error"] in errors, "which names its item"
+    assert says in answer.text
 
 
-# What Serve's proxy answers by itself, where an Ingress has died or no routes are known yet.
-
-
-def proxy(status, body=b"", kind="text/plain"):
-    """Before an app that answers so, or not at all; `body` is its table of routes as well."""
-
-    async def app(scope, receive, send):
-        if status is not None:
-            headers = [(b"content-type", kind.encode())]
-            headers += [each for each in scope["headers"] if each[0] == b"x-request-id"]
-            await send({"type": "http.response.start", "status": status, "headers": headers})
-            await send({"type": "http.response.body", "body": body})
-
-    return TestClient(ProxyErrors(app))
-
-
-@asked
-def test_the_proxys_own_503_has_the_form_of_the_path(ask):
-    for client in (proxy(None), proxy(503, b"no replica"), proxy(408, b"timed out")):
-        answer = client.post(f"/reward{ask.path}", json=ask.body)
-        unread = {"/classify": "openai", "/v1/score": "native"}.get(ask.path, ask.form)
-        check(answer, ask.dialect, NotReady, unread)
-        assert answer.headers["Retry-After"] == "1"
-
-
-@pytest.mark.parametrize(
-    ("path", "routes", "status"),
-    [
-        ("/v1/score", b"{}", 503),
-        ("/reward/readyz", b"Route table is not populated yet.", 503),
-        ("/reward/v1/embeddings", b"{}", 503),
-        ("/get_reward", b'{"/rm": "reward"}', 404),
-        ("/elsewhere", b"{}", 404),
-    ],
-)
-def test_only_a_proxy_that_knows_no_routes_yet_asks_to_come_back(path, routes, status):
-    answer = proxy(404, routes).get(path)
-    assert answer.status_code == status
-    if b"/rm" in routes:
-        assert "prefix of one before it: /rm" in answer.json()["error"]["message"]
-
-
-def test_the_apps_own_answers_pass_the_proxy_unchanged():
-    answer = proxy(503, b"{}", "application/json").get("/v1/score")
-    assert (answer.status_code, answer.json()) == (503, {})
-
-
-@pytest.mark.parametrize("given", [b"\xff\xfe", b"x" * 129, b"<script>", b"", b"abc"])
-def test_the_proxy_passes_on_a_valid_request_id(given):
-    passed = proxy(200).get("/x", headers=[(b"X-Request-Id", given)]).headers["x-request-id"]
-    assert (passed == "abc") == (given == b"abc")
-    own = proxy(None).get("/x", headers=[(b"X-Request-Id", given)]).json()["request_id"]
-    assert (own == "abc") == (given == b"abc")
+@pytest.mark.parametrize("given", [b"\xff\xfe", b"<script>", b"abc"])
+def test_the_proxy_passes_on_one_valid_request_id(given):
+    proxy = AsyncMock()
+    answer = TestClient(ProxyErrors(proxy)).get("/x", headers={b"X-Request-Id": given})
+    scope, _, _ = proxy.call_args.args
+    [passed] = [value for name, value in scope["headers"] if name == b"x-request-id"]
+    assert answer.json()["request_id"] == passed.decode()
+    assert (passed == given) == (given == b"abc")

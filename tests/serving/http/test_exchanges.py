@@ -2,46 +2,38 @@
 
 A file a dialect in `exchanges/`. `asked`: the conversations that reach the scorer; `rewards`: what
 it answers, a number (with its revision, if not r1) or the code of an error. `adapters`: those that
-are served; `by`: the one that scores. In a response `*`
-stands for any value, and the key `...` for any further ones. Bodies that are not JSON stand as
-`content` and `response_content`, one character a byte.
+are served; `by`: the one that scores. In a response `*` stands for any value, and the key `...` for
+any further ones. Bodies that are not JSON are `content` and `response_content`, a character a byte.
 """
 
-import dataclasses
 import json
 from pathlib import Path
-from typing import get_args
 
 import numpy as np
 import pytest
+from pydantic_core import to_jsonable_python
 from support.http import made_score
 
+from cluster.config import HttpConfig
 from cluster.errors import error_of
-from cluster.types import Dialect
 
-FILES = sorted(Path(__file__).parent.glob("exchanges/*.json"))
+EXCHANGES = [
+    pytest.param([] if name == "native" else [name], exchange, id=f"{name}: {exchange['name']}")
+    for name in ("native", *HttpConfig().dialects)
+    for exchange in json.loads((Path(__file__).parent / f"exchanges/{name}.json").read_text())
+]
 
 
-@pytest.mark.parametrize(
-    ("dialect", "exchange"),
-    [
-        pytest.param(file.stem, exchange, id=f"{file.stem}: {exchange['name']}")
-        for file in FILES
-        for exchange in json.loads(file.read_text())
-    ],
-)
-def test_a_request_is_answered_as_its_protocol_says(connect, scorer, dialect, exchange):
+@pytest.mark.parametrize(("dialects", "exchange"), EXCHANGES)
+def test_a_request_is_answered_as_its_protocol_says(connect, scorer, dialects, exchange):
     scorer.instead = [result(each) for each in exchange.get("rewards", ())]
-    scorer.serving = exchange.get("serving", True)
-    scorer.adapters = exchange.get("adapters", [])
-    content = exchange.get("content", "").encode("latin-1")
-    answer = connect(
-        dialects=() if dialect == "native" else (dialect,), **exchange.get("config", {})
-    ).request(
+    scorer.serving, scorer.adapters = exchange.get("serving", True), exchange.get("adapters", [])
+    answer = connect(dialects=dialects, **exchange.get("config", {})).request(
         exchange.get("method", "POST"),
         exchange["path"],
         headers=exchange.get("headers"),
-        **({"json": exchange["request"]} if "request" in exchange else {"content": content}),
+        json=exchange.get("request"),
+        content=exchange.get("content", "").encode("latin-1") or None,
     )
     assert answer.status_code == exchange.get("status", 200), answer.text
     if "response" in exchange:
@@ -50,16 +42,12 @@ def test_a_request_is_answered_as_its_protocol_says(connect, scorer, dialect, ex
         assert answer.content == exchange["response_content"].encode("latin-1")
     wanted = exchange.get("response_headers", {})
     assert {name: answer.headers.get(name) for name in wanted} == wanted
-    asked = [plain(each) for conversations, *_ in scorer.asked for each in conversations]
-    assert asked == exchange.get("asked", [])
+    asked = [each for conversations, *_ in scorer.asked for each in conversations]
+    assert to_jsonable_python(asked, fallback=np.ndarray.tolist) == exchange.get("asked", [])
     assert set(scorer.by) <= {exchange.get("by", "")}
     for _, priority, deadline_s in scorer.asked:
         assert priority == exchange.get("priority", priority)
         assert deadline_s == exchange.get("deadline_s", deadline_s)
-
-
-def test_every_dialect_has_its_file():
-    assert {file.stem for file in FILES} == {"native", *get_args(Dialect)}
 
 
 def result(given):
@@ -70,24 +58,10 @@ def result(given):
 
 def masked(found, wanted):
     """`found`, with `*` and `...` where `wanted` has them."""
-    if wanted == "*" and found is not None:
-        return "*"
     if isinstance(found, dict) and isinstance(wanted, dict):
-        more = {"...": "*"} if "..." in wanted else {}
-        return more | {
-            key: masked(value, wanted.get(key))
-            for key, value in found.items()
-            if key in wanted or not more
-        }
+        if "..." in wanted:
+            found = {key: found[key] for key in found if key in wanted} | {"...": "*"}
+        return {key: masked(value, wanted.get(key)) for key, value in found.items()}
     if isinstance(found, list) and isinstance(wanted, list) and len(found) == len(wanted):
-        return [masked(f, w) for f, w in zip(found, wanted, strict=True)]
-    return found
-
-
-def plain(conversation):
-    """As JSON has it."""
-    if isinstance(conversation, np.ndarray):
-        return conversation.tolist()
-    if dataclasses.is_dataclass(conversation):
-        return dataclasses.asdict(conversation)
-    return list(conversation) if isinstance(conversation, tuple) else conversation
+        return list(map(masked, found, wanted))
+    return "*" if wanted == "*" and found is not None else found

@@ -2,170 +2,96 @@
 
 import asyncio
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
 
+import httpx
 import pytest
-from fastapi import Request
 
 from cluster.config import HttpConfig
-from cluster.errors import Overloaded, TooLong, TooSlow
-from cluster.serving.http.limits import UNREAD_BODIES, BodyReader, RequestLimit
-from cluster.serving.http.service import tokenized
+from cluster.serving.http.limits import RequestLimit
 
-TESTS = Path(__file__).resolve().parents[2]
-MIB = 2**20
-
-
-class Sender:
-    """A request whose body arrives as the test sends it."""
-
-    def __init__(self):
-        self._pieces = asyncio.Queue()
-        self.request = Request({"type": "http", "method": "POST", "headers": []}, self._pieces.get)
-
-    def send(self, piece, more=True):
-        self._pieces.put_nowait({"type": "http.request", "body": piece, "more_body": more})
-
-
-def reader(**config):
-    return BodyReader(HttpConfig(**{"body_timeout_s": 60.0, **config}), quick_s=0.01)
+BODY = b'{"conversations": [{"ids": [1, 2, 3, 4]}]}'
+FULL = {"max_body_bytes": len(BODY)}
+UPLOADS = {  # settings, and of each upload: the second of its start, that of its end, its status
+    "in time or not": ({"body_timeout_s": 5.0}, [(0, 4, 200), (0, 6, 408)]),
+    "one too many ends the oldest": ({}, [(0, 9, 408), (1, 9, 200), (2, 9, 200)]),
+    "a quick one takes no place": ({}, [(0, 9, 200), (1, 9, 200), (3, 3.5, 200)]),
+    "one that ended leaves its place": ({}, [(0, 9, 200), (1, 3, 200), (4, 6, 200)]),
+    "32 full bodies at most": (
+        FULL,
+        [(0, 0.5, 200)] * 32 + [(0.1, 0.1, 429)] + [(1, 1.5, 200)] * 32,
+    ),
+    "one given up holds no bytes": (FULL, [(0, 999, 408)] * 32 + [(1000, 1000, 200)]),
+    "one too long holds no bytes": ({"max_body_bytes": len(BODY) - 1}, [(0, 0, 413)] * 64),
+}
 
 
-async def slow_upload(bodies, sender):
-    """One that has taken long enough to count as slow."""
-    sender.send(b"x")
-    reading = asyncio.create_task(bodies.read(sender.request))
-    await asyncio.sleep(0.05)
-    return reading
+@pytest.mark.parametrize(("settings", "uploads"), UPLOADS.values(), ids=UPLOADS)
+async def test_unfinished_uploads_are_bounded(virtual_time, http_app, settings, uploads):
+    async def body(seconds):
+        yield BODY[:30]
+        yield BODY[30:]
+        await asyncio.sleep(seconds)
+
+    async def upload(start, end):
+        await asyncio.sleep(start)
+        return start, end, (await client.post("/v1/score", content=body(end - start))).status_code
+
+    transport = httpx.ASGITransport(http_app(max_slow_bodies=2, **settings))
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
+        assert await asyncio.gather(*(upload(start, end) for start, end, _ in uploads)) == uploads
 
 
-@pytest.mark.usefixtures("virtual_time")
-class TestBodyReader:
-    async def test_a_body_that_does_not_arrive_in_time_is_given_up(self):
-        with pytest.raises(TooSlow, match=r"did not arrive within 0.5 s"):
-            await (await slow_upload(reader(body_timeout_s=0.5), Sender()))
-
-    async def test_one_slow_upload_too_many_ends_the_oldest_and_no_quick_one(self):
-        bodies = reader(max_slow_bodies=2)
-        first, *others = [Sender() for _ in range(3)]
-        oldest = await slow_upload(bodies, first)
-        uploads = [await slow_upload(bodies, sender) for sender in others]
-        with pytest.raises(TooSlow, match="later uploads were also slow"):
-            await oldest
-        quick = Sender()
-        quick.send(b"all", more=False)
-        assert await bodies.read(quick.request) == b"all"
-        for sender in others:
-            sender.send(b"y", more=False)
-        assert await asyncio.gather(*uploads) == [b"xy"] * 2
-
-    async def test_an_upload_that_ended_or_was_cancelled_leaves_its_place(self):
-        bodies = reader(max_slow_bodies=2)
-        kept = await slow_upload(bodies, first := Sender())
-        cancelled = await slow_upload(bodies, Sender())
-        cancelled.cancel()
-        await asyncio.wait([cancelled])
-        for _ in range(2):
-            upload = await slow_upload(bodies, sender := Sender())
-            sender.send(b"y", more=False)
-            assert await upload == b"xy"
-        first.send(b"y", more=False)
-        assert await kept == b"xy"
-
-    async def test_all_unfinished_bodies_together_are_bounded(self):
-        bodies = reader(max_body_bytes=10)
-        for _ in range(2 * UNREAD_BODIES):  # what is refused is not held
-            (too_long := Sender()).send(b"01234567890")
-            with pytest.raises(TooLong):
-                await bodies.read(too_long.request)
-        senders = [Sender() for _ in range(UNREAD_BODIES)]
-        for sender in senders:
-            sender.send(b"0123456789")
-        uploads = [asyncio.create_task(bodies.read(sender.request)) for sender in senders]
-        await asyncio.sleep(0.02)
-        (late := Sender()).send(b"x", more=False)
-        with pytest.raises(Overloaded):
-            await bodies.read(late.request)
-        for sender in senders:
-            sender.send(b"", more=False)
-        assert await asyncio.gather(*uploads) == [b"0123456789"] * UNREAD_BODIES
-        (later := Sender()).send(b"z", more=False)
-        assert await bodies.read(later.request) == b"z"
+@pytest.mark.parametrize(
+    ("headers", "status", "why"),
+    [
+        ({"Content-Encoding": "identity"}, 200, "reward"),
+        ({"Content-Encoding": "gzip"}, 400, "`Content-Encoding` 'gzip'"),
+        ({"Content-Length": str(len(BODY) + 1)}, 413, "http.max_body_bytes"),
+    ],
+)
+def test_a_body_that_may_be_too_large_is_refused_by_its_headers(connect, headers, status, why):
+    answer = connect(**FULL).post("/v1/score", content=BODY, headers=headers)
+    assert answer.status_code == status
+    assert why in answer.text
 
 
-def test_a_body_over_the_limit_is_refused_by_its_declared_and_by_its_counted_length(connect):
-    client = connect(max_body_bytes=1000)
-    fits = b'{"conversations": [{"ids": [1]}]}'.ljust(1000)
-
-    def without_end():
-        for _ in range(100):
-            yield b" " * 100
-
-    assert client.post("/v1/score", content=fits).status_code == 200
-    for body in (fits + b" ", without_end()):
-        answer = client.post("/v1/score", content=body)
-        assert (answer.status_code, answer.json()["error"]["code"]) == (413, "too_long")
-        assert answer.headers["connection"] == "close", "the rest may still be coming"
-
-
-def test_so_many_requests_are_accepted_and_none_while_the_service_drains(connect):
-    limit = RequestLimit(HttpConfig(max_requests=1))
-    client, item = connect(limit=limit), {"text": "hi"}
+def test_requests_are_accepted_by_number_and_tokens_and_none_while_the_service_drains(connect):
+    limit = RequestLimit(HttpConfig(max_requests=2, max_tokens_per_request=10))
+    client = connect(limit=limit)
 
     def statuses():
-        body = {"conversations": [item]}
-        scored = [client.post(f"/v1/{path}", json=body) for path in ("score", "tokenize")]
-        asked = [*scored, client.post("/get_reward", json={"query": ["hi"]}), client.get("/readyz")]
-        return [answer.status_code for answer in asked]
+        answers = [client.post(path, content=BODY) for path in ("/v1/score", "/v1/tokenize")]
+        answers += [client.post("/classify", json={"input": [1, 2, 3, 4]}), client.get("/readyz")]
+        return [answer.status_code for answer in answers]
 
-    with limit.admit(1):
+    with limit.admit(1), limit.admit(1):
         assert statuses() == [429, 429, 429, 200]
-    assert statuses() == [200] * 4
+    with limit.admit(7):
+        assert statuses() == [429, 429, 429, 200]
+    with limit.admit(6):
+        assert statuses() == [200] * 4
     limit.draining = True
     assert statuses() == [503] * 4
 
 
-def test_requests_together_hold_as_many_tokens_as_one_may():
-    limit = RequestLimit(HttpConfig(max_tokens_per_request=10))
-    with limit.admit(6):
-        with limit.admit(4):
-            pass
-        with pytest.raises(Overloaded), limit.admit(5):
-            pass
-    with limit.admit(10):
-        pass
-    with limit.admit(6), limit.admit(4):
-        pass
+@pytest.mark.parametrize(("allowed", "status"), [(6, 200), (5, 413)])
+def test_tokens_that_are_only_shown_are_limited_as_well(client, scorer, allowed, status):
+    scorer.max_shown_tokens, body = allowed, {"conversations": [{"ids": [1, 2]}] * 3}
+    assert client.post("/v1/tokenize", json=body).status_code == status
 
 
 @pytest.mark.slow
 def test_the_memory_of_a_request_is_bounded_whatever_it_asks_for():
-    done = subprocess.run(
-        [sys.executable, "-m", "support.memory"],
-        env=os.environ | {"PYTHONPATH": f"{TESTS}{os.pathsep}{TESTS.parent}"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    found = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
-    measured = {each.pop("kind"): each for each in found}
-    chats, small = measured.pop("chats"), measured["long prompt, 4000 responses"]
+    program, mib = [sys.executable, "-m", "support.memory"], 2**20
+    lines = subprocess.check_output(program, cwd=Path(__file__).parents[2], text=True).splitlines()
+    found = [json.loads(line) for line in lines if line.startswith("{")]
+    measured = {each["kind"]: each for each in found}
+    chats = measured.pop("chats")
     assert {each["status"] for each in measured.values()} == {413}
-    assert max(each["grown_bytes"] for each in measured.values()) < 256 * MIB
-    assert small["body_bytes"] < MIB
-    assert small["grown_bytes"] < 16 * MIB
+    assert max(each["grown_bytes"] for each in measured.values()) < 256 * mib
+    assert measured["long prompt, 4000 responses"]["grown_bytes"] < 16 * mib
     assert chats["status"] == 200
-    assert chats["body_bytes"] > 7 * MIB
     assert chats["grown_bytes"] < 32 * chats["body_bytes"]
-
-
-def test_tokens_that_are_only_shown_are_limited_as_well(encoder):
-    chats = [("Hi", "Hello!")] * 3
-    n_tokens = sum(len(chat.ids) for chat in tokenized(encoder, chats, 1000))
-    assert len(tokenized(encoder, chats, n_tokens)) == 3
-    with pytest.raises(TooLong, match="the request holds more than"):
-        tokenized(encoder, chats, n_tokens - 1)

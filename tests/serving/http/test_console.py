@@ -1,0 +1,298 @@
+"""The console: its files, and its pages in a real browser."""
+
+import json
+import re
+import shutil
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import httpx
+import pytest
+from starlette.routing import Mount, Router
+from starlette.testclient import TestClient
+from support.http import made_score
+from support.serving import PATIENCE_S
+
+from cluster.errors import ScoringFailed
+from cluster.types import Component, Step
+
+CONSOLE = Path(__file__).parents[3] / "cluster/assets/console"
+HOSTILE = "<img src=x onerror=alert(1)><script>alert(2)</script>\"'><b>{{7*7}}"
+
+
+def installed(*names):
+    return next(filter(None, map(shutil.which, names)), None) or pytest.skip(f"no {names[0]}")
+
+
+def test_the_page_may_run_its_own_files_and_ask_its_own_service_alone(client):
+    policy = client.get("/").headers["content-security-policy"]
+    rules = dict(rule.strip().split(" ", 1) for rule in policy.split(";"))
+    assert rules.pop("img-src") == "'self' data:"
+    assert set(rules.values()) <= {"'none'", "'self'"}
+    assert {"default-src", "script-src", "style-src", "connect-src", "base-uri"} <= set(rules)
+
+
+def test_every_file_that_the_page_names_is_served_under_any_prefix(http_app):
+    kinds = {".js": "text/javascript", ".css": "text/css", ".html": "text/html"}
+    client = TestClient(Router([Mount("/reward", http_app())]))
+    named = re.findall(r'(?:src|href)="console/([^"]+)"', client.get("/reward").text)
+    assert named
+    for name in named + [file.name for file in CONSOLE.glob("*.*")]:
+        answer = client.get(f"/reward/console/{name}")
+        assert answer.headers["content-type"].startswith(kinds[Path(name).suffix]), name
+
+
+def test_no_file_names_another_host_makes_html_of_text_or_stores_a_key():
+    text = "".join(file.read_text() for file in CONSOLE.glob("*.*"))
+    assert not re.findall(r"//[a-z0-9-]+\.[a-z]", text)
+    assert not re.findall(r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|eval\(", text)
+    assert not re.findall(r"localStorage|sessionStorage|document\.cookie", text)
+
+
+def test_the_scripts_have_sound_types():
+    rules = ["--noEmit", "--allowJs", "--checkJs", "--strict", "--skipLibCheck"]
+    target = ["--target", "es2022", "--module", "es2022", "--lib", "es2023,dom,dom.iterable"]
+    subprocess.run([installed("tsc"), *rules, *target, *CONSOLE.glob("*.js")], check=True)
+
+
+ASKED = [{"role": "user", "content": "hi"}]
+YES, NO = ({"role": "assistant", "content": text} for text in ("yes", "no"))
+HUMAN = {"from": "human", "value": "hi"}
+PASTED = [
+    ({"prompt": "hi", "responses": ["yes", "no"]}, ["yes", "no"]),
+    ({"prompt": "hi", "chosen": "yes", "rejected": ["no"]}, ["yes", "no"]),
+    ({"prompt": ASKED, "chosen": [YES], "rejected": [NO]}, ["yes", "no"]),
+    ({"chosen": [*ASKED, YES], "rejected": [*ASKED, NO]}, ["yes", "no"]),
+    ({"prompt": "\n\nHuman: hi\n\nAssistant:", "response": " yes"}, ["yes"]),
+    ([HUMAN, {"from": "chatgpt", "value": "yes"}], ["yes"]),
+    ({"conversations": [HUMAN, {"from": "gpt", "value": "yes"}]}, ["yes"]),
+    ({"question": "hi", "chosen": "yes", "rejected": "no"}, "The answers have no `prompt`"),
+    ({"system": "be kind", "prompt": "hi", "response": "yes"}, "`system` may belong"),
+    ({"prompt": "hi", "response": None}, "This is not text: null"),
+    ({"prompt": "<s>[INST] hi [/INST]", "response": "yes"}, "went through a chat template"),
+    ([*ASKED, {**YES, "reasoning_content": "Hm."}], "cannot show `reasoning_content`"),
+]
+
+
+@pytest.mark.parametrize(("pasted", "expected"), PASTED)
+def test_a_pasted_row_gives_its_responses_or_the_reason_why_not(pasted, expected):
+    script = (CONSOLE / "conversation.js").read_text()
+    script += "try { console.log(JSON.stringify(parseConversation(process.argv[1]))); }"
+    script += "catch (error) { console.log(error.message); }"
+    node = [installed("node"), "--input-type=module", "--eval", script, json.dumps(pasted)]
+    said = subprocess.check_output(node, text=True)
+    if isinstance(expected, str):
+        assert expected in said
+    else:
+        assert json.loads(said) == {"messages": ASKED, "responses": expected}
+
+
+@pytest.fixture(scope="module")
+def browser():
+    """While it runs, this thread has an event loop and can start no other."""
+    path = installed("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
+    with pytest.importorskip("playwright.sync_api").sync_playwright() as driver:
+        yield driver.chromium.launch(executable_path=path, args=["--no-sandbox"])
+
+
+@pytest.fixture
+def url(listen, http_app):
+    return listen(http_app(keys="open-sesame"))
+
+
+@pytest.fixture
+def page(browser, url):
+    """With the key given. Fails for a script's error, an alert, or a request to another host."""
+    wrong, asked = [], []
+    with browser.new_context() as context:
+        context.set_default_timeout(1000 * PATIENCE_S)
+        context.on("request", lambda request: asked.append(request.url))
+        page = context.new_page()
+        page.on("pageerror", lambda error: wrong.append(error))
+        page.on("dialog", lambda dialog: (wrong.append(dialog), dialog.dismiss()))
+        page.goto(url)
+        page.get_by_label("API key").fill("open-sesame")
+        yield page
+    assert wrong + [each for each in asked if not each.startswith((f"{url}/", "data:"))] == []
+
+
+def texts(page, selector):
+    page.locator(selector).first.wait_for()
+    return page.locator(selector).all_text_contents()
+
+
+def rank(page):
+    page.get_by_role("button", name="Rank", exact=True).click()
+    return texts(page, ".results:not(.stale) .card .text")
+
+
+def special_tokens(page):
+    page.locator("summary").first.click()
+    return texts(page, ".token.special")
+
+
+def paste(page, text):
+    page.get_by_role("button", name="Paste …").click()
+    page.get_by_label("Conversation to paste").fill(text)
+    page.get_by_role("button", name="Take it").click()
+
+
+def test_responses_are_ranked_with_their_parts_their_errors_and_their_tokens(page, scorer):
+    steps = (Step(0.75, 12, "12 is a dozen."), Step(0.25, 20, "<b>So it is 35.</b>"))
+    late = Component(None, "rule math", "scoring_failed", "no answer")
+    scorer.instead = [
+        ScoringFailed("why").made_of({"correct": late, "style": Component(7.0, "judge")}),
+        replace(made_score(1.0), objectives={"tone": 1.5, "truth": -0.5}),
+        replace(made_score(2.0), steps=steps),
+    ]
+    assert rank(page) == ["Bananas are yellow.", "7 + 5 = 13", "7 + 5 = 12"]
+    assert list(map(float, texts(page, ".card:not(.failed) .reward"))) == [2.0, 1.0]
+    assert "P(1 beats 2) = " in page.text_content(".verdict")
+    assert "scoring_failed" in page.text_content(".card.failed")
+    assert [texts(card, ".parts li") for card in page.locator(".card").all()] == [
+        ["0.750 12 is a dozen.", "0.250 <b>So it is 35.</b>"],
+        ["1.500 tone", "-0.500 truth"],
+        ["– correct: no answer", "7.000 style"],
+    ]
+    assert "<|eot_id|>" in special_tokens(page)[-1]
+
+
+def test_a_wrong_key_is_told_and_the_right_one_opens(page):
+    page.get_by_label("API key").fill("wrong")
+    page.get_by_role("button", name="Rank", exact=True).click()
+    page.locator("#compare .message", has_text="send one of the service's keys").first.wait_for()
+    page.get_by_label("API key").fill("open-sesame")
+    assert len(rank(page)) == 3
+
+
+def test_what_is_pasted_fills_the_form_or_the_dialog_says_why_not(page):
+    paste(page, "User: a\nAssistant: b\nUser: c\nAssistant: d")
+    assert page.locator("[aria-label^='Role of turn']").count() == 3
+    assert page.locator(".responses textarea").input_value() == "d"
+    paste(page, '{"no": "conversation"}')
+    assert "Known forms" in page.text_content("dialog .message")
+
+
+def test_a_link_restores_the_comparison_and_tells_no_server(page, url):
+    page.get_by_label("Response 1", exact=True).fill("grüße 🙂")
+    rank(page)
+    assert page.url.startswith(f"{url}/#")
+    other = page.context.new_page()
+    other.goto(page.url)
+    assert other.get_by_label("Response 1", exact=True).input_value() == "grüße 🙂"
+
+
+def test_the_keyboard_alone_is_enough(page):
+    page.get_by_label("Response 1", exact=True).focus()
+    page.keyboard.type(" and no more")
+    page.keyboard.press("Control+Enter")
+    page.locator(".card").first.wait_for()
+    page.get_by_role("tab", name="Compare").focus()
+    page.keyboard.press("ArrowRight")
+    assert page.locator("#explore").is_visible()
+    assert page.evaluate("document.activeElement.id") == "tab-explore"
+
+
+@pytest.fixture
+def explore(page, tmp_path):
+    """`explore(rows)`: what the page says of a file of these rows."""
+
+    def open_file(rows, more=""):
+        (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows) + more)
+        page.get_by_role("tab", name="Explore").click()
+        page.set_input_files("#file", tmp_path / "rows.jsonl")
+        page.locator("#explore table, #explore .message:not(:empty)").first.wait_for()
+        return page.inner_text("#explore")
+
+    return open_file
+
+
+def group(i):
+    responses = [f"response {i}-{j} " + "x" * (i * j % 50) for j in range(4)]
+    return {"prompt": f"p{i}", "responses": responses, "rewards": [i % 7 + j / 4 for j in range(4)]}
+
+
+@pytest.mark.slow
+def test_a_file_of_100_000_rows_is_summed_up_with_its_failed_rows_and_broken_lines(page, explore):
+    failed = {"prompt": "p", "response": 5, "error": {"code": "invalid_input"}}
+    text = explore([failed, [1], *map(group, range(100_000))], more="no json\n")
+    assert "100,000 rows, 400,000 responses, 1 rows with an error, 2 lines without a reward" in text
+    assert "mean 3.375" in text  # of i % 7 = 3 less a little, and of j / 4 = 0.375
+    assert "mean 0.750, of 100,000 prompts" in text
+    assert page.locator("#explore canvas").count() == 3
+
+
+def test_a_file_without_rewards_says_what_is_looked_for(explore):
+    assert "No row of this file has a reward" in explore([{"prompt": "p", "response": "r"}])
+
+
+def test_rows_of_two_models_show_where_they_disagree(page, explore):
+    rows = [group(0) | {"other_rewards": [1, 2, 3, 4]}, group(7) | {"other_rewards": [4, 3, 2, 1]}]
+    assert "The same response is best in 50.0% of the prompts." in explore(rows)
+    table = page.locator("table", has_text="Where the two disagree most")
+    assert texts(table, "tbody .response")[0].startswith("response 7-")
+
+
+def test_each_of_several_rewards_is_a_column_that_is_checked_for_length_bias(page, explore):
+    def row(i):
+        found = {"long": {"value": i + 0.5}, "right": {"value": i % 2}, "style": {"value": None}}
+        return {"prompt": "p", "response": "x" * i, "reward": 1.0, "reward_components": found}
+
+    assert "length explains" not in explore(map(row, range(1, 9)))
+    chooser = page.locator("#explore select").first
+    assert chooser.locator("option").all_text_contents() == ["reward", "long", "right"]
+    chooser.select_option("long")
+    page.get_by_text("Longer responses get higher rewards: length explains 100%").wait_for()
+
+
+def test_a_row_opens_in_compare(page, explore):
+    explore([group(3)])
+    page.get_by_role("button", name="Compare").first.click()
+    assert page.get_by_label("Turn 1", exact=True).input_value() == "p3"
+    assert page.locator(".responses textarea").count() == 4
+
+
+def test_hostile_text_stays_text_in_every_field(page, explore):
+    paste(page, json.dumps([{"role": HOSTILE, "content": HOSTILE}, *ASKED]))
+    page.get_by_label("Response 1", exact=True).fill(HOSTILE)
+    assert HOSTILE in rank(page)
+    special_tokens(page)
+    row = {"prompt": HOSTILE, "response": HOSTILE, "reward": 1.0, f"{HOSTILE}_score": 2.0}
+    assert HOSTILE in explore([row])
+    assert page.locator("main img, main script, main b").count() == 0
+
+
+def test_a_phone_needs_no_scrolling_sideways(page, explore):
+    page.set_viewport_size({"width": 390, "height": 844})
+    rank(page)
+    special_tokens(page)
+    assert page.evaluate("document.documentElement.scrollWidth") <= 390
+    explore(map(group, range(40)))
+    assert page.evaluate("document.documentElement.scrollWidth") <= 390
+
+
+@pytest.mark.ray
+class TestTheLivePage:
+    @pytest.fixture
+    def url(self, plain_app, http_port):
+        return f"http://127.0.0.1:{http_port}"
+
+    def test_shows_a_real_service_and_says_when_it_is_gone_and_back(self, page, url):
+        page.get_by_role("tab", name="Live").click()
+        page.locator(".tile", has_text="Replicas").get_by_text("all running").wait_for()
+        before = httpx.get(f"{url}/v1/status", timeout=PATIENCE_S).json()["totals"]
+        items = [{"prompt": "p", "responses": ["a", "b"]}, {"messages": []}]
+        httpx.post(f"{url}/v1/score", json={"conversations": items, "step": 4}, timeout=PATIENCE_S)
+        n_chats, n_invalid = before["items"] + 2, before["errors"].get("invalid_input", 0) + 1
+        page.locator(".tile", has_text="Chats per").get_by_text(f"{n_chats:,} since the").wait_for()
+        page.get_by_role("row", name=f"invalid_input {n_invalid:,}").wait_for()
+        assert page.locator("#live canvas").count() == 3
+        page.get_by_text("Step 4.").wait_for()
+        page.get_by_role("row", name="reward").first.wait_for()
+        page.route("**/v1/status", lambda route: route.fulfill(status=404))  # as Serve's proxy does
+        page.locator("#live.stale .message:not(:empty)").wait_for()
+        page.unroute("**/v1/status")
+        page.locator("#live:not(.stale)").wait_for()
+        page.get_by_role("tab", name="Compare").click()
+        assert len(rank(page)) == 3
