@@ -39,8 +39,8 @@ os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 REPOSITORY = Path(__file__).resolve().parents[1]
 ON_A_SECOND_RAY = (
     "test_beside_a_trainer",
-    "test_config_file",
     "test_failures",
+    "test_foreground",
     "test_served_model",
 )
 EXIT_STATUS = pytest.StashKey[int]()

@@ -1,198 +1,137 @@
-"""A service and its callers as separate programs of one user, with tokens on and nothing exported.
+"""`reward-cluster serve` and its callers as separate programs of a user who has exported nothing.
 
 The scripts and requests of the README, the docs and `ops/examples` run as they stand there.
 """
 
+import itertools
 import json
 import re
 import shlex
 import sys
-from importlib.metadata import version
+import venv
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from importlib.metadata import distribution, version
 from pathlib import Path
 
 import httpx
+import psutil
 import pytest
-from click.testing import CliRunner
+from support.plain_ray import brought_by
 from support.processes import frozen
-from support.serve_command import PATIENCE_S, own_environment, process_of, run, serving
-from support.serving import until
+from support.serve_command import PATIENCE_S, own_environment, python, run, started
+from support.serving import config_file, until
 
-from cluster.cli import main
 from cluster.serving.deployment.local_cluster import free_port
 
-REPOSITORY = Path(__file__).resolve().parents[2]
-README = REPOSITORY / "README.md"
-CLIENTS = REPOSITORY / "ops" / "docs" / "clients.md"
-EXAMPLES = REPOSITORY / "ops" / "examples"
-END = "end of a script\n"
-ONE_BY_ONE = f"""
+pytestmark = pytest.mark.ray
+ROOT = Path(__file__).resolve().parents[2]
+NUMBER = r"-?\d+\.\d+"
+ONE_BY_ONE = """
 import runpy, sys
 for path in sys.argv[1:]:
     runpy.run_path(path, run_name="__main__")
-    print({END!r}, end="")
 """
-NUMBER = r"-?\d+\.\d+"
-pytestmark = pytest.mark.ray
 
 
 @pytest.fixture(scope="module")
-def home(tmp_path_factory):
-    return tmp_path_factory.mktemp("home")
+def env(tmp_path_factory):
+    return own_environment(tmp_path_factory.mktemp("home"))
 
 
 @pytest.fixture(scope="module")
-def env(home):
-    return own_environment(home)
-
-
-@pytest.fixture(scope="module")
-def port():
-    return free_port()
-
-
-@pytest.fixture(scope="module")
-def metrics_port():
-    return free_port()
-
-
-@pytest.fixture(scope="module")
-def service(env, home, port, metrics_port):
-    arguments = ["--local", f"--port={port}", f"--metrics-port={metrics_port}", "--drain=1"]
-    with serving(arguments, env, home / "serve.log") as made:
+def service(env):
+    port, metrics_port = free_port(), free_port()
+    options = [f"--port={port}", f"--metrics-port={metrics_port}", "--drain=1"]
+    with started(["serve", "--local", *options], env, Path(env["HOME"], "log")) as made:
+        made.port, made.metrics_port, made.url = port, metrics_port, f"http://127.0.0.1:{port}"
         yield made
 
 
-def block(page, language, containing):
-    """The page's code block of `language` that contains a text."""
-    blocks = re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.M | re.S)
-    (found,) = [text for text in blocks if containing in text]
-    return str(found)
+def code_block(page, containing):
+    blocks = re.findall(r"^```\w*\n(.*?)^```", (ROOT / page).read_text(), re.M | re.S)
+    [found] = [text for text in blocks if containing in text]
+    return found
 
 
-def test_the_service_says_where_it_is_and_who_may_call(service, port):
-    (line,) = re.findall(r"^Serving .*", service.log, re.M)
-    assert line.startswith(f"Serving on http://127.0.0.1:{port}, open, no keys, Ray at ")
-    assert line.endswith("Ctrl-C ends it.")
+def refusal(arguments, env):
+    done = run(arguments, env)
+    assert done.returncode == 2, done.stderr
+    return done.stderr.splitlines()[-1]
 
 
-def test_a_trainer_joins_by_itself_with_the_lines_that_the_service_prints(service, env):
-    (join,) = re.findall(r"ray\.init\(address=\S+?\)", service.log)
-    (name, value) = re.findall(r"^  export (\S+)=(\S+)$", service.log, re.M)[0]
-    code = f"import ray; {join}; print(len(ray.nodes()), 'node')"
-    done = run(["-c", code], env | {name: value}, program=[sys.executable])
-    assert "1 node" in done.stdout, done.stderr
+def status(env):
+    done = run(["status", "--once", "--json", "--interval=0.1"], env)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout.splitlines()[-1])
 
 
-def test_one_of_another_version_hears_both_and_the_way_by_http(service, env, port):
+def process_of(part, service):
+    """The pid of the one process of a deployment or actor, which works in the service's folder."""
+    every = psutil.process_iter(["cmdline", "cwd"], ad_value=())
+    own = (each for each in every if each.info["cwd"] == str(service.out.parent))
+    [found] = [each.pid for each in own if f":{part}" in "".join(each.info["cmdline"][:1])]
+    return found
+
+
+def test_it_says_where_it_serves_and_how_a_trainer_joins(service, env):
+    assert re.search(f"\nServing on {service.url}, open, no keys, .*Ctrl-C ends it.\n", service.log)
+    service.wait_for("  export ")
+    [join] = re.findall(r"ray\.init\(address=\S+?\)", service.log)
+    exports = dict(re.findall(r"^  export (\S+)=(\S+)$", service.log, re.M))
+    assert "joined" in python("-c", f"import ray; {join}; print('joined')", env=env | exports)
+
+
+def test_a_trainer_with_another_ray_hears_both_versions_and_the_way_by_http(service, env):
     code = "import ray; ray.__version__ = '2.1.0'; from cluster import connect; connect()"
-    done = run(["-c", code], env, program=[sys.executable])
-    said = done.stderr.splitlines()[-1]
-    for part in (
-        "NotReady",
-        "2.1.0",
-        version("ray"),
-        f"REWARD_CLUSTER_URL=http://127.0.0.1:{port}",
-    ):
-        assert part in said, done.stderr
+    said = run(["-c", code], env, program=[sys.executable]).stderr
+    assert re.search(f"NotReady.*{version('ray')}.*2.1.0.*REWARD_CLUSTER_URL={service.url}", said)
 
 
-@pytest.fixture(scope="module")
-def printed(service, env, home):
-    """What the README's script and the trainers of ops/examples print, run one after the other in
-    one job, which then has one client actor."""
-    readme = home / "README.py"
-    readme.write_text(block(README, "python", "connect()"))
-    scripts = [readme, EXAMPLES / "ppo_trainer.py", EXAMPLES / "async_trainer.py"]
-    done = run(["-c", ONE_BY_ONE, *scripts], env, program=[sys.executable])
-    assert done.returncode == 0, done.stderr
-    return dict(zip([path.stem for path in scripts], done.stdout.split(END), strict=False))
+def test_the_script_of_the_readme_and_the_example_trainers_get_rewards(service, env, tmp_path):
+    (readme := tmp_path / "readme.py").write_text(code_block("README.md", "= connect()"))
+    trainers = [ROOT / f"ops/examples/{kind}_trainer.py" for kind in ("ppo", "async")]
+    text = python("-c", ONE_BY_ONE, readme, *trainers, env=env)
+    better, worse = map(float, re.findall(f"^{NUMBER}$", text, re.M))
+    assert better > worse
+    lines = [rf"advantage \+{NUMBER}", rf"\[{NUMBER}, {NUMBER}, {NUMBER}\]", f"stream: .* {NUMBER}"]
+    assert [len(re.findall(f"{line}\n", text)) for line in lines] == [6, 3, 3], text
 
 
-def test_the_script_of_the_readme_gets_its_rewards(printed):
-    lines = printed["README"].splitlines()
-    rewards = [float(line) for line in lines if re.fullmatch(r"-?\d.*", line)]
-    assert len(rewards) == 2
-    assert rewards[0] > rewards[1]
+@pytest.mark.parametrize("page", ["README.md", "ops/docs/clients.md"])
+def test_the_request_of_a_page_is_answered_as_it_says(service, page):
+    text = code_block(page, "curl -s localhost:8000/v1/score -H")
+    [body] = shlex.split(re.search(r"curl -s .*? -d ('.*?')", text, re.S)[1])
+    answer = httpx.post(f"{service.url}/v1/score", json=json.loads(body), timeout=PATIENCE_S)
+    better, worse, *failed = answer.raise_for_status().json()["results"]
+    assert [(each["item"], each["response"]) for each in (better, worse)] == [(0, 0), (0, 1)]
+    assert better["reward"] > worse["reward"]
+    assert all(each["error"]["message"] in " ".join(text.split()) for each in failed)
 
 
-def test_the_ppo_trainer_gets_an_advantage_for_every_prompt(printed):
-    lines = printed["ppo_trainer"].splitlines()
-    assert len(lines) == 6
-    assert all(re.search(rf"advantage \+{NUMBER}$", line) for line in lines)
+def test_the_http_client_gets_rewards_and_an_error_in_its_place(service, env):
+    text = python(ROOT / "ops/examples/http_client.py", service.url, env=env)
+    error = "3 no reward: item 3: the conversation is empty"
+    assert re.match(rf"tiny at local-.*\n(\d {NUMBER}\n){{3}}{error}.*\nlowest -100.0\n", text)
 
 
-def test_the_async_trainer_gets_groups_and_a_stream(printed):
-    text = printed["async_trainer"]
-    groups = re.findall(rf"^.* \[{NUMBER}, {NUMBER}, {NUMBER}\]$", text, re.M)
-    streamed = re.findall(rf"^stream: .* {NUMBER}$", text, re.M)
-    assert (len(groups), len(streamed)) == (3, 3), text
-
-
-@pytest.mark.parametrize(("page", "language"), [(README, "sh"), (CLIENTS, "console")])
-def test_the_request_of_a_page_is_answered_as_it_says(service, port, page, language):
-    text = block(page, language, "curl -s localhost:8000/v1/score -H")
-    command = re.search(r"curl -s localhost:8000(\S+) .*? -d (\'.*?\')", text, re.S)
-    assert command is not None
-    (body,) = shlex.split(command[2])
-    url = f"http://127.0.0.1:{port}{command[1]}"
-    answer = httpx.post(url, json=json.loads(body), timeout=PATIENCE_S)
-    assert answer.status_code == 200
-    results = answer.json()["results"]
-    assert [(r["item"], r.get("response")) for r in results[:2]] == [(0, 0), (0, 1)]
-    assert results[0]["reward"] > results[1]["reward"]
-    assert all(r["error"]["message"] in " ".join(text.split()) for r in results[2:])
-
-
-def test_the_http_client_gets_rewards_and_an_error_in_its_place(service, env, port):
-    command = [EXAMPLES / "http_client.py", f"http://127.0.0.1:{port}"]
-    done = run(command, env, program=[sys.executable])
-    assert done.returncode == 0, done.stderr
-    lines = done.stdout.splitlines()
-    assert lines[0].startswith("tiny at local-")
-    assert all(re.fullmatch(rf"\d {NUMBER}", line) for line in lines[1:4])
-    assert lines[4].startswith("3 no reward: item 3: the conversation is empty")
-    assert lines[5] == "lowest -100.0"
-
-
-def test_prometheus_finds_the_metrics_at_their_port_with_rays_token(service, home, metrics_port):
-    token = {"Authorization": f"Bearer {(home / '.ray/auth_token').read_text().strip()}"}
-    url = f"http://127.0.0.1:{metrics_port}/metrics"
+def test_prometheus_finds_the_metrics_at_their_port_with_rays_token(service, env):
+    token = {"Authorization": f"Bearer {Path(env['HOME'], '.ray/auth_token').read_text().strip()}"}
+    url = f"http://127.0.0.1:{service.metrics_port}/metrics"
     until(lambda: "ray_reward_" in httpx.get(url, headers=token, timeout=PATIENCE_S).text)
 
 
-def test_options_that_do_not_fit_the_ray_are_refused(service, env, metrics_port):
-    taken = f"--metrics-port={metrics_port}"
-    for options, remedy in (
-        (["--non-blocking"], "needs --address"),
-        ([taken, "--address=auto"], "--metrics-export-port"),
-        ([taken], "choose another --metrics-port"),
-    ):
-        done = run(["serve", "--local", f"--port={free_port()}", *options], env)
-        assert (done.returncode, remedy in done.stderr) == (2, True), done.stderr
+def test_other_commands_find_it_and_name_its_app_to_who_asks_for_another(service, env, tmp_path):
+    assert status(env)["models"][0]["model"] == "tiny"
+    (rows := tmp_path / "in.jsonl").write_text('{"prompt": "Hi", "responses": ["Yes"]}')
+    said = refusal(["annotate", rows, tmp_path / "out.jsonl", "--app=rewards"], env)
+    assert re.search(r"no application 'rewards' .* which serves reward;", said)
 
 
-def test_status_finds_the_service(service, env):
-    done = run(["status", "--once", "--json", "--interval=0.1"], env)
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout.splitlines()[-1])["models"][0]["model"] == "tiny"
-
-
-def test_an_app_that_is_not_there_is_told_with_those_that_are(service, env, home):
-    (home / "in.jsonl").write_text('{"prompt": "Hi", "responses": ["Yes"]}')
-    done = run(["annotate", home / "in.jsonl", home / "none.jsonl", "--app", "rewards"], env)
-    assert done.returncode == 2
-    assert "no application 'rewards'" in done.stderr
-    assert "which serves reward;" in done.stderr
-    assert "Traceback" not in done.stderr
-
-
-def test_a_second_service_on_the_port_is_refused(service, env, port):
-    done = run(["serve", "--local", f"--port={port}"], env)
-    assert (done.returncode, done.stdout) == (2, "")
-    assert f"port {port} of 127.0.0.1 cannot be used" in done.stderr
-    url = f"http://127.0.0.1:{port}/v1/model"
-    answers = [httpx.get(url, timeout=PATIENCE_S) for _ in range(10)]
-    assert len({answer.json()["revision"] for answer in answers}) == 1
+def test_a_second_service_gets_neither_of_its_ports(service, env):
+    second = ["serve", "--local", f"--metrics-port={service.metrics_port}", "--port"]
+    assert f"{service.port} of 127.0.0.1 cannot be used" in refusal([*second, service.port], env)
+    assert "choose another --metrics-port" in refusal([*second, free_port()], env)
 
 
 def test_it_waits_for_a_batcher_that_does_not_answer_and_names_it(service):
@@ -203,16 +142,118 @@ def test_it_waits_for_a_batcher_that_does_not_answer_and_names_it(service):
     assert "with this unanswered: no answer from Batcher" in service.log
 
 
-def test_a_check_says_who_may_call(monkeypatch):
-    monkeypatch.setenv("REWARD_CLUSTER_KEYS", "a,b")
-    done = CliRunner().invoke(main, ["serve", "--local", "--check"])
-    assert done.exit_code == 0
-    assert "valid; 2 keys" in done.output
-
-
 def test_a_ray_that_does_not_start_is_told_in_one_line(env, tmp_path):
     (file := tmp_path / "file").touch()
-    done = run(["serve", "--local", f"--port={free_port()}"], env | {"RAY_TMPDIR": str(file)})
-    assert done.returncode == 2
-    assert "Error: Ray does not start on this machine: " in done.stderr
-    assert "Traceback" not in done.stderr
+    said = refusal(["serve", "--local", f"--port={free_port()}"], env | {"RAY_TMPDIR": str(file)})
+    assert said.startswith("Error: Ray does not start on this machine: ")
+
+
+N_REQUESTS, N_CALLS = 59, 100
+DRAINED_TRAINER = f"""
+import time, ray
+from cluster import Score, connect
+from cluster.serving.status import snapshot
+
+def wait_for_chats(n):
+    while not (now := snapshot("reward").queue) or now.queued_tokens + now.running_tokens < n * 101:
+        time.sleep(0.1)
+
+client = connect()
+ray.get(client.ready.remote())
+print("is ready")
+wait_for_chats({N_REQUESTS})
+refs = [client.score.remote([[300 + i, *range(100)]]) for i in range({N_CALLS})]
+wait_for_chats({N_REQUESTS + N_CALLS})
+print("all under way")
+while ray.get(client.score.remote([[1]], deadline_s=0.2))[0].code != "not_ready":
+    pass
+[streamed] = client.score_stream.options(num_returns="streaming").remote([[2]])
+print("a stream is", ray.get(streamed)[1].code)
+print("scored", sum(isinstance(item, Score) for [item] in ray.get(refs)))
+"""
+
+
+def check_niceness_and_that_only_the_replica_has_torch(service):
+    for part in ("Replica", "Ingress", "RewardClient"):
+        pid = process_of(part, service)
+        libraries = Path(f"/proc/{pid}/maps").read_text()
+        assert ("tokenizers" in libraries, "libtorch" in libraries) == (True, part == "Replica")
+        assert psutil.Process(pid).nice() == psutil.Process(service.pid).nice()
+
+
+def test_after_sigterm_accepted_work_is_answered_new_work_refused_and_nothing_left(tmp_path):
+    """The one service of which no process is forked: each imports what it does for a user."""
+    env, port = own_environment(tmp_path) | {"FORK_SERVERS": ""}, free_port()
+    changes = {"args.engine.token_budget": 200, "Replica.health_check_timeout_s": PATIENCE_S}
+    serve = ["serve", config_file(tmp_path, changes), f"--port={port}", f"--drain={PATIENCE_S}"]
+    train = [sys.executable, "-u", "-c", DRAINED_TRAINER]
+
+    def score(first, **terms):
+        body = {"conversations": [{"ids": [first, *range(100)]}], **terms}
+        return httpx.post(f"http://127.0.0.1:{port}/v1/score", json=body, timeout=PATIENCE_S)
+
+    with (
+        started(serve, env, tmp_path / "log") as service,
+        started([], env, tmp_path / "trainer.log", says="is ready", program=train) as trainer,
+        ThreadPoolExecutor(N_REQUESTS) as pool,
+    ):
+        processes = psutil.Process(service.pid).children(recursive=True)
+        assert score(0).status_code == 200
+        check_niceness_and_that_only_the_replica_has_torch(service)
+        with frozen(process_of("Replica", service)):
+            accepted = pool.map(score, range(1, N_REQUESTS + 1))
+            trainer.wait_for("all under way")
+            service.terminate()
+            later = (score(first, deadline_s=0.2) for first in itertools.count(200))
+            refused = next(answer for answer in later if answer.status_code != 504)
+            assert (refused.status_code, refused.json()["error"]["code"]) == (503, "not_ready")
+            trainer.wait_for("a stream is not_ready")
+        assert [answer.status_code for answer in accepted] == [200] * N_REQUESTS
+        trainer.wait_for(f"scored {N_CALLS}")
+        assert trainer.wait(PATIENCE_S) == service.wait(PATIENCE_S) == 0
+    assert not re.search("Traceback|unanswered", service.log)
+    assert psutil.wait_procs(processes, timeout=PATIENCE_S)[1] == []
+    assert not list(tmp_path.glob("tmp/reward-cluster-*/*.json")), "it is still announced"
+
+
+JOINED_TRAINER = """
+import ray
+ray.init(address="auto")
+from cluster import connect
+print("reward", ray.get(connect().score.remote([("What is 7 + 5?", "12")]))[0].reward)
+"""
+
+
+@pytest.fixture
+def trainers_ray(lone_env, tmp_path):
+    """`ray start --head` in a virtual environment that has none of the service's packages."""
+    venv.create(tmp_path / "venv", symlinks=True)
+    [packages] = tmp_path.glob("venv/lib/python*/site-packages")
+    for package in map(distribution, brought_by("ray")):
+        for part in {file.parts[0] for file in package.files} - {"..", "__pycache__"}:
+            with suppress(FileExistsError):
+                (packages / part).symlink_to(package.locate_file(part))
+    ray = [tmp_path / "venv/bin/python", "-c", "from ray.scripts.scripts import main; main()"]
+    # Ray 2.61 starts only where it finds a token; older ones differ in what they do with it.
+    run(["get-auth-token", "--generate"], lone_env, program=ray).check_returncode()
+    start = f"start --head --block --port={free_port()} --include-dashboard=false --num-cpus=4"
+    out = tmp_path / "ray.log"
+    with started(start.split(), lone_env, out, says="Ray runtime started", program=ray) as head:
+        yield
+        for each in [*psutil.Process(head.pid).children(recursive=True), head]:
+            with suppress(psutil.NoSuchProcess):
+                each.kill()  # asked to end, Ray takes half a minute
+
+
+def test_on_a_trainers_ray_it_outlives_the_command(trainers_ray, lone_env, tmp_path):
+    port, locked = free_port(), lone_env | {"REWARD_CLUSTER_KEYS": "secret"}
+    serve = ["serve", config_file(tmp_path, {}), "--address=auto", f"--port={port}"]
+    assert f"py_executable: {sys.executable}" in refusal(serve, locked)
+    config_file(tmp_path, {"app.runtime_env.py_executable": sys.executable})
+    with started(serve, locked, tmp_path / "log") as service:
+        assert re.search(r"1 key, .* It keeps running after this command exits", service.log)
+        assert service.end() == 0
+    assert "\nTraceback" not in service.log  # its own: Serve's processes have a mark before it
+    assert httpx.get(f"http://127.0.0.1:{port}/v1/model", timeout=PATIENCE_S).status_code == 401
+    assert status(lone_env)["status"] == "RUNNING"
+    assert re.search(f"^reward {NUMBER}$", python("-c", JOINED_TRAINER, env=lone_env), re.M)

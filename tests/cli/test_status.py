@@ -1,116 +1,76 @@
-"""What `reward-cluster status` shows, from snapshots made by hand."""
+"""What `reward-cluster status` shows of two snapshots, and how it exits."""
 
-import dataclasses
 import json
 from collections import Counter
+from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
-from rich.console import Console
+import ray
+from click.testing import CliRunner
 from support.model_info import model_info
 
-from cluster.cli.serve import as_record
+from cluster.cli import main
+from cluster.serving import status
 from cluster.serving.batching.load_tracker import QueueState
-from cluster.serving.metrics import ServingMetrics
-from cluster.serving.status import Deployment, Snapshot, status_view, throughput
+from cluster.serving.metrics import Shape, Totals
 from cluster.types import PromptCacheStats
 
-MODEL = model_info(model="some/model", revision="abc123", device="cuda:0")
+MODEL = model_info(model="some/model", revision="abc123")
+REPLICAS = status.Deployment("Replica", "HEALTHY", {"RUNNING": 2, "STARTING": 1})
+DEAF = status.Deployment("Batcher", "HEALTHY", {"RUNNING": 1}, silent=1)
 
 
-def look(at, totals):
-    return Snapshot(
-        app="reward",
-        status="RUNNING",
-        message="",
-        at=at,
-        deployments=(Deployment("Replica", "HEALTHY", {"RUNNING": 2, "STARTING": 1}),),
-        models=(MODEL, MODEL),
-        queue=QueueState(12, 3456, 789, 1000.0),
-        totals=totals,
-        prompts=PromptCacheStats(
-            hits=7, misses=3, hit_tokens=2100, prompts=3, bytes=2**20, max_bytes=2**23
-        ),
-    )
+def snapshot(at, batches):
+    errors, rewards = Counter(too_long=batches), Shape(2, 2.0, 1.0, {0.01: 1.0, 0.99: 3.0})
+    work = {"items": 2 * batches, "tokens": 200 * batches, "saved_tokens": 50 * batches}
+    totals = Totals(batches, forward_s=batches / 2, errors=errors, rewards=rewards, **work)
+    kept = PromptCacheStats(hits=7, misses=3, hit_tokens=9, prompts=3, bytes=2**20, max_bytes=2**23)
+    queue = QueueState(12, 3456, 789, 1000.0)
+    return status.Snapshot("reward", "RUNNING", "", at, (REPLICAS,), (MODEL,), queue, totals, kept)
 
 
-def totals(batches, tokens):
-    metrics = ServingMetrics()
-    metrics.batch_done(1, 0.0, 0.0, [1.0, 3.0])
-    return dataclasses.replace(
-        metrics.totals,
-        batches=batches,
-        items=batches * 2,
-        tokens=tokens,
-        saved_tokens=tokens // 4,
-        forward_s=batches * 0.5,
-        retries=1,
-        errors=Counter(too_long=batches),
-    )
+BEFORE, NOW = snapshot(10.0, 4), snapshot(12.0, 10)
+NO_ANSWER = status.Snapshot("reward", "DEPLOYING", "one moment", 11.0)
 
 
-NOW = look(12.0, totals(10, 1600))
-BUSY = throughput(look(10.0, totals(4, 400)), NOW)
-DEAF = Deployment("Batcher", "HEALTHY", {"RUNNING": 1}, silent=1)
-REFUSED = dataclasses.replace(MODEL, load_error="ModelRefused: no such revision")
+@pytest.fixture
+def shown(monkeypatch):
+    def command(before, now, flags=""):
+        monkeypatch.setattr(ray, "is_initialized", lambda: True)
+        monkeypatch.setattr(status, "snapshot", Mock(side_effect=[before, now]))
+        words = f"status --address=auto --once --interval=0.1 {flags}"
+        return CliRunner().invoke(main, words, env={"COLUMNS": "200"}, catch_exceptions=False)
+
+    return command
 
 
 @pytest.mark.parametrize(
-    ("now", "done", "parts"),
+    ("now", "exit_code", "parts"),
     [
-        (
-            NOW,
-            BUSY,
-            "reward RUNNING|2 running, 1 starting|some/model|abc123|12 chats, 3,456 tokens|"
-            "6.0 chats/s, 600 tokens/s|25.0%|10 too_long|2.000 ± 1.000|3, 1 of 8 MiB|7 of 10|2,100",
-        ),
-        (dataclasses.replace(NOW, models=(MODEL, REFUSED)), None, "no such revision"),
-        (
-            dataclasses.replace(NOW, deployments=(DEAF,)),
-            None,
-            "RUNNING (Batcher not answering)|1 running, 1 not answering",
-        ),
-        (Snapshot("reward", "DEPLOYING", "one moment", 0.0), None, "reward DEPLOYING one moment"),
-    ],
-    ids=["busy", "refused weights", "a part that does not answer", "no answer yet"],
-)
-def test_the_table_names_replicas_models_queue_throughput_and_errors(now, done, parts):
-    console = Console(width=200)
-    with console.capture() as shown:
-        console.print(status_view(now, done))
-    for part in parts.split("|"):
-        assert part in shown.get()
-
-
-def test_an_application_serves_while_its_parts_answer_whatever_is_being_replaced():
-    assert NOW.serves
-    assert dataclasses.replace(NOW, status="DEPLOYING").serves
-    for other in ({"deployments": (DEAF,)}, {"deployments": ()}, {"status": "DELETING"}):
-        assert not dataclasses.replace(NOW, **other).serves
-
-
-def test_throughput_is_the_difference_of_two_looks():
-    assert BUSY.seconds == 2
-    assert (BUSY.items_per_s, BUSY.tokens_per_s, BUSY.batches_per_s) == (6, 600, 3)
-    assert (BUSY.tokens_per_batch, BUSY.saved_share, BUSY.busy_replicas) == (200, 0.25, 1.5)
-    assert BUSY.errors == {"too_long": 6}
-    idle = throughput(look(0.0, totals(3, 30)), look(1.0, totals(3, 30)))
-    assert (idle.tokens_per_s, idle.tokens_per_batch, idle.saved_share) == (0, 0, 0)
-
-
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [
-        (None, totals(1, 10)),
-        (totals(1, 10), None),
-        (totals(5, 50), totals(1, 10)),  # the batcher began anew in between
+        (NOW, 0, ["reward RUNNING", "2 running, 1 starting", "some/model abc123", "10 too_long"]),
+        (NOW, 0, ["12 chats, 3,456 tokens", "2.0 s 6.0 chats/s, 600 tokens/s", "batch 200"]),
+        (NOW, 0, ["25.0%", "busy 1.50", "2.000 ± 1.000", "3, 1 of 8 MiB", "7 of 10", "by hits 9"]),
+        (snapshot(11.0, 4), 0, [" 0 tokens/s", "per batch 0", "saved 0.0%"]),
+        (replace(NOW, models=(replace(MODEL, load_error="no such file"),)), 0, ["no such file"]),
+        (replace(NOW, status="DEPLOYING"), 0, ["reward DEPLOYING"]),
+        (replace(NOW, status="DELETING"), 1, ["reward DELETING"]),
+        (replace(NOW, deployments=(DEAF,)), 1, ["(Batcher not answering)", "1 not answering"]),
+        (NO_ANSWER, 1, ["reward DEPLOYING one moment"]),
     ],
 )
-def test_throughput_is_unknown_where_the_totals_do_not_belong_together(old, new):
-    assert throughput(look(0.0, old), look(1.0, new)) is None
+def test_it_shows_the_service_and_fails_unless_every_part_answers(shown, now, exit_code, parts):
+    done = shown(BEFORE, now)
+    missing = [part for part in parts if part not in " ".join(done.output.split())]
+    assert (done.exit_code, missing) == (exit_code, []), done.output
 
 
-def test_the_record_is_json_and_holds_the_same():
-    record = json.loads(json.dumps(as_record(NOW, None)))
-    assert record["queue"]["queued_tokens"] == 3456
-    assert record["totals"]["rewards"]["mean"] == 2
-    assert record["throughput"] is None
+def test_json_holds_the_same(shown):
+    record = json.loads(shown(BEFORE, NOW, "--json").output)
+    assert (record["queue"]["queued_tokens"], record["totals"]["rewards"]["mean"]) == (3456, 2)
+    assert record["throughput"].items() >= {"batches_per_s": 3, "errors": {"too_long": 6}}.items()
+
+
+@pytest.mark.parametrize("before", [NO_ANSWER, snapshot(10.0, 11)], ids=["silent", "restarted"])
+def test_throughput_is_unknown_where_the_totals_do_not_belong_together(shown, before):
+    assert json.loads(shown(before, NOW, "--json").output)["throughput"] is None

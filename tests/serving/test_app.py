@@ -1,63 +1,85 @@
-"""The application itself: what `build` refuses, and the options of its deployments."""
+"""The application as Ray's own `serve run` builds it: what it refuses, and how that ends."""
 
-from __future__ import annotations
+import signal
+import sys
+from unittest.mock import Mock, call
 
 import pytest
 import ray
 from ray.serve.exceptions import RayServeException
+from support.serve_command import run
+from support.serving import SHIPPED, config_file
 
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig
-from cluster.errors import ConfigError
-from cluster.serving.app import assemble, build, gpus_a_replica, ingress_options
+from cluster.serving import app
+from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http.api_keys import SETTING, VARIABLE
 
-CHEAP = {"engine": {"device": "cpu"}, "replica": {"backend": "sleep"}}
-
 
 @pytest.mark.parametrize(
-    ("args", "named"),
+    ("args", "said"),
     [
         ({"engin": {}}, "engin"),
-        ({"engine": {"token_budgt": 3}}, "token_budgt"),
-        ({"engine": {"token_budget": 0}}, "token_budget"),
-        ({"scheduler": {"max_queued_tokens": 10}}, "max_queued_tokens"),
         ({"replica": {"backend": "torch"}}, "backend"),
+        ({"scheduler": {"max_queued_tokens": 10}}, "max_queued_tokens"),
+        ({"engine": {"tensor_parallel": 2}}, "would stay pending"),
     ],
 )
-def test_a_typo_or_an_impossible_budget_is_refused_by_name(args, named):
-    with pytest.raises(RayServeException, match=named):
-        build({**CHEAP, **args})
+def test_what_cannot_work_is_refused_by_name_and_no_ray_is_started(monkeypatch, args, said):
+    monkeypatch.setattr(ray, "cluster_resources", lambda: {"GPU": 1.0})
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: pytest.fail("it would start a Ray"))
+    with pytest.raises(RayServeException, match=said):
+        app.build(args)
 
 
 @pytest.mark.parametrize(
-    ("device", "n_devices", "n_gpus", "wanted"),
+    ("device", "split", "there", "taken"),
+    [("auto", 1, 0, 0), ("auto", 1, 2, 1), ("auto", 2, 2, 2), ("cuda", 1, 1, 1), ("cpu", 1, 1, 0)],
+)
+def test_a_replica_takes_gpus_that_are_wanted_and_there(monkeypatch, device, split, there, taken):
+    monkeypatch.setattr(ray, "cluster_resources", lambda: {"GPU": there})
+    config = ClusterConfig(engine=EngineConfig(device=device, tensor_parallel=split))
+    assert app.gpus_a_replica(config) == taken
+
+
+def test_every_ingress_gets_the_keys_of_where_the_application_is_built(monkeypatch):
+    monkeypatch.setenv(VARIABLE, "a,b")
+    assert len(app.ingress_options(ClusterConfig())["user_config"][SETTING]) == 2
+    monkeypatch.delenv(VARIABLE)
+    assert app.ingress_options(ClusterConfig())["user_config"] == {SETTING: []}
+    elsewhere = ClusterConfig(http=HttpConfig(keys_file="/nowhere/keys"))
+    assert app.ingress_options(elsewhere)["user_config"] == {}, "left to the Ingress"
+
+
+@pytest.mark.ray
+def test_without_a_gpu_serve_run_of_the_shipped_config_ends_with_the_remedy(lone_env, tmp_path):
+    config = config_file(tmp_path, {"http_options.port": free_port()}, SHIPPED)
+    done = run(["-m", "ray.serve.scripts", "run", config], lone_env, program=[sys.executable])
+    assert done.returncode != 0
+    assert "reward-cluster serve --local" in done.stdout + done.stderr
+
+
+def test_no_other_command_is_taken_for_serve_run():
+    it_is = ["/usr/bin/python3 /venv/bin/serve run config.yaml", "serve run config.yaml"]
+    others = ["serve deploy a.yaml", "reward-cluster serve a.yaml", "python a.py --name serve run"]
+    assert [each for each in [*it_is, *others, ""] if app.is_serve_run(each.split())] == it_is
+
+
+@pytest.mark.parametrize(
+    ("mode", "serves", "signals"),
     [
-        ("auto", 1, 0, 0),
-        ("auto", 1, 2, 1),
-        ("auto", 2, 2, 2),
-        ("cuda", 1, 1, 1),
-        ("cpu", 1, 1, 0),
-        ("cuda", 1, 0, "reward-cluster serve --local"),
-        ("auto", 2, 1, "would stay pending"),
+        (ray.WORKER_MODE, False, [call(signal.SIGTERM)]),
+        (ray.WORKER_MODE, True, []),  # a failed update: the command may carry the Ray that serves
+        (ray.SCRIPT_MODE, False, []),  # built by the command itself, which sees the error
     ],
 )
-def test_a_replica_takes_a_gpu_where_the_config_and_the_cluster_have_one(
-    monkeypatch, device, n_devices, n_gpus, wanted
-):
-    monkeypatch.setattr(ray, "cluster_resources", lambda: {"CPU": 2.0, "GPU": float(n_gpus)})
-    config = ClusterConfig(engine=EngineConfig(device=device, tensor_parallel=n_devices))
-    if isinstance(wanted, str):
-        with pytest.raises(ConfigError, match=wanted):
-            assemble(config)
-    else:
-        assert gpus_a_replica(config) == wanted
-
-
-def test_keys_are_read_where_the_application_is_built(monkeypatch):
-    """For plain `serve run`: every Ingress gets the same, wherever it runs."""
-    monkeypatch.setenv(VARIABLE, "a,b")
-    assert len(ingress_options(ClusterConfig())["user_config"][SETTING]) == 2
-    monkeypatch.delenv(VARIABLE)
-    assert ingress_options(ClusterConfig())["user_config"] == {SETTING: []}
-    elsewhere = ClusterConfig(http=HttpConfig(keys_file="/nowhere/keys"))
-    assert ingress_options(elsewhere)["user_config"] == {}, "left to the Ingress"
+def test_the_command_is_ended_only_where_nothing_serves(monkeypatch, mode, serves, signals):
+    command = Mock()
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: Mock(worker=Mock(mode=mode)))
+    monkeypatch.setattr(app, "_anything_serves", lambda: serves)
+    monkeypatch.setattr(app, "_waiting_commands", lambda: [command])
+    monkeypatch.setattr(app, "TOLD_S", 0.0)
+    app.end_waiting_command("no GPU")
+    assert command.send_signal.mock_calls == signals

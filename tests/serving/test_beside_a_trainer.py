@@ -1,8 +1,5 @@
-"""A service that shares its GPUs with a trainer: it sleeps and loses no call, and it takes the
-trainer's weights and never scores by others, whatever ends meanwhile. Real Ray, fake GPUs, killed
-processes."""
-
-from __future__ import annotations
+"""A service that shares its GPUs with a trainer sleeps and loses no call; it takes the trainer's
+weights and never scores by others, whichever processes are killed meanwhile."""
 
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -16,201 +13,162 @@ import ray
 import torch
 from click.testing import CliRunner
 from support.processes import actors, kill
-from support.serving import PATIENCE_S, client_of, deployed, sequences, service, until
+from support.serving import PATIENCE_S, Ledger, client_of, deployed, until
 
+from cluster import RewardService, connect
 from cluster.cli import main
 from cluster.config import FakeGpuConfig
 from cluster.errors import InvalidInput, NotReady
-from cluster.serving.client.connect import RewardService, connect
-from cluster.serving.replica.backends import SleepBackend, fake_reward
+from cluster.serving.replica.backends import SleepBackend
 from cluster.serving.status import snapshot
 
 pytestmark = pytest.mark.ray
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
 APP = "sleeper"
-REPLICAS = {"num_replicas": 2}
-
-
-class Trained(SleepBackend):
-    """Its `architecture` names the tensors that it was given, each with its first byte. A tensor of
-    zeros is too large for it."""
-
-    def load_weights(self, tensors, version):
-        if not all(packed.raw.any() for packed in tensors.values()):
-            raise MemoryError("secret")
-        super().load_weights(tensors, version)
-        names = dict(part.split("=") for part in self.info.architecture.split() if "=" in part)
-        names |= {name: str(packed.raw[0]) for name, packed in tensors.items()}
-        shown = " ".join(f"{name}={names[name]}" for name in sorted(names))
-        self.info = replace(self.info, architecture=shown)
-
-
-def trained(config):
-    return Trained(config, FakeGpuConfig(flops_per_token=0.0))
-
-
-@pytest.fixture(scope="module")
-def config(configure):
-    return configure(scheduler={"max_queued_tokens": 2048, "dedupe_s": 0.0})
-
-
-@pytest.fixture(scope="module")
-def client(ray_cluster, config):
-    with service(config, APP, REPLICAS, trained, route_prefix=f"/{APP}") as actor:
-        yield actor
-
-
-class Ledger:
-    """Calls, and what each should be answered."""
-
-    def __init__(self, client):
-        self._client, self._rng, self.asked = client, np.random.default_rng(0), {}
-
-    def ask(self, n):
-        """`n` calls of 16 sequences; returns their futures."""
-        calls = [sequences(16, self._rng) for _ in range(n)]
-        refs = [self._client.score.remote(ids, 0, PATIENCE_S) for ids in calls]
-        self.asked |= dict(zip(refs, calls, strict=True))
-        return refs
-
-    def check(self, *revisions):
-        """Waits for every answer, each call's by one of `revisions`; returns those that scored."""
-        found = []
-        for ref, ids in self.asked.items():
-            scores = ray.get(ref, timeout=PATIENCE_S)
-            (revision,) = {score.revision for score in scores}
-            assert [score.reward for score in scores] == [fake_reward(e, revision) for e in ids]
-            found.append(revision)
-        assert {*found} <= {*revisions}
-        return found
-
-
-def asleep():
-    return snapshot(APP).queue.asleep
-
-
-@pytest.mark.parametrize("level", [1, 2])
-def test_calls_of_before_and_meanwhile_are_answered_once(client, level):
-    ledger = Ledger(client)
-    ledger.ask(6)
-    ray.get(client.sleep.remote(level))
-    waiting = ledger.ask(6)
-    until(lambda: snapshot(APP).queue.queued_items > 0)
-    assert not ray.wait(waiting, timeout=0.5)[0]
-    assert asleep() == level
-    ray.get(client.wake.remote())
-    ledger.check("r1")
-    assert asleep() == 0
-
-
-def test_it_sleeps_on_where_its_processes_are_replaced(client):
-    """A client that comes meanwhile can encode, though no replica has loaded a model."""
-    ray.get(client.sleep.remote())
-    old = {name for part in ("Replica", "Batcher") for name in actors(part, APP)}
-    kill(*actors("Replica", APP).values(), *actors("Batcher", APP).values())
-    until(lambda: len({*actors("Replica", APP), *actors("Batcher", APP)} - old) == 3)
-    until(lambda: snapshot(APP).serves and asleep() == 1)
-    newcomer = connect(APP, name="newcomer")
-    ledger = Ledger(newcomer)
-    waiting = ledger.ask(6)
-    until(lambda: snapshot(APP).queue.queued_items > 0)
-    assert not ray.wait(waiting, timeout=0.5)[0]
-    ray.get(newcomer.wake.remote())
-    ledger.check("r1")
-
-
-def test_over_http_it_is_that_of_vllm_and_a_full_queue_says_why(client, http_port):
-    with httpx.Client(base_url=f"http://127.0.0.1:{http_port}/{APP}", timeout=PATIENCE_S) as http:
-        for level in ("3", "deep", "9" * 5000):
-            refused = http.post("/sleep", params={"level": level})
-            assert refused.json()["error"]["code"] == "invalid_input"
-        assert http.post("/sleep?level=2").status_code == 200
-        assert http.get("/is_sleeping").json() == {"is_sleeping": True}
-        assert http.get("/readyz").status_code == 200
-        waiting = client.score.remote([np.full(1900, 7, np.int32)])
-        until(lambda: snapshot(APP).queue.queued_items > 0)
-        long = {"conversations": [{"ids": [i] * 300} for i in range(1, 5)]}
-        full = http.post("/v1/score", json=long).json()["results"][0]["error"]
-        assert (full["code"], "the application sleeps" in full["message"]) == ("overloaded", True)
-        late = http.post("/v1/score", json={"conversations": [{"ids": [5]}], "deadline_s": 0.2})
-        assert "the application sleeps" in late.json()["results"][0]["error"]["message"]
-        assert http.post("/wake_up").status_code == 200
-        assert http.get("/is_sleeping").json() == {"is_sleeping": False}
-    assert ray.get(waiting)[0].revision == "r1"
-
-
-def test_the_commands(client, ray_cluster):
-    def run(*arguments):
-        arguments = *arguments, "--address", ray_cluster.address, "--deadline", str(PATIENCE_S)
-        return CliRunner().invoke(main, arguments)
-
-    service = RewardService(client=client)
-    for command, sleeps in (("sleep", True), ("wake", False)):
-        assert "sleeper" in run(command, "--app", APP).output
-        assert service.is_sleeping() == sleeps
-    refused = run("sleep", "--app", "nowhere")
-    assert (refused.exit_code, "nowhere" in refused.output) == (2, True)
-
-
 BODY, HEAD = np.ones((2, 3), np.float32), torch.ones(1, 2, dtype=torch.bfloat16)
 WHOLE = {"model.weight": BODY, "score.weight": HEAD}
 
 
-def kill_replicas():
-    """Returns once others run."""
-    old = actors("Replica", APP)
+class Trained(SleepBackend):
+    """Shows the first byte of each tensor as its `architecture`. Zeros are too large for it."""
+
+    def __init__(self, config):
+        super().__init__(config, FakeGpuConfig(flops_per_token=0.0))
+        self.first_bytes = dict.fromkeys(self.shapes)
+
+    def load_weights(self, tensors, version):
+        if not all(packed.raw.any() for packed in tensors.values()):
+            raise MemoryError("secret")
+        self.first_bytes |= {name: int(packed.raw[0]) for name, packed in tensors.items()}
+        self.info = replace(self.info, revision=version, architecture=str(self.first_bytes))
+
+
+@pytest.fixture(scope="module")
+def trainer(ray_cluster, configure):
+    config = configure(scheduler={"max_queued_tokens": 2048, "dedupe_s": 0.0})
+    app = deployed(config, APP, {"num_replicas": 2}, Trained, route_prefix=f"/{APP}")
+    with app, client_of(APP) as client:
+        yield RewardService(client=client)
+
+
+@pytest.fixture
+def ledger(trainer):
+    return Ledger(trainer.client)
+
+
+@pytest.fixture
+def http(http_port):
+    with httpx.Client(base_url=f"http://127.0.0.1:{http_port}/{APP}", timeout=PATIENCE_S) as made:
+        yield made
+
+
+def revisions():
+    return {model.revision for model in snapshot(APP).models}
+
+
+def restart(*parts):
+    """Kills their processes, and returns once others serve."""
+
+    def running():
+        return {name: actor for part in parts for name, actor in actors(part, APP).items()}
+
+    old = running()
     kill(*old.values())
-    until(lambda: len(actors("Replica", APP).keys() - old.keys()) == 2 and snapshot(APP).serves)
+    until(lambda: len(running().keys() - old.keys()) == len(old) and snapshot(APP).serves)
 
 
-def test_new_weights_serve_from_the_next_batch_on_and_after_a_restart(client):
-    trainer, ledger = RewardService(client=client), Ledger(client)
-    before = len(ledger.ask(12))
+def check_waiting(refs):
+    until(lambda: snapshot(APP).queue.queued_items > 0)
+    assert not ray.wait(refs, timeout=0.5)[0]
+
+
+@pytest.mark.parametrize("level", [1, 2])
+def test_calls_wait_from_the_command_sleep_to_the_command_wake(trainer, ledger, ray_cluster, level):
+    options = f"--address={ray_cluster.address} --deadline={PATIENCE_S} --app"
+    assert "no application 'none'" in CliRunner().invoke(main, f"sleep {options} none").output
+    ledger.ask(6)
+    assert "sleeps" in CliRunner().invoke(main, f"sleep --level={level} {options} {APP}").output
+    check_waiting(ledger.ask(6))
+    assert (trainer.is_sleeping(), snapshot(APP).queue.asleep) == (True, level)
+    assert "is awake" in CliRunner().invoke(main, f"wake {options} {APP}").output
+    ledger.check(*revisions())
+    assert (trainer.is_sleeping(), snapshot(APP).queue.asleep) == (False, 0)
+
+
+def test_it_sleeps_on_where_its_processes_are_replaced(trainer):
+    """A client that comes meanwhile can encode, though no replica has loaded a model."""
+    before = revisions()
+    trainer.sleep()
+    restart("Replica", "Batcher")
+    until(lambda: snapshot(APP).queue.asleep == 1)
+    ledger = Ledger(connect(APP, name="newcomer"))
+    check_waiting(ledger.ask(6))
+    trainer.wake()
+    ledger.check(*before)
+
+
+def test_over_http_it_sleeps_as_vllm_does_and_a_full_queue_says_why(trainer, http):
+    for level in ("3", "deep", "9" * 5000):
+        assert http.post(f"/sleep?level={level}").json()["error"]["code"] == "invalid_input"
+    assert http.post("/sleep?level=2").status_code == http.get("/readyz").status_code == 200
+    assert http.get("/is_sleeping").json() == {"is_sleeping": True}
+    waiting = trainer.client.score.remote([[7] * 1900])
+    check_waiting([waiting])
+    long = {"conversations": [{"ids": [i] * 300} for i in range(1, 5)]}
+    late = {"conversations": [{"ids": [5]}], "deadline_s": 0.2}
+    for body, code in ((long, "overloaded"), (late, "deadline_exceeded")):
+        error = http.post("/v1/score", json=body).json()["results"][0]["error"]
+        assert (error["code"], "the application sleeps" in error["message"]) == (code, True)
+    assert http.post("/wake_up").status_code == 200
+    assert http.get("/is_sleeping").json() == {"is_sleeping": False}
+    assert ray.get(waiting)[0].revision in revisions()
+
+
+def test_new_weights_serve_from_the_next_batch_on_and_after_a_restart(trainer, ledger):
+    before, earlier = revisions(), Ledger(trainer.client)
+    earlier.ask(12)
     trainer.update_weights(WHOLE, "v2")
     ledger.ask(6)
-    assert {*ledger.check("r1", "v2")[before:]} == {"v2"}
+    ledger.check("v2")
+    earlier.check(*before, "v2")
     trainer.update_weights(iter([("score.weight", HEAD)]), "v3", partial=True)
     trainer.sleep(2)
+    until(lambda: snapshot(APP).queue.asleep == 2)
     trainer.wake()
-    kill_replicas()
-    ledger = Ledger(client)
+    restart("Replica")
     ledger.ask(6)
     ledger.check("v3")
 
 
-def test_updates_at_the_same_time_lose_no_tensor(client):
-    """One is told that the other has overtaken it, unless it was done before."""
-
+def test_updates_at_the_same_time_lose_no_tensor(trainer):
     def update(name, shape):
         tensors = {name: np.full(shape, 7, np.uint8).view(np.float16)}
-        with suppress(NotReady):
-            RewardService(client=client).update_weights(tensors, f"only {name}", partial=True)
+        with suppress(NotReady):  # the other has overtaken it
+            trainer.update_weights(tensors, f"only {name}", partial=True)
 
     with ThreadPoolExecutor() as pool:
-        list(pool.map(update, ("model.weight", "score.weight"), ((2, 6), (1, 4))))
-    for after in (lambda: None, kill_replicas):
-        after()
-        until(lambda: len({model.revision for model in snapshot(APP).models}) == 1)
+        list(pool.map(update, WHOLE, [(2, 6), (1, 4)]))
+    for parts in ([], ["Replica"]):
+        restart(*parts)
+        until(lambda: len(revisions()) == 1)
         shown = {model.architecture for model in snapshot(APP).models}
-        assert shown == {"model.weight=7 score.weight=7"}
+        assert shown == {str(dict.fromkeys(WHOLE, 7))}
 
 
-def test_a_version_names_one_set_of_weights(client):
-    trainer = RewardService(client=client)
-    for _ in range(2):  # as after a deadline
-        trainer.update_weights(WHOLE, "v3.1")
-    with pytest.raises(InvalidInput, match="choose a new version"):
-        trainer.update_weights({**WHOLE, "model.weight": 2 * BODY}, "v3.1")
-
-
-def test_weights_that_cannot_be_loaded_are_reported_and_nothing_is_scored_by_a_part(client):
-    trainer, ledger = RewardService(client=client), Ledger(client)
+def test_weights_that_cannot_be_loaded_are_reported_and_none_of_them_scores(trainer, ledger):
     with pytest.raises(NotReady, match=r"'v3.2' could not be loaded \(MemoryError\)"):
         trainer.update_weights({**WHOLE, "model.weight": 0 * BODY}, "v3.2")
     ledger.ask(3)
     trainer.update_weights(WHOLE, "v3.3")
     ledger.check("v3.3")
+
+
+def test_a_version_names_one_set_of_weights(trainer):
+    for _ in range(2):  # as after a deadline
+        trainer.update_weights(WHOLE, "v3.1")
+    with pytest.raises(InvalidInput, match="choose a new version"):
+        trainer.update_weights({**WHOLE, "model.weight": 2 * BODY}, "v3.1")
 
 
 @pytest.mark.parametrize(
@@ -223,36 +181,31 @@ def test_weights_that_cannot_be_loaded_are_reported_and_nothing_is_scored_by_a_p
         ({}, "no tensor"),
     ],
 )
-def test_what_does_not_fit_changes_nothing(client, tensors, words):
-    served = {model.revision for model in snapshot(APP).models}
+def test_what_does_not_fit_changes_nothing(trainer, tensors, words):
+    before = revisions()
     with pytest.raises(InvalidInput, match=words):
-        RewardService(client=client).update_weights(tensors, "wrong")
-    assert {model.revision for model in snapshot(APP).models} == served
+        trainer.update_weights(tensors, "wrong")
+    assert revisions() == before
 
 
-def test_lost_weights_are_asked_for_and_nothing_is_scored_by_the_checkpoints(client, http_port):
-    trainer, ledger = RewardService(client=client), Ledger(client)
+def test_lost_weights_are_asked_for_and_nothing_is_scored_by_the_checkpoints(trainer, ledger, http):
     trainer.update_weights(WHOLE, "v4")
-    (owner,) = (
-        ray.get_actor(each["name"], each["namespace"])
-        for each in ray.util.list_named_actors(all_namespaces=True)
-        if each["name"].startswith(f"weights:{APP}:")
-    )
-    ray.kill(owner)
-    kill_replicas()
+    named = ray.util.list_named_actors(all_namespaces=True)
+    [owner] = [each for each in named if each["name"].startswith(f"weights:{APP}:")]
+    ray.kill(ray.get_actor(**owner))
+    restart("Replica")
     ledger.ask(3)
     until(lambda: {"v4" in (m.load_error or "") for m in snapshot(APP).models} == {True})
-    url = f"http://127.0.0.1:{http_port}/{APP}/v1/score"
-    refused = httpx.post(url, json={"conversations": [{"ids": [7]}]}, timeout=PATIENCE_S)
+    refused = http.post("/v1/score", json={"conversations": [{"ids": [7]}]})
     assert refused.status_code == 503
     assert "'v4' are lost: publish them again" in refused.json()["results"][0]["error"]["message"]
     trainer.update_weights(WHOLE, "v4")
     ledger.check("v4")
 
 
-def test_an_application_that_is_deployed_again_is_awake(ray_cluster, config):
+def test_an_application_that_is_deployed_again_is_awake(ray_cluster, configure):
     for _ in range(2):
-        with deployed(config, "again", {}), client_of("again") as client:
+        with deployed(configure(), "again", {}), client_of("again") as client:
             assert not ray.get(client.is_sleeping.remote())
             assert ray.get(client.score.remote([np.array([7, 8])]))[0].revision == "r1"
             ray.get(client.sleep.remote())

@@ -1,17 +1,12 @@
-"""What dies or hangs, and what the trainer sees of it: after every failure each future has ended
-exactly once, with the right reward or a typed error, and the service answers. Real processes,
-killed and stopped by pid, under a steady load from the actor client.
-
-Whoever waited for a stopped process would wait for minutes, until Serve replaces it.
-"""
-
-from __future__ import annotations
+"""Real processes are killed and frozen under load: every call ends with its right rewards or a
+typed error, and the service answers."""
 
 import contextlib
 import os
 import sys
 import threading
-from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import httpx
 import numpy as np
@@ -19,12 +14,11 @@ import pytest
 import ray
 from ray import serve
 from support.processes import actors, frozen, kill, pid
-from support.serving import PATIENCE_S, sequences, service, until
+from support.serving import PATIENCE_S, Ledger, client_of, deployed, get, sequences, until
 
-from cluster.config import FakeGpuConfig
+from cluster import connect
 from cluster.errors import NotReady, ScoringFailed
 from cluster.serving import ray_session
-from cluster.serving.client.connect import connect
 from cluster.serving.replica.backends import SleepBackend, fake_reward
 from cluster.serving.status import snapshot
 
@@ -33,7 +27,6 @@ ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
 APP = "failures"
 POISON = 66
-N = {"Replica": 2, "Batcher": 2, "Ingress": 1}
 
 
 class Brittle(SleepBackend):
@@ -43,10 +36,6 @@ class Brittle(SleepBackend):
         if any(e.input_ids[0] == POISON for e in encodings):
             os._exit(1)
         return super().score(encodings)
-
-
-def brittle(config):
-    return Brittle(config, FakeGpuConfig(flops_per_token=5e-5, flops=1.0))
 
 
 @pytest.fixture(scope="module")
@@ -60,82 +49,62 @@ def node(ray_cluster):
 
 @pytest.fixture(scope="module")
 def client(node, configure):
-    """Of two replicas and two batchers."""
     config = configure(scheduler={"max_attempts": 2, "dedupe_s": 0.0})
     # A frozen batcher would be waited for, for a minute, before it is killed.
-    batchers = {
-        "num_replicas": N["Batcher"],
-        "health_check_timeout_s": 2,
-        "graceful_shutdown_timeout_s": 2,
-    }
-    replicas = {"num_replicas": N["Replica"], "max_replicas_per_node": 1}
+    batchers = {"num_replicas": 2, "health_check_timeout_s": 2, "graceful_shutdown_timeout_s": 2}
+    replicas = {"num_replicas": 2, "max_replicas_per_node": 1}
+    backend = partial(Brittle, gpu=config.replica.fake_gpu)
     options = {"batcher_options": batchers, "route_prefix": f"/{APP}"}
-    with service(config, APP, replicas, brittle, **options) as actor:
+    with deployed(config, APP, replicas, backend, **options), client_of(APP) as actor:
         yield actor
 
 
-class Load:
-    """Calls of 16 sequences, six of them open at any time, until stopped."""
-
-    def __init__(self, client):
-        self._client = client
-        self._stop = threading.Event()
-        self.asked, self.answers = {}, {}
-
-    def run(self):
-        rng, pending = np.random.default_rng(0), []
-        while pending or not self._stop.is_set():
-            while len(pending) < 6 and not self._stop.is_set():
-                ids = sequences(16, rng)
-                pending.append(ref := self._client.score.remote(ids, 0, PATIENCE_S))
-                self.asked[ref] = ids
-            done, pending = ray.wait(pending, timeout=PATIENCE_S + 30)
-            assert done, "a future hangs"
-            self.answers |= {ref: ray.get(ref) for ref in done}
-
-    def wait_for(self, n_calls):
-        """Until `n_calls` more calls have been answered."""
-        target = len(self.answers) + n_calls
-        until(lambda: len(self.answers) >= target)
+@pytest.fixture
+def http(http_port):
+    with httpx.Client(base_url=f"http://127.0.0.1:{http_port}/{APP}", timeout=PATIENCE_S) as made:
+        yield made
 
 
 @contextlib.contextmanager
 def load(client):
-    """A steady load round a failure; afterwards everything asked has its right answer."""
-    running = Load(client)
-    thread = threading.Thread(target=running.run)
-    thread.start()
-    try:
-        running.wait_for(6)
-        yield running
-        running.wait_for(12)
-    finally:
-        running._stop.set()
-        thread.join(PATIENCE_S + 60)
-    assert not thread.is_alive(), "a future hangs"
-    assert set(running.answers) == set(running.asked)
-    for ref, answer in running.answers.items():
-        assert [item.reward for item in answer] == [
-            fake_reward(i, "r1") for i in running.asked[ref]
-        ]
+    """Keeps six calls open round a failure; afterwards each has its right answer."""
+    ledger, stop = Ledger(client), threading.Event()
+
+    def keep_calling(_):
+        while not stop.is_set():
+            get(ledger.ask(1))
+
+    def wait_for(n_calls):
+        target = len(ledger.asked) + n_calls
+        until(lambda: len(ledger.asked) >= target)
+
+    with ThreadPoolExecutor(6) as pool:
+        callers = pool.map(keep_calling, range(6))
+        try:
+            wait_for(12)
+            yield wait_for
+            wait_for(12)
+        finally:
+            stop.set()
+    list(callers)  # raises what any has raised
+    ledger.check("r1")
+
+
+def pids(part):
+    return [pid(actor) for actor in actors(part, APP).values()]
 
 
 def replaced(part, gone):
     """None of `gone` is there any more, and others serve in their place."""
     now = set(actors(part, APP))
     states = serve.status().applications[APP].deployments[part].replica_states
-    return len(now) == N[part] and not now & set(gone) and states == {"RUNNING": N[part]}
-
-
-@pytest.fixture
-def url(http_port):
-    return f"http://127.0.0.1:{http_port}/{APP}"
+    return len(now) == 2 and not now & set(gone) and states == {"RUNNING": 2}
 
 
 @pytest.mark.parametrize("part", ["Replica", "Batcher"])
 def test_processes_killed_in_mid_batch_cost_no_reward(client, part):
     victims = actors(part, APP)
-    assert len(victims) == N[part]
+    assert len(victims) == 2
     with load(client):
         kill(*victims.values())
         until(lambda: replaced(part, victims))
@@ -151,16 +120,12 @@ def test_the_client_actor_or_the_controller_killed_under_load_costs_no_reward(cl
 
 
 def test_a_poisonous_request_ends_alone_though_two_batchers_share_the_replicas(client):
-    """Every attempt at it costs a process."""
     good = sequences(5, np.random.default_rng(5))
     with load(client):
-        poison = np.array([POISON, 1, 2], np.int32)
-        ref = client.score.remote([*good[:2], poison, *good[2:]], 0, PATIENCE_S)
-        answer = ray.get(ref, timeout=PATIENCE_S + 30)
-        failed = answer.pop(2)
-        assert isinstance(failed, ScoringFailed)
-        assert failed.item == 2
-        assert [item.reward for item in answer] == [fake_reward(ids, "r1") for ids in good]
+        answer = get(client.score.remote([*good[:2], [POISON, 1, 2], *good[2:]]))
+    failed = answer.pop(2)
+    assert (type(failed), failed.item) == (ScoringFailed, 2)
+    assert [item.reward for item in answer] == [fake_reward(ids, "r1") for ids in good]
     until(lambda: replaced("Replica", ()))
 
 
@@ -170,15 +135,13 @@ def unresponsive():
     return None if queue is None else len(queue.struck)
 
 
-def test_a_frozen_replica_costs_no_reward_and_status_names_it_until_it_answers(client, url):
-    victim = pid(next(iter(actors("Replica", APP).values())))
-    with load(client) as running:
-        with frozen(victim), httpx.Client(base_url=url, timeout=PATIENCE_S) as http:
+def test_a_frozen_replica_costs_no_reward_and_status_names_it_until_it_answers(client, http):
+    with load(client) as wait_for_calls:
+        with frozen(pids("Replica")[0]):
             until(lambda: unresponsive() == 1)
-            running.wait_for(20)
+            wait_for_calls(20)
             until(lambda: http.get("/readyz").status_code == 200)
-            answers = Counter(http.get(path).status_code for path in ("/readyz", "/v1/model") * 10)
-            assert answers == {200: 20}
+            assert {http.get(path).status_code for path in ("/readyz", "/v1/model") * 10} == {200}
             assert ray.get(client.ready.remote(PATIENCE_S)) == "r1"
         until(lambda: unresponsive() == 0)
 
@@ -191,33 +154,27 @@ def test_a_frozen_batcher_is_replaced_and_costs_no_reward(client):
 
 def test_status_names_what_is_frozen_and_does_not_wait_for_a_frozen_controller(client, monkeypatch):
     until(lambda: snapshot(APP).serves)
-    (ingress,) = actors("Ingress", APP).values()
-    (proxy,) = actors("proxy", APP).values()
-    with frozen(pid(ingress)), frozen(pid(proxy)):
+    with frozen(*pids("Ingress")), frozen(*pids("proxy")):
         now = snapshot(APP)
     silent = {each.name: each.silent for each in now.deployments}
     assert silent == {"Replica": 0, "Batcher": 0, "Ingress": 1, "HTTP proxy": 1}
     assert not now.serves
     until(lambda: snapshot(APP).serves)
     monkeypatch.setattr(ray_session, "SERVE_S", 0.5)
-    (controller,) = actors("controller", APP).values()
-    with frozen(pid(controller)):
+    with frozen(*pids("controller")):
         now = snapshot(APP)
     assert (now.status, now.serves) == ("UNKNOWN", False)
     assert "controller has not answered" in now.message
 
 
-def test_with_every_replica_frozen_the_service_is_not_ready_and_recovers(client, url):
-    ids = sequences(8, np.random.default_rng(2))
-    with contextlib.ExitStack() as stack:
-        for process in [pid(actor) for actor in actors("Replica", APP).values()]:
-            stack.enter_context(frozen(process))
-        until(lambda: httpx.get(f"{url}/readyz", timeout=PATIENCE_S).status_code == 503)
-        waiting = client.score.remote(ids, 0, PATIENCE_S)
+def test_with_every_replica_frozen_the_service_is_not_ready_and_recovers(client, http):
+    ledger, (first, second) = Ledger(client), pids("Replica")
+    with frozen(first), frozen(second):
+        until(lambda: http.get("/readyz").status_code == 503)
+        ledger.ask(1)
         until(unresponsive)
-    answer = ray.get(waiting, timeout=PATIENCE_S)
-    assert [item.reward for item in answer] == [fake_reward(each, "r1") for each in ids]
-    until(lambda: httpx.get(f"{url}/readyz", timeout=PATIENCE_S).status_code == 200)
+    ledger.check("r1")
+    until(lambda: http.get("/readyz").status_code == 200)
 
 
 def test_no_slot_is_ever_reserved_on_a_replica(client):
@@ -238,8 +195,7 @@ def test_a_node_lost_under_load_costs_no_reward(ray_cluster, node, client):
 
 def test_an_application_that_is_being_deleted_is_not_connected_to(client):
     """The last test of this application. One of its replicas waits for the node that is lost."""
-    running = next(filter(None, map(pid, actors("Batcher", APP).values())))
-    with frozen(running):  # else it would be gone at once
+    with frozen(max(pids("Batcher"))):  # else it would be gone at once
         serve.delete(APP, _blocking=False)
         with pytest.raises(NotReady, match=f"no application '{APP}'"):
             connect(APP)

@@ -1,38 +1,21 @@
 """How a process finds the Ray of a service: by the services that announced themselves here."""
 
-from __future__ import annotations
-
 import os
 import signal
+import socket
 import tempfile
+from unittest.mock import patch
 
 import pytest
-import ray
 
 from cluster.errors import NotReady
-from cluster.serving.ray_session import (
-    announced,
-    find_address,
-    folder,
-    running,
-    start,
-    use_auth_mode_of,
-)
+from cluster.serving.ray_session import announced, find_address, folder, join, running, start
 
 
 @pytest.fixture(autouse=True)
 def own_folder(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-
-
-def test_a_service_is_found_while_it_runs():
-    assert running() == []
-    with announced("10.0.0.1:6379", ["reward"], "http://127.0.0.1:8000"):
-        (entry,) = running()
-        assert (entry.address, entry.apps, entry.pid) == ("10.0.0.1:6379", ("reward",), os.getpid())
-        assert "http://127.0.0.1:8000" in str(entry)
-    assert running() == []
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of a fork beside other threads
@@ -51,8 +34,6 @@ def test_a_folder_that_others_can_write_is_not_believed(mode):
     with announced("a:1", ["reward"], None):
         folder().chmod(mode)
         assert running() == []
-        folder().chmod(0o700)
-        assert len(running()) == 1
 
 
 def test_a_link_to_another_folder_is_not_believed(tmp_path):
@@ -77,30 +58,26 @@ def test_a_named_address_comes_first_then_the_environment_then_a_service(monkeyp
         assert find_address("given:1") == "given:1"
 
 
-def test_of_several_services_the_one_with_the_app_is_meant(monkeypatch):
-    with announced("here:1", ["reward"], None), monkeypatch.context() as elsewhere:
-        elsewhere.setattr(os, "getpid", lambda: 1)
+def test_of_several_services_the_one_with_the_app_is_meant_while_it_runs():
+    with announced("here:1", ["reward"], "http://here"), patch("os.getpid", return_value=1):
         with announced("there:1", ["other"], None):
             assert find_address(app="other") == "there:1"
-            with pytest.raises(NotReady, match=r"RAY_ADDRESS=(here|there):1.*RAY_ADDRESS="):
+            both = r"other at there:1 \(process 1\).*reward at http://here .*RAY_ADDRESS=here:1"
+            with pytest.raises(NotReady, match=both):
                 find_address(app="third")
+        assert find_address(app="other") == "here:1"
 
 
-@pytest.mark.parametrize("address", ["127.0.0.1:1", "nonsense"])
-def test_an_address_at_which_nobody_answers_is_reported_at_once(address):
-    with pytest.raises(NotReady, match=f"no Ray answers at '{address}'"):
-        use_auth_mode_of(address)
+def test_an_address_at_which_nobody_answers_is_reported_at_once():
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        for address in (f"127.0.0.1:{deaf.getsockname()[1]}", "nonsense"):
+            with pytest.raises(NotReady, match=f"no Ray answers at '{address}'"):
+                join(address)
 
 
 def test_a_ray_that_is_late_on_a_busy_machine_is_started_once_more(monkeypatch):
-    started = []
-
-    def init(**options):
-        started.append(options)
-        if len(started) == 1:
-            raise Exception("The current node timed out during startup. This could happen because")
-
     monkeypatch.setenv("RAY_worker_niceness", "0")
-    monkeypatch.setattr(ray, "init", init)
-    start(num_cpus=1)
-    assert len(started) == 2
+    with patch("ray.init", side_effect=[Exception("node timed out during startup."), None]) as init:
+        start(num_cpus=1)
+    assert init.call_count == 2

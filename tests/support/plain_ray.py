@@ -1,78 +1,46 @@
-"""Program: a trainer's environment that has plain Ray, numpy and this package alone.
+"""A trainer's environment, in which only plain Ray, numpy and this package can be imported.
 
-    python -m support.plain_ray MODULE ...          imports them, and tries both HTTP clients
-
-Whatever else is installed cannot be imported.
+`python -m support.plain_ray MODULE ...` imports the modules there, and tries both HTTP clients.
 """
 
-from __future__ import annotations
-
-import importlib
 import sys
-from collections.abc import Iterator
-from importlib.metadata import PackageNotFoundError, distribution, packages_distributions
+from importlib import import_module
+from importlib.metadata import distribution, packages_distributions, requires
 
 from packaging.requirements import Requirement
 
-OF_RAY = {"psutil", "setproctitle", "colorama"}
-"""Ray has its own copies of them."""
 
-
-def brought_by(*packages: str) -> set[str]:
-    """Distributions that are installed with `packages`, without extras."""
-    found: set[str] = set()
-    missing = list(packages)
-    while missing:
-        name = missing.pop().lower().replace("_", "-")
-        try:
-            requires = distribution(name).requires or []
-        except PackageNotFoundError:
-            continue
-        if name not in found:
-            found.add(name)
-            missing += [r.name for r in map(Requirement, requires) if _is_plain(r)]
+def brought_by(package):
+    """Distributions that are installed with `package`, without extras."""
+    found = {distribution(package).name}
+    for needed in map(Requirement, requires(package) or []):
+        if needed.marker is None or needed.marker.evaluate({"extra": ""}):
+            found |= brought_by(needed.name)
     return found
 
 
-def _is_plain(requirement: Requirement) -> bool:
-    return requirement.marker is None or requirement.marker.evaluate({"extra": ""})
-
-
 class Blocker:
-    """Finds nothing but refuses all modules of other distributions."""
+    def __init__(self):
+        allowed, modules = brought_by("ray") | {"numpy"}, packages_distributions()
+        self._blocked = {name for name in modules if allowed.isdisjoint(modules[name])}
+        bundled_with_ray = {"psutil", "setproctitle", "colorama"}
+        self._blocked -= {"cluster", "_virtualenv", *bundled_with_ray}
 
-    def __init__(self) -> None:
-        allowed = brought_by("ray", "numpy")
-        self._blocked = {
-            module
-            for module, packages in packages_distributions().items()
-            if not allowed & {name.lower().replace("_", "-") for name in packages}
-        } - {"cluster", "_virtualenv", *OF_RAY}
-
-    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
-        top = name.partition(".")[0]
-        if top in self._blocked:
+    def find_spec(self, name, path=None, target=None):
+        if (top := name.partition(".")[0]) in self._blocked:
             raise ModuleNotFoundError(f"No module named {top!r}", name=top)
 
 
-def http_errors() -> Iterator[str]:
-    """What a caller is told by whom neither HTTP library is installed."""
-    for module in ("http_client", "async_http_client"):
-        try:
-            importlib.import_module(f"cluster.serving.client.{module}")
-        except ModuleNotFoundError as error:
-            yield str(error)
-
-
-def enter() -> None:
-    """From now on, in this process."""
+def enter():
     sys.meta_path.insert(0, Blocker())
 
 
 if __name__ == "__main__":
     enter()
     for module in sys.argv[1:]:
-        importlib.import_module(module)
-        print(module)
-    for line in http_errors():
-        print(line)
+        print(import_module(module).__name__)
+    for module in ("http_client", "async_http_client"):
+        try:
+            import_module(f"cluster.serving.client.{module}")
+        except ModuleNotFoundError as error:
+            print(error)

@@ -1,88 +1,50 @@
-"""A deployed service of fake GPUs, and what tests of it share. Needs a running Ray."""
+"""Services of fake GPUs on a running Ray, and what tests of them share."""
 
-from __future__ import annotations
-
+import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any
+import uuid
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import numpy as np
 import ray
+import yaml
 from ray import serve
 
-from cluster.config import ClusterConfig
+from cluster import connect
+from cluster.config import FakeGpuConfig
 from cluster.serving.app import assemble
-from cluster.serving.client.connect import connect
-from cluster.serving.replica.backends import BackendFactory
-from cluster.types import TokenIds
+from cluster.serving.deployment.serve_config import LOCAL
+from cluster.serving.replica.backends import SleepBackend, fake_reward
 
+ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
+SHIPPED = Path(__file__).resolve().parents[2] / "serve_config.yaml"
 PATIENCE_S = 300.0
 """Longer than any recovery takes on a busy machine; no test asserts how long one takes."""
 
 
-@contextmanager
-def service(
-    config: ClusterConfig,
-    app: str,
-    replica_options: dict[str, Any],
-    make_backend: BackendFactory | None = None,
-    **more: Any,
-) -> Iterator[Any]:
-    """A deployed app (`more` goes to `deployed`); yields a client actor that is ready."""
-    with (
-        deployed(config, app, replica_options, make_backend, **more),
-        client_of(app) as actor,
-    ):
-        yield actor
+def deploy(config, app, replica_options, make_backend=None, *, route_prefix=None, **more):
+    """Deploys an app, or deploys it anew. `logging_config` is the application's, as in a file."""
+    options = {"ray_actor_options": {"num_cpus": 0}, "health_check_period_s": 1} | replica_options
+    if logging_config := more.get("logging_config"):
+        more["logging_config"] = None
+    application = assemble(config, make_backend=make_backend, replica_options=options, **more)
+    serve.run(application, name=app, route_prefix=route_prefix, logging_config=logging_config)
 
 
 @contextmanager
-def deployed(
-    config: ClusterConfig,
-    app: str,
-    replica_options: dict[str, Any],
-    make_backend: BackendFactory | None = None,
-    **more: Any,
-) -> Iterator[None]:
-    """An app, over HTTP too if it has a prefix (`more` goes to `deploy`)."""
-    deploy(config, app, replica_options, make_backend, **more)
+def deployed(config, app, *arguments, **options):
+    deploy(config, app, *arguments, **options)
     try:
         yield
     finally:
         serve.delete(app)
 
 
-def deploy(
-    config: ClusterConfig,
-    app: str,
-    replica_options: dict[str, Any],
-    make_backend: BackendFactory | None = None,
-    *,
-    route_prefix: str | None = None,
-    logging_config: dict[str, Any] | None = None,
-    batcher_options: dict[str, Any] | None = None,
-) -> None:
-    """Deploy an app, or deploy it anew.
-
-    logging_config: of the application, as a config file's would be.
-    """
-    options = {"ray_actor_options": {"num_cpus": 0}, "health_check_period_s": 1} | replica_options
-    quiet = {} if logging_config is None else {"logging_config": None}
-    application = assemble(
-        config,
-        make_backend=make_backend,
-        replica_options=options,
-        batcher_options=batcher_options,
-        **quiet,
-    )
-    serve.run(application, name=app, route_prefix=route_prefix, logging_config=logging_config)
-
-
 @contextmanager
-def client_of(app: str) -> Iterator[Any]:
+def client_of(app):
     """A client actor of a deployed app, ready; it ends with the block."""
-    actor: Any = connect(app, name=app, detached=False)
+    actor = connect(app, name=app, detached=False)
     try:
         ray.get(actor.ready.remote(PATIENCE_S))
         yield actor
@@ -90,8 +52,24 @@ def client_of(app: str) -> Iterator[Any]:
         ray.kill(actor)
 
 
-def until(condition: Callable[[], bool]) -> None:
-    """Poll until true, less and less often: asking takes a core from what is waited for."""
+def config_file(folder, changes, base=LOCAL):
+    """`base` with other values at dotted paths, which begin at the top of the file, at its `app`,
+    that app's `args`, or a deployment's name."""
+    values = yaml.safe_load(base.read_text())
+    [app] = values["applications"]
+    roots = {"app": app, "args": app["args"]} | {each["name"]: each for each in app["deployments"]}
+    for path, value in changes.items():
+        *parts, key = path.split(".")
+        section = values | roots if parts else values
+        for part in parts:
+            section = section.setdefault(part, {})
+        section[key] = value
+    (file := folder / "config.yaml").write_text(yaml.safe_dump(values))
+    return file
+
+
+def until(condition):
+    """Polls less and less often: asking takes a core from what is waited for."""
     end, pause_s = time.monotonic() + PATIENCE_S, 0.02
     while not condition():
         assert time.monotonic() < end, "waited too long"
@@ -99,9 +77,83 @@ def until(condition: Callable[[], bool]) -> None:
         pause_s = min(1.3 * pause_s, 0.25)
 
 
-def sequences(n: int, rng: np.random.Generator) -> list[TokenIds]:
+def get(ref):
+    return ray.get(ref, timeout=PATIENCE_S)
+
+
+def sequences(n, rng):
     """Random ids of 6 to 120 tokens, beginning with 7; no two are equal."""
-    return [
-        np.concatenate([[7], rng.integers(0, 250, rng.integers(5, 120))]).astype(np.int32)
-        for _ in range(n)
-    ]
+    tails = (rng.integers(0, 250, rng.integers(5, 120)) for _ in range(n))
+    return [np.array([7, *tail], np.int32) for tail in tails]
+
+
+def expected(encoder, conversations):
+    return [fake_reward(encoder.encode(each).input_ids, "r1") for each in conversations]
+
+
+class Ledger:
+    """Calls to a client actor, none of which may be lost or wrong."""
+
+    def __init__(self, client):
+        self.client, self.rng, self.asked = client, np.random.default_rng(0), {}
+
+    def ask(self, n_calls, n_sequences=16):
+        calls = [sequences(n_sequences, self.rng) for _ in range(n_calls)]
+        asked = {self.client.score.remote(ids, 0, PATIENCE_S): ids for ids in calls}
+        self.asked.update(asked)
+        return list(asked)
+
+    def check(self, *revisions):
+        """Waits for the calls since the last check; each is scored by one of `revisions`."""
+        while self.asked:
+            ref, ids = self.asked.popitem()
+            right = [[(fake_reward(each, name), name) for each in ids] for name in revisions]
+            assert [(score.reward, score.revision) for score in get(ref)] in right
+
+
+class Gate:
+    """Keeps work under way within `with gate.shut():`. Made of files, which every process sees."""
+
+    def __init__(self, folder):
+        self._folder = folder
+
+    @contextmanager
+    def shut(self):
+        bar = self._mark("shut")
+        try:
+            yield
+        finally:
+            bar.unlink()
+
+    def admit_one(self):
+        self._mark("pass")
+
+    @property
+    def n_held(self):
+        """How often something has come to the gate while it was shut, since ever."""
+        return len(list(self._folder.glob("held-*")))
+
+    def pass_through(self):
+        """Waits only for the bars of now, or it would take what the next test admits."""
+        if bars := list(self._folder.glob("shut-*")):
+            self._mark("held")
+        while any(bar.exists() for bar in bars):
+            for ticket in self._folder.glob("pass-*"):
+                with suppress(FileNotFoundError):  # somebody else took it
+                    ticket.unlink()
+                    return
+            time.sleep(0.01)
+
+    def _mark(self, kind):
+        (mark := self._folder / f"{kind}-{uuid.uuid4().hex}").touch()
+        return mark
+
+
+class GatedBackend(SleepBackend):
+    def __init__(self, gate, config):
+        super().__init__(config, FakeGpuConfig(flops_per_token=1e-9, flops=1.0))
+        self._gate = gate
+
+    def score(self, encodings):
+        self._gate.pass_through()
+        return super().score(encodings)

@@ -2,21 +2,14 @@
 in. What the fixtures need is imported in them, since most tests start no Ray.
 """
 
-from __future__ import annotations
-
 import logging
 import os
-from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from tempfile import TemporaryDirectory
 
 import pytest
-
-if TYPE_CHECKING:
-    from ray.cluster_utils import Cluster
-    from support.gate import Gate
-
-    from cluster.config import ClusterConfig
+from support.serve_command import offline_home, own_environment
 
 TEMPLATE = (
     "{{ bos_token }}{% for m in messages %}<|start_header_id|>{{ m['role'] }}<|end_header_id|>\n\n"
@@ -25,7 +18,7 @@ TEMPLATE = (
 
 
 @pytest.fixture(scope="session")
-def byte_tokenizer(tmp_path_factory: pytest.TempPathFactory) -> str:
+def byte_tokenizer(tmp_path_factory):
     """A folder with a byte-level tokenizer and a config, no weights: all that a client needs."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
     from transformers import LlamaConfig, PreTrainedTokenizerFast
@@ -37,20 +30,18 @@ def byte_tokenizer(tmp_path_factory: pytest.TempPathFactory) -> str:
     core.decoder = decoders.ByteLevel()
     marks = ["<|begin_of_text|>", "<|eot_id|>", "[PAD]", "<|start_header_id|>", "<|end_header_id|>"]
     core.add_special_tokens(marks)
-    make: Any = PreTrainedTokenizerFast
-    tokenizer = make(
+    tokenizer = PreTrainedTokenizerFast(
         tokenizer_object=core, bos_token=marks[0], eos_token=marks[1], pad_token=marks[2]
     )
     tokenizer.chat_template = TEMPLATE
     tokenizer.save_pretrained(folder)
-    config: Any = LlamaConfig(vocab_size=len(tokenizer), max_position_embeddings=4096)
-    config.num_labels = 1
+    config = LlamaConfig(vocab_size=len(tokenizer), max_position_embeddings=4096, num_labels=1)
     config.save_pretrained(folder)
     return folder
 
 
 @pytest.fixture(scope="session")
-def http_port() -> int:
+def http_port():
     """Of Serve's proxy, on loopback."""
     from cluster.serving.deployment.local_cluster import free_port
 
@@ -58,7 +49,7 @@ def http_port() -> int:
 
 
 @pytest.fixture(scope="session")
-def ray_cluster(http_port: int) -> Iterator[Cluster]:
+def ray_cluster(http_port, tmp_path_factory):
     """A head node of its own with Serve; tests may add nodes and kill processes."""
     import ray
     from ray import serve
@@ -77,62 +68,51 @@ def ray_cluster(http_port: int) -> Iterator[Cluster]:
     }
     with pytest.MonkeyPatch.context() as patch:  # its processes import functions of `support`
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
+        patch.setenv("XDG_CACHE_HOME", os.getenv("XDG_CACHE_HOME", str(Path.home() / ".cache")))
+        patch.setenv("HOME", offline_home(tmp_path_factory.mktemp("home")))
         try:
-            cluster: Any = Cluster(initialize_head=True, head_node_args=head)
+            cluster = Cluster(initialize_head=True, head_node_args=head)
         except Exception:  # Ray's own patience is 30 s, which a starved machine may need
             cluster = Cluster(initialize_head=True, head_node_args=head)
     ray.init(address=cluster.address, log_to_driver=False, logging_level=logging.ERROR)
-    http = {"host": "127.0.0.1", "port": http_port}
-    serve.start(proxy_location="HeadOnly", http_options=http)
+    serve.start(proxy_location="HeadOnly", http_options={"host": "127.0.0.1", "port": http_port})
     yield cluster
     ray.shutdown()
     cluster.shutdown()
 
 
-Configure = Callable[..., "ClusterConfig"]
-
-
 @pytest.fixture(scope="session")
-def configure(byte_tokenizer: str) -> Configure:
+def configure(byte_tokenizer):
     """A config of fake GPUs: `configure(engine={...}, scheduler={...})` changes sections."""
-    from cluster.config import ClusterConfig
+    from cluster import ClusterConfig
     from cluster.settings import parse_config
 
-    def make(**sections: dict[str, Any]) -> ClusterConfig:
-        base: dict[str, dict[str, Any]] = {
-            "engine": {
-                "model": byte_tokenizer,
-                "revision": "r1",
-                "device": "cpu",
-                "token_budget": 2048,
-            },
-            # 50 us a token: a full batch takes about 0.1 s.
-            "replica": {"backend": "sleep", "fake_gpu": {"flops_per_token": 5e-5, "flops": 1.0}},
-        }
-        return parse_config(
-            ClusterConfig,
-            {name: base.get(name, {}) | sections.get(name, {}) for name in {*base, *sections}},
-        )
+    engine = {"model": byte_tokenizer, "revision": "r1", "device": "cpu", "token_budget": 2048}
+    gpu = {"flops_per_token": 5e-5, "flops": 1.0}  # a full batch takes about 0.1 s
+    base = {"engine": engine, "replica": {"backend": "sleep", "fake_gpu": gpu}}
+
+    def make(**sections):
+        changed = {name: base.get(name, {}) | section for name, section in sections.items()}
+        return parse_config(ClusterConfig, base | changed)
 
     return make
 
 
 @pytest.fixture(scope="session")
-def gate(tmp_path_factory: pytest.TempPathFactory) -> Gate:
+def gate(tmp_path_factory):
     """Before every forward of `plain_app`."""
-    from support.gate import Gate
+    from support.serving import Gate
 
     return Gate(tmp_path_factory.mktemp("gate"))
 
 
 @pytest.fixture(scope="session")
-def plain_logs(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder in which `plain_app` writes its logs."""
+def plain_logs(tmp_path_factory):
     return tmp_path_factory.mktemp("logs")
 
 
 @pytest.fixture(scope="session")
-def plain_config(configure: Configure) -> ClusterConfig:
+def plain_config(configure):
     """Of `plain_app`: a small queue, and few places for bodies that come slowly."""
     return configure(
         http={"max_body_bytes": 1_000_000, "max_slow_bodies": 4, "body_timeout_s": 60.0},
@@ -141,22 +121,18 @@ def plain_config(configure: Configure) -> ClusterConfig:
 
 
 @pytest.fixture(scope="session")
-def deploy_plain(
-    ray_cluster: Cluster, gate: Gate, plain_logs: Path
-) -> Callable[[ClusterConfig], None]:
+def deploy_plain(ray_cluster, gate, plain_logs):
     """Deploys `plain_app` with this config, or deploys it anew."""
-    from support.gate import gated
-    from support.serving import deploy
+    from support.serving import GatedBackend, deploy
 
     logs = {"encoding": "JSON", "enable_access_log": False, "logs_dir": str(plain_logs)}
-    options: dict[str, Any] = {"route_prefix": "/", "logging_config": logs}
-    return lambda config: deploy(config, "plain", {"num_replicas": 2}, gated(gate), **options)
+    options = {"route_prefix": "/", "logging_config": logs}
+    backend = partial(GatedBackend, gate)
+    return lambda config: deploy(config, "plain", {"num_replicas": 2}, backend, **options)
 
 
 @pytest.fixture(scope="session")
-def plain_app(
-    deploy_plain: Callable[[ClusterConfig], None], plain_config: ClusterConfig
-) -> Iterator[str]:
+def plain_app(deploy_plain, plain_config):
     """The name of an app of two fake GPUs that take no time, at the root of `http_port`, for all
     tests after which it serves as before."""
     from ray import serve
@@ -167,9 +143,16 @@ def plain_app(
 
 
 @pytest.fixture(scope="module")
-def client(plain_app: str) -> Iterator[Any]:
+def client(plain_app):
     """A client actor of `plain_app` for one module, which may kill it."""
     from support.serving import client_of
 
     with client_of(plain_app) as actor:
         yield actor
+
+
+@pytest.fixture
+def lone_env(tmp_path):
+    """Of a user with a Ray folder of their own, whom no other Ray of this machine concerns."""
+    with TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as short:  # for sockets' paths
+        yield own_environment(tmp_path) | {"RAY_TMPDIR": short, "RAY_worker_niceness": "0"}

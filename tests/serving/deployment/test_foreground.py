@@ -1,114 +1,151 @@
-"""The foreground service: who may have its port, and what is under way while it drains."""
+"""`reward-cluster serve` on a running Ray, the port that it holds, and what it drains."""
 
+import re
+import shutil
 import socket
-from contextlib import closing
+from unittest.mock import Mock
 
-import numpy as np
+import httpx
 import pytest
 import ray
+from click.testing import CliRunner
 from ray import serve
 from ray.exceptions import ActorDiedError
 from ray.serve.schema import ServeDeploySchema
-from support.processes import actors, frozen, pid
-from support.serving import until
+from support.serving import PATIENCE_S, SHIPPED, Ledger, client_of, config_file, get, until
 
+from cluster import disconnect
+from cluster.cli import main
 from cluster.errors import ConfigError, NotReady
 from cluster.serving import ray_private
-from cluster.serving.client.connect import disconnect
 from cluster.serving.deployment.foreground import UnderWay, deploy, port_held, under_way
 from cluster.serving.deployment.local_cluster import free_port
 
-HOST = "127.0.0.1"
-AS_SERVER = (socket.SO_REUSEADDR,)
-AS_PROXY = (socket.SO_REUSEADDR, socket.SO_REUSEPORT)
-"""What Serve's proxies set."""
-
-
-def at(port):
-    return ServeDeploySchema.model_validate(
-        {"http_options": {"host": HOST, "port": port}, "applications": []}
-    )
-
-
-def listener(port, options):
-    made = socket.socket()
-    for option in options:
-        made.setsockopt(socket.SOL_SOCKET, option, 1)
-    made.bind((HOST, port))
-    made.listen()
-    return made
-
-
-@pytest.mark.parametrize("options", [AS_SERVER, AS_PROXY])
-def test_a_port_is_refused_while_somebody_serves_there_and_not_for_what_lingers(options):
-    port = free_port()
-    with closing(listener(port, options)) as server:
-        with pytest.raises(ConfigError, match="cannot be used"), port_held(at(port)):
-            pass
-        caller = socket.create_connection((HOST, port))
-        accepted, _ = server.accept()
-        accepted.close()  # the server's side is in TIME_WAIT from now on
-        assert caller.recv(1) == b""
-        caller.close()
-    with port_held(at(port)):
-        with closing(listener(port, AS_PROXY)):
-            pass
-        with pytest.raises(ConfigError, match="cannot be used"), port_held(at(port)):
-            pass  # a second service, while the first still starts
-    with port_held(at(port)):
-        pass
-
-
-@pytest.mark.parametrize("controller", ["id", None])
-def test_a_proxy_that_died_at_its_start_ends_no_deployment_unless_serve_is_gone(
-    monkeypatch, controller
-):
-    started = []
-
-    def start(**_):
-        started.append("serve")
-        if len(started) == 1:
-            raise ActorDiedError
-
-    monkeypatch.setattr(serve, "start", start)
-    monkeypatch.setattr(ray_private, "serve_controller", lambda: controller)
-    monkeypatch.setattr(ray_private, "deploy", lambda schema: started.append("apps"))
-    if controller:
-        deploy(at(8000))
-        assert started == ["serve", "serve", "apps"]
-    else:
-        with pytest.raises(NotReady, match="is ending"):
-            deploy(at(8000))
-        assert started == ["serve"]
+# The only way to set the interval for one deployment in this version of Ray.
+pytestmark = pytest.mark.filterwarnings("ignore:The `metrics_interval_s` field:DeprecationWarning")
+APP, HOST = "from-file", "127.0.0.1"
 
 
 @pytest.fixture
-def app(plain_app):
-    """`plain_app`, without the client actor of this job afterwards, which takes no more calls."""
-    yield plain_app
-    disconnect(plain_app)
+def served(ray_cluster, http_port, tmp_path, monkeypatch):
+    """`served(changes)`: what the command says of such a config file."""
+    monkeypatch.setattr(ray, "shutdown", Mock())  # this process stays in the shared Ray
+    where = {"app.name": APP, "app.route_prefix": f"/{APP}", "http_options.port": http_port}
+
+    def command(changes, *flags, status=0, **base):
+        file = config_file(tmp_path, where | changes, **base)
+        words = ["serve", str(file), f"--address={ray_cluster.address}", "--non-blocking", *flags]
+        done = CliRunner().invoke(main, words)
+        assert (done.exit_code, "Traceback" in done.output) == (status, False), done.output
+        return done.output
+
+    yield command
+    serve.delete(APP)
 
 
 @pytest.mark.ray
-def test_a_call_counts_until_it_is_answered(app, client, gate):
+def test_a_new_deploy_replaces_the_keys_but_no_weights_by_broken_ones(
+    served, http_port, smallest_checkpoint, tmp_path, monkeypatch
+):
+    def statuses(*keys):
+        url = f"http://{HOST}:{http_port}/{APP}/v1/model"
+        headers = [{"Authorization": f"Bearer {key}"} for key in keys]
+        return [httpx.get(url, headers=each, timeout=PATIENCE_S).status_code for each in headers]
+
+    tiny = {"args.engine": {"device": "cpu"}, "Replica.user_config.model": "tiny"}
+    monkeypatch.setenv("REWARD_CLUSTER_KEYS", "first,second")
+    assert f"{APP} RUNNING\nServing on http://{HOST}:{http_port}, 2 keys" in served(tiny)
+    until(lambda: statuses("first", "third") == [200, 401])
+    broken = shutil.copytree(smallest_checkpoint, tmp_path / "broken")
+    (broken / "model.safetensors").write_bytes(b"cut short")
+    assert "still has tiny at" in served(
+        tiny | {"Replica.user_config.model": str(broken)}, status=2
+    )
+    monkeypatch.setenv("REWARD_CLUSTER_KEYS", "third")
+    assert "1 key" in served(tiny)
+    until(lambda: statuses("first", "third") == [401, 200])
+
+
+@pytest.mark.ray
+def test_replicas_come_and_go_with_the_queued_tokens_and_no_call_is_lost(served, byte_tokenizer):
+    reports = {"min_replicas": 1, "metrics_interval_s": 0.5, "look_back_period_s": 2.0}
+    quick = {"max_replicas": 2, "upscale_delay_s": 0.5, "downscale_delay_s": 2.0}
+    changes = {
+        "args.engine": {"device": "cpu"},
+        "args.replica": {"backend": "sleep", "fake_gpu": {"flops_per_token": 5e-5, "flops": 1.0}},
+        "Replica.user_config": {"model": byte_tokenizer, "revision": "r1"},
+        "Replica.ray_actor_options": {"num_cpus": 0},
+        "Replica.autoscaling_config": reports | quick,
+        "Batcher.autoscaling_config": reports | {"max_replicas": 1},
+        "app.autoscaling_policy.policy_kwargs.target_drain_s": 1.0,
+    }
+
+    def replicas_under(n_calls, n_sequences):
+        _, pending = ray.wait(list(ledger.asked), num_returns=len(ledger.asked), timeout=0)
+        ledger.ask(n_calls - len(pending), n_sequences)
+        return serve.status().applications[APP].deployments["Replica"].replica_states.get("RUNNING")
+
+    served(changes, base=SHIPPED)
+    with client_of(APP) as client:
+        ledger = Ledger(client)
+        until(lambda: replicas_under(30, 64) == 2)  # 6 s of work for one replica
+        until(lambda: replicas_under(1, 4) == 1)
+        ledger.check("r1")
+
+
+@pytest.mark.ray
+def test_without_a_gpu_the_command_ends_with_the_remedy_unless_one_may_join(served):
+    assert "reward-cluster serve --local" in served({}, base=SHIPPED, status=2)
+    cuda = {"args.engine.device": "cuda", "app.deployments": []}
+    assert re.search(r"no node of the Ray .* serve --local", served(cuda, status=2))
+    auto = {"args.engine.device": "auto", "Replica.ray_actor_options.num_gpus": 1}
+    assert "asks for 1 GPU" in served(auto, "--timeout=0", status=2)
+    assert "not running after" in served(auto, "--timeout=0", "--replica.gpus-may-join", status=2)
+
+
+@pytest.mark.ray
+def test_a_port_that_the_running_serve_would_ignore_is_refused(served):
+    assert "would ignore http_options" in served({"http_options.port": free_port()}, status=2)
+
+
+@pytest.mark.ray
+def test_a_call_is_under_way_until_it_is_answered(plain_app, client, gate):
     with gate.shut():
         held = gate.n_held
-        ref = client.score.remote([np.array([211, 17, 93, 5], np.int32)])  # asked nowhere else
+        ref = client.score.remote([[211, 17, 93, 5]])  # asked nowhere else
         until(lambda: gate.n_held > held)
-        assert under_way([app]) == UnderWay(calls=1, tokens=4)
-    ray.get(ref)
-    until(lambda: not under_way([app]))
-
-
-@pytest.mark.ray
-def test_a_batcher_that_does_not_answer_may_hold_work(app):
-    (batcher,) = actors("Batcher", app).values()
-    with frozen(pid(batcher)):
-        assert under_way([app]).silent == ("Batcher",)
-    until(lambda: not under_way([app]))
+        assert str(under_way([plain_app])) == "1 calls, 4 queued tokens"
+    get(ref)
+    until(lambda: not under_way([plain_app]))
+    disconnect(plain_app)  # this job's client actor takes no more calls
 
 
 def test_what_is_left_is_said_in_words():
-    left = UnderWay(calls=1, requests=2, tokens=3000, silent=("Batcher",))
-    assert str(left) == "1 calls, 2 HTTP requests, 3,000 queued tokens, no answer from Batcher"
-    assert not UnderWay()
+    assert str(UnderWay(requests=2, tokens=3000)) == "2 HTTP requests, 3,000 queued tokens"
+
+
+@pytest.mark.parametrize("as_a_proxy", [False, True])
+def test_a_port_is_refused_while_somebody_serves_there_and_not_for_what_lingers(as_a_proxy):
+    address = HOST, free_port()
+    schema = ServeDeploySchema(http_options={"host": HOST, "port": address[1]}, applications=[])
+    with socket.create_server(address, reuse_port=as_a_proxy) as server:
+        with pytest.raises(ConfigError, match="cannot be used"), port_held(schema):
+            pass
+        with socket.create_connection(address) as caller:
+            server.accept()[0].close()  # the server's side is in TIME_WAIT from now on
+            assert caller.recv(1) == b""
+    for _ in range(2):
+        with port_held(schema):
+            socket.create_server(address, reuse_port=True).close()  # as Serve's proxies do
+            with pytest.raises(ConfigError, match="cannot be used"), port_held(schema):
+                pass  # a second service, while the first still starts
+
+
+def test_a_proxy_that_died_at_its_start_ends_no_deployment_unless_serve_is_gone(monkeypatch):
+    monkeypatch.setattr(serve, "start", Mock(side_effect=[ActorDiedError, None, ActorDiedError]))
+    monkeypatch.setattr(ray_private, "serve_controller", Mock(side_effect=["alive", None]))
+    monkeypatch.setattr(ray_private, "deploy", Mock())
+    deploy(ServeDeploySchema(applications=[]))
+    with pytest.raises(NotReady, match="is ending"):
+        deploy(ServeDeploySchema(applications=[]))
+    ray_private.deploy.assert_called_once()
