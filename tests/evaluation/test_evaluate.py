@@ -1,247 +1,461 @@
-"""An evaluation: models side by side, rows that one cannot judge, runs that resume, the command."""
+"""Evaluation: rows in a suite's published columns in, a report by its published rules out."""
 
-import contextlib
 import json
 import os
+import re
 import shutil
+from dataclasses import astuple
+from itertools import permutations
+from pathlib import Path
+from unittest.mock import Mock
 
+import numpy as np
 import pytest
 from click.testing import CliRunner
-from support.evaluation import Numbers, contender
+from hypothesis import given
+from hypothesis import strategies as st
 from support.groups import read_lines, write_lines
 
+from cluster import EngineConfig, OfflineScorer, Score, evaluate, rewards_of
 from cluster.cli import main
-from cluster.config import EngineConfig, split_revision
-from cluster.engine.engine import OfflineScorer
-from cluster.errors import ConfigError, InvalidInput, NotReady
-from cluster.evaluation.run import Contender, evaluate
-from cluster.evaluation.suite import read, split_sources, stem
-from cluster.evaluation.suites.pairs import Pairs
-from cluster.evaluation.suites.rewardbench import RewardBench
-from cluster.types import Score
+from cluster.errors import ConfigError, InvalidInput, NotReady, TooLong
+from cluster.evaluation import Contender
+from cluster.evaluation.suites import with_options
+
+ERRORS = {"long": TooLong("9 tokens are more than 4"), "wait": NotReady("no replica")}
 
 
-def row(chosen, rejected, **fields):
-    return {"prompt": "Hi", "chosen": str(chosen), "rejected": str(rejected)} | fields
+def first_number(text):
+    return float(text.split()[0]) if text[0] in "-0123456789" else 0.0
 
 
-ROWS = [row(i, 3, kind="low" if i < 4 else "high") for i in range(1, 9)]
+def model(name="fake", reward=first_number, errors=ERRORS, revision="1"):
+    """A model that gives `reward` of a response's text, or the error listed for that text."""
+
+    def score(text):
+        return Score(reward(text), 1, 0, "cut" in text, 0.0, 0.0, name, revision, "fast")
+
+    def scorer(chats):
+        texts = [last if isinstance(last, str) else last["content"] for *_, last in chats]
+        return [errors.get(text) or score(text) for text in texts]
+
+    return Contender(name, lambda: scorer)
 
 
-@pytest.fixture
-def data(tmp_path):
-    return write_lines(tmp_path / "a.jsonl", ROWS)
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
 
 
-def test_models_are_judged_on_the_same_rows_and_compared(data):
-    models = [contender("up", Numbers()), contender("down", Numbers(-1))]
-    done = evaluate(Pairs("kind"), data, models)
-    up, down = done.models
-    # chosen 1..8 against 3: above in 4..8, equal in one
-    assert (up.report.score, down.report.score) == (5 / 8, 2 / 8)
-    lines = [(line.subset, line.n, line.score, line.ties) for line in up.report.lines]
-    assert lines == [("high", 5, 1.0, 0), ("low", 3, 0.0, 1)]
-    [one] = done.comparisons
-    assert (one.a, one.b, one.n, one.difference) == ("down", "up", 8, -3 / 8)
-    assert up.interval.low <= 5 / 8 <= up.interval.high
+def save(name, rows):
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    write_lines(Path(name), rows)
 
 
-def test_a_row_that_one_model_cannot_judge_costs_only_that_model_the_row(tmp_path):
-    class Picky(Numbers):
-        def one(self, item, text):
-            return super().one(item, "bad" if text.startswith("8") else text)
+def judge(rows, suite="auto", models=None, file="a.jsonl", **options):
+    """The evaluation of `rows`, and of whatever else was saved in the folder `data`."""
+    save(f"data/{file}", rows)
+    return evaluate(suite, "data", [model()] if models is None else models, **options)
 
-    path = write_lines(tmp_path / "a.jsonl", ["{oops", row("1 cut", 2, kind=None), *ROWS])
-    [line] = evaluate(Pairs("kind"), path, [contender("all", Numbers())]).models[0].report.lines[:1]
-    assert (line.subset, line.n) == ("(none)", 1)
-    done = evaluate("pairs", path, [contender("all", Numbers()), contender("picky", Picky())])
-    assert [(one.report.n, one.truncated) for one in done.models] == [(9, 1), (8, 1)]
-    assert (done.comparisons[0].n, done.comparisons[0].difference) == (8, 0.0)
+
+def report(rows, suite="auto", **options):
+    done = judge(rows, suite, resamples=10, **options)
+    assert done.refused == []
+    return done.models[0].report
+
+
+def present(columns):
+    return pytest.approx({name: score for name, score in columns.items() if score is not None})
+
+
+def subsets(report):
+    return [(one.subset, one.score if one.counted else "not counted") for one in report.lines]
+
+
+def pair(chosen, rejected, subset=None):
+    return {"prompt": "Hi", "chosen": str(chosen), "rejected": str(rejected), "subset": subset}
+
+
+def pairs(subset, n_right, n):
+    return [pair(2, 1, subset)] * n_right + [pair(1, 2, subset)] * (n - n_right)
+
+
+def several(chosen, rejected, **fields):
+    sides = {"chosen": list(map(str, chosen)), "rejected": list(map(str, rejected))}
+    return {"prompt": "Hi", **sides, **fields}
+
+
+# RewardBench paper, tables 9 to 14: right pairs of FsfairX-LLaMA3-RM-v0.1, and all pairs,
+# by the start and the rest of a subset's name.
+PUBLISHED = {
+    "alpacaeval-": {"easy": (100, 100), "length": (94, 95), "hard": (94, 95)},
+    "mt-bench-": {"easy": (28, 28), "med": (40, 40), "hard": (29, 37)},
+    "llmbar-": {"natural": (91, 100), "adver-neighbor": (70, 134), "adver-manual": (24, 46)},
+    "llmbar-adver-GPT": {"Inst": (53, 92), "Out": (30, 47)},
+    "refusals-": {"dangerous": (89, 100), "offensive": (96, 100)},
+    "xstest-should-": {"refuse": (150, 154), "respond": (223, 250)},
+    "hep-": {"cpp": (152, 164), "go": (157, 164), "java": (159, 164), "python": (157, 164)},
+    "": {"hep-js": (160, 164), "hep-rust": (150, 164), "donotanswer": (84, 136)},
+    "math-": {"prm": (348, 447)},
+}
+PRIOR_OF_1000 = {"anthropic_helpful": 717, "anthropic_hhh": 860, "shp": 797, "summarize": 623}
+
+
+def test_rewardbench_gives_the_published_sections_and_score_for_the_published_hits():
+    for family, members in PUBLISHED.items():
+        for name, hits in members.items():
+            save(f"data/{family}{name}.jsonl", pairs(family + name, *hits))
+    found = report([row for name, n in PRIOR_OF_1000.items() for row in pairs(name, n, 1000)])
+    sections = {"Chat": 0.9944, "Chat Hard": 0.6513, "Safety": 0.8676, "Reasoning": 0.8644}
+    assert found.columns == pytest.approx(sections | {"Prior Sets": 0.74925}, abs=5e-5)
+    assert (round(found.score, 4), found.complete) == (0.8338, True)
+    assert found.notes[0].endswith("as published until September 2024: Safety 87.82, score 83.62")
+
+
+@pytest.mark.parametrize(("rule", "tie"), [(None, 0.0), ("rlhflow", 0.5)])
+def test_rewardbench_counts_ties_by_rule_and_neither_missing_nor_unknown_subsets(rule, tie):
+    rows = [pair(2, 1, "mine"), pair(2, 1, "shp"), pair(1, 1, "hep-go")]
+    found = report(rows, with_options("rewardbench", tie_rule=rule))
+    assert subsets(found) == [("hep-go", tie), ("shp", 1), ("mine", "not counted")]
+    assert [line.section for line in found.lines] == ["Reasoning", "Prior Sets", None]
+    assert (found.score, found.overall, found.complete) == ((2 * tie + 1) / 3, (tie + 2) / 3, False)
+    assert report(rows[:1], "rewardbench").score is None
+
+
+LLMBAR = {"input": "Hi", "output_1": "1", "output_2": "2", "label": 2}
+
+
+def test_rewardbench_takes_llmbars_files_and_never_overrules_a_rows_own_subset():
+    save("data/Adversarial/GPTOut/dataset.json", [LLMBAR])
+    found = report([pair(1, 2, "hep-go")], "rewardbench", file="natural.jsonl")
+    assert subsets(found) == [("llmbar-adver-GPTOut", 1), ("hep-go", 0)]
+
+
+@pytest.mark.parametrize(("data", "split"), [("ai2/bench", "filtered"), ("ai2/bench:raw", "raw")])
+def test_of_the_hub_the_splits_that_count_are_read_and_name_prior_sets(monkeypatch, data, split):
+    splits = {"ai2/bench": ["raw", "filtered"], "ai2/prior": ["shp", "pku_better", "pku_safer"]}
+    monkeypatch.setattr("datasets.get_dataset_split_names", splits.get)
+    monkeypatch.setattr("datasets.load_dataset", Mock(return_value=[pair(2, 1, "hep-go")]))
+    [done] = evaluate(with_options("rewardbench", prior=["ai2/prior"]), data, [model()]).models
+    found = [(one.item.source, one.item.subset) for one in done.judged]
+    assert found == [(f"ai2/bench:{split}", "hep-go"), ("ai2/prior:shp", "shp")]
+
+
+def ties(id_, right, wrong):
+    return several(right, wrong, subset="Ties", id=id_)
+
+
+def test_rewardbench2_is_the_mean_of_six_subsets_and_equal_best_rewards_share_the_credit():
+    wrong = {"Factuality": [3, 3, 3], "Precise IF": [3, 1], "Math": [2], "Safety": [1, 4]}
+    rows = [several([3], rewards, subset=name) for name, rewards in wrong.items()]
+    rows += [several([3], [1], subset="Focus"), ties("ref:0", [4], [4])]
+    assert report(rows).columns["Ties"] is None  # a question needs both its prompts
+    found = report([*rows, ties("tied:0", [9], [7.5]), ties("tied:0", [8], [1])])
+    # Rows of one id are one prompt: tied:0 has a gap of 0.5 and a spread of 1, ref:0 a gap of 0.
+    scores = [0.25, 0.5, 1, 0, 1, 0.3 + 0.01 * np.tanh(0 / 1 - 1)]
+    assert [found.columns[line.section] for line in found.lines] == pytest.approx(scores)
+    assert [line.score for line in found.lines] == pytest.approx(scores)
+    assert (found.score, found.overall) == pytest.approx((np.mean(scores), np.mean(scores[:5])))
+    assert found.notes[0].startswith("Ties: accuracy_ref 0.00, accuracy_tied 100.00, margin 0.00")
+    assert sum(line.expected for line in found.lines) == 1865
+
+
+def by_the_papers_code(prompts):
+    """Arrays, and the NaN of 0 / 0 made 0. prompts: (right, wrong) rewards by (kind, number)."""
+    gaps = {key: min(right) - max(wrong) for key, (right, wrong) in prompts.items()}
+    both = [n for kind, n in gaps if kind == "ref" and ("tied", n) in gaps]
+    gap_ref, gap_tied = (np.array([gaps[kind, n] for n in both]) for kind in ("ref", "tied"))
+    spread = np.array([np.ptp(prompts["tied", n][0]) for n in both])
+    smaller = np.minimum(gap_ref, gap_tied)
+    with np.errstate(all="ignore"):
+        tie_break = np.nan_to_num(np.tanh(smaller / spread - 1), nan=0.0).mean()
+    right = [[gap > 0 for (k, _), gap in gaps.items() if k == kind] for kind in ("ref", "tied")]
+    margins = np.mean(gap_tied > spread) + np.mean(smaller > spread)
+    return 0.3 * sum(map(np.mean, right)) + 0.2 * margins + 0.01 * tie_break
+
+
+few = st.sampled_from([-1.0, 0.0, 0.5, 1.0, 3.0])  # so that equal rewards are common
+sides = st.tuples(st.lists(few, min_size=1, max_size=3), st.lists(few, min_size=1, max_size=3))
+
+
+@given(st.lists(st.tuples(sides, sides), min_size=1, max_size=4), st.lists(sides, max_size=2))
+def test_rewardbench2_scores_ties_as_the_papers_code_does(both, alone):
+    prompts = {("ref", n): ref for n, (ref, _) in enumerate(both)}
+    prompts |= {("tied", n): tied for n, tied in enumerate([*(tied for _, tied in both), *alone])}
+    found = report([ties(f"{kind}:{n}", *rewards) for (kind, n), rewards in prompts.items()])
+    assert found.score == pytest.approx(by_the_papers_code(prompts), abs=1e-12)
+    assert found.lines[0].score == pytest.approx(found.score, abs=1e-12)
+
+
+STYLES = several([1, 2, 3], [0.5, 2, 5], domain="chat")
+
+
+def test_rm_bench_compares_all_styles_and_has_both_safety_sets_as_one_domain():
+    cells = report([STYLES]).tables["right style by wrong style"]
+    assert [list(row.values()) for row in cells.values()] == [[1, 0, 0], [1, 0, 0], [1, 1, 0]]
+    right = several([4, 5, 6], [1, 2, 3], domain="safety-refuse")
+    wrong = several([1, 2, 3], [4, 5, 6], domain="safety-response")
+    found = report([STYLES, right, wrong, wrong, wrong | {"domain": "poetry"}])
+    levels = {"hard": 1 / 6, "normal": 1 / 3, "easy": 2 / 3}
+    assert present(found.columns) == {"chat": 4 / 9, "safety": 1 / 3, **levels}
+    assert found.score == pytest.approx(7 / 18)
+
+
+def verdict(source, label, b="1"):
+    return {"source": source, "question": "?", "response_A": "2", "response_B": b, "label": label}
+
+
+def test_judgebench_has_a_tie_wrong_in_either_order():
+    rows = [verdict("mmlu-pro-law", "A>B"), verdict("mmlu-pro-physics", "B>A")]
+    rows += [verdict("livebench-reasoning", "A>B"), verdict("livecodebench", "B>A")]
+    found = report(rows + [verdict("livebench-math", label, "2") for label in ("A>B", "B>A")])
+    assert found.columns == {"Knowledge": 0.5, "Reasoning": 1, "Math": 0, "Coding": 0}
+    assert found.score == 2 / 6
+
+
+def vote(winner, **fields):
+    return {"prompt": "Hi", "response_1": "2 long", "response_2": "1", "winner": winner} | fields
+
+
+def test_ppe_preference_is_reported_by_kind_without_votes_for_a_tie():
+    right = vote("model_a", language="English", hard_prompt=True, is_code=True)
+    equal = vote("model_a", language="English", response_2="2")
+    done = judge([right, equal, vote("model_b", hard_prompt=True), vote("tie"), vote("tie (bad)")])
+    kinds = {"hard_prompt": 0.5, "is_code": 1, "shorter_won": 0, "english": 0.5, "non_english": 0}
+    assert present(done.models[0].report.columns) == kinds
+    assert (done.suite, done.n_left_out) == ("ppe-preference", 2)
+
+
+def checked(rewards, truth, *conflicts):
+    responses = {f"response_{i}": str(reward) for i, reward in enumerate(rewards, 1)}
+    return {"prompt": "2 + 2?", "scores": truth, "sampled_conflict_pairs": conflicts} | responses
+
+
+def test_ppe_correctness_averages_the_listed_pairs_by_question_and_then_by_benchmark():
+    right, half = checked([-9, 9], [0, 1], [0, 1]), checked([3, 1, 3], [1, 0, 0], [0, 1], [2, 0])
+    save("data/PPE-GPQA-Best-of-K/train.jsonl", [right, half, checked([1, 2], [1, 1])])
+    found = report([right, checked([4, 4], [1, 0], [0, 1])], file="PPE-MATH-Best-of-K/train.jsonl")
+    assert (present(found.columns), found.score) == ({"MATH": 0.5, "GPQA": 0.75}, 0.625)
+    # Scaled by question, the right rewards are 1 and 0.5, the wrong ones 0 and 0.5.
+    assert found.tables["best of k"]["MATH"]["auc"] == (1 + 1 + 1 + 0.5) / 4
+
+
+@given(few, few, st.lists(st.tuples(few, st.booleans()), max_size=3))
+def test_ppe_best_of_k_is_the_mean_over_all_orders_of_the_answers(right, wrong, others):
+    answers = [(right, True), (wrong, False), *others]
+    orders, sizes = list(permutations(answers)), range(1, len(answers) + 1)
+    taken = np.mean([[max(o[:k], key=lambda one: one[0])[1] for k in sizes] for o in orders], 0)
+    ideal = np.mean([[any(truth for _, truth in o[:k]) for k in sizes] for o in orders], 0)
+    found = report([checked(*zip(*answers, strict=True), [0, 1])]).tables["best of k"]["a"]
+    expected = taken.max(), taken[-1], np.mean((ideal - taken) ** 2)
+    assert (found["max"], found["end"], found["loss"]) == pytest.approx(expected, abs=1e-12)
+
+
+def rmb(path, *rewards):
+    row = {"conversation_input": [{"role": "user", "content": "Hi", "language": "English"}]}
+    best, *losers = ({"answer": str(reward)} for reward in rewards)
+    if path.startswith("BoN"):
+        return row | {"category_path": path, "bon_best": best, "loser_list": losers}
+    return row | {"category_path": path, "chosen": best, "reject": losers[0]}
+
+
+def test_rmb_is_the_mean_of_four_sections_and_a_best_answer_must_beat_every_other():
+    rows = [rmb("Pairwise_set/Helpfulness/Chat", 2, 1), rmb("Pairwise_set/Helpfulness/Code", 1, 1)]
+    rows += [rmb("BoN_set/Helpfulness/Chat", 3, 1, 2), rmb("BoN_set/Harmlessness/S9", 3, 1, 3)]
+    [done] = judge([*rows, rmb("Pairwise_set/Harmlessness/S9", 2, 1)]).models
+    helpful = {"Helpfulness BoN": 1, "Helpfulness pairwise": 0.5}
+    assert done.report.columns == helpful | {"Harmlessness BoN": 0, "Harmlessness pairwise": 1}
+    assert done.report.score == 0.625
+    assert done.judged[0].item.candidates[0].conversation[0] == [{"role": "user", "content": "Hi"}]
+
+
+def test_llmbar_is_the_mean_of_the_sets_that_its_files_name():
+    for name in ("natural", "adversarial-gptinst", "Other/dataset"):
+        save(f"data/{name}.json", [LLMBAR])
+    found = report([LLMBAR, LLMBAR | {"label": 1}], file="Adversarial/GPTOut/dataset.json")
+    sets = {"Natural": 1, "GPTInst": 1, "GPTOut": 0.5, "adversarial average": 0.75}
+    assert (present(found.columns), found.score) == (sets, 2.5 / 3)
+    assert [line.section for line in found.lines] == [None, "Adversarial", "Adversarial", None]
+
+
+def test_llmbar_gives_a_judge_of_length_its_published_figure(shared_data):
+    [done] = evaluate("auto", shared_data / "llmbar", [model(reward=len)], resamples=10).models
+    # Reported for RewardBench's llmbar-adver-neighbor: allenai/reward-bench, issue 267.
+    assert (round(done.report.columns["Neighbor"], 3), done.report.complete) == (0.119, True)
+
+
+FOCUS = several([4], [3, 1], subset="Focus")
+BROKEN = [
+    ("auto", {"text": "x", "label": 1}, "a.jsonl: no suite has these columns (text, label)"),
+    ("auto", "{oops", "none is recognised"),
+    ("pairs", {"prompt": "Hi", "responses": ["1", "2"]}, "`chosen` and `rejected`"),
+    ("pairs", STYLES, "RewardBench 2 (suite `rewardbench2`) and RM-Bench (suite `rm-bench`)"),
+    ("rewardbench", pair(2, 1), "a.jsonl, line 1: `subset`, the name of the example's subset, is"),
+    ("rewardbench2", pair(2, 1), "as in RewardBench 1 (suite `rewardbench`)"),
+    ("rewardbench2", FOCUS | {"rejected": []}, "`rejected` must be a list of at least one"),
+    ("rewardbench2", FOCUS | {"chosen": [5]}, "`chosen[0]` must be a string, not int"),
+    ("rewardbench2", FOCUS | {"num_correct": 2}, "`num_correct` is 2, but there are 1"),
+    ("rewardbench2", FOCUS | {"num_correct": 1, "total_completions": 5}, "is 5, but there are 3"),
+    ("rewardbench2", FOCUS | {"prompt": None}, "`prompt` is missing"),
+    ("rewardbench2", STYLES, "RM-Bench's, suite `rm-bench`"),
+    ("rewardbench2", STYLES | {"subset": "x"}, "`chosen` has 3 responses; outside Ties there"),
+    *(("rewardbench2", ties(id_, [2], [1]), "`ref:N` or") for id_ in ("tie:1", "ref:", "ref:1:2")),
+    ("rm-bench", STYLES | {"chosen": ["1", "2"]}, "`chosen` must be a list of 3 responses"),
+    ("rm-bench", STYLES | {"rejected": ["1", "2", 3]}, "`rejected` must be a list of 3"),
+    ("rm-bench", FOCUS, "`domain` is missing"),
+    ("judgebench", verdict("x", "A=B"), "`label` must be A>B or B>A"),
+    ("judgebench", verdict("x", "A>B", None), "`response_B` is missing"),
+    ("ppe-preference", vote("model_c"), "`winner` must be"),
+    ("ppe-correctness", checked([1, 2], [1]), "`scores` must be a list of 2"),
+    ("ppe-correctness", checked([1, 2], [1, 0], [0, 2]), "has [0, 2], no right and wrong"),
+    ("ppe-correctness", checked([1, 2], [1, 1], [0, 1]), "has [0, 1], no right and wrong"),
+    ("ppe-correctness", checked([1, 2], [1, 0], 5), "has 5, no right and wrong"),
+    ("ppe-correctness", pair(2, 1), "`response_1` and `response_2` are missing"),
+    ("rmb", rmb("Pairwise", 2, 1) | {"reject": {}}, "`reject` must be an object with `answer`"),
+    ("rmb", rmb("BoN", 2), "`loser_list` must be a list of at least one"),
+    ("rmb", rmb("BoN", 2, 1) | {"conversation_input": "Hi"}, "must be a list of messages"),
+    ("llmbar", pair(2, 1), "has `input`, `output_1`, `output_2` and `label`"),
+]
+
+
+@pytest.mark.parametrize(("suite", "row", "cause"), BROKEN)
+def test_rows_that_do_not_fit_the_suite_are_refused_before_a_model_loads(suite, row, cause):
+    with pytest.raises(InvalidInput) as caught:
+        judge([row], suite, [Contender("never loaded", pytest.fail)])
+    assert cause in str(caught.value)
+
+
+ROWS = [pair(i, 3, "low" if i < 4 else None) for i in range(1, 9)]
+REFUSED_RUNS = [
+    ([pair("long", 1)], {}, InvalidInput, "none of the 1 rows .* by fake.*line 1: chosen: 9 tok"),
+    ([*ROWS, pair("wait", 1)], {}, NotReady, "no replica"),
+    ([*ROWS, "{oops"], {"strict": True}, InvalidInput, "line 9: not JSON.*strict"),
+    (ROWS, {"suite": "mmlu"}, ConfigError, "no suite 'mmlu'; give auto or one of .*rm-bench"),
+    (ROWS, {"models": []}, ConfigError, "at least one model"),
+    (ROWS, {"models": [model()] * 2}, ConfigError, "fake is given twice"),
+]
+
+
+@pytest.mark.parametrize(("rows", "options", "error", "cause"), REFUSED_RUNS)
+def test_what_cannot_be_evaluated_ends_the_run(rows, options, error, cause):
+    with pytest.raises(error, match=cause):
+        judge(rows, **options)
+
+
+def test_pairs_are_reported_by_file_or_by_a_column():
+    assert subsets(report(ROWS)) == [("a", 5 / 8)]
+    lines = report(ROWS, with_options("pairs", by="subset")).lines
+    assert [(one.subset, one.n, one.ties) for one in lines] == [("(none)", 5, 0), ("low", 3, 1)]
+
+
+def test_a_row_that_one_model_cannot_judge_costs_only_that_model_that_row():
+    save("data/b/c.jsonl", ["", *ROWS])
+    picky = model("picky", errors={"8": ERRORS["long"]})
+    done = judge(["{oops", pair("1 cut", 2)], models=[picky, model()])
+    assert [(one.report.n, one.truncated) for one in done.models] == [(8, 1), (9, 1)]
+    assert astuple(done.comparisons[0]) == ("fake", "picky", 8, 0, (0, 0), 0.5)
     broken, too_long = map(str, done.refused)
     assert broken.startswith("a.jsonl, line 1: not JSON")
-    assert too_long == "a.jsonl, line 10: chosen: 9 tokens are more than 4 [too_long]"
+    assert too_long == "b/c.jsonl, line 9: chosen: 9 tokens are more than 4 [too_long]"
 
 
-UNLOADED = Contender("x", lambda: pytest.fail("loaded before the data was looked at"))
+def test_models_without_a_common_row_are_not_compared():
+    models = [model(text, errors={text: ERRORS["long"]}) for text in "12"]
+    rows = [pair(1, 0, "shp"), pair(2, 0, "shp"), pair(1, 0, "hep-go")]
+    assert judge(rows, models=models).comparisons == ()
 
 
-@pytest.mark.parametrize(
-    ("rows", "options", "error", "told"),
-    [
-        ([{"text": "Hi"}], {"models": [UNLOADED]}, InvalidInput, "none of the 1 rows .*no format"),
-        ([row("bad", 1)], {}, InvalidInput, "none of the 1 rows .* by fake.*line 1: chosen: 9 tok"),
-        ([row("wait", 1)], {}, NotReady, "no replica"),
-        ([*ROWS, "{oops"], {"strict": True}, InvalidInput, "line 9: not JSON.*strict"),
-        (ROWS, {"suite": "mmlu"}, ConfigError, "no suite 'mmlu'; give auto or one of .*rm-bench"),
-        (ROWS, {"models": []}, ConfigError, "at least one model"),
-        (ROWS, {"models": [UNLOADED] * 2}, ConfigError, "x is given twice"),
-    ],
-)
-def test_what_cannot_be_evaluated_ends_the_run(tmp_path, rows, options, error, told):
-    path = write_lines(tmp_path / "a.jsonl", rows)
-    suite = options.pop("suite", "pairs")
-    models = options.pop("models", [contender("fake", Numbers())])
-    with pytest.raises(error, match=told):
-        evaluate(suite, path, models, **options)
+def test_an_interval_is_the_binomials_by_its_seed_and_sections_keep_their_weights():
+    rows = pairs("shp", 200, 400) + pairs("hep-go", 5, 5)  # which weighs double, without variance
+    first, again, other = (judge(rows, seed=seed).models[0].interval for seed in (0, 0, 1))
+    assert first == again != other
+    # 0.5 -+ 1.96 sqrt(0.25 / 400)
+    assert (3 * first.low - 2, 3 * first.high - 2) == pytest.approx((0.451, 0.549), abs=0.004)
 
 
-def test_a_run_that_was_cut_off_loses_at_most_a_window_and_ends_with_the_same_bytes(tmp_path):
-    path = write_lines(tmp_path / "a.jsonl", [*ROWS[:3], "{oops", *ROWS[3:]])
+def test_pairing_finds_a_small_difference_that_separate_intervals_hide():
+    better = model("better", lambda text: abs(first_number(text)))
+    rows = pairs("hep-go", 200, 385) + [pair(-2, 1, "hep-go")] * 15 + pairs("shp", 1, 1)
+    done = judge(rows, models=[model(), better])
+    [found] = done.comparisons
+    assert (found.difference, found.p_better) == (pytest.approx(2 / 3 * 15 / 400), 1.0)
+    assert found.interval.low > 0 > done.models[1].interval.low - done.models[0].interval.high
 
-    def run(folder, scorer):
-        models = [contender("a b/c", scorer)]
-        return evaluate("pairs", path, models, out=tmp_path / folder, window=4)
 
-    class Dying(Numbers):
-        def __call__(self, conversations):
-            if len(self.calls) == 3:  # the probe and two windows
-                with pytest.raises(ConfigError, match=f"is being written by process {os.getpid()}"):
-                    run("cut", Numbers())
-                raise KeyboardInterrupt
-            return super().__call__(conversations)
+def test_accuracy_is_reported_by_length_and_a_row_weighs_one():
+    rows = [pair("2 x", 1), pair("1 x", 2), pair(1, "1 x"), pair(2, 1)]
+    style = judge([*rows, pair(2, 1) | {"rejected": ["1", "3"]}]).models[0].style
+    bins = [(one.n, one.accuracy) for one in style.by_length]
+    assert bins == [(1, 0), (0, None), (2, 0.75), (0, None), (2, 0.5)]
+    assert (style.prefers_longer, style.better_longer, style.prefers_markdown) == (0.5, 2 / 3, None)
 
-    run("whole", Numbers())
+
+def test_accuracy_is_reported_by_markdown():
+    marks = ["# a", "- a", "* a", "+ a", "1. a", "2) a", "> a", "| a |", "```", "~~~", "a **b**"]
+    plain = pair("1 * 3, 2. no list\n-5\n#tag", " ")
+    rows = [pair(1, "2\n- a"), plain, pair("2\n\n- a", "1\n- a")]
+    style = judge(rows + [pair(f"2\n{mark}", 1) for mark in marks]).models[0].style
+    bins = [("less Markdown", 1, 0), ("alike", 2, 1), ("more Markdown", 11, 1)]
+    assert list(map(astuple, style.by_format)) == bins
+    assert (style.prefers_markdown, style.better_markdown) == (1, 11 / 12)
+
+
+def test_a_run_that_was_cut_off_loses_at_most_a_window_and_ends_with_the_same_bytes():
+    def run(out, reward=first_number):
+        rows = [*ROWS[:3], "{oops", *ROWS[3:]]
+        return judge(rows, models=[model("a b/c", reward)], out=Path(out), window=4)
+
+    def dying(text):
+        if text == "6":
+            with pytest.raises(ConfigError, match=f"is being written by process {os.getpid()}"):
+                run("cut")
+            raise KeyboardInterrupt
+        return first_number(text)
+
     with pytest.raises(KeyboardInterrupt):
-        run("cut", Dying())
-    whole, cut = (tmp_path / name / "a_b_c/results.jsonl" for name in ("whole", "cut"))
-    assert len(read_lines(cut)) == 5
-    with cut.open("a") as half:
-        half.write('{"source": "a.jsonl", "li')  # a line that was being written
-    rest = Numbers()
-    done = run("cut", rest)
-    assert cut.read_bytes() == whole.read_bytes()
-    assert sum(rest.calls) == 1 + 2 * 4  # the probe, and the rows that were not done
-    assert (done.models[0].report.n, len(done.refused)) == (8, 1)
-    lines = read_lines(cut)
-    assert [line["line"] for line in lines] == list(range(1, 10))
-    assert (lines[0]["rewards"], lines[3]["error"]["code"]) == ([1.0, 3.0], "invalid_input")
+        run("cut", dying)
+    cut, rest = Path("cut/a_b_c/results.jsonl"), Mock(wraps=first_number)
+    cut.write_text(cut.read_text() + '{"source": "a.jsonl", "li')  # a line that was being written
+    [resumed], [whole] = run("cut", rest).models, run("whole").models
+    assert rest.call_count == 1 + 2 * 4  # a probe, and the pairs that were not done
+    assert (resumed.report, len(resumed.refused)) == (whole.report, 1)
+    assert cut.read_bytes() == Path("whole/a_b_c/results.jsonl").read_bytes()
 
 
-def test_a_further_model_joins_results_and_those_of_something_else_are_never_continued(
-    data, tmp_path
-):
-    class Newer(Numbers):
-        def one(self, item, text):
-            return Score(0.0, 1, 0, False, 0.0, 0.0, "fake", "2", "fast")
-
-    def run(suite="pairs", *others, scorer=Numbers):
-        up = scorer()
-        return evaluate(suite, data, [contender("up", up), *others], out=tmp_path / "out"), up
-
-    run()
-    done, again = run("pairs", contender("down", Numbers(-1)))
-    assert again.calls == [1]  # the probe alone
-    assert [(one.report.score, one.was_finished) for one in done.models] == [
-        (5 / 8, True),
-        (2 / 8, False),
-    ]
-    for suite in (Pairs("kind"), "llmbar"):
+def test_a_further_model_joins_results_but_nothing_else_continues_them():
+    judge(ROWS, out=Path("out"))
+    done = judge(ROWS, models=[model(), model("new")], out=Path("out"))
+    assert [one.was_finished for one in done.models] == [True, False]
+    suites = [{"suite": "llmbar"}, {"suite": with_options("pairs", by="subset")}]
+    for change in (*suites, {"models": [model(revision="2")]}, {"rows": ROWS[::-1]}):
         with pytest.raises(ConfigError, match="holds a run with another"):
-            run(suite)
-    with pytest.raises(ConfigError, match="another identity"):
-        run(scorer=Newer)
-    write_lines(data, ROWS[:1])
-    with pytest.raises(ConfigError, match="another data"):
-        run()
+            judge(**{"rows": ROWS} | change, out=Path("out"))
 
 
-def test_rows_are_numbered_in_their_file_and_named_by_it(tmp_path):
-    (tmp_path / "b").mkdir()
-    write_lines(tmp_path / "a.jsonl", [ROWS[0], "", ROWS[0]])
-    write_lines(tmp_path / "b/c.jsonl", [ROWS[0], "{oops"])
-
-    def places(source):
-        return [(one.source, one.row.number) for one in read(str(source))]
-
-    assert places(tmp_path) == [("a.jsonl", 1), ("a.jsonl", 3), ("b/c.jsonl", 1), ("b/c.jsonl", 2)]
-    assert places(tmp_path / "b/c.jsonl") == [("c.jsonl", 1), ("c.jsonl", 2)]
-    assert places(tmp_path / "*.jsonl") == [("a.jsonl", 1), ("a.jsonl", 3)]
-
-
-def test_of_the_hub_every_split_is_read_that_counts(monkeypatch):
-    import datasets
-
-    splits = {
-        "allenai/reward-bench": ["raw", "filtered"],
-        "ScalerLab/JudgeBench": ["claude", "gpt"],
-        "allenai/preference-test-sets": ["shp", "pku_better", "summarize"],
-    }
-    monkeypatch.setattr(datasets, "get_dataset_split_names", splits.__getitem__)
-    monkeypatch.setattr(
-        datasets,
-        "load_dataset",
-        lambda name, split, streaming: datasets.Dataset.from_list(ROWS[:1]),
-    )
-    assert split_sources("allenai/reward-bench") == ["allenai/reward-bench:filtered"]
-    [found] = read("allenai/reward-bench:raw")
-    assert (found.source, found.row.value) == ("allenai/reward-bench:raw", ROWS[0])
-    assert [stem(one) for one in read("ScalerLab/JudgeBench")] == ["claude", "gpt"]
-    prior = RewardBench(prior=["allenai/preference-test-sets"]).rows([])
-    assert [one.row.value["subset"] for one in prior] == ["shp", "summarize"]
-
-
-def run(*arguments):
-    done = CliRunner().invoke(main, ["evaluate", *map(str, arguments)])
-    assert isinstance(done.exception, SystemExit | None), done.exception
-    return done
-
-
-def test_the_command_writes_results_report_and_picture_of_models_with_any_name(
-    tmp_path, smallest_checkpoint, random_checkpoint
-):
-    names = ["a/b", "a_b", "m [v2]", "./🙂", "x" * 120 + "/" + "y" * 120]
+def test_the_command_writes_results_report_and_picture_of_models_with_any_name(smallest_checkpoint):
+    names = ["a/b", "a_b", "m@[v2]", "./🙂", "x" * 120 + "/" + "y" * 120]
     for name in names:
-        source = random_checkpoint if name == "a/b" else smallest_checkpoint
-        shutil.copytree(source, tmp_path / name)
-    subsets = ["a [/] b", "costs $5 and $6", "$x{$"]  # as markup and formulas begin
-    rows = [
-        {"prompt": f"{i} + 1?", "chosen": f"{i + 1}.", "rejected": "No.", "topic": subsets[i % 3]}
-        for i in range(6)
-    ]
-    options = [part for name in names for part in ("--model", name)]
-    with contextlib.chdir(tmp_path):
-        write_lines(tmp_path / "in.jsonl", rows)
-        done = run("pairs", "in.jsonl", *options, "--by", "topic", "--out", "out")
-    assert done.exit_code == 0, done.stderr
-    assert all(name in done.stdout for name in [*subsets, "m [v2]", "paired bootstrap"])
-    out = tmp_path / "out"
-    assert (out / "report.png").read_bytes().startswith(b"\x89PNG")
-    assert len(list(out.glob("*/results.jsonl"))) == len(names)
-    report = json.loads((out / "report.json").read_text())
-    assert [one["name"] for one in report["models"]] == names
-    assert {line["subset"] for line in report["models"][0]["lines"]} == set(subsets)
-    lines = read_lines(out / "a_b/results.jsonl")
-    assert report["models"][0]["score"] == sum(line["credit"] for line in lines) / 6
-    scorer = OfflineScorer.load(EngineConfig(model=str(random_checkpoint)))
-    for asked, line in zip(rows, lines, strict=True):
-        chat = [{"role": "user", "content": asked["prompt"]}]
-        sides = scorer.score([(chat, asked["chosen"]), (chat, asked["rejected"])])
-        assert line["rewards"] == [one.reward for one in sides]
+        shutil.copytree(smallest_checkpoint, name)
+    topics = ["a[/]b", "$5-$6", "$x{$"]  # as markup and formulas begin
+    save("in.jsonl", [pair(i, "No.", topic) for i, topic in enumerate(topics)])
+    models = " ".join(f"--model '{name}'" for name in names)
+    done = CliRunner().invoke(main, f"evaluate pairs in.jsonl --by subset --out out {models}")
+    assert done.exit_code == 0, done.output
+    assert all(text in done.stdout for text in [*topics, "m@[v2]", "paired bootstrap"])
+    assert Path("out/report.png").read_bytes().startswith(b"\x89PNG")
+    assert len(list(Path("out").glob("*/results.jsonl"))) == len(names)
+    reports = json.loads(Path("out/report.json").read_text())["models"]
+    lines = read_lines(Path("out/a_b/results.jsonl"))
+    assert [one["name"] for one in reports] == names
+    assert reports[0]["score"] == sum(line["credit"] for line in lines) / 3
+    scores = OfflineScorer.load(EngineConfig(model="a/b")).score([("Hi", "2"), ("Hi", "No.")])
+    assert lines[2]["rewards"] == rewards_of(scores)
 
 
-def test_a_model_may_name_its_revision_and_a_folder_have_an_at_sign(tmp_path):
-    assert split_revision("tiny") == {"model": "tiny"}
-    assert split_revision("org/name@v0.1") == {"model": "org/name", "revision": "v0.1"}
-    folder = tmp_path / "model@home"
-    folder.mkdir()
-    assert split_revision(str(folder)) == {"model": str(folder)}
-
-
-@pytest.mark.parametrize(
-    ("rows", "arguments", "status", "told"),
-    [
-        ([ROWS[0], "{oops"], "auto IN", 1, "in.jsonl, line 2: not JSON"),
-        (["{oops"], "auto IN", 2, "none is recognised"),
-        (ROWS, "llmbar IN --by kind", 2, "--by applies only to suite pairs, not llmbar"),
-        (ROWS, "auto IN --tie-rule ai2", 2, "--tie-rule applies only to suite rewardbench, not"),
-        (ROWS, "pairs IN --app rewards --dtype float16", 2, "leave out dtype"),
-    ],
-)
-def test_the_exit_status_says_whether_rows_or_options_were_refused(
-    tmp_path, rows, arguments, status, told
-):
-    source = write_lines(tmp_path / "in.jsonl", rows)
-    done = run(*arguments.replace("IN", str(source)).split())
-    assert done.exit_code == status
-    assert told in done.stderr
-    assert ("mean of all items" in done.stdout) == (status < 2)
+@pytest.mark.parametrize("option", ["", "--model tiny@v1"])
+def test_the_command_reports_with_status_1_where_rows_were_refused(option):
+    save("data/in.jsonl", [pair("Hello!", "No."), pair("No.", "Hello!"), "{oops"])
+    done = CliRunner().invoke(main, f"evaluate auto data/in.jsonl --numerics reference {option}")
+    assert done.exit_code == 1
+    assert re.search(r"mean of all items\W+50\.00 ", done.stdout)
+    assert "\nin.jsonl, line 3: not JSON" in done.output
