@@ -1,20 +1,16 @@
-"""Errors: each has a code and an HTTP status of its own, and crosses processes unchanged."""
+"""Errors: each has a code of its own, crosses processes unchanged, and is no reward unasked."""
 
 import pickle
 
 import pytest
+from support.http import made_score
 
-from cluster.errors import (
-    MAX_RETRY_AFTER_S,
-    ConfigError,
-    InvalidInput,
-    Overloaded,
-    TooLong,
-    all_error_classes,
-    error_of,
-)
+from cluster import rewards_of
+from cluster.data.rewards import with_errors
+from cluster.errors import ConfigError, InvalidInput, Overloaded, all_error_classes, error_of
 
 CLASSES = all_error_classes()
+OF_THE_CHAT = {"invalid_input", "empty_input", "too_long", "not_finite", "scoring_failed"}
 
 
 def test_every_class_has_a_code_of_its_own_and_the_status_of_an_error():
@@ -22,7 +18,8 @@ def test_every_class_has_a_code_of_its_own_and_the_status_of_an_error():
     assert all(400 <= cls.http_status < 600 for cls in CLASSES)
     retryable = {cls.code for cls in CLASSES if cls.retryable}
     assert retryable == {"overloaded", "not_ready", "revision_changed"}
-    assert all(issubclass(cls, ValueError) for cls in (InvalidInput, TooLong, ConfigError))
+    assert all(issubclass(cls, ValueError) for cls in (InvalidInput, ConfigError))
+    assert type(error_of("of_a_later_version", "broken")) is InvalidInput
 
 
 @pytest.mark.parametrize("cls", CLASSES)
@@ -30,16 +27,24 @@ def test_an_error_keeps_its_class_and_message_by_pickle_by_place_and_by_code(cls
     copy = pickle.loads(pickle.dumps(cls("broken", 3)))
     assert type(copy) is type(copy.at(7)) is type(error_of(cls.code, "broken")) is cls
     assert (copy.message, copy.item, str(copy)) == ("broken", 3, "item 3: broken")
-    assert str(copy.at(7)) == "item 7: broken"
 
 
-def test_an_unknown_code_is_the_inputs():
-    assert type(error_of("of_a_later_version", "broken")) is InvalidInput
+def test_results_stand_where_their_items_stood_and_errors_name_their_place():
+    results = with_errors(["a", InvalidInput("no text", 9), "b", "c"], [1, Overloaded("full"), 3])
+    assert list(map(str, results)) == ["1", "item 1: no text", "item 2: full", "3"]
 
 
-def test_an_overload_keeps_its_retry_time_which_is_at_most_a_few_seconds():
-    copy = pickle.loads(pickle.dumps(Overloaded("full", None, 2.5)))
-    assert copy.retry_after_s == copy.at(4).retry_after_s == 2.5
-    for seconds in (502_403.7, float("inf")):
-        assert Overloaded("full", retry_after_s=seconds).at(1).retry_after_s == MAX_RETRY_AFTER_S
-    assert MAX_RETRY_AFTER_S <= 10
+@pytest.mark.parametrize(("seconds", "kept"), [(2.5, 2.5), (float("inf"), 5)])
+def test_an_overload_keeps_its_retry_time_which_is_at_most_a_few_seconds(seconds, kept):
+    assert pickle.loads(pickle.dumps(Overloaded("full", None, seconds))).at(4).retry_after_s == kept
+
+
+@pytest.mark.parametrize("cls", CLASSES)
+@pytest.mark.parametrize("options", [{}, {"failed": None}, {"failed": -5.0}], ids=str)
+def test_an_error_is_raised_unless_it_is_the_chats_own_and_the_caller_replaces_it(cls, options):
+    results = [made_score(1.5), cls("no")]
+    if options and cls.code in OF_THE_CHAT:
+        assert rewards_of(results, **options) == [1.5, options["failed"]]
+    else:
+        with pytest.raises(cls, match="item 1: no"):
+            rewards_of(results, **options)

@@ -1,19 +1,21 @@
 """`reward-cluster doctor`: of a checkpoint without its weights, of a URL, and of an application."""
 
-import dataclasses
+import re
 import shutil
 import socket
+from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
+from click.testing import CliRunner
 from ray.exceptions import ActorDiedError
 from support.checkpoints import edit_config, edit_weights
-from support.http import INFO, FakeScorer
+from support.http import INFO, FakeScorer, made_score
 from support.http_server import listening
 
 from cluster import doctor
-from cluster.config import EngineConfig, HttpConfig
-from cluster.doctor import kind, model_checks, next_line, scoring_check, snapshot_checks, url_checks
-from cluster.engine.encoder import ChatEncoder
+from cluster.cli import main
+from cluster.config import HttpConfig
 from cluster.errors import DeadlineExceeded, ScoringFailed
 from cluster.serving.batching.load_tracker import QueueState
 from cluster.serving.http.api_keys import KeyRing
@@ -21,150 +23,76 @@ from cluster.serving.http.app import build_http_app
 from cluster.serving.status import Deployment, Snapshot
 
 
-def examined(folder):
-    return {check.name: check for check in model_checks(EngineConfig(model=str(folder)))}
+@pytest.fixture(autouse=True)
+def _whatever_else_runs_on_this_machine(monkeypatch):
+    monkeypatch.setattr(doctor, "machine_checks", list)
 
 
-def test_a_sound_model_has_no_problem(smallest_checkpoint):
-    for target in ("tiny", smallest_checkpoint):
-        found = examined(target)
-        assert {check.state for check in found.values()} == {"ok"}, found
-        assert "one scalar head" in found["config"].found
-        assert "1 BOS" in found["tokenizer and template"].found
+def examined(target):
+    done = CliRunner().invoke(main, f"doctor {target}", catch_exceptions=False)
+    assert done.exit_code == ("PROBLEM" in done.stdout) == ("next: " not in done.stdout)
+    return done.stdout
 
 
-TWO_LABELS = {"id2label": {"0": "a", "1": "b"}, "label2id": {"a": 0, "b": 1}}
+def test_a_sound_model_has_no_problem():
+    said = examined("tiny")
+    assert [line.split()[0] for line in said.splitlines()] == ["ok"] * 5 + ["next:"]
+    assert all(text in said for text in ("one scalar head", "1 BOS", "verify --model tiny"))
 
 
-@pytest.mark.parametrize(
-    ("damage", "check", "cause"),
-    [
-        (lambda folder: edit_config(folder, **TWO_LABELS), "config", "2 labels"),
-        (
-            lambda folder: (folder / "chat_template.jinja").unlink(),
-            "tokenizer and template",
-            "no chat template",
-        ),
-        (
-            lambda folder: edit_weights(folder, lambda weights: weights.pop("score.weight")),
-            "weights",
-            "no tensor `score`",
-        ),
-    ],
-)
-def test_a_checkpoint_that_cannot_serve_has_a_problem(
-    smallest_checkpoint, tmp_path, damage, check, cause
-):
-    copy = shutil.copytree(smallest_checkpoint, tmp_path / "copy")
-    damage(copy)
-    found = examined(copy)[check]
-    assert found.state == "problem"
-    assert cause in found.found
-
-
-@pytest.mark.parametrize(("free", "state"), [(2**30, "ok"), (1, "problem")])
-def test_memory_is_what_the_weights_need(smallest_checkpoint, free, state, monkeypatch):
-    monkeypatch.setattr(doctor, "free_bytes", lambda _: free)
-    found = examined(smallest_checkpoint)["memory for it"]
-    assert found.state == state
-    assert ("--device" in found.found) == (state == "problem")
+def test_each_damage_of_a_checkpoint_is_a_problem(smallest_checkpoint, tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(smallest_checkpoint, tmp_path, dirs_exist_ok=True))
+    monkeypatch.setattr(doctor, "free_bytes", lambda _: 1)
+    assert re.search(r"PROBLEM  memory for it: .*--device", examined("."))
+    edit_weights(tmp_path, lambda weights: weights.pop("score.weight"))
+    assert re.search(r"PROBLEM  weights: .*no tensor `score`", examined("."))
+    (tmp_path / "chat_template.jinja").unlink()
+    assert re.search(r"PROBLEM  tokenizer and template: .*no chat template", examined("."))
+    shutil.copy(smallest_checkpoint / "model.safetensors", tmp_path)
+    edit_config(tmp_path, id2label={"0": "a", "1": "b"}, label2id={"a": 0, "b": 1})
+    assert re.search(r"PROBLEM  config: .*2 labels", examined("."))
 
 
 def test_a_model_of_a_hub_that_is_not_here_says_why():
-    found = examined("nobody/nothing")  # tests have HF_HUB_OFFLINE
-    assert list(found) == ["files"]
-    assert found["files"].state == "problem"
-    assert "HF_HUB_OFFLINE is set" in found["files"].found
+    assert re.fullmatch(r"PROBLEM  files: .*HF_HUB_OFFLINE is set.*\n", examined("nobody/nothing"))
 
 
-@pytest.fixture(scope="module")
-def scorer():
-    return FakeScorer(ChatEncoder.load(EngineConfig(model="tiny")))
+SERVICES = [
+    ("secret", made_score(1.5), r"\Aok .*\nok .*\nok +scoring: .* got 1.500 .*\nnext: .*=http://"),
+    ("secret", ScoringFailed("its replica failed"), "PROBLEM  scoring: .*its replica failed"),
+    ("secret", DeadlineExceeded("too late"), "note +scoring: slow"),
+    ("wrong", made_score(1.5), "PROBLEM  model and key: .*API key.*$"),
+    ("wrong", None, "PROBLEM  readiness: .*no replica serves yet.*$"),
+]
 
 
-@pytest.fixture(scope="module")
-def url(scorer):
+@pytest.mark.parametrize(("key", "answer", "said"), SERVICES)
+def test_a_service_is_asked_for_readiness_then_its_model_then_a_reward(key, answer, said):
+    scorer = FakeScorer(encoder=None)
+    scorer.instead, scorer.serving = [answer], answer is not None
     app = build_http_app(scorer, HttpConfig(), keys=KeyRing.of([b"secret"]))
     with listening(app) as (host, port):
-        yield f"http://{host}:{port}"
+        assert re.search(said, examined(f"http://{host}:{port} --api-key {key}"))
 
 
-def states(checks):
-    return {check.name: check.state for check in checks}
-
-
-@pytest.mark.parametrize(
-    ("answer", "state"),
-    [
-        (None, "ok"),
-        ([ScoringFailed("its replica failed")], "problem"),
-        ([DeadlineExceeded("the deadline passed")], "note"),  # slow is no fault
-    ],
-)
-def test_a_service_is_asked_to_score_a_chat(url, scorer, monkeypatch, answer, state):
-    monkeypatch.setattr(scorer, "instead", answer)
-    found = states(url_checks(url, "secret"))
-    assert found == {"readiness": "ok", "model and key": "ok", "scoring": state}
-
-
-def test_a_wrong_key_is_told_before_a_chat_is_sent(url):
-    ready, key = url_checks(url, "wrong")
-    assert (ready.state, key.state) == ("ok", "problem")
-    assert "API key" in key.found
-
-
-def test_nobody_there_and_not_ready_yet_differ(url, scorer, monkeypatch):
+def test_where_nobody_listens_the_command_that_starts_a_service_is_named():
     with socket.socket() as bound:  # and deaf
         bound.bind(("127.0.0.1", 0))
-        [nobody] = url_checks(f"http://127.0.0.1:{bound.getsockname()[1]}", None)
-    monkeypatch.setattr(scorer, "serving", False)
-    [waiting] = url_checks(url, None)
-    assert nobody.state == waiting.state == "problem"
-    assert "reward-cluster serve" in nobody.found
-    assert "no replica serves yet" in waiting.found
+        said = examined(f"127.0.0.1:{bound.getsockname()[1]}")
+    assert re.fullmatch(r"PROBLEM  readiness: .*reward-cluster serve.*\n", said)
 
 
 def test_what_ray_raises_is_a_problem_told_in_one_line():
-    def score(chats):
-        raise ActorDiedError
-
-    found = scoring_check(score)
-    assert found.state == "problem"
-    assert "actor died" in found.found
-    assert "\n" not in found.found
+    found = doctor.scoring_check(Mock(side_effect=ActorDiedError))
+    assert re.fullmatch(r"problem .*actor died.*", f"{found.state} {found.found}")
 
 
-def test_a_snapshot_shows_replicas_weights_and_those_that_do_not_answer():
-    queue = QueueState(12, 3456, 789, 1000.0)
-    replicas = Deployment("Replica", "HEALTHY", {"RUNNING": 2})
-    sound = Snapshot("reward", "RUNNING", "", 0.0, (replicas,), (INFO, INFO), queue)
-    assert set(states(snapshot_checks(sound)).values()) == {"ok"}
-    broken = dataclasses.replace(
-        sound,
-        deployments=(
-            Deployment("Replica", "UPDATING", {"STARTING": 2}),
-            Deployment("Batcher", "HEALTHY", {"RUNNING": 1}, silent=1),
-        ),
-        models=(dataclasses.replace(INFO, load_error="no such revision"),),
-        queue=dataclasses.replace(queue, struck=("r1",)),
-    )
-    found = states(snapshot_checks(broken))
-    assert found["Replica"] == found["Batcher"] == found["model"] == "problem"
-    assert found["queue"] == "note"
-
-
-@pytest.mark.parametrize(
-    ("target", "what"),
-    [
-        ("http://h:1", "url"),
-        ("localhost:8000", "url"),
-        ("tiny", "model"),
-        ("owner/name", "model"),
-        (".", "model"),
-        ("reward", "app"),
-    ],
-)
-def test_a_target_is_recognised_by_its_form_and_has_a_next_line(target, what):
-    assert kind(target) == what
-    assert target in next_line(target, failed=False)
-    assert next_line(target, failed=True) == ""
+def test_an_application_shows_replicas_weights_and_those_that_do_not_answer(monkeypatch):
+    monkeypatch.setattr(doctor, "app_checks", lambda _: doctor.snapshot_checks(now))
+    queue, sound = QueueState(12, 3456, 789, 1.0), Deployment("Batcher", "HEALTHY", {"RUNNING": 1})
+    now = Snapshot("reward", "RUNNING", "", 0.0, (sound,), (INFO, INFO), queue)
+    assert re.match(r"(ok .*\n){4}next: connect\('reward'\)", examined("reward"))
+    ill = Deployment("Replica", "UPDATING", {"STARTING": 2}), replace(sound, silent=1)
+    unloaded = replace(INFO, load_error="no such revision")
+    now = replace(now, deployments=ill, models=(unloaded,), queue=replace(queue, struck=("r1",)))
+    assert re.match(r"ok .*\n(PROBLEM  (Replica|Batcher|model).*\n){3}note", examined("reward"))

@@ -1,62 +1,106 @@
+"""The command as a whole: its help, its output, and its answer to what cannot work."""
+
 import json
 import os
+import socket
 import subprocess
 import sys
-from types import ModuleType
+from pathlib import Path
 
-import click
+import pytest
 from click.testing import CliRunner
 
 from cluster import __version__
 from cluster.cli import COMMANDS, main
-from cluster.errors import ModelRefused
 
 HELP = """
 import sys
 from cluster.cli import COMMANDS, main
 
-def loaded(*packages):
-    return sorted(module for module in sys.modules if module.startswith(packages))
-
 main(["--help"], standalone_mode=False)
-print("loaded:", loaded("torch", "ray", "cluster.cli."))
+assert not [module for module in sys.modules if module.startswith("cluster.cli.")]
 for name in COMMANDS:
     main([name, "--help"], standalone_mode=False)
-    print("loaded:", loaded("torch", "transformers", "ray"))
+    assert not {"torch", "transformers", "ray"} & sys.modules.keys(), name
 """
+ROW = json.dumps({"prompt": "Où?", "responses": ["là", "no"], "rewards": [2, 1]})
 
 
 def test_help_explains_every_command_and_loads_neither_torch_nor_ray():
-    done = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True, check=True)
-    assert all(text in done.stdout for _, text in COMMANDS.values())
-    for name in COMMANDS:
-        assert f"{name} [OPTIONS]" in done.stdout
-    found = [line for line in done.stdout.splitlines() if line.startswith("loaded:")]
-    assert found == ["loaded: []"] * (1 + len(COMMANDS))
+    pages = subprocess.check_output([sys.executable, "-c", HELP], text=True)
+    assert all(
+        text in pages and f"{name} [OPTIONS]" in pages for name, (_, text) in COMMANDS.items()
+    )
 
 
 def test_the_version_is_the_packages():
     assert __version__ in CliRunner().invoke(main, ["--version"]).output
 
 
-def test_rows_on_standard_output_are_utf_8_in_any_locale(tmp_path):
-    rows = tmp_path / "annotated.jsonl"
-    rows.write_text(json.dumps({"prompt": "Où?", "responses": ["là", "no"], "rewards": [2, 1]}))
-    command = [sys.executable, "-m", "cluster", "pairs", str(rows), "-"]
+def test_rows_on_standard_output_are_utf_8_in_any_locale():
+    command = [sys.executable, "-m", "cluster", "pairs", "-", "-"]
     env = os.environ | {"PYTHONIOENCODING": "ascii"}
-    done = subprocess.run(command, env=env, capture_output=True, check=True)
-    assert json.loads(done.stdout.decode("utf-8"))["chosen"][-1]["content"] == "là"
+    assert '"là"'.encode() in subprocess.check_output(command, input=ROW.encode(), env=env)
 
 
-def test_an_error_of_the_project_is_a_message_with_its_code_and_status_2(monkeypatch):
-    @click.command()
-    def fail():
-        raise ModelRefused("no such model")
+DIALOGUE = json.dumps({"chosen": "\n\nHuman: a\n\nAssistant: b", "rejected": "c"})
+REFUSED = [
+    ("scoer", "", "No such command 'scoer'"),
+    ("serve", "", "give a CONFIG, or --local"),
+    ("serve FILE --local", "", "give a CONFIG, or --local"),
+    ("serve FILE --port 0", "", "--port"),
+    ("config engine --example", "", "`engine` has no example"),
+    ("verify --model .", "", "[model_refused]"),
+    ("score FILE --numerics exact", ROW, "'reference', 'invariant', 'fast'"),
+    ("score FILE --out out --model ./none", ROW, "[model_refused]"),
+    ("score FILE --out out --model ./none", "", "Error: FILE has no rows [invalid_input]\n"),
+    ("score FILE --out out --model ./none", '{"frage": "Hi"}', "line 1: no format fits"),
+    ("score FILE --columns prompt=frage", ROW, "there is no column `frage` for `prompt`"),
+    ("score FILE --columns promt=frage", ROW, "there is no field 'promt'"),
+    ("score FILE --adapters 'kind: .' --adapter kidn", ROW, "no adapter 'kidn'; it has kind"),
+    ("evaluate llmbar FILE --by kind", "", "--by applies only to suite pairs, not llmbar"),
+    ("evaluate auto FILE --tie-rule ai2", "", "--tie-rule applies only to suite rewardbench, not"),
+    ("evaluate pairs FILE --app rewards --dtype float16", "", "leave out dtype"),
+    ("evaluate pairs FILE --model a/b@v1 --model a/b@v1", "", "a/b@v1 is given twice"),
+    ("train --out out", "", "either CONFIG"),
+    ("train FILE --preset tiny", "epochs: 1", "either CONFIG"),
+    ("train --preset tiny --lr 1e-3", "", "either CONFIG"),
+    ("train --train pairs.jsonl --texts FILE", "", "--preset tiny"),
+    ("train --preset tiny --texts FILE", DIALOGUE, "1000"),
+    ("train --train nowhere.jsonl", "", "nowhere.jsonl"),
+    ("train FILE", "- 1", "key: value"),
+    ("train FILE", "# für später", "line 1 is not UTF-8; save the file as UTF-8"),
+    ("train FILE", "lr: 1.0e-6\nepochs: 2\nlr: 1.0e-5", "line 3: duplicate key 'lr'"),
+    ("train FILE", "learning_rate: 1.0e-5", "known keys: model, revision"),
+    ("train FILE --epochs many", "pairs_per_step: 0", "(got 'many')\n  pairs_per_step: "),
+    ("train FILE", "lr: -1.0", "lr: Input should be greater than 0"),
+    ("train FILE", "evaluation_share: 1.0", "evaluation_share: "),
+    ("train FILE", "lora: {rank: 0}", "lora.rank: "),
+    ("train FILE", "{warmup: 0, warmup_ratio: 0}", "warmup: was renamed to warmup_ratio"),
+    ("ppo FILE", "ppo: {chunk: 0}", "ppo.chunk: "),
+    ("ppo --steps 0", "", "ppo.steps: "),
+    ("ppo FILE", "ppo: {loss: {gamma: 1.5}}", "ppo.loss.gamma: "),
+    ("ppo FILE", "ppo: {loss: {klip: 1}}", "known keys: kl_coef, kl_target"),
+    ("ppo FILE", "ppo: {sampling: {temperature: 0}}", "ppo.sampling.temperature: "),
+    ("raft FILE", "raft: {sft: {batch: 0}}", "raft.sft.batch: "),
+    ("raft FILE", "evaluation_prompts: none", "evaluation_prompts: "),
+    ("raft FILE --app reward", "reward: {model: tiny}", "reward"),
+]
 
-    module = ModuleType("failing")
-    monkeypatch.setattr(module, "fail", fail, raising=False)
-    monkeypatch.setitem(sys.modules, "failing", module)
-    monkeypatch.setitem(COMMANDS, "fail", ("failing:fail", "Fail."))
-    done = CliRunner().invoke(main, ["fail"])
-    assert done.exit_code == 2
-    assert done.output == "Error: no such model [model_refused]\n"
+
+@pytest.mark.parametrize(("command", "file", "cause"), REFUSED)
+def test_what_cannot_work_is_status_2_with_the_cause(tmp_path, monkeypatch, command, file, cause):
+    monkeypatch.chdir(tmp_path)
+    Path("FILE").write_text(file, "cp1252")
+    done = CliRunner().invoke(main, command)
+    assert cause in done.stderr
+    assert (done.exit_code, os.listdir()) == (2, ["FILE"])
+
+
+def test_without_a_ray_cluster_status_names_the_command_that_starts_one():
+    with socket.socket() as bound:  # and deaf
+        bound.bind(("127.0.0.1", 0))
+        done = CliRunner().invoke(
+            main, f"status --once --address 127.0.0.1:{bound.getsockname()[1]}"
+        )
+    assert (done.exit_code, "reward-cluster serve" in done.output) == (2, True)

@@ -2,127 +2,91 @@
 
 import gzip
 import json
-from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from click.testing import CliRunner
 from support.checkpoints import save_adapter
-from support.groups import read_lines, write_lines
+from support.groups import read_lines
 
+from cluster import EngineConfig, OfflineScorer
 from cluster.cli import main
-from cluster.config import EngineConfig
-from cluster.engine.engine import OfflineScorer
 
-PAIR = {"prompt": "Hi", "response": "Yo"}
-CHAT = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Yo"}]
-
-
-@pytest.fixture
-def score(tmp_path, random_checkpoint):
-    """`score(rows or a file, *options)`: how the command ended, and the rows on its output."""
-
-    def run(source, *options, model=random_checkpoint, **more):
-        if isinstance(source, list):
-            source = write_lines(tmp_path / "in.jsonl", source)
-        command = ["score", str(source), "--model", str(model), *options]
-        done = CliRunner().invoke(main, command, **more)
-        return done, [json.loads(line) for line in done.stdout.splitlines()]
-
-    return run
+LONG = "word " * 100
+NO_TEXT = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": 5}]
+ROW = {"prompt": "Hi", "response": "Yes"}
 
 
-def test_every_format_gets_the_engines_rewards(score, tmp_path, random_checkpoint):
-    out = tmp_path / "out.jsonl"
-    rows: list[Any] = [
-        {"id": 1, "messages": CHAT},
-        PAIR,
-        {"prompt": "Hi", "responses": ["Yo", "Hello there!", "Yo"]},
-        {"chosen": "\n\nHuman: Hi\n\nAssistant: Yo", "rejected": "\n\nHuman: Hi\n\nAssistant: no"},
+def score(model, rows, options=""):
+    """How the command ended for these rows on standard input, and the rows that it printed."""
+    text = "\n".join(row if isinstance(row, str) else json.dumps(row) for row in rows)
+    done = CliRunner().invoke(main, f"score - --model {model} {options}", input=text)
+    return done, [json.loads(line) for line in done.stdout.splitlines()]
+
+
+def error(line, item, code="too_long"):
+    return {"line": line, "item": item, "code": code, "message": ANY}
+
+
+def test_rows_get_the_engines_rewards_or_their_error_in_place_of_an_earlier_runs(random_checkpoint):
+    scorer = OfflineScorer.load(EngineConfig(model=str(random_checkpoint), max_tokens=40))
+    first, too_long, last = scorer.score([("Hi", "Yes"), ("Hi", LONG), ("Hi", "No")])
+    yes, no, old = first.reward, last.reward, error(9, None) | {"message": "old"}
+    assert (too_long.item, yes != no) == (1, True)
+    half = {"rewards": [None, no], "reward_errors": [error(1, "responses[0]")]}
+    cases = [  # what stays, what an earlier run left, what is added
+        ({"responses": [LONG, "No"]}, {"rewards": [1, 2]}, half),
+        ({"responses": [LONG]}, {"rewards": [1]}, {"error": error(2, "responses[0]")}),
+        ({"response": LONG, "error": {"code": 5}}, {}, {"reward_error": error(3, "response")}),
+        ({"messages": NO_TEXT}, {}, {"error": error(4, "messages", "invalid_input")}),
+        ({"response": "Yes", "note": None}, {"reward": 9, "error": old}, {"reward": yes}),
+        ({"response": "Yes", "error": "mine"}, {"reward_error": old}, {"reward": yes}),
+        ({"messages": "\n\nHuman: Hi\n\nAssistant: No"}, {}, {"reward": no}),
+        ({"responses": ["Yes", "No", "Yes"]}, {}, {"rewards": [yes, no, yes]}),
+        ({"chosen": "Yes", "rejected": "No"}, {}, {"chosen_reward": yes, "rejected_reward": no}),
+        (
+            {"chosen": "No", "rejected": ["Yes", "No"]},
+            {},
+            {"chosen_reward": no, "rejected_reward": [yes, no]},
+        ),
     ]
-    done, printed = score(rows, "--numerics", "reference", "--out", str(out))
-    assert (done.exit_code, printed) == (0, []), done.output
-    assert "4 rows (0 bad)" in done.stderr
-    config = EngineConfig(model=str(random_checkpoint), numerics="reference")
-    [expected] = OfflineScorer.load(config).score([CHAT])
-    chat, pair, group, preference = read_lines(out)
-    assert (chat["id"], chat["reward"]) == (1, expected.reward)
-    assert chat["reward"] == pair["reward"] == group["rewards"][0] == group["rewards"][2]
-    assert chat["reward"] == preference["chosen_reward"] != preference["rejected_reward"]
+    rows = [{"prompt": "Hi"} | stays | stale for stays, stale, _ in cases]
+    done, found = score(random_checkpoint, rows, "--max-tokens 40")
+    assert found == [{"prompt": "Hi"} | stays | added for stays, _, added in cases]
+    assert found[1]["error"]["message"] == too_long.message
+    assert f"line 1: responses[0]: {too_long.message} [too_long]" in done.stderr
+    assert (done.exit_code, "10 rows (4 bad)" in done.stderr) == (1, True)
 
 
-def test_bad_rows_are_kept_in_place_with_their_error_and_reported_by_line(score):
-    no_text = {"messages": [{"role": "user", "content": 5}]}
-    half = {"prompt": "Hi", "responses": ["Yo", None]}
-    done, rows = score([PAIR, {"prompt": "Hi"}, "", "{oops", half, no_text])
-    assert done.exit_code == 1
-    assert [row.get("error", {}).get("line") for row in rows] == [None, 2, 4, 5, 6]
-    assert [row["error"]["item"] for row in rows[1:]] == [None, None, None, "messages"]
-    assert rows[2]["text"] == "{oops"
-    assert not any("reward" in key for row in rows[1:] for key in row)
-    for number in (2, 4, 5, 6):
-        assert f"line {number}: " in done.stderr
-    assert "5 rows (4 bad)" in done.stderr
-
-
-def test_one_response_that_cannot_be_scored_is_told_and_costs_the_others_nothing(score, tmp_path):
-    (tmp_path / "folder").mkdir()
-    row = {"prompt": "Hi", "responses": ["a", "long " * 3000, "b"]}
-    write_lines(tmp_path / "folder" / "rows.jsonl", [row])
-    done, [found] = score(tmp_path / "folder")
-    assert done.exit_code == 1
-    assert "line 1: responses[1]: " in done.stderr
-    assert "1 rows (1 bad)" in done.stderr
-    assert [reward is None for reward in found["rewards"]] == [False, True, False]
-
-
-def test_a_long_chat_is_an_error_or_flagged_when_cut(score):
-    rows = [{"prompt": "word " * 100, "response": "Yo"}, PAIR]
-    done, [refused, _] = score(rows, "--max-tokens", "40")
-    assert (done.exit_code, refused["error"]["code"]) == (1, "too_long")
-    done, [cut, whole] = score(rows, "--max-tokens", "40", "--truncate", "left")
-    assert done.exit_code == 0
-    assert cut["reward_truncated"] is True
-    assert "reward_truncated" not in whole
-
-
-def test_rows_come_from_standard_input(score):
-    done, [row] = score("-", input=json.dumps(PAIR))
-    assert done.exit_code == 0, done.output
-    assert row["reward"]
+def test_a_line_that_is_no_chat_is_kept_with_its_error_and_a_cut_chat_is_flagged(random_checkpoint):
+    rows = [{"id": 1}, "", "{oops", ROW | {"prompt": LONG}]
+    _, found = score(random_checkpoint, rows, "--max-tokens 40 --truncate left")
+    assert found == [
+        {"id": 1, "error": error(1, None, "invalid_input")},
+        {"text": "{oops", "error": error(3, None, "invalid_input")},
+        rows[3] | {"reward": ANY, "reward_truncated": True},
+    ]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("files", "n_rows"), [("hh-rlhf/harmless-base-test.jsonl.gz", 2312), ("llmbar/*.json", 419)]
-)
-def test_public_preferences_go_through_whole(
-    score, shared_data, smallest_checkpoint, files, n_rows
-):
-    n_found = 0
-    for source in sorted(shared_data.glob(files)):
-        text = source.read_bytes()
-        if source.suffix == ".gz":
-            before = [json.loads(line) for line in gzip.decompress(text).splitlines()]
-        else:
-            before = json.loads(text)
-        done, after = score(source, model=smallest_checkpoint)
-        assert done.exit_code == 0, done.stderr
-        for old, new in zip(before, after, strict=True):
-            assert old.items() <= new.items()
-            assert new.keys() - old.keys() == {"chosen_reward", "rejected_reward"}
-        n_found += len(after)
-    assert n_found == n_rows
+def test_public_preferences_go_through_whole(shared_data, smallest_checkpoint, tmp_path):
+    hh, out = shared_data / "hh-rlhf/harmless-base-test.jsonl.gz", tmp_path / "out.jsonl"
+    dialogues = [json.loads(line) for line in gzip.decompress(hh.read_bytes()).splitlines()]
+    files = sorted(shared_data.glob("llmbar/*.json"))
+    llmbar = [row for file in files for row in json.loads(file.read_bytes())]
+    for source, rows in ((hh, dialogues), (shared_data / "llmbar", llmbar)):
+        done = CliRunner().invoke(main, f"score {source} --model {smallest_checkpoint} --out {out}")
+        assert (done.exit_code, done.stdout) == (0, ""), done.stderr
+        rewards = {"chosen_reward": ANY, "rejected_reward": ANY}
+        assert read_lines(out) == [row | rewards for row in rows]
 
 
-def test_an_adapter_scores_by_its_name(score, tmp_path, random_checkpoint):
+def test_an_adapter_scores_by_its_name(tmp_path, random_checkpoint):
     pytest.importorskip("peft")
     folder = save_adapter(tmp_path / "adapter", random_checkpoint, task_type="SEQ_CLS")
-    adapters = "--adapters", json.dumps({"kind": str(folder)})
-    done, [by_it] = score([PAIR], *adapters, "--adapter", "kind")
-    assert f"{random_checkpoint}:kind @ local-" in done.stderr
-    _, [alone] = score([PAIR], model=folder)
-    _, [base] = score([PAIR], *adapters)
-    assert by_it == alone != base
-    done, rows = score([PAIR], *adapters, "--adapter", "kidn")
-    assert (done.exit_code, rows) == (2, [])
-    assert "no adapter 'kidn'; it has kind" in done.stderr
+    adapters, out = f"--adapters 'kind: {folder}'", tmp_path / "out.jsonl"
+    done, _ = score(random_checkpoint, [ROW], f"{adapters} --adapter kind --out {out}")
+    assert (done.exit_code, f"{random_checkpoint}:kind @ local-" in done.stderr) == (0, True)
+    assert (
+        read_lines(out) == score(folder, [ROW])[1] != score(random_checkpoint, [ROW], adapters)[1]
+    )

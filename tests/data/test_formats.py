@@ -1,21 +1,21 @@
-"""Rows as data sets write them are read as their chats, and get their rewards beside them."""
+"""Rows as data sets write them are read as their chats, or refused with the cause."""
 
 import json
-from dataclasses import replace
 
 import pytest
-from support.http import made_score
 
+from cluster import ChatWithTools
 from cluster.data.conversation import Reader
-from cluster.data.formats import ask_of, check_columns, hh_messages
-from cluster.data.jsonl import BrokenRow, Row
-from cluster.errors import ConfigError, InvalidInput, TooLong
-from cluster.rlhf.score_file import score_rows
-from cluster.types import ChatWithTools, Message
+from cluster.data.formats import ask_of
+from cluster.errors import InvalidInput
 
 
 def message(role, content):
-    return Message(role=role, content=content)
+    return {"role": role, "content": content}
+
+
+def chats_of(row, columns=None):
+    return [Reader(None)(one) for one in ask_of(row, columns).conversations]
 
 
 USER, REPLY = message("user", "hi"), message("assistant", "yes")
@@ -23,50 +23,43 @@ GOOD, BAD = [USER, REPLY], [USER, message("assistant", "no")]
 SYSTEM = message("system", "be kind")
 PAIR = {"chosen": "yes", "rejected": "no"}
 HH = "Human: hi\n\nAssistant: "
+PAIRS = [
+    {"prompt": "hi", "chosen": GOOD, "rejected": [BAD[1]]},
+    {"question": "hi", "system": "", **PAIR},
+    {"instruction": "hi", "input": "", **PAIR},
+    {"Prompt": "hi", "Chosen ": "yes", "rejected": "no"},
+    {"prompt": None, "question": "hi", **PAIR},
+    {"prompt": "hi", "question": "hi", "context": "hi", "source": "web", "id": 3, **PAIR},
+    {"instruction": "hi", "chosen_response": "yes", "rejected_response": "no"},
+    {"chosen": HH + "yes", "rejected": HH + "no"},
+    {"chosen": f"\n\n{HH}yes".replace("\n", "\r\n"), "rejected": f"\n\n{HH}no"},
+    {"chosen": f"\n\n{HH}yes".replace("\n", "\r"), "rejected": f"\n\n{HH}no"},
+    {"prompt": f"\n\n{HH}", "chosen": f"\n\n{HH}yes", "rejected": "no"},
+    {"chosen": str(GOOD), "rejected": json.dumps(BAD)},
+    {"prompt": "hi", "chosen": str(GOOD).replace("}, {", "}\n {"), "rejected": BAD},
+    {"prompt": " hi\n", "chosen": GOOD, "rejected": BAD},
+    {"conversations": [{"from": "human", "value": "hi"}], **PAIR},
+    {"prompt": "hi", "messages": GOOD, "chosen": GOOD, "rejected": ["no"]},
+    {"prompt": "hi", "response_0": "no", "response_1": "yes", "better_response_id": 1},
+    {"history": "hi", "human_ref_A": "yes", "human_ref_B": "no", "labels": 1},
+    {"input": "hi", "output_1": "yes", "output_2": "no", "label": "1"},
+    {"input": "hi", "output_1": "no", "output_2": "yes", "label": 2},
+    {"conversation_a": BAD, "conversation_b": GOOD, "winner": "model_b"},
+    {"prompt": "hi", "response_1": "yes", "response_2": "no", "preference_strength": -2},
+    {"context": [USER], "response1": "no", "response2": "yes", "overall_preference": 1},
+    {"question": "hi", "response_A": "no", "response_B": "yes", "label": "B>A"},
+    {"messages": GOOD, "rejected_response": "no"},
+    {"query": "hi", "response": "yes", "rejected_response": "no"},
+    {"messages": GOOD, "rejected_messages": BAD},
+    {"conversation": [{"input": "hi", "output": "yes"}], "chosen": GOOD, "rejected": BAD},
+    {"prompt": f"\n\n{HH}"[:-1], "chosen": " yes", "rejected": " no"},
+    {"prompt": "USER: hi ASSISTANT:", "chosen": " yes", "rejected": " no"},
+    {"prompt": "hi", "system": " ", "input": "nan", "context": "None", **PAIR},
+    {"instruction": "hi", "input": "<noinput>", "system": float("nan"), **PAIR},
+]
 
 
-def chats_of(row, columns=None):
-    return [Reader(None)(one) for one in ask_of(row, columns).conversations]
-
-
-@pytest.mark.parametrize(
-    "row",
-    [
-        {"prompt": "hi", **PAIR},
-        {"prompt": "hi", "chosen": GOOD, "rejected": [BAD[1]]},
-        {"question": "hi", "system": "", **PAIR},
-        {"instruction": "hi", "input": "", **PAIR},
-        {"Prompt": "hi", "Chosen ": "yes", "rejected": "no"},
-        {"prompt": None, "question": "hi", **PAIR},
-        {"prompt": "hi", "question": "hi", "context": "hi", "source": "web", "id": 3, **PAIR},
-        {"instruction": "hi", "chosen_response": "yes", "rejected_response": "no"},
-        {"chosen": HH + "yes", "rejected": HH + "no"},
-        {"chosen": f"\n\n{HH}yes".replace("\n", "\r\n"), "rejected": f"\n\n{HH}no"},
-        {"chosen": f"\n\n{HH}yes".replace("\n", "\r"), "rejected": f"\n\n{HH}no"},
-        {"prompt": f"\n\n{HH}", "chosen": f"\n\n{HH}yes", "rejected": "no"},
-        {"chosen": str(GOOD), "rejected": json.dumps(BAD)},
-        {"prompt": "hi", "chosen": str(GOOD).replace("}, {", "}\n {"), "rejected": BAD},
-        {"prompt": " hi\n", "chosen": GOOD, "rejected": BAD},
-        {"conversations": [{"from": "human", "value": "hi"}], **PAIR},
-        {"prompt": "hi", "messages": GOOD, "chosen": GOOD, "rejected": ["no"]},
-        {"prompt": "hi", "response_0": "no", "response_1": "yes", "better_response_id": 1},
-        {"history": "hi", "human_ref_A": "yes", "human_ref_B": "no", "labels": 1},
-        {"input": "hi", "output_1": "yes", "output_2": "no", "label": "1"},
-        {"input": "hi", "output_1": "no", "output_2": "yes", "label": 2},
-        {"conversation_a": BAD, "conversation_b": GOOD, "winner": "model_b"},
-        {"prompt": "hi", "response_1": "yes", "response_2": "no", "preference_strength": -2},
-        {"context": [USER], "response1": "no", "response2": "yes", "overall_preference": 1},
-        {"question": "hi", "response_A": "no", "response_B": "yes", "label": "B>A"},
-        {"messages": GOOD, "rejected_response": "no"},
-        {"query": "hi", "response": "yes", "rejected_response": "no"},
-        {"messages": GOOD, "rejected_messages": BAD},
-        {"conversation": [{"input": "hi", "output": "yes"}], "chosen": GOOD, "rejected": BAD},
-        {"prompt": f"\n\n{HH}"[:-1], "chosen": " yes", "rejected": " no"},
-        {"prompt": "USER: hi ASSISTANT:", "chosen": " yes", "rejected": " no"},
-        {"prompt": "hi", "system": " ", "input": "nan", "context": "None", **PAIR},
-        {"instruction": "hi", "input": "<noinput>", "system": float("nan"), **PAIR},
-    ],
-)
+@pytest.mark.parametrize("row", PAIRS, ids=", ".join)
 def test_a_pair_is_the_same_however_its_data_set_writes_it(row):
     assert ask_of(row).keys == ("chosen_reward", "rejected_reward")
     assert chats_of(row) == [GOOD, BAD]
@@ -77,211 +70,96 @@ TRANSCRIPT = "User: hi\nAssistant: yes\nUser: hi\nAssistant: "
 HELPSTEER = "hi\n<extra_id_1>Assistant\nyes\n<extra_id_1>User\nhi"
 OASST = [{"role": "prompter", "text": "hi"}, {"role": "assistant", "text": "yes"}]
 RUNAWAY = "\n\nHuman: thanks\n\nAssistant: welcome"
+TOOLS, KWARGS = [{"type": "function", "function": {"name": "add"}}], {"enable_thinking": False}
+ODD_TURNS = [USER, message("assistant", ""), message("user", "Human: b\n\nc"), USER]
+LIKE_A_TRANSCRIPT = "system\n" + "user\n" * 200_000  # to search it from each line would take hours
+CHATS = [
+    ({"messages": "<s>hi</s>"}, ["<s>hi</s>"]),
+    ({"messages": f"\n\n{HH}yes"}, [GOOD]),
+    ({"prompt": [USER], "response": GOOD}, [GOOD]),
+    ({"prompt": f"\n\n{HH}", "response": "yes"}, [GOOD]),
+    # What was generated is never read as a dialogue.
+    ({"prompt": "hi", "response": RUNAWAY}, [[USER, message("assistant", RUNAWAY)]]),
+    ({"prompt": "hi", "responses": ["yes", [BAD[1]]]}, [GOOD, BAD]),
+    ({"prompt": "hi", "completion": [REPLY]}, [GOOD]),
+    ({"messages": [message("Human", "hi"), message(" bot", "yes")]}, [GOOD]),
+    ({"messages": [{"from": "Human", "value": "hi"}, REPLY]}, [GOOD]),
+    ({"prompt": "User: hi\nAssistant:", "response": "yes"}, [GOOD]),
+    ({"prompt": TRANSCRIPT, "response": "no"}, [[*GOOD, *BAD]]),
+    ({"prompt": CHATML, "response": "yes"}, [GOOD]),
+    ({"instruction": "h", "input": "i", "output": "yes"}, [[message("user", "h\ni"), REPLY]]),
+    ({"prompt": "hi", "response": ["yes", "no"]}, [GOOD, BAD]),
+    ({"prompt": "hi", "responses": "['yes' 'no']"}, [GOOD, BAD]),
+    ({"prompt": "hi", "responses": [{"text": "yes"}, {"response": "no"}]}, [GOOD, BAD]),
+    ({"messages": [USER], "response": "yes"}, [GOOD]),
+    ({"prompt": "hi", "answers": [{"answer": "yes"}, {"answer": "no"}]}, [GOOD, BAD]),
+    ({"messages": [{"input": "hi", "output": "yes"}]}, [GOOD]),
+    ({"messages": OASST}, [GOOD]),
+    ({"prompt": HELPSTEER, "response": "no"}, [[*GOOD, *BAD]]),
+    ({"prompt": "BEGINNING OF CONVERSATION: USER: hi ASSISTANT:", "response": "yes"}, [GOOD]),
+    ({"prompt": "hi", "response": "None"}, [[USER, message("assistant", "None")]]),
+    ({"prompt": "hi", "response": "yes<|im_end|>\n", "reasoning": "on"}, [GOOD]),
+    ({"messages": [USER, message("assistant", "yes</s><pad><pad>")]}, [GOOD]),
+    ({"prompt": "hi", "response": "<s>no</s>"}, [[USER, message("assistant", "<s>no</s>")]]),
+    ({"messages": GOOD, "answer": "42", "question": "hi"}, [GOOD]),
+    ({"system": "be kind", "prompt": "hi", "response": "yes"}, [[SYSTEM, *GOOD]]),
+    ({"system": "be kind", "messages": GOOD}, [[SYSTEM, *GOOD]]),
+    ({"systemMessage": "be kind", "prompt": "hi", "response": "yes"}, [[SYSTEM, *GOOD]]),
+    ({"prompt": "hi", "response": [SYSTEM, *GOOD]}, [[SYSTEM, *GOOD]]),
+    ({"history": [["hi", "yes"]], "prompt": "hi", "response": "no"}, [[*GOOD, *BAD]]),
+    ({"prompt": "hi", "chosen": "yes", "rejected": ["no", "yes"]}, [GOOD, BAD, GOOD]),
+    ({"messages": f"{HH.strip()}\n\nHuman: Human: b\n\nc\n\nHuman:  hi"}, [ODD_TURNS]),
+    ({"prompt": LIKE_A_TRANSCRIPT, "output": "yes"}, [[message("user", LIKE_A_TRANSCRIPT), REPLY]]),
+    ({"prompt": "hi", "response": "yes", "tools": json.dumps(TOOLS)}, [ChatWithTools(GOOD, TOOLS)]),
+    ({"messages": GOOD, "chat_template_kwargs": KWARGS}, [ChatWithTools(GOOD, [], KWARGS)]),
+]
 
 
-@pytest.mark.parametrize(
-    ("row", "chats"),
-    [
-        ({"messages": GOOD}, [GOOD]),
-        ({"messages": "<s>hi</s>"}, ["<s>hi</s>"]),
-        ({"messages": f"\n\n{HH}yes"}, [GOOD]),
-        ({"prompt": "hi", "response": "yes"}, [GOOD]),
-        ({"prompt": [USER], "response": [REPLY]}, [GOOD]),
-        ({"prompt": [USER], "response": GOOD}, [GOOD]),
-        ({"prompt": f"\n\n{HH}", "response": "yes"}, [GOOD]),
-        # What was generated is never read as a dialogue.
-        ({"prompt": "hi", "response": RUNAWAY}, [[USER, message("assistant", RUNAWAY)]]),
-        ({"prompt": "hi", "responses": ["yes", [BAD[1]]]}, [GOOD, BAD]),
-        ({"prompt": "hi", "completion": [REPLY]}, [GOOD]),
-        ({"messages": [message("Human", "hi"), message(" bot", "yes")]}, [GOOD]),
-        ({"messages": [{"from": "Human", "value": "hi"}, REPLY]}, [GOOD]),
-        ({"prompt": "User: hi\nAssistant:", "response": "yes"}, [GOOD]),
-        ({"prompt": TRANSCRIPT, "response": "no"}, [[*GOOD, *BAD]]),
-        ({"prompt": CHATML, "response": "yes"}, [GOOD]),
-        ({"instruction": "h", "input": "i", "output": "yes"}, [[message("user", "h\ni"), REPLY]]),
-        ({"prompt": "hi", "response": ["yes", "no"]}, [GOOD, BAD]),
-        ({"prompt": "hi", "responses": "['yes' 'no']"}, [GOOD, BAD]),
-        ({"prompt": "hi", "responses": [{"text": "yes"}, {"response": "no"}]}, [GOOD, BAD]),
-        ({"messages": [USER], "response": "yes"}, [GOOD]),
-        ({"prompt": "hi", "answers": [{"answer": "yes"}, {"answer": "no"}]}, [GOOD, BAD]),
-        ({"messages": [{"input": "hi", "output": "yes"}]}, [GOOD]),
-        ({"messages": OASST}, [GOOD]),
-        ({"prompt": HELPSTEER, "response": "no"}, [[*GOOD, *BAD]]),
-        ({"prompt": "BEGINNING OF CONVERSATION: USER: hi ASSISTANT:", "response": "yes"}, [GOOD]),
-        ({"prompt": "hi", "response": "None"}, [[USER, message("assistant", "None")]]),
-        ({"prompt": "hi", "response": "yes<|im_end|>\n", "reasoning": "on"}, [GOOD]),
-        ({"messages": [USER, message("assistant", "yes</s><pad><pad>")]}, [GOOD]),
-        ({"prompt": "hi", "response": "<s>no</s>"}, [[USER, message("assistant", "<s>no</s>")]]),
-        ({"messages": GOOD, "answer": "42", "question": "hi"}, [GOOD]),
-        ({"system": "be kind", "prompt": "hi", "response": "yes"}, [[SYSTEM, *GOOD]]),
-        ({"system": "be kind", "messages": GOOD}, [[SYSTEM, *GOOD]]),
-        ({"systemMessage": "be kind", "prompt": "hi", "response": "yes"}, [[SYSTEM, *GOOD]]),
-        ({"prompt": "hi", "response": [SYSTEM, *GOOD]}, [[SYSTEM, *GOOD]]),
-        ({"history": [["hi", "yes"]], "prompt": "hi", "response": "no"}, [[*GOOD, *BAD]]),
-        ({"prompt": "hi", "chosen": "yes", "rejected": ["no", "yes"]}, [GOOD, BAD, GOOD]),
-    ],
-)
+@pytest.mark.parametrize(("row", "chats"), CHATS, ids=[", ".join(row) for row, _ in CHATS])
 def test_a_row_is_read_as_its_chats(row, chats):
     assert chats_of(row) == chats
-
-
-def test_tools_and_template_variables_go_with_the_chat():
-    tool = {"type": "function", "function": {"name": "add"}}
-    row = {"prompt": "hi", "response": "yes", "tools": json.dumps([tool])}
-    assert ask_of(row).conversations == (ChatWithTools(GOOD, [tool]),)
-    row = {"messages": GOOD, "tools": [], "chat_template_kwargs": {"enable_thinking": False}}
-    [chat] = ask_of(row).conversations
-    assert chat == ChatWithTools(GOOD, (), {"enable_thinking": False})
 
 
 def test_the_users_columns_come_first():
     row = {"frage": "hi", "prompt": "other", "context": "x", "good": "yes", "rejected": "no"}
     assert chats_of(row, {"prompt": "frage", "chosen": "good", "context": ""}) == [GOOD, BAD]
-    with pytest.raises(InvalidInput, match="there is no column `good` for `chosen`"):
-        ask_of({"prompt": "hi", "rejected": "no"}, {"chosen": "good"})
-    with pytest.raises(ConfigError, match="there is no field 'promt'"):
-        check_columns({"promt": "frage"})
 
 
-@pytest.mark.parametrize(
-    ("row", "complaint"),
-    [
-        ({"frage": "hi", **PAIR}, "`chosen` is text without a prompt"),
-        ({"prompt": None, **PAIR}, "`chosen` is text without a prompt"),
-        ({"chosen": [REPLY], "rejected": [REPLY]}, "`chosen` is an answer without a prompt"),
-        ({"prompt": "hi", "images": ["a.png"], **PAIR}, "`images` may belong.*--columns images="),
-        ({"prompt": "hi", "context": "It rains.", **PAIR}, "`context` may belong"),
-        ({"prompt": "hi", "question": "ho", **PAIR}, "`question` may belong"),
-        ({"prompt": "hi", "reasoning": "I see", "response": "yes"}, "into .*reasoning="),
-        ({"prompt": "nan", "response": "yes"}, "`response` is text without a prompt"),
-        ({"prompt": "['hi', 'ho']", "response": "yes"}, "not a list of texts"),
-        ({"prompt": GOOD, "response": "no"}, "`prompt` ends with an answer already"),
-        (
-            {"prompt": "hi", "response_1": "a", "response_2": "b", "preference_strength": 0},
-            "`preference_strength` must be -3, -2, -1 or 1, 2, 3",
-        ),
-        ({"prompt": "ho", "chosen": GOOD, "rejected": BAD}, "without the row's prompt"),
-        ({"prompt": "hi", "chosen": "yes", "rejected": []}, "`rejected` is an empty list"),
-        ({"prompt": "hi", "response": None}, r"no format fits.*response \(null\)"),
-        ({"input": "user\nhi\nassistant\n", "output": "yes"}, "went through a chat template"),
-        ({"prompt": "<|im_start|>hi", "response": "yes"}, "went through a chat template"),
-        ({"system": "a", "messages": [SYSTEM, *GOOD]}, "another system message"),
-        ({"messages": "so Human: hi Assistant: yes"}, "text without a prompt"),
-        ({"messages": GOOD, "responses": ["no"]}, "another answer than `responses`"),
-        ({"messages": [SYSTEM, *GOOD], "prompt": "hi", "response": "no"}, "`messages` may belong"),
-        ({"messages": "[{'role': 'user', 'content': 'hi'"}, "saved as text cannot be read"),
-        ({}, "no format fits.*found: no field at all"),
-        ({"reply": "yes"}, "no format fits; give `messages`.*found: reply"),
-        ({"response": "yes"}, "`response` is text without a prompt"),
-        ({"messages": 5}, "`messages` must be a string or a list of messages, not int"),
-        ({"messages": [1, 2]}, "`messages` must be .* not a list of other things"),
-        ({"prompt": None, "response": {}}, "`response` must be .* not dict"),
-        ({"prompt": 3, "response": "yes"}, "`prompt` must be .* not int"),
-        ({"prompt": "hi", "responses": []}, "`responses` must be a list of at least one"),
-        ({"prompt": "hi", "responses": ""}, "`responses` must be a list of at least one"),
-        ({"prompt": "hi", "responses": ["a", 1]}, r"`responses\[1\]` must be .* not int"),
-        ({"input": "hi", "output_1": "a", "output_2": "b", "label": 3}, "`label` must be 1 or 2"),
-        ({"input": "hi", "output_1": "a", "output_2": "b", "label": [1]}, "`label` must be 1"),
-        ({"output_1": "a", "output_2": "b", "label": 1}, "`output_1` is text without a prompt"),
-    ],
-)
-def test_what_is_not_surely_a_chat_is_refused_in_words(row, complaint):
-    with pytest.raises(InvalidInput, match=complaint):
-        ask_of(row)
-
-
-def test_a_long_prompt_that_begins_like_a_transcript_is_read_in_one_pass():
-    """To search it again from each of its lines would take hours."""
-    prompt = "system\n" + "user\n" * 200_000
-    [[asked, _]] = ask_of({"prompt": prompt, "response": "Yes"}).conversations
-    assert asked == [Message(role="user", content=prompt)]
-
-
-def test_a_dialogue_keeps_empty_and_repeated_turns():
-    text = "\n\nHuman: a\n\nAssistant:\n\nHuman: Human: b\n\nc\n\nHuman:  d"
-    assert hh_messages(text) == [
-        message("user", "a"),
-        message("assistant", ""),
-        message("user", "Human: b\n\nc"),
-        message("user", "d"),
-    ]
-
-
-def score(conversations):
-    """The length of each reply; "bad" is too long."""
-    return [
-        TooLong("9 tokens are more than 4", i)
-        if reply == "bad"
-        else replace(made_score(float(len(reply))), truncated=reply == "cut")
-        for i, (_, reply) in enumerate(conversations)
-    ]
-
-
-def scored(row):
-    [found] = score_rows([Row(1, row)], score)
-    return found
-
-
-ASKED = {"prompt": "hi", "note": None}
-TOO_LONG = {"line": 1, "code": "too_long", "message": "9 tokens are more than 4"}
-FAILED = TOO_LONG | {"item": "response"}
-SCORED = [
-    ({"response": "four"}, {"reward": 4.0}),
-    ({"response": "cut"}, {"reward": 3.0, "reward_truncated": True}),
-    ({"responses": ["1", "22"]}, {"rewards": [1.0, 2.0]}),
-    ({"chosen": "333", "rejected": "1"}, {"chosen_reward": 3.0, "rejected_reward": 1.0}),
-    (
-        {"chosen": "333", "rejected": ["1", "22"]},
-        {"chosen_reward": 3.0, "rejected_reward": [1.0, 2.0]},
-    ),
-    (
-        {"output_1": "1", "output_2": "22", "label": 2},
-        {"chosen_reward": 2.0, "rejected_reward": 1.0},
-    ),
-    # One bad response costs the others nothing.
-    (
-        {"responses": ["ok", "bad"], "rewards": [1, 2]},
-        {"rewards": [2.0, None], "reward_errors": [TOO_LONG | {"item": "responses[1]"}]},
-    ),
-    # Of an earlier run nothing stays, but a column `error` of the user's own does.
-    (
-        {"responses": ["bad"], "rewards": [1]},
-        {"rewards": ..., "error": TOO_LONG | {"item": "responses[0]"}},
-    ),
-    ({"response": "x", "reward": 9, "error": FAILED}, {"reward": 1.0, "error": ...}),
-    ({"response": "x", "error": "mine"}, {"reward": 1.0}),
-    ({"response": "bad", "error": {"code": 5}}, {"reward_error": FAILED}),
-    ({"response": "x", "reward_error": FAILED}, {"reward": 1.0, "reward_error": ...}),
+REFUSED = [
+    ({"frage": "hi", **PAIR}, "`chosen` is text without a prompt"),
+    ({"chosen": [REPLY], "rejected": [REPLY]}, "`chosen` is an answer without a prompt"),
+    ({"prompt": "hi", "images": ["a.png"], **PAIR}, "`images` may belong.*--columns images="),
+    ({"prompt": "hi", "context": "It rains.", **PAIR}, "`context` may belong"),
+    ({"prompt": "hi", "question": "ho", **PAIR}, "`question` may belong"),
+    ({"prompt": "hi", "reasoning": "I see", "response": "yes"}, "into .*reasoning="),
+    ({"prompt": "nan", "response": "yes"}, "`response` is text without a prompt"),
+    ({"prompt": "['hi', 'ho']", "response": "yes"}, "not a list of texts"),
+    ({"prompt": GOOD, "response": "no"}, "`prompt` ends with an answer already"),
+    ({"response_1": "a", "response_2": "b", "preference_strength": 0}, "-3, -2, -1 or 1, 2, 3"),
+    ({"prompt": "ho", "chosen": GOOD, "rejected": BAD}, "without the row's prompt"),
+    ({"prompt": "hi", "chosen": "yes", "rejected": []}, "`rejected` is an empty list"),
+    ({"prompt": "hi", "response": None}, r"no format fits.*response \(null\)"),
+    ({"input": "user\nhi\nassistant\n", "output": "yes"}, "went through a chat template"),
+    ({"prompt": "<|im_start|>hi", "response": "yes"}, "went through a chat template"),
+    ({"system": "a", "messages": [SYSTEM, *GOOD]}, "another system message"),
+    ({"messages": "so Human: hi Assistant: yes"}, "text without a prompt"),
+    ({"messages": GOOD, "responses": ["no"]}, "another answer than `responses`"),
+    ({"messages": [SYSTEM, *GOOD], "prompt": "hi", "response": "no"}, "`messages` may belong"),
+    ({"messages": "[{'role': 'user', 'content': 'hi'"}, "saved as text cannot be read"),
+    ({}, "no format fits.*found: no field at all"),
+    ({"reply": "yes"}, "no format fits; give `messages`.*found: reply"),
+    ({"messages": 5}, "`messages` must be a string or a list of messages, not int"),
+    ({"messages": [1, 2]}, "`messages` must be .* not a list of other things"),
+    ({"prompt": None, "response": {}}, "`response` must be .* not dict"),
+    ({"prompt": 3, "response": "yes"}, "`prompt` must be .* not int"),
+    ({"prompt": "hi", "responses": []}, "`responses` must be a list of at least one"),
+    ({"prompt": "hi", "responses": ""}, "`responses` must be a list of at least one"),
+    ({"prompt": "hi", "responses": ["a", 1]}, r"`responses\[1\]` must be .* not int"),
+    ({"input": "hi", "output_1": "a", "output_2": "b", "label": [1]}, "`label` must be 1"),
 ]
 
 
-@pytest.mark.parametrize(("row", "changes"), SCORED)
-def test_rewards_or_an_error_stand_beside_the_fields_of_a_row(row, changes):
-    expected = {key: value for key, value in (ASKED | row | changes).items() if value is not ...}
-    assert scored(ASKED | row).value == expected
-
-
-@pytest.mark.parametrize("window", [1, 3, 100])
-def test_rows_that_are_scored_together_come_out_in_order_as_alone(window):
-    rows, sizes = [ASKED | row for row, _ in SCORED] + [{"unknown": 1}], []
-
-    def counted(conversations):
-        sizes.append(len(conversations))
-        return score(conversations)
-
-    found = list(score_rows([Row(1, row) for row in rows], counted, window))
-    assert [one.value for one in found] == [scored(row).value for row in rows]
-    assert max(sizes) < window + 3
-
-
-def test_a_broken_line_is_kept_as_text_with_its_error():
-    [row] = score_rows([BrokenRow(4, "{oops", "not JSON")], score)
-    assert (row.value["text"], row.value["error"]["line"]) == ("{oops", 4)
-    assert isinstance(row.error, InvalidInput)
-
-
-def test_the_rewards_of_a_row_are_those_just_scored_whatever_its_columns_hold():
-    pair = scored(ASKED | {"chosen": "aa", "rejected": "a", "rewards": [9.0, 9.0, 9.0]})
-    group = scored(ASKED | {"responses": ["a", "bad"], "chosen_reward": 9.0})
-    assert (pair.rewards, group.rewards) == ((2.0, 1.0), (1.0,))
-    assert [str(error) for error in group.errors] == ["responses[1]: 9 tokens are more than 4"]
+@pytest.mark.parametrize(("row", "complaint"), REFUSED)
+def test_what_is_not_surely_a_chat_is_refused_in_words(row, complaint):
+    with pytest.raises(InvalidInput, match=complaint):
+        ask_of(row)

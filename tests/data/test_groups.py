@@ -1,39 +1,36 @@
 """Annotated rows become groups of rewarded responses; broken ones are kept apart, whole."""
 
 import math
+from dataclasses import replace
+from unittest.mock import ANY, Mock, call
 
 import pytest
 from support.groups import annotated, read_lines, write_lines
+from support.http import made_score
 
-from cluster.data.groups import Rejects, group_of, read_groups, read_prompts
-from cluster.data.jsonl import Row
-from cluster.errors import InvalidInput
+from cluster import best_of_n_file, dpo_pairs_file
+from cluster.data.groups import Rejects, read_groups, read_prompts
+from cluster.data.reader import read_rows
+from cluster.errors import InvalidInput, ScoringFailed
+from cluster.rewards.plan import failed_component
+from cluster.rlhf.score_file import score_rows
+from cluster.types import Component
 
-USER = {"role": "user", "content": "Hi"}
-YO = {"role": "assistant", "content": "Yo"}
+USER, YO = {"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Yo"}
+DIALOGUE = "\n\nHuman: Hi\n\nAssistant:"
+FORMS = {
+    "texts": {"prompt": "Hi", "response": ["Yo", "x", "Yo"], "answers": ["x", "y", "z"]},
+    "messages": {"prompt": [USER], "responses": [[YO], "x", [YO]]},
+    "a dialogue": {"prompt": DIALOGUE, "responses": [[USER, YO], "x", " Yo"]},
+}
 
 
-@pytest.mark.parametrize(
-    "row",
-    [
-        annotated([1, None, -2.5], ["Yo", "x", "no"]),
-        annotated([1, None, -2.5], [[YO], "x", [{**YO, "content": "no"}]], prompt=[USER]),
-        annotated([1, None, -2.5], [[USER, YO], "x", "no"], prompt="\n\nHuman: Hi\n\nAssistant:"),
-        annotated([1, None, -2.5], [" Yo", "x", " no"], prompt="\n\nHuman: Hi\n\nAssistant:"),
-        {
-            "prompt": "Hi",
-            "answers": ["x", "y", "z"],
-            "response": ["Yo", "x", "no"],
-            "rewards": [1, None, -2.5],
-        },
-    ],
-    ids=["texts", "messages", "whole conversations", "a dialogue's texts", "as `score` reads them"],
-)
-def test_a_row_becomes_its_prompt_and_the_responses_that_have_a_reward(row):
-    group = group_of(Row(7, row))
-    assert (group.number, group.prompt) == (7, (USER,))
-    assert [(r.index, r.reward, r.n_chars) for r in group.responses] == [(0, 1.0, 2), (2, -2.5, 2)]
-    assert group.responses[0].messages == (YO,)
+@pytest.mark.parametrize("row", FORMS.values(), ids=FORMS)
+def test_a_row_becomes_its_prompt_and_the_responses_that_have_a_reward(tmp_path, row):
+    [group] = read_groups(write_lines(tmp_path / "in", ["", row | {"rewards": [1, None, -2.5]}]))
+    assert (group.number, group.prompt) == (2, (USER,))
+    found = [(one.index, one.reward, one.messages, one.n_chars) for one in group.responses]
+    assert found == [(0, 1, (YO,), 2), (2, -2.5, (YO,), 2)]
 
 
 def test_a_prompt_that_has_its_answer_is_none(tmp_path):
@@ -44,53 +41,74 @@ def test_a_prompt_that_has_its_answer_is_none(tmp_path):
 
 
 FAILED = {"line": 1, "item": None, "code": "too_long", "message": "too long"}
+BROKEN = [
+    ({"responses": ["a"], "rewards": [1]}, None, "`prompt` is missing"),
+    ({"prompt": "Hi", "responses": ["a"]}, None, "`rewards` is missing"),
+    ({"prompt": "Hi", "responses": ["a"], "error": FAILED}, None, "failed: too long"),
+    (annotated([]), None, "at least one"),
+    (annotated([1], "ab"), None, "2 responses but 1 rewards"),
+    (annotated([None]), None, "none of the responses has a reward"),
+    (annotated([math.nan, 1]), 0, "finite number, not nan"),
+    (annotated([1, True]), 1, "finite number, not True"),
+    (annotated([1, 10**400]), 1, "finite number"),
+    (annotated([1, 2], ["a", 5]), 1, "must be"),
+    (annotated([1], [[USER]], prompt=[USER]), 0, "without an answer"),
+]
 
 
-@pytest.mark.parametrize(
-    ("row", "item", "words"),
-    [
-        ({"responses": ["a"], "rewards": [1]}, None, "`prompt` is missing"),
-        ({"prompt": "Hi", "responses": ["a"]}, None, "`rewards` is missing"),
-        ({"prompt": "Hi", "responses": ["a"], "error": FAILED}, None, "failed: too long"),
-        (annotated([]), None, "at least one"),
-        (annotated([1], "ab"), None, "2 responses but 1 rewards"),
-        (annotated([None]), None, "none of the responses has a reward"),
-        (annotated([math.nan, 1]), 0, "finite number, not nan"),
-        (annotated([1, True]), 1, "finite number, not True"),
-        (annotated([1, 10**400]), 1, "finite number"),
-        (annotated([1, 2], ["a", 5]), 1, "must be"),
-        (annotated([1], [[USER]], prompt=[USER]), 0, "without an answer"),
-    ],
-)
-def test_a_broken_row_is_refused_naming_the_response_and_the_remedy(row, item, words):
-    with pytest.raises(InvalidInput, match=words) as caught:
-        group_of(Row(1, row))
-    assert caught.value.item == item
-
-
-def sort_out(source, out, error=None):
-    """The numbers of the valid rows, and what is said of the others; perhaps ended by `error`."""
-    with Rejects(out) as rejects:
-        numbers = [group.number for group in rejects.keep_valid(read_groups(source))]
-        if error:
-            raise error
-    return numbers, rejects.lines()
+@pytest.mark.parametrize(("row", "item", "cause"), BROKEN)
+def test_a_broken_row_is_rejected_naming_the_response_and_the_cause(tmp_path, row, item, cause):
+    [reject] = read_groups(write_lines(tmp_path / "in", [row]))
+    assert (type(reject.error), reject.error.item) == (InvalidInput, item)
+    assert cause in reject.error.message
 
 
 def test_broken_rows_are_kept_whole_in_the_file_of_the_last_run_that_ended(tmp_path):
-    bad = annotated([1, math.inf]) | {"id": "x"}
-    source = write_lines(tmp_path / "in.jsonl", [annotated([1]), "", bad, *["{oops"] * 25])
-    out = write_lines(tmp_path / "out.jsonl", ["old"])
-    with pytest.raises(RuntimeError):
-        sort_out(source, out, RuntimeError())
-    assert out.read_text() == "old\n"
-    numbers, told = sort_out(source, out)
-    assert (numbers, len(told), told[-2]) == ([1], 22, "... and 6 more")
-    first, second, *_ = read_lines(out)
+    def select(*rows):
+        source, rejects = write_lines(tmp_path / "in", rows), Rejects(kept)
+        best_of_n_file(str(source), tmp_path / "out", rejects=rejects)
+        return rejects.lines()
+
+    kept, good, bad = tmp_path / "rejects", annotated([1]), annotated([1, math.inf]) | {"id": "x"}
+    assert (select(good), kept.exists()) == ([], False)
+    told = select(good, "", bad, *["{oops"] * 25)
+    assert told[20:] == ["... and 6 more", f"broken rows are in {kept}"]
+    with pytest.raises(InvalidInput):
+        select("{oops")
+    first, second, *_ = read_lines(kept)
     assert (first.pop("error")["item"], first) == ("responses[1]", bad)
     assert (second["error"]["line"], second["text"]) == (4, "{oops")
-    write_lines(source, [annotated([1])])
-    for path in (out, tmp_path / "none.jsonl"):
-        assert sort_out(source, path) == ([1], [])
-    assert out.read_text() == ""
-    assert sorted(tmp_path.iterdir()) == [source, out]
+    assert (select(good), kept.read_text()) == ([], "")
+
+
+def test_the_rewards_of_a_row_are_those_just_scored_whatever_its_columns_hold(tmp_path):
+    pair = {"prompt": "Hi", "chosen": "a", "rejected": "b", "rewards": [9.0] * 3}
+    source = write_lines(tmp_path / "in", [pair, annotated([9.0]) | {"chosen_reward": 9.0}])
+    found = score_rows(read_rows(source), lambda chats: [made_score(1.0)] * len(chats))
+    assert [row.rewards for row in found] == [(1.0, 1.0), (1.0,)]
+
+
+def test_rows_keep_a_services_rewards_by_name_and_responses_are_chosen_by_any(tmp_path):
+    def result(total, correct):
+        return replace(made_score(total), components={"correct": Component(correct, "rule")})
+
+    error = ScoringFailed("hung")
+    error.made_of({"correct": failed_component("rule", error)})
+    service = Mock(return_value=[result(1.0, 1.0), result(4.0, 0.0), error])
+    asked = {"prompt": "2 + 2?", "responses": ["4", "five", "hangs"], "answer": "4"}
+    source, out = write_lines(tmp_path / "in", [asked] * 2), tmp_path / "out"
+    row, _ = score_rows(read_rows(source), service, window=3, fields=["answer"])
+    assert service.mock_calls == [call(ANY, fields=[{"answer": "4"}] * 3)] * 2  # one per window
+    right, _, failed = (one["correct"] for one in row.value["reward_components"])
+    assert (row.rewards, right) == ((1.0, 4.0), {"value": 1.0, "source": "rule"})
+    assert failed == {"value": None, "source": "rule", "code": "scoring_failed", "message": "hung"}
+
+    in_parquet = {"reward_components": [*row.value["reward_components"][:2], {"correct": None}]}
+    write_lines(source, [row.value, row.value | in_parquet])
+    for choose, column in ((best_of_n_file, "messages"), (dpo_pairs_file, "chosen")):
+        for by, best in ((None, "five"), ("correct", "4")):
+            choose(str(source), out, by=by)
+            assert [line[column][-1]["content"] for line in read_lines(out)] == [best, best]
+    assert [len(group.responses) for group in read_groups(source, "correct")] == [2, 2]
+    with pytest.raises(InvalidInput, match=r"has no 'style'; it has \['correct'\]"):
+        best_of_n_file(str(source), out, by="style")
