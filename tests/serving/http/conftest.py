@@ -10,4 +10,5 @@ def connect(http_app):
 
 @pytest.fixture
 def client(connect):
-    return connect()
+    with connect() as started:
+        yield started

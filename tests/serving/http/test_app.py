@@ -93,3 +93,9 @@ def test_the_document_names_every_error_and_its_example_is_scored(client, path):
         assert f"`{error.code}`" in operation["responses"][str(error.http_status)]["description"]
     example = operation["requestBody"]["content"]["application/json"]["example"]
     assert client.post(path, json=example).status_code == 200
+
+
+def test_the_document_holds_every_schema_that_it_refers_to(client):
+    document = client.get("/openapi.json")
+    referred = set(re.findall(r'"#/components/schemas/([^"]+)"', document.text))
+    assert {"ScoreRequest"} < referred <= set(document.json()["components"]["schemas"])
