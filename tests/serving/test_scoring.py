@@ -178,6 +178,7 @@ async def test_a_roll_that_never_ends_is_waited_for_until_the_deadline(service, 
     monkeypatch.setattr(scoring, "CONFIRMED_S", 0.0)
     service.named = cycle(named)
     assert (await service.ask("a", "y", "z", deadline_s=60))[0] in ("encoder_changed", LATE)
+    assert len(service.asked) < 40, "with pauses"
 
 
 async def test_an_adapter_that_only_some_replicas_have_is_asked_for_until_one_answers(service):
@@ -319,8 +320,9 @@ async def test_a_call_follows_a_new_deployment(service, at):
         await sleep(at)
         service.deploy(**rewards)
         assert await call == await service.ask("a", "b") == [total, total + 1]
-    service.deploy(quality=MODEL, long=RULE)
-    assert await service.ask("a") == [98]
+    for weight in (2, 3):
+        service.deploy(quality=MODEL, long={**RULE, "weight": weight})
+        assert await service.ask("a", fields=[{"gives": 1.0}]) == [97 + weight]
 
 
 async def test_other_rewards_are_computed_while_the_model_scores(service):

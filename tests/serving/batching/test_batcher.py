@@ -87,7 +87,7 @@ class Service:
     async def served(self):
         if self.mishaps:
             raise self.mishaps.pop()
-        await asyncio.Event().wait()
+        await self._thawed("a")
 
     async def hold(self, only):
         return await self._access[only].hold()
@@ -351,13 +351,9 @@ async def test_a_batch_that_is_lost_through_no_fault_of_its_own_is_sent_again(mi
     service = Service("ab", max_attempts=1)
     service.mishaps += mishaps
     assert await service.ask(1) == [1]
-    totals, state = await service.batcher.totals(), await service.batcher.state()
-    assert (totals.retries, totals.items, totals.batches, state.running_tokens) == (
-        retries,
-        1,
-        1,
-        0,
-    )
+    totals = await service.batcher.totals()
+    assert (totals.retries, totals.items, totals.batches) == (retries, 1, 1)
+    assert (await service.batcher.state()).running_tokens == 0
 
 
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])

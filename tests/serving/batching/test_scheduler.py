@@ -157,6 +157,15 @@ def test_what_has_left_is_not_kept_alive():
     assert sum(ids() is not None for ids in gone) < 100
 
 
+def test_a_level_of_priority_is_worth_its_seconds_of_waiting():
+    s = scheduler()
+    old = request(1, 0, 90)
+    in_time, too_late = request(2, 0, 90, priority=1), request(3, 0, 90, priority=1)
+    for one, entered in ((old, 0.0), (in_time, AGEING_S - 1), (too_late, AGEING_S + 1)):
+        s.add([one], entered)
+    assert drain(s) == [[in_time], [old], [too_late]]
+
+
 @pytest.mark.parametrize(
     ("waiting", "tokens_per_s", "wait_s"),
     [(500, 100.0, 4.52), (5000, 0.0, 1.0), (5000, 0.001, MAX_RETRY_AFTER_S)],
@@ -192,6 +201,10 @@ BATCHES = {
         [[0, 2, 3, 4], [1]],
     ),
     "a whole batch under the prompt that is first": ([(1, 40, 2)] * 30, [list(range(30))]),
+    "nothing beside a request over the budget": (
+        [(1, 0, 60), (2, 0, 500), (3, 0, 50)],
+        [[0], [1], [2]],
+    ),
     "what fits past what does not, which is first in the next batch": (
         [(1, 0, 60), (2, 0, 50), (3, 0, 40), (4, 0, 30)],
         [[0, 2], [1, 3]],

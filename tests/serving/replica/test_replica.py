@@ -35,7 +35,8 @@ class Backend(SleepBackend):
         if "broken" in (config.revision, *config.adapters):
             raise OSError("no such revision")
         super().__init__(config, FAST)
-        self.info = replace(self.info, device="cpu", encoder="mine", vocab_size=100, max_tokens=10)
+        limits = {"encoder": "mine", "vocab_size": 100, "max_tokens": 10}
+        self.info = replace(self.info, device=device.kind, **limits)
         self.device, self.changed = device, device.changed
         self.sleep, self.wake = device.sleep, device.wake
         device.load(loads, beside=len(device.backends))
@@ -51,7 +52,7 @@ class Backend(SleepBackend):
 
 @pytest.fixture
 def device():
-    return Mock(backends=weakref.WeakSet(), changed=Mock(return_value=set()))
+    return Mock(kind="fake", backends=weakref.WeakSet(), changed=Mock(return_value=set()))
 
 
 @pytest.fixture
@@ -173,7 +174,9 @@ async def test_a_load_that_fails_where_no_weights_are_left_fails_the_replica(rep
         await replica.info()
 
 
-async def test_weights_that_do_not_fit_are_refused_with_the_remedy(replica, device, monkeypatch):
+async def test_weights_that_do_not_fit_are_refused_with_the_remedy(device, monkeypatch):
+    device.kind = "cpu"
+    replica = await started(device)
     monkeypatch.setattr(loading, "free_bytes", lambda device: 1)
     await replica.reconfigure({"model": "tiny"})
     assert "drop_old_first" in (await replica.info()).load_error
