@@ -1,30 +1,22 @@
-"""Generation of responses by a server with OpenAI's API."""
+"""Generation of responses by a server with OpenAI's API, a running one or the run's own."""
 
 import os
 import signal
-import subprocess
 import sys
-import time
+from pathlib import Path
+from subprocess import PIPE, Popen
 
-import httpx
 import psutil
 import pytest
-import torch
 from support.dying import PATIENCE_S
 from support.judge_server import judge_server, said
 
 from cluster.errors import ConfigError, NotReady
 from cluster.rlhf import generation
 from cluster.rlhf.config import GenerationConfig, Sampling
-from cluster.rlhf.generation import generator
 
 CHATS = [[{"role": "user", "content": f"Say {i}."}] for i in range(3)]
-
-
-def of(tmp_path, **settings):
-    return generator(GenerationConfig(**settings), "cpu", torch.float32, tmp_path / "log", print)
-
-
+YES, BUSY = said(" Yes. ", finish_reason="stop"), (503, "busy", {})
 SERVER = """
 import json, os, sys
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -45,140 +37,103 @@ HTTPServer(("127.0.0.1", int(port)), Handler).serve_forever()
 """
 
 
-def test_a_server_of_the_run_s_own_serves_each_policy_and_ends(tmp_path):
-    (script := tmp_path / "server.py").write_text(SERVER)
-    command = f"'{sys.executable}' '{script}' {{model}} {{port}}"
-    with of(tmp_path, command=command, concurrency=4) as source:
-        source.use("first")
-        samples = source.sample(CHATS, Sampling(n=2), 0)
-        url = source._url
-        source.model = "renamed"  # the same weights, and no other server
-        assert source.sample(CHATS, Sampling(n=2), 0) == samples
-        source.use("second")
-        [[later]] = source.sample(CHATS[:1], Sampling(n=1), 0)
-    assert [[sample.text.split()[0] for sample in of] for of in samples] == [["first"] * 2] * 3
-    assert later.text.startswith("second")
-    with pytest.raises(httpx.ConnectError):
-        httpx.get(f"{url}/models")
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
 
 
-def test_a_running_server_is_asked_again_and_must_have_the_policy(tmp_path, monkeypatch):
+@pytest.fixture
+def server(monkeypatch):
     monkeypatch.setattr(generation, "PAUSE_S", 0.0)
     with judge_server() as server:
-        answer = said(" Yes. ", finish_reason="stop") | {"model": "policy"}
-        cut = said("No", finish_reason="length")
-        server.replies = [(503, "busy", {}), answer, cut, answer]
-        source = of(tmp_path, url=server.url, concurrency=1, retries=1)
-        source.use("policy")
-        sampling = Sampling(n=1, temperature=0.5, max_new_tokens=9)
-        found = [(s.text, s.finished) for [s] in source.sample(CHATS, sampling, 0)]
-        assert found == [("Yes.", True), ("No", False), ("Yes.", True)]
-        asked = server.asked[-1]
-        assert (asked["model"], asked["messages"]) == ("policy", CHATS[2])
-        assert (asked["temperature"], asked["top_p"], asked["max_tokens"]) == (0.5, 1.0, 9)
-        source.use("next")
-        with pytest.raises(ConfigError, match="in place of this stage's 'next'"):
-            source.sample(CHATS, sampling, 0)
-        here = tmp_path / "policy"
-        here.mkdir()
-        monkeypatch.chdir(tmp_path)
-        source.use("policy")
-        server.replies = [answer | {"model": str(here)}]  # a server has a folder of its own
-        source.sample(CHATS, sampling, 0)
-        assert server.asked[-1]["model"] == str(here)
-        source.use("next")
-        server.replies = [(404, "no such model", {})]
-        with pytest.raises(ConfigError, match="404: no such model"):
-            source.sample(CHATS, sampling, 0)
-        server.replies = [(503, "busy", {})]
-        with pytest.raises(NotReady, match="busy"):
-            source.sample(CHATS, sampling, 0)
+        yield server
 
 
-def test_a_model_whose_name_only_begins_alike_is_another(tmp_path):
-    with judge_server() as server:
-        source = of(tmp_path, url=server.url)
-        source.use("org/policy")
-        server.replies = [said("Yes.", finish_reason="stop") | {"model": "org/policy@main"}]
-        source.sample(CHATS, Sampling(n=1), 0)
-        for other in ("org/policy-v2", "org/policy/stage-001", "org/policy@old"):
-            server.replies = [said("Yes.", finish_reason="stop") | {"model": other}]
-            with pytest.raises(ConfigError, match=f"generates with '{other}'"):
-                source.sample(CHATS, Sampling(n=1), 0)
-
-
-def test_a_command_that_serves_nothing_is_refused_with_its_last_words(tmp_path):
-    source = of(tmp_path, command=f"{sys.executable} -c 'exit(\"no GPU for {{model}}\")' {{port}}")
+def generator(**settings):
+    config = GenerationConfig(concurrency=1, retries=1, **settings)
+    source = generation.generator(config, "cpu", None, Path("log"), print)
     source.use("policy")
-    with pytest.raises(ConfigError, match="no GPU for policy"):
-        source.sample(CHATS, Sampling(), 0)
+    return source
 
 
-def test_a_prompt_that_the_server_refuses_has_no_response_and_the_others_have(tmp_path):
-    with judge_server() as server:
-        answer = said("Yes.", finish_reason="stop")
-        server.replies = [answer, answer, (400, "5000 tokens are too many", {}), answer]
-        heard = []
-        settings = GenerationConfig(url=server.url, concurrency=1)
-        source = generator(settings, "cpu", torch.float32, tmp_path / "log", heard.append)
-        source.use("policy")
-        found = source.sample(CHATS, Sampling(n=2, max_new_tokens=9), 0)
-        assert [len(drawn) for drawn in found] == [2, 1, 2]
-        [told] = [line for line in heard if "too many" in line]
-        assert "1 of 6 requests" in told
-        assert "'Say 1.'" in told
-        server.replies = [(400, "no parameter `seed`", {})]
-        with pytest.raises(ConfigError, match="no parameter `seed`"):
-            source.sample(CHATS, Sampling(n=2, max_new_tokens=9), 0)
+def texts(source):
+    samples = source.sample(CHATS, Sampling(n=2, temperature=0.5, max_new_tokens=9), 0)
+    return [[sample.text for sample in drawn] for drawn in samples]
+
+
+def test_a_busy_server_is_asked_again_and_a_refused_request_costs_no_other(server, capsys):
+    server.replies = [BUSY, YES, YES | {"model": "policy@main"}, (400, "too long", {}), YES]
+    assert texts(generator(url=server.url)) == [["Yes."] * n for n in (2, 1, 2)]
+    told = capsys.readouterr().out
+    assert all(part in told for part in ("1 of 6 requests", "too long", "'Say 1.'"))
+
+
+def test_a_server_is_told_how_to_sample_and_the_whole_path_of_the_policy(server, tmp_path):
+    (folder := tmp_path / "policy").mkdir()
+    server.replies = [YES | {"model": str(folder)}]
+    texts(generator(url=server.url))
+    assert len({asked.pop("seed") for asked in server.asked}) == 6
+    sampling = {"temperature": 0.5, "top_p": 1.0, "max_tokens": 9}
+    assert server.asked[-1] == {"model": str(folder), "messages": CHATS[2]} | sampling
+
+
+@pytest.mark.parametrize(
+    ("reply", "error", "told"),
+    [
+        (YES | {"model": "policy-v2"}, ConfigError, "in place of this stage's 'policy'"),
+        (YES | {"model": "policy/stage-001"}, ConfigError, "generates with 'policy/stage-001'"),
+        (YES | {"model": "policy@old"}, ConfigError, "generates with 'policy@old'"),
+        ((404, "no such model", {}), ConfigError, "404: no such model"),
+        ((400, "no parameter `seed`", {}), ConfigError, "no parameter `seed`"),
+        (BUSY, NotReady, "busy"),
+    ],
+)
+def test_a_server_that_gives_no_response_of_this_policy_ends_the_run(server, reply, error, told):
+    server.replies = [reply]
+    with pytest.raises(error, match=told):
+        texts(generator(url=server.url))
+
+
+def test_a_server_of_the_run_s_own_serves_each_policy_and_ends():
+    Path("server.py").write_text(SERVER)
+    with generator(command=f"'{sys.executable}' server.py {{model}} {{port}}") as source:
+        first = texts(source)[0][0]
+        source.model = "renamed"  # the same weights, and no other server
+        assert texts(source) == [[first] * 2] * 3
+        source.use("next")
+        models, processes = zip(first.split(), texts(source)[0][0].split(), strict=True)
+    assert models == ("policy", "next")
+    assert not any(psutil.pid_exists(int(process)) for process in processes)
 
 
 @pytest.mark.parametrize(
     ("command", "why"),
-    [
-        ("serve policy --port {port}", "needs `{model}`"),
-        ("serve {model}", "needs `{port}`"),
-        ("serve '{model} --port {port}", "open quote"),
-    ],
+    [("run {port}", "`{model}`"), ("run {model}", "`{port}`"), ("'{model} {port}", "open quote")],
 )
-def test_a_command_that_could_not_serve_each_policy_is_refused_at_once(tmp_path, command, why):
+def test_a_command_that_could_not_serve_each_policy_is_refused_at_once(command, why):
     with pytest.raises(ConfigError, match=why):
-        of(tmp_path, command=command)
+        generator(command=command)
 
 
-def ended(path):
-    """Whether the process whose id is in the file `path` ends."""
-    process, end = int(path.read_text()), time.monotonic() + PATIENCE_S
-    while psutil.pid_exists(process) and time.monotonic() < end:
-        time.sleep(0.02)
-    return not psutil.pid_exists(process)
-
-
-def test_what_a_crashed_server_has_started_ends_too(tmp_path):
-    worker = tmp_path / "worker"
-    command = f"sh -c 'sleep 3000 & echo $! > \"{worker}\"; exit 7' {{model}} {{port}}"
-    source = of(tmp_path, command=command)
-    source.use("policy")
-    with pytest.raises(ConfigError, match="does not serve"):
-        source.sample(CHATS, Sampling(), 0)
-    assert ended(worker)
+def test_a_crashed_server_is_quoted_and_what_it_has_started_ends_too():
+    command = "sh -c 'sleep 3000 & echo $! > pid; echo no GPU for {model}; exit 7' {port}"
+    with pytest.raises(ConfigError, match=r"does not serve.*\nno GPU for policy"):
+        texts(generator(command=command))
+    assert not psutil.pid_exists(int(Path("pid").read_text()))
 
 
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
-def test_an_interrupted_or_killed_run_ends_a_command_that_ignores_the_interrupt(tmp_path, how):
-    script, pid = tmp_path / "run.py", tmp_path / "pid"
-    command = f"trap '' INT; sleep 3000 & echo $! > '{pid}.new'; mv '{pid}.new' '{pid}'; wait"
-    script.write_text(f"""
-import signal
-from pathlib import Path
+def test_an_interrupted_or_killed_run_ends_a_command_that_ignores_the_interrupt(how):
+    Path("run.py").write_text("""
+import pathlib, signal
 from cluster.rlhf.child_process import ChildProcess
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job's is ignored
-list(ChildProcess(["sh", "-c", {command!r}], Path({str(tmp_path / "log")!r})).lines())
+command = ["sh", "-c", "trap '' INT; sleep 3000 & echo $!; wait"]
+for line in ChildProcess(command, pathlib.Path("log")).lines():
+    print(line, flush=True)
 """)
-    run = subprocess.Popen([sys.executable, str(script)], start_new_session=True)
-    while not pid.exists():
-        assert run.poll() is None
-        time.sleep(0.02)
-    os.killpg(run.pid, how)  # as Ctrl-C does
-    run.wait()
-    assert ended(pid)
+    with Popen([sys.executable, "run.py"], stdout=PIPE, start_new_session=True) as run:
+        sleeper = psutil.Process(int(run.stdout.readline()))
+        os.killpg(run.pid, how)  # as Ctrl-C does
+    sleeper.wait(PATIENCE_S)

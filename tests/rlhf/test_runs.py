@@ -1,9 +1,8 @@
 """The folder of a run: who may write to it, what it may go on with, its checkpoints and its log."""
 
 import dataclasses
-import importlib
-import json
 import os
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import ClassVar
 
@@ -17,15 +16,13 @@ from cluster.rlhf import runs
 from cluster.rlhf.runs import NAME, Checkpoints, claim, open_run
 
 
+def refused(told):
+    return pytest.raises(ConfigError, match=told) if told else nullcontext()
+
+
 def test_a_folder_is_held_by_one_run_at_a_time(tmp_path):
-    with (
-        open_run(str(tmp_path)),
-        pytest.raises(ConfigError, match=f"is being written by process {os.getpid()} on "),
-        open_run(str(tmp_path)),
-    ):
+    with open_run(tmp_path), refused(f"written by process {os.getpid()} on "), open_run(tmp_path):
         pass
-    with open_run(str(tmp_path)) as run:
-        assert run.folder == tmp_path
 
 
 @dataclasses.dataclass(frozen=True)
@@ -56,13 +53,10 @@ CLIP = TransformConfig("clip", {"low": -1})
     ],
 )
 def test_a_run_of_an_earlier_release_goes_on_with_the_same_settings(tmp_path, settings, told):
-    (tmp_path / NAME).write_text(json.dumps(STORED))
-    if told is None:
+    write_lines(tmp_path / NAME, [STORED])
+    with refused(told):
         claim(tmp_path, {}, settings=settings, free=("steps",))
         claim(tmp_path, {}, settings=settings)  # as this release wrote it
-        return
-    with pytest.raises(ConfigError, match=told):
-        claim(tmp_path, {}, settings=settings, free=("steps",))
 
 
 def reward(model, revision):
@@ -81,56 +75,26 @@ def reward(model, revision):
 )
 def test_a_run_goes_on_with_the_same_inputs_and_models(tmp_path, before, now, told):
     claim(tmp_path, before)
-    if told is None:
-        claim(tmp_path, now)
-        return
-    with pytest.raises(ConfigError, match=told):
+    with refused(told):
         claim(tmp_path, now)
 
 
-def test_an_input_is_known_by_its_content(tmp_path, monkeypatch):
-    path, run = write_lines(tmp_path / "a.jsonl", [{"prompt": "Hi"}]), tmp_path / "run"
-    before = find_input(path).digest
-    claim(run, {"data": before})
-    os.utime(path, (1, 1))
-    monkeypatch.chdir(tmp_path)
-    claim(run, {"data": find_input("./a.jsonl").digest})
-    write_lines(path, [{"prompt": "Ho"}])
-    with pytest.raises(ConfigError, match=r"data \(its content differs\)"):
-        claim(run, {"data": find_input(path).digest})
-    (run / NAME).write_text(json.dumps({"data": before.stamps}))  # as release 0.1 did
-    with pytest.raises(ConfigError, match="by which release"):
-        claim(run, {"data": find_input(path).digest})
-    claim(run, {"data": before})
+@pytest.mark.parametrize("size", [9, 2**20], ids=["read whole", "read in blocks"])
+def test_an_input_is_known_by_its_content(tmp_path, tmp_path_factory, monkeypatch, size):
+    def data(text, folder=tmp_path):
+        return {"data": find_input(write_lines(folder / "a.jsonl", [text])).digest}
 
-
-def test_of_a_large_input_its_size_and_blocks_of_it_count(tmp_path, monkeypatch):
     monkeypatch.setattr("cluster.data.input_files.READ", 2**19)
-    path, n = tmp_path / "large.jsonl", 2**20
-    digests = set()
-    for data in (b"a" * n, b"a" * (n + 1), b"a" * (n - 1) + b"b", b"b" + b"a" * (n - 1)):
-        path.write_bytes(data)
-        digests.add(find_input(path).digest.content)
-    assert len(digests) == 4
-
-
-def test_the_newest_checkpoints_stay_and_one_that_is_not_whole_is_none(tmp_path):
-    def save(folder):
-        (folder / "weights").touch()
-
-    def broken(folder):
-        save(folder)
-        raise OSError("disk full")
-
-    kept = Checkpoints(tmp_path / "checkpoints", keep=2)
-    assert kept.newest() == 0
-    for step in (3, 6, 9):
-        kept.write(step, save)
-    with pytest.raises(OSError, match="disk full"):
-        kept.write(12, broken)
-    assert kept.steps() == [6, 9]
-    kept.write(12, save)
-    assert kept.steps() == [9, 12]
+    text = "a" * size
+    claim(tmp_path, first := data(text))
+    claim(tmp_path, data(text, tmp_path_factory.mktemp("moved")))
+    for other in (text + "a", text[1:] + "b", "b" + text[1:]):
+        with refused(r"data \(its content differs\)"):
+            claim(tmp_path, data(other))
+    write_lines(tmp_path / NAME, [{"data": first["data"].stamps}])  # as release 0.1 did
+    with refused("by which release"):
+        claim(tmp_path, data("b"))
+    claim(tmp_path, first)
 
 
 def test_every_process_writes_its_part_of_a_checkpoint_before_the_main_one_names_it(tmp_path):
@@ -144,26 +108,16 @@ def test_every_process_writes_its_part_of_a_checkpoint_before_the_main_one_names
     assert waited == [[]] * 4
 
 
-def scalars(folder, name):
-    reader = importlib.import_module("tensorboard.backend.event_processing.event_accumulator")
-    read = reader.EventAccumulator(str(folder))
-    read.Reload()
-    return {event.step: event.value for event in read.Scalars(name)}
-
-
 def test_the_log_and_the_trackers_forget_the_steps_that_are_repeated(tmp_path):
-    pytest.importorskip("tensorboard")
+    reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     for done, losses in ((0, {1: 1.0, 2: 0.5, 3: 0.25}), (1, {2: 7.0})):
-        with (
-            open_run(str(tmp_path), ["tensorboard"]) as run,
-            run.log({"lr": 0.1, "loss": {"clip": None}}, done) as log,
-        ):
+        with open_run(tmp_path, ["tensorboard"]) as run, run.log({"a": {"b": None}}, done) as log:
             for step, loss in losses.items():
                 log.add({"step": step, "evaluation": {"loss": loss}})
-        with log.path.open("a") as out:
-            out.write('{"step": 4')  # a run that was killed
+        log.path.write_text(log.path.read_text() + '{"step": 4')  # a run that was killed
     assert [row["step"] for row in log.rows()] == [1, 2]
-    assert scalars(tmp_path / "tensorboard", "evaluation/loss") == {1: 1.0, 2: 7.0}
+    events = reader.EventAccumulator(str(tmp_path / "tensorboard")).Reload()
+    assert {one.step: one.value for one in events.Scalars("evaluation/loss")} == {1: 1.0, 2: 7.0}
 
 
 @pytest.mark.slow

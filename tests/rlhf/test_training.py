@@ -1,425 +1,485 @@
-"""Bradley-Terry training: from files of pairs to a model that transformers and the engine load."""
+"""`train`: from files of pairs to a reward model that transformers, TRL and the engine load."""
 
-import importlib
 import json
 import math
-import re
+import shutil
+import subprocess
+import sys
 from collections import Counter
+from copy import deepcopy
 from dataclasses import asdict, replace
 from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 import torch
-from accelerate import Accelerator
 from click.testing import CliRunner
-from safetensors.torch import load, save_file
-from support.dying import killed_in
+from safetensors.torch import load_file, save_file
+from support.architectures import plain_rewards, save_random
+from support.checkpoints import changed, edit_config
+from support.dying import PATIENCE_S, killed_in
 from support.groups import read_lines, write_lines
-from support.heads import PLAIN, SUMMARY, save_family
-from support.preferences import write_pairs
+from support.heads import CHATS, FAMILIES, PLAIN, SUMMARY, save_family
+from support.scoring import load_engine, rewards
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from transformers import AutoTokenizer
 
+from cluster import Encoding, train_reward_model
 from cluster.cli import main
-from cluster.config import EngineConfig
-from cluster.data.groups import Reject
-from cluster.engine.encoder import ChatEncoder
-from cluster.engine.engine import Engine
-from cluster.engine.packing import pack
-from cluster.errors import ConfigError, InvalidInput
-from cluster.rlhf.config import TrainConfig
-from cluster.rlhf.training.model import load_starting_model
-from cluster.rlhf.training.pairs import (
-    Pair,
-    PairStore,
-    forwards,
-    n_steps,
-    read_pairs,
-    steps,
-    write_store,
-)
-from cluster.rlhf.training.run import train_reward_model
-from cluster.rlhf.training.trainer import (
-    ScoredPairs,
-    Trainer,
-    accuracy_table,
-    bradley_terry_loss,
-    make_accelerator,
-)
-from cluster.types import Encoding
+from cluster.errors import ConfigError, InvalidInput, ModelRefused
+from cluster.rlhf.config import LoraSettings, TrainConfig
+from cluster.rlhf.training import pairs, trainer
 
-FILES = ("model.safetensors", "value_head.safetensors")
+PAIRS = [
+    {"prompt": f"Count up to {n}, please. " * 3, "chosen": "1, 2. " * (n + 1), "rejected": worse}
+    for n in range(6)
+    for worse in ("No.", "I would rather not.", "Why?")
+]
+HELD_OUT = [row | {"subset": "é" * (n // 2)} for n, row in enumerate(PAIRS[15:])]
+ONLY_WARM_UP = {"max_steps": 1, "warmup_ratio": 0.5}  # which changes no weight
+WEIGHTS = "model.safetensors"
 
 
-def make_config(folder, model):
+def make_config(folder, model, rows=PAIRS[:6]):
+    """Five steps, each on all rows."""
     return TrainConfig(
         model=str(model),
-        train=write_pairs(folder / "train.jsonl", "train", 2),
-        evaluation=write_pairs(folder / "evaluation.jsonl", "held_out", 1),
-        out=str(folder / "trained"),
+        train=str(write_lines(folder / "train.jsonl", rows)),
+        evaluation=str(write_lines(folder / "evaluation.jsonl", HELD_OUT)),
+        out=str(folder / "out"),
         device="cpu",
         mixed_precision="no",
         dtype="float32",
-        pairs_per_step=16,
-        max_steps=5,
-        evaluate_every=2,
+        gradient_checkpointing=False,
+        epochs=5,
         lr=1e-3,
-        warmup_ratio=0.3,
-        min_lr_ratio=0.2,
+        warmup_ratio=0.0,
     )
 
 
 @pytest.fixture
 def config(tmp_path, smallest_checkpoint, monkeypatch):
-    """Its picture is not rendered, which takes longer than its steps."""
-    monkeypatch.setattr("cluster.rlhf.training.trainer.save_figure", lambda *_: None)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("cluster.rlhf.training.run.draw", lambda *_: None)  # slower than the steps
     return make_config(tmp_path, smallest_checkpoint)
 
 
+def train(config, rows=None, **changes):
+    """What a run reports and says, its held-out chats and rewards, and the weights it trains."""
+    config = replace(config, **changes)
+    if rows is not None:
+        write_lines(Path(config.train), rows)
+    run, said = SimpleNamespace(config=config, out=Path(config.out), steps=[]), []
+
+    def watch(optimizer, *_):
+        run.weights = optimizer.param_groups[0]["params"]
+
+    with register_optimizer_step_pre_hook(watch):
+        run.judged = train_reward_model(config, run.steps.append, said.append)
+    run.chats = [side for one in run.judged for side in (one.pair.chosen, one.pair.rejected)]
+    run.rewards = [reward for one in run.judged for reward in (one.chosen, one.rejected)]
+    run.said, run.log = "\n".join(said), read_lines(run.out / "log.jsonl")
+    return run
+
+
+def assert_learnt_and_saved(run, within=1e-4):
+    assert run.steps[-1].loss < run.steps[0].loss
+    engine = load_engine(run.out, device="cpu", dtype="float32")
+    assert rewards(engine, run.chats) == pytest.approx(run.rewards, abs=within)
+    return engine
+
+
+def as_file(config, **changes):
+    config = replace(config, **changes)
+    return str(write_lines(Path(f"{config.out}-{config.max_steps}.yaml"), [asdict(config)]))
+
+
 @pytest.fixture(scope="module")
-def run(tmp_path_factory, smallest_checkpoint):
-    """A finished run on a file whose first row is broken, and what it said."""
-    config = make_config(tmp_path_factory.mktemp("run"), smallest_checkpoint)
-    path = Path(config.train)
-    path.write_text("{broken\n" + path.read_text())
-    reports, said = [], []
-    judged = train_reward_model(config, reports.append, said.append)
-    return SimpleNamespace(
-        config=config, out=Path(config.out), judged=judged, reports=reports, said="\n".join(said)
-    )
+def finished(tmp_path_factory, smallest_checkpoint):
+    config = make_config(tmp_path_factory.mktemp("finished"), smallest_checkpoint)
+    return train(config, evaluate_every=2, warmup_ratio=0.3, min_lr_ratio=0.2)
 
 
-def test_the_written_model_gives_the_rewards_that_were_judged(run):
-    config = EngineConfig(model=str(run.out), device="cpu", dtype="float32", numerics="fast")
-    scores = Engine.load(config).score([one.pair.chosen for one in run.judged])
-    assert [s.reward for s in scores] == pytest.approx([j.chosen for j in run.judged], abs=1e-4)
+def test_the_log_has_every_step_and_evaluation_and_is_drawn(finished):
+    assert [row for row in finished.log if "lr" in row] == list(map(asdict, finished.steps))
+    assert [row["step"] for row in finished.log if "evaluation" in row] == [2, 4, 5]
+    right = sum(one.chosen > one.rejected for one in finished.judged)
+    last = finished.log[-1]["evaluation"]
+    assert (last["accuracy"], list(last["by_kind"])) == (right / 3, ["", "é"])
+    assert f"step 5  evaluation: {right} of 3" in finished.said
+    assert (finished.out / "training.png").read_bytes().startswith(b"\x89PNG")
+    assert not (finished.out / ".pairs").exists()
 
 
-def test_the_log_has_every_step_and_evaluation_and_is_drawn(run):
-    log = read_lines(run.out / "log.jsonl")
-    assert [row for row in log if "evaluation" not in row] == list(map(asdict, run.reports))
-    assert [row["step"] for row in log if "evaluation" in row] == [2, 4, 5]
-    share = sum(one.right for one in run.judged) / len(run.judged)
-    assert log[-1]["evaluation"]["accuracy"] == share
-    assert f"step 5  evaluation: {round(share * len(run.judged))} of {len(run.judged)}" in run.said
-    assert (run.out / "training.png").read_bytes().startswith(b"\x89PNG")
+def test_each_step_has_the_learning_rate_of_transformers_trainer(finished):
+    from transformers import get_cosine_with_min_lr_schedule_with_warmup as schedule
+
+    [share] = schedule(torch.optim.SGD([torch.zeros(1)]), 2, 5, min_lr_rate=0.2).lr_lambdas
+    assert [one.lr for one in finished.steps] == pytest.approx([1e-3 * share(n) for n in range(5)])
 
 
-def test_broken_rows_are_told_and_end_nothing(run):
-    assert "line 1: train.jsonl: not JSON" in run.said
-    [rejected] = read_lines(run.out / "rejects.jsonl")
-    assert rejected["error"]["line"] == 1
-    assert not (run.out / ".pairs").exists()
+@pytest.mark.parametrize(("epochs", "lr"), [(1, 1e-3), (5, 0)])
+def test_a_single_step_learns_or_says_that_it_does_not(config, epochs, lr):
+    run = train(config, epochs=epochs, **ONLY_WARM_UP)
+    assert [step.lr for step in run.steps] == [lr]
+    assert ("learning rate of 0" in run.said) == (lr == 0)
 
 
-def test_a_finished_run_takes_no_step_until_it_is_given_more(run):
-    said = []
-    again = train_reward_model(run.config, lambda _: pytest.fail("a step"), said.append)
-    assert f"{run.out} is finished, with 5 steps" in said[-1]
-    assert [j.chosen for j in again] == pytest.approx([j.chosen for j in run.judged], abs=1e-4)
-    train_reward_model(replace(run.config, max_steps=6), lambda _: None, said.append)
-    assert said[-1] == f"wrote {run.out}"
-
-
-def test_each_step_has_the_learning_rate_of_transformers_trainer(run):
-    from transformers import get_cosine_with_min_lr_schedule_with_warmup
-
-    optimizer = torch.optim.SGD([torch.zeros(1)], lr=run.config.lr)
-    total = run.reports[0].n_steps
-    theirs = get_cosine_with_min_lr_schedule_with_warmup(
-        optimizer, math.ceil(0.3 * total), total, min_lr_rate=0.2
-    )
-    for report in run.reports:
-        assert report.lr == pytest.approx(theirs.get_last_lr()[0])
-        optimizer.step()
-        theirs.step()
-
-
-def test_a_run_of_one_step_learns_and_one_that_is_stopped_there_says_that_it_does_not(config):
-    reports, said = [], []
-    config = replace(config, evaluation=None, max_steps=1)
-    train_reward_model(replace(config, pairs_per_step=512), reports.append, said.append)
-    assert [(report.n_steps, report.lr) for report in reports] == [(1, config.lr)]
-    assert "learning rate of 0" not in "".join(said)
-    train_reward_model(replace(config, out=f"{config.out}-stopped"), say=said.append)
-    assert "learning rate of 0" in "".join(said)
-
-
-@pytest.mark.parametrize(("margin", "centering"), [(0.0, 0.0), (0.5, 0.0), (0.5, 0.1)])
-def test_trl_loads_what_is_written_and_finds_the_same_loss(run, tmp_path, margin, centering):
-    """By the trainer's own collator and `compute_loss`; margins count only where asked for."""
-    trl, datasets = map(importlib.import_module, ("trl", "datasets"))
-    config = replace(
-        run.config, model=run.config.out, margin=margin > 0, center_rewards_coefficient=centering
-    )
-    start = load_starting_model(config)
-    pairs = [replace(one, margin=0.5) for one in read_pairs(config.train, start.encoder)[1:10]]
-    rows = [
-        {
-            "chosen_ids": one.chosen.input_ids.tolist(),
-            "rejected_ids": one.rejected.input_ids.tolist(),
-            "margin": margin,
-        }
-        for one in pairs
-    ]
-    settings = trl.RewardConfig(
-        output_dir=str(tmp_path),
-        use_cpu=True,
-        bf16=False,
-        activation_checkpointing=False,
-        report_to="none",
-        max_length=None,
-        center_rewards_coefficient=centering or None,
-    )
-    data = datasets.Dataset.from_list(rows)
-    trainer = trl.RewardTrainer(str(run.out), settings, train_dataset=data)
-    assert trainer.processing_class.truncation_side == "left"
-    with torch.no_grad():
-        batch = trainer.data_collator(list(trainer.train_dataset))
-        theirs = trainer.compute_loss(trainer.model.eval(), batch).item()
-    assert Trainer(start.model, config, 1).step(pairs).loss == pytest.approx(theirs, rel=1e-5)
-
-
-def test_answers_with_a_score_train_by_regression_also_beside_pairs(config):
-    """The step is that of the mean over all rows, by the plain model."""
-    answers = [f"Number {n}." for n in range(12)]
-    rows = [{"prompt": "Count.", "response": a, "Score": n % 3} for n, a in enumerate(answers)]
-    several = {"prompt": "Count on.", "responses": answers[:3], "score": [1, "2", 3.0]}
-    wrong = {"prompt": "Count.", "response": "x", "score": "high"}
-    few = {"prompt": "Count.", "responses": answers[:2], "score": [1]}
-    write_lines(Path(config.train), [*rows, several, wrong, few])
-    said, reports = [], []
-    config = replace(config, evaluation=None, evaluation_share=0.5, max_steps=8, epochs=8)
-    judged = train_reward_model(config, reports.append, said.append)
-    told = "\n".join(said)
-    assert "`score` is 'high'" in told
-    assert "`score` must have a number for each of the 2 answers, not 1" in told
-    assert re.search(r"(12|3) answers with a score to train on, (3|12) to evaluate on", told)
-    assert re.search(r"evaluation: mean absolute error \d\.\d+ over \d+ answers", told)
-    assert reports[-1].error < reports[0].error
-    assert {(report.accuracy, report.margin) for report in reports} == {(None, None)}
-    errors = [abs(one.chosen - one.pair.score) for one in judged]
-    last = read_lines(Path(config.out) / "log.jsonl")[-1]["evaluation"]
-    assert last == {"answers": len(judged), "error": pytest.approx(np.mean(errors))}
-
-    start = load_starting_model(config)
-    pairs = [*read_pairs(config.train, start.encoder)[:13]]
-    write_pairs(Path(config.train), "train", 1)
-    mixed = [*pairs, *read_pairs(config.train, start.encoder)[:3]]
-    trainer = Trainer(start.model, replace(config, forward_tokens=50), 1)
-    before = trainer.judge(mixed)
-    loss = sum((one.chosen - one.pair.score) ** 2 for one in before[:13])
-    sides = torch.tensor([[one.chosen, one.rejected] for one in before[13:]]).T
-    loss += 3 * bradley_terry_loss(*sides).item()
-    report = trainer.step(mixed)
-    assert report.loss == pytest.approx(loss / 16, rel=1e-5)
-    assert report.accuracy == sum(one.right for one in before[13:]) / 3
-
-
-@pytest.mark.slow
-def test_a_run_killed_while_it_writes_a_checkpoint_ends_with_the_bytes_of_a_whole_one(
-    tmp_path, config
-):
-    lora = {"rank": 4, "dropout": 0.1}
-    settings = asdict(config) | {
-        "checkpoint_every": 2,
-        "max_steps": 5,
-        "dtype": "bfloat16",
-        "lora": lora,
-    }
-
-    def command(out, **changes):
-        file = tmp_path / f"{out}.yaml"
-        file.write_text(json.dumps(settings | {"out": str(tmp_path / out)} | changes))
-        return ["train", str(file)]
-
-    whole = CliRunner().invoke(main, command("whole"))
-    assert whole.exit_code == 0, whole.output
-    killed_in(Accelerator.save_state, 2, command("killed"))
-    other = CliRunner().invoke(main, command("killed", lr=1e-4))
-    assert (other.exit_code, "another lr" in other.output) == (2, True)
-    assert "resumes after step 2" in CliRunner().invoke(main, command("killed")).output
-    for name in ("model.safetensors", "log.jsonl", "config.json"):
-        one, two = (tmp_path / out / name for out in ("whole", "killed"))
-        assert one.read_bytes() == two.read_bytes(), name
-    saved = tmp_path / "killed/checkpoints/step-000004/model"
-    assert Engine.load(EngineConfig(model=str(saved), device="cpu")).info.dtype == "bfloat16"
-
-
-def test_a_run_goes_on_with_the_head_that_it_began_with(
-    tmp_path, config, random_checkpoint, monkeypatch
-):
-    """Earlier releases put a linear `score` in the place of every other head."""
-    begin = save_family(tmp_path / "begin", random_checkpoint, PLAIN)
-    save_file(SUMMARY, begin / "value_head.safetensors")
-
-    def train(out, steps):
-        said, made = [], tmp_path / out
-        changed = {"out": str(made), "max_steps": steps, "checkpoint_every": 2, "evaluation": None}
-        train_reward_model(replace(config, model=str(begin), **changed), say=said.append)
-        return [(made / name).read_bytes() for name in FILES if (made / name).exists()], said
-
-    whole, _ = train("whole", 3)
-    train("stopped", 2)
-    again, said = train("stopped", 3)
-    assert "resumes after step 2" in said
-    assert again == whole
-    assert len(again) == 2
-    with monkeypatch.context() as earlier:
-        earlier.setattr("cluster.rlhf.training.model.head_to_train", lambda _: None)
-        train("earlier", 2)
-    (weights,), said = train("earlier", 3)
-    assert "resumes after step 2" in said
-    assert "score.weight" in load(weights)
+def test_a_finished_run_takes_no_step_until_it_is_given_more(config):
+    first, again, longer = (train(config, max_steps=n) for n in (2, 2, 3))
+    assert (again.steps, again.rewards) == ([], pytest.approx(first.rewards, abs=1e-4))
+    assert f"{config.out} is finished, with 2 steps" in again.said
+    assert longer.said.endswith(f"wrote {config.out}")
 
 
 @pytest.mark.parametrize(
-    ("rows", "changes", "error", "told"),
+    "changes",
     [
-        (None, {}, ConfigError, "no file of pairs"),
-        ("", {}, ConfigError, "pair"),
-        ('{"prompt": "a"}\n', {}, ConfigError, "pair"),
-        ("{broken\n", {"strict": True}, InvalidInput, r"train\.jsonl"),
-        ("", {"evaluation": "train"}, ConfigError, "means nothing"),
+        {"numerics": "reference"},
+        {"margin": True, "forward_tokens": 1},
+        {"margin": True, "center_rewards_coefficient": 0.1, "gradient_checkpointing": True},
+    ],
+    ids=str,
+)
+def test_trl_loads_what_is_written_and_finds_the_same_loss_and_gradients(finished, config, changes):
+    import datasets
+    import trl
+
+    model = finished.config.out
+    config = replace(config, model=model, evaluation=None, epochs=1, max_grad_norm=1e9, **changes)
+    run = train(config, [row | {"Margin ": str(n / 2)} for n, row in enumerate(HELD_OUT)])
+    ids = [chat.input_ids.tolist() for chat in finished.chats]
+    columns = {"chosen_ids": ids[::2], "rejected_ids": ids[1::2]}
+    data = datasets.Dataset.from_dict(columns | ({"margin": [0, 0.5, 1]} if config.margin else {}))
+    settings = trl.RewardConfig(use_cpu=True, bf16=False, report_to="none")
+    settings.center_rewards_coefficient = config.center_rewards_coefficient or None
+    theirs = trl.RewardTrainer(model, settings, train_dataset=data)
+    assert theirs.processing_class.truncation_side == "left"
+    loss = theirs.compute_loss(theirs.model.eval(), theirs.data_collator(list(data)))
+    assert run.steps[0].loss == pytest.approx(loss.item(), rel=1e-5)
+    gradients = torch.autograd.grad(loss, list(theirs.model.parameters()))
+    torch.testing.assert_close([weight.grad for weight in run.weights], gradients)
+
+
+def test_answers_with_a_score_train_by_regression(config):
+    rows = [{"prompt": f"Count {n}.", "responses": ["a", "b"], "Score": [n, "2"]} for n in range(4)]
+    run = train(config, rows, evaluation=None, evaluation_share=0.25)
+    error = np.mean([abs(one.chosen - one.pair.score) for one in run.judged])
+    assert "6 answers with a score to train on, 2 to evaluate on" in run.said
+    assert f"evaluation: mean absolute error {error:.3f} over 2 answers" in run.said
+    assert run.log[-1]["evaluation"] == {"answers": 2, "error": pytest.approx(error)}
+    assert run.steps[-1].error < run.steps[0].error
+    assert {(step.accuracy, step.margin) for step in run.steps} == {(None, None)}
+
+
+def test_the_loss_of_scores_beside_pairs_is_the_mean_over_all_rows(config):
+    chosen, rejected = np.reshape(train(config, out="start", **ONLY_WARM_UP).rewards, (3, 2)).T
+    rated = [{"prompt": row["prompt"], "response": row["rejected"], "score": 2} for row in HELD_OUT]
+    [step] = train(config, rated + HELD_OUT, evaluation=None, epochs=1).steps
+    losses = [(rejected - 2) ** 2, np.log1p(np.exp(rejected - chosen))]
+    expected = np.mean(losses), np.mean(chosen > rejected)
+    assert (step.loss, step.accuracy) == pytest.approx(expected, rel=1e-5)
+
+
+def test_bfloat16_rewards_are_subtracted_in_float32():
+    loss = trainer.bradley_terry_loss(*torch.tensor([[10.0], [3.015625]]).bfloat16())
+    assert loss.item() == pytest.approx(math.log1p(math.exp(3.015625 - 10.0)), rel=1e-3)
+
+
+def test_held_out_pairs_are_judged_in_mixed_precision_too(config):
+    mixed, exact = (train(config, out=p, mixed_precision=p, **ONLY_WARM_UP) for p in ("bf16", "no"))
+    assert exact.rewards != mixed.rewards == pytest.approx(exact.rewards, abs=0.1)
+
+
+# The data
+
+
+def test_a_broken_row_is_told_by_its_line_and_costs_no_other_unless_strict(config):
+    good, rated = PAIRS[0], {"prompt": "Hi", "responses": ["a", "b"]}
+    broken = [
+        ("{broken", "not JSON"),
+        ({"prompt": "Hi", "chosen": "Hello!"}, ""),
+        (good | {"chosen": 3}, ""),
+        (good | {"rejected": good["chosen"]}, "chosen and rejected are the same"),
+        (good | {"rejected": "No. " * 999}, "rejected: "),
+        (good | {"margin": "wide"}, "`margin` is 'wide'"),
+        (rated | {"score": [1, "high"]}, "`score` is 'high'"),
+        (rated | {"score": [1]}, "`score` must have a number for each of the 2 answers, not 1"),
+    ]
+    rows = [good | {"rejected": ["No.", "What?"]}, *(row for row, _ in broken)]
+    run = train(config, rows, epochs=1, max_tokens=200, truncate="error")
+    assert "2 pairs to train on" in run.said
+    assert {one.pair.margin for one in run.judged} == {0.0}
+    rejects = read_lines(run.out / "rejects.jsonl")
+    for line, ((_, why), reject) in enumerate(zip(broken, rejects, strict=True), 2):
+        assert reject["error"]["line"] == line
+        assert f"line {line}: train.jsonl: {why}" in run.said
+    with pytest.raises(InvalidInput, match=r"train\.jsonl"):
+        train_reward_model(config, strict=True)
+
+
+def test_whole_prompts_are_set_apart_and_cut_pairs_are_counted(config):
+    rows = [row | {"prompt": f"{n // 3}?", "chosen": "yes " * 40} for n, row in enumerate(PAIRS)]
+    run = train(config, rows, evaluation=None, evaluation_share=0.3, max_tokens=24, epochs=1)
+    assert run.said.startswith("12 pairs to train on, 6 to evaluate on")
+    assert "12 of those to train on are cut to 24 tokens" in run.said
+    assert list(Counter(one.pair.prompt_key for one in run.judged).values()) == [3, 3]
+
+
+def pair(prompt, chosen, rejected=0, kind=""):
+    """Of 10 tokens of a prompt and 5 of each response."""
+    sides = ([prompt] * 10 + [response] * 5 for response in (chosen, rejected))
+    return pairs.Pair(*(Encoding(np.array(ids, np.int32), 10) for ids in sides), kind=kind)
+
+
+@pytest.fixture
+def store(tmp_path):
+    """Three pairs about each of seven prompts, named by their kind."""
+    pairs.write_store(tmp_path, [pair(n // 3, n + 1, kind=str(n)) for n in range(21)])
+    return pairs.PairStore.open(tmp_path)
+
+
+def test_some_pairs_are_read_from_disk_as_they_were_written(tmp_path):
+    cut = Encoding(np.array([2**31 - 1], np.int32), n_bos=1, truncated=True)
+    written = [pair(1, 2), replace(pair(3, 4), rejected=cut)]
+    assert pairs.write_store(tmp_path, written) == 2
+    [read] = pairs.PairStore.open(tmp_path).subset([1])
+    assert repr(replace(read, prompt="")) == repr(written[1])
+
+
+def test_an_epoch_sees_every_pair_once_and_those_about_one_prompt_together(store):
+    def seen(seed):
+        return [int(one.kind) for step in pairs.steps(store, 4, 2, seed) for one in step]
+
+    assert seen(0) == seen(0) != seen(1)
+    assert sorted(seen(0)[:21]) == sorted(seen(0)[21:]) == list(range(21))
+    assert sum(a // 3 != b // 3 for a, b in pairwise(seen(0)[:21])) == 6
+    assert len(list(pairs.steps(store, 4, 2, 0))) == pairs.n_steps(21, 4, 2) == 12
+
+
+@pytest.mark.parametrize(("budget", "sizes"), [(1, [1] * 21), (25, [2, 1] * 7), (49, [3] * 7)])
+def test_a_forward_fills_its_budget_with_shared_tokens_counted_once(store, budget, sizes):
+    assert list(map(len, pairs.forwards(store, budget))) == sizes
+
+
+def test_accuracy_is_told_by_kind_a_tie_is_wrong_and_the_best_must_beat_all_others():
+    margins = {(1, 2): 1.0, (1, 3): 0.0, (2, 3): -1.0, (4, 5): 1.0}
+    judged = [trainer.ScoredPairs(pair(1, *sides, "maths"), m, 0) for sides, m in margins.items()]
+    _, *table = trainer.accuracy_table([*judged, trainer.ScoredPairs(pair(1, 6, 7, "chat"), 1, 0)])
+    lines = [" ".join(line.split()) for line in table]
+    assert lines == ["maths 0.500 0.500", "chat 1.000 1.000", "overall 0.600 (5 pairs)"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "error", "told"),
+    [
+        ({"train": "nowhere.jsonl"}, ConfigError, "no file of pairs"),
+        ({"rows": []}, ConfigError, "pair"),
+        ({"rows": [{"prompt": "a"}]}, ConfigError, "pair"),
+        ({"evaluation": "train.jsonl"}, ConfigError, "means nothing"),
+        ({"lora": LoraSettings(layers=("nowhere",))}, ConfigError, r"lora\.layers"),
+        ({"model": "./nowhere"}, ModelRefused, "nowhere"),
+        ({"model": "./adapter"}, ModelRefused, "is an adapter of 'tiny'"),
+        ({"model": "./incomplete"}, ModelRefused, "model.norm.weight"),
     ],
 )
-def test_data_that_cannot_be_trained_on_is_refused(config, rows, changes, error, told):
-    path = Path(config.train)
-    good = path.read_text() if changes else ""
-    path.unlink() if rows is None else path.write_text(good + rows)
-    if "evaluation" in changes:
-        config = replace(config, evaluation=config.train)
+def test_what_cannot_be_trained_is_refused_by_name(config, changes, error, told):
+    Path("adapter").mkdir()
+    Path("adapter/adapter_config.json").write_text('{"base_model_name_or_path": "tiny"}')
+    changed(Path("incomplete"), config.model, lambda weights: weights.pop("model.norm.weight"))
     with pytest.raises(error, match=told):
-        train_reward_model(config, strict="strict" in changes)
-    assert not list(Path(config.out).glob("*.safetensors"))
+        train(config, **changes)
+    assert not Path(config.out, WEIGHTS).exists()
+
+
+# The model to start from
+
+
+@pytest.fixture
+def chat_model(tmp_path, small_policy):
+    """A causal model whose pad is its end of turn, as many chat models ship."""
+    folder = shutil.copytree(small_policy, tmp_path / "chat")
+    AutoTokenizer.from_pretrained(folder, pad_token="<|eot_id|>").save_pretrained(folder)
+    return str(folder)
+
+
+def test_a_chat_model_gets_a_pad_of_its_own_and_the_head_of_the_seed(config, chat_model):
+    config = replace(config, model=chat_model)
+    runs = [train(config, out=f"{n}", seed=n // 2, **ONLY_WARM_UP) for n in range(3)]
+    assert runs[0].rewards == runs[1].rewards != runs[2].rewards
+    assert_learnt_and_saved(train(config))
+    assert AutoTokenizer.from_pretrained(config.out).pad_token == "[PAD]"
+
+
+@pytest.mark.parametrize(("file", "told"), [("value_head.bin", True), ("other.bin", False)])
+def test_a_new_head_in_place_of_a_pickled_one_is_told_of(config, chat_model, caplog, file, told):
+    torch.save({"v_head.summary.weight": torch.zeros(1, 16)}, Path(chat_model, file))
+    train(config, model=chat_model, epochs=1)
+    assert ("a new head, since value_head.bin is pickled" in caplog.text) == told
+    assert ("weights_only=True" in caplog.text) == told
+
+
+@pytest.mark.parametrize(("base", "within"), [("float32", 1e-4), ("bfloat16", 0.05)])
+def test_adapters_and_the_head_learn_in_float32_and_are_merged_when_saved(config, base, within):
+    run = train(config, lora=LoraSettings(rank=2, base_dtype=base), lr=1e-2, checkpoint_every=5)
+    assert [min(weight.shape) for weight in run.weights] == [2, 2] * 7 + [1]
+    assert {weight.dtype for weight in run.weights} == {torch.float32}
+    held = load_file(run.out / "checkpoints/step-000005/state" / WEIGHTS)
+    assert held["module.model.embed_tokens.weight"].dtype == getattr(torch, base)
+    assert_learnt_and_saved(run, within)
+
+
+def layout(folder):
+    """Class, names and shapes, but the head of a language model, of which no reward is made."""
+    weights = load_file(Path(folder, WEIGHTS)).items()
+    shapes = {name: weight.shape for name, weight in weights if name != "lm_head.weight"}
+    return json.loads(Path(folder, "config.json").read_text())["architectures"], shapes
+
+
+PLAIN_HEADS = ["LLaMA-Factory, TRL", "DeepSpeed-Chat", "InternLM2-Reward", "Skywork-Reward-V2"]
+DEEP_HEADS = ["GRM", "INF-ORM", "WorldPM"]
+TOKEN_HEADS = ["Qwen3-Reranker", "Nemotron-Reward-Principle"]
+NORMALISED = {"OpenRLHF, normalised": (0.75, 2.5), "Beaver": (1.5, 2.0)}  # but trained raw
+
+
+@pytest.mark.parametrize("name", [*PLAIN_HEADS, *DEEP_HEADS, *TOKEN_HEADS, *NORMALISED])
+def test_a_described_head_is_trained_on_and_saved_in_its_layout(config, random_checkpoint, name):
+    begin = save_family(Path.cwd() / "begin", random_checkpoint, FAMILIES[name])
+    config = replace(config, model=str(begin), head=FAMILIES[name].named, lr=1e-4)
+    before = load_engine(begin, dtype="float32", head=config.head)
+    mean, deviation = NORMALISED.get(name, (0.0, 1.0))
+    chat = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello!"}]
+    [reward] = rewards(before, before.encoder.encode_all([chat]))
+    run = train(config, [*PAIRS[:6], {"messages": chat, "score": mean + deviation * reward}])
+    assert run.steps[0].error < 1e-4  # it begins with the rewards that were served
+    after = assert_learnt_and_saved(run)
+    ids = [[chat.input_ids for chat in one.encoder.encode_all(CHATS)] for one in (before, after)]
+    np.testing.assert_equal(*ids)
+    assert (layout(begin) == layout(config.out)) != (name in TOKEN_HEADS)
+
+
+def test_a_head_that_its_trainer_named_is_trained_on(config):
+    def rename(weights):
+        weights["value_head.weight"] = weights.pop("score.weight")
+
+    model = changed(Path("model"), config.model, rename)
+    edit_config(Path(model), value_head_prefix="value_head")
+    assert train(config, model=model, out="named").rewards == train(config).rewards
+
+
+def test_the_prefix_of_a_compiled_model_is_not_saved_again(config):
+    def wrap(weights):
+        weights.update({f"_orig_mod.{name}": weights.pop(name) for name in list(weights)})
+
+    assert_learnt_and_saved(train(config, model=changed(Path("model"), config.model, wrap)))
+    assert layout(config.out) == layout(config.model)
+
+
+def test_an_architecture_that_cannot_be_packed_is_trained_by_its_own_forward(config, tmp_path):
+    """Falcon's attention goes past the packed one: packed, chats of a batch would be one."""
+    folder = save_random(tmp_path / "falcon", "FalconConfig", {"max_position_embeddings": 512})
+    run = train(config, model=str(folder), **ONLY_WARM_UP)
+    assert run.rewards == pytest.approx(plain_rewards(folder, deepcopy(run.chats)), abs=1e-5)
+    assert run.steps[0].grad_norm > 0
+
+
+# Resuming, and several processes
+
+
+@pytest.mark.slow
+def test_a_run_killed_while_it_writes_a_checkpoint_ends_with_the_bytes_of_a_whole_one(config):
+    config = replace(config, lora=LoraSettings(rank=4, dropout=0.1), dtype="bfloat16")
+    config = replace(config, pairs_per_step=2, epochs=2, checkpoint_every=2, evaluate_every=2)
+    whole = CliRunner().invoke(main, ["train", as_file(config), "--out", "whole"])
+    assert whole.exit_code == 0, whole.output
+    killed_in(trainer.Accelerator.save_state, 2, ["train", as_file(config)])
+    with pytest.raises(ConfigError, match="another lr"):
+        train(config, lr=1e-4)
+    assert "resumes after step 2" in train(config).said
+    for name in (WEIGHTS, "log.jsonl", "config.json"):
+        assert Path("whole", name).read_bytes() == Path("out", name).read_bytes(), name
+    kept = sorted(Path("out/checkpoints").iterdir())
+    assert [path.name for path in kept] == ["step-000004", "step-000006"]
+    assert load_engine(kept[0] / "model", device="cpu").info.dtype == "bfloat16"
+
+
+def test_a_run_goes_on_with_the_head_that_it_began_with(config, random_checkpoint):
+    """Earlier releases put a linear `score` in the place of every other head."""
+    begin = save_family(Path.cwd() / "begin", random_checkpoint, PLAIN)
+    save_file(SUMMARY, begin / "value_head.safetensors")
+    config = replace(config, model=str(begin), epochs=3, checkpoint_every=2)
+    train(config, out="whole")
+    train(config, out="stopped", max_steps=2)
+    with patch("cluster.rlhf.training.model.head_to_train", return_value=None):
+        train(config, out="earlier", max_steps=2)
+    assert [len(train(config, out=out).steps) for out in ("stopped", "earlier")] == [1, 1]
+    for name in (WEIGHTS, "value_head.safetensors"):
+        assert Path("whole", name).read_bytes() == Path("stopped", name).read_bytes()
+    assert "score.weight" in load_file(Path("earlier", WEIGHTS))
 
 
 def test_processes_wait_for_hours_while_the_main_one_tokenizes(config):
-    assert make_accelerator(config).init_handler.timeout.total_seconds() > 3600
+    assert trainer.make_accelerator(config).init_handler.timeout.total_seconds() > 3600
 
 
 def test_processes_that_would_train_alone_are_refused(config, monkeypatch):
     monkeypatch.setenv("WORLD_SIZE", "2")
-    alone = SimpleNamespace(num_processes=1)
-    monkeypatch.setattr("cluster.rlhf.training.trainer.Accelerator", lambda **_: alone)
+    monkeypatch.setattr(trainer, "Accelerator", lambda **_: SimpleNamespace(num_processes=1))
     with pytest.raises(ConfigError, match="each would train alone"):
-        train_reward_model(config)
+        train(config)
 
 
-def test_whole_prompts_are_set_apart_and_cut_pairs_are_counted(config):
-    rows = [
-        {"prompt": f"Question {n}?", "chosen": "yes " * 20, "rejected": f"no {i}"}
-        for n in range(10)
-        for i in range(3)
-    ]
-    write_lines(Path(config.train), rows)
-    config = replace(config, evaluation=None, evaluation_share=0.2, max_tokens=24)
-    said = []
-    judged = train_reward_model(config, say=said.append)
-    assert said[:2] == [
-        "24 pairs to train on, 6 to evaluate on",
-        "24 of those to train on are cut to 24 tokens",
-    ]
-    assert sorted(Counter(one.pair.prompt_key for one in judged).values()) == [3, 3]
+LORA = {"lora": LoraSettings(rank=2, base_dtype="bfloat16"), "max_steps": 1, "forward_tokens": 1}
+FIGURES = ("loss", "margin", "grad_norm", "lr", "pairs")
+BY_TWO = {
+    "whole": {},
+    "sharded, resumed": {"checkpoint_every": 2, "max_steps": 4},
+    "sharded, adapters in bfloat16": LORA | {"mixed_precision": "bf16"},
+    "sharded, adapters and a deep head": LORA,
+    "sharded, not packed": {"numerics": "reference", "max_steps": 2},
+}
 
 
-def test_a_step_is_that_of_the_mean_loss_by_the_plain_model_however_it_is_cut(config):
-    found = []
-    for numerics, forward_tokens in (("reference", 100_000), ("fast", 1), ("fast", 100_000)):
-        cut = replace(config, numerics=numerics, forward_tokens=forward_tokens, max_grad_norm=1e9)
-        start = load_starting_model(cut)
-        pairs = read_pairs(config.train, start.encoder)[:24]
-        trainer = Trainer(start.model, cut, 1)
-        before = trainer.judge(pairs)
-        report = trainer.step(pairs)
-        rewards = torch.tensor([[one.chosen, one.rejected] for one in before]).T
-        assert report.loss == pytest.approx(bradley_terry_loss(*rewards).item(), rel=1e-5)
-        assert report.accuracy == pytest.approx(sum(one.right for one in before) / 24)
-        found.append([p.grad for p in start.model.parameters() if p.requires_grad])
-    plain, *packed = found
-    for gradients in packed:
-        torch.testing.assert_close(gradients, plain, atol=1e-5, rtol=1e-3)
+@pytest.fixture(scope="module")
+def by_two(tmp_path_factory, smallest_checkpoint, random_checkpoint):
+    """Configs that two real processes have trained, in steps of 7, 7 and 1 pairs."""
+    folder = tmp_path_factory.mktemp("two")
+    base = replace(make_config(folder, smallest_checkpoint, PAIRS[:15]), epochs=2, pairs_per_step=7)
+    base = replace(base, forward_tokens=100, evaluate_every=2, gradient_checkpointing=True)
+    deep = save_family(folder / "head", random_checkpoint, FAMILIES["INF-ORM"])
+    configs = {}
+    for name, changes in BY_TWO.items():
+        model = str(deep) if "deep head" in name else base.model
+        configs[name] = replace(base, model=model, out=str(folder / name), **changes)
+    files = [as_file(configs["sharded, resumed"], max_steps=2), *map(as_file, configs.values())]
+    command = [sys.executable, Path(__file__).with_name("two_processes.py"), *files]
+    assert b"resumes after step 2" in subprocess.check_output(command, timeout=PATIENCE_S)
+    assert list(folder.glob("sharded, resumed/checkpoints/*/state/*fsdp*"))
+    return configs
 
 
-def test_bfloat16_rewards_are_subtracted_in_float32():
-    chosen, rejected = torch.tensor([10.0]).bfloat16(), torch.tensor([3.015625]).bfloat16()
-    exact = math.log1p(math.exp(-(10.0 - 3.015625)))
-    assert bradley_terry_loss(chosen, rejected).item() == pytest.approx(exact, rel=1e-3)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", BY_TWO)
+def test_two_processes_take_the_steps_of_one(by_two, config, name):
+    def figures(out):
+        rows = [row.get("evaluation", row) for row in read_lines(Path(out, "log.jsonl"))]
+        return [row[key] for row in rows for key in row if key in FIGURES]
+
+    one, two = train(by_two[name], out=config.out).out, Path(by_two[name].out)
+    rel, near, weights = (0.03, 0.01, 0.05) if "in bfloat16" in name else (1e-3, 1e-5, 2e-4)
+    assert figures(one) == pytest.approx(figures(two), rel=rel, abs=near)
+    saved = [load_file(out / WEIGHTS) for out in (one, two)]
+    torch.testing.assert_close(*saved, atol=weights, rtol=0)
 
 
-def made_pair(prompt, chosen, rejected=0, **more):
-    """Of 10 tokens of a prompt and 5 of each response."""
-    sides = ([prompt] * 10 + [response] * 5 for response in (chosen, rejected))
-    return Pair(*(Encoding(np.array(ids, np.int32), 10) for ids in sides), **more)
-
-
-def test_accuracy_is_told_by_kind_a_tie_is_wrong_and_the_best_must_beat_all_others():
-    table = accuracy_table(
-        [
-            ScoredPairs(made_pair(1, 1, 2, kind="maths"), 1.0, 0.0),
-            ScoredPairs(made_pair(1, 1, 3, kind="maths"), 1.0, 1.0),  # a tie: 1 is not on top
-            ScoredPairs(made_pair(1, 2, 3, kind="maths"), 0.0, 1.0),  # of two worse ones
-            ScoredPairs(made_pair(1, 4, 5, kind="maths"), 2.0, 1.0),
-            ScoredPairs(made_pair(1, 6, 7, kind="chat"), 1.0, 0.0),
-        ]
-    )
-    assert [line.split() for line in table][1:] == [
-        ["maths", "0.500", "0.500"],
-        ["chat", "1.000", "1.000"],
-        ["overall", "0.600", "(5", "pairs)"],
-    ]
-
-
-def test_a_row_that_is_no_pair_is_told_by_its_line_and_costs_no_other(tmp_path):
-    good = {"prompt": "Hi", "chosen": "Hello!", "rejected": "Go away."}
-    rows = [
-        good | {"Margin ": "0.5"},  # as a table has it
-        "{ not json",
-        {"prompt": "Hi", "chosen": "Hello!"},
-        good | {"rejected": "Hello!"},
-        good | {"margin": "wide"},
-        good | {"chosen": 3},
-        good | {"rejected": ["No.", "What?"]},
-    ]
-    encoder = ChatEncoder.load(EngineConfig(model="tiny"))
-    found = read_pairs(write_lines(tmp_path / "pairs.jsonl", rows), encoder)
-    assert [one.margin for one in found if isinstance(one, Pair)] == [0.5, 0.0, 0.0]
-    assert [row.number for row in found if isinstance(row, Reject)] == [2, 3, 4, 5, 6]
-
-
-PAIRS = [made_pair(prompt, chosen) for prompt in range(7) for chosen in (1, 2, 3)]
-
-
-def test_an_epoch_sees_every_pair_once_and_those_about_one_prompt_together():
-    seen = [one for step in steps(PAIRS, 4, 2, seed=0) for one in step]
-    assert Counter(map(id, seen)) == dict.fromkeys(map(id, PAIRS), 2)
-    assert sum(a.prompt_key != b.prompt_key for a, b in pairwise(seen[: len(PAIRS)])) == 6
-    again, other = ([id(one) for step in steps(PAIRS, 4, 2, n) for one in step] for n in (0, 1))
-    assert again == list(map(id, seen)) != other
-    assert len(list(steps(PAIRS, 4, 2, 0))) == n_steps(len(PAIRS), 4, 2)
-
-
-@pytest.mark.parametrize("budget", [1, 20, 45, 1000])
-def test_forwards_keep_the_order_and_the_budget(budget):
-    runs = list(forwards(PAIRS, budget))
-    assert [one for run in runs for one in run] == PAIRS
-    for run in runs:
-        unique = pack([side for one in run for side in (one.chosen, one.rejected)], "invariant")
-        assert len(run) == 1 or unique.n_unique_tokens <= budget
-
-
-def test_pairs_are_read_from_disk_as_they_were_written_and_in_the_same_steps(tmp_path):
-    whole = [replace(one, margin=n / 2, kind="é" * (n % 3)) for n, one in enumerate(PAIRS)]
-    cut = Encoding(np.array([2**31 - 1], np.int32), n_bos=1, truncated=True)
-    written = [*whole, replace(whole[0], rejected=cut)]
-    assert write_store(tmp_path, written) == len(written)
-    store = PairStore.open(tmp_path)
-    assert store.n_truncated == 1
-
-    def shown(pairs):
-        return [repr(replace(one, prompt="")) for one in pairs]
-
-    assert shown(store.subset(range(1, len(store)))) == shown(written[1:])
-    for read, expected in zip(steps(store, 3, 2, 0), steps(written, 3, 2, 0), strict=True):
-        assert shown(read) == shown(expected)
+@pytest.mark.slow
+def test_accelerate_launches_the_command(by_two, tmp_path):
+    # `--cpu` would start one process, whatever their number.
+    two = ["--multi_gpu", "--num_processes=2", "--main_process_port=0", "--module", "cluster"]
+    command = [sys.executable, "-m", "accelerate.commands.launch", *two, "train"]
+    subprocess.run([*command, as_file(by_two["whole"]), "--out", tmp_path], check=True)
+    saved = [load_file(Path(out, WEIGHTS)) for out in (tmp_path, by_two["whole"].out)]
+    torch.testing.assert_close(*saved)

@@ -1,0 +1,262 @@
+"""RAFT and iterative DPO: what a stage keeps and learns from, and how a run goes on."""
+
+import json
+from dataclasses import replace
+from itertools import cycle
+from pathlib import Path
+from unittest.mock import ANY, Mock, patch
+
+import pytest
+from click.testing import CliRunner
+from support.checkpoints import changed
+from support.groups import read_lines, write_lines
+from support.judge_server import judge_server, said
+
+from cluster import Score, train_dpo, train_raft
+from cluster.cli import main
+from cluster.errors import ConfigError, ModelRefused, NotReady, TooLong
+from cluster.rlhf import loop_run
+from cluster.rlhf.config import DpoRun, RaftRun
+from cluster.settings import parse_config
+from cluster.types import Component
+
+PROMPTS = [{"prompt": "Say " + "so " * n, "answer": n} for n in (1, 2, 3, 4, 5, 45)]
+REFUSED = {"prompt": "Refuse."}
+STAGE = {"stages": 1, "prompts": 6, "sampling": {"n": 4, "max_new_tokens": 30}}
+SAMPLES = Path("out/raft/stage-001/samples.jsonl")
+LORA = {"lora": {"rank": 2}}
+
+
+@pytest.fixture
+def settings(tmp_path, small_policy, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_lines(Path("prompts.jsonl"), PROMPTS)
+    write_lines(Path("held.jsonl"), [REFUSED, {"prompt": "Hi"}])
+    files = {"prompts": "prompts.jsonl", "evaluation": "held.jsonl", "out": "out"}
+    return files | {"policy": str(small_policy), "device": "cpu", "control": False}
+
+
+def shorter_is_better(chats, fields=None, step=None):
+    def score(text, row):
+        parts = {name: Component(value, "rule") for name, value in row.items()}
+        found = Score(-float(len(text)), 1, 1, False, 0.0, 0.0, "test", "1", "invariant")
+        return TooLong("no") if text == "?" else replace(found, components=parts)
+
+    return list(map(score, [text for _, text in chats], fields or cycle([{}])))
+
+
+def generate(request, answers):
+    prompt = request["messages"][0]["content"]
+    text = next(answers) if prompt.startswith("Say so ") else "Hello"
+    answer = said(text, finish_reason="stop" if text != "C" else "length")
+    return (400, "too long", {}) if prompt.startswith("Refuse") else answer
+
+
+@pytest.fixture
+def train(settings, monkeypatch):
+    """Runs a loop and gives its curves. Each prompt to learn from gets a long response, one that
+    cannot be scored, one that is cut off, and a short one."""
+    monkeypatch.setattr(loop_run, "draw", Mock())  # slower than the stages
+    monkeypatch.setattr(loop_run, "reward_plan", lambda *_: None)
+    monkeypatch.setattr("cluster.rlhf.rewards.reward_plan", lambda *_: None)
+
+    def train(name="raft", score=shorter_is_better, say=print, **changes):
+        monkeypatch.setattr(loop_run, "scorer", lambda *_: score)
+        values = settings | changes | {name: STAGE | changes.get(name, {})}
+        run, config = (train_raft, RaftRun) if name == "raft" else (train_dpo, DpoRun)
+        [report] = run(parse_config(config, values), app="scripted", say=say)
+        return json.loads((report.folder / "curve.json").read_text())
+
+    with judge_server() as server:
+        answers = cycle(["At length.", "?", "C", "So"])
+        server.replies = [lambda request: generate(request, answers)]
+        settings["generation"] = {"url": server.url, "concurrency": 1}
+        yield train
+
+
+def test_a_stage_learns_from_the_best_of_what_was_answered_finished_and_scored(train):
+    write_lines(Path("prompts.jsonl"), [*PROMPTS[:5], {"prompt": "Refuse this too."}])
+    _, stage = train()["raft"]
+    means = {"first": -10, "mean": -6, "kept": -2, "rejected": None, "evaluation": -5}
+    counts = {"n_kept": 5, "n_unfinished": 5, "n_failed": 5, "n_evaluated": 1}
+    assert stage == {"stage": 1, "loss": ANY, "components": {}} | means | counts
+    samples = sorted((row["responses"], row["rewards"]) for row in read_lines(SAMPLES))
+    assert samples == [([], [])] + [(["At length.", "So"], [-10, -2])] * 5
+
+
+@pytest.mark.parametrize("name", ["raft", "dpo"])
+def test_the_control_learns_as_much_blindly_and_names_no_step_to_the_service(train, name):
+    score = Mock(side_effect=shorter_is_better)
+    (_, best), (_, blind) = train(name, score, control=True).values()
+    assert blind["n_kept"] == best["n_kept"] == 6
+    assert -10 < blind["kept"] < best["kept"] == -2
+    assert name == "raft" or blind["kept"] + blind["rejected"] == pytest.approx(-12)
+    assert [call.kwargs for call in score.call_args_list if call.kwargs] == [{"step": 1}]
+
+
+def test_transformed_rewards_choose_and_stand_beside_the_raw_ones(train):
+    _, stage = train(raft={"transforms": [{"name": "clip", "parameters": {"low": -1}}]})["raft"]
+    assert stage["kept"] == -10  # the first of equals
+    for row in read_lines(SAMPLES):
+        assert (row["rewards"], row["transformed_rewards"]) == ([-10, -2], [-1, -1])
+
+
+def test_the_rewards_of_a_row_get_its_fields_and_are_kept_by_name(train):
+    assert train(fields=["answer"])["raft"][1]["components"] == {"answer": 10}
+    for row in read_lines(SAMPLES):
+        answer = {"value": row["prompt"][0]["content"].count("so"), "source": "rule"}
+        assert row["reward_components"] == [{"answer": answer}] * 2
+    with pytest.raises(ConfigError, match=r"another prompts \(its content differs"):
+        train()
+
+
+def test_a_run_in_parts_ends_with_the_policy_of_a_whole_one(train, settings):
+    del settings["generation"]
+    train()
+    assert train(raft={"stages": 2}) == train(raft={"stages": 2}, out="whole")
+    folders = ("out/raft/stage-002", "whole/raft/stage-002", "whole/raft/stage-001")
+    parts, whole, earlier = (Path(folder, "model.safetensors").read_bytes() for folder in folders)
+    assert parts == whole != earlier
+    with pytest.raises(ConfigError, match="another prompts"):
+        train(raft={"prompts": 4})
+
+
+def test_prompts_are_generated_where_no_file_is_named(train):
+    _, stage = train(prompts="generated", evaluation=None, evaluation_prompts=2)["raft"]
+    assert (stage["n_kept"], stage["n_evaluated"]) == (6, 2)
+
+
+def test_a_service_that_is_not_ready_ends_the_run_and_what_was_generated_is_kept(train):
+    def only_at_first(chats, step=None):
+        return [NotReady("no replica")] * len(chats) if step else shorter_is_better(chats)
+
+    with pytest.raises(NotReady):
+        train(score=only_at_first)
+    generated = Path("out/raft/unfinished-001/generated.jsonl")
+    generated.write_text(generated.read_text().replace("So", "Kept."))
+    assert train()["raft"][1]["kept"] == -len("Kept.")
+
+
+@pytest.mark.parametrize(
+    ("changes", "told"),
+    [
+        ({"trainer": {"accelerate": "no/fsdp.yaml"}}, "there is no file no/fsdp"),
+        ({"trainer": {"accelerate": "prompts.jsonl"}}, "no YAML"),
+        ({"trainer": {"processes": 1, "max_length": 2}}, "all 6 prompts fill `trainer"),
+        ({"generation": {}, "raft": {"sampling": {"max_new_tokens": 1}}}, "raise max_new_tokens"),
+    ],
+)
+def test_what_cannot_be_learnt_is_refused_and_a_wrong_file_at_once(train, changes, told):
+    with pytest.raises(ConfigError, match=told):
+        train(**changes)
+    assert Path("out").exists() != ("accelerate" in changes.get("trainer", {}))
+
+
+def test_a_policy_that_lacks_a_weight_is_refused(train, small_policy):
+    policy = changed(Path("policy"), small_policy, lambda weights: weights.pop("model.norm.weight"))
+    with pytest.raises(ModelRefused, match=r"model\.norm\.weight"):
+        train(policy=policy)
+
+
+@pytest.fixture
+def by_trl(train, monkeypatch):
+    """Trains a stage of three steps, or until a line is said, and gives its loss."""
+    monkeypatch.setattr("cluster.rlhf.runs.PROGRESS_EVERY_S", 0.0)
+
+    def by_trl(out="out", until="never", **changes):
+        def say(line):
+            print(line)
+            if until in line:
+                raise KeyboardInterrupt
+
+        trainer = {"processes": 1, "dtype": "float32", "save_steps": 1} | changes
+        raft = {"sft": {"batch": 2, "epochs": 1, "lr": 1e-2}}
+        return train(out=out, say=say, trainer=trainer, raft=raft)["raft"][1]["loss"]
+
+    return by_trl
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "told"),
+    [
+        ({}, LORA, "begins again, since `trainer` has another lora"),
+        (LORA, {}, "begins again, since `trainer` has another lora"),
+        ({"gradient_checkpointing": False}, {"micro_batch": 1}, "goes on after step 1 of 3"),
+    ],
+)
+def test_a_half_trained_stage_ends_as_its_new_trainer_makes_it(by_trl, capsys, before, now, told):
+    with pytest.raises(KeyboardInterrupt):
+        by_trl(until="step 2 of 3", **before)
+    assert by_trl(**now) == pytest.approx(by_trl("whole", **now), rel=1e-5)
+    assert told in capsys.readouterr().out
+
+
+def test_the_trainer_of_an_earlier_release_is_known_by_its_task(by_trl, capsys):
+    with pytest.raises(KeyboardInterrupt):
+        by_trl(until="step 2 of 3", **LORA)
+    known = Path("out/raft/unfinished-001/trainer.json")
+    write_lines(known.with_name("task.json"), [{"trainer": json.loads(known.read_text())}])
+    known.unlink()
+    by_trl()
+    assert "has another lora" in capsys.readouterr().out
+
+
+def test_prompts_that_fill_the_length_of_training_are_told_of(by_trl, capsys):
+    by_trl(max_length=40)
+    assert "1 of 6 rows are not trained on" in capsys.readouterr().out
+
+
+def command(name, settings, *options):
+    return CliRunner().invoke(
+        main, [name, str(write_lines(Path("run.yaml"), [settings])), *options]
+    )
+
+
+@pytest.mark.slow
+def test_the_command_makes_a_run_per_seed_beside_its_control(settings):
+    write_lines(Path("prompts.jsonl"), [*PROMPTS, REFUSED, "{broken"])
+    settings.update(raft=STAGE, control=True, evaluation=None, evaluation_prompts=1)
+    done = command("raft", settings, "--seed", "3", "--seed", "4")
+    strict = command("raft", settings, "--strict")
+    assert (done.exit_code, strict.exit_code) == (1, 2)
+    assert all("line 8" in one.output for one in (done, strict))
+    assert "control stage 1" in done.output
+    for seed in (3, 4):
+        assert [row["step"] for row in read_lines(Path(f"out/seed-{seed}/log.jsonl"))] == [0, 1]
+    assert Path("out/raft.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.slow
+def test_a_stage_that_two_processes_began_is_ended_by_one(train, settings):
+    settings["dpo"] = STAGE | {"dpo": {"batch": 2, "epochs": 1}}
+    assert command("dpo", settings).exit_code == 0
+    settings["dpo"]["stages"] = 2
+    settings["trainer"] = {"processes": 2, "dtype": "float32", "save_steps": 1} | LORA
+    with patch("cluster.rlhf.stage_training.save_trained", side_effect=KeyboardInterrupt):
+        assert "training, step" in command("dpo", settings).output
+    stage = Path("out/dpo/unfinished-002")
+    *_, whole, cut = sorted(stage.glob("checkpoints/checkpoint-*"))
+    for name in ("whole", "adapter_model.safetensors", "rng_state_1.pth"):
+        (cut / name).unlink()  # as if killed while it was written
+
+    # Numbers that no run would give: they are in the result if it went on from them.
+    scored = read_lines(stage / "scored.jsonl")
+    scored[0]["rewards"][0] = 777.5
+    write_lines(stage / "scored.jsonl", scored)
+    state = json.loads((whole / "trainer_state.json").read_text())
+    state["log_history"][0]["loss"] = 1e6
+    write_lines(whole / "trainer_state.json", [state])
+    settings["trainer"]["processes"] = 1
+    assert command("dpo", settings).exit_code == 0
+    assert "training goes on after step" in Path("out/run.log").read_text()
+    last = read_lines(Path("out/log.jsonl"))[2]
+    assert last["loss"] > 1e4 > last["kept"] > 50
+    assert not stage.exists()
+    assert "finished" in command("dpo", settings | {"trainer": {"processes": 1}}).output
+
+
+@pytest.mark.parametrize("name", ["raft", "dpo", "ppo"])
+def test_a_reward_model_beside_a_service_is_refused(name):
+    done = CliRunner().invoke(main, [name, "--app", "reward", "--reward.model", "tiny"])
+    assert done.exit_code == 2
+    assert "leave out reward" in done.output
