@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from hypothesis import example
-from support.scoring import for_mixes, unrelated
+from support.scoring import for_mixes, group, unrelated
 from transformers import AttentionInterface
 
 from cluster.engine.attention import LayerAttention, ancestry, load_backend, tiled, varlen
@@ -91,6 +91,7 @@ class Attention:
 
 @pytest.mark.parametrize("asked", LAYERS)
 @for_mixes(6)
+@example(mix=group(2))
 def test_outputs_are_those_of_the_definition(backend, asked, mix):
     for keep in (False, True):
         Attention(backend, mix[:5], keep=keep).assert_right(LAYERS[asked])

@@ -112,6 +112,14 @@ def test_threads_and_experts_leave_a_chat_its_bits(tmp_path, kind, fields, n_thr
     assert alone(engine, mix) == rewards(engine, mix) == in_two
 
 
+def test_no_part_of_a_thread_ends_within_a_vector():
+    assert invariance.whole_vectors((64, 128, 2048), {4096, 14336}, 2) == (64, 128, 2048)
+    # 256 x 344 elements are more than two grains: three parts of 29,355.
+    assert invariance.whole_vectors((64, 128, 256, 384), {344}, 3) == (64, 128, 384)
+    assert invariance.whole_vectors((8, 64), {17}, 1) == (64,)
+    assert invariance.whole_vectors((2048,), {48}, 3) == ()  # a part would end within a row
+
+
 def test_threads_that_are_no_power_of_two_have_row_counts_of_their_own(random_checkpoint):
     torch.set_num_threads(3)
     sizes = load_engine(random_checkpoint, dtype="float32").model.row_sizes
@@ -165,7 +173,8 @@ def test_a_cpu_tries_few_close_row_counts_for_so_much_work_and_not_for_a_time(mo
 def test_row_counts_of_other_bits_are_left_out(tmp_path, monkeypatch, caplog, error, kept, warning):
     torch.set_num_threads(2)
     monkeypatch.setattr(invariance, "linear", lambda rows, _, bias: rows + error(len(rows), bias))
-    module = load_engine(save_random(tmp_path, "Qwen2Config", {}), dtype="float32").model.module
+    save_random(tmp_path, "Qwen2Config", {"num_attention_heads": 2, "num_key_value_heads": 2})
+    module = load_engine(tmp_path, dtype="float32").model.module
     tried = invariance.candidate_sizes("cuda", 1000)
     as_on_gpu = invariance.sizes_that_agree(module, tried)
     assert (

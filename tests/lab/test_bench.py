@@ -101,8 +101,14 @@ def test_the_gpu_check_writes_a_row_for_a_configuration(tmp_path):
     assert (status, table.count("| tiny | reference | off | yes, 0 of 0 ulp off | ")) == (0, 1)
 
 
-def test_it_makes_a_row_of_each_step_that_fails_and_goes_on(tmp_path):
-    status, table = gpu_check(tmp_path, "--minutes=0")
+def test_it_makes_a_row_of_each_step_that_fails_and_goes_on(tmp_path, monkeypatch):
+    monkeypatch.setattr(gpu, "_apart", Mock(side_effect=RuntimeError("CUDA error\nCompile with")))
+    status, table = gpu_check(tmp_path)
+    assert (status, table.count("| RuntimeError: CUDA error |")) == (1, 10)
+
+
+def test_it_names_what_the_time_does_not_allow(tmp_path):
+    status, table = gpu_check(tmp_path, "--minutes=0.0001")
     assert (status, table.count("| TimeoutError: the time is up")) == (1, 10)
 
 
