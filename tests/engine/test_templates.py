@@ -305,7 +305,8 @@ def test_a_template_that_drops_plain_text_is_refused_at_load():
 
 
 def test_a_template_reads_the_callers_variables():
-    ids = ids_by("llama-3.1", ChatWithTools(CHAT, template_kwargs={"date_string": "1 May"}))
+    variables = {"date_string": "1 May", "tools_in_user_message": False}
+    ids = ids_by("llama-3.1", ChatWithTools(CHAT, template_kwargs=variables))
     assert "Today Date: 1 May" in FAMILIES["llama-3.1"].decode(ids)
 
 
