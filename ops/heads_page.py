@@ -1,4 +1,4 @@
-"""Measures how every family of reward heads is scored and writes the table of heads.md.
+"""Measures how every family of reward heads is scored and writes the table of models.md.
 
 Usage: python ops/heads_page.py. Small random models with the published tensor names are held to
 the published formulas in float32 (see tests/support/heads.py); a wrong reward ends the run, and the
@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 import torch
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGE = ROOT / "ops" / "docs" / "heads.md"
+PAGE = ROOT / "ops" / "docs" / "models.md"
 BEGIN, END = "<!-- families: begin -->\n", "<!-- families: end -->\n"
 sys.path.insert(0, str(ROOT / "tests"))
 

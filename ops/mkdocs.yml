@@ -55,15 +55,12 @@ nav:
   - Start: index.md
   - Service:
       - Serving: serving.md
-      - Deployment: deployment.md
-      - Monitoring: monitoring.md
+      - Deployment and monitoring: deployment.md
       - Trainers and clients: clients.md
       - Other servers' protocols: dialects.md
   - Models:
       - Models and numerics: models.md
-      - Reward heads: heads.md
       - Several rewards: rewards.md
-      - Chat templates: templates.md
       - Training: training.md
       - Evaluation: evaluation.md
   - Data: data.md

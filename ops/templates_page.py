@@ -1,5 +1,5 @@
 """Holds the encoder to transformers on public chat templates and writes the table of
-docs/templates.md.
+docs/models.md.
 
 Usage: python ops/templates_page.py [LLAMA3]. Every template is taken with the embedded model's
 vocabulary, those of Llama-3 also with their own: that of the tokenizer or checkpoint in the folder
@@ -16,7 +16,7 @@ import transformers
 import trl
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGE = ROOT / "ops" / "docs" / "templates.md"
+PAGE = ROOT / "ops" / "docs" / "models.md"
 BEGIN, END = "<!-- templates: begin -->\n", "<!-- templates: end -->\n"
 sys.path.insert(0, str(ROOT / "tests"))
 

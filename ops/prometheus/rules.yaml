@@ -1,4 +1,4 @@
-# Alerts for Prometheus: name this file under `rule_files`. ops/docs/monitoring.md shows them as a table.
+# Alerts for Prometheus: name this file under `rule_files`. ops/docs/deployment.md shows them as a table.
 groups:
   - name: reward-cluster
     rules:
