@@ -26,10 +26,10 @@ RENAMINGS = {
 }
 
 
-def split_attention(module: Any, saved: Mapping[str, Tensor], told: Any) -> None:
+def split_attention(module: Any, saved: Mapping[str, Tensor], report: Any) -> None:
     """Fill the attention of `module`, a Llama, from the matrices that are `saved` by their names.
 
-    The rows of each head of keys follow those of its queries, and its values follow both. told:
+    The rows of each head of keys follow those of its queries, and its values follow both. report:
     transformers' loading info, in which no tensor is missing or left over afterwards.
     """
     config = module.config
@@ -42,8 +42,8 @@ def split_attention(module: Any, saved: Mapping[str, Tensor], told: Any) -> None
         for letter, part in zip("qkv", parts, strict=True):
             target = f"{layer}self_attn.{letter}_proj.weight"
             module.get_parameter(target).data.copy_(part.reshape(-1, config.hidden_size))
-            told["missing_keys"].discard(target)
-        told["unexpected_keys"].discard(name)
+            report["missing_keys"].discard(target)
+        report["unexpected_keys"].discard(name)
 
 
 def fuse_attention(config: Any, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:

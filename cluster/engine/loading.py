@@ -73,7 +73,7 @@ def load_module(config: EngineConfig, dtype: torch.dtype, device: torch.device) 
     register_classifier(found)
     try:
         with _no_report():
-            module, told = AutoModelForSequenceClassification.from_pretrained(
+            module, report = AutoModelForSequenceClassification.from_pretrained(
                 locate(whole.model),
                 config=found,
                 key_mapping=renamings(whole),
@@ -88,11 +88,11 @@ def load_module(config: EngineConfig, dtype: torch.dtype, device: torch.device) 
         raise ModelRefused(f"model {whole.model!r} cannot be loaded: {error}") from error
     if is_internlm2(whole):
         fused = saved_tensors(whole, lambda name: name.endswith(internlm2.FUSED))
-        internlm2.split_attention(module, fused, told)
+        internlm2.split_attention(module, fused, report)
     if is_headless(config) or (base is not None and brings_head(config) and head is None):
-        refuse_missing(whole.model, told, new="score")
+        refuse_missing(whole.model, report, new="score")
     else:
-        _refuse_gaps(whole.model, told, module, head)
+        _refuse_gaps(whole.model, report, module, head)
     if base is not None:
         _add_adapter(module, config)
     if head is not None and hasattr(module, "score"):  # an encoder has a head of its own
@@ -262,30 +262,30 @@ def refuse_without_peft(config: EngineConfig) -> None:
         )
 
 
-def refuse_missing(model: str, told: Any, new: str | None = None) -> None:
+def refuse_missing(model: str, report: Any, new: str | None = None) -> None:
     """Raises ModelRefused for a tensor that is not in the checkpoint or has another shape.
 
-    told: transformers' loading info.  new: first part of the names that may be made anew.
+    report: transformers' loading info.  new: first part of the names that may be made anew.
     """
-    missing = sorted(name for name in told["missing_keys"] if name.split(".")[0] != new)
+    missing = sorted(name for name in report["missing_keys"] if name.split(".")[0] != new)
     if missing:
         raise ModelRefused(
             f"{model!r} lacks {some(missing)}: these would be random numbers; save the whole model"
         )
-    mismatched = (entry[0] for entry in told["mismatched_keys"])
+    mismatched = (entry[0] for entry in report["mismatched_keys"])
     if other := sorted(name for name in mismatched if name.split(".")[0] != new):
         raise ModelRefused(f"{model!r} has {some(other)} in another shape than its config")
 
 
-def _refuse_gaps(model: str, told: Any, module: Any, head: Head | None) -> None:
-    """told: transformers' loading info for `module`, without `head`."""
+def _refuse_gaps(model: str, report: Any, module: Any, head: Head | None) -> None:
+    """report: transformers' loading info for `module`, without `head`."""
     body, architecture = module.base_model_prefix, type(module).__name__
-    unused = sorted(name for name in told["unexpected_keys"] if not CONSTANTS.search(name))
+    unused = sorted(name for name in report["unexpected_keys"] if not CONSTANTS.search(name))
     if head is not None:
         others = (name for name in unused if name.partition(".")[0] not in LANGUAGE_HEADS)
         unused = [name for name in others if not is_part(head, name)]
     heads = [name for name in unused if is_head(name, body)]
-    if head is None and heads and any(name.startswith("score.") for name in told["missing_keys"]):
+    if head is None and heads and any(name.startswith("score.") for name in report["missing_keys"]):
         if all(name.partition(".")[0] in LANGUAGE_HEADS for name in heads):
             raise ModelRefused(
                 f"{model!r} is a language model without a reward head. If its logits are the "
@@ -296,7 +296,7 @@ def _refuse_gaps(model: str, told: Any, module: Any, head: Head | None) -> None:
             f"{model!r} has {some(heads)} in the place of one linear layer, and no known head is "
             f"made of these; describe what they do in {FILE} (see Reward heads)"
         )
-    refuse_missing(model, told, new=None if head is None else "score")
+    refuse_missing(model, report, new=None if head is None else "score")
     if heads:
         raise ModelRefused(
             f"{model!r} has {some(heads)}, which its architecture does not use: the rewards would "

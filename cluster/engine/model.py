@@ -75,7 +75,7 @@ class PackedRewardModel(nn.Module):
             torch.float32 if head_dtype == "float32" else checkpoint_dtype or self.dtype
         )
         self.attention = attention
-        load_backend(attention, self.device, self.dtype)  # a name that is unknown is told here
+        load_backend(attention, self.device, self.dtype)  # refuses an unknown name early
         self.row_sizes: tuple[int, ...] = ()
         self.native_layers: LlamaLayers | None = None
         self.graphs: Mapping[int, ForwardGraph] = {}

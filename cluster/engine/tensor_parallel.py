@@ -70,7 +70,7 @@ TIMEOUT = timedelta(minutes=5)
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """What a rank is told. folder: where the ranks find each other. threads: of a CPU."""
+    """Settings of a rank. folder: where the ranks find each other. threads: of a CPU."""
 
     config: EngineConfig
     rank: int

@@ -20,7 +20,7 @@ LENGTH, REPETITION = "@length", "@repetition"
 sequences of words that are repeated. No reward can have these names."""
 KEPT_STEPS = 300
 LATE = 3
-"""Steps by which an answer may be told late."""
+"""Steps by which an answer may be reported late."""
 LEAST_STEPS = 6
 """For a statement about a run."""
 

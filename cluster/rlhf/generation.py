@@ -48,7 +48,7 @@ def generator(
     say: Say = lambda text: None,
 ) -> Generator:
     """As `config` says. device, dtype: of a policy in this process. log: of a server's output.
-    say: told of the progress.
+    say: gets progress messages.
 
     Raises ConfigError.
     """

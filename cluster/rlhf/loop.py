@@ -164,8 +164,8 @@ class Loop:
         chosen = Random(f"{config.seed} {number}").sample(list(self._prompts), config.prompts)
 
         def generated() -> Iterator[dict[str, Any]]:
-            told = f"{config.sampling.n} responses to each of {config.prompts} prompts"
-            self._say(f"stage {number} of {config.stages}: generating {told}")
+            amount = f"{config.sampling.n} responses to each of {config.prompts} prompts"
+            self._say(f"stage {number} of {config.stages}: generating {amount}")
             chats = [prompt.messages for prompt in chosen]
             samples = self._generator.sample(chats, config.sampling, _seed(config.seed, number))
             for drawn in samples:

@@ -116,7 +116,7 @@ class Policy(PolicyTokenizer):
         tokenizer = PolicyTokenizer.load(model).tokenizer
         auto: Any = AutoModelForCausalLM
         try:
-            module, told = auto.from_pretrained(
+            module, report = auto.from_pretrained(
                 locate(model),
                 dtype=dtype,
                 use_safetensors=True,
@@ -126,7 +126,7 @@ class Policy(PolicyTokenizer):
             )
         except (OSError, ValueError) as error:
             raise _no_policy(model, error) from error
-        refuse_missing(model, told)
+        refuse_missing(model, report)
         return Policy(module.to(resolve_device(device)), tokenizer)
 
     @property

@@ -72,12 +72,12 @@ class Progress:
         now, self._done = time.monotonic(), done
         if done != self._total and now < self._said + PROGRESS_EVERY_S:
             return
-        told = [f"{self._what} {done}" + (f" of {self._total}" if self._total else "")]
+        parts = [f"{self._what} {done}" + (f" of {self._total}" if self._total else "")]
         if self._total and done < self._total:
             left = (now - self._began) / max(1, done - self._first) * (self._total - done)
-            told.append(f"{timedelta(seconds=round(left))} left")
+            parts.append(f"{timedelta(seconds=round(left))} left")
         self._said = now
-        self._say(", ".join([*told, more] if more else told))
+        self._say(", ".join([*parts, more] if more else parts))
 
     def add(self) -> None:
         """One more unit is done. The pace is counted from the first, before which models load."""
@@ -224,10 +224,12 @@ def claim(
         other = [*_differences(found, made_from)]
         if settings is not None:
             other += _differences(found, settings)
-        told = [how for key, how in other if not any(f"{key}.".startswith(f"{f}.") for f in free)]
-        if told:
+        changed = [
+            how for key, how in other if not any(f"{key}.".startswith(f"{f}.") for f in free)
+        ]
+        if changed:
             raise ConfigError(
-                f"{folder} holds a run with another {', '.join(told)}; give the same again to "
+                f"{folder} holds a run with another {', '.join(changed)}; give the same again to "
                 f"resume it, or {instead}"
             )
     config = {} if settings is None else asdict(settings)
@@ -256,7 +258,7 @@ def _write(path: Path, recorded: Mapping[str, Any]) -> None:
 def _differences(
     stored: Any, now: Any, key: str = "", exact: bool = False
 ) -> Iterator[tuple[str, str]]:
-    """Each key whose value is another `now`, and how a user is told of it.
+    """Each key whose value is another `now`, and its description for a user.
 
     exact: a key that only one of two mappings has is a difference, as among the parameters of a
     transform.
@@ -335,7 +337,7 @@ def save_figure(figure: Figure, path: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class StepLog:
-    """log.jsonl at `path`. trackers: told of every row too."""
+    """log.jsonl at `path`. trackers: get every row too."""
 
     path: Path
     trackers: Trackers | None = None
@@ -368,7 +370,7 @@ Tracker = Literal["tensorboard", "wandb"]
 
 
 class Trackers:
-    """The trackers `report_to` of the run in `folder`, told its `settings` once.
+    """The trackers `report_to` of the run in `folder`, given its `settings` once.
 
     done: steps that an earlier run of the folder has logged; later ones of it are superseded.
     Raises ConfigError naming the extra to install if a tracker's package is missing.

@@ -294,8 +294,8 @@ def _refuse_same(source: str, out: Path) -> None:
 
 
 def _nothing(source: str, what: str, counts: list[str], broken: Rejects) -> None:
-    told = "; ".join([*counts, *broken.lines()[:3]])
-    raise InvalidInput(f"{source}: no {what}, so nothing is written ({told})")
+    reasons = "; ".join([*counts, *broken.lines()[:3]])
+    raise InvalidInput(f"{source}: no {what}, so nothing is written ({reasons})")
 
 
 # DPO pairs: preference pairs from a group of rewarded responses.

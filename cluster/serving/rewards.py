@@ -420,7 +420,7 @@ class HealthObserver:
     """Of one process. tell: gives the batcher what was seen.
 
     Nothing waits for it: once a second, the results that were returned meanwhile are measured in a
-    thread of their own. What cannot be told is lost, and no call knows of it.
+    thread of their own. What cannot be reported is lost, and no call knows of it.
     """
 
     def __init__(self, tell: Callable[[Told], Awaitable[object]]) -> None:
@@ -453,7 +453,7 @@ class HealthObserver:
             try:
                 await self._tell(await asyncio.to_thread(measured, seen))
             except Exception as error:  # the service may be ending
-                logger.debug("the health of %d rewards is not told: %s", len(seen), error)
+                logger.debug("the health of %d rewards was not reported: %s", len(seen), error)
 
 
 def measured(seen: Sequence[Seen]) -> Told:

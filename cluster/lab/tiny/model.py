@@ -222,7 +222,7 @@ class _Heads(nn.Module):
 def _loss(
     module: Any, heads: _Heads, batch: LabelledBatch, end: int, config: PretrainingConfig
 ) -> tuple[Tensor, float]:
-    """Loss of a batch, and the share of its tokens that are told rightly.
+    """Loss of a batch, and the share of its tokens that are predicted correctly.
 
     Attention is causal and padding is on the right, so nothing needs a mask.
     """
@@ -288,13 +288,13 @@ def _cut(rows: list[LabelledTokens], budget: int) -> Iterator[list[LabelledToken
 # the prompt, rare tokens counting more (inverse document frequency). "The same" are tokens of the
 # same letters, whatever their case or the space before them.
 
-UNASKED = -1
+IGNORED = -1
 
 
 @dataclass(frozen=True, slots=True)
 class LabelledTokens:
     """ids [T]; intact [T]: 1 or 0; seen [T]: (in the prompt, in the reply), 1 or 0; shared [T]: the
-    share that stands in the prompt. Outside the reply all are UNASKED."""
+    share that stands in the prompt. Outside the reply all are IGNORED."""
 
     ids: list[int]
     intact: list[int]
@@ -320,9 +320,9 @@ class LabelledBatch:
 
         return cls(
             padded((row.ids for row in rows), pad),
-            padded((row.intact for row in rows), UNASKED),
-            padded((row.seen for row in rows), (UNASKED, UNASKED)),
-            padded((row.shared for row in rows), float(UNASKED)),
+            padded((row.intact for row in rows), IGNORED),
+            padded((row.seen for row in rows), (IGNORED, IGNORED)),
+            padded((row.shared for row in rows), float(IGNORED)),
         )
 
 
@@ -350,7 +350,7 @@ class Labeller:
         ids: list[int] = found["input_ids"]
         starts = [begin for begin, _ in found["offset_mapping"]]
         last = ends[-1] if ends else len(start)
-        intact = [UNASKED] * len(ids)
+        intact = [IGNORED] * len(ids)
         for place, begin in enumerate(starts):
             if begin >= last:
                 intact[place] = int(reply.intact)
@@ -372,13 +372,13 @@ class Labeller:
     ) -> list[float]:
         """The running share; the end of the turn is asked for that of the whole reply."""
         held, total = 0.0, 1.0
-        shared = [float(UNASKED)] * len(ids)
+        shared = [float(IGNORED)] * len(ids)
         for place, token in enumerate(ids):
             in_prompt = seen[place][0]
-            if in_prompt != UNASKED:
+            if in_prompt != IGNORED:
                 held += in_prompt * self._rarity[token]
                 total += self._rarity[token]
-            if intact[place] != UNASKED:
+            if intact[place] != IGNORED:
                 shared[place] = held / total
         return shared
 
@@ -387,7 +387,7 @@ class Labeller:
     ) -> list[tuple[int, int]]:
         in_prompt: set[int] = set()
         in_reply: set[int] = set()
-        seen = [(UNASKED, UNASKED)] * len(ids)
+        seen = [(IGNORED, IGNORED)] * len(ids)
         for place, (token, begin) in enumerate(zip(ids, starts, strict=True)):
             same = self._same[token]
             if begin < reply_start and token not in self._special:

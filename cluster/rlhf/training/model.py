@@ -152,7 +152,7 @@ def _module(checkpoint: EngineConfig, dtype: torch.dtype) -> Any:
     try:
         register_classifier(AutoConfig.from_pretrained(home, **loading_options(checkpoint)))
         auto: Any = AutoModelForSequenceClassification
-        module, told = auto.from_pretrained(
+        module, report = auto.from_pretrained(
             home,
             num_labels=1,
             key_mapping=renamings(checkpoint),
@@ -164,7 +164,7 @@ def _module(checkpoint: EngineConfig, dtype: torch.dtype) -> Any:
         )
     except (OSError, ValueError, RuntimeError) as error:
         raise ModelRefused(f"model {checkpoint.model!r} cannot be loaded: {error}") from error
-    refuse_missing(checkpoint.model, told, new="score")
+    refuse_missing(checkpoint.model, report, new="score")
     if getattr(module.config, "normalize_reward", False):
         module.config.normalize_reward = False  # by the rewards of the old head
     return module

@@ -28,13 +28,13 @@ from cluster.serving.client.http_call import (
     IS_SLEEPING,
     PATH,
     PATIENCE_S,
+    REPLICAS_NOT_DONE,
     SLEEP,
-    STILL_AT_IT,
     URL,
     WAKE,
     Answer,
     ScoreCall,
-    told,
+    parse_answer,
 )
 from cluster.types import Conversation, Score
 
@@ -150,9 +150,9 @@ class AsyncHttpClient:
                 answer = Answer(found.status, await found.read())
         except (aiohttp.ClientError, TimeoutError) as error:
             if not isinstance(error, aiohttp.ClientError) and request in (SLEEP, WAKE):
-                raise DeadlineExceeded(STILL_AT_IT) from None
+                raise DeadlineExceeded(REPLICAS_NOT_DONE) from None
             raise NotReady(f"{self.url} does not answer: {error}") from error
-        return told(self.url, path, answer)
+        return parse_answer(self.url, path, answer)
 
     async def _post(self, body: bytes) -> Answer:
         data = body if len(body) < WHOLE_BYTES else io.BytesIO(body)

@@ -48,7 +48,7 @@ URL = "http://127.0.0.1:8000"
 """The default address of `reward-cluster serve`."""
 PATIENCE_S = 600.0
 SLEEP, WAKE, IS_SLEEPING = ("POST", "/sleep"), ("POST", "/wake_up"), ("GET", "/is_sleeping")
-STILL_AT_IT = "not every replica was done in time; they go on by themselves"
+REPLICAS_NOT_DONE = "not every replica was done in time; they go on by themselves"
 CONNECT_S = 10.0
 """Seconds for a connection; one that takes longer is retried."""
 PATH = "/v1/score"
@@ -256,7 +256,7 @@ def report_of(found: Mapping[str, Any]) -> Mapping[str, Any]:
     return report if isinstance(report, Mapping) else {}
 
 
-def told(url: str, path: str, answer: Answer) -> Mapping[str, Any]:
+def parse_answer(url: str, path: str, answer: Answer) -> Mapping[str, Any]:
     """The object in the answer to a small request. Raises NotReady, Unauthorized or the error that
     the service reports."""
     found = object_of(answer)

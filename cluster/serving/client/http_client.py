@@ -21,13 +21,13 @@ from cluster.serving.client.http_call import (
     IS_SLEEPING,
     PATH,
     PATIENCE_S,
+    REPLICAS_NOT_DONE,
     SLEEP,
-    STILL_AT_IT,
     URL,
     WAKE,
     Answer,
     ScoreCall,
-    told,
+    parse_answer,
 )
 from cluster.types import Conversation, ModelInfo, Score
 
@@ -133,9 +133,9 @@ class HttpClient:
             found = self._client.request(*request, params=params, timeout=limits)
         except httpx.HTTPError as error:
             if isinstance(error, httpx.ReadTimeout) and request in (SLEEP, WAKE):
-                raise DeadlineExceeded(STILL_AT_IT) from None
+                raise DeadlineExceeded(REPLICAS_NOT_DONE) from None
             raise NotReady(f"{self.url} does not answer: {error}") from error
-        return told(self.url, request[1], Answer(found.status_code, found.content))
+        return parse_answer(self.url, request[1], Answer(found.status_code, found.content))
 
     def _post(self, body: bytes, limit_s: float) -> Answer:
         options: dict[str, Any] = {"headers": HEADERS}
