@@ -313,8 +313,7 @@ def with_transformed(
     Raises InvalidInput if the parameters produce a reward that is not finite.
 
     Invariant: the raw reward of a score is never changed, and an error stays an error.
-    Conversations with the same prompt are a group, wherever they are in the call. The transforms
-    themselves: `cluster.data.transforms`.
+    Conversations with the same prompt are a group, wherever they are in the call.
     """
     if not steps:
         return list(results)

@@ -5,7 +5,7 @@ The others are described by a `Head`: known families are found by their class or
 checkpoint may bring its own as `reward_head.json`, and a config can name one. No code of a
 checkpoint runs. Knows nothing of torch.
 
-`{% include 'own' %}` stands for the tokenizer's own template, see `Head.template`.
+Some heads bring a chat template, in which `{% include 'own' %}` stands for the tokenizer's own.
 """
 
 from __future__ import annotations

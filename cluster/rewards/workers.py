@@ -115,7 +115,7 @@ class Workers:
 
 
 class WorkerProcess:
-    """One process, see `cluster.rewards.workers`. in_order: whether it answers in order. died:
+    """One process, which runs `main`. in_order: whether it answers in order. died:
     whether it has ended unasked."""
 
     def __init__(self, work: Work) -> None:

@@ -140,7 +140,8 @@ def eager(batch: Batch, device: torch.device, batch_invariant: bool = True) -> A
     """An AttentionFn for one batch: one call per segment, its context from its ancestors and
     itself.
 
-    Slower than the others, and what they are tested against.
+    The reference, on any device and with gradients: slower than the others, and what
+    they are tested against.
     """
     work = []
     for segment in batch.computed:

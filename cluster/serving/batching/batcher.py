@@ -1,6 +1,6 @@
 """Batcher deployment: an asyncio shell around the pure scheduler.
 
-A call's items get into the queue as distinct sequences (`request_table`), the scheduler decides who
+A call's items get into the queue as distinct sequences (`RequestTable`), the scheduler decides who
 goes next (`scheduler`), the dispatcher carries batches to replicas (`dispatcher`).
 Every admitted item is answered, with its reward or with an error that says why there is none. Knows
 nothing of models, tokenizers or HTTP.

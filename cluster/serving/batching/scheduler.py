@@ -1,7 +1,7 @@
 """Request scheduler: token budget, priority ageing, deadlines, shared prompts.
 
-A pure object: no clock, no I/O, no asyncio; `now` is passed in, in seconds. Invariants, each a
-property test:
+`RequestTable` turns calls into distinct sequences, and `Scheduler` orders them. The scheduler has
+no clock, no I/O and no asyncio; `now` is passed in, in seconds. Invariants, each a property test:
 
 - what is added leaves exactly once: taken, expired or cancelled, and `queued_tokens` is then 0;
 - a batch's cost, each prompt counted once, stays within the token budget, or it is one request;

@@ -1,10 +1,9 @@
 """Native routes: score, rank, model, health.
 
-A route parses, calls the scorer and renders the results. The status is
-200 if there is at least one reward (or none was asked for); failed items carry their errors. If
-nothing could be scored the whole call has failed, with the status of its representative error
-(`errors.representative_error`) and every item's error in `results`. Shape legend: N rewards asked
-for.
+A route parses, calls the scorer and renders the results. The status is 200 if there is at least one
+reward (or none was asked for); failed items carry their errors. If nothing could be scored the
+whole call has failed, with the status of its representative error (`errors.representative_error`)
+and every item's error in `results`. Shape legend: N rewards asked for.
 """
 
 from __future__ import annotations
