@@ -205,8 +205,6 @@ class Replica:
         async with self._use.shared() if hold is None else self._use.alone(hold):
             if self._sleep.level:
                 raise Asleep(ASLEEP)
-            if self._loaded is not None and self._loaded.refuses:
-                raise NotReady(self._loaded.refuses)
             result: BatchResult = await self._on_device(self._forward, batch)
         return result
 
@@ -347,17 +345,20 @@ class Replica:
         return await asyncio.get_running_loop().run_in_executor(self._device, work, *args)
 
     def _forward(self, batch: EncodedBatch) -> BatchResult:
-        assert self._loaded is not None, "Serve calls reconfigure before anything else"
+        loaded = self._loaded  # once: the event loop may put other weights there meanwhile
+        assert loaded is not None, "Serve calls reconfigure before anything else"
+        if loaded.refuses:
+            raise NotReady(loaded.refuses)
         started = self._busy_since = time.monotonic()
         try:
-            before = prompt_stats(self._loaded.backend).computed_tokens
-            scores = _score(self._loaded, batch)
+            before = prompt_stats(loaded.backend).computed_tokens
+            scores = _score(loaded, batch)
             wall_s = time.monotonic() - started
-            stats = prompt_stats(self._loaded.backend)
+            stats = prompt_stats(loaded.backend)
             if self._prompts is not None:
                 self._prompts.show(stats)
-            arithmetic = self._loaded.source.arithmetic
-            result = BatchResult.from_scores(scores, self._loaded.load, arithmetic)
+            arithmetic = loaded.source.arithmetic
+            result = BatchResult.from_scores(scores, loaded.load, arithmetic)
             computed = stats.computed_tokens - before
             return replace(result, wall_s=wall_s, computed_tokens=computed)
         except Exception as error:

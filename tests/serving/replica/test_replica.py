@@ -140,6 +140,24 @@ async def test_new_weights_are_loaded_between_two_batches(replica, device):
     assert (await score(replica)).load != before.load
 
 
+async def test_a_batch_that_new_weights_overtake_names_the_load_that_scored_it(
+    replica, device, monkeypatch
+):
+    """Under the new load's name, the batcher would go on answering for a removed adapter."""
+    before, meeting, running = await score(replica), threading.Barrier(2, timeout=300), []
+    device.forward.side_effect = lambda _: (meeting.wait(), meeting.wait())
+
+    async def announce(*_):
+        running.append(create_task(score(replica)))
+        await asyncio.to_thread(meeting.wait)
+
+    monkeypatch.setattr(module, "announce", announce)
+    await replica.reconfigure({"revision": "r2"})
+    meeting.wait()
+    result = await running[0]
+    assert (list(result.rewards_N), result.load) == (OLD, before.load)
+
+
 REFUSED = {
     "weights": ({"revision": "broken"}, "no such revision"),
     "an adapter": ({"adapters": {"broken": "y"}}, "no such revision"),
