@@ -104,3 +104,10 @@ def test_without_a_ray_cluster_status_names_the_command_that_starts_one():
             main, f"status --once --address 127.0.0.1:{bound.getsockname()[1]}"
         )
     assert (done.exit_code, "reward-cluster serve" in done.output) == (2, True)
+
+
+def test_a_run_names_the_defaults_that_a_section_given_in_part_has_lost(tmp_path):
+    words = f"raft --out {tmp_path} --policy {tmp_path}/none --raft.sft.epochs 3"
+    lines = CliRunner().invoke(main, words.split()).output.splitlines()
+    (note,) = [line for line in lines if line.startswith("note: ")]
+    assert "raft.sft.lr is 2.0e-05, not 0.0003" in note
