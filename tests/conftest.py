@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
-from support.serve_command import QUIET
+from support.serve_command import QUIET, offline_home
 
 pytest_plugins = ["support.shared_service"]
 
@@ -50,6 +50,8 @@ SESSION = ExitStack()
 def pytest_sessionstart() -> None:
     """Processes that tests start are forked, see support/forking; `FORK_SERVERS= pytest` starts
     each anew. All lanes share the servers."""
+    os.environ.setdefault("XDG_CACHE_HOME", str(Path.home() / ".cache"))
+    os.environ["HOME"] = offline_home(Path(SESSION.enter_context(TemporaryDirectory())))
     if "FORK_SERVERS" not in os.environ:
         os.environ["FORK_SERVERS"] = SESSION.enter_context(TemporaryDirectory(dir="/tmp"))
         paths = [str(REPOSITORY / "tests/support/forking"), os.environ.get("PYTHONPATH")]

@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from support.serve_command import offline_home, own_environment
+from support.serve_command import own_environment
 
 TEMPLATE = (
     "{{ bos_token }}{% for m in messages %}<|start_header_id|>{{ m['role'] }}<|end_header_id|>\n\n"
@@ -49,7 +49,7 @@ def http_port():
 
 
 @pytest.fixture(scope="session")
-def ray_cluster(http_port, tmp_path_factory):
+def ray_cluster(http_port):
     """A head node of its own with Serve; tests may add nodes and kill processes."""
     import ray
     from ray import serve
@@ -68,8 +68,6 @@ def ray_cluster(http_port, tmp_path_factory):
     }
     with pytest.MonkeyPatch.context() as patch:  # its processes import functions of `support`
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
-        patch.setenv("XDG_CACHE_HOME", os.getenv("XDG_CACHE_HOME", str(Path.home() / ".cache")))
-        patch.setenv("HOME", offline_home(tmp_path_factory.mktemp("home")))
         try:
             cluster = Cluster(initialize_head=True, head_node_args=head)
         except Exception:  # Ray's own patience is 30 s, which a starved machine may need
