@@ -81,7 +81,7 @@ def serve_until_signalled(
             ray_session.join(address, runtime_env=_environment(schema))
             check_http_options(schema)
         stack.enter_context(_without_serves_start())
-        stack.callback(ray.shutdown)
+        stack.callback(_leave_ray)
         stack.enter_context(_signals_interrupt())
         check_resources(schema)
         deploy(schema)
@@ -109,6 +109,12 @@ def serve_until_signalled(
             with contextlib.suppress(KeyboardInterrupt):
                 if left := drain(schema, drain_s):
                     say(f"Stopped after {drain_s:g} s with this unanswered: {left}.")
+
+
+def _leave_ray() -> None:
+    """A poll of Serve's that is under way fails then, and asyncio would print its traceback."""
+    logging.getLogger("asyncio").addFilter(lambda line: "LongPollClient" not in line.getMessage())
+    ray.shutdown()
 
 
 @contextmanager
