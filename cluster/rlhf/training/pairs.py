@@ -66,11 +66,6 @@ class Pair:
         return self.chosen.input_ids[: self.chosen.prompt_len].tobytes()
 
 
-def read_pairs(source: str | Path, encoder: ChatEncoder) -> list[Pair | Reject]:
-    """As `stream_pairs`, all at once."""
-    return list(stream_pairs(source, encoder))
-
-
 def stream_pairs(
     source: str | Path,
     encoder: ChatEncoder,

@@ -16,11 +16,11 @@ import zlib
 PROGRAMS = re.compile(
     r"\S*/ray/\S*/(default_worker|monitor|log_monitor|dashboard|agent/main)\.py"
     r"|\S*/fork_server\.py ray"
-    r"|\S*/two_processes\.py"
+    r"|\S*/(two_processes|test_restart)\.py"
     r"|-c (from cluster\.cli import main|import glob, torch)"
     r"|-m cluster\.lab\.bench\.posts"
     r"|-m (accelerate\.commands\.launch|cluster\.rlhf\.stage_training|cluster train)"
-    r"|-m support\.(dying|restarts)"
+    r"|-m support\.dying"
 )
 READ_AT_IMPORT = {
     "base": ("HF_HUB_", "OMP_NUM_THREADS"),
