@@ -321,7 +321,6 @@ def _tool_call(call: Any) -> Any:
     return {"id": call.get("id"), "type": "function", "function": inner}
 
 
-Results = list[Score | RewardError]
 Ask = Callable[[Sequence[Any]], Awaitable[Results]]
 UNDER_WAY = 8
 MAX_ITEMS = 128
