@@ -24,9 +24,11 @@ needs_cuda = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA d
 @pytest.fixture(params=["emulated", pytest.param("cuda", marks=needs_cuda)])
 def engine(request, load, random_checkpoint, numerics):
     if request.param == "cuda":
-        return load(numerics=numerics, device="cuda", head_dtype="float32", min_shared_tokens=1)
-    request.getfixturevalue("varlen_calls")
-    return engine_as_on_gpu(random_checkpoint, numerics, min_shared_tokens=1)
+        yield load(numerics=numerics, device="cuda", head_dtype="float32", min_shared_tokens=1)
+        return
+    calls = request.getfixturevalue("varlen_calls")
+    yield engine_as_on_gpu(random_checkpoint, numerics, min_shared_tokens=1)
+    assert calls
 
 
 @pytest.mark.parametrize("numerics", ["invariant", "fast"])

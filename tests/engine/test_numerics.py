@@ -181,6 +181,7 @@ def test_row_counts_of_other_bits_are_left_out(tmp_path, monkeypatch, caplog, er
         set(invariance.batch_invariant_sizes(module, 1024)) & set(tried) == set(as_on_gpu) == kept
     )
     assert warning in caplog.text
+    assert any(line.name.startswith("cluster.") for line in caplog.records) == bool(warning)
 
 
 def chats_a_forward(engine):

@@ -110,3 +110,7 @@ FAILING = {
 
 def test_a_check_passes_if_every_chat_has_its_ids_and_a_reward_within_the_bound():
     assert [name for name, found in (PASSING | FAILING).items() if found.passed] == list(PASSING)
+
+
+def test_on_a_gpu_reference_may_differ_from_the_pipeline_by_rounding():
+    assert parity.bound_ulp(model_info(numerics="reference", device="cuda:0", dtype="bfloat16")) > 0

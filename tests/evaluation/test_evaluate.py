@@ -442,6 +442,7 @@ def test_the_command_writes_results_report_and_picture_of_models_with_any_name(s
     done = CliRunner().invoke(main, f"evaluate pairs in.jsonl --by subset --out out {models}")
     assert done.exit_code == 0, done.output
     assert all(text in done.stdout for text in [*topics, "m@[v2]", "paired bootstrap"])
+    assert "counted)" not in done.stdout
     assert Path("out/report.png").read_bytes().startswith(b"\x89PNG")
     assert len(list(Path("out").glob("*/results.jsonl"))) == len(names)
     reports = json.loads(Path("out/report.json").read_text())["models"]

@@ -177,7 +177,7 @@ def test_answers_with_a_score_train_by_regression(config):
 
 def test_the_loss_of_scores_beside_pairs_is_the_mean_over_all_rows(config):
     chosen, rejected = np.reshape(train(config, out="start", **ONLY_WARM_UP).rewards, (3, 2)).T
-    rated = [{"prompt": row["prompt"], "response": row["rejected"], "score": 2} for row in HELD_OUT]
+    rated = [{"prompt": r["prompt"], "response": r["rejected"], "score": "2.0"} for r in HELD_OUT]
     [step] = train(config, rated + HELD_OUT, evaluation=None, epochs=1).steps
     losses = [(rejected - 2) ** 2, np.log1p(np.exp(rejected - chosen))]
     expected = np.mean(losses), np.mean(chosen > rejected)

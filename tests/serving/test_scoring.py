@@ -167,7 +167,7 @@ async def test_a_stale_encoder_refuses_nothing_that_the_served_model_takes(servi
     assert await service.ask("x", "b") == [INVALID, 98]
     await sleep(10)
     service.tokenizer = "y"
-    assert await service.ask("x", "b") == [120, 98]
+    assert await service.ask("x", "b", deadline_s=None) == [120, 98]
     await sleep(10)
     service.silent_s = 1e9
     assert await asyncio.wait_for(service.ask("y"), 10) == [INVALID], "not asked for ever"

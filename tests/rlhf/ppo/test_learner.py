@@ -94,6 +94,14 @@ def test_an_update_follows_the_published_objective_however_it_is_cut(small_polic
     assert found == pytest.approx((loss.item(), value_loss, kl.sum().item() / 5, 1 / 5), abs=1e-5)
 
 
+def test_no_penalty_for_a_missing_end_is_one_of_zero(small_policy):
+    none, zero = (
+        updated_once(small_policy, loss=replace(LOSS, missing_eos_penalty=penalty)).policy.module
+        for penalty in (None, 0.0)
+    )
+    torch.testing.assert_close(none.state_dict(), zero.state_dict())
+
+
 @pytest.mark.parametrize(
     ("ratio", "advantage", "expected", "binds"),
     [(1.5, 1.0, -1.2, 1), (0.5, 1.0, -0.5, 0), (1.5, -1.0, 1.5, 0), (0.5, -1.0, 0.8, 1)],
