@@ -109,7 +109,7 @@ def test_the_steps_of_the_last_answer_have_their_text_place_and_reward(saved, mo
 
 
 def test_rlhflow_gets_a_turn_for_each_step(model):
-    scorer, tokenizer = model(RLHFLOW)
+    scorer, tokenizer = model(RLHFLOW, numerics="reference")  # ids have no prompt to share
     chat = [system("Add up.\n\n+"), user("Is it 3?\n\n+"), answer("1 and 2.\n\n + \n\nSo:\nyes.")]
     stepped = chat[:1]
     for step in ("Is it 3?\n\n+ 1 and 2.", "+", "So:\nyes."):
