@@ -268,7 +268,7 @@ def merged(base: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
     return result
 
 
-def reset_defaults(config: Any, default: Any, given: Mapping[str, Any]) -> Iterator[str]:
+def lost_defaults(config: Any, default: Any, given: Mapping[str, Any]) -> Iterator[str]:
     """A sentence for each key of `config` that was not `given` and yet is not as in `default`.
 
     A section that is given in part gets its other keys from its own class, not from the recipe
@@ -278,11 +278,11 @@ def reset_defaults(config: Any, default: Any, given: Mapping[str, Any]) -> Itera
         key = field.name
         value, shown = getattr(config, key), getattr(default, key)
         if is_dataclass(shown) and isinstance(given.get(key), Mapping):
-            yield from (f"{key}.{each}" for each in reset_defaults(value, shown, given[key]))
+            yield from (f"{key}.{each}" for each in lost_defaults(value, shown, given[key]))
         elif key not in given and value == field.default != shown:
             yield (
-                f"{key} is {yaml_value(value)}, not {yaml_value(shown)}, because its section is "
-                "given without it; set it too to choose"
+                f"{key} is {yaml_value(value)}, not {yaml_value(shown)}, because you set only "
+                f"part of its section; set {key} as well to choose its value"
             )
 
 
