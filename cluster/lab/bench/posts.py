@@ -26,7 +26,7 @@ import aiohttp
 import httpx
 import torch
 from fastapi import FastAPI, Request
-from transformers import AutoTokenizer
+from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from cluster.config import ClusterConfig
 from cluster.engine.encoder import ChatEncoder
@@ -166,8 +166,6 @@ class PaddedRewardModel:
     """OpenRLHF's `get_reward` for the checkpoint in `folder`."""
 
     def __init__(self, folder: str) -> None:
-        from transformers import AutoModelForSequenceClassification, AutoTokenizer
-
         load: Any = AutoModelForSequenceClassification.from_pretrained
         self._model = load(folder, dtype=torch.bfloat16).eval()
         tokenizer: Any = AutoTokenizer.from_pretrained(folder, padding_side="left")

@@ -49,8 +49,6 @@ from cluster.serving.ray_session import end_with_job
 from cluster.types import Chat, Conversation, Score
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from ray.actor import ActorHandle
 
     from cluster.data.transforms import Transforms
