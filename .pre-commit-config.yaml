@@ -1,4 +1,4 @@
-# Style and types before a commit, by the tools of .venv (bash ops/setup), as in ops/test.
+# Checks style and types before a commit, as ops/test does. The tools come from .venv (bash ops/setup).
 repos:
   - repo: local
     hooks:

@@ -20,7 +20,7 @@ from support.serve_command import QUIET, offline_home
 
 pytest_plugins = ["support.hub", "support.shared_service", "support.skips"]
 
-# The speed of the machine is no property of the code, and the same code gets the same examples.
+# Property tests have no time limit and use the same examples in every run.
 settings.register_profile(
     "busy", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -28,13 +28,13 @@ settings.load_profile("busy")
 # Only the `hub_model` fixture uses the network, and only if the user has not turned it off.
 os.environ.setdefault("USER_HF_HUB_OFFLINE", os.environ.get("HF_HUB_OFFLINE", "0"))
 os.environ["HF_HUB_OFFLINE"] = "1"
-# One mode for every Ray that tests start, on loopback: Ray reads it once a process, and by default
-# would write a token into the home folder.
+# Test clusters listen on loopback and use no authentication. Ray reads the mode once per process,
+# and its default would write a token into the home folder.
 os.environ["RAY_AUTH_MODE"] = "disabled"
 os.environ.update(QUIET)
-# Matrices this small only wait for a second thread; tests/engine has all of them.
+# The test models are too small to gain from a second thread. tests/engine uses all threads.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
-# Waiting threads sleep: one that spins takes the core from the one it waits for, where others run.
+# On a busy machine, a spinning OpenMP thread takes the core from the thread that it waits for.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 REPOSITORY = Path(__file__).resolve().parents[1]
@@ -49,8 +49,10 @@ SESSION = ExitStack()
 
 
 def pytest_sessionstart() -> None:
-    """Processes that tests start are forked, see support/forking; `FORK_SERVERS= pytest` starts
-    each anew. All lanes share the servers."""
+    """Create a temporary home folder, and enable the fork servers (see support/forking).
+
+    All pytest workers share the servers. `FORK_SERVERS= pytest` disables them.
+    """
     os.environ.setdefault("XDG_CACHE_HOME", str(Path.home() / ".cache"))
     os.environ["HOME"] = offline_home(Path(SESSION.enter_context(TemporaryDirectory())))
     if "FORK_SERVERS" not in os.environ:
@@ -61,7 +63,7 @@ def pytest_sessionstart() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """The garbage collector need not walk through all that is imported, again and again."""
+    """Freeze the objects that collection imports, so that garbage collection skips them."""
     gc.disable()
     try:
         return (yield)
@@ -80,10 +82,11 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> Generator[
 
 @pytest.hookimpl(wrapper=True)
 def pytest_unconfigure(config: pytest.Config) -> Generator[None, None, None]:
-    """End without tearing the interpreter down: a thread of Ray's driver can crash in that, after
-    all has passed (seen once: SIGSEGV in 2,110 tests' process, at its exit), or never end, as after
-    pytest's own last look at unclosed sockets has failed. One of several processes reports to the
-    first one and ends as usual."""
+    """Exit the main pytest process without finalizing the interpreter.
+
+    A thread of Ray's driver can crash or hang during finalization, after all tests have passed.
+    xdist workers report to the main process and exit normally.
+    """
     if EXIT_STATUS not in config.stash or hasattr(config, "workerinput"):
         yield
         return
@@ -101,7 +104,7 @@ def pytest_unconfigure(config: pytest.Config) -> Generator[None, None, None]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """An `async def` test runs in an event loop of its own, after its fixtures were made."""
+    """Run each `async def` test in a new event loop, after its fixtures are set up."""
     if not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     wanted = inspect.signature(pyfuncitem.obj).parameters
@@ -114,9 +117,10 @@ def shares_ray(item: Any) -> bool:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """What starts a Ray is slow: `bash ops/test -m "not slow"` is the inner loop. It comes first,
-    so that short tests fill the end. Two lanes get the tests that share a Ray; of the others, no
-    file is cut in two."""
+    """Mark the slow tests, assign tests to xdist groups, and run the slow ones first.
+
+    The tests that use the shared Ray cluster form two groups. Every other file is one group.
+    """
     for item in items:
         if "hub_model" in item.fixturenames:
             item.add_marker(pytest.mark.hub)
@@ -132,8 +136,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> object:
-    """The shared Ray ends with its last test, as if that were the last of all: a process joins one
-    Ray at a time, and an idle one costs a fifth of a core."""
+    """Tear down the session fixtures after the last test that uses the shared Ray cluster.
+
+    A process can join only one cluster at a time, and an idle cluster uses a fifth of a core.
+    """
     if nextitem is not None and shares_ray(item) and not shares_ray(nextitem):
         return item.ihook.pytest_runtest_protocol(item=item, nextitem=None)
     return None
@@ -141,14 +147,14 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 @pytest.fixture(autouse=True, scope="session")
 def _threads_at_start() -> int:
-    """torch's threads before any test; 0 where nothing collected needs torch."""
+    """Return torch's thread count before any test, or 0 if no collected test imports torch."""
     torch: Any = sys.modules.get("torch")
     return torch.get_num_threads() if torch else 0
 
 
 @pytest.fixture(autouse=True, scope="module")
 def _same_threads_afterwards(_threads_at_start: int) -> Iterator[None]:
-    """No module leaves torch with other threads: later tests would change speed and bits."""
+    """Fail a module that changes torch's thread count, which affects later tests' rewards."""
     yield
     if _threads_at_start:
         assert sys.modules["torch"].get_num_threads() == _threads_at_start
@@ -156,7 +162,7 @@ def _same_threads_afterwards(_threads_at_start: int) -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def shared_data() -> Path:
-    """The folder of real data beside the repository; tests that need it skip where it is not."""
+    """Return the folder of real datasets next to the repository, or skip if it is missing."""
     folder = REPOSITORY.parent / "shared" / "data"
     if not folder.is_dir():
         pytest.skip("no ../shared/data beside the repository")
@@ -165,16 +171,16 @@ def shared_data() -> Path:
 
 @pytest.fixture(scope="session")
 def random_checkpoint(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A random two-layer bfloat16 Llama reward model with the embedded model's tokenizer.
+    """Return a random two-layer bfloat16 Llama reward model with the built-in tokenizer.
 
-    Rewards spread over about one unit, so that a wrong token, position or pooling shows.
+    Its rewards spread over about one unit, so tests detect a wrong token, position or pooling.
     """
     return save_random_llama(tmp_path_factory.mktemp("random"), width=64, n_layers=2)
 
 
 @pytest.fixture(scope="session")
 def smallest_checkpoint(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """As `random_checkpoint`, but one narrow layer: for whole files in seconds."""
+    """Return a random model with one narrow layer, which scores whole files in seconds."""
     return save_random_llama(tmp_path_factory.mktemp("smallest"), width=16, n_layers=1)
 
 
@@ -187,7 +193,7 @@ def small_policy(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def save_random_llama(folder: Path, width: int, n_layers: int) -> Path:
-    """The same weights every time, for the same arguments."""
+    """Save a seeded random Llama reward model in `folder` and return the folder."""
     import torch
     from transformers import AutoModelForSequenceClassification, AutoTokenizer, LlamaConfig
 

@@ -21,7 +21,7 @@ def without_code(page):
 @pytest.mark.parametrize(
     "page", [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))], ids=lambda page: page.name
 )
-def test_a_link_to_a_file_leads_to_one(page):
+def test_file_links_resolve(page):
     targets = re.findall(r"\]\(([^)#:]+)(?:#[^)]*)?\)", without_code(page))
     assert [one for one in targets if not (page.parent / one).exists()] == []
 
@@ -47,7 +47,7 @@ def test_the_published_recipe_is_a_config():
     assert path.read_text() in (DOCS / "training.md").read_text()
 
 
-def test_what_the_table_of_environments_runs_is_there():
+def test_the_environment_table_names_existing_tests():
     for test in run_path(str(ROOT / "ops" / "environments.py"))["TESTS"].values():
         path, _, name = test.partition("::")
         assert f"def {name.partition('[')[0]}" in (ROOT / path).read_text(), test

@@ -1,4 +1,4 @@
-"""The package as its user gets it: public names, what an import loads, and what is declared."""
+"""The installed package: its public names, the modules that it imports, and its dependencies."""
 
 import ast
 import re
@@ -32,9 +32,9 @@ UNSEEN = {
 """Imported by accelerate for trackers, by transformers for chat templates and quantized
 checkpoints, and by Ray for metrics."""
 ELSEWHERE = {"vllm", "httpx2", "triton"}
-"""vllm: imported by a script that `bench engine --vllm PYTHON` gives to another Python.
-httpx2: taken where a trainer's environment has it in the place of httpx.
-triton: a GPU build of torch brings its own version."""
+"""vllm is imported only by the interpreter that `bench engine --vllm PYTHON` names.
+httpx2 is used if a trainer's environment has it instead of httpx.
+triton is installed by GPU builds of torch."""
 
 
 def python(*arguments):
@@ -99,15 +99,15 @@ importlib.import_module(sys.argv[1])
 
 
 @pytest.mark.parametrize("module", ["cluster.engine.engine", "cluster.rlhf.ppo.learner"])
-def test_openmp_threads_sleep_while_they_wait_unless_the_user_says_else(module, monkeypatch):
-    """Replicas and workers of a Ray that runs already have none of the command's environment."""
+def test_openmp_wait_policy_defaults_to_passive(module, monkeypatch):
+    """Replicas and workers of a running Ray cluster do not inherit the command's environment."""
     monkeypatch.delenv("OMP_WAIT_POLICY")
     assert python("-c", AT_TORCH, module) == ["PASSIVE"]
     monkeypatch.setenv("OMP_WAIT_POLICY", "ACTIVE")
     assert python("-c", AT_TORCH, module) == ["ACTIVE"]
 
 
-def test_clients_and_hooks_need_what_plain_ray_and_numpy_bring():
+def test_clients_and_hooks_need_only_plain_ray_and_numpy():
     hooks = sorted(path.stem for path in (ROOT / "cluster/integrations").glob("[a-z]*.py"))
     hooks.remove("ray_data")  # Ray Data itself needs more than plain Ray brings
     clients = ["cluster.serving.client.connect", "cluster.serving.client.actor"]
@@ -124,7 +124,7 @@ def canonical(requirement):
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-def test_declared_are_the_distributions_that_are_imported_and_no_others():
+def test_declared_dependencies_match_the_imports():
     imports = nodes(ast.Import, ast.ImportFrom)
     imported = {getattr(node, "module", alias.name) for node in imports for alias in node.names}
     foreign = {name.partition(".")[0] for name in imported if name}

@@ -1,4 +1,4 @@
-"""The package uses only names of Ray that the oldest supported one has."""
+"""The package uses only Ray APIs that exist in the oldest supported Ray version."""
 
 import ast
 import re
@@ -8,11 +8,11 @@ from pkgutil import resolve_name
 ROOT = Path(__file__).resolve().parents[1]
 HAVE_SUBSTITUTES = ROOT / "cluster" / "serving" / "ray_private.py"
 KNOWN = Path(__file__).with_name("ray_names.txt")
-"""Each environment of ops/environments.py looks whether its Ray has them."""
+"""ops/environments.py checks these names against the Ray version of each environment."""
 
 
 def used(tree):
-    """Dotted names that begin with `ray`, with the attributes that are read of them."""
+    """Return the dotted `ray` names that the package uses, including attribute accesses."""
     bound = {}
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -32,7 +32,7 @@ def used(tree):
 
 
 def test_every_name_that_is_used_is_known_to_be_in_the_oldest_ray():
-    """A new one: add it to ray_names.txt, then run `python ops/environments.py "OpenRLHF 0.11"`."""
+    """Add a new name to ray_names.txt, then run `python ops/environments.py "OpenRLHF 0.11"`."""
     sources = [path for path in (ROOT / "cluster").rglob("*.py") if path != HAVE_SUBSTITUTES]
     found = {name for path in sources for name in used(ast.parse(path.read_text()))}
     assert found - set(KNOWN.read_text().splitlines()) == set()

@@ -19,7 +19,7 @@ HANGS = Component(None, "rule exact", "scoring_failed", "no answer within 10 s")
 
 
 class Several(FakeScorer):
-    """Rows with a field also get `quality`, the model's, and `correct`, which compares with it."""
+    """A scorer that adds two components for rows with fields: `quality` and `correct`."""
 
     async def score(self, chats, *, fields=(), rewards=None, **options):
         results = await super().score(chats, fields=fields, rewards=rewards, **options)
@@ -52,7 +52,10 @@ def scorer(encoder):
 
 @pytest.fixture
 def url(scorer, monkeypatch):
-    """Of a service that hooks find by the environment. At their default address nobody answers."""
+    """Yield the URL of a service that hooks discover through the environment.
+
+    Nothing listens at their default address.
+    """
     with listening(build_http_app(scorer, HttpConfig())) as (host, port), socket.socket() as silent:
         silent.bind((host, 0))
         monkeypatch.setattr(service, "URL", "http://{}:{}".format(*silent.getsockname()))

@@ -33,7 +33,7 @@ def float32(numbers):
 
 
 def call(func, *args, **kwargs):
-    """Trainers await only what `inspect` says is to be awaited."""
+    """Call a hook as trainers do: await it only if `inspect` reports a coroutine function."""
     awaited = inspect.iscoroutinefunction(func)
     return asyncio.run(func(*args, **kwargs)) if awaited else func(*args, **kwargs)
 
@@ -107,12 +107,12 @@ OF_BATCHES = ["trl", "trl async", "verl batch", "openrlhf", "swift", "swift asyn
 
 @pytest.fixture
 def rewards(reward):
-    """Of the answers "4" and "5"."""
+    """Return the rewards of the responses "4" and "5"."""
     return [reward(("Hi", "4")), reward(("Hi", "5"))]
 
 
 @pytest.mark.parametrize("hook", [*OF_BATCHES, "verl", "skyrl"])
-def test_a_reward_is_the_services_or_the_one_named_for_failures(hook, rewards, scorer):
+def test_hook_returns_the_service_reward_or_the_substitute(hook, rewards, scorer):
     rewards = float32(rewards) if hook in ("openrlhf", "nemo-rl") else rewards
     assert rewards_by(hook, ["4", "5"]) == rewards
     assert len(scorer.asked) == (1 if hook in OF_BATCHES else 2)
@@ -121,12 +121,12 @@ def test_a_reward_is_the_services_or_the_one_named_for_failures(hook, rewards, s
         rewards_by(hook, ["4", "5", LONG])
 
 
-def test_an_outage_never_gets_the_reward_of_a_failed_response():
+def test_an_outage_never_gets_the_substitute():
     with pytest.raises(NotReady):
         by_trl(trl.reward_func(lambda chats: [NotReady("no replica")], failed=-5.0), ["4"])
 
 
-def test_a_sample_that_lacks_what_is_needed_is_refused():
+def test_a_sample_without_required_data_is_rejected():
     with pytest.raises(InvalidInput, match="prompt_key"):
         by_verl_batch(["4"], extra_infos=None)
     with pytest.raises(InvalidInput, match="messages"):
@@ -144,7 +144,7 @@ def test_texts_parts_and_tools_become_the_chats_that_are_scored(reward, rewards)
 
 
 @pytest.mark.parametrize("make", [trl.reward_func, trl.async_reward_func])
-def test_a_function_for_trl_reaches_another_process_whole(make, rewards):
+def test_trl_reward_function_survives_pickling(make, rewards):
     sent = pickle.loads(pickle.dumps(make(failed=None)))
     assert (by_trl(sent, ["4", "5", LONG]), sent.failed) == ([*rewards, None], None)
     assert sent.__name__ == getattr(sent, "func", sent).__name__ == "reward_cluster", "in its logs"
@@ -204,7 +204,7 @@ def test_a_sample_of_openrlhf_gets_the_reward_of_its_chat_wherever_it_was_cut(re
 
 
 @pytest.mark.parametrize("hook", ["swift", "swift async"])
-def test_ms_swift_names_the_reward_that_it_wants(hook):
+def test_ms_swift_selects_a_component(hook):
     assert rewards_by(hook, ["4", "5"], component="correct", fields=["answer"]) == [1, 0]
 
 

@@ -1,4 +1,4 @@
-"""Where a hook finds its service, and how its concurrent calls go out together."""
+"""Service discovery of the hooks, and the coalescing of their concurrent calls."""
 
 import asyncio
 import threading
@@ -14,7 +14,7 @@ from cluster.integrations.service import Coalescer, HookService, hook_service
 CHAT = ("Hi", "Hello!")
 
 
-def test_a_url_in_code_goes_first_and_without_any_the_error_says_what_to_set(url, monkeypatch):
+def test_explicit_url_has_priority_and_a_missing_service_names_the_remedy(url, monkeypatch):
     monkeypatch.setenv("REWARD_CLUSTER_URL", service.URL)
     assert len(hook_service(url).score([CHAT])) == 1
     monkeypatch.delenv("REWARD_CLUSTER_URL")
@@ -28,7 +28,7 @@ def test_the_environment_names_the_adapter_for_calls_of_both_kinds(url, scorer, 
     assert scorer.by == ["kind", "kind"]
 
 
-async def test_the_first_calls_connect_once_and_beside_the_event_loop():
+async def test_the_first_calls_connect_once_without_blocking_the_event_loop():
     hook, loop_runs = HookService(), threading.Event()
     hook._create_async_client = Mock(side_effect=lambda: loop_runs.wait(60) and AsyncMock())
     calls = asyncio.gather(*(hook.score_async([]) for _ in range(3)))
@@ -48,7 +48,7 @@ async def test_calls_for_the_same_rewards_are_one_request_with_results_for_each(
     assert sorted(len(chats) for chats, *_ in scorer.asked) == [1, 1, 4]
 
 
-async def test_what_comes_while_all_are_under_way_goes_out_together_unless_cancelled():
+async def test_calls_queued_behind_requests_in_flight_are_merged_unless_cancelled():
     sizes, answers, calls = [], asyncio.Event(), []
 
     async def ask(numbers):

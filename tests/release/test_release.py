@@ -102,14 +102,14 @@ def test_every_public_name_is_still_there_and_takes_what_it_took(release: Path) 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_every_config_that_was_printed_is_still_read(release: Path) -> None:
-    """To keep a key that was renamed: `renamed` of its class."""
+    """If this fails for a renamed key, list the key in `renamed` of its class."""
     for name, values in json.loads((release / "surface.json").read_text())["config"].items():
         parse_config(config_class(name), values)
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_pickled_objects_open_with_every_field(release: Path) -> None:
-    """To keep them: a new field is the last one, has a default, and its class is a `Stored`."""
+    """If this fails, make the class a `Stored`, and add new fields last, with a default."""
     stored = pickle.loads((release / "objects.pickle").read_bytes())
     assert sum(isinstance(one, Score) for one in stored) == 1
     for one in stored:
@@ -123,9 +123,9 @@ def test_pickled_objects_open_with_every_field(release: Path) -> None:
 def test_a_killed_run_is_resumed(
     release: Path, run: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """To keep it: a new setting's default is what was done before there was a choice."""
+    """If this fails for a new setting, make its default the previous behaviour."""
     folder = shutil.copytree(release, tmp_path / release.name)
-    for path in folder.glob("*.jsonl"):  # git keeps no times, by which release 0.1.0 knew its input
+    for path in folder.glob("*.jsonl"):  # 0.1.0 identified inputs by mtime, which git drops
         os.utime(path, ns=(run.get("written", 0),) * 2)
     monkeypatch.chdir(folder)
     done = CliRunner().invoke(main, run["command"].split())
@@ -135,7 +135,7 @@ def test_a_killed_run_is_resumed(
         assert run["kept"] not in (folder / run["rescored"]).read_text()
         assert "rescored 4 stored rows" in done.output
         assert "scoring_version" not in (folder / "evaluate/report.json").read_text(), "old format"
-    if run["name"] != "annotate":  # which would score a whole data set again
+    if run["name"] != "annotate":  # this would score a whole dataset again
         assert "finished" in CliRunner().invoke(main, run["command"].split()).output
 
 

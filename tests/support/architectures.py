@@ -1,4 +1,4 @@
-"""Small random checkpoints of any architecture, and how each is scored, held to transformers."""
+"""Small random checkpoints of any architecture, whose rewards are checked against Transformers."""
 
 import numpy as np
 import torch
@@ -22,9 +22,9 @@ SMALL = {
 
 
 def save_random(folder, name, extra):
-    """A random float32 checkpoint of a transformers config class."""
+    """Save a random float32 checkpoint for the Transformers config class `name`."""
     tokenizer = AutoTokenizer.from_pretrained(locate("tiny"))
-    # Room for the tokens that AutoTokenizer adds for some kinds of model (Qwen2, GPT-2).
+    # AutoTokenizer adds tokens for some model types (Qwen2, GPT-2), so the vocabulary is larger.
     fields = SMALL | {"vocab_size": len(tokenizer) + 16, "pad_token_id": tokenizer.pad_token_id}
     if "text_config" in extra:  # a model with a vision tower
         fields, extra = extra, {"text_config": fields | extra["text_config"]}
@@ -38,7 +38,7 @@ def save_random(folder, name, extra):
 
 
 def chats(longest):
-    """Two groups on shared prompts and others, up to `longest` tokens."""
+    """Return two groups that share prompts and three unrelated chats, one of `longest` tokens."""
     rng = np.random.default_rng(1)
     found = []
     for prompt_len, own in ((40, (3, 20)), (20, (5, 9))):
@@ -51,10 +51,11 @@ def chats(longest):
 
 
 def plain_rewards(folder, encodings, dtype=torch.float32, widened=False):
-    """By transformers, one chat at a time; in `dtype`, unless that is `widened` to float32."""
+    """Score one chat at a time with Transformers. `widened` computes in float32."""
     found, module = [], None
     for encoding in encodings:
-        # A dynamic rope remembers the longest chat. Loaded, not copied: bits follow addresses.
+        # Dynamic RoPE keeps state from the longest chat, so the model is loaded again. A copy
+        # would have different memory alignment, which changes the rounding.
         if module is None or "dynamic" in str(getattr(module.config, "rope_parameters", None)):
             module = AutoModelForSequenceClassification.from_pretrained(folder, dtype=dtype)
             module = module.float() if widened else module
@@ -65,7 +66,7 @@ def plain_rewards(folder, encodings, dtype=torch.float32, widened=False):
 
 
 def proven_engines(folder, dtype):
-    """The `invariant` and the `fast` one. Raises AssertionError for a wrong reward or bit."""
+    """Yield the `invariant` and the `fast` engine, after checking their rewards."""
     settings = {"dtype": dtype, "max_tokens": 120}
     reference = load_engine(folder, numerics="reference", **settings)
     encodings = chats(reference.info.max_tokens)
@@ -79,7 +80,7 @@ def proven_engines(folder, dtype):
         engine = load_engine(folder, numerics=numerics, head_dtype="float32", **settings)
         with forwards(engine) as batches:
             together = rewards(engine, encodings)
-        again = rewards(engine, encodings)  # with kept prompts
+        again = rewards(engine, encodings)  # from the prefix cache
         np.testing.assert_allclose([together, again], [exact, exact], rtol=0, atol=noise)
         if numerics == "invariant":
             backwards = rewards(engine, encodings[::-1])[::-1]

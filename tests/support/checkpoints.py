@@ -1,4 +1,4 @@
-"""Checkpoints with other files than they were saved with."""
+"""Modified copies of checkpoints, and LoRA adapters for them."""
 
 import json
 import shutil
@@ -9,7 +9,7 @@ from transformers import AutoModelForSequenceClassification
 
 
 def changed(folder, source, change):
-    """`source` copied to `folder`, its weights as `change` leaves them; the folder's name."""
+    """Copy `source` to `folder`, apply `change` to its weights, and return the new path."""
     edit_weights(shutil.copytree(source, folder), change)
     return str(folder)
 
@@ -21,13 +21,13 @@ def edit_weights(folder, change, file="model.safetensors"):
 
 
 def edit_config(folder, file="config.json", **changes):
-    """A field that becomes `...` is removed."""
+    """Update the fields of a JSON config. The value `...` removes a field."""
     fields = json.loads((folder / file).read_text()) | changes
     (folder / file).write_text(json.dumps({k: v for k, v in fields.items() if v is not ...}))
 
 
 def save_adapter(folder, base, seed=1, auto=AutoModelForSequenceClassification, **options):
-    """A trained adapter of `base`: its matrices are not those that it began with."""
+    """Save a LoRA adapter for `base` with nonzero matrices, so that it changes the rewards."""
     import peft
 
     with torch.random.fork_rng():

@@ -1,8 +1,8 @@
-"""A command whose process is killed in the middle of its work, at the same point on any machine.
+"""Kills a command at a chosen method call, which is the same point on every machine.
 
-    python -m support.dying MODULE CLASS.METHOD N ARGUMENT...    dies as its N-th call begins
+    python -m support.dying MODULE CLASS.METHOD N ARGUMENT...    dies when the N-th call begins
 
-The process kills itself by SIGKILL: nothing is cleaned up, and what it was writing stays half done.
+The process sends itself SIGKILL, so nothing is cleaned up and files stay partly written.
 """
 
 import itertools
@@ -17,7 +17,7 @@ PATIENCE_S = 900.0
 
 
 def killed_in(method, call, arguments):
-    """`reward-cluster ARGUMENTS`, killed at the `call`-th call of a class's `method`."""
+    """Run `reward-cluster ARGUMENTS`, and kill it at the `call`-th call of `method`."""
     where = [method.__module__, method.__qualname__, str(call)]
     command = [sys.executable, "-m", "support.dying", *where, *arguments]
     path = os.pathsep.join([str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH", "")])

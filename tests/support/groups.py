@@ -1,16 +1,16 @@
-"""Rows, and files of them."""
+"""Annotated rows and JSON Lines files."""
 
 import json
 
 
 def annotated(rewards, responses=None, prompt="Hi"):
-    """A row as `annotate` writes it."""
+    """Return a row in the format that `annotate` writes."""
     texts = [f"answer {i}" for i in range(len(rewards))] if responses is None else responses
     return {"prompt": prompt, "responses": list(texts), "rewards": list(rewards)}
 
 
 def write_lines(path, rows):
-    """A .jsonl file; a string is a line as it stands."""
+    """Write a JSON Lines file. A row that is a string is written unchanged."""
     lines = (row if isinstance(row, str) else json.dumps(row) for row in rows)
     path.write_text("".join(line + "\n" for line in lines))
     return path

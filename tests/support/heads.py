@@ -1,6 +1,7 @@
 """Families of reward heads: random weights under the published names, and the published formulas.
 
-A formula makes the reward of a chat's hidden states `h`, the weights `w`, its ids and tokenizer.
+A formula computes a reward from a chat's hidden states `h`, the weights `w`, the token ids and the
+tokenizer.
 """
 
 import shutil
@@ -13,7 +14,7 @@ from torch.nn.functional import relu, rms_norm, scaled_dot_product_attention, se
 from transformers import AutoModel, AutoTokenizer, PreTrainedTokenizerFast
 
 WIDTH = 64
-STEP_ID = 4096  # of `<extra_0>`, behind the vocabulary of `tiny`
+STEP_ID = 4096  # the id of `<extra_0>`, which is appended to the vocabulary of `tiny`
 QUESTION = {"role": "user", "content": "What is 12*3?"}
 ANSWERS = "36.<extra_0>", "12 is a dozen.<extra_0> It is 36.<extra_0>", "No idea<extra_0>"
 CHATS = [[QUESTION, {"role": "assistant", "content": answer}] for answer in ANSWERS]
@@ -99,7 +100,7 @@ def urm(h, w, *_):
 
 
 def steps(h, w, ids, *_):
-    """How likely each step is right."""
+    """Return the probability that each step is correct."""
     ends = h[torch.tensor(ids) == STEP_ID]
     return layer(relu(layer(ends, w, "score.0")), w, "score.2").softmax(-1)[:, 1]
 
@@ -117,14 +118,14 @@ def reranker(*given):
 
 
 def rlhflow(h, w, ids, tokenizer):
-    """P(+) before the "+" behind each step, on average."""
+    """Return the mean probability of "+" at the position before the "+" that follows each step."""
     plus, minus, end = tokenizer.convert_tokens_to_ids(["+", "-", "<|eot_id|>"])
     ends = [i - 1 for i in range(len(ids)) if ids[i : i + 2] == [plus, end]]
     return layer(h[ends], w, "lm_head")[:, [plus, minus]].softmax(-1)[:, 0].mean()
 
 
 def skywork(h, w, ids, tokenizer):
-    """The least of the lines behind the question, each read at its end."""
+    """Return the minimum of the step scores, which are read at each newline after the question."""
     question = tokenizer(f"{QUESTION['content']}\n", add_special_tokens=False)["input_ids"]
     (newline,) = tokenizer("\n", add_special_tokens=False)["input_ids"]
     ends = [i for i, id_ in enumerate(ids) if id_ == newline and i > len(question)]
@@ -132,7 +133,7 @@ def skywork(h, w, ids, tokenizer):
 
 
 Family = namedtuple("Family", "architecture weights formula named fields", defaults=(None, {}))
-"""named: the `head` that a config has to name. fields: more of config.json."""
+"""`named` is the value that `engine.head` needs, and `fields` are additions to config.json."""
 LM = "LlamaForCausalLM"
 PLAIN = Family(LM, {}, None)
 FAMILIES = {
@@ -178,7 +179,7 @@ FAMILIES = {
 
 
 def save_family(folder, source, family):
-    """`source`, a random Llama, with `<extra_0>` and another head in the place of its `score`."""
+    """Copy the random Llama `source`, add `<extra_0>`, and replace `score` by the family's head."""
     tokenizer = AutoTokenizer.from_pretrained(shutil.copytree(source, folder))
     added = ["<extra_0>", *(["<|im_start|>", "<|im_end|>"] if family.formula is reranker else [])]
     tokenizer.add_special_tokens({"additional_special_tokens": added})
@@ -197,7 +198,7 @@ def save_family(folder, source, family):
 
 @torch.inference_mode()
 def published(folder, family, encodings, body=None):
-    """What the family's formula makes of each chat in float32, by transformers if it can."""
+    """Apply the family's formula to float32 hidden states, from Transformers where possible."""
     tokenizer = PreTrainedTokenizerFast.from_pretrained(folder)
     w = {name: each.float() for name, each in load_file(folder / "model.safetensors").items()}
     if not family.architecture.startswith("InternLM2"):
@@ -222,7 +223,7 @@ INTERNLM2_NAMES = {
 
 
 def as_internlm2(folder, weights):
-    """Writes InternLM2's configs; the weights get its names and one matrix for q, k and v."""
+    """Write InternLM2's configs, and return the weights with its names and fused QKV matrix."""
     rope = {"rope_theta": 50000.0, "rope_scaling": {"type": "dynamic", "factor": 2.0}}
     edit_config(folder, model_type="internlm2", head_dim=..., rope_parameters=..., **rope)
     edit_config(folder, bias=False, reward_token_id=STEP_ID, auto_map={"AutoConfig": "own.Config"})
@@ -240,7 +241,7 @@ def as_internlm2(folder, weights):
 
 
 def internlm2_body(w, ids):
-    """By the published formula: two groups, each of two queries, a key and a value of 16."""
+    """Compute InternLM2's hidden states by its published formula (2 KV groups, head size 16)."""
     angles = torch.arange(len(ids))[:, None] * 50000.0 ** (-torch.arange(0, 16, 2) / 16)
     cos, sin = angles.cos(), angles.sin()
     x = w["model.tok_embeddings.weight"][ids]

@@ -1,4 +1,4 @@
-"""A service whose rewards a test can predict, behind the seam of the HTTP routes."""
+"""A fake scoring backend for the HTTP routes, with predictable rewards."""
 
 import asyncio
 from dataclasses import replace
@@ -17,9 +17,14 @@ INFO = model_info(model="fake", architecture="none")
 
 
 class FakeScorer:
-    """Encodes for real; a reward is a pure function of the ids. Also an inspector and a sleeper.
+    """A scorer with a real encoder, whose reward is a pure function of the token ids.
 
-    fail: is raised. instead: is answered. by: the adapter that each call named.
+    It also implements status and sleep mode.
+
+    Attributes:
+        fail: An error to raise.
+        instead: Results to return in place of the scores.
+        by: The adapter of each call.
     """
 
     fail = instead = None

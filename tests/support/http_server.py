@@ -9,7 +9,7 @@ import uvicorn
 
 @contextmanager
 def listening(app, **options):
-    """The host and port of an ASGI app. options: of uvicorn."""
+    """Serve an ASGI app and yield its host and port. `options` go to uvicorn."""
     with socket.create_server(("127.0.0.1", 0)) as bound:
         config = uvicorn.Config(app, log_config=None, lifespan="off", loop="asyncio", **options)
         server = uvicorn.Server(config)
@@ -24,7 +24,7 @@ def listening(app, **options):
 
 @contextmanager
 def behaving(behaviour):
-    """The port of a server that does this with each connection, and closes all at the end."""
+    """Yield the port of a TCP server that calls `behaviour` with each connection."""
     with socket.create_server(("127.0.0.1", 0)) as server, ExitStack() as connections:
 
         def serve():

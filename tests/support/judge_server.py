@@ -1,4 +1,4 @@
-"""A small server that speaks OpenAI's protocol on loopback and does what a test scripts."""
+"""A scripted OpenAI-compatible server on loopback."""
 
 import json
 import threading
@@ -7,7 +7,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 
 def said(text, **choice):
-    """An answer with this text, which cost 7 tokens to read and 3 to write."""
+    """Return a chat completion with this text, 7 prompt tokens and 3 completion tokens."""
     choices = [{"message": {"role": "assistant", "content": text}, **choice}]
     return {"choices": choices, "usage": {"prompt_tokens": 7, "completion_tokens": 3}}
 
@@ -36,8 +36,11 @@ class Scripted(BaseHTTPRequestHandler):
 
 @contextmanager
 def judge_server():
-    """Its `replies` go to the coming requests, the last one to all that follow: a body, (status,
-    body, headers), None to hang up, or a function of the request. `asked` has their bodies."""
+    """Yield a server that responds with its `replies` in order and then repeats the last one.
+
+    A reply is a body, a tuple (status, body, headers), None to close the connection, or a function
+    of the request. `asked` records the request bodies.
+    """
     with ThreadingHTTPServer(("127.0.0.1", 0), Scripted) as server:
         server.replies, server.asked, server.headers = [said("Score: 7")], [], []
         server.paths = []

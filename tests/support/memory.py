@@ -1,9 +1,9 @@
-"""Run as a program: how far one request of each kind lets a process grow.
+"""Measures how much one request of each kind increases the peak memory of a process.
 
-    python -m support.memory    prints {"kind", "status", "body_bytes", "grown_bytes"} a kind
+    python -m support.memory    prints {"kind", "status", "body_bytes", "grown_bytes"} per kind
 
-Each kind is measured in a fork of its own, made once everything is loaded. The HTTP app and the
-encoding are the service's own; the batcher is replaced by a pure function.
+Each kind runs in a separate process, forked after everything is loaded. The HTTP app and the
+encoder are real, and a pure function replaces the batcher.
 """
 
 import asyncio
@@ -36,9 +36,9 @@ def most_chats_allowed():
 
 
 KINDS = {
-    # Half a megabyte that asks for 500 million tokens.
+    # A body of half a megabyte that expands to 500 million tokens.
     "long prompt, 4000 responses": lambda: ranking(WORDS * 10_000, 4000),
-    # As many tokens as are encoded before the limit is found: the worst.
+    # The worst case: the most tokens that are encoded before the limit is detected.
     "prompt, 4000 long responses": lambda: ranking(WORDS * 80, 4000, f" {WORDS * 20}"),
     "one text as long as a body may be": lambda: ranking(WORDS * 160_000, 1),
     "many messages": lambda: ranking([{"role": "user", "content": ""}] * 150_000, 1000),
@@ -47,21 +47,21 @@ KINDS = {
 
 
 class BatcherClient:
-    """Builds what would be sent to the batcher, and answers itself."""
+    """Builds the batch that would be sent to the batcher, and returns fake scores."""
 
     async def served(self, deadline):
         return ServedModel(INFO, EngineConfig())
 
     async def results(self, encodings, *rest):
         batch = EncodedBatch.from_encodings(list(encodings.values()))
-        await asyncio.sleep(0.01)  # while other windows are under way
+        await asyncio.sleep(0.01)  # lets other windows be in flight
         del batch
         for i, encoding in encodings.items():
             yield i, score_of(encoding)
 
 
 class Scorer:
-    """As the Ingress has it."""
+    """Calls `ConversationScorer` as the Ingress does."""
 
     def __init__(self, config):
         self._scorer = ConversationScorer(BatcherClient(), config.max_tokens_per_request)
@@ -88,7 +88,7 @@ async def measured(app, path, body):
 
 if __name__ == "__main__":
     app = build_http_app(Scorer(HttpConfig()), HttpConfig())
-    asyncio.run(measured(app, "/v1/rank", b'{"prompt": "a", "responses": ["b"]}'))  # the tokenizer
+    asyncio.run(measured(app, "/v1/rank", b'{"prompt": "a", "responses": ["b"]}'))  # warm-up
     for kind, request in KINDS.items():
         if (child := os.fork()) == 0:
             path, body = request()

@@ -1,10 +1,10 @@
-"""Record of a loaded model, for tests in which none is loaded."""
+"""A `ModelInfo` for tests that load no model."""
 
 from cluster import ModelInfo
 
 
 def model_info(**changes):
-    """An invariant Llama in bfloat16 on the CPU, with `changes`."""
+    """Describe a bfloat16 Llama on the CPU with `invariant` numerics, and apply `changes`."""
     values = {
         "model": "m",
         "revision": "r1",

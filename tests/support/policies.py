@@ -1,4 +1,4 @@
-"""A one-layer Llama that has learnt to end its turn soon, and little else."""
+"""A one-layer Llama policy that is trained only to end its turn early."""
 
 import torch
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM

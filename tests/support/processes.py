@@ -1,4 +1,4 @@
-"""The processes of a running service: found by name, killed and frozen by pid."""
+"""Finds the processes of a running service by name, and kills or freezes them by pid."""
 
 import os
 import signal
@@ -10,20 +10,20 @@ from support.serving import get
 
 
 def actors(part, app):
-    """Live Serve actors of an app's deployment, the controller, or the HTTP proxies, by name."""
+    """Return the live actors of a deployment, or of `controller` or `proxy`, keyed by name."""
     names = [entry["name"] for entry in ray.util.list_named_actors(all_namespaces=True)]
     of_serve = {"controller": "SERVE_CONTROLLER_ACTOR", "proxy": "SERVE_PROXY_ACTOR"}
     wanted = of_serve.get(part, f"SERVE_REPLICA::{app}#{part}#")
     found = {}
     for name in names:
         if wanted in name:
-            with suppress(ValueError):  # it has ended since
+            with suppress(ValueError):  # the actor has exited since it was listed
                 found[name] = ray.get_actor(name, namespace="serve")
     return found
 
 
 def pid(actor):
-    """0 while the actor is being restarted."""
+    """Return the actor's process id, or 0 while the actor is restarting."""
     try:
         return get(actor.__ray_call__.remote(lambda _: os.getpid()))
     except RayActorError:
@@ -31,14 +31,14 @@ def pid(actor):
 
 
 def kill(*victims):
-    """End the actors' processes at the same moment, as a crash does."""
-    for number in {*map(pid, victims)} - {0}:  # 0 would be this process and its children
+    """Kill the actors' processes at the same time, as a crash would."""
+    for number in {*map(pid, victims)} - {0}:  # pid 0 would kill this process group
         os.kill(number, signal.SIGKILL)
 
 
 @contextmanager
 def frozen(process):
-    """It neither runs nor answers within the block: a frozen host, a stalled driver."""
+    """Stop a process for the duration of the block, to simulate a hung host or driver."""
     os.kill(process, signal.SIGSTOP)
     try:
         yield

@@ -14,9 +14,9 @@ _CONTROL = re.compile(
     r"|</?(?:think|tool_call|tool_response|arg_key|arg_value|user|assistant|system)>"
 )
 _PLAIN = re.compile(r"</?(?:think|tool_call|tool_response|arg_key|arg_value)>|<｜(?:User|Assist)")
-"""Which vocabularies do not flag as special: they are part of what the model writes."""
+"""Tokens that vocabularies do not mark as special, because the model generates them as text."""
 _JOINED = ("<|system|>", "<|user|>", "<|assistant|>", "<|tool|>")
-"""Tokens that some templates put together from the role."""
+"""Tokens that some templates build from the role name."""
 
 
 def message(role):
@@ -71,13 +71,13 @@ CHATS = {
 
 
 def sources():
-    """Each template's text by its name, without TRL's own variants for training."""
+    """Return each template's text by name, except TRL's variants for training."""
     found = sorted((files("trl") / "chat_templates").glob("*.jinja"))
     return {f.stem: f.read_text("utf-8") for f in found if not f.stem.endswith("_training")}
 
 
 def with_template(tokenizer, source):
-    """A copy of `tokenizer` with the template and its control tokens."""
+    """Return a copy of `tokenizer` with the template and its control tokens."""
     found = copy.deepcopy(tokenizer)
     found.chat_template = source
     names = {*_CONTROL.findall(source), *(_JOINED if "'<|' +" in source else ())}
@@ -89,11 +89,11 @@ def with_template(tokenizer, source):
 
 
 def pipeline_ids(tokenizer, chat):
-    """As the model card's snippet makes them; none where the template raises."""
+    """Return the ids of the model card's snippet, or an empty list if the template raises."""
     chat = chat if isinstance(chat, ChatWithTools) else ChatWithTools(chat)
     for_deepseek = [call('{"city": "Rome"}') if m == CALLED[1] else m for m in chat.messages]
     for messages in (chat.messages, for_deepseek):
-        with suppress(Exception):  # templates raise what they like
+        with suppress(Exception):  # a template can raise any exception
             text = tokenizer.apply_chat_template(messages, chat.tools or None, tokenize=False)
             if "bos_token + '[INST] '" in tokenizer.chat_template:  # Llama-2: a BOS in each turn
                 return tokenizer.apply_chat_template(messages, return_dict=False)
@@ -102,7 +102,7 @@ def pipeline_ids(tokenizer, chat):
 
 
 def outcome(encoder, tokenizer, chat):
-    """How the encoder's ids compare with the pipeline's."""
+    """Describe how the encoder's ids compare with the pipeline's."""
     expected = pipeline_ids(tokenizer, chat)
     found = encoder.encode_all([chat])[0]
     if isinstance(found, Encoding):

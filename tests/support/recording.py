@@ -1,7 +1,7 @@
-"""CUDA graphs by their documentation, on the CPU: what is recorded is run again on the same memory.
+"""A CPU emulation of CUDA graphs, following their documentation.
 
-While recording nothing runs, so that results are garbage (here: NaN), and the host may not read a
-value. A launch runs the same kernels on the same tensors, whatever these hold by then.
+During capture, outputs are undefined (here NaN) and the host must not read a tensor's value. A
+replay runs the same kernels on the same memory, with its current contents.
 """
 
 from functools import partial
@@ -36,7 +36,7 @@ class EmulatedRecorder(TorchDispatchMode):
         found = kernel()
         given = {x.untyped_storage().data_ptr() for x in tensors_in((args, kwargs))}
         made = _new_tensors(found, given)
-        if made or func._schema.is_mutable:  # else a view of what is there
+        if made or func._schema.is_mutable:  # otherwise the result is a view
             self._kernels.append((kernel, given, made))
         for out in made:
             out.fill_(torch.nan if out.is_floating_point() else 0)

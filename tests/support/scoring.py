@@ -1,4 +1,4 @@
-"""Chats of random ids, and an engine's rewards and forwards where all of them can be scored."""
+"""Random token sequences, and helpers that score them with an engine."""
 
 from contextlib import contextmanager
 from unittest.mock import patch
@@ -11,10 +11,10 @@ from cluster import Encoding, EngineConfig, Score
 from cluster.engine.engine import Engine
 
 PAD_ID = 5
-"""Of the embedded tokenizer. No mix has it: transformers pools the last token that is not this."""
+"""The built-in tokenizer's pad id. `mixes` omits it, since Transformers pools before padding."""
 BF16_BOUND = 2.0**-4
-"""On the random checkpoint, whose rewards have a standard deviation of 0.7: over 250 random mixes
-(1,278 sequences) packing moved no reward by more than 0.033; twice that is the bound."""
+"""The tolerance for the random checkpoint, whose rewards have a standard deviation of 0.7. It is
+about twice the largest change (0.033) that packing caused in 250 mixes of 1,278 sequences."""
 
 
 def load_engine(model, **options):
@@ -33,7 +33,7 @@ def alone(engine, encodings):
 
 @contextmanager
 def forwards(engine):
-    """The batches that `engine` computes within the block."""
+    """Record the batches that `engine` computes within the block."""
     seen, original = [], engine.rewards
 
     def watched(batch, forward=None):
@@ -45,7 +45,7 @@ def forwards(engine):
 
 
 def with_cached_keys(batch, encodings):
-    """The ids and the positions of all keys of a batch, the cached ones included."""
+    """Return the ids and positions of all keys of a batch, including the cached ones."""
     cached = [np.arange(s.depth, s.depth + s.end - s.start) for s in batch.cached]
     ids = [encodings[s.sequence].input_ids[at] for s, at in zip(batch.cached, cached, strict=True)]
     return np.concatenate([*ids, batch.input_ids_T]), np.concatenate(
@@ -54,13 +54,13 @@ def with_cached_keys(batch, encodings):
 
 
 def unrelated(*lengths):
-    """Chats that share no prompt."""
+    """Return chats of the given lengths that share no prompt."""
     rng = np.random.default_rng(0)
     return [Encoding(rng.integers(0, 250, n, dtype=np.int32)) for n in lengths]
 
 
 def group(n, prompt=60, response=10, seed=0):
-    """`n` responses to one prompt."""
+    """Return `n` responses to one prompt."""
     ids = np.random.default_rng(seed).integers(0, 250, (n, prompt + response), dtype=np.int32)
     ids[:, :prompt] = ids[0, :prompt]
     return [Encoding(row, prompt) for row in ids]
@@ -68,7 +68,7 @@ def group(n, prompt=60, response=10, seed=0):
 
 @st.composite
 def mixes(draw, max_id=300):
-    """Groups under shared prompts, duplicates, prefixes of one another and loners, shuffled."""
+    """Draw a shuffled list of groups with shared prompts, duplicates and prefixes of each other."""
     rng = np.random.default_rng(draw(st.integers(0, 2**32 - 1)))
     n_prompts, longest = draw(st.integers(1, 3)), draw(st.sampled_from([3, 20, 90]))
     ids = np.setdiff1d(np.arange(max_id, dtype=np.int32), [PAD_ID])

@@ -1,4 +1,4 @@
-"""Commands as their user runs them: processes, with Ray's tokens on, in a home of their own."""
+"""Runs commands as a user does: in a new process and home folder, with Ray token auth."""
 
 import os
 import signal
@@ -8,7 +8,7 @@ import time
 from contextlib import contextmanager
 
 PATIENCE_S = 600.0
-"""Longer than any start takes on a starved machine; no test asserts how long one takes."""
+"""A timeout that is longer than any startup on an overloaded machine."""
 COMMAND = [sys.executable, "-c", "from cluster.cli import main; main()"]
 QUIET = {
     "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.25",
@@ -18,17 +18,17 @@ QUIET = {
     "RAY_USAGE_STATS_REPORT_URL": "none:",  # Ray sends one report even if they are disabled.
     "REPORTER_UPDATE_INTERVAL_MS": "60000",
 }
-"""For every Ray of the tests: an idle service takes a fifth of a core, much of it for reports."""
+"""Settings that reduce Ray's periodic reports, which use much of an idle service's CPU time."""
 
 
 def offline_home(folder):
-    """Without this file Ray asks the clouds' metadata servers, even with usage statistics off."""
+    """Write the file without which Ray queries cloud metadata servers, and return the folder."""
     (folder / "ray_bootstrap_config.yaml").write_text("{}")
     return str(folder)
 
 
 def own_environment(folder):
-    """Of somebody who has set nothing: the token lies in this home, services are announced here."""
+    """Return a new user's environment, with its home and temporary folder in `folder`."""
     env = {key: value for key, value in os.environ.items() if not key.startswith("RAY_")} | QUIET
     (folder / "tmp").mkdir(exist_ok=True)
     return env | {"HOME": offline_home(folder), "TMPDIR": str(folder / "tmp"), "RAY_TMPDIR": "/tmp"}
@@ -40,14 +40,14 @@ def run(arguments, env, *, program=COMMAND):
 
 
 def python(*arguments, env=None):
-    """The output of a Python that ends well."""
+    """Run Python, assert that it succeeds, and return its standard output."""
     done = run(arguments, env, program=[sys.executable])
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
 class Program(subprocess.Popen):
-    """Runs in the folder of the file `out`, which takes all that it prints."""
+    """A process that writes all its output to the file `out` and runs in that file's folder."""
 
     def __init__(self, words, env, out):
         self.out = out
@@ -71,7 +71,7 @@ class Program(subprocess.Popen):
 
 @contextmanager
 def started(arguments, env, out, *, says="\nServing ", program=COMMAND):
-    """A `Program` that has printed `says`; it ends with the block."""
+    """Start a `Program`, wait until it prints `says`, and terminate it after the block."""
     process = Program([*program, *arguments], env, out)
     try:
         process.wait_for(says)

@@ -1,4 +1,4 @@
-"""Services of fake GPUs on a running Ray, and what tests of them share."""
+"""Helpers for tests that deploy a service with simulated GPUs on a running Ray cluster."""
 
 import sys
 import time
@@ -20,11 +20,11 @@ from cluster.serving.replica.backends import SleepBackend, fake_reward
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 SHIPPED = Path(__file__).resolve().parents[2] / "serve_config.yaml"
 PATIENCE_S = 300.0
-"""Longer than any recovery takes on a busy machine; no test asserts how long one takes."""
+"""A timeout that is longer than any recovery on a busy machine."""
 
 
 def deploy(config, app, replica_options, make_backend=None, *, route_prefix=None, **more):
-    """Deploys an app, or deploys it anew. `logging_config` is the application's, as in a file."""
+    """Deploy or redeploy an app. `logging_config` applies to the application, as in a YAML file."""
     options = {"ray_actor_options": {"num_cpus": 0}, "health_check_period_s": 1} | replica_options
     if logging_config := more.get("logging_config"):
         more["logging_config"] = None
@@ -43,7 +43,7 @@ def deployed(config, app, *arguments, **options):
 
 @contextmanager
 def client_of(app):
-    """A client actor of a deployed app, ready; it ends with the block."""
+    """Yield a ready client actor for a deployed app, and kill it after the block."""
     actor = connect(app, name=app, detached=False)
     try:
         ray.get(actor.ready.remote(PATIENCE_S))
@@ -53,8 +53,10 @@ def client_of(app):
 
 
 def config_file(folder, changes, base=LOCAL):
-    """`base` with other values at dotted paths, which begin at the top of the file, at its `app`,
-    that app's `args`, or a deployment's name."""
+    """Write a copy of the config `base` with new values at dotted paths, and return its path.
+
+    A path starts with a top-level key, `app`, `args` (of that app), or a deployment's name.
+    """
     values = yaml.safe_load(base.read_text())
     [app] = values["applications"]
     roots = {"app": app, "args": app["args"]} | {each["name"]: each for each in app["deployments"]}
@@ -69,7 +71,7 @@ def config_file(folder, changes, base=LOCAL):
 
 
 def until(condition):
-    """Polls less and less often: asking takes a core from what is waited for."""
+    """Wait for `condition`. Polling backs off, so that it leaves CPU time for the service."""
     end, pause_s = time.monotonic() + PATIENCE_S, 0.02
     while not condition():
         assert time.monotonic() < end, "waited too long"
@@ -82,7 +84,7 @@ def get(ref):
 
 
 def sequences(n, rng):
-    """Random ids of 6 to 120 tokens, beginning with 7; no two are equal."""
+    """Return `n` random sequences of 6 to 120 token ids that begin with 7."""
     tails = (rng.integers(0, 250, rng.integers(5, 120)) for _ in range(n))
     return [np.array([7, *tail], np.int32) for tail in tails]
 
@@ -92,7 +94,7 @@ def expected(encoder, conversations):
 
 
 class Ledger:
-    """Calls to a client actor, none of which may be lost or wrong."""
+    """Records calls to a client actor, to check that none is lost or wrong."""
 
     def __init__(self, client):
         self.client, self.rng, self.asked = client, np.random.default_rng(0), {}
@@ -104,7 +106,7 @@ class Ledger:
         return list(asked)
 
     def check(self, *revisions):
-        """Waits for the calls since the last check; each is scored by one of `revisions`."""
+        """Wait for the unchecked calls, and assert that each was scored by one of `revisions`."""
         while self.asked:
             ref, ids = self.asked.popitem()
             right = [[(fake_reward(each, name), name) for each in ids] for name in revisions]
@@ -112,7 +114,7 @@ class Ledger:
 
 
 class Gate:
-    """Keeps work under way within `with gate.shut():`. Made of files, which every process sees."""
+    """Holds work in flight within `with gate.shut():`. Its files are visible to all processes."""
 
     def __init__(self, folder):
         self._folder = folder
@@ -130,16 +132,19 @@ class Gate:
 
     @property
     def n_held(self):
-        """How often something has come to the gate while it was shut, since ever."""
+        """The total number of calls that have arrived while the gate was shut."""
         return len(list(self._folder.glob("held-*")))
 
     def pass_through(self):
-        """Waits only for the bars of now, or it would take what the next test admits."""
+        """Wait until the gate opens or admits this call.
+
+        Only the current `shut` blocks count. Otherwise this call could take the next test's ticket.
+        """
         if bars := list(self._folder.glob("shut-*")):
             self._mark("held")
         while any(bar.exists() for bar in bars):
             for ticket in self._folder.glob("pass-*"):
-                with suppress(FileNotFoundError):  # somebody else took it
+                with suppress(FileNotFoundError):  # another process took the ticket
                     ticket.unlink()
                     return
             time.sleep(0.01)

@@ -1,5 +1,6 @@
-"""One Ray and one service of fake GPUs for all tests that break neither, whichever folder they are
-in. What the fixtures need is imported in them, since most tests start no Ray.
+"""One Ray cluster and one service with simulated GPUs, shared by the tests that break neither.
+
+The fixtures import their dependencies lazily, because most tests do not start Ray.
 """
 
 import logging
@@ -19,7 +20,7 @@ TEMPLATE = (
 
 @pytest.fixture(scope="session")
 def byte_tokenizer(tmp_path_factory):
-    """A folder with a byte-level tokenizer and a config, no weights: all that a client needs."""
+    """Return a folder with a byte-level tokenizer and a config. Clients need no weights."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
     from transformers import LlamaConfig, PreTrainedTokenizerFast
 
@@ -42,7 +43,7 @@ def byte_tokenizer(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def http_port():
-    """Of Serve's proxy, on loopback."""
+    """Return a free loopback port for Serve's HTTP proxy."""
     from cluster.serving.deployment.local_cluster import free_port
 
     return free_port()
@@ -50,7 +51,7 @@ def http_port():
 
 @pytest.fixture(scope="session")
 def ray_cluster(http_port):
-    """A head node of its own with Serve; tests may add nodes and kill processes."""
+    """Start a head node with Serve. Tests may add nodes and kill processes."""
     import ray
     from ray import serve
     from ray.cluster_utils import Cluster
@@ -58,11 +59,11 @@ def ray_cluster(http_port):
     from cluster.serving.http.proxy_errors import set_proxy_errors
 
     set_proxy_errors()
-    os.environ.setdefault("RAY_worker_niceness", "0")  # as in a service's own Ray
+    os.environ.setdefault("RAY_worker_niceness", "0")  # as in a cluster that `serve` starts
     head = {
         "num_cpus": 8,
         "include_dashboard": False,
-        "include_log_monitor": False,  # it would read every worker's log, for nobody
+        "include_log_monitor": False,  # no test reads its output
         "no_monitor": True,
         "object_store_memory": 200 * 2**20,
     }
@@ -70,7 +71,7 @@ def ray_cluster(http_port):
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
         try:
             cluster = Cluster(initialize_head=True, head_node_args=head)
-        except Exception:  # Ray's own patience is 30 s, which a starved machine may need
+        except Exception:  # Ray's startup timeout of 30 s can expire on an overloaded machine.
             cluster = Cluster(initialize_head=True, head_node_args=head)
     ray.init(address=cluster.address, log_to_driver=False, logging_level=logging.ERROR)
     serve.start(proxy_location="HeadOnly", http_options={"host": "127.0.0.1", "port": http_port})
@@ -81,7 +82,7 @@ def ray_cluster(http_port):
 
 @pytest.fixture(scope="session")
 def configure(byte_tokenizer):
-    """A config of fake GPUs: `configure(engine={...}, scheduler={...})` changes sections."""
+    """Return a config factory for simulated GPUs: `configure(engine={...}, scheduler={...})`."""
     from cluster import ClusterConfig
     from cluster.config_loader import parse_config
 
@@ -98,7 +99,7 @@ def configure(byte_tokenizer):
 
 @pytest.fixture(scope="session")
 def gate(tmp_path_factory):
-    """Before every forward of `plain_app`."""
+    """Return the gate that every forward pass of `plain_app` must pass."""
     from support.serving import Gate
 
     return Gate(tmp_path_factory.mktemp("gate"))
@@ -111,7 +112,7 @@ def plain_logs(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def plain_config(configure):
-    """Of `plain_app`: a small queue, and few places for bodies that come slowly."""
+    """Return the config of `plain_app`, with a small queue and few slots for slow uploads."""
     return configure(
         http={"max_body_bytes": 1_000_000, "max_slow_bodies": 4, "body_timeout_s": 60.0},
         scheduler={"max_queued_tokens": 20_000},
@@ -120,7 +121,7 @@ def plain_config(configure):
 
 @pytest.fixture(scope="session")
 def deploy_plain(ray_cluster, gate, plain_logs):
-    """Deploys `plain_app` with this config, or deploys it anew."""
+    """Return a function that deploys or redeploys `plain_app` with a given config."""
     from support.serving import GatedBackend, deploy
 
     logs = {"encoding": "JSON", "enable_access_log": False, "logs_dir": str(plain_logs)}
@@ -131,18 +132,20 @@ def deploy_plain(ray_cluster, gate, plain_logs):
 
 @pytest.fixture(scope="session")
 def plain_app(deploy_plain, plain_config):
-    """The name of an app of two fake GPUs that take no time, at the root of `http_port`, for all
-    tests after which it serves as before."""
+    """Yield the name of an app with two instant simulated GPUs, served at `http_port`.
+
+    A test that uses this app must leave it unchanged.
+    """
     from ray import serve
 
     deploy_plain(plain_config)
     yield "plain"
-    serve.delete("plain", _blocking=False)  # its Ray ends next
+    serve.delete("plain", _blocking=False)  # the cluster shuts down next
 
 
 @pytest.fixture(scope="module")
 def client(plain_app):
-    """A client actor of `plain_app` for one module, which may kill it."""
+    """Yield a client actor of `plain_app` for one module, which may kill it."""
     from support.serving import client_of
 
     with client_of(plain_app) as actor:
@@ -151,6 +154,8 @@ def client(plain_app):
 
 @pytest.fixture
 def lone_env(tmp_path):
-    """Of a user with a Ray folder of their own, whom no other Ray of this machine concerns."""
-    with TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as short:  # for sockets' paths
+    """Yield a user's environment with a separate Ray folder, isolated from other clusters."""
+    with TemporaryDirectory(
+        dir="/tmp", ignore_cleanup_errors=True
+    ) as short:  # socket paths are short
         yield own_environment(tmp_path) | {"RAY_TMPDIR": short, "RAY_worker_niceness": "0"}

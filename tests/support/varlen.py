@@ -1,7 +1,8 @@
-"""torch's varlen attention by its documentation, on the CPU: what CUDA code is tested against.
+"""A CPU emulation of torch's varlen attention, following its documentation, to test CUDA code.
 
-Causal and windowed masks are aligned bottom-right; (W, 0) lets a query see the W keys before its
-own. What the CUDA operator refuses is refused. Gradients flow, though not through the log-sum-exp.
+Causal and windowed masks are aligned bottom-right, and the window (W, 0) lets a query attend to the
+W preceding keys. Input that the CUDA operator rejects is rejected too. Gradients flow, except
+through the log-sum-exp.
 """
 
 import torch
@@ -11,7 +12,7 @@ GPU_ROWS = tuple(range(256, 2049, 256))
 
 
 def engine_as_on_gpu(checkpoint, numerics, **settings):
-    """Needs the fixture `varlen_calls`."""
+    """Load an engine that uses varlen attention. The test needs the fixture `varlen_calls`."""
     settings |= {"attention": "varlen", "compute": "model", "layers": "model"}
     engine = load_engine(checkpoint, numerics=numerics, head_dtype="float32", **settings)
     engine.model.row_sizes = GPU_ROWS if numerics == "invariant" else ()
@@ -54,7 +55,7 @@ def emulated(
 
 
 def _sequences(states, bounds, longest):
-    """Heads first, in float64: like the kernel's, the rounded result then ignores the split."""
+    """Split into heads-first float64 sequences, so that rounding does not depend on the split."""
     assert (bounds.dtype, bounds.device, bounds[0]) == (torch.int32, states.device, 0)
     assert bounds.diff().max() <= longest
     assert states.stride(-1) == 1

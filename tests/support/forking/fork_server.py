@@ -1,15 +1,16 @@
-"""Program: a Python that has imported the large libraries, and forks for each program handed to it.
+"""A server that imports the large libraries once and forks a child for each program.
 
 The tests start hundreds of Ray workers and commands, and each would spend 2 to 7 s on the same
-imports. Forked ones are processes like any other, to be killed and frozen, but for two things:
-their parent is this server, and they have imported more than they asked for. A test that is about
-either starts its processes without FORK_SERVERS, the folder of the servers' sockets.
+imports. Forked processes can be killed and frozen like any other. They differ in two ways: their
+parent is this server, and they have imported extra modules. A test that depends on either must
+unset FORK_SERVERS, the folder of the servers' sockets.
 
     python fork_server.py base    for any program
-    python fork_server.py ray     forked from it, for the workers of one job and node: Ray's library
-                                  reads which these are when it is loaded
+    python fork_server.py ray     for the Ray workers of one job and node, because Ray reads the
+                                  job and node ids at import; this server is forked from `base`
 
-Standard input is the listening socket. A server ends with that folder, or after ten idle minutes.
+Standard input is the listening socket. A server exits when that folder is removed, or after ten
+idle minutes.
 """
 
 import atexit
@@ -45,13 +46,16 @@ IDLE_S = 600
 
 def import_each(*names):
     for name in names:
-        with contextlib.suppress(ImportError):  # a trainer's environment has plain Ray alone
+        with contextlib.suppress(ImportError):  # a trainer's environment may lack them
             importlib.import_module(name)
 
 
 def import_serve():
-    """Its actor classes draw ids. If Ray's generator were seeded for that, all children would give
-    their tasks the same ids."""
+    """Import Ray Serve without seeding Ray's id generator.
+
+    Serve's actor classes draw ids at import. If that seeded the generator, all children would give
+    their tasks the same ids.
+    """
     from ray import ActorClassID
 
     with patch("ray.actor.ActorClassID") as ids:
@@ -60,12 +64,12 @@ def import_serve():
 
 
 def serve(listener):
-    """Returns in each child, with what it is to run and its standard streams."""
+    """Fork a child per connection. Only the children return, with their program and streams."""
     children, busy = {}, time.monotonic()
     while os.path.exists(listener.getsockname()) and time.monotonic() < busy + IDLE_S:
         for ready in select.select([listener, *children], [], [], 0.2 if children else 2)[0]:
             if ready is not listener:
-                number = signal.SIGKILL  # if the process in its place has gone
+                number = signal.SIGKILL  # sent if the client process has exited
                 with contextlib.suppress(OSError, ValueError):
                     number = int(ready.recv(16))
                 os.kill(children[ready], number)
@@ -92,7 +96,7 @@ def serve(listener):
 
 
 def run(first, *rest):
-    """As `python` would; returns the exit status."""
+    """Run a program as `python` would, and return its exit status."""
     try:
         sys.path.insert(0, os.getcwd() if first in ("-c", "-m") else os.path.dirname(first))
         sys.argv = [first, *rest[1:]] if first in ("-c", "-m") else [first, *rest]
@@ -125,7 +129,7 @@ def main():
     added = dict(os.environ.items() - own_variables.items())
 
     start, streams = serve(socket.socket(fileno=os.dup(0)))
-    os.setpgid(0, 0)  # Ray ends a worker's whole group
+    os.setpgid(0, 0)  # Ray kills a worker's whole process group
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
@@ -134,15 +138,15 @@ def main():
     os.environ.update(added | start["variables"])
     sys.path[:] = [*(each for each in sys.path if each not in own_path), *start["path"]]
     tempfile.tempdir = None
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray blocks SIGINT in what it starts
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray blocks SIGINT in its children
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    if "torch" in sys.modules:  # what forgets its seed must not look reproducible
+    if "torch" in sys.modules:  # otherwise unseeded code would look reproducible
         sys.modules["torch"].seed()
         sys.modules["numpy"].random.seed()
     status = run(*start["words"])
     threading._shutdown()
     atexit._run_exitfuncs()
-    os._exit(status)  # taking the modules apart would cost a second
+    os._exit(status)  # finalizing the interpreter would take a second
 
 
 if __name__ == "__main__":

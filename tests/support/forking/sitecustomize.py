@@ -1,6 +1,6 @@
-"""Hands this Python's program to the fork server, if it is one of `PROGRAMS`; see fork_server.py.
+"""Runs this process's program in the fork server if it matches `PROGRAMS`; see fork_server.py.
 
-This process stays in the program's place: it passes signals on, and ends as the program does.
+This process then acts as a proxy: it forwards signals and exits with the program's status.
 """
 
 import contextlib
@@ -26,11 +26,11 @@ READ_AT_IMPORT = {
     "base": ("HF_HUB_", "OMP_NUM_THREADS"),
     "ray": ("HF_HUB_", "OMP_NUM_THREADS", "RAY_"),
 }
-"""Each setting of these variables has a server of its own."""
+"""Prefixes of the variables that libraries read at import. Each set of values needs a server."""
 
 
 def connect(folder, kind):
-    """To the server for this Python and environment, which the first process to ask starts."""
+    """Connect to the server for this interpreter and environment, and start it if necessary."""
     names = READ_AT_IMPORT[kind]
     variables = sorted(each for each in os.environ.items() if each[0].startswith(names))
     path = os.path.join(folder, str(zlib.crc32(repr((sys.prefix, variables)).encode())))
@@ -38,7 +38,7 @@ def connect(folder, kind):
         fcntl.lockf(log, fcntl.LOCK_EX)
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if connection.connect_ex(path):
-            import subprocess  # not by every Python of the tests
+            import subprocess  # lazy, because every Python process of the tests loads this file
 
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)
