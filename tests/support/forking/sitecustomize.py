@@ -19,7 +19,7 @@ PROGRAMS = re.compile(
     r"|\S*/(two_processes|test_restart)\.py"
     r"|-c (from cluster\.cli import main|import glob, torch)"
     r"|-m cluster\.lab\.bench\.posts"
-    r"|-m (accelerate\.commands\.launch|cluster\.rlhf\.stage_training|cluster train)"
+    r"|-m (accelerate\.commands\.launch|cluster\.rlhf\.iterative\.stage_training|cluster train)"
     r"|-m support\.dying"
 )
 READ_AT_IMPORT = {
