@@ -1,1 +1,1 @@
-"""Reward hooks for trainers, one module each. Importing a hook does not import its trainer."""
+"""Reward hooks, one module per trainer. Importing a hook does not import its trainer."""

@@ -47,7 +47,7 @@ class PerLoopClient:
         try:
             rows = [None] * len(conversations) if fields is None else fields
             samples = list(zip(conversations, rows, strict=True))
-            return await loop.coalescer(rewards, step).score(samples)
+            return await loop.get_coalescer(rewards, step).score(samples)
         finally:
             loop.n_calls -= 1
             if not loop.n_calls:
@@ -62,7 +62,7 @@ class _LoopState:
         self.client, self.n_calls = client, 0
         self._coalescers: dict[tuple[tuple[str, ...] | None, int | None], Coalescer] = {}
 
-    def coalescer(self, rewards: Sequence[str] | None, step: int | None) -> Coalescer:
+    def get_coalescer(self, rewards: Sequence[str] | None, step: int | None) -> Coalescer:
         names = None if rewards is None else tuple(rewards)
 
         async def send(rows: Sequence[tuple[Conversation, Mapping[str, Any] | None]]) -> Results:
@@ -71,12 +71,12 @@ class _LoopState:
             options: dict[str, Any] = {
                 "fields": fields,
                 "rewards": names,
-                "adapter": default_adapter(),
+                "adapter": get_default_adapter(),
             }
             return await self.client.score(chats, step=step, **options)
 
         return self._coalescers.setdefault((names, step), Coalescer(send))
 
 
-def default_adapter() -> str:
+def get_default_adapter() -> str:
     return os.environ.get(ADAPTER_VARIABLE, "")

@@ -19,8 +19,13 @@ from typing import Any
 
 from cluster.data.results import Failed
 from cluster.errors import InvalidInput
-from cluster.integrations.samples import add_tools, fields_of, trainer_step, whole_chat
-from cluster.integrations.service import Results, call_options, hook_service
+from cluster.integrations.samples import (
+    add_tools,
+    get_trainer_step,
+    messages_to_conversation,
+    select_batch_fields,
+)
+from cluster.integrations.service import Results, build_call_options, hook_service
 from cluster.types import Conversation, Score
 
 MEDIA_COLUMNS = ("images", "videos", "audios")
@@ -47,19 +52,19 @@ class RewardCluster:
     def __call__(
         self, completions: Sequence[str], messages: Any = None, **columns: Any
     ) -> list[float | None]:
-        chats, options = self._request(completions, messages, columns)
-        return self._rewards(hook_service().score(chats, **options), columns)
+        chats, options = self._build_request(completions, messages, columns)
+        return self._select_rewards(hook_service().score(chats, **options), columns)
 
-    def _request(
+    def _build_request(
         self, completions: Sequence[str], messages: Any, columns: Mapping[str, Any]
     ) -> tuple[list[Conversation], dict[str, Any]]:
-        chats = _chats(completions, messages)
+        chats = _build_chats(completions, messages)
         if "tools" not in self.ignore and columns.get("tools") is not None:
             chats = [add_tools(*pair) for pair in zip(chats, columns["tools"], strict=True)]
-        fields = fields_of(columns, self.fields, len(completions))
-        return chats, call_options(self.component, fields, trainer_step(columns))
+        fields = select_batch_fields(columns, self.fields, len(completions))
+        return chats, build_call_options(self.component, fields, get_trainer_step(columns))
 
-    def _rewards(self, results: Results, columns: Mapping[str, Any]) -> list[float | None]:
+    def _select_rewards(self, results: Results, columns: Mapping[str, Any]) -> list[float | None]:
         for name in MEDIA_COLUMNS:
             for index, media in enumerate(() if name in self.ignore else columns.get(name) or ()):
                 if media and isinstance(score := results[index], Score) and _needs_media(score):
@@ -77,21 +82,25 @@ class AsyncRewardCluster(RewardCluster):
     async def __call__(  # type: ignore[override]
         self, completions: Sequence[str], messages: Any = None, **columns: Any
     ) -> list[float | None]:
-        chats, options = self._request(completions, messages, columns)
-        return self._rewards(await hook_service().score_async(chats, **options), columns)
+        chats, options = self._build_request(completions, messages, columns)
+        return self._select_rewards(await hook_service().score_async(chats, **options), columns)
 
 
 def _needs_media(score: Score) -> bool:
-    """Return whether a model or a judge contributed. Rules and functions work without media."""
+    """Return whether a model or a judge contributed to `score`.
+
+    They would have to see the sample's media, whereas rules and functions do not.
+    """
     sources = [component.source for component in score.components.values()]
     if not sources:
         return not score.unrouted
     return not all(source.startswith(("rule ", "call ")) for source in sources)
 
 
-def _chats(completions: Sequence[str], messages: Any) -> list[Conversation]:
+def _build_chats(completions: Sequence[str], messages: Any) -> list[Conversation]:
     if messages is None or len(messages) != len(completions):
         raise InvalidInput(
-            "ms-swift did not pass `messages` for each completion, so the prompts are unknown"
+            "ms-swift did not pass `messages` for each completion, so the prompts are unknown; "
+            "use the hook as a GRPO reward function (--reward_funcs)"
         )
-    return [whole_chat(chat) for chat in messages]
+    return [messages_to_conversation(each) for each in messages]

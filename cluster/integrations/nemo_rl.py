@@ -27,13 +27,13 @@ import ray
 
 from cluster.data.templated_text import begins_templated, read_pair
 from cluster.errors import InvalidInput
-from cluster.integrations.samples import fields_in, messages, whole_chat
+from cluster.integrations.samples import messages_to_conversation, select_fields, to_messages
 from cluster.integrations.service import hook_service
 from cluster.types import Conversation, Message
 
 NAME = "reward_cluster"
 _TOKEN = re.compile(r"\s*(?:<[|｜]|\[[A-Z_]+\])")
-"""The special token at the start of a templated prompt, even if the template is unknown."""
+"""Matches a special token at the start of a prompt, which shows that the prompt is templated."""
 
 
 class EnvironmentReturn(NamedTuple):
@@ -76,9 +76,9 @@ class RewardModel:
         import torch
 
         n = len(message_log_batch)
-        rows = [fields_in(info, self._fields) for info in metadata] if self._fields else None
+        rows = [select_fields(info, self._fields) for info in metadata] if self._fields else None
         columns = self._service.rewards_by_name(
-            [_chat(log) for log in message_log_batch], self._failed, self._components, rows
+            [_convert_log(log) for log in message_log_batch], self._failed, self._components, rows
         )
         rewards = columns.pop("")
         tensors = {
@@ -124,11 +124,15 @@ def register(name: str = NAME) -> None:
     environments.register_env(name, actor_path)
 
 
-def _chat(log: Sequence[Mapping[str, Any]]) -> Conversation:
-    """Convert a message log. Raises InvalidInput if a templated prompt cannot be parsed."""
+def _convert_log(log: Sequence[Mapping[str, Any]]) -> Conversation:
+    """Convert NeMo-RL's message log to a conversation, and parse templated prompts into messages.
+
+    Raises:
+        InvalidInput: A prompt uses a chat template that cannot be parsed.
+    """
     turns: list[Message] = []
     prefill = ""  # the start of the response that the prompt contains, such as `<think>`
-    for message in messages(log):
+    for message in to_messages(log):
         content = message["content"]
         if message["role"] == "assistant" and isinstance(content, str):
             if not content.lstrip().startswith("<think>"):
@@ -147,4 +151,4 @@ def _chat(log: Sequence[Mapping[str, Any]]) -> Conversation:
         *prompt, answer = parsed.messages
         turns += prompt
         prefill = answer["content"]
-    return whole_chat(turns)
+    return messages_to_conversation(turns)

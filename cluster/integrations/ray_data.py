@@ -26,7 +26,7 @@ from cluster.errors import (
     ScoringFailed,
     UnknownAdapter,
 )
-from cluster.integrations.samples import add_tools, chat, whole_chat
+from cluster.integrations.samples import add_tools, build_conversation, messages_to_conversation
 from cluster.integrations.service import hook_service
 from cluster.types import Conversation, Score
 
@@ -88,16 +88,16 @@ def score_table(table: pa.Table, url: str | None, app: str | None, key: str | No
     """Score all rows in one call, and append the columns `reward` and `reward_error`."""
     import pyarrow as pa
 
-    chats = [or_error(_conversation, row) for row in table.to_pylist()]
+    chats = [or_error(_build_conversation, row) for row in table.to_pylist()]
     results = with_errors(chats, hook_service(url, app, key).score(valid_items(chats)))
-    rewards = [_reward_or_null(result) for result in results]
+    rewards = [_get_reward_or_null(result) for result in results]
     errors = ["" if isinstance(r, Score) else f"{r.message} [{r.code}]" for r in results]
     scored = table.append_column("reward", pa.array(rewards, pa.float64()))
     return scored.append_column("reward_error", pa.array(errors, pa.string()))
 
 
-def _reward_or_null(result: Score | RewardError) -> float | None:
-    """Return None for an error of one row, which `reward_error` reports; raise any other error."""
+def _get_reward_or_null(result: Score | RewardError) -> float | None:
+    """Return the reward, or None if only this row failed. Raise errors that affect all rows."""
     if isinstance(result, Score):
         return result.reward
     affects_all_rows = isinstance(result, IncompleteInput | UnknownAdapter)
@@ -106,9 +106,12 @@ def _reward_or_null(result: Score | RewardError) -> float | None:
     return None
 
 
-def _conversation(row: Mapping[str, Any]) -> Conversation:
+def _build_conversation(row: Mapping[str, Any]) -> Conversation:
     if row.get("messages") is not None:
-        return add_tools(whole_chat(row["messages"]), row.get("tools"))
+        return add_tools(messages_to_conversation(row["messages"]), row.get("tools"))
     if row.get("prompt") is None or row.get("response") is None:
-        raise InvalidInput("a row needs `messages`, or `prompt` and `response`; see preprocess")
-    return add_tools(chat(row["prompt"], row["response"]), row.get("tools"))
+        raise InvalidInput(
+            "a row must have `messages`, or `prompt` and `response`; map your columns to these "
+            "names with the `preprocess` argument of build_processor"
+        )
+    return add_tools(build_conversation(row["prompt"], row["response"]), row.get("tools"))

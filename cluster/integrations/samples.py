@@ -23,7 +23,7 @@ from cluster.types import Conversation, Message
 _MISSING = object()
 
 
-def fields_of(
+def select_batch_fields(
     columns: Mapping[str, Any], names: Sequence[str], n: int
 ) -> list[dict[str, Any]] | None:
     """Return the fields `names` for each of a batch's `n` samples, or None if `names` is empty.
@@ -40,25 +40,33 @@ def fields_of(
         is_column = isinstance(values, Sequence | np.ndarray) and not isinstance(values, str)
         if not is_column or len(columns[key]) != n:
             available = ", ".join(columns)
-            raise InvalidInput(f"the batch has no column {name!r}; its columns are {available}")
+            raise InvalidInput(
+                f"the batch has no column {name!r} with one value per sample; its columns are "
+                f"{available}. Add the column to the dataset, or remove it from `fields`"
+            )
         selected[key] = columns[key]
-    return [fields_in({k: values[i] for k, values in selected.items()}, names) for i in range(n)]
+    return [
+        select_fields({k: values[i] for k, values in selected.items()}, names) for i in range(n)
+    ]
 
 
-def fields_in(row: Any, names: Sequence[str]) -> dict[str, Any]:
-    """Select fields of a sample by name or dotted path. The service reports missing fields."""
+def select_fields(row: Any, names: Sequence[str]) -> dict[str, Any]:
+    """Select fields of a sample by name or dotted path.
+
+    Missing fields are omitted here. The service reports them if a reward needs them.
+    """
     given = row if isinstance(row, Mapping) else dict(vars(row)) if hasattr(row, "__dict__") else {}
     values = {name: get_field(given, name, _MISSING) for name in names}
     return {name: value for name, value in values.items() if value is not _MISSING}
 
 
-def trainer_step(columns: Mapping[str, Any]) -> int | None:
+def get_trainer_step(columns: Mapping[str, Any]) -> int | None:
     """Return the step of a Transformers-based trainer, or None if it does not pass its state."""
     step = getattr(columns.get("trainer_state"), "global_step", None)
     return step if isinstance(step, int) else None
 
 
-def chat(prompt: Any, completion: Any) -> Conversation:
+def build_conversation(prompt: Any, completion: Any) -> Conversation:
     """Build the conversation to score from a trainer's prompt and completion.
 
     Each may be a string, which is one user or assistant message, or a list of messages as dicts or
@@ -66,10 +74,10 @@ def chat(prompt: Any, completion: Any) -> Conversation:
     """
     if isinstance(prompt, str) and isinstance(completion, str):
         return prompt, completion  # the service detects a templated prompt
-    before = [user_message(prompt)] if isinstance(prompt, str) else messages(prompt)
+    before = [user_message(prompt)] if isinstance(prompt, str) else to_messages(prompt)
     if isinstance(completion, str):
         return before, completion
-    after = messages(completion)
+    after = to_messages(completion)
     if len(after) == 1 and _is_plain_response(after[0]):
         return before, after[0]["content"]
     if not after:  # Otherwise the prompt itself would be scored.
@@ -85,17 +93,17 @@ def add_tools(conversation: Conversation, tools: Any) -> Conversation:
     """
     tools = to_builtin(_parse_tool_json(tools)) or []
     listed = tools if isinstance(tools, list) else [tools]
-    return with_tools(conversation, [_tool_schema(tool) for tool in listed], None)
+    return with_tools(conversation, [_convert_tool(tool) for tool in listed], None)
 
 
 def _parse_tool_json(value: Any) -> Any:
     try:
         return json.loads(value) if isinstance(value, str) and value else value
     except ValueError:
-        raise InvalidInput(f"`tools` must be JSON schemas, not {value!r:.60}") from None
+        raise InvalidInput(f"`tools` must be valid JSON schemas, got {value!r:.60}") from None
 
 
-def _tool_schema(tool: Any) -> Any:
+def _convert_tool(tool: Any) -> Any:
     tool = _parse_tool_json(tool)
     if hasattr(tool, "model_dump"):
         tool = tool.model_dump(exclude_none=True)
@@ -103,20 +111,20 @@ def _tool_schema(tool: Any) -> Any:
     return {"type": "function", "function": tool} if is_flat else tool
 
 
-def messages(found: Iterable[Any]) -> list[Message]:
+def to_messages(trainer_messages: Iterable[Any]) -> list[Message]:
     """Convert a trainer's messages to dicts, without trainer-specific fields such as token ids.
 
     Malformed values are passed on, so that the service can report them.
     """
-    return [_convert_message(message) for message in convert_messages(found)]
+    return [_convert_message(message) for message in convert_messages(trainer_messages)]
 
 
-def whole_chat(found: Iterable[Any]) -> Conversation:
+def messages_to_conversation(trainer_messages: Iterable[Any]) -> Conversation:
     """Convert messages that end with the response.
 
     The result is a (prompt, response) pair where possible, so that samples can share their prompt.
     """
-    converted = messages(found)
+    converted = to_messages(trainer_messages)
     if (
         len(converted) > 1
         and _is_plain_response(converted[-1])
@@ -127,7 +135,7 @@ def whole_chat(found: Iterable[Any]) -> Conversation:
 
 
 def _is_plain_response(message: Message) -> bool:
-    """Return whether a message is a text-only assistant turn, as a pair's response must be."""
+    """Return whether a message is a text-only assistant turn, which can be sent as a string."""
     return (
         message.keys() == {"role", "content"}
         and message["role"] == "assistant"

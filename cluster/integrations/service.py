@@ -17,7 +17,7 @@ import os
 import sys
 import threading
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -25,18 +25,20 @@ from cluster.data.failures import CircuitBreaker
 from cluster.data.results import Failed, rewards_of
 from cluster.errors import NotReady, RewardError
 from cluster.integrations.loop_client import ADAPTER_VARIABLE as ADAPTER_VARIABLE
-from cluster.integrations.loop_client import PerLoopClient, default_adapter
+from cluster.integrations.loop_client import PerLoopClient, get_default_adapter
 from cluster.integrations.loop_client import Results as Results
-from cluster.integrations.samples import chat as chat
-from cluster.integrations.samples import fields_in as fields_in
-from cluster.integrations.samples import fields_of as fields_of
-from cluster.integrations.samples import messages as messages
-from cluster.integrations.samples import whole_chat as whole_chat
+from cluster.integrations.samples import (
+    build_conversation,
+    messages_to_conversation,
+    select_batch_fields,
+    select_fields,
+    to_messages,
+)
 from cluster.serving.calls import Fields
 from cluster.serving.client.coalescer import Coalescer as Coalescer
 from cluster.serving.client.http_call import DEFAULT_TIMEOUT_S, URL
 from cluster.serving.names import APP
-from cluster.types import Conversation, Score
+from cluster.types import Conversation, Message, Score
 
 URL_VARIABLE = "REWARD_CLUSTER_URL"
 APP_VARIABLE = "REWARD_CLUSTER_APP"
@@ -44,7 +46,11 @@ KEY_VARIABLE = "REWARD_API_KEY"
 
 
 class RewardColumns:
-    """Converts results to a trainer's reward columns, with one circuit breaker per column."""
+    """Converts scoring results to lists of rewards: the total, or one named component.
+
+    Each list has its own circuit breaker, which stops substituting rewards once too many samples
+    fail.
+    """
 
     def __init__(self) -> None:
         self._breakers: dict[str | None, CircuitBreaker] = defaultdict(CircuitBreaker)
@@ -56,7 +62,7 @@ class RewardColumns:
         component: str | None = None,
         unrouted: float | None = 0.0,
     ) -> list[float | None]:
-        """Return the total or one component of each result. See `rewards_of`."""
+        """Return the total reward or one component of each result. See `rewards_of`."""
         breaker = self._breakers[component]
         if component is None:
             return rewards_of(results, failed, breaker=breaker)
@@ -64,7 +70,7 @@ class RewardColumns:
 
 
 class HookService:
-    """The service that a hook calls.
+    """A lazily opened connection from a trainer's reward hook to the reward service.
 
     Only the arguments are pickled, so each process opens its own connection.
 
@@ -115,7 +121,7 @@ class HookService:
         fields: Fields = None,
     ) -> list[float | None]:
         """Score the conversations and return their rewards. See `rewards_of`."""
-        results = self.score(conversations, **call_options(component, fields))
+        results = self.score(conversations, **build_call_options(component, fields))
         return self.columns.select(results, failed, component, unrouted=None)
 
     def rewards_by_name(
@@ -125,8 +131,11 @@ class HookService:
         components: Sequence[str],
         fields: Fields = None,
     ) -> dict[str, list[float | None]]:
-        """Return a column for each of `components`, and the total under the key ""."""
-        results = self.score(conversations, **call_options(None, fields))
+        """Score the conversations and return a list of rewards for each of `components`.
+
+        The total rewards are under the key "".
+        """
+        results = self.score(conversations, **build_call_options(None, fields))
         names = ("", *components)
         return {name: self.columns.select(results, failed, name or None) for name in names}
 
@@ -139,7 +148,9 @@ class HookService:
         step: int | None = None,
     ) -> list[float | None]:
         """Return rewards like `rewards`, asynchronously. `step` is the training step."""
-        results = await self.score_async(conversations, **call_options(component, fields, step))
+        results = await self.score_async(
+            conversations, **build_call_options(component, fields, step)
+        )
         return self.columns.select(results, failed, component, unrouted=None)
 
     def _create_client(self) -> Callable[..., Results]:
@@ -147,11 +158,11 @@ class HookService:
         if url is not None:
             from cluster.serving.client.http_client import HttpClient
 
-            return partial(HttpClient(url, key).score, adapter=default_adapter())
+            return partial(HttpClient(url, key).score, adapter=get_default_adapter())
         from cluster.serving.client.connect import RewardService
 
         service = RewardService(app)
-        return partial(service.score, deadline_s=DEFAULT_TIMEOUT_S, adapter=default_adapter())
+        return partial(service.score, deadline_s=DEFAULT_TIMEOUT_S, adapter=get_default_adapter())
 
     def _connect_async(self) -> Callable[..., Awaitable[Results]]:
         """Connect only once, however many calls arrive first. This can block for seconds."""
@@ -167,7 +178,7 @@ class HookService:
         from cluster.serving.client.connect import AsyncRewardService
 
         service = AsyncRewardService(app)
-        return partial(service.score, deadline_s=DEFAULT_TIMEOUT_S, adapter=default_adapter())
+        return partial(service.score, deadline_s=DEFAULT_TIMEOUT_S, adapter=get_default_adapter())
 
     def _discover(self) -> tuple[str | None, str, str | None]:
         """Return the URL (None for the actor client), the application and the key."""
@@ -176,7 +187,7 @@ class HookService:
         if not url and not app:
             url = os.environ.get(URL_VARIABLE)
         app_name = app or os.environ.get(APP_VARIABLE) or APP
-        if url or app or serves(app_name):
+        if url or app or is_app_served(app_name):
             return url or None, app_name, key
         from cluster.serving.client.http_client import HttpClient
 
@@ -191,14 +202,16 @@ class HookService:
         return URL, app_name, key
 
 
-def call_options(component: str | None, fields: Fields, step: int | None = None) -> dict[str, Any]:
+def build_call_options(
+    component: str | None, fields: Fields, step: int | None = None
+) -> dict[str, Any]:
     """Return the keyword arguments of a scoring call for the total or for one component."""
     rewards = None if component is None else [component]
     options = {"fields": fields, "rewards": rewards, "step": step}
     return {name: value for name, value in options.items() if value is not None}
 
 
-def serves(app: str) -> bool:
+def is_app_served(app: str) -> bool:
     """Return whether this process is connected to a Ray cluster that serves `app`.
 
     Ray is not imported unless the process has already imported it.
@@ -226,3 +239,18 @@ def hook_service(
     Hooks that are plain functions use this to share one connection between calls.
     """
     return HookService(url, app, key)
+
+
+# The names below are those of earlier releases.
+chat, fields_in, fields_of = build_conversation, select_fields, select_batch_fields
+serves = is_app_served
+
+
+def messages(found: Iterable[Any]) -> list[Message]:
+    """Convert a trainer's messages to dicts. See `samples.to_messages`."""
+    return to_messages(found)
+
+
+def whole_chat(found: Iterable[Any]) -> Conversation:
+    """Convert a trainer's messages to a conversation. See `samples.messages_to_conversation`."""
+    return messages_to_conversation(found)

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from cluster.integrations.samples import chat, fields_in
+from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import hook_service
 
 
@@ -40,7 +40,7 @@ class SingleTurn:
         self._service = hook_service(*(settings.get(name) for name in ("url", "app", "key")))
         self._failed = settings.get("failed", "raise")
         self._components = tuple(settings.get("components", ()))
-        self._row = fields_in(extras or {}, settings.get("fields", ()))
+        self._row = select_fields(extras or {}, settings.get("fields", ()))
         self._prompt: list[Any] = []
         self._metrics: dict[str, float | None] = {}
 
@@ -52,7 +52,7 @@ class SingleTurn:
     def step(self, action: str) -> dict[str, Any]:
         """Score `action` as the response to the prompt, and end the episode."""
         columns = self._service.rewards_by_name(
-            [chat(self._prompt, action)],
+            [build_conversation(self._prompt, action)],
             self._failed,
             self._components,
             [self._row] if self._row else None,

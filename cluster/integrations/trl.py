@@ -24,8 +24,8 @@ from typing import Any
 
 from cluster.data.failures import CircuitBreaker
 from cluster.data.results import Failed, Scorer, rewards_of
-from cluster.integrations.samples import chat, fields_of, trainer_step
-from cluster.integrations.service import HookService, call_options, hook_service
+from cluster.integrations.samples import build_conversation, get_trainer_step, select_batch_fields
+from cluster.integrations.service import HookService, build_call_options, hook_service
 from cluster.types import Conversation
 
 
@@ -37,8 +37,8 @@ def reward_cluster(
     Raises:
         RewardError: A completion cannot be scored.
     """
-    options = call_options(None, None, trainer_step(columns))
-    return list(rewards_of(hook_service().score(_chats(prompts, completions), **options)))
+    options = build_call_options(None, None, get_trainer_step(columns))
+    return list(rewards_of(hook_service().score(_build_chats(prompts, completions), **options)))
 
 
 async def reward_cluster_async(
@@ -50,7 +50,7 @@ async def reward_cluster_async(
 
 @dataclass(frozen=True)
 class RewardFunc:
-    """A `reward_cluster` with a custom scorer. It can be pickled if the scorer can."""
+    """A TRL reward function that calls the scorer `score`. It can be pickled if the scorer can."""
 
     score: Scorer
     failed: Failed = "raise"
@@ -60,13 +60,15 @@ class RewardFunc:
     def __call__(
         self, prompts: Sequence[Any], completions: Sequence[Any], **columns: Any
     ) -> list[float | None]:
-        step = trainer_step(columns) if _accepts_step(self.score) else None
-        results = self.score(_chats(prompts, completions), **call_options(None, None, step))
+        step = get_trainer_step(columns) if _accepts_step(self.score) else None
+        results = self.score(
+            _build_chats(prompts, completions), **build_call_options(None, None, step)
+        )
         return rewards_of(results, self.failed, breaker=self.breaker)
 
 
 class AsyncRewardFunc(partial[Any]):
-    """A `reward_cluster_async` with a custom service.
+    """An asynchronous TRL reward function that calls a given `HookService`.
 
     This is a `partial` because TRL before 1.14 does not await objects with an async `__call__`.
     """
@@ -84,7 +86,7 @@ class AsyncRewardFunc(partial[Any]):
 
     @property
     def failed(self) -> Failed:
-        """The substitute for a failure that the sample caused."""
+        """The reward to substitute if a sample causes its own failure, such as being too long."""
         failed: Failed = self.args[1]
         return failed
 
@@ -97,8 +99,8 @@ async def _rewards_async(
     completions: Sequence[Any],
     **columns: Any,
 ) -> list[float | None]:
-    chats = _chats(prompts, completions)
-    return await service.rewards_async(chats, failed, step=trainer_step(columns))
+    chats = _build_chats(prompts, completions)
+    return await service.rewards_async(chats, failed, step=get_trainer_step(columns))
 
 
 _rewards_async.__name__ = "reward_cluster"  # TRL logs a partial under the wrapped function's name
@@ -151,9 +153,14 @@ def reward_funcs(
         async def rewards(
             prompts: Sequence[Any], completions: Sequence[Any], **columns: Any
         ) -> list[float | None]:
-            chats, rows = _chats(prompts, completions), fields_of(columns, fields, len(prompts))
+            chats, rows = (
+                _build_chats(prompts, completions),
+                select_batch_fields(columns, fields, len(prompts)),
+            )
             client = service or hook_service()
-            return await client.rewards_async(chats, failed, component, rows, trainer_step(columns))
+            return await client.rewards_async(
+                chats, failed, component, rows, get_trainer_step(columns)
+            )
 
         rewards.__name__ = component
         return rewards
@@ -170,5 +177,8 @@ def _accepts_step(score: Scorer) -> bool:
         return False
 
 
-def _chats(prompts: Sequence[Any], completions: Sequence[Any]) -> list[Conversation]:
-    return [chat(prompt, answer) for prompt, answer in zip(prompts, completions, strict=True)]
+def _build_chats(prompts: Sequence[Any], completions: Sequence[Any]) -> list[Conversation]:
+    return [
+        build_conversation(prompt, answer)
+        for prompt, answer in zip(prompts, completions, strict=True)
+    ]

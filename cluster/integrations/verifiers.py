@@ -23,8 +23,13 @@ from typing import Any
 
 from cluster.data.failures import CircuitBreaker
 from cluster.data.results import rewards_of
-from cluster.integrations.samples import add_tools, chat, fields_in, whole_chat
-from cluster.integrations.service import HookService, call_options, hook_service
+from cluster.integrations.samples import (
+    add_tools,
+    build_conversation,
+    messages_to_conversation,
+    select_fields,
+)
+from cluster.integrations.service import HookService, build_call_options, hook_service
 
 
 def reward_func(
@@ -47,11 +52,12 @@ def reward_func(
 
     async def reward_cluster(prompt: Any, completion: Any, **kwargs: Any) -> float:
         client = service or hook_service()
-        rows = [fields_in(kwargs, fields)] if fields else None
-        tools = _tools(kwargs.get("state")) if send_tools else None
-        chats = [add_tools(chat(prompt, completion), tools)]
-        results = await client.score_async(chats, **call_options(component, rows))
-        # An open breaker would not stop a rubric. It would only replace the penalty `failed` by 0.
+        rows = [select_fields(kwargs, fields)] if fields else None
+        tools = _get_tools(kwargs.get("state")) if send_tools else None
+        chats = [add_tools(build_conversation(prompt, completion), tools)]
+        results = await client.score_async(chats, **build_call_options(component, rows))
+        # Each call gets a new circuit breaker. An open one would raise an error, which a rubric
+        # turns into a reward of 0 instead of the penalty `failed`.
         return rewards_of(results, failed, component, unrouted=0.0, breaker=CircuitBreaker(1))[0]
 
     reward_cluster.__name__ = component or reward_cluster.__name__  # the name of its metric
@@ -71,15 +77,15 @@ def group_reward_func(
         prompts: Sequence[Any], completions: Sequence[Any], **kwargs: Any
     ) -> list[float | None]:
         pairs = zip(prompts, completions, strict=True)
-        chats = [chat(prompt, completion) for prompt, completion in pairs]
+        chats = [build_conversation(prompt, completion) for prompt, completion in pairs]
         if send_tools and (states := kwargs.get("states")):
-            chats = [add_tools(*pair) for pair in zip(chats, map(_tools, states), strict=True)]
+            chats = [add_tools(*pair) for pair in zip(chats, map(_get_tools, states), strict=True)]
         return await (service or hook_service()).rewards_async(chats, failed)
 
     return reward_cluster
 
 
-def _tools(state: Any) -> Any:
+def _get_tools(state: Any) -> Any:
     """Return the tool definitions of a rollout's state. Early versions call them `oai_tools`."""
     return (state.get("tool_defs") or state.get("oai_tools")) if state else None
 
@@ -98,9 +104,9 @@ def trace_reward_func(
     """
 
     async def reward_cluster(trace: Any) -> float:
-        rows = [fields_in(trace.task.data, fields)] if fields else None
+        rows = [select_fields(trace.task.data, fields)] if fields else None
         tools = getattr(trace, "tools", None) if send_tools else None
-        chats = [add_tools(whole_chat(trace.messages), tools)]
+        chats = [add_tools(messages_to_conversation(trace.messages), tools)]
         [reward] = await hook_service().rewards_async(chats, "raise", component, rows)
         return 0.0 if reward is None else reward  # None: the route excludes the component.
 

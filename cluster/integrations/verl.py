@@ -24,7 +24,7 @@ from typing import Any, Literal, TypedDict, cast
 from cluster.data.results import Failed, or_error, valid_items, with_errors
 from cluster.data.trainer_messages import extract_tool_results, roles_alternate, split_decoded_turns
 from cluster.errors import InvalidInput, RewardError
-from cluster.integrations.samples import chat, fields_in
+from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import URL_VARIABLE, HookService, hook_service
 from cluster.types import Conversation, Message, Score
 
@@ -84,10 +84,10 @@ async def compute_score(
     """
     service = _get_service(url, app, key, reward_router_address)
     chats = [or_error(_build_chat, solution_str, extra_info, prompt_key, split_turns)]
-    rows = _field_options(fields, chats, [data_source], [ground_truth], [extra_info])
+    rows = _build_field_options(fields, chats, [data_source], [ground_truth], [extra_info])
     valid: list[Conversation] = valid_items(chats)
     results = with_errors(chats, await service.score_async(valid, **rows) if valid else [])
-    return _score_dicts(service, results, failed, components)[0]
+    return _build_score_dicts(service, results, failed, components)[0]
 
 
 def compute_score_sync(*args: Any, **kwargs: Any) -> ScoreDict:
@@ -120,10 +120,10 @@ def compute_score_batch(
         for text, info in zip(solution_strs, infos, strict=True)
     ]
     truths = [None] * len(solution_strs) if ground_truths is None else ground_truths
-    rows = _field_options(fields, chats, data_sources, truths, infos)
+    rows = _build_field_options(fields, chats, data_sources, truths, infos)
     valid: list[Conversation] = valid_items(chats)
     results = with_errors(chats, service.score(valid, **rows) if valid else [])
-    return _score_dicts(service, results, failed, components)
+    return _build_score_dicts(service, results, failed, components)
 
 
 def _get_service(
@@ -148,11 +148,16 @@ def _build_chat(
     # verl counts the prompt as one turn.
     n_turns = int((info or {}).get("num_turns") or 2) - 1
     completion = _split_rollout(response, n_turns) if split_turns and n_turns > 1 else response
-    return chat(prompt if isinstance(prompt, str) else list(prompt), completion)
+    return build_conversation(prompt if isinstance(prompt, str) else list(prompt), completion)
 
 
 def _split_rollout(text: str, n_turns: int) -> list[Message]:
-    """Split a multi-turn rollout. verl's turn count exposes role names that the policy wrote."""
+    """Split a decoded multi-turn rollout into messages at its role names.
+
+    Raises:
+        InvalidInput: The result does not have the `n_turns` turns that verl reported, for example
+            because the policy wrote a role name into its response.
+    """
     turns = split_decoded_turns(f"assistant\n{text}")
     # Llama writes one turn per tool result, where verl counts one for all parallel calls.
     counted = [
@@ -163,20 +168,20 @@ def _split_rollout(text: str, n_turns: int) -> list[Message]:
     if len(counted) != n_turns or not roles_alternate(counted):
         raise InvalidInput(
             f"verl reports {n_turns} turns after the prompt, but the role names in the decoded "
-            f"text give {len(counted)}, or do not alternate; set split_turns to false in "
+            f"text mark {len(counted)} turns or do not alternate; set split_turns to false in "
             "reward_kwargs to score the whole text as one response"
         ).blame_sample(len(counted) > n_turns)
     return [message for turn in turns for message in extract_tool_results(turn)]
 
 
-def _field_options(
+def _build_field_options(
     names: Sequence[str],
     chats: Sequence[Conversation | InvalidInput],
     sources: Sequence[Any],
     truths: Sequence[Any],
     infos: Sequence[Any],
 ) -> dict[str, Any]:
-    """Return the `fields` option for the valid samples. The service reports missing fields."""
+    """Return the `fields` option of a scoring call, for the samples that are valid."""
     if not names:
         return {}
     samples = [
@@ -185,10 +190,10 @@ def _field_options(
         for conversation, source, truth, info in zip(chats, sources, truths, infos, strict=True)
         if not isinstance(conversation, InvalidInput)
     ]
-    return {"fields": [fields_in(sample, names) for sample in samples]}
+    return {"fields": [select_fields(sample, names) for sample in samples]}
 
 
-def _score_dicts(
+def _build_score_dicts(
     service: HookService,
     results: Sequence[Score | RewardError],
     failed: Failed,

@@ -131,7 +131,9 @@ def test_a_sample_without_required_data_is_rejected():
         by_verl_batch(["4"], extra_infos=None)
     with pytest.raises(InvalidInput, match="messages"):
         ms_swift.RewardCluster()(["4"])
-    with pytest.raises(InvalidInput, match="no column 'solution'; its columns are answer, fail"):
+    with pytest.raises(
+        InvalidInput, match=r"no column 'solution' .*; its columns are answer, fail"
+    ):
         by_trl(*trl.reward_funcs("correct", fields=["solution"]), ["4"])
 
 
