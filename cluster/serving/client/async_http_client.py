@@ -11,7 +11,7 @@ import contextlib
 import io
 from base64 import b64encode
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 try:
     import aiohttp
@@ -33,15 +33,20 @@ from cluster.serving.client.http_call import (
     MODEL,
     PATH,
     READY,
-    REPLICAS_NOT_DONE,
+    REWARD_PLAN,
     SLEEP,
     STREAM_ITEMS,
+    TIMEOUT_MESSAGES,
     URL,
     WAKE,
     ScoreCall,
+    to_request_timeout,
 )
 from cluster.serving.client.http_response import HttpResponse, parse_control_response, parse_model
 from cluster.types import Conversation, ModelInfo
+
+if TYPE_CHECKING:
+    from cluster.rewards.plan import RewardPlan
 
 CLOSE_TIMEOUT_S = 1.0
 """Seconds to wait for connections to close gracefully."""
@@ -83,6 +88,13 @@ class AsyncHttpClient(AsyncClient):
 
     async def model(self) -> ModelInfo:
         return parse_model(self.url, await self._request(MODEL, PROBE_TIMEOUT_S))
+
+    async def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
+        from cluster.serving.client.plan_json import plan_from_json  # a trainer may lack pydantic
+
+        return plan_from_json(
+            self.url, await self._request(REWARD_PLAN, to_request_timeout(deadline_s))
+        )
 
     async def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         await self._request(SLEEP, deadline_s, level=level)
@@ -148,8 +160,8 @@ class AsyncHttpClient(AsyncClient):
         try:
             response = await self._fetch(route, timeout_s, params=params)
         except (aiohttp.ClientError, TimeoutError) as error:
-            if not isinstance(error, aiohttp.ClientError) and route in (SLEEP, WAKE):
-                raise DeadlineExceeded(REPLICAS_NOT_DONE) from None
+            if not isinstance(error, aiohttp.ClientError) and route in TIMEOUT_MESSAGES:
+                raise DeadlineExceeded(TIMEOUT_MESSAGES[route]) from None
             raise NotReady(f"{self.url} does not answer: {error}") from error
         return parse_control_response(self.url, route[1], response)
 

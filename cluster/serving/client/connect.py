@@ -152,6 +152,11 @@ class RewardService(Client):
         info: ModelInfo = self._probe("model")
         return info
 
+    def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
+        arguments = {"deadline_s": deadline_s}
+        plan: RewardPlan | None = self._call_with_reconnect("reward_plan", arguments)
+        return plan
+
     def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         self._call_with_reconnect("sleep", {"level": level, "deadline_s": deadline_s})
 
@@ -164,12 +169,6 @@ class RewardService(Client):
     def close(self) -> None:
         """Do nothing, because the job shares its client actor. `disconnect` stops the actor."""
 
-    def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
-        """Return the plan of the composite reward, or None if the service has only its model."""
-        arguments = {"deadline_s": deadline_s}
-        plan: RewardPlan | None = self._call_with_reconnect("reward_plan", arguments)
-        return plan
-
     def update_weights(
         self,
         tensors: Mapping[str, Any] | Iterable[tuple[str, Any]],
@@ -178,6 +177,8 @@ class RewardService(Client):
         deadline_s: float | None = None,
     ) -> None:
         """Load new weights into every replica, and wait until all of them use the weights.
+
+        The HTTP clients do not have this method: the tensors travel through Ray's object store.
 
         Args:
             tensors: A `state_dict` of floating-point torch tensors or numpy arrays, or an iterable
@@ -313,6 +314,9 @@ class AsyncRewardService(AsyncClient):
     async def model(self) -> ModelInfo:
         return await asyncio.to_thread(self._service.model)
 
+    async def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
+        return await asyncio.to_thread(self._service.reward_plan, deadline_s)
+
     async def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         await asyncio.to_thread(self._service.sleep, level, deadline_s)
 
@@ -324,10 +328,6 @@ class AsyncRewardService(AsyncClient):
 
     async def close(self) -> None:
         """Do nothing, because the job shares its client actor. `disconnect` stops the actor."""
-
-    async def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
-        """Return the plan of the composite reward, or None if the service has only its model."""
-        return await asyncio.to_thread(self._service.reward_plan, deadline_s)
 
     async def update_weights(
         self,

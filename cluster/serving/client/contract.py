@@ -3,6 +3,10 @@
 `RewardService` and `HttpClient` are `Client`s. `AsyncRewardService` and `AsyncHttpClient` are
 `AsyncClient`s. These base classes validate a call and build its `CallOptions`, and a subclass only
 transports it.
+
+`update_weights` is the only operation outside the contract, and only the Ray clients have it. Its
+tensors travel through Ray's object store, and the HTTP API deliberately has no route that replaces
+the weights of a served model.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from cluster.types import Conversation, ModelInfo
 
 if TYPE_CHECKING:
     from cluster.data.transforms import Transforms
-    from cluster.rewards.plan import Asked
+    from cluster.rewards.plan import Asked, RewardPlan
 
 PROBE_TIMEOUT_S = 10.0
 """The timeout of `ready` and `model`."""
@@ -120,6 +124,23 @@ class Client(ABC):
 
         Raises:
             NotReady: No replica responded within about 10 seconds.
+        """
+
+    @abstractmethod
+    def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
+        """Return the components of the service's composite reward and the settings of their total.
+
+        Over HTTP, the URL of an LLM judge comes without its query string, which may hold a key.
+
+        Args:
+            deadline_s: Seconds to wait for a service that is starting or recovering.
+
+        Returns:
+            The plan, or None if the service has no composite reward and scores only with its model.
+
+        Raises:
+            DeadlineExceeded: The service did not respond in time.
+            NotReady: The service is unreachable, or is too old to return its plan over HTTP.
         """
 
     @abstractmethod
@@ -230,6 +251,10 @@ class AsyncClient(ABC):
     @abstractmethod
     async def model(self) -> ModelInfo:
         """Return a description of the served model. See `Client.model`."""
+
+    @abstractmethod
+    async def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
+        """Return the settings of the composite reward, or None. See `Client.reward_plan`."""
 
     @abstractmethod
     async def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:

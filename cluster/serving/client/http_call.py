@@ -18,11 +18,12 @@ from cluster.serving.calls import CallOptions, ScoreResult, deadline_error
 from cluster.serving.client.http_request import make_body, serialize_items, split_into_requests
 from cluster.serving.client.http_response import (
     DEFAULT_RETRY_AFTER_S,
+    REWARD_PLAN_PATH,
     HttpResponse,
     missing_path_error,
 )
 from cluster.serving.client.http_response import results_of as results_of
-from cluster.serving.deadline import GRACE_S
+from cluster.serving.deadline import GRACE_S, check_deadline
 from cluster.types import Conversation, Score
 
 if TYPE_CHECKING:
@@ -36,8 +37,14 @@ DEFAULT_TIMEOUT_S = 600.0
 PATH = "/v1/score"
 SLEEP, WAKE, IS_SLEEPING = ("POST", "/sleep"), ("POST", "/wake_up"), ("GET", "/is_sleeping")
 READY, MODEL = ("GET", "/readyz"), ("GET", "/v1/model")
+REWARD_PLAN = ("GET", REWARD_PLAN_PATH)
 HEADERS = {"Content-Type": "application/json"}
-REPLICAS_NOT_DONE = "some replicas did not finish in time; they continue in the background"
+TIMEOUT_MESSAGES = {
+    SLEEP: "timed out waiting for the replicas to sleep; they continue in the background",
+    WAKE: "timed out waiting for the replicas to wake; they continue in the background",
+    REWARD_PLAN: "timed out waiting for the service's reward plan; check `reward-cluster status`",
+}
+"""The message of the `DeadlineExceeded` for each route that accepts a caller's `deadline_s`."""
 CONNECT_TIMEOUT_S = 10.0
 MIN_TIMEOUT_S = 1.0
 """Every request gets this long, however short the retry timeout or the deadline is."""
@@ -197,6 +204,12 @@ class ScoreCall:
     def _expire(self) -> None:
         self._results |= {i: deadline_error(i) for indices in self._requests for i in indices}
         self._requests.clear()
+
+
+def to_request_timeout(deadline_s: float | None) -> float | None:
+    """Validate a caller's `deadline_s`, and return it as a timeout of at least `MIN_TIMEOUT_S`."""
+    check_deadline(deadline_s)
+    return None if deadline_s is None else max(deadline_s, MIN_TIMEOUT_S)
 
 
 def _parse_transforms(transforms: Transforms) -> tuple[TransformConfig, ...]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cluster.errors import DeadlineExceeded, NotReady, RewardError
 from cluster.serving.calls import CallOptions, ScoreResult
@@ -21,22 +21,27 @@ from cluster.serving.client.http_call import (
     MODEL,
     PATH,
     READY,
-    REPLICAS_NOT_DONE,
+    REWARD_PLAN,
     SLEEP,
     STREAM_ITEMS,
+    TIMEOUT_MESSAGES,
     URL,
     WAKE,
     ScoreCall,
+    to_request_timeout,
 )
 from cluster.serving.client.http_response import HttpResponse, parse_control_response, parse_model
 from cluster.types import Conversation, ModelInfo
+
+if TYPE_CHECKING:
+    from cluster.rewards.plan import RewardPlan
 
 
 class HttpClient(Client):
     """A blocking client over HTTP. It can replace `RewardService` and does not need Ray.
 
     Calls share the client's connections. `close`, a `with` block or garbage collection closes them.
-    The service limits the wait in `sleep` and `wake` to its `http.deadline_s`.
+    The service limits the wait in `sleep`, `wake` and `reward_plan` to its `http.deadline_s`.
 
     Args:
         url: The service's address, including any route prefix. `host:port` is also accepted.
@@ -72,6 +77,11 @@ class HttpClient(Client):
 
     def model(self) -> ModelInfo:
         return parse_model(self.url, self._request(MODEL, PROBE_TIMEOUT_S))
+
+    def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
+        from cluster.serving.client.plan_json import plan_from_json  # a trainer may lack pydantic
+
+        return plan_from_json(self.url, self._request(REWARD_PLAN, to_request_timeout(deadline_s)))
 
     def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         self._request(SLEEP, deadline_s, level=level)
@@ -122,8 +132,8 @@ class HttpClient(Client):
         try:
             response = self._client.request(*route, params=params, timeout=timeout)
         except httpx.HTTPError as error:
-            if isinstance(error, httpx.ReadTimeout) and route in (SLEEP, WAKE):
-                raise DeadlineExceeded(REPLICAS_NOT_DONE) from None
+            if isinstance(error, httpx.ReadTimeout) and route in TIMEOUT_MESSAGES:
+                raise DeadlineExceeded(TIMEOUT_MESSAGES[route]) from None
             raise NotReady(f"{self.url} does not answer: {error}") from error
         received = HttpResponse(response.status_code, response.content)
         return parse_control_response(self.url, route[1], received)

@@ -14,6 +14,7 @@ from cluster.serving.calls import ScoreResult
 from cluster.types import ModelInfo
 
 DEFAULT_RETRY_AFTER_S = 1.0
+REWARD_PLAN_PATH = "/v1/reward_plan"
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,4 +84,9 @@ def results_of(entries: Sequence[Any]) -> list[ScoreResult]:
 def missing_path_error(url: str, path: str, error: Mapping[str, Any]) -> NotReady:
     """Explain a 404 response, using the service's `error` object if it sent one."""
     reason = error.get("message", "the address must end with the application's route_prefix")
+    if path == REWARD_PLAN_PATH:
+        reason = (
+            f"{reason}. If the URL is correct, the service is too old for reward_plan(); "
+            f"{wire.UPGRADE_SERVICE}"
+        )
     return NotReady(f"{url} has no {path}: {reason}")

@@ -65,7 +65,7 @@ def build_http_app(
         scorer: Scores the requests.
         config: The HTTP settings.
         metrics: Records errors and substitutions.
-        inspector: Backs `/v1/tokenize` and `/v1/status`. None omits these routes.
+        inspector: Backs `/v1/tokenize`, `/v1/status` and `/v1/reward_plan`. None omits them.
         sleeper: Backs the sleep routes. None omits them.
         keys: The API keys. By default they are read from the key files or the environment.
         limit: Limits concurrent requests. The default follows `config`.

@@ -20,7 +20,7 @@ from ray.serve.handle import DeploymentHandle
 from cluster.config import ClusterConfig
 from cluster.engine.tokenizer import leave_out_torch
 from cluster.errors import ConfigError, InvalidInput, NotReady, RevisionChanged, RewardError
-from cluster.rewards.plan import Asked, check_asked, needs_model
+from cluster.rewards.plan import Asked, RewardPlan, check_asked, needs_model
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, check_adapter, check_call_options, check_fields
 from cluster.serving.client.service_client import keep_service_client
@@ -153,6 +153,7 @@ class ServiceInspector:
         self._encoder = encoder
         self._max_tokens = max_tokens
         self._state = CachedCall(functools.partial(read_status, app), FRESH_S)
+        self._batcher = BatcherClient(app)
 
     async def tokenize(
         self, conversations: Sequence[Conversation], *, deadline_s: float
@@ -162,6 +163,9 @@ class ServiceInspector:
 
     async def status(self) -> Snapshot:
         return await self._state.get()
+
+    async def reward_plan(self, *, deadline_s: float) -> RewardPlan | None:
+        return await self._batcher.reward_plan(time.monotonic() + deadline_s)
 
 
 async def _single_chunk(conversations: Sequence[Conversation]) -> AsyncIterator[Mapping[int, Any]]:

@@ -39,7 +39,7 @@ MIDDLEWARES = "cluster.serving.http.proxy_errors:middlewares"
 PROXY_STATUSES = (408, 503)
 """Statuses that Serve's proxy generates itself, as plain text."""
 NATIVE = (
-    *("/v1/score", "/v1/rank", "/v1/model", "/v1/tokenize", "/v1/status"),
+    *("/v1/score", "/v1/rank", "/v1/model", "/v1/tokenize", "/v1/status", "/v1/reward_plan"),
     *("/healthz", "/readyz"),
 )
 FORMS = error_forms(get_args(Dialect))

@@ -12,6 +12,7 @@ from typing import Any
 from fastapi import APIRouter, Depends, Request, Response
 
 from cluster.errors import NotReady
+from cluster.serving.client.plan_json import plan_to_json
 from cluster.serving.http import schemas
 from cluster.serving.http.api_keys import require_key
 from cluster.serving.http.dialects.routes import answer
@@ -134,7 +135,7 @@ def _failures(*only: int) -> dict[int | str, dict[str, Any]]:
 
 
 def inspection_routes(service: Service, inspector: Inspector) -> APIRouter:
-    """Return /v1/tokenize and /v1/status. They require a key and run no forward pass."""
+    """Return /v1/tokenize, /v1/status and /v1/reward_plan, which require a key."""
     routes = guarded_routes(service, "inspection")
 
     @routes.post(
@@ -158,6 +159,16 @@ def inspection_routes(service: Service, inspector: Inspector) -> APIRouter:
         """Return the deployments, models, queue and totals that `reward-cluster status` shows.
         Totals are counters since the start, so two responses give a rate."""
         return as_record(await inspector.status())
+
+    @routes.get(
+        "/reward_plan",
+        summary="Get the settings of the composite reward",
+        response_model=schemas.RewardPlanResponse,
+    )
+    async def reward_plan() -> dict[str, Any]:
+        """Return the components of the composite reward and the settings of their total. `plan` is
+        null if the service scores only with its model."""
+        return plan_to_json(await inspector.reward_plan(deadline_s=service.config.deadline_s))
 
     return routes
 

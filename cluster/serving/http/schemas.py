@@ -341,6 +341,23 @@ class ErrorResponse(BaseModel):
     results: list[Failed] | None = None
 
 
+class RewardPlanSettings(BaseModel):
+    """The settings of a composite reward, with the keys of the config file. Settings at their
+    defaults are omitted, and so is the query string of a judge's URL."""
+
+    id: Annotated[str, Field(description="A digest that changes whenever a setting changes.")]
+    rewards: Annotated[
+        dict[str, dict[str, Any]], Field(description="The settings of each component, by name.")
+    ]
+    total: Annotated[dict[str, Any], Field(description="The settings of the weighted total.")]
+
+
+class RewardPlanResponse(BaseModel):
+    """The service's composite reward. `plan` is null if the service scores only with its model."""
+
+    plan: RewardPlanSettings | None
+
+
 class Health(BaseModel):
     status: Literal["ok", "ready"]
 

@@ -18,7 +18,7 @@ from cluster.data.transforms import with_transformed
 from cluster.data.turns import PerTurn
 from cluster.engine.encoder import ChatEncoder
 from cluster.errors import InvalidInput, NotReady, RewardError
-from cluster.rewards.plan import Asked
+from cluster.rewards.plan import Asked, RewardPlan
 from cluster.serving.calls import CallTokens, pause
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.json_body import parse_object
@@ -187,7 +187,7 @@ class TokenizedChat:
 
 
 class Inspector(Protocol):
-    """The interface through which routes get tokens and the service's status."""
+    """The interface through which routes get tokens, the service's status and its reward plan."""
 
     async def tokenize(
         self, conversations: Sequence[Conversation], *, deadline_s: float
@@ -196,6 +196,9 @@ class Inspector(Protocol):
 
     async def status(self) -> Snapshot:
         """Return a snapshot that is at most a second old."""
+
+    async def reward_plan(self, *, deadline_s: float) -> RewardPlan | None:
+        """Return the settings of the composite reward, or None if the service has none."""
 
 
 class Sleeper(Protocol):

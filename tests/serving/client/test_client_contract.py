@@ -2,14 +2,18 @@
 
 import asyncio
 import inspect
+from contextlib import contextmanager
 
 import pytest
-from support.serving import PATIENCE_S, expected, until
+from ray import serve
+from support.serving import PATIENCE_S, client_of, deploy, expected, until
 
 import cluster
 from cluster import ChatWithTools, Score
-from cluster.config import TransformConfig
+from cluster.config import ClusterConfig, TransformConfig
+from cluster.config_loader import parse_config
 from cluster.errors import DeadlineExceeded, InvalidInput, UnknownAdapter
+from cluster.rewards.plan import RewardPlan
 from cluster.serving.client.contract import AsyncClient, Client
 
 pytestmark = pytest.mark.ray
@@ -19,6 +23,13 @@ EPISODE = [
     for i, role in enumerate(["system", "user", "assistant", "user", "assistant"])
 ]
 CHATS = [EPISODE, ("Hi", "Hello!"), (EPISODE[:2], "Yes"), "templated text", [1, 2, 3]]
+EXTRA_METHODS = {
+    "RewardService": {"update_weights", "submit", "reconnect"},  # the last two serve old callers
+    "AsyncRewardService": {"update_weights"},
+    "HttpClient": set(),
+    "AsyncHttpClient": set(),
+}
+"""The four clients, each with its public methods that are not part of the contract."""
 
 
 class Blocking:
@@ -39,10 +50,10 @@ class Blocking:
         return self._runner.run(collect())
 
 
-@pytest.fixture(params=["RewardService", "AsyncRewardService", "HttpClient", "AsyncHttpClient"])
-def service(request, client, http_port):
-    cls = getattr(cluster, request.param)
-    instance = cls(f"127.0.0.1:{http_port}") if "Http" in request.param else cls(client=client)
+@contextmanager
+def open_client(name, url, **ray_options):
+    cls = getattr(cluster, name)
+    instance = cls(url) if "Http" in name else cls(**ray_options)
     with asyncio.Runner() as runner:
         service = Blocking(instance, runner) if isinstance(instance, AsyncClient) else instance
         until(service.ready)
@@ -50,19 +61,38 @@ def service(request, client, http_port):
         service.close()
 
 
+@pytest.fixture(params=EXTRA_METHODS)
+def service(request, client, http_port):
+    with open_client(request.param, f"127.0.0.1:{http_port}", client=client) as opened:
+        yield opened
+
+
 def summarize(results):
     return [r.reward if isinstance(r, Score) else (type(r), r.item) for r in results]
 
 
-def test_blocking_and_asyncio_clients_have_the_same_methods_and_parameters():
-    def describe(cls):
-        methods = inspect.getmembers(cls, inspect.isfunction)
-        return {name: inspect.signature(m).parameters for name, m in methods if name[0] != "_"}
+def describe_methods(cls):
+    """Return the parameters and the return type of each public method."""
+    members = {name: getattr(cls, name) for name in dir(cls) if not name.startswith("_")}
+    signatures = {name: inspect.signature(member) for name, member in members.items()}
+    return {
+        # `stream` returns an iterator or an async generator.
+        name: (list(signature.parameters.values()), name == "stream" or signature.return_annotation)
+        for name, signature in signatures.items()
+    }
 
-    assert describe(Client) == describe(AsyncClient) == describe(cluster.HttpClient)
-    assert describe(cluster.AsyncHttpClient) == describe(Client)
-    on_ray = describe(cluster.AsyncRewardService).items()
-    assert describe(Client).items() < on_ray <= describe(cluster.RewardService).items()
+
+@pytest.mark.parametrize("name", EXTRA_METHODS)
+def test_every_client_has_exactly_the_methods_of_the_contract(name):
+    contract, methods = describe_methods(Client), describe_methods(getattr(cluster, name))
+    assert describe_methods(AsyncClient) == contract
+    assert methods.keys() - contract.keys() == EXTRA_METHODS[name]
+    assert {method: methods[method] for method in contract} == contract
+
+
+def test_both_ray_clients_have_the_same_update_weights():
+    blocking, awaitable = map(describe_methods, (cluster.RewardService, cluster.AsyncRewardService))
+    assert blocking["update_weights"] == awaitable["update_weights"]
 
 
 def test_score_returns_a_reward_or_an_error_per_item(service, encoder):
@@ -128,6 +158,27 @@ def test_per_turn_rewards_equal_the_rewards_of_the_prefixes(service, encoder):
 def test_model_describes_what_is_served(service, byte_tokenizer):
     info = service.model()
     assert (info.model, info.revision, info.fallbacks) == (byte_tokenizer, "r1", ())
+
+
+def test_reward_plan_is_none_without_a_composite_reward(service):
+    assert service.reward_plan() is service.reward_plan(PATIENCE_S) is None
+    with pytest.raises(InvalidInput, match="deadline"):
+        service.reward_plan("5")
+
+
+def test_reward_plan_returns_the_deployed_composite_reward(ray_cluster, http_port):
+    rewards = {"correct": {"rule": {"exact": {}}, "clip": [0, 1]}}
+    config = parse_config(ClusterConfig, {"rewards": rewards, "total": {"gated": -1}})
+    deployed, url = RewardPlan.of(config), f"127.0.0.1:{http_port}/composite"
+    deploy(config, "composite", {}, route_prefix="/composite")
+    try:
+        with client_of("composite") as actor:
+            for name in EXTRA_METHODS:
+                with open_client(name, url, client=actor) as service:
+                    plan = service.reward_plan(PATIENCE_S)
+                assert (plan, plan.id) == (deployed, deployed.id), name
+    finally:
+        serve.delete("composite")
 
 
 def test_the_service_sleeps_and_wakes(service):

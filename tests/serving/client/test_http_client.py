@@ -19,10 +19,14 @@ from support.http import INFO, made_score
 from support.http_server import behaving, listening
 
 from cluster import AsyncHttpClient, HttpClient, Score, errors
+from cluster.config import ClusterConfig, HttpConfig
+from cluster.config_loader import parse_config
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady
+from cluster.rewards.plan import RewardPlan
 from cluster.serving.calls import CallOptions
 from cluster.serving.client.http_call import ScoreCall
 from cluster.serving.client.http_response import HttpResponse
+from cluster.serving.http.app import build_http_app
 
 CHAT = ("Hi", "Hello!")
 LARGE = ("Hi", "x" * 6_000_000)  # more than the sockets between two processes hold
@@ -160,6 +164,53 @@ def test_the_model_includes_its_execution_plan_and_fallbacks(connect, url, score
     info = dataclasses.replace(INFO, execution_plan="eager", fallbacks=("no compiler",))
     scorer.info = AsyncMock(return_value=info)
     assert connect(url).model() == info
+
+
+def make_plan(judge_url="http://127.0.0.1:8001/v1"):
+    rubric = {"tone": {"range": [0, 3]}, "facts": {}}
+    rewards = {
+        "model": {"model": True, "clip": [-5, 5]},
+        "math": {"rule": {"math": {}}, "if_failed": 0},
+        "json": {"rule": {"json": {"schema": {"required": ["a"], "default": None}}}},
+        "judge": {"judge": {"url": judge_url, "rubric": rubric}, "weight": 0},
+    }
+    total = {"route": "task", "routes": {"sum": ["math"], "*": {"model": 2}}}
+    return RewardPlan.of(parse_config(ClusterConfig, {"rewards": rewards, "total": total}))
+
+
+def test_the_reward_plan_equals_that_of_the_service(connect, url, scorer):
+    scorer.reward_plan = AsyncMock(return_value=make_plan())
+    plan = connect(url).reward_plan()
+    assert (plan, plan.id) == (make_plan(), make_plan().id)
+    assert list(plan.rewards) == list(make_plan().rewards)
+
+
+def test_the_reward_plan_omits_the_credentials_in_a_judge_url(url, scorer):
+    served = make_plan("http://127.0.0.1:8001/v1?key=secret")
+    scorer.reward_plan = AsyncMock(return_value=served)
+    assert "secret" not in httpx.get(f"{url}/v1/reward_plan").text
+    plan = HttpClient(url).reward_plan()
+    assert (plan, plan.id) == (make_plan(), served.id)
+
+
+def test_a_service_without_the_reward_plan_route_is_reported_as_too_old(connect, listen, scorer):
+    old_service = listen(build_http_app(scorer, HttpConfig()))
+    with pytest.raises(NotReady, match=r"too old for reward_plan\(\); upgrade the service"):
+        connect(old_service).reward_plan()
+
+
+def test_reward_plan_raises_at_its_deadline(connect, silent):
+    with pytest.raises(DeadlineExceeded, match="reward plan"):
+        connect(silent).reward_plan(-1.0)
+
+
+def test_an_unreadable_reward_plan_is_an_error_and_never_none():
+    for body in ({}, {"plan": 5}, {"plan": {"rewards": {"a": 5}}}):
+        with pytest.raises(NotReady, match=NO_SERVICE):
+            answering(httpx.Response(200, json=body)).reward_plan()
+    newer = {"plan": {"id": "x", "rewards": {"a": {"novel": 1}}, "total": {}}}
+    with pytest.raises(ConfigError, match=r"(?s)upgrade the client.*novel"):
+        answering(httpx.Response(200, json=newer)).reward_plan()
 
 
 def test_a_client_says_what_is_served_and_whether(url, scorer):

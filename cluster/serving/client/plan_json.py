@@ -1,0 +1,75 @@
+"""The JSON form of a `RewardPlan`, which `/v1/reward_plan` returns and the HTTP clients parse.
+
+`rewards` and `total` have the keys of the config file. Settings at their defaults are omitted, so
+an older client can read the plan of a newer service unless the plan uses a newer setting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import fields, is_dataclass, replace
+from typing import Any
+
+from cluster.config import RewardConfig, TotalConfig
+from cluster.config_loader import parse_config
+from cluster.errors import ConfigError, NotReady
+from cluster.rewards.plan import RewardPlan
+
+
+def plan_to_json(plan: RewardPlan | None) -> dict[str, Any]:
+    """Return the response body of `/v1/reward_plan`, without the query of any judge's URL."""
+    if plan is None:
+        return {"plan": None}
+    rewards = {name: _strip_credentials(reward) for name, reward in plan.rewards.items()}
+    settings = {"rewards": _omit_defaults(rewards), "total": _omit_defaults(plan.total)}
+    return {"plan": {"id": plan.id, **settings}}
+
+
+def plan_from_json(url: str, body: Mapping[str, Any]) -> RewardPlan | None:
+    """Parse the response body of `/v1/reward_plan` that the service at `url` returned.
+
+    Raises:
+        NotReady: The body is not from a reward service.
+        ConfigError: The plan uses a setting that this version of the package does not have.
+    """
+    try:
+        if (record := body["plan"]) is None:
+            return None
+        rewards = {
+            name: parse_config(RewardConfig, settings)
+            for name, settings in record["rewards"].items()
+        }
+        plan = RewardPlan(rewards, parse_config(TotalConfig, record["total"]))
+        # Keep the service's id: another release would compute a different digest.
+        vars(plan)["id"] = record["id"]
+    except ConfigError as error:
+        raise ConfigError(
+            f"cannot read the reward plan of {url}; upgrade the client to the service's version "
+            f"of reward-cluster. {error}"
+        ) from None
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise NotReady(
+            f"{url} is not a reward service: its response has no reward plan; check the URL"
+        ) from error
+    return plan
+
+
+def _strip_credentials(reward: RewardConfig) -> RewardConfig:
+    """Remove the query from a judge's URL, since some servers take their API key there."""
+    if reward.judge is None:
+        return reward
+    return replace(reward, judge=replace(reward.judge, url=reward.judge.url.partition("?")[0]))
+
+
+def _omit_defaults(value: Any) -> Any:
+    """Convert config dataclasses to dicts of the settings that differ from their defaults."""
+    if isinstance(value, Mapping):
+        return {key: _omit_defaults(child) for key, child in value.items()}
+    if not is_dataclass(value) or isinstance(value, type):
+        return value
+    defaults = type(value)()
+    return {
+        field.name: _omit_defaults(getattr(value, field.name))
+        for field in fields(value)
+        if getattr(value, field.name) != getattr(defaults, field.name)
+    }
