@@ -30,6 +30,7 @@ from cluster.serving.calls import CallOptions, Fields, ScoreResult, raise_first_
 from cluster.serving.client.named_actors import CONTROL
 from cluster.serving.client.named_actors import find_actor as find_actor
 from cluster.serving.client.object_refs import resolve_refs
+from cluster.serving.client.roles import rename_sharegpt_roles
 from cluster.serving.deadline import Deadline
 from cluster.serving.names import APP
 from cluster.serving.ray_session import end_with_job
@@ -392,11 +393,12 @@ _WIRE_METHODS = {"status": "_read_status"} | {
 async def _resolve(
     conversations: Sequence[Any], options: CallOptions
 ) -> AsyncIterator[Mapping[int, Any]]:
-    async for piece in resolve_refs(conversations):
+    async for resolved in resolve_refs(conversations):
+        items = {i: rename_sharegpt_roles(item) for i, item in resolved.items()}
         if options.per_turn:
-            yield {i: c if isinstance(c, RewardError) else PerTurn(c) for i, c in piece.items()}
+            yield {i: c if isinstance(c, RewardError) else PerTurn(c) for i, c in items.items()}
         else:
-            yield piece
+            yield items
 
 
 def _shutdown_error(index: int) -> NotReady:

@@ -23,6 +23,7 @@ from cluster.serving.client.http_response import (
     missing_path_error,
 )
 from cluster.serving.client.http_response import results_of as results_of
+from cluster.serving.client.roles import rename_sharegpt_roles
 from cluster.serving.deadline import GRACE_S, check_deadline
 from cluster.types import Conversation, Score
 
@@ -84,8 +85,9 @@ class ScoreCall:
     ) -> None:
         self._transforms = _parse_transforms(options.transforms)
         self._url, self._clock, self._retry_timeout_s = url, clock, retry_timeout_s
-        self._conversations, self._options = conversations, options
-        items = dict(enumerate(serialize_items(conversations, options.fields)))
+        self._conversations = [rename_sharegpt_roles(item) for item in conversations]
+        self._options = options
+        items = dict(enumerate(serialize_items(self._conversations, options.fields)))
         self._items = {i: item for i, item in items.items() if isinstance(item, bytes)}
         self._results: dict[int, ScoreResult] = {
             i: item for i, item in items.items() if isinstance(item, RewardError)

@@ -13,6 +13,7 @@ from typing import Any, get_args
 
 from cluster.data.conversation import check_messages, with_tools
 from cluster.errors import InvalidInput
+from cluster.serving.client.roles import rename_sharegpt_roles
 from cluster.serving.http import schemas
 from cluster.serving.http.json_body import (
     describe_keys,
@@ -20,8 +21,6 @@ from cluster.serving.http.json_body import (
     token_ids,
 )
 from cluster.types import Conversation
-
-SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
 
 
 def _list_keys(form: type[schemas.Body], required: bool) -> list[str]:
@@ -131,12 +130,7 @@ def _parse_messages(value: Any, must_be: str) -> Any:
         raise InvalidInput(f"{must_be} a list of messages, not {kind(value)}")
     if not value or type(value[0]) is not dict:
         return check_messages(value)
-    return [_rename_role(message) for message in value]
-
-
-def _rename_role(message: Any) -> Any:
-    role = message.get("role") if type(message) is dict else None
-    return message | {"role": SHAREGPT_ROLES[role]} if role in ("human", "gpt") else message
+    return rename_sharegpt_roles(value)
 
 
 def _parse_text(item: Mapping[str, Any], name: str) -> str:

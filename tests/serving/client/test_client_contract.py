@@ -3,7 +3,9 @@
 import asyncio
 import inspect
 from contextlib import contextmanager
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from ray import serve
 from support.serving import PATIENCE_S, client_of, deploy, expected, until
@@ -105,6 +107,20 @@ def test_score_returns_a_reward_or_an_error_per_item(service, encoder):
     with pytest.raises(InvalidInput, match="item 1: the conversation is empty") as raised:
         service.score([EPISODE, []], strict=True)
     assert type(raised.value) is InvalidInput
+
+
+def test_the_roles_human_and_gpt_are_read_as_user_and_assistant(service, encoder):
+    def make_chats(user, assistant):
+        messages = [{"role": user, "content": "Hi"}, {"role": assistant, "content": "Hello"}]
+        pairs = [(messages[:1], "Yes"), (messages, " there")]  # the second continues a prefill
+        others = [tuple(messages), np.array(messages), [SimpleNamespace(**m) for m in messages]]
+        return [messages, ChatWithTools(messages), *pairs, *others]
+
+    chats, rewards = make_chats("human", "gpt"), expected(encoder, make_chats("user", "assistant"))
+    assert summarize(service.score(chats)) == rewards
+    assert summarize(result for _, result in sorted(service.stream(chats))) == rewards
+    assert service.score(chats[:1], per_turn=True)[0].turn_rewards == (rewards[0],)
+    assert chats[0][0]["role"] == "human", "the caller's messages are not modified"
 
 
 def test_tools_reach_the_chat_template(service):
