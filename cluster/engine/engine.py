@@ -24,7 +24,6 @@ from cluster.config import EngineConfig, conflicts
 from cluster.config_loader import check_config
 from cluster.data.results import valid_items, with_errors
 from cluster.engine import progress
-from cluster.engine.attention import flash_versions, tiled
 from cluster.engine.checkpoint import (
     LOCAL,
     adapter_configs,
@@ -47,8 +46,8 @@ from cluster.engine.invariance import (
 )
 from cluster.engine.loading import reject_unreadable
 from cluster.engine.memory import plan_memory
-from cluster.engine.merged_linear import NativeLinear
-from cluster.engine.model import PackedRewardModel, compute_dtype
+from cluster.engine.model import PackedRewardModel
+from cluster.engine.model_info import describe_model, find_forward_path
 from cluster.engine.out_of_memory import run_if_it_fits
 from cluster.engine.packing import NO_SHARING, Batch, pack, plan
 from cluster.engine.prefix_cache import CachedForward, PrefixCache, bytes_per_token
@@ -74,9 +73,7 @@ from cluster.errors import (
 from cluster.types import (
     SCORING_VERSION,
     Encoding,
-    ForwardPath,
     Message,
-    ModelInfo,
     Packed,
     PromptCacheStats,
     Score,
@@ -107,7 +104,7 @@ class Engine:
         self.encoder = encoder
         self.config = config
         self.adapters: Mapping[str, Engine] = {}
-        self.info = _model_info(model, encoder, config)
+        self.info = describe_model(model, encoder, config)
         self._loaded_revision = self.info.revision
         described = model.described
         self._reader = HeadReader(described.head, encoder.ids_of) if described else None
@@ -510,7 +507,7 @@ class Engine:
     @property
     def _runs_alone(self) -> bool:
         """Whether batch invariance needs one conversation per forward pass on this device."""
-        return _forward_path(self.model) == "alone"
+        return find_forward_path(self.model) == "alone"
 
     @torch.inference_mode()
     def rewards(self, batch: Batch, forward: CachedForward | None = None) -> list[float]:
@@ -569,53 +566,6 @@ def _out_of_memory_error(encoding: Encoding) -> ScoringFailed:
     return ScoringFailed(
         f"out of memory on {encoding.n_tokens} tokens alone; set max_tokens lower or use a "
         "larger device"
-    )
-
-
-def _forward_path(model: PackedRewardModel) -> ForwardPath:
-    if isinstance(model, EncoderClassifier):
-        return model.forward_path
-    if model.numerics == "reference":
-        return "own"
-    return "alone" if model.numerics == "invariant" and not model.row_sizes else "packed"
-
-
-def _describe_hardware(model: PackedRewardModel) -> str:
-    """Describe the device, kernels and threads, which together determine a reward's rounding."""
-    if model.device.type == "cuda":
-        parts = [torch.cuda.get_device_name(model.device)]
-        parts[0] = parts[0] if model.n_devices == 1 else f"{model.n_devices} x {parts[0]}"
-        parts += filter(None, [flash_versions.active()])
-    else:
-        parts = [f"{model.device.type} {torch.backends.cpu.get_cpu_capability()}"]
-        if model.numerics != "reference" and tiled.is_available(model.dtype):
-            uses_amx = model.dtype is torch.bfloat16 and tiled.has_tiles()
-            parts.append("tiled attention with AMX" if uses_amx else "tiled attention")
-        parts += [f"{model.n_devices} processes"] if model.n_devices > 1 else []
-        parts.append(f"{torch.get_num_threads()} threads")
-    parts += [f"{model.native_layers.kernels} layers"] if model.native_layers else []
-    if model.native_layers and isinstance(model.native_layers.matmuls()[0], NativeLinear):
-        parts.append("native matmul")
-    return ", ".join(parts)
-
-
-def _model_info(model: PackedRewardModel, encoder: ChatEncoder, config: EngineConfig) -> ModelInfo:
-    return ModelInfo(
-        model=config.model,
-        revision=revision(config),
-        architecture=type(model.module).__name__,
-        dtype=config.dtype,
-        compute_dtype=str(compute_dtype(config, model.device)).removeprefix("torch."),
-        device=str(model.device),
-        hardware=_describe_hardware(model),
-        numerics=config.numerics,
-        vocab_size=encoder.vocab_size,
-        max_tokens=encoder.max_tokens,
-        n_parameters=model.n_parameters,
-        encoder=encoder.fingerprint,
-        forward=_forward_path(model),
-        not_packed=model.not_packed,
-        scoring_version=SCORING_VERSION,
     )
 
 

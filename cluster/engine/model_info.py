@@ -1,0 +1,64 @@
+"""The `ModelInfo` of a loaded model: its weights, hardware and forward path."""
+
+from __future__ import annotations
+
+import torch
+
+from cluster.config import EngineConfig
+from cluster.engine.attention import flash_versions, tiled
+from cluster.engine.checkpoint import revision
+from cluster.engine.classifier import EncoderClassifier
+from cluster.engine.device import compute_dtype
+from cluster.engine.encoder import ChatEncoder
+from cluster.engine.merged_linear import NativeLinear
+from cluster.engine.model import PackedRewardModel
+from cluster.types import SCORING_VERSION, ForwardPath, ModelInfo
+
+
+def find_forward_path(model: PackedRewardModel) -> ForwardPath:
+    if isinstance(model, EncoderClassifier):
+        return model.forward_path
+    if model.numerics == "reference":
+        return "own"
+    return "alone" if model.numerics == "invariant" and not model.row_sizes else "packed"
+
+
+def _describe_hardware(model: PackedRewardModel) -> str:
+    """Describe the device, kernels and threads, which together determine a reward's rounding."""
+    if model.device.type == "cuda":
+        parts = [torch.cuda.get_device_name(model.device)]
+        parts[0] = parts[0] if model.n_devices == 1 else f"{model.n_devices} x {parts[0]}"
+        parts += filter(None, [flash_versions.active()])
+    else:
+        parts = [f"{model.device.type} {torch.backends.cpu.get_cpu_capability()}"]
+        if model.numerics != "reference" and tiled.is_available(model.dtype):
+            uses_amx = model.dtype is torch.bfloat16 and tiled.has_tiles()
+            parts.append("tiled attention with AMX" if uses_amx else "tiled attention")
+        parts += [f"{model.n_devices} processes"] if model.n_devices > 1 else []
+        parts.append(f"{torch.get_num_threads()} threads")
+    parts += [f"{model.native_layers.kernels} layers"] if model.native_layers else []
+    if model.native_layers and isinstance(model.native_layers.matmuls()[0], NativeLinear):
+        parts.append("native matmul")
+    return ", ".join(parts)
+
+
+def describe_model(
+    model: PackedRewardModel, encoder: ChatEncoder, config: EngineConfig
+) -> ModelInfo:
+    return ModelInfo(
+        model=config.model,
+        revision=revision(config),
+        architecture=type(model.module).__name__,
+        dtype=config.dtype,
+        compute_dtype=str(compute_dtype(config, model.device)).removeprefix("torch."),
+        device=str(model.device),
+        hardware=_describe_hardware(model),
+        numerics=config.numerics,
+        vocab_size=encoder.vocab_size,
+        max_tokens=encoder.max_tokens,
+        n_parameters=model.n_parameters,
+        encoder=encoder.fingerprint,
+        forward=find_forward_path(model),
+        not_packed=model.not_packed,
+        scoring_version=SCORING_VERSION,
+    )
