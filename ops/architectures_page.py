@@ -30,7 +30,7 @@ from cluster.errors import ModelRefused  # noqa: E402
 from cluster.lab.bench.machine import describe  # noqa: E402
 
 THREADS = 1
-"""Matrices this small gain nothing from a second thread."""
+"""The torch thread count. The test models are too small to benefit from a second thread."""
 TITLES = "model", "float32", "bfloat16", "prefix cache", "reason if not packed"
 Variant = tuple[str, dict[str, Any]]
 """A Transformers config class and its arguments in addition to SMALL. Windows, RoPE scaling and
@@ -38,7 +38,7 @@ soft caps are set low enough for the test chats to exceed them."""
 
 
 def of(config: str, *shared: dict[str, Any], **own: Any) -> Variant:
-    """Define a variant whose config merges the `shared` dicts and the keyword arguments."""
+    """Return a variant of the config class `config`, with the fields of `shared` and `own`."""
     changes = {name: value for part in shared for name, value in part.items()}
     return config, changes | own
 
@@ -279,7 +279,7 @@ VARIANTS: dict[str, Variant] = {
 
 
 def row(name: str) -> str:
-    """Return a variant's table row. Raise AssertionError if it differs from the reference."""
+    """Score a variant and return its table row. Raise AssertionError if a reward is wrong."""
     cells, cached, why = [name], [], ""
     with TemporaryDirectory() as folder:
         save_random(Path(folder), *VARIANTS[name])
@@ -315,7 +315,7 @@ def table(title: str, group: dict[str, Variant]) -> str:
 
 
 def matrix() -> str:
-    """Return all tables, preceded by the machine and the date."""
+    """Measure all variants and return the page's tables, preceded by the machine and the date."""
     machine = describe(torch.device("cpu"))
     head = (
         f"`python ops/architectures_page.py`, {machine['date']}, {machine['device']}, "

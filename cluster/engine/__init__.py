@@ -1,8 +1,8 @@
 """The scoring engine for one device. It does not need Ray.
 
-By default, OpenMP threads spin while they wait for one another. On a busy machine, that takes the
-core from the thread they are waiting for. So they sleep instead, unless the user has set
-OMP_WAIT_POLICY. OpenMP reads that variable once, when torch is imported.
+Importing this package sets OMP_WAIT_POLICY=PASSIVE, unless the user has set that variable. By
+default, OpenMP threads spin while they wait for one another, which on a busy machine takes the core
+from the thread they are waiting for. OpenMP reads the variable once, when torch is imported.
 """
 
 import os

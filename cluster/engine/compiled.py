@@ -1,10 +1,11 @@
 """Compiled forward passes: piecewise CUDA graphs, and `torch.compile` for decoder layers.
 
-Small forward passes wait for the host to launch their kernels. The work between two attention calls
-depends only on the row count, so it is captured once for each of a few row counts and replayed as
-one graph, as in vLLM. Attention, whose shapes depend on the batch, runs between the graphs. This
-works for any model that uses `AttentionInterface` and never reads a device value on the host. A
-self-check at load verifies that a graph's result is bitwise equal to the eager result.
+A small forward pass is limited by the time that the host takes to launch its kernels. The work
+between two attention calls depends only on the row count, so it is captured once for each of a few
+row counts and replayed as one graph, as in vLLM. Attention, whose shapes depend on the batch, runs
+between the graphs. This works for any model that uses `AttentionInterface` and never reads a device
+value on the host. A self-check at load verifies that a graph's result is bitwise equal to the eager
+result.
 
 Shape legend: T rows, H query heads, K key/value heads, D head size.
 """
@@ -27,7 +28,7 @@ Launch = Callable[[], None]
 HiddenFn = Callable[[Tensor, Tensor, AttentionFn], Tensor]
 """A forward pass: (ids_T, positions_T, attend) -> hidden_TD."""
 OPAQUE = "segments-opaque"
-"""The name of the packed attention function, wrapped so that the compiler does not trace it."""
+"""The name, in Transformers' registry, of packed attention that `torch.compile` does not trace."""
 
 
 class Recorder(Protocol):
@@ -50,7 +51,7 @@ class RecordedAttention:
 
 
 class ForwardGraph:
-    """The graphs of a forward pass at one row count.
+    """The piecewise CUDA graphs of one forward pass at a fixed row count.
 
     Graph i ends at attention call i, and the last graph ends at the hidden states. The queries,
     keys and values of all layers stay allocated, which takes 12 KiB per row and layer for
@@ -64,7 +65,7 @@ class ForwardGraph:
         self._hidden_TD: Tensor | None = None
 
     def __call__(self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn) -> Tensor:
-        """Return the hidden states, which are valid until the next call."""
+        """Replay the graphs. The returned hidden states are valid until the next call."""
         assert self._hidden_TD is not None
         self._ids_T.copy_(ids_T)
         self._positions_T.copy_(positions_T)
@@ -91,13 +92,16 @@ class ForwardGraph:
         try:
             self._hidden_TD = forward(self._ids_T, self._positions_T, attend)
         except Exception:
-            with contextlib.suppress(Exception):  # It only repeats that the capture failed.
+            with contextlib.suppress(Exception):  # Ending a failed capture may raise again.
                 recorder.end()
             raise
         self._launches.append(recorder.end())
 
     def _output_buffer(self, query_HTD: Tensor, value_KTD: Tensor) -> Tensor:
-        """Return a buffer that layers of one shape share, since each graph reads it at once."""
+        """Return a buffer for attention's output.
+
+        Layers of the same shape share one, because the next graph reads it before it is reused.
+        """
         heads, rows, _ = query_HTD.shape
         shape = rows, heads, value_KTD.shape[-1]
         for at in self._attentions:
@@ -144,7 +148,7 @@ class CudaRecorder:
 
 
 def has_compiler(device: torch.device) -> bool:
-    """Return whether `torch.compile` has its tools: C++ on a CPU, Triton and C on a GPU."""
+    """Return whether `torch.compile` has a compiler: C++ for a CPU, or Triton and C for a GPU."""
     from torch._inductor.cpp_builder import get_cpp_compiler
     from torch._inductor.exc import InvalidCxxCompiler
 
@@ -160,7 +164,7 @@ def has_compiler(device: torch.device) -> bool:
 def fuse(module: Any, backend: Any = "inductor") -> None:
     """Wrap each decoder layer of a packed `module` in `torch.compile`, which runs on first use.
 
-    This helps models that `llama_layers` does not support. The graph breaks at attention, all
+    This speeds up models that have no fused layers. The graph breaks at attention, all
     layers share the code compiled for the first, and row counts are dynamic.
 
     On one core of an AMD EPYC (Zen 5), with four layers of width 512 and 1,905 tokens, uncompiled

@@ -21,7 +21,7 @@ def require_device(name: str) -> None:
     try:
         device = resolve_device(name)
     except RuntimeError:
-        raise ConfigError(f"device {name!r} is unknown; use auto, cpu, cuda or cuda:N") from None
+        raise ConfigError(f"unknown device {name!r}; use auto, cpu, cuda or cuda:N") from None
     if device.type != "cuda" or (device.index or 0) < torch.cuda.device_count():
         return
     if not torch.backends.cuda.is_built():  # type: ignore[no-untyped-call]
@@ -36,7 +36,7 @@ def require_device(name: str) -> None:
 
 
 def compute_dtype(config: EngineConfig, device: torch.device) -> torch.dtype:
-    """Return the dtype of the arithmetic. See `EngineConfig.compute`.
+    """Return the dtype in which the model computes on `device`. See `EngineConfig.compute`.
 
     Without bfloat16 instructions, a CPU's bfloat16 matmul runs at half the speed of float32 or
     less, so such a CPU computes in float32.

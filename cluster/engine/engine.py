@@ -1,8 +1,8 @@
 """The scoring engine of one device, which turns encodings into scores. It does not need Ray.
 
 Invariant: `score` returns exactly one `Score` or error for each encoding, in order, and never a
-number that the model did not produce. NaN and infinity are errors of their item. A batch that runs
-out of memory is split and retried.
+number that the model did not produce. A reward that is NaN or infinite becomes an error for that
+encoding. A batch that runs out of memory is split and retried.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from cluster.engine.invariance import (
 from cluster.engine.loading import reject_unreadable
 from cluster.engine.memory import plan_memory
 from cluster.engine.model import PackedRewardModel
-from cluster.engine.model_info import describe_model, find_forward_path
+from cluster.engine.model_info import describe_model
 from cluster.engine.out_of_memory import run_if_it_fits
 from cluster.engine.packing import NO_SHARING, Batch, pack, plan
 from cluster.engine.prefix_cache import CachedForward, PrefixCache, bytes_per_token
@@ -83,17 +83,18 @@ from cluster.types import (
 log = logging.getLogger(__name__)
 
 TRIAL_CACHE_TOKENS = 2048
+"""The capacity of the temporary cache that the prefix cache self-check uses."""
 FORWARDS_A_STEP = 4
-"""How many token budgets an encoder classifier gets at once, and `OfflineScorer` scores between
-two progress reports."""
+"""The size of one scoring step, as a multiple of `token_budget`. An encoder model receives one step
+per batch, and `OfflineScorer` reports its progress after each step."""
 
 
 class Engine:
-    """A loaded model. It is not thread-safe.
+    """A loaded model that scores tokenized conversations. It is not thread-safe.
 
     Attributes:
-        adapters: An engine for each adapter, by name. Each has its own head, layers and execution
-            plan, and shares this engine's weights. An encoding names the adapter that scores it.
+        adapters: An engine for each LoRA adapter, by name. Each has its own head, layers and
+            execution plan, and shares this engine's weights. `Encoding.adapter` selects one.
     """
 
     def __init__(
@@ -117,7 +118,7 @@ class Engine:
         """Load the model and its tokenizer, run the self-checks and warm up.
 
         Raises:
-            ModelRefused: The model cannot be scored correctly. The message has the remedy.
+            ModelRefused: The model cannot be scored correctly. The message explains what to change.
             ConfigError: A setting is out of range or conflicts with another.
         """
         check_config(config)
@@ -163,7 +164,10 @@ class Engine:
         """
         _reject_conflicts(config)
         if self.info.headless and not config.adapters:
-            raise ModelRefused(f"{config.model!r} has no reward head, and no adapter provides one")
+            raise ModelRefused(
+                f"model {config.model!r} has no reward head, and no adapter provides one; use a "
+                "reward model, or add an adapter that has a head to `adapters`"
+            )
         config = pin(replace(self.config, adapters=config.adapters))
         engine = copy.copy(self)
         engine.config = config
@@ -174,7 +178,7 @@ class Engine:
         }
         revisions = {name: each.info.revision for name, each in engine.adapters.items()}
         engine.info = replace(self.info, adapters=revisions)
-        if self.info.headless:  # The base model alone has no execution plan.
+        if self.info.headless:  # A base model without a head never runs by itself.
             first = next(iter(engine.adapters.values())).info
             engine.info = replace(
                 engine.info,
@@ -201,14 +205,17 @@ class Engine:
         source, version = adapter_source(config, name, self.info.revision)
         if version != before and version.startswith(LOCAL):
             raise ModelRefused(
-                f"adapter {name!r}: {adapter_config.model!r} was written while it was loaded; "
-                "deploy again when its files are complete"
+                f"adapter {name!r}: the files in {adapter_config.model!r} changed during loading; "
+                "deploy again after they have been written completely"
             )
         engine.info = replace(engine.info, model=source, revision=version)
         return engine
 
     def changed(self) -> set[str]:
-        """Return the adapters whose folders changed after the load, and "" for the model."""
+        """Return the names of the adapters whose local files have changed since loading.
+
+        The result also contains "" if the base model's local files have changed.
+        """
         return {name for name in ("", *self.adapters) if self._has_changed(name)}
 
     def _has_changed(self, adapter: str) -> bool:
@@ -218,7 +225,7 @@ class Engine:
                 _, current = adapter_source(self.config, adapter, self.info.revision)
             else:
                 loaded, current = self._loaded_revision, revision(self.config)
-        except (ModelRefused, OSError):  # A folder that is gone has nothing new to load.
+        except (ModelRefused, OSError):  # A deleted folder has no new weights to load.
             return False
         return current != loaded and LOCAL in current
 
@@ -256,11 +263,12 @@ class Engine:
         (encoding,) = self.encoder.encode_all([chat])
         if isinstance(encoding, TooLong):
             raise ModelRefused(
-                f"max_tokens {self.encoder.max_tokens} is too low for a one-word chat; raise it"
+                f"max_tokens is {self.encoder.max_tokens}, which is too low for even a one-word "
+                "chat; increase max_tokens"
             )
         result = encoding if isinstance(encoding, RewardError) else self.score([encoding])[0]
         if isinstance(result, RewardError):
-            raise ModelRefused(f"the model cannot score a one-word chat: {result}")
+            raise ModelRefused(f"the model failed to score the warm-up chat: {result}")
 
     def _enable_prefix_cache(self, base_cache: PrefixCache | None) -> None:
         layout, model = self.prefix_cache.layout, self.model
@@ -271,12 +279,12 @@ class Engine:
         self.prefix_cache = PrefixCache(n_bytes, layout if n_bytes else None, base_cache)
 
     def _check_prefix_cache(self) -> str | None:
-        """Return why a cache hit cannot replace a miss for this model, or None if it can."""
+        """Run the prefix cache self-check. Return why it failed, or None if it passed."""
         module, exact = self.model.module, self.config.numerics == "invariant"
         trial, layout = copy.copy(self), self.prefix_cache.layout
         trial.prefix_cache = PrefixCache(TRIAL_CACHE_TOKENS * bytes_per_token(layout), layout)
         trial.config = replace(self.config, min_shared_tokens=1)
-        if self._reader is not None:  # The trial's random ids have no token to look for.
+        if self._reader is not None:  # Random ids lack the head's marker tokens, so read the last.
             trial._reader = HeadReader(self._reader.head, lambda _: ())
         try:
             with (
@@ -288,30 +296,35 @@ class Engine:
                     trial.score, trial.prefix_cache, module.config, max_tokens, exact
                 )
         except (RuntimeError, LookupError) as error:
-            return summarize(error)
-        return None if passed else "a cache hit and a miss gave different rewards"
+            return f"the self-check raised {summarize(error)}"
+        return None if passed else "a cache hit did not reproduce the reward of a cache miss"
 
     @property
     def shapes(self) -> Mapping[str, tuple[int, ...]]:
         """The shape of each tensor that `load_weights` accepts, by its `state_dict` name.
 
-        This excludes a `RewardHead` and an adapter's head. It is empty with tensor parallelism.
+        Custom reward heads and adapters' heads cannot be updated and are left out. With tensor
+        parallelism, no tensor can be updated and the mapping is empty.
         """
         if self.model.n_devices > 1:
             return {}
-        head = self.model.described is None and not self.info.headless
+        has_linear_head = self.model.described is None and not self.info.headless
         tensors = self.model.module.state_dict()
         for name in quantized(self.model.module):
             tensors[name] = tensors.pop(f"{name.removesuffix('weight')}values")
-        return {n: tuple(t.shape) for n, t in tensors.items() if head or not n.startswith("score.")}
+        return {
+            name: tuple(tensor.shape)
+            for name, tensor in tensors.items()
+            if has_linear_head or not name.startswith("score.")
+        }
 
     @torch.no_grad()
     def load_weights(self, tensors: Mapping[str, Packed], version: str) -> None:
         """Overwrite weights in place, so that adapters use the new ones too.
 
         Args:
-            tensors: Any of the tensors in `shapes`. Like a checkpoint's, they are rounded to the
-                configured dtype.
+            tensors: New values for any of the tensors in `shapes`. They are rounded to the
+                configured dtype, as the weights of a checkpoint are.
             version: The revision to report from now on.
         """
         weights, dtype = self.model.module.state_dict(), getattr(torch, self.config.dtype)
@@ -320,13 +333,14 @@ class Engine:
         self._host_memory = None
         for name, (sent_dtype, shape, raw) in tensors.items():
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # The array is read-only, and is only read.
+                warnings.simplefilter("ignore")  # torch warns that the array is read-only.
                 tensor = torch.from_numpy(raw).view(getattr(torch, sent_dtype)).reshape(shape)
             if name in layers:
                 layers[name].load(tensor.to(dtype))
             else:
                 weights[name].copy_(tensor if weights[name].dtype is dtype else tensor.to(dtype))
-        for adapter in self.adapters.values():  # Its folder may hold other weights by now.
+        # Keep each adapter's part of the revision as loaded: its files may have changed since.
+        for adapter in self.adapters.values():
             as_loaded = adapter.info.revision.partition("+")[0]
             adapter.info = replace(adapter.info, revision=f"{as_loaded}+{version}")
         revisions = {name: each.info.revision for name, each in self.adapters.items()}
@@ -345,7 +359,7 @@ class Engine:
         if self.model.stop_other_ranks is not None:
             if keep:
                 raise ConfigError(
-                    "a tensor-parallel model is not kept in host memory; use sleep level 2"
+                    "a tensor-parallel model cannot be offloaded to host memory; use sleep level 2"
                 )
             self.model.stop_other_ranks()
         engines = (self, *self.adapters.values())
@@ -378,10 +392,10 @@ class Engine:
         self._engines_with_graphs = []
 
     def score(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
-        """Score each encoding with the adapter that it names, if any.
+        """Score each encoding with the adapter that it names, or with the base model.
 
         Returns:
-            A score with `queue_s` 0, or an error, for each encoding in order.
+            A `Score` or an error for each encoding, in order. `Score.queue_s` is always 0.
         """
         by_adapter: dict[str, list[int]] = {}
         for i, encoding in enumerate(encodings):
@@ -403,6 +417,7 @@ class Engine:
         return self._score_readable(encodings)
 
     def _score_readable(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
+        """Score the encodings, but reject those that lack a token which a custom head reads."""
         if self._reader is None:
             return self._score_all(encodings)
         readable = [self._reader.readable(encoding) for encoding in encodings]
@@ -416,22 +431,26 @@ class Engine:
         return [results[i] for i in range(len(encodings))]
 
     def plan_batches(self, encodings: Sequence[Encoding]) -> Iterator[list[int]]:
-        """Yield the indices of each forward pass. Run one before requesting the next."""
+        """Divide `encodings` into batches within the token budget, and yield each one's indices.
+
+        Score each batch before requesting the next, so that the next can use its cached prefixes.
+        """
         model = self.model
-        budget = 0 if self._runs_alone else forward_tokens(self.config, model.device)
+        # With a budget of 0, each conversation gets its own forward pass.
+        budget = 0 if model.forward_path == "alone" else forward_tokens(self.config, model.device)
         if model.numerics == "invariant" and model.row_sizes:
             budget = min(budget, model.row_sizes[-1])
         if isinstance(model, EncoderClassifier):  # It groups the sequences by length itself.
             budget = FORWARDS_A_STEP * self.config.token_budget
         groups = plan(encodings, model.numerics, budget, self._min_shared, self._find_cached)
         first = next(groups, [])
-        # The plan overestimates a little, which must not split a batch that the scheduler filled.
+        # Planning slightly overestimates the token count. Do not split a batch that really fits.
         if len(first) < len(encodings) and self.pack_batch(encodings).n_unique_tokens <= budget:
             return iter([list(range(len(encodings)))])
         return chain([first], groups) if first else groups
 
     def pack_batch(self, encodings: Sequence[Encoding]) -> Batch:
-        """Pack one forward pass, without the prefixes that are cached now."""
+        """Pack `encodings` into one batch, which does not compute the currently cached prefixes."""
         cached = [self._find_cached(encoding) for encoding in encodings]
         return pack(encodings, self.model.numerics, self._min_shared, cached)
 
@@ -440,7 +459,10 @@ class Engine:
         return self.config.min_shared_tokens if self.model.shares_prefixes else NO_SHARING
 
     def _find_cached(self, encoding: Encoding) -> int:
-        """Return how many leading tokens can come from the cache, which holds no hidden states."""
+        """Return how many leading tokens of `encoding` can come from the prefix cache.
+
+        The cache holds no hidden states, so every token that the head reads must be computed.
+        """
         n_cached = self.prefix_cache.match(encoding.input_ids[:-1])
         if n_cached and self._reader is not None:
             places = self._reader.places(encoding.input_ids, encoding.prompt_len)
@@ -450,13 +472,17 @@ class Engine:
     def _score_within_memory(
         self, encodings: list[Encoding], store: bool = True
     ) -> list[Score | RewardError]:
-        """Score one batch. If memory runs out, free the prefix cache, then split the batch."""
+        """Score one batch. If memory runs out, free the prefix cache, then split the batch.
+
+        Args:
+            store: Whether to add the batch's keys and values to the prefix cache.
+        """
         scores = run_if_it_fits(self._score_batch, encodings, store)
         if scores is None and store and self.prefix_cache.max_bytes:
             self.prefix_cache.clear()
             torch.cuda.empty_cache()
             scores = run_if_it_fits(self._score_batch, encodings, False)
-            if scores is not None:  # The cache was the cause, and would be so again.
+            if scores is not None:  # The cache left too little memory, so shrink it.
                 self.prefix_cache.resize(self.prefix_cache.max_bytes // 2)
                 size = progress.format_bytes(self.prefix_cache.max_bytes)
                 log.warning("A batch ran out of memory; reducing the prefix cache to %s.", size)
@@ -475,10 +501,11 @@ class Engine:
 
     @property
     def prompt_stats(self) -> PromptCacheStats:
-        """The size of the prefix cache, and the work that it has saved since the start."""
+        """The size of the prefix cache, and its hits and misses since the model was loaded."""
         return self.prefix_cache.stats
 
     def _score_batch(self, encodings: list[Encoding], store: bool) -> list[Score | RewardError]:
+        """Score one batch, and score each conversation with a non-finite result again alone."""
         batch = self.pack_batch(encodings)
         started = time.perf_counter()
         with self.prefix_cache.use(batch, encodings, store) as forward:
@@ -504,14 +531,13 @@ class Engine:
         with torch.inference_mode():
             return self.model.readings(batch, places, forward.wrap if forward else None)
 
-    @property
-    def _runs_alone(self) -> bool:
-        """Whether batch invariance needs one conversation per forward pass on this device."""
-        return find_forward_path(self.model) == "alone"
-
     @torch.inference_mode()
     def rewards(self, batch: Batch, forward: CachedForward | None = None) -> list[float]:
-        """Return the raw logits of one batch in order, using the prefix cache through `forward`."""
+        """Run one batch, and return the raw logit of each conversation in order.
+
+        Args:
+            forward: The batch's access to the prefix cache, from `PrefixCache.use`.
+        """
         rewards: list[float] = self.model(batch, forward and forward.wrap).tolist()
         return rewards
 
@@ -557,7 +583,10 @@ def _reject_conflicts(config: EngineConfig) -> None:
 
 
 def _has_slow_uniform_layers(model: PackedRewardModel) -> bool:
-    """Return whether a self-check should run on two layers, which represent all the others."""
+    """Return whether the prefix cache self-check can save time by running only two layers.
+
+    This holds on a CPU if the first two layers represent all others and no layers share keys.
+    """
     shares_keys = getattr(model.module.config.get_text_config(), "num_kv_shared_layers", 0)
     return model.device.type == "cpu" and not shares_keys and count_trial_layers(model.module) == 2
 

@@ -1,8 +1,8 @@
 """The execution plan: the fastest way to run a model that passes its self-checks on this device.
 
 `select_execution_plan` is the one place that configures a `PackedRewardModel` for inference. Each
-step takes its best option. If that option fails a self-check, runs out of memory or cannot be
-built, the step takes the next one and records why, and the other steps keep theirs.
+step tries its best option first. If that option fails a self-check, runs out of memory or cannot be
+built, the step records the reason and tries the next one. The other steps keep their choices.
 
 | step | options, best first |
 |---|---|
@@ -38,6 +38,7 @@ from cluster.engine.out_of_memory import run_if_it_fits
 from cluster.engine.tuning import largest_forward
 
 NATIVE_ROW_STEP = 8
+"""With the native CPU matmul, batches are padded to a multiple of this many tokens."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,15 +65,15 @@ def select_execution_plan(
     """Configure `model` for conversations of up to `max_tokens`, and describe the result.
 
     Raises:
-        ModelRefused: Even the model's own forward pass fails.
+        ModelRefused: Even the Transformers forward pass of the model fails.
     """
-    progress.log.info("Checking the forward pass against Transformers.")
-    is_split = model.n_devices > 1  # `load_split` has checked the packing of a split model.
-    if not is_split:
+    progress.log.info("Comparing the model's forward pass with plain Transformers.")
+    is_sharded = model.n_devices > 1
+    if not is_sharded:  # `load_split` has already run the packing self-check.
         _select_attention(model, max_tokens)
-    progress.log.info("Preparing the weights and batch sizes for %s.", model.device)
+    progress.log.info("Selecting kernels and padded batch sizes for device %s.", model.device)
     max_rows = largest_forward(config, model.device, max_tokens)
-    tune(model, max_rows, "model" if is_split else config.layers)
+    tune(model, max_rows, "model" if is_sharded else config.layers)
     enforce_batch_invariance(model, max_tokens)
     is_packed = model.numerics != "reference"
     is_compiled = config.layers == "compiled" and is_packed and _compile(model, max_tokens)
@@ -101,7 +102,7 @@ def _select_attention(model: PackedRewardModel, max_tokens: int) -> None:
                 model.use_own_forward(next(iter(rejected.values())))
                 return
     for name, reason in rejected.items():
-        model.record_fallback(f"{name} attention failed its self-check: {reason}")
+        model.record_fallback(f"The attention backend {name} failed its self-check: {reason}")
 
 
 def _check_attention(model: PackedRewardModel, max_tokens: int) -> str | None:
@@ -114,10 +115,11 @@ def _check_attention(model: PackedRewardModel, max_tokens: int) -> str | None:
             return None
     except Exception as error:  # Optional kernel packages raise many types.
         return self_checks.summarize(error)
-    return f"its output is wrong beyond {varlen.CASCADE_DEPTH} tokens"
+    return f"attention outputs are wrong for conversations of over {varlen.CASCADE_DEPTH} tokens"
 
 
 def _use_default_flash_attention(model: PackedRewardModel) -> bool:
+    """Switch from FlashAttention 3 or 4 to version 2, and return whether anything changed."""
     if _backend(model) != "varlen" or not flash_versions.active():
         return False
     flash_versions.restore_default()
@@ -125,6 +127,7 @@ def _use_default_flash_attention(model: PackedRewardModel) -> bool:
 
 
 def _use_eager_attention(model: PackedRewardModel) -> bool:
+    """Switch from the `varlen` backend to `eager`, and return whether anything changed."""
     if _backend(model) != "varlen":  # `tiled` checks its kernels and falls back by itself.
         return False
     model.attention = "eager"
@@ -147,7 +150,8 @@ def _describe_attention(model: PackedRewardModel) -> str:
 def tune(model: PackedRewardModel, max_rows: int, layers: Layers = "auto") -> None:
     """Select the layer kernels, the weight layout and the bucket sizes up to about `max_rows`.
 
-    A model in `reference` numerics stays as it was loaded, so that it runs the pipeline's kernels.
+    A model in `reference` numerics is not changed, so that it runs the same kernels as the
+    Transformers pipeline.
     """
     if model.numerics == "reference":
         return
@@ -157,11 +161,11 @@ def tune(model: PackedRewardModel, max_rows: int, layers: Layers = "auto") -> No
         lay_out(model.module.base_model)
     fused = model.native_layers
     if fused and all(isinstance(layer, NativeLinear) for layer in fused.matmuls()):
-        # These kernels round alike at every row count, so there is nothing to probe.
+        # The native matmul is batch-invariant at every row count, so no size needs a check.
         model.row_sizes = tuple(range(NATIVE_ROW_STEP, max_rows + NATIVE_ROW_STEP, NATIVE_ROW_STEP))
     elif model.numerics == "invariant":
         _select_row_sizes(model, max_rows)
-    elif model.device.type == "cpu":  # oneDNN builds a kernel for each row count that it meets.
+    elif model.device.type == "cpu":  # Use few sizes: oneDNN builds a kernel for each row count.
         model.row_sizes = candidate_sizes("cpu", max_rows)
 
 
@@ -194,7 +198,7 @@ def _select_row_sizes(model: PackedRewardModel, max_rows: int) -> None:
     elif model.row_sizes[0] > GPU_ROW_STEP:
         model.record_fallback(
             f"Small batches are padded to {model.row_sizes[0]} tokens for batch invariance; "
-            "`numerics: fast` avoids this"
+            "set `numerics: fast` to avoid this padding"
         )
 
 
@@ -212,15 +216,19 @@ def _probe_row_sizes(model: PackedRewardModel, max_rows: int) -> tuple[int, ...]
 
 def _explain_missing_sizes(model: PackedRewardModel) -> str:
     if has_experts(model.module):
-        return "an expert's row count depends on the batch, and its rounding depends on that count"
+        return (
+            "in this mixture of experts, rounding depends on how many tokens of the batch each "
+            "expert receives; set `numerics: fast` to keep batching"
+        )
     cause = "no matmul size is batch-invariant on this device"
     if model.device.type != "cpu":
-        return f"{cause}; `numerics: fast` keeps batching"
-    return f"{cause} with {torch.get_num_threads()} threads; try a power of two (OMP_NUM_THREADS)"
+        return f"{cause}; set `numerics: fast` to keep batching"
+    threads = torch.get_num_threads()
+    return f"{cause} with {threads} threads; try setting OMP_NUM_THREADS to a power of two"
 
 
 def enforce_batch_invariance(model: PackedRewardModel, max_tokens: int) -> None:
-    """Give up options until a conversation's hidden states do not depend on its batch."""
+    """Disable optimizations one by one until the batch invariance self-check passes."""
     if model.numerics != "invariant":
         return
     while model.row_sizes:
@@ -232,20 +240,26 @@ def enforce_batch_invariance(model: PackedRewardModel, max_tokens: int) -> None:
             continue
         attention, fused = _describe_attention(model), model.native_layers
         if _use_default_flash_attention(model):
-            model.record_fallback(f"{attention} attention is not batch-invariant on this device")
+            model.record_fallback(
+                f"The attention backend {attention} is not batch-invariant on this device; using "
+                "FlashAttention 2"
+            )
         elif run_if_it_fits(self_checks.is_batch_invariant, model, max_tokens, False):
             model.shares_prefixes = False
             model.record_fallback(
-                "Prefixes are not shared: attention depends on where a sequence is split on this "
-                "device; `numerics: fast` shares them"
+                "Prefix sharing is disabled: on this device, it changes the rounding of attention "
+                "and breaks batch invariance; set `numerics: fast` to enable it"
             )
             return
         elif fused is not None and fused.kernels != "torch":
-            model.record_fallback(f"The {fused.kernels} kernels are not batch-invariant here")
+            model.record_fallback(
+                f"The fused layers with {fused.kernels} kernels are not batch-invariant on this "
+                "device; trying plain torch kernels"
+            )
             _fuse_layers(model, ["torch"])
             _select_row_sizes(model, model.row_sizes[-1])
         else:
-            _run_alone(model, "a reward depends on its batch on this device")
+            _run_alone(model, "the batch invariance self-check failed on this device")
 
 
 def _halve_row_sizes(model: PackedRewardModel) -> None:
@@ -254,7 +268,10 @@ def _halve_row_sizes(model: PackedRewardModel) -> None:
     while model.row_sizes and model.row_probe and not model.row_probe.agrees(model.row_sizes[-1]):
         model.row_sizes = model.row_sizes[:-1]
     if model.row_sizes:
-        model.record_fallback(f"A forward pass of {largest} tokens ran out of memory")
+        model.record_fallback(
+            f"Forward passes are limited to about {model.row_sizes[-1]} tokens: the batch "
+            f"invariance check ran out of memory with a limit of {largest}"
+        )
     else:
         _run_alone(model, "the batch invariance check ran out of memory")
 
@@ -265,7 +282,7 @@ def _run_alone(model: PackedRewardModel, reason: str) -> None:
 
 
 def _compile(model: PackedRewardModel, max_tokens: int) -> bool:
-    """Compile the layers, and return whether they stay compiled."""
+    """Compile the layers with `torch.compile`. If a check fails, undo that and return False."""
     if not has_compiler(model.device):
         language = "C++" if model.device.type == "cpu" else "Triton or C"
         model.record_fallback(f"The layers are not compiled: no {language} compiler was found")
@@ -277,7 +294,7 @@ def _compile(model: PackedRewardModel, max_tokens: int) -> bool:
             return True
         if self_checks.is_batch_invariant(model, max_tokens, model.shares_prefixes):
             return True
-        reason = "they would not be batch-invariant"
+        reason = "compiled layers would not be batch-invariant on this device"
     except Exception as error:
         reason = self_checks.summarize(error)
     unfuse(model.module)

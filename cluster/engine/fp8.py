@@ -28,7 +28,7 @@ ALIGNMENT = 16
 
 @dataclass(slots=True)
 class Rounding:
-    """Whether a layer rounds its inputs to FP8. A merged layer shares this with its first part."""
+    """A switch for whether a layer rounds its inputs to FP8. Several layers can share one."""
 
     enabled: bool = True
 
@@ -76,7 +76,7 @@ class Fp8Linear(nn.Module):
 
 
 def require_kernel(device: torch.device, dtype: torch.dtype) -> None:
-    """Raise ModelRefused unless torch multiplies FP8 correctly on `device`, into `dtype`."""
+    """Raise ModelRefused unless `device` has a correct FP8 matmul with outputs in `dtype`."""
     size, generator = 4 * ALIGNMENT, torch.Generator().manual_seed(0)
     both = torch.randn(2, size, size, generator=generator) * torch.linspace(1, 4, size)[:, None]
     x_RI, weight_OI = both.to(device, dtype)
@@ -89,13 +89,13 @@ def require_kernel(device: torch.device, dtype: torch.dtype) -> None:
         exact_RO = x_RI @ weight_OI.t()
         deviation = float((actual_RO - exact_RO).norm() / exact_RO.norm())
         if not deviation < 0.01:
-            raise ValueError(f"its product is off by {deviation:.0%}")
+            raise ValueError(f"a test matmul is off by {deviation:.0%}")
     except (RuntimeError, ValueError) as error:
         cause = str(error).strip().partition("\n")[0].rstrip(".")
         raise ModelRefused(
-            f"torch {torch.__version__} has no FP8 matmul with results in {dtype} on {device}: "
-            f"{cause}. Use bfloat16 on a GPU of compute capability 8.9 or later (L4, L40S, H100), "
-            "or leave out quantization"
+            f"torch {torch.__version__} has no working FP8 matmul with {dtype} outputs on "
+            f"{device}: {cause}. Use bfloat16 on a GPU of compute capability 8.9 or later (L4, "
+            "L40S, H100), or remove the quantization setting"
         ) from error
 
 
@@ -113,7 +113,11 @@ def quantize(module: Any, device: torch.device) -> None:
 
 
 def quantizable(module: Any) -> list[str]:
-    """Return the paths of the linear layers that the kernel supports. Raises like `quantize`."""
+    """Return the paths of the linear layers that can run in FP8.
+
+    Raises:
+        ModelRefused: Too many weights cannot be quantized.
+    """
     paths, n_quantized, n_skipped = [], 0, 0
     for path, part in module.base_model.named_modules(prefix=module.base_model_prefix):
         if isinstance(part, nn.Embedding) or ".lora_" in path:
@@ -128,7 +132,7 @@ def quantizable(module: Any) -> list[str]:
         raise ModelRefused(
             f"{type(module).__name__} cannot be quantized: {share:.0%} of its layers' weights are "
             "in experts, in custom layers, or in matrices whose sizes are not multiples of "
-            f"{ALIGNMENT}. Leave out quantization"
+            f"{ALIGNMENT}. Remove the quantization setting"
         )
     return paths
 
@@ -146,8 +150,8 @@ def quantized(module: nn.Module) -> dict[str, Fp8Linear]:
 def unrounded_inputs(module: nn.Module) -> Iterator[None]:
     """Keep the inputs of FP8 layers in the model's dtype within the block.
 
-    Self-checks with a tolerance need this. Rounding to 4 significant bits can turn the last bit of
-    an input into a difference that is large enough to hide a fault.
+    Self-checks that compare within a tolerance need this. FP8 has 4 significant bits, so rounding
+    can amplify a last-bit difference between two inputs until it is large enough to hide a fault.
     """
     layers = quantized(module).values()
     for layer in layers:

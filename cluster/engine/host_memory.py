@@ -11,7 +11,7 @@ from torch import Tensor, UntypedStorage, nn
 
 
 class HostMemory:
-    """Moves tensors from one device to host memory and back.
+    """Offloads tensors from one device to host memory, and restores them.
 
     Each storage is resized and refilled in place, so parameters, tied weights, views and adapters
     that share them keep their identity. The host copy is retained, so the next offload copies
@@ -46,7 +46,7 @@ class HostMemory:
         """Restore the tensors on their device.
 
         Raises:
-            torch.OutOfMemoryError: They do not fit. All their device memory is free again.
+            torch.OutOfMemoryError: The tensors do not fit. They then stay offloaded.
         """
         if not self._is_offloaded:
             return
@@ -68,7 +68,7 @@ class HostMemory:
 
 
 def tensors_of(module: nn.Module) -> Iterator[Tensor]:
-    """Yield every tensor of `module`, including those that it has not registered."""
+    """Yield every tensor of `module`, including attributes that are not parameters or buffers."""
     yield from module.parameters()
     yield from module.buffers()
     for part in module.modules():

@@ -1,11 +1,11 @@
 """The fused forward pass of Llama, Mistral, Qwen2 and Qwen3 models, for any device.
 
 Query, key and value share one matmul, and so do gate and up. Each step between the matmuls is one
-call of `Kernels`. After the last layer's attention, only the pooled tokens are computed. The
-weights are the module's own, so nothing is held twice.
+call of `Kernels`. After the last layer's attention, only the tokens that the head reads (the
+pooled tokens) are computed. The weights are shared with the Transformers model, not copied.
 
-A config may request something that this forward ignores, so the engine compares it with the
-Transformers forward at load.
+A model's config may enable a feature that this forward pass ignores, so a self-check at load
+compares it with the Transformers layers.
 
 Shape legend: T tokens, N pooled tokens, D hidden size.
 """
@@ -26,7 +26,7 @@ FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3")
 
 
 class LlamaLayers:
-    """A Llama-like model without its head.
+    """The fused decoder of a Llama-like model, from the embedding to the final norm.
 
     Attributes:
         kernels: The name of the kernels in use.
@@ -119,7 +119,7 @@ class _Layer:
 
 
 def kernel_choices(module: Any) -> list[str]:
-    """Return the kernels for the device and dtype of `module`, fastest first.
+    """Return the names of the kernels that suit the device and dtype of `module`, fastest first.
 
     The list is empty if the fused forward does not support the model.
     """
@@ -137,7 +137,7 @@ def kernel_choices(module: Any) -> list[str]:
 
 
 def llama_layers(module: Any, kernels: str | None = None) -> LlamaLayers | None:
-    """Return the fused forward of `module`, or None if it does not support the model.
+    """Build the fused layers for `module`, or return None if they do not support the model.
 
     The module's weights become views of the merged matrices. Its Transformers forward and in-place
     weight updates keep working, and a later call reuses the merged matrices.

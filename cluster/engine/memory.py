@@ -32,10 +32,11 @@ memory."""
 
 @dataclass(frozen=True, slots=True)
 class MemoryPlan:
-    """How a checkpoint's weights are held on each device.
+    """The memory that a checkpoint's weights need on each device, and how they are stored.
 
     Attributes:
-        upcast_per_layer: Whether the weights stay in 16 bits although the arithmetic is float32.
+        upcast_per_layer: Whether the weights stay in 16 bits to save memory, and each is converted
+            to the compute dtype, float32, just before its matmul.
     """
 
     device: str
@@ -52,7 +53,7 @@ class MemoryPlan:
 
 
 def plan_memory(config: EngineConfig) -> MemoryPlan:
-    """Decide how to hold the weights of `config.model`.
+    """Check that the weights of `config.model` fit the device, and decide how to store them.
 
     Raises:
         ModelRefused: The weights do not fit.
@@ -66,14 +67,15 @@ def plan_memory(config: EngineConfig) -> MemoryPlan:
     plan = MemoryPlan(device, _count_bytes(config, per_layer), free, per_layer)
     if plan.needed_bytes > free:
         raise ModelRefused(
-            f"{config.model!r} does not fit: {plan}. Free some memory, choose another device "
-            "(--device), split the model (--tensor-parallel) or quantize it (--quantization fp8)"
+            f"model {config.model!r} does not fit in memory: {plan}. Free some memory, choose "
+            "another device (--device), shard the model (--tensor-parallel) or quantize it "
+            "(--quantization fp8)"
         )
     return plan
 
 
 def weight_bytes(config: EngineConfig) -> int | None:
-    """Return the least memory per device that the weights need, or None if it is unknown."""
+    """Return the minimum bytes per device that the weights need, or None if that is unknown."""
     return _count_bytes(config, _can_upcast_per_layer(config)) or None
 
 
@@ -99,7 +101,7 @@ def _count_bytes(config: EngineConfig, upcast_per_layer: bool) -> int:
 
 
 def _loaded_tensors(config: EngineConfig) -> Iterator[tuple[str, int, int]]:
-    """Yield the name, dimension count and size of each tensor, after dequantization."""
+    """Yield the name, dimension count and element count of each loaded tensor, dequantized."""
     quantization = config_json(base_of(config) or config).get("quantization_config") or {}
     groups = (quantization.get("config_groups") or {}).values()
     bits = max(((group.get("weights") or {}).get("num_bits", 8) for group in groups), default=8)

@@ -1,7 +1,7 @@
 """Merging of linear layers that share an input into one matmul, without a copy of their weights.
 
-The weights of the original layers become views of the merged matrix. Nothing is stored on the
-layers: whether they are merged already is read from the memory layout of their weights.
+The weights of the original layers become views of the merged matrix. No flag marks a merged layer:
+`is_merged` reads that from the memory layout of the weights.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from cluster.engine.weight_storage import UpcastLinear, replace_data
 
 Matmul = nn.Linear | Fp8Linear
 TRANSPOSE_ROWS = 128
+"""A weight is transposed in blocks of this many rows."""
 
 
 def can_merge(layers: Sequence[Any]) -> bool:
-    """Return whether `layers` are plain linear layers of one kind.
+    """Return whether `layers` are plain linear layers of one type, without forward hooks.
 
     Tensor parallelism sums its partial results in forward hooks, which a merged layer would skip.
     """
@@ -42,11 +43,12 @@ def merge(layers: Sequence[Matmul], kernels: Kernels, move: bool = False) -> Mat
 
     Args:
         layers: Layers for which `can_merge` holds.
-        kernels: They quantize the input of an FP8 layer, and may provide a faster matmul.
-        move: Whether to copy the weights to new memory even if their layout is right.
+        kernels: The kernels that quantize an FP8 layer's input, and may provide a faster matmul.
+        move: Whether to copy the weights to new memory even if they need no merging.
     """
     first = layers[0]
-    # A self-check in inference mode may share weights with the model, which must stay updatable.
+    # Self-checks call this in inference mode. Weights that they share with the served model must
+    # not become inference tensors, which cannot be updated outside that mode.
     with torch.inference_mode(_matrix(first).is_inference()):
         matrix = _concatenate([_matrix(layer) for layer in layers], _transposes(first), move)
         biases = [layer.bias for layer in layers if layer.bias is not None]
@@ -84,7 +86,7 @@ class NativeUpcastLinear(NativeLinear, UpcastLinear):
 
 
 class MergedFp8Linear(Fp8Linear):
-    """An FP8 layer over merged weights, which follows `unrounded_inputs` of the original layers."""
+    """An FP8 layer over merged weights. It rounds its inputs whenever the layer `first` does."""
 
     def __init__(
         self, first: Fp8Linear, values: Tensor, scales: Tensor, bias: Tensor | None, ops: Kernels
@@ -130,7 +132,10 @@ def _concatenate(parts: Sequence[Tensor], transposed: bool = False, move: bool =
 
 
 def _copy(source: Tensor, target: Tensor) -> Tensor:
-    """Copy into `target`. A transposition is five times faster in blocks that fit a CPU's cache."""
+    """Copy `source` into `target`, and return `target`.
+
+    A transposed target is filled in blocks that fit a CPU's cache, which is five times faster.
+    """
     if target.stride(-1) == 1:
         return target.copy_(source)
     for start in range(0, len(source), TRANSPOSE_ROWS):

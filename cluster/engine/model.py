@@ -1,8 +1,10 @@
 """The packed reward model: a Transformers `*ForSequenceClassification` that scores a `Batch`.
 
-The pooled token is found by length, never by searching for a pad id.
+The head reads each sequence's last token, which is found by length. Transformers searches for the
+pad id instead. A "row" is one computed token: one row of each matmul's input.
 
-Shape legend: T unique tokens of the batch, N sequences, R selected rows, D hidden size.
+Shape legend: T unique tokens of the batch, N sequences, R selected rows, G rows for a head's gate,
+D hidden size, K outputs of a custom head.
 """
 
 from __future__ import annotations
@@ -42,13 +44,14 @@ from cluster.engine.progress import heartbeat
 from cluster.engine.rope_scaling import reset_dynamic_scaling
 from cluster.engine.weight_storage import UpcastEmbedding, defer_upcast, upcast
 from cluster.errors import ConfigError, ModelRefused
-from cluster.types import Numerics, TokenIds
+from cluster.types import ForwardPath, Numerics, TokenIds
 
 log = logging.getLogger(__name__)
 
 HEAD_ROWS = 16
-"""With fewer rows than this, CUDA uses more threads for each row of a reduction, which changes the
-order of the sum (ATen's Reduce.cuh, `set_block_dimension`)."""
+"""In `invariant` numerics, the head's input is padded to this many rows. With fewer, CUDA uses more
+threads for each row of a reduction, which changes the order of the sum (ATen's Reduce.cuh,
+`set_block_dimension`)."""
 
 
 class PackedRewardModel(nn.Module):
@@ -58,17 +61,21 @@ class PackedRewardModel(nn.Module):
         module: The Transformers model, for training, saving and reading its config.
         numerics: `reference` runs the Transformers forward pass on one sequence at a time. The
             others run a whole batch in one pass, and compute each shared prefix once.
-        row_sizes: The bucket sizes to which batches are padded, in ascending order.
-        row_probe: Checks each of `row_sizes` on its first use. None if all were checked at load.
+        row_sizes: The bucket sizes: the token counts to which batches are padded, ascending.
+        row_probe: Checks each bucket size for batch invariance on its first use. None if no check
+            is left after loading.
         native_layers: The fused layers, or None if the Transformers layers run.
         graphs: The captured CUDA graphs, by bucket size.
+        own_attention: The attention implementation of the Transformers forward pass.
         not_packed: Why the model fell back to the Transformers forward pass, or "".
+        fallbacks: A message for each faster option that is not used, with the reason.
         n_devices: The tensor-parallel size. Above 1, `module` is this device's shard.
         n_parameters: The parameter count of the whole model.
         run_on_all_ranks: Returns a context in which the other ranks compute the same batch.
         stop_other_ranks: Ends the other ranks' processes. None without tensor parallelism.
-        unread_ids: The ids after the token that the head reads, if a turn ends in the pad token.
-            `reference` computes them as the pipeline does, because the length affects rounding.
+        unread_ids: The ids that the chat template puts after the token that the head reads, if a
+            turn ends in the pad token. `reference` appends them to each sequence, as the
+            Transformers pipeline does, because the sequence length affects rounding.
     """
 
     def __init__(
@@ -106,8 +113,8 @@ class PackedRewardModel(nn.Module):
     def _check_head(self, module: Any) -> None:
         if not isinstance(getattr(module, "score", None), nn.Linear | RewardHead):
             raise ModelRefused(
-                f"{type(module).__name__} has no linear head `score`; a decoder-only "
-                "*ForSequenceClassification is needed"
+                f"{type(module).__name__} has no linear head named `score`; use a decoder-only "
+                "*ForSequenceClassification model"
             )
 
     @classmethod
@@ -121,7 +128,10 @@ class PackedRewardModel(nn.Module):
         device = resolve_device(config.device)
         is_float32 = compute_dtype(config, device) is torch.float32
         if config.attention == "varlen" and is_float32:
-            raise ConfigError("attention varlen supports half precision only; use auto for float32")
+            raise ConfigError(
+                "attention 'varlen' requires half precision, but the compute dtype is float32; set "
+                "attention to auto"
+            )
         dtype: torch.dtype = getattr(torch, config.dtype)
         if not config.quantization:
             module = load_module(config, dtype, device)
@@ -134,7 +144,11 @@ class PackedRewardModel(nn.Module):
         return cls.ready(module, config)
 
     def with_adapter(self, config: EngineConfig, base: EngineConfig) -> PackedRewardModel:
-        """Return the adapter `config` on the weights of this model, which was loaded from `base`.
+        """Load a LoRA adapter as a new model that shares this model's weights.
+
+        Args:
+            config: The config of the adapter.
+            base: The config from which this model was loaded.
 
         Raises:
             ModelRefused: The adapter does not match this model.
@@ -145,14 +159,14 @@ class PackedRewardModel(nn.Module):
 
     @classmethod
     def ready(cls, module: Any, config: EngineConfig) -> PackedRewardModel:
-        """Prepare a freshly loaded `module` for scoring, and wrap it."""
+        """Convert a newly loaded Transformers model to the compute dtype, freeze it and wrap it."""
         dtype: torch.dtype = getattr(torch, config.dtype)
         if compute_dtype(config, module.device) is torch.float32:
             upcast(module)
         module.eval().requires_grad_(False)
         score = getattr(module, "score", None)
-        exact = isinstance(score, RewardHead) and score.head.dtype == "float32"
-        checkpoint_dtype = torch.float32 if exact else dtype
+        has_float32_head = isinstance(score, RewardHead) and score.head.dtype == "float32"
+        checkpoint_dtype = torch.float32 if has_float32_head else dtype
         return cls(module, config.numerics, config.head_dtype, config.attention, checkpoint_dtype)
 
     def use_own_forward(self, reason: str = "") -> None:
@@ -176,9 +190,16 @@ class PackedRewardModel(nn.Module):
 
     @property
     def described(self) -> RewardHead | None:
-        """The head, unless it is a linear layer with one output."""
+        """The custom reward head, or None if the head is a linear layer with one output."""
         head = getattr(self.module, "score", None)
         return head if isinstance(head, RewardHead) else None
+
+    @property
+    def forward_path(self) -> ForwardPath:
+        """How a batch runs: packed, one conversation at a time, or through Transformers."""
+        if self.numerics == "reference":
+            return "own"
+        return "alone" if self.numerics == "invariant" and not self.row_sizes else "packed"
 
     @property
     def device(self) -> torch.device:
@@ -199,7 +220,7 @@ class PackedRewardModel(nn.Module):
     def forward(
         self, batch: Batch, wrap: Callable[[AttentionFn], AttentionFn] | None = None
     ) -> Tensor:
-        """Return rewards_N in float32 on the model's device, with gradients if they are enabled.
+        """Return each sequence's reward in float32, on the model's device. It is differentiable.
 
         Args:
             wrap: A wrapper for every layer's attention function, such as `CachedForward.wrap`.
@@ -211,7 +232,7 @@ class PackedRewardModel(nn.Module):
     def pooled(
         self, batch: Batch, wrap: Callable[[AttentionFn], AttentionFn] | None = None
     ) -> Tensor:
-        """Return hidden_ND at each sequence's last token, from one packed forward pass."""
+        """Run one packed forward pass, and return each sequence's last hidden state [N, D]."""
         n_rows = batch.n_unique_tokens
         if self.graphs and not torch.is_grad_enabled() and n_rows <= max(self.graphs):
             batch = pad_rows(batch, sorted(self.graphs))
@@ -226,7 +247,7 @@ class PackedRewardModel(nn.Module):
             return self._run_layers(batch, wrap)
 
     def _confirm_padding(self, n_rows: int) -> int:
-        """Return the padded size of `n_rows`, after probing it if this is its first use."""
+        """Return the padded size for `n_rows`. A bucket size is checked on its first use."""
         if self.row_probe is not None and self.row_sizes:
             self.row_sizes, n_rows = self.row_probe.find_padding(self.row_sizes, n_rows)
         return padded_size(n_rows, self.row_sizes)
@@ -251,7 +272,7 @@ class PackedRewardModel(nn.Module):
         return hidden_RD.index_select(0, upload(places_N, device))
 
     def hidden(self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn) -> Tensor:
-        """Return hidden_TD of all tokens, after the last norm."""
+        """Run the decoder, and return the hidden states [T, D] of all tokens after its norm."""
         if self.native_layers is not None and not torch.is_grad_enabled():
             return self.native_layers.hidden(ids_T, positions_T, attend)
         output = self.module.base_model(
@@ -264,10 +285,11 @@ class PackedRewardModel(nn.Module):
         return hidden_TD
 
     def head(self, pooled_ND: Tensor) -> Tensor:
-        """Return the scalar head's output rounded to `head_dtype`, or a `RewardHead`'s first.
+        """Apply the head to hidden states, and return one float32 reward for each.
 
-        This is a float32 product and sum instead of a matmul, so that rows do not affect each other
-        and the result is rounded once.
+        For a custom head, the reward is its first output. A linear head runs as a float32 product
+        and sum instead of a matmul, so that rows do not affect each other. Unless gradients are
+        enabled, its result is rounded once to `head_dtype`.
         """
         if isinstance(self.module.score, RewardHead):
             first_N: Tensor = self.module.score(pooled_ND)[:, 0].float()
@@ -290,7 +312,7 @@ class PackedRewardModel(nn.Module):
         places_N: Sequence[Places],
         wrap: Callable[[AttentionFn], AttentionFn] | None = None,
     ) -> list[Reading]:
-        """Apply the `RewardHead` to each sequence at the positions in `places_N`."""
+        """Run `batch`, and apply the custom head to each sequence at its positions `places_N`."""
         head = self.described
         assert head is not None
         if self.numerics == "reference":
@@ -323,7 +345,7 @@ class PackedRewardModel(nn.Module):
         ]
 
     def _apply_gate(self, head: RewardHead, hidden_GD: Tensor) -> Tensor:
-        """Return the gate's output for each state. A head without a gate has no such states."""
+        """Apply the head's gate. If the head has no gate, `hidden_GD` is empty and is returned."""
         return hidden_GD if head.gate is None else self._apply_by_row(head.gate, hidden_GD)
 
     def _apply_by_row(self, layers: Chain, hidden_RD: Tensor) -> Tensor:
@@ -333,7 +355,7 @@ class PackedRewardModel(nn.Module):
         return torch.cat([layers(row_1D) for row_1D in torch.split(hidden_RD, 1)])
 
     def _run_reference(self, batch: Batch) -> Tensor:
-        """Score each sequence alone with Transformers' attention and head, like the pipeline."""
+        """Score each sequence alone, exactly as the Transformers pipeline does."""
         position = -1 - len(self.unread_ids)
         rewards_N = [
             self._reference_head(hidden_TD)[position] for hidden_TD in self._reference_states(batch)
@@ -341,7 +363,7 @@ class PackedRewardModel(nn.Module):
         return torch.stack(rewards_N).float()
 
     def _reference_states(self, batch: Batch) -> Iterator[Tensor]:
-        """Yield hidden_TD of each sequence, computed alone with Transformers' attention."""
+        """Yield each sequence's hidden states, computed alone with Transformers' attention."""
         for ids in sequences(batch):
             ids_T = torch.from_numpy(np.concatenate([ids, self.unread_ids])).to(self.device)
             reset_dynamic_scaling(self.module)
@@ -350,7 +372,7 @@ class PackedRewardModel(nn.Module):
             yield hidden.last_hidden_state[0]
 
     def _reference_head(self, hidden_TD: Tensor) -> Tensor:
-        """Apply the head to all positions as Transformers does: the shape selects the kernel."""
+        """Apply the head to every position as Transformers does, since shapes affect rounding."""
         if self.head_dtype is not self.dtype:
             return self.head(hidden_TD)
         logits: Tensor = self.module.score(hidden_TD)
@@ -358,7 +380,7 @@ class PackedRewardModel(nn.Module):
 
 
 def sequences(batch: Batch) -> Iterator[TokenIds]:
-    """Yield the ids of each sequence of a batch that has no cached prefixes."""
+    """Yield the token ids of each sequence in `batch`, which must have no cached prefixes."""
     for last in batch.last_token_N.tolist():
         segment = next(s for s in batch.segments if s.start <= last < s.end)
         context = ancestry(batch.segments, segment)

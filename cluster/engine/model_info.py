@@ -7,20 +7,11 @@ import torch
 from cluster.config import EngineConfig
 from cluster.engine.attention import flash_versions, tiled
 from cluster.engine.checkpoint import revision
-from cluster.engine.classifier import EncoderClassifier
 from cluster.engine.device import compute_dtype
 from cluster.engine.encoder import ChatEncoder
 from cluster.engine.merged_linear import NativeLinear
 from cluster.engine.model import PackedRewardModel
-from cluster.types import SCORING_VERSION, ForwardPath, ModelInfo
-
-
-def find_forward_path(model: PackedRewardModel) -> ForwardPath:
-    if isinstance(model, EncoderClassifier):
-        return model.forward_path
-    if model.numerics == "reference":
-        return "own"
-    return "alone" if model.numerics == "invariant" and not model.row_sizes else "packed"
+from cluster.types import SCORING_VERSION, ModelInfo
 
 
 def _describe_hardware(model: PackedRewardModel) -> str:
@@ -45,6 +36,7 @@ def _describe_hardware(model: PackedRewardModel) -> str:
 def describe_model(
     model: PackedRewardModel, encoder: ChatEncoder, config: EngineConfig
 ) -> ModelInfo:
+    """Return the `ModelInfo` of `model`, without its adapters and execution plan."""
     return ModelInfo(
         model=config.model,
         revision=revision(config),
@@ -58,7 +50,7 @@ def describe_model(
         max_tokens=encoder.max_tokens,
         n_parameters=model.n_parameters,
         encoder=encoder.fingerprint,
-        forward=find_forward_path(model),
+        forward=model.forward_path,
         not_packed=model.not_packed,
         scoring_version=SCORING_VERSION,
     )

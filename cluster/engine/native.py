@@ -42,8 +42,8 @@ def load_library(source: Path, features: tuple[str, ...]) -> ctypes.CDLL | None:
     compiler = find_compiler()
     if compiler is None:
         log.warning(
-            "Cannot compile %s, so scoring is slower: no C++ compiler was found (tried CXX, %s). "
-            "Install g++, or set CXX.",
+            "Cannot compile the CPU kernels in %s, so scoring is slower: no C++ compiler was found "
+            "(tried $CXX, or else %s). Install g++, or set CXX to a C++ compiler.",
             source.name,
             ", ".join(COMPILERS),
         )
@@ -56,7 +56,11 @@ def load_library(source: Path, features: tuple[str, ...]) -> ctypes.CDLL | None:
         return _load([*command, str(source)], cache_folder() / name)
     except (OSError, RuntimeError, subprocess.SubprocessError) as error:
         reason = getattr(error, "stderr", None) or str(error)
-        log.warning("Cannot compile %s, so scoring is slower: %s", source.name, reason.strip())
+        log.warning(
+            "Cannot compile the CPU kernels in %s, so scoring is slower: %s",
+            source.name,
+            reason.strip(),
+        )
         return None
 
 
@@ -85,7 +89,9 @@ def has_c_compiler() -> bool:
 
 
 def cache_folder() -> Path:
-    """Return the folder for compiled libraries. It holds code, so only this user may write to it.
+    """Create and return the folder for compiled libraries.
+
+    The folder holds executable code, so only the current user may have write access to it.
 
     Raises:
         OSError: Other users could write to the folder.
@@ -98,7 +104,8 @@ def cache_folder() -> Path:
     others_write = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or others_write:
         raise OSError(
-            f"{folder} must be a folder that only this user can write to; set XDG_CACHE_HOME"
+            f"the kernel cache {folder} must be a folder that only the current user can write to; "
+            "fix its permissions, or set XDG_CACHE_HOME to another folder"
         )
     return folder
 
@@ -115,7 +122,7 @@ def _load(command: list[str], library: Path) -> ctypes.CDLL:
 
 
 def _compile(command: list[str], library: Path) -> None:
-    """Write `library` atomically, because another process may be compiling it too."""
+    """Compile `library` and write it atomically, because another process may compile it too."""
     with tempfile.TemporaryDirectory(dir=library.parent) as folder:
         output = Path(folder) / library.name
         full = [*command, "-o", str(output)]

@@ -33,7 +33,10 @@ class OfflineScorer:
 
     @classmethod
     def load(cls, config: EngineConfig) -> OfflineScorer:
-        """Load the model that `config` describes.
+        """Load a model and return a scorer for it.
+
+        Args:
+            config: The model to load and its settings.
 
         Raises:
             ModelRefused: The checkpoint cannot be scored correctly.
@@ -76,7 +79,15 @@ class OfflineScorer:
     def score_encoded(
         self, encodings: Sequence[Encoding | RewardError]
     ) -> list[Score | RewardError]:
-        """Score the output of `encode`. Errors keep their positions."""
+        """Score conversations that `encode` has already tokenized.
+
+        Args:
+            encodings: The result of `encode`, including any errors.
+
+        Returns:
+            A `Score` or a `RewardError` for each item, in order. Errors in `encodings` are passed
+            through.
+        """
         return self._score_items(encodings)
 
     def _score_items(self, items: Iterable[_Encoded]) -> list[Score | RewardError]:
@@ -95,7 +106,10 @@ class OfflineScorer:
         return [r.at(i) if isinstance(r, RewardError) else r for i, r in enumerate(results)]
 
     def _split_into_steps(self, items: Iterable[_Encoded]) -> Iterator[tuple[list[_Encoded], int]]:
-        """Yield consecutive items and their tokens. Neighbours tend to share a prefix."""
+        """Yield groups of items of about one step's tokens, each with its token count.
+
+        The order is kept, because neighbouring items tend to share a prefix.
+        """
         step: list[_Encoded] = []
         n_tokens = 0
         for item in items:

@@ -19,7 +19,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def run_if_it_fits(function: Callable[[*Arguments], Result], *args: *Arguments) -> Result | None:
-    """Return the function's result, or free its memory and return None if it ran out."""
+    """Return `function(*args)`. If memory runs out, free torch's CUDA cache and return None."""
     try:
         return function(*args)
     except RuntimeError as error:

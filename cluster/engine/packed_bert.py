@@ -37,7 +37,12 @@ Inputs = Mapping[str, Tensor]
 
 
 class PackedBert:
-    """Runs the layers of `module`. If `invariant`, matmuls use only batch-invariant row counts."""
+    """Runs a BERT-like classifier on several sequences at once, without padding each sequence.
+
+    Args:
+        module: The Transformers model.
+        invariant: Whether to pad each forward pass to a batch-invariant bucket size.
+    """
 
     def __init__(self, module: Any, invariant: bool) -> None:
         self._module = module
@@ -53,7 +58,7 @@ class PackedBert:
             self._budget = min(FORWARD_TOKENS, max(self._sizes, default=0))
 
     def logits(self, inputs: Sequence[Inputs]) -> Iterator[Tensor]:
-        """Yield logits_K for each sequence, in order."""
+        """Yield the logits [K] of each sequence, in order."""
         group: list[Tensor] = []
         for sequence in inputs:
             embedded_LD = self._module.base_model.embeddings(**sequence)[0]
@@ -97,7 +102,7 @@ class PackedBert:
 
     def _pad(self, hidden_TD: Tensor) -> Tensor:
         n_rows = len(hidden_TD)
-        if not self._sizes or n_rows > self._budget:  # Such a sequence always runs alone.
+        if not self._sizes or n_rows > self._budget:  # An oversized sequence always runs alone.
             return hidden_TD
         self._sizes = self._probe.confirm(self._sizes, n_rows)
         size = next(size for size in self._sizes if size >= n_rows)

@@ -26,14 +26,17 @@ from cluster.types import Encoding, Numerics, TokenIds
 IntArray = npt.NDArray[np.int64]
 
 NO_SHARING = sys.maxsize
-"""The value of `min_shared_tokens` at which only equal sequences are merged."""
+"""The value of `min_shared_tokens` that disables prefix sharing. Equal sequences still merge."""
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """The keys [start, end) of a batch, at the positions from `depth` on.
+    """A run of consecutive tokens that one or more sequences of a batch contain.
 
     Attributes:
+        start: The index of the first token among the batch's keys, in which cached ones come first.
+        end: The index after the last token.
+        depth: The position of the first token in its sequences.
         parent: The index of the parent segment, or -1 for a root.
         sequence: The index of one sequence that contains the segment, or -1 for padding.
     """
@@ -52,7 +55,7 @@ class Batch:
     Attributes:
         segments: The cached segments, then the computed ones. Parents precede their children.
         last_token_N: The row of each sequence's last token.
-        n_tokens: The tokens of all sequences, with shared tokens counted for each.
+        n_tokens: The total length of all sequences, before prefix sharing.
         n_cached_segments: How many leading segments come from the prefix cache.
         max_matmul_rows: If it is not 0, matmuls run in pieces of this many rows.
     """
@@ -83,7 +86,7 @@ class Batch:
         return self.segments[self.n_cached_segments :]
 
     def rows(self, index: int, positions: IntArray) -> IntArray:
-        """Return the rows of the ascending `positions` of sequence `index`."""
+        """Return the batch rows that hold the ascending `positions` of sequence `index`."""
         last = int(self.last_token_N[index]) + self.n_cached
         at = bisect_right(self.segments, last, key=lambda segment: segment.start) - 1
         runs = []
@@ -108,8 +111,8 @@ def pack(
 
     Args:
         numerics: `reference` merges only equal sequences. The others share any common prefix.
-        min_shared_tokens: The shortest run of tokens that is worth a shared segment.
-        cached: For each encoding, the length of the prefix that is not computed. It must be less
+        min_shared_tokens: The minimum length of a shared segment. Shorter runs are duplicated.
+        cached: For each encoding, the length of its prefix in the prefix cache. It must be less
             than the encoding's length.
     """
     min_shared = NO_SHARING if numerics == "reference" else min_shared_tokens
@@ -144,14 +147,15 @@ def plan(
     min_shared_tokens: int = 16,
     cached: Callable[[Encoding], int] = lambda _: 0,
 ) -> Iterator[list[int]]:
-    """Yield groups of indices whose computed tokens stay within `token_budget`.
+    """Divide `encodings` into batches that compute at most `token_budget` tokens; yield indices.
 
-    Sequences that share a prefix stay together. A sequence that exceeds the budget opens a group,
-    and others join it while their tokens outside the shared prefix stay within the budget.
+    Sequences that share a prefix stay together. A sequence that exceeds the budget starts a new
+    batch. Later sequences join that batch while its tokens outside the shared prefix stay within
+    the budget.
 
     Args:
-        cached: Returns the length of an encoding's cached prefix. It is called as groups are
-            formed, so a caller that runs each group at once gets the hits of the earlier groups.
+        cached: Returns the length of an encoding's cached prefix. It is called lazily, so if the
+            caller runs each batch before requesting the next, later batches get its cache hits.
     """
     min_shared = NO_SHARING if numerics == "reference" else min_shared_tokens
     group: list[int] = []
@@ -185,7 +189,7 @@ def common_prefix(a: TokenIds, b: TokenIds) -> int:
 
 @dataclass(frozen=True, slots=True)
 class _Sequence:
-    """One distinct sequence, and the indices at which the caller has it."""
+    """One distinct sequence of token ids, and the indices of the encodings that equal it."""
 
     ids: TokenIds
     indices: list[int]
@@ -201,7 +205,7 @@ def _deduplicate(sequences: Sequence[TokenIds]) -> list[_Sequence]:
 
 
 class _BatchBuilder:
-    """Collects segments, and the last segment of each sequence so far."""
+    """Builds a `Batch` one segment at a time, and tracks the segment that ends each sequence."""
 
     def __init__(self, n_sequences: int) -> None:
         self.segments: list[Segment] = []
@@ -209,6 +213,7 @@ class _BatchBuilder:
         self._runs: list[TokenIds] = []
 
     def depth_below(self, parent: int) -> int:
+        """Return the position at which a child of the segment `parent` starts."""
         if parent < 0:
             return 0
         segment = self.segments[parent]
@@ -243,10 +248,11 @@ class _BatchBuilder:
 def _build_tree(
     builder: _BatchBuilder, sequences: list[_Sequence], min_shared: int, root: int
 ) -> None:
-    """Add a radix tree of sorted sequences, depth first. The stack is explicit as trees are deep.
+    """Add the sorted `sequences` to `builder` as a radix tree below the segment `root`.
 
-    `shared[i]` is the prefix that sequence i shares with its predecessor. Within a run of the
-    sorted order, the smallest of these is what the whole run shares.
+    The tree is built depth first, with an explicit stack because it can be deep. `shared[i]` is the
+    length of the prefix that sequence i shares with its predecessor. For consecutive sequences, the
+    smallest of these lengths is the prefix that they all share.
     """
     shared = [0] + [common_prefix(a.ids, b.ids) for a, b in pairwise(sequences)]
     stack = [(0, len(sequences), root)]

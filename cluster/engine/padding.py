@@ -1,8 +1,9 @@
 """Row padding: makes every matmul of a forward pass run at one of a few bucket sizes.
 
-A matmul kernel, and with it the rounding of each row, is chosen by the number of rows. So a batch
-is padded to a bucket size at which `invariance` has found a row's result to be the same. A batch
-beyond the largest bucket runs its matmuls in pieces, each of which has a bucket size.
+A row is one token of a batch. The number of rows selects the matmul kernel, and with it how each
+row is rounded. So a batch is padded to one of the bucket sizes that `engine.invariance` has found
+to give identical results. A batch beyond the largest bucket size runs its matmuls in pieces, each
+of which has a bucket size.
 """
 
 from __future__ import annotations
@@ -21,11 +22,15 @@ from torch import Tensor, nn
 from cluster.engine.packing import Batch, Segment
 
 MAX_PADDING_SEGMENT = 128
-"""One long run of padding would cost as much attention as a long conversation."""
+"""Padding is divided into segments of at most this many tokens. One long segment would cost as much
+attention as a long conversation."""
 
 
 def padded_size(n_rows: int, sizes: Sequence[int]) -> int:
-    """Return the smallest bucket size, plus a multiple of the largest, that holds `n_rows`."""
+    """Round `n_rows` up to one of the ascending bucket `sizes`, if there are any.
+
+    Beyond the largest size, the result is a multiple of that size plus one bucket for the rest.
+    """
     if not sizes:
         return n_rows
     whole = (n_rows - 1) // sizes[-1] * sizes[-1]
@@ -33,7 +38,7 @@ def padded_size(n_rows: int, sizes: Sequence[int]) -> int:
 
 
 def pad_rows(batch: Batch, sizes: Sequence[int], min_rows: int = 0) -> Batch:
-    """Append padding tokens at position 0 until `batch` has a `padded_size` of rows."""
+    """Pad `batch` with tokens at position 0, to a bucket size of at least `min_rows` rows."""
     n_rows = batch.n_unique_tokens
     size = padded_size(max(n_rows, min_rows), sizes)
     if sizes and size > sizes[-1]:
@@ -52,7 +57,7 @@ def pad_rows(batch: Batch, sizes: Sequence[int], min_rows: int = 0) -> Batch:
 
 @contextmanager
 def split_matmuls(layers: Iterable[nn.Module], max_rows: int) -> Iterator[None]:
-    """Within the block, each of the linear `layers` runs on at most `max_rows` rows at a time."""
+    """Make each of the linear `layers` process at most `max_rows` rows at a time, in the block."""
     own_forwards = {layer: vars(layer).get("forward") for layer in layers}
     for layer in own_forwards:
         vars(layer)["forward"] = partial(_run_in_pieces, layer.forward, max_rows)

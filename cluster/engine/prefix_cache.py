@@ -29,7 +29,7 @@ from cluster.types import Encoding, PromptCacheStats, TokenIds
 
 
 class SlotFormat(NamedTuple):
-    """The key heads followed by the value heads of one token in one layer."""
+    """The format of a cache slot, which holds one token's key heads and value heads in a layer."""
 
     shape: tuple[int, int]
     dtype: torch.dtype
@@ -60,7 +60,7 @@ class _Storage:
         self.tree = PrefixTree(self.max_bytes // bytes_per_token(self.layout) if self.layout else 0)
 
     def allocate(self) -> None:
-        """Create the pools on first use. The last slot takes the rows that are not stored."""
+        """Create the pools on first use. An extra last slot absorbs the tokens that do not fit."""
         if not self.pools:
             n_slots = self.tree.capacity + 1
             self.pools = {
@@ -70,11 +70,11 @@ class _Storage:
 
 
 class PrefixCache:
-    """Holds at most `max_bytes` of keys and values, and evicts the least recently used first.
+    """A KV cache of at most `max_bytes`, which evicts the least recently used tokens first.
 
     Args:
-        layout: The model's slot formats. Without them, the first forward pass records them and
-            stores nothing.
+        layout: The slot format of each layer. If it is not given, the first forward pass records it
+            and caches nothing.
         share_with: The cache of another adapter of the same model. The two share their memory and
             statistics, but neither matches the other's prefixes.
     """
@@ -97,10 +97,6 @@ class PrefixCache:
         return self._storage.layout
 
     @property
-    def holds_memory(self) -> bool:
-        return bool(self._storage.pools)
-
-    @property
     def stats(self) -> PromptCacheStats:
         tree = self._storage.tree
         n_bytes = tree.n_used * bytes_per_token(self.layout)
@@ -117,7 +113,7 @@ class PrefixCache:
         self._storage.reset()
 
     def resize(self, max_bytes: int) -> None:
-        """Clear the cache and set another limit."""
+        """Clear the cache and change its size limit."""
         self._storage.max_bytes = max_bytes
         self.clear()
 
@@ -127,7 +123,8 @@ class PrefixCache:
     ) -> Iterator[CachedForward]:
         """Provide the cache to the forward pass of `batch`, which was packed from `encodings`.
 
-        The new tokens become visible only if the block succeeds and does not discard them.
+        With `store`, the batch's computed tokens are added to the cache when the block ends, unless
+        the block raises or sets `CachedForward.discard`.
         """
         storage, tree = self._storage, self._storage.tree
         read_C, pinned = self._look_up(batch, encodings)
@@ -192,7 +189,7 @@ class PrefixCache:
 
 
 def _assign_slots(batch: Batch, reserved: IntArray) -> list[tuple[Segment, IntArray]]:
-    """Distribute `reserved` over the computed segments. If it is short, shared ones come first."""
+    """Assign the `reserved` slots to the computed segments, to those with children first."""
     parents = {segment.parent for segment in batch.segments}
     indices = range(batch.n_cached_segments, len(batch.segments))
     assigned = []
@@ -221,7 +218,7 @@ class CachedForward:
         self._slots = read_C, write_T
 
     def wrap(self, attend: AttentionFn) -> AttentionFn:
-        """Return `attend` with the cached keys placed before the batch's own, which it stores."""
+        """Wrap `attend` so that it prepends the cached keys and values, and stores the new ones."""
         n_read, n_written = map(len, self._slots)
         unused = dict(self._pools)
         if n_read or n_written:
@@ -237,7 +234,10 @@ class CachedForward:
             if not n_read and not n_written:
                 return attend(query_HTD, key_KTD, value_KTD, layer)
             if (pool := unused.pop(layer.layer, None)) is None:
-                raise LookupError(f"layer {layer.layer} has no free pool: each must attend once")
+                raise LookupError(
+                    f"layer {layer.layer} has no unused KV pool; the prefix cache requires each "
+                    "layer to call attention exactly once per forward pass"
+                )
             states = pool.new_empty(n_read + n_rows, 2 * n_kv, size)
             if n_read:
                 torch.index_select(pool, 0, read_C, out=states[:n_read])

@@ -16,12 +16,13 @@ from cluster.engine.packing import IntArray, common_prefix
 from cluster.types import TokenIds
 
 MAX_NODES = 2**16
-"""Bounds the host memory of the index where the keys and values of a token are small."""
+"""The node count above which nodes are evicted. It bounds the tree's host memory for a small model,
+whose cache has room for very many tokens."""
 
 
 @dataclass(eq=False, slots=True)
 class Node:
-    """A run of tokens and their slots. A root has none. Children are keyed by their first id."""
+    """A run of cached tokens and their slots, empty for a root. Children are keyed by first id."""
 
     ids: TokenIds = field(default_factory=lambda: np.zeros(0, np.int32))
     slots: IntArray = field(default_factory=lambda: np.zeros(0, np.int64))
@@ -46,7 +47,7 @@ def match(root: Node, ids: TokenIds) -> tuple[list[Node], int]:
 
 
 class PrefixTree:
-    """Allocates `capacity` slots among the nodes of any number of roots, with LRU eviction."""
+    """Allocates `capacity` KV slots to tree nodes, with LRU eviction. Each adapter has a root."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
@@ -71,7 +72,7 @@ class PrefixTree:
         """Take up to `n_slots` slots, evicting tokens from the ends of the oldest prefixes.
 
         Args:
-            pinned: Nodes that must stay. They must be the most recently used ones.
+            pinned: Nodes that must not be evicted. They must be the most recently used ones.
         """
         while self._nodes and (self._n_free < n_slots or len(self._nodes) > MAX_NODES):
             oldest = next(iter(self._nodes))
@@ -90,7 +91,8 @@ class PrefixTree:
     def insert(self, root: Node, ids: TokenIds, slots: IntArray) -> None:
         """Record that the reserved `slots` hold the last tokens of `ids`.
 
-        A slot is released if its token is cached already, or if an earlier token is not.
+        The slots of tokens that are already cached are released. All `slots` are released if the
+        tokens before them are not cached.
         """
         path, length = match(root, ids)
         n_known = length - (len(ids) - len(slots))

@@ -13,7 +13,7 @@ def format_bytes(n_bytes: float) -> str:
 
 
 class Heartbeat:
-    """Counts finished layers, so that another thread can tell a slow forward from a stuck one."""
+    """Counts executed layers, so that another thread can tell a slow forward pass from a hang."""
 
     count = 0
 

@@ -4,8 +4,8 @@
 of the heads. `rowwise` matrices (attention output, down) are sharded by their inputs, and the
 ranks' partial results are summed. Everything else is replicated.
 
-That sum adds the ranks in order for every row. The order of an all-reduce depends on a number's
-position in the buffer, which would break batch invariance.
+The partial results are added in rank order for every row. An all-reduce is not used, because its
+order depends on a number's position in the buffer, which would break batch invariance.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ def plan_shards(module: Any, n_ranks: int, fp8: bool = False) -> dict[nn.Linear,
         {style for style in plan.values() if style not in (*SHARDED_DIM, *REPLICATED)}
     ):
         raise ModelRefused(
-            f"{name} cannot be split over devices: its plan uses {unknown[0]!r}, which is not "
-            "supported. Leave out tensor_parallel"
+            f"{name} does not support tensor parallelism: its Transformers plan uses the "
+            f"unsupported sharding style {unknown[0]!r}. Set tensor_parallel to 1"
         )
     dims = {}
     for path, part in module.base_model.named_modules():
@@ -46,14 +46,15 @@ def plan_shards(module: Any, n_ranks: int, fp8: bool = False) -> dict[nn.Linear,
             continue
         if not isinstance(part, nn.Linear):
             raise ModelRefused(
-                f"{name} cannot be split over devices: {path} is a {type(part).__name__}. Merge an "
-                "adapter into its base (peft's merge_and_unload)"
+                f"{name} does not support tensor parallelism: {path} is a {type(part).__name__}, "
+                "not a plain linear layer. If the model is an adapter, merge it into its base "
+                "model with PEFT's merge_and_unload"
             )
         dims[part] = SHARDED_DIM[style]
     if not dims:
         raise ModelRefused(
-            f"{name} cannot be split over devices: Transformers has no tensor-parallel plan for "
-            "it. Leave out tensor_parallel"
+            f"{name} does not support tensor parallelism: Transformers has no tensor-parallel plan "
+            "for this architecture. Set tensor_parallel to 1"
         )
     counted = ("num_attention_heads", "num_key_value_heads", "hidden_size")
     sizes = [(what, getattr(config, what, None) or 0) for what in counted]
@@ -61,23 +62,29 @@ def plan_shards(module: Any, n_ranks: int, fp8: bool = False) -> dict[nn.Linear,
     for what, size in sizes:
         if size % n_ranks:
             raise ModelRefused(
-                f"tensor_parallel is {n_ranks}, which does not divide {what} of {name}, {size}; "
-                "set it to a number that does"
+                f"tensor_parallel is {n_ranks}, which does not divide {what} of {name} ({size}); "
+                f"set tensor_parallel to a divisor of {size}"
             )
     if fp8:
         quantized = set(map(module.get_submodule, quantizable(module)))
         for part, dim in dims.items():
             if part not in quantized or part.weight.shape[dim] % (n_ranks * ALIGNMENT):
                 raise ModelRefused(
-                    f"{name} cannot be quantized over {n_ranks} devices: the shards of a "
-                    f"matrix of {tuple(part.weight.shape)} are not multiples of {ALIGNMENT}. "
-                    "Lower tensor_parallel or leave out quantization"
+                    f"{name} cannot be quantized with tensor_parallel {n_ranks}: FP8 requires "
+                    f"shard sizes that are multiples of {ALIGNMENT}, and a weight has the shape "
+                    f"{tuple(part.weight.shape)}. Lower tensor_parallel, or remove the "
+                    "quantization setting"
                 )
     return dims
 
 
 def split(module: Any, rank: int, group: Any, device: torch.device, fp8: bool = False) -> None:
-    """Reduce `module` to the shard of `rank` on `device`. `group` sums the partial outputs."""
+    """Replace the weights of `module` with the shard of `rank`, and move it to `device`.
+
+    Args:
+        group: The process group over which partial outputs are summed.
+        fp8: Whether to quantize the sharded layers.
+    """
     n_ranks = group.size()
     add = OrderedSum(group)
     paths = {part: path for path, part in module.named_modules()}
@@ -110,7 +117,7 @@ def _take_shard(
 class OrderedSum:
     """A forward hook that sums the outputs of all ranks in float32, in rank order.
 
-    Each rank sums one slice for all of them, so the traffic equals that of an all-reduce.
+    Each rank sums one slice of the output and shares it, so the traffic equals an all-reduce's.
     """
 
     def __init__(self, group: Any) -> None:

@@ -65,7 +65,7 @@ class RankSettings:
     """The settings of one rank.
 
     Attributes:
-        folder: The folder for the rendezvous.
+        folder: A temporary folder for the file store through which the ranks find each other.
         threads: The number of CPU threads.
     """
 
@@ -93,8 +93,9 @@ def load_split(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
     n_ranks, device = config.tensor_parallel, resolve_device(config.device)
     if device.type == "cuda" and torch.cuda.device_count() < n_ranks:
         raise ConfigError(
-            f"tensor_parallel is {n_ranks}, and this process has {torch.cuda.device_count()} GPU: "
-            f"give a replica num_gpus: {n_ranks}, or lower tensor_parallel"
+            f"tensor_parallel is {n_ranks}, but this process can use only "
+            f"{torch.cuda.device_count()} GPU(s); lower tensor_parallel or, in a service, set "
+            f"num_gpus: {n_ranks} for the Replica deployment"
         )
     if fp8 := bool(config.quantization):
         require_kernel(device, compute_dtype(config, device))
@@ -104,8 +105,8 @@ def load_split(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
     whole = PackedRewardModel(module, config.numerics)
     if reason := why_not_packed(whole, max_tokens):
         raise ModelRefused(
-            f"{name} cannot be split over devices, because it failed the packing self-check: "
-            f"{reason}. Leave out tensor_parallel"
+            f"{name} does not support tensor parallelism, because it failed the packing "
+            f"self-check: {reason}. Set tensor_parallel to 1"
         )
     batch = pack(trial_chats(module.config, max_tokens), config.numerics, MIN_SHARED_TOKENS)
     n_first, bound = count_trial_layers(module), BOUND[FP8 if fp8 else whole.dtype]
@@ -117,8 +118,8 @@ def load_split(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
         deviation = distance(model.pooled(batch).cpu(), expected_ND)
     if deviation > bound:
         raise ModelRefused(
-            f"{name} cannot be split over devices: its hidden states then differ by "
-            f"{deviation:.2g} of their norm. Leave out tensor_parallel"
+            f"{name} does not support tensor parallelism: sharding changes its hidden states by "
+            f"{deviation:.2g} of their norm. Set tensor_parallel to 1"
         )
     model.n_devices, model.n_parameters = n_ranks, n_parameters
     return model
@@ -143,7 +144,7 @@ class Ranks:
         )
 
     def join(self, module: Any) -> PackedRewardModel:
-        """Return rank 0's shard of `module`, whose forward passes also run on the other ranks.
+        """Load every rank's shard, and return rank 0's. Its forward passes run on all ranks.
 
         Raises:
             ModelRefused: A shard cannot be loaded.
@@ -156,7 +157,9 @@ class Ranks:
             group, model = _join(self._settings[0], module)
         except RuntimeError as error:  # This includes running out of memory.
             self.end()
-            raise ModelRefused(f"the shard of rank 0 cannot be loaded: {error}") from error
+            raise ModelRefused(
+                f"tensor-parallel rank 0 cannot load its shard of the model: {error}"
+            ) from error
         self._wait()
         for rank, process in enumerate(self._processes, 1):
             Thread(
@@ -172,7 +175,8 @@ class Ranks:
                 error: RewardError | None = connection.recv()
             except (EOFError, OSError):
                 error = ModelRefused(
-                    f"the process of rank {rank} exited while loading its shard; see the log"
+                    f"the worker process of tensor-parallel rank {rank} exited while loading its "
+                    "shard of the model; see its output in the log"
                 )
             if error is not None:
                 self.end()
@@ -190,21 +194,21 @@ class Ranks:
             for connection in self._connections:
                 connection.send((batch, len(getattr(*self._layers))))
             yield
-            if (
-                device.type == "cuda"
-            ):  # A sum that lacked a rank must be detected before it is read.
+            # Wait for the collectives, so that a lost rank is noticed before the rewards are read.
+            if device.type == "cuda":
                 torch.cuda.synchronize(device)
             if self._failures:
                 raise BrokenPipeError(self._failures[0])
         except BaseException as error:
-            self._failures.append(f"{type(error).__name__}: {error}")  # `end` adds later entries.
+            # Record the cause first, because stopping the workers appends their exit statuses.
+            self._failures.append(f"{type(error).__name__}: {error}")
             self.end()
             if not isinstance(error, Exception):
                 raise
             raise DeviceLost(
-                f"a model over {len(self._settings)} devices cannot go on, because one failed "
-                f"({self._failures[0]}). Load it again; if memory ran out, lower max_tokens or "
-                "token_budget"
+                f"one of the {len(self._settings)} tensor-parallel ranks failed "
+                f"({self._failures[0]}), so the model must be reloaded; if memory ran out, lower "
+                "max_tokens or token_budget"
             ) from error
 
 
@@ -225,9 +229,12 @@ def _start_worker(settings: RankSettings) -> tuple[Connection, subprocess.Popen[
 def _watch_worker(
     rank: int, process: subprocess.Popen[bytes], group: Any, failures: list[str]
 ) -> None:
-    """Abort the collectives when a worker exits. This holds no reference to `Ranks`."""
+    """Wait for a worker to exit, then record the failure and abort pending collectives.
+
+    This is not a method, so that its thread does not keep `Ranks` from being garbage-collected.
+    """
     status = process.wait()
-    failures.append(f"the process of rank {rank} ended with status {status}")
+    failures.append(f"the worker process of rank {rank} exited with status {status}")
     if group.name() == "nccl":  # Gloo detects a lost rank itself.
         group.abort()
 
@@ -253,7 +260,7 @@ def _load_whole(config: EngineConfig) -> Any:
 
 
 def _join(settings: RankSettings, module: Any) -> tuple[Any, PackedRewardModel]:
-    """Return the process group and this rank's shard of `module`."""
+    """Join the process group, and return the group and this rank's shard of `module`."""
     device, n_ranks = settings.device, settings.config.tensor_parallel
     store = distributed.FileStore(str(Path(settings.folder) / "store"), n_ranks)
     if device.type == "cuda":
@@ -271,7 +278,7 @@ def _join(settings: RankSettings, module: Any) -> tuple[Any, PackedRewardModel]:
 
 
 def main(connection: Connection) -> None:
-    """Run a worker, which computes each batch of rank 0 until rank 0 exits."""
+    """Run a worker process, which computes each batch that rank 0 sends until rank 0 exits."""
     settings: RankSettings = connection.recv()
     batches: SimpleQueue[tuple[Batch, int]] = SimpleQueue()
     Thread(target=_receive, args=(connection, batches), daemon=True).start()

@@ -8,7 +8,8 @@ from cluster.config import EngineConfig
 from cluster.engine.memory import free_bytes
 
 CPU_FORWARD_TOKENS = 2048
-"""Beyond this, activations no longer fit a CPU's cache. Larger forward passes were 20% slower."""
+"""The maximum token budget of a forward pass on a CPU. The activations of a larger pass do not fit
+the CPU's cache, which made it 20% slower."""
 CACHE_SHARE = 0.25
 """The prefix cache's default share of the memory that is free once the weights are loaded. The rest
 is for activations, and for a second copy of the weights during a rolling update."""
@@ -23,13 +24,13 @@ def forward_tokens(config: EngineConfig, device: torch.device) -> int:
 
 
 def largest_forward(config: EngineConfig, device: torch.device, max_tokens: int) -> int:
-    """Return the largest bucket size worth probing. Longer batches split their matmuls."""
+    """Return the largest token count that should run as one matmul. Larger batches use several."""
     tokens = forward_tokens(config, device)
     return max(tokens, max_tokens) if device.type == "cpu" else tokens
 
 
 def prompt_cache_bytes(config: EngineConfig, device: torch.device) -> int:
-    """Return the size of the prefix cache on `device`."""
+    """Return the size of the prefix cache on `device` in bytes, or 0 if it is disabled."""
     if config.numerics == "reference" or config.tensor_parallel > 1:
         return 0
     if config.prompt_cache_mib is not None:

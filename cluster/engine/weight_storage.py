@@ -20,7 +20,8 @@ MADV_PAGEOUT = 21
 MIN_RELEASE_BYTES = 2**23
 
 _scratch = threading.local()
-"""One reused buffer per thread, because faulting in new pages costs more than the conversion."""
+"""Each thread's buffer for a weight in float32. It is reused, because faulting in new pages costs
+more than the conversion."""
 
 
 class UpcastLinear(nn.Linear):
@@ -49,7 +50,7 @@ class UpcastEmbedding(nn.Embedding):
 
 
 def defer_upcast(body: nn.Module) -> None:
-    """Make the plain linear layers and embeddings of `body` convert their weights on each use."""
+    """Make the plain linear layers and embeddings of `body` convert to float32 on each use."""
     for path, layer in body.named_modules():
         if ".lora_" in path:
             continue
@@ -61,13 +62,13 @@ def defer_upcast(body: nn.Module) -> None:
 
 
 def deferred_weights(module: nn.Module) -> dict[int, Tensor]:
-    """Return the weights that stay in 16 bits, by their `id`."""
+    """Return the weights that `defer_upcast` has left in 16 bits, by their `id`."""
     layers = (part for part in module.modules() if isinstance(part, UpcastLinear | UpcastEmbedding))
     return {id(layer.weight): layer.weight for layer in layers}
 
 
 def upcast(module: nn.Module) -> None:
-    """Convert `module` to float32 in place, except for its deferred weights."""
+    """Convert `module` to float32 in place, except for the weights left to `defer_upcast`."""
     deferred = deferred_weights(module)
     for tensor in (*module.parameters(), *module.buffers()):
         is_half = tensor.dtype in (torch.bfloat16, torch.float16)

@@ -1,4 +1,4 @@
-"""Engines, encoders and tokenizers that more than one file needs."""
+"""Fixtures for the engines, encoders and tokenizers that several test files share."""
 
 import os
 from functools import cache, partial, wraps
@@ -18,7 +18,7 @@ OF_KERNELS = ("attention", "fp8", "kernels", "llama_layers", "numerics", "prefix
 
 @pytest.fixture(autouse=True)
 def _all_threads(request):
-    """As many as a user's engine has, for the tests of kernels: bits may follow their number."""
+    """Run kernel tests on all cores, as in production: rounding may depend on the thread count."""
     before = torch.get_num_threads()
     if request.path.stem.removeprefix("test_") in OF_KERNELS:
         torch.set_num_threads(os.cpu_count() or 1)
@@ -28,13 +28,13 @@ def _all_threads(request):
 
 @pytest.fixture(scope="module")
 def load(random_checkpoint):
-    """An engine of the random checkpoint with the given settings, loaded once each."""
+    """Return a function that loads the random checkpoint, once per combination of settings."""
     return cache(partial(load_engine, random_checkpoint))
 
 
 @pytest.fixture(scope="session")
 def tiny():
-    """The embedded model's encoder."""
+    """Return the encoder of the built-in model."""
     return ChatEncoder.load(EngineConfig())
 
 
@@ -45,7 +45,7 @@ def tiny_tokenizer():
 
 @pytest.fixture
 def varlen_calls(monkeypatch):
-    """Emulates the attention kernel of GPUs; the number of queries in each call of it."""
+    """Emulate the GPU attention kernel, and return a list of each call's query count."""
     calls = []
 
     @wraps(emulated)

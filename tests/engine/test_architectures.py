@@ -1,4 +1,4 @@
-"""A model is packed only where that is proven, and the page on models says how each is scored."""
+"""A model is packed only if it passes the self-check, and architectures.md matches the results."""
 
 import runpy
 from dataclasses import replace
@@ -24,7 +24,7 @@ OTHERS += ["granite", "falcon", "gpt_neo_local", "gptj", "nemotron"]
     "name", ONE_OF_EACH_WAY + [pytest.param(name, marks=pytest.mark.slow) for name in OTHERS]
 )
 def test_an_architecture_is_scored_as_by_transformers_and_as_the_page_says(name):
-    """Rewards and bits are checked by `support.architectures.proven_engines`."""
+    """The page's script also checks the accuracy and the batch invariance of the rewards."""
     torch.set_num_threads(SCRIPT["THREADS"])
     assert SCRIPT["row"](name) in PAGE.splitlines()
 
@@ -81,7 +81,11 @@ def test_a_fault_of_packing_leads_to_the_own_forward_and_one_warning(
 
 @pytest.mark.parametrize("numerics", ["reference", "invariant"])
 @pytest.mark.parametrize(
-    ("added", "words"), [(1, "does more than its linear head"), (None, "fails: TypeError")]
+    ("added", "words"),
+    [
+        (1, "is not supported: .* does not return the output of its head"),
+        (None, "fails: TypeError"),
+    ],
 )
 def test_a_forward_that_fails_or_does_more_than_its_head_is_refused(
     smallest_checkpoint, monkeypatch, numerics, added, words

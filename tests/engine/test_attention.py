@@ -1,4 +1,4 @@
-"""Every attention backend gives the numbers of the definition, and a chat bits of its own."""
+"""Every attention backend matches a float64 reference and is batch-invariant."""
 
 from dataclasses import replace
 from functools import cache
@@ -32,19 +32,22 @@ LAYERS = {
     "all": LayerAttention(0.2, 7, 2.0, SINKS, SLOPES),
 }
 HEADS = ((4, 2, 32), (4, 4, 64), (4, 1, 24), (7, 1, 32), (6, 2, 128), (2, 1, 256))
-"""Query heads, key/value heads, head size; sinks and slopes are for four."""
+"""Tuples of query heads, key/value heads and head size. `SINKS` and `SLOPES` need four heads."""
 
 
 @pytest.fixture(params=["eager", "tiled", "tiled, float32", "varlen", "varlen, merged"])
 def backend(request, monkeypatch):
-    if "merged" in request.param:  # prompts meet their responses in a call of their own
+    if "merged" in request.param:  # Attention to long prompts then runs in a second call.
         monkeypatch.setattr(varlen, "CASCADE_DEPTH", 16)
     return request.param.removesuffix(", merged")
 
 
 class Attention:
-    """Of a backend over `mix`. A token's id and position decide its query, key and value, which lie
-    in memory as a model's do. keep: random prefixes come from the cache."""
+    """Runs one backend on random queries, keys and values for the conversations in `mix`.
+
+    A token's id and position determine its states, which have the memory layout of a real model's.
+    With `keep`, a random prefix of each conversation counts as cached.
+    """
 
     def __init__(self, name, mix, numerics="fast", keep=False, heads=HEADS[0], dtype=None):
         rng = np.random.default_rng(0)
@@ -63,7 +66,7 @@ class Attention:
             return self.backend(self.batch, CPU)(*self.states, layer).double()
 
     def by_definition(self, layer):
-        """Every score of a segment with its context, in float64."""
+        """Compute attention in float64 from each segment's full score matrix."""
         batch, heads, outs = self.batch, len(self.states[0]), []
         query, key, value = (x.double().repeat_interleave(heads // len(x), 0) for x in self.states)
         for segment in batch.computed:
@@ -116,7 +119,7 @@ def test_gradients_are_those_of_the_definition(name, bound, asked, mix):
 
 @pytest.mark.parametrize("asked", ["plain", "window", "long window", "softcap", "all"])
 @for_mixes(6)
-@example(mix=unrelated(1, 15, 31, 32, 33, 127, 128, 129, 326))  # where kernels begin another block
+@example(mix=unrelated(1, 15, 31, 32, 33, 127, 128, 129, 326))  # Lengths at the block boundaries.
 @example(mix=[*group(3, 131, 170), *group(2, 33, 300), *group(2, 255, 3)])
 def test_an_output_depends_neither_on_the_batch_nor_on_where_the_sequence_is_split(
     backend, asked, mix
@@ -147,7 +150,7 @@ def test_the_native_kernel_takes_heads_of_any_number_and_size(heads, dtype, mix)
 def test_it_is_used_only_where_it_can_run_and_is_right(monkeypatch, caplog, has_bf16):
     monkeypatch.setattr(tiled, "_load_kernel", tiled._load_kernel.__wrapped__)
     monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: has_bf16)
-    monkeypatch.setattr(tiled, "load_library", Mock())  # whose kernel writes nothing
+    monkeypatch.setattr(tiled, "load_library", Mock())  # Its kernel writes no output.
     tiled.load_library.return_value.block_rows.return_value = 32
     assert not tiled.is_available()
     assert tiled.load_library.called == ("failed its self-check" in caplog.text) == has_bf16

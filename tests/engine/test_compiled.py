@@ -1,4 +1,4 @@
-"""CUDA graphs and compiled layers: the bits of the plain forward, or they are not used."""
+"""CUDA graphs and compiled layers are used only if they match the eager forward pass bitwise."""
 
 from functools import partial
 from itertools import count
@@ -17,12 +17,12 @@ from cluster.engine.self_checks import graph_sizes, record
 
 pytestmark = pytest.mark.usefixtures("varlen_calls")
 GRAPHS_A_FORWARD = 3
-"""Before, between and behind the attentions of two layers."""
+"""Two layers need one graph before, one between and one after their attention calls."""
 
 
 @pytest.fixture
 def recorder(monkeypatch):
-    """Engines record by this one, as they do by CUDA's on a GPU."""
+    """Make engines capture their graphs with an emulated recorder instead of CUDA's."""
     recorder = EmulatedRecorder()
 
     def use_graphs(model, max_rows, max_tokens):
@@ -48,7 +48,7 @@ def plain(random_checkpoint, graphed):
 @for_mixes(8)
 def test_graphs_give_the_bits_of_a_forward_without_them(graphed, plain, mix):
     assert sorted(graphed.model.graphs) == [256, 512, 768]
-    for _ in range(2):  # the second time between prompts that are kept
+    for _ in range(2):  # The second round hits the prefix cache.
         assert rewards(graphed, mix) == rewards(plain, mix)
 
 
@@ -82,7 +82,7 @@ def test_a_model_that_cannot_be_recorded_runs_without_graphs(random_checkpoint, 
 
 @pytest.mark.slow
 def test_layers_are_compiled_once_before_they_are_recorded_and_keep_their_bits(random_checkpoint):
-    """No call has as many rows as the layers have columns: the compiler would make that a rule."""
+    """No row count equals a layer's width, or the compiler would assume that it always does."""
     calls, seen = [group(1, 700, 20), group(2, 50, 90), group(5, 20, 60)], Mock()
 
     def compiler(graph, inputs):
@@ -120,7 +120,7 @@ def test_layers_are_compiled_or_the_log_says_why(
 
 
 def test_fast_graphs_need_not_round_like_the_pruned_last_layer(random_checkpoint):
-    """On a GPU, a matmul of a few pooled rows takes another kernel than one of all rows."""
+    """On a GPU, a matmul of a few pooled rows uses a different kernel than one of all rows."""
     model = load_engine(random_checkpoint, numerics="fast").model
     model.row_sizes = ()
     last = model.native_layers.matmuls()[-1]

@@ -1,4 +1,4 @@
-"""Every chat is answered once, in order, and never with a number the model did not give."""
+"""The engine returns one result per chat, in order, and never a reward that it made up."""
 
 import re
 import shutil
@@ -27,6 +27,11 @@ def engine(load):
     return load(numerics="fast")
 
 
+def is_cache_allocated(engine):
+    """Return whether the KV pools exist. The statistics count only the slots in use."""
+    return bool(engine.prefix_cache._storage.pools)
+
+
 def test_a_score_says_what_was_scored_and_by_what(engine):
     encoding = engine.encoder.encode(HI)
     (score,) = engine.score([encoding])
@@ -52,7 +57,7 @@ def test_out_of_memory_drops_kept_prompts_splits_the_batch_and_goes_on(engine, m
     rewards(engine, CHATS)
 
     def small_memory(batch, *rest):
-        if batch.n_unique_tokens > 60 or engine.prefix_cache.holds_memory:
+        if batch.n_unique_tokens > 60 or is_cache_allocated(engine):
             raise full
         return original(batch, *rest)
 
@@ -69,7 +74,7 @@ def test_a_chat_that_fits_only_without_the_cache_is_scored(random_checkpoint):
     expected, size = rewards(engine, CHATS[:1]), engine.prompt_stats.max_bytes
 
     def fail_while_cached(*_):
-        if engine.prefix_cache.holds_memory:
+        if is_cache_allocated(engine):
             raise torch.OutOfMemoryError
 
     engine.model.register_forward_pre_hook(fail_while_cached)
@@ -109,7 +114,7 @@ def test_a_setting_that_cannot_work_is_refused_at_load(random_checkpoint, settin
 
 @pytest.mark.parametrize("one", ["a text", {"prompt": "a"}, ("Hi", "Ho"), (HI, "Ho")])
 def test_one_chat_in_the_place_of_several_is_refused(engine, one):
-    """Its characters, keys or sides would be scored."""
+    """Otherwise its characters, keys or elements would be scored as separate chats."""
     with pytest.raises(InvalidInput, match="conversations must be a list"):
         OfflineScorer(engine).score(one)
 
@@ -134,7 +139,7 @@ def test_the_example_of_offline_scoring_prints_three_rewards(pytestconfig, monke
 
 @pytest.mark.parametrize("quantization", [None, "fp8"])
 def test_a_sleeping_engine_holds_no_prompts_or_weights_and_wakes_with_its_bits(load, quantization):
-    """A CPU's weights would stay, so they are moved here as a GPU's are."""
+    """`sleep` leaves weights on a CPU in place, so the test offloads them as on a GPU."""
     engine = load(dtype="float32", layers="model", device="cpu", quantization=quantization)
     before, memory = rewards(engine, CHATS), HostMemory(tensors_of(engine.model.module))
     for _ in range(2):
@@ -158,7 +163,7 @@ def test_overwriting_the_checkpoint_changes_no_reward(random_checkpoint, tmp_pat
 
 
 def train_and_give(engine):
-    """The engine's model after a step, in float32 as an optimizer has it."""
+    """Perturb a float32 copy of the model like a training step, and load it into `engine`."""
     module = AutoModelForSequenceClassification.from_pretrained(engine.info.model, dtype="float32")
     torch.manual_seed(1)
     for parameter in module.parameters():
@@ -182,7 +187,7 @@ def train_and_give(engine):
 )
 @pytest.mark.parametrize("kind", ["LlamaConfig", "Qwen2Config"])
 def test_new_weights_score_as_a_checkpoint_that_has_them(tmp_path, kind, options, revision):
-    """Qwen2 has biases, of which the native layers keep a copy."""
+    """Qwen2 has biases, which the fused layers also merge."""
     engine = load_engine(save_random(tmp_path, kind, {}), **options)
     first, saved = rewards(engine, CHATS), (tmp_path / "model.safetensors").read_bytes()
     module = train_and_give(engine)

@@ -1,4 +1,4 @@
-"""Each option that fails at load gives way to the next best one, and the model info says why."""
+"""An option that fails at load falls back to the next best one, and `ModelInfo` reports why."""
 
 from unittest.mock import Mock
 
@@ -20,7 +20,7 @@ CHATS = [*group(3, prompt=90, response=30), *unrelated(17, 140)]
 
 @pytest.fixture
 def check(load, random_checkpoint):
-    """Loads an engine, checks its rewards against Transformers' and for batch invariance."""
+    """Return a function that loads an engine and checks its accuracy and batch invariance."""
     expected = rewards(load(numerics="reference", dtype="float32"), CHATS)
 
     def load_and_check(**settings):
@@ -34,7 +34,7 @@ def check(load, random_checkpoint):
 
 @pytest.fixture
 def use_kernel(monkeypatch):
-    """Replaces FlashAttention by a function of the emulator's output and the arguments."""
+    """Return a function that installs an emulated FlashAttention with a modified output."""
 
     def install(change):
         def kernel(*args, enable_gqa=False, num_splits=None, **options):

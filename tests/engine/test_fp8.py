@@ -1,4 +1,4 @@
-"""`quantization: fp8`, by torch's own FP8 matmul: on the CPU, and on a GPU in test_gpu."""
+"""`quantization: fp8` with torch's FP8 matmul on a CPU. test_gpu.py covers GPUs."""
 
 import math
 from unittest.mock import Mock
@@ -29,7 +29,7 @@ def rounded(x):
 
 @torch.no_grad()
 def test_rewards_are_those_of_transformers_with_rounded_weights_and_inputs(tmp_path):
-    """Qwen2 has biases. An input halfway between two values may go either way, hence the median."""
+    """Qwen2 has biases. A tie may round either way, so the test compares the median error."""
     folder = save_random(tmp_path, "Qwen2Config", {})
     module = AutoModelForSequenceClassification.from_pretrained(folder, dtype=torch.float32)
     for layer in module.base_model.modules():
@@ -87,10 +87,14 @@ def test_a_model_whose_weights_would_mostly_stay_is_refused(tmp_path, kind, fiel
         load_engine(save_random(tmp_path, kind, fields), **FP8)
 
 
-@pytest.mark.parametrize("said", ["no FP8 matmul .*capability 8.9.*leave out quant", "off by 2%"])
+@pytest.mark.parametrize(
+    "said", ["no working FP8 matmul .*capability 8.9.*remove the quant", "off by 2%"]
+)
 def test_a_device_whose_kernel_is_missing_or_a_little_wrong_is_refused(monkeypatch, said):
     right, missing = torch._scaled_mm, Mock(side_effect=RuntimeError("needs capability 8.9"))
-    kernel = missing if "no FP8" in said else lambda *args, **named: 1.02 * right(*args, **named)
+    kernel = (
+        missing if "no working" in said else lambda *args, **named: 1.02 * right(*args, **named)
+    )
     monkeypatch.setattr(torch, "_scaled_mm", kernel)
     with pytest.raises(ModelRefused, match=said):
         load_engine("tiny", **FP8)

@@ -1,4 +1,4 @@
-"""What a GPU runs: on one if there is one, and anywhere on an emulator of its attention kernel."""
+"""The GPU code paths: on a GPU if there is one, and always with an emulated attention kernel."""
 
 from unittest.mock import Mock
 
@@ -104,7 +104,7 @@ def test_unusual_heads_and_windows_stay_packed(tmp_path, varlen_calls, fields):
 
 
 def test_training_under_autocast_takes_a_step_through_varlen(random_checkpoint, varlen_calls):
-    """float32 weights, rotary embeddings in float32, values in bfloat16: what accelerate makes."""
+    """As with Accelerate, weights and rotary embeddings are float32 and values are bfloat16."""
     model, grads = load_engine(random_checkpoint, numerics="fast", dtype="float32").model, []
     for attention in ("varlen", "padded"):
         trained = PackedRewardModel(model.module.requires_grad_(), "fast", attention=attention)
@@ -135,7 +135,7 @@ def test_the_attention_follows_the_device_and_the_arithmetic(
 
 
 def test_a_model_that_was_moved_does_not_keep_the_kernel_of_its_old_device(load, monkeypatch):
-    """accelerate moves a model after it is made, and evaluates without gradients."""
+    """Accelerate moves a model after it is created, and evaluates without gradients."""
     engine = load(numerics="fast", device="cpu", compute="model")
     monkeypatch.setattr(PackedRewardModel, "device", torch.device("cuda"))
     monkeypatch.setattr(torch.cuda, "get_device_capability", Mock(side_effect=InterruptedError))
@@ -144,7 +144,7 @@ def test_a_model_that_was_moved_does_not_keep_the_kernel_of_its_old_device(load,
 
 
 def test_an_8b_forward_in_fp8_stays_on_its_device():
-    """Meta tensors refuse other devices beside them, and to be read. bfloat16: lab/test_bench."""
+    """Meta tensors raise if they are read or mixed with another device's. lab/ tests bfloat16."""
     module = models.build("8b", torch.device("meta"))
     quantize(module, torch.device("meta"))
     batch = pack([*group(3, prompt=5000), *unrelated(30)], "fast")

@@ -1,4 +1,4 @@
-"""The fused forward: as accurate as Transformers, batch-invariant, and with weights held once."""
+"""The fused layers are as accurate as Transformers', batch-invariant, and copy no weights."""
 
 import numpy as np
 import pytest
@@ -92,7 +92,7 @@ def test_an_engine_holds_weights_once_and_chats_keep_their_bits(tmp_path, tiny_t
     assert len(own) == 7 * 2
     assert {p.untyped_storage().data_ptr() for p in own} == held
     if not engine.model.row_sizes:
-        pytest.skip("matmul bits depend on the batch on this device")
+        pytest.skip("matmuls are not batch-invariant on this device")
     mix = chats()
     expected = alone(engine, mix)
     assert rewards(engine, mix) == expected

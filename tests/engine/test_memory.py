@@ -1,4 +1,4 @@
-"""Short memory changes how weights are held, never a reward. What cannot fit is not loaded."""
+"""Low memory changes how weights are stored but no reward. An oversized model is rejected."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""What each of the three numerics promises, and how `invariant` keeps its promise on any device."""
+"""The guarantee of each `numerics` mode, and how `invariant` is enforced on any device."""
 
 import os
 import platform
@@ -53,7 +53,7 @@ def test_packed_rewards_are_the_plain_models_within_the_bound(load, numerics, ho
 
 
 def test_ids_that_end_in_pad_are_pooled_at_their_last_token(load):
-    """transformers searches for the pad id instead, and would pool the token before it."""
+    """Transformers searches for the pad id instead, and would pool the token before it."""
     engine, ids = load(numerics="reference", dtype="float32"), np.int32([7, 8, 9, PAD_ID])
     module = engine.model.module
     assert module.config.pad_token_id == PAD_ID
@@ -67,10 +67,10 @@ def test_the_head_is_on_the_models_grid_unless_float32_is_asked_for(load, head_d
     assert (torch.tensor(found).bfloat16().tolist() == found) is (head_dtype == "model")
 
 
-@pytest.mark.skipif(platform.machine() != "x86_64", reason="other CPUs are asked through oneDNN")
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="on other CPUs, oneDNN decides")
 @pytest.mark.parametrize("has", ["avx512_bf16", "amx", None])
 def test_arithmetic_is_widened_only_where_the_cpu_has_no_bf16_instructions(monkeypatch, has):
-    """oneDNN alone would say yes on any CPU with AVX-512."""
+    """oneDNN reports bfloat16 support on any CPU with AVX-512, so it cannot decide."""
     monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: has == "avx512_bf16")
     monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: has == "amx")
     cpu, cuda = torch.device("cpu"), torch.device("cuda")
@@ -82,14 +82,14 @@ def test_arithmetic_is_widened_only_where_the_cpu_has_no_bf16_instructions(monke
 @pytest.mark.parametrize("how", ARITHMETICS, ids=str)
 @for_mixes(12)
 def test_invariant_gives_a_chat_its_bits_in_any_batch_and_order(load, how, mix):
-    """Float32 heads: the grid of a bfloat16 one would hide what is looked for."""
+    """The head is float32, because rounding to bfloat16 would hide small differences."""
     engine, small = (load(head_dtype="float32", token_budget=n, **how) for n in (16_384, 128))
     assert alone(engine, mix) == rewards(engine, mix) == rewards(small, mix[::-1])[::-1]
 
 
 WIDE = {"hidden_size": 64, "intermediate_size": 128, "max_position_embeddings": 1024}
 ODD = {"hidden_size": 128, "intermediate_size": 344}
-"""A width that three threads do not deal out in whole vectors."""
+"""Sizes whose activations three threads cannot divide into whole vectors."""
 QWEN = {"num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
 GPT = {"num_local_experts": 4, "num_experts_per_tok": 2, "head_dim": 16, "sliding_window": 64}
 
@@ -118,10 +118,10 @@ def test_threads_and_experts_leave_a_chat_its_bits(tmp_path, kind, fields, n_thr
 
 def test_no_part_of_a_thread_ends_within_a_vector():
     assert probing.whole_vectors((64, 128, 2048), {4096, 14336}, 2) == (64, 128, 2048)
-    # 256 x 344 elements are more than two grains: three parts of 29,355.
+    # 256 x 344 elements exceed twice ATen's grain size, so three threads get 29,355 each.
     assert probing.whole_vectors((64, 128, 256, 384), {344}, 3) == (64, 128, 384)
     assert probing.whole_vectors((8, 64), {17}, 1) == (64,)
-    assert probing.whole_vectors((2048,), {48}, 3) == ()  # a part would end within a row
+    assert probing.whole_vectors((2048,), {48}, 3) == ()  # A thread would stop inside a row.
 
 
 def test_threads_that_are_no_power_of_two_have_row_counts_of_their_own(random_checkpoint):
@@ -150,7 +150,7 @@ def test_weights_are_laid_out_so_that_most_row_counts_agree_on_this_machine():
     invariance.lay_out(layers)
     assert [layer.weight.stride() for layer in layers] == [(1, 1536), (1, 512)]
     assert {1024, 2048} <= set(probing.agreeing_rows(layers, 3000))
-    if invariance.multiplies_bfloat16():  # else it takes minutes
+    if invariance.multiplies_bfloat16():  # Emulated bfloat16 would take minutes.
         assert {1024, 2048} <= set(probing.agreeing_rows(layers.bfloat16(), 3000))
 
 
@@ -186,7 +186,7 @@ def test_a_cpu_tries_few_close_row_counts_for_so_much_work_and_not_for_a_time(mo
             "no matmul size is batch-invariant",
         ),
     ],
-    ids=["at some", "only with a bias", "at all small ones", "by a row's place"],
+    ids=["some sizes", "only with a bias", "all small sizes", "by row position"],
 )
 def test_row_counts_of_other_bits_are_left_out(tmp_path, monkeypatch, caplog, error, kept, warning):
     torch.set_num_threads(2)
@@ -257,7 +257,7 @@ def test_split_k_is_off_unless_the_environment_decides(smallest_checkpoint, monk
 
 
 def test_a_head_sums_over_as_many_rows_as_settle_its_order_on_a_gpu(load):
-    """CUDA gives a row of a sum fewer threads from 16 rows on; see `HEAD_ROWS`."""
+    """Below 16 rows, CUDA sums each row in a different order. See `HEAD_ROWS`."""
     head, summed = load().model.head, Mock(wraps=torch.sum)
     with patch.object(torch.Tensor, "sum", lambda *args: summed(*args)):
         assert torch.equal(head(torch.ones(3, 64)), head(torch.ones(40, 64))[:3])

@@ -23,7 +23,7 @@ def encodings(*chats, split=0):
 @every_numerics
 @given(mix=mixes(max_id=3), min_shared=st.sampled_from([1, 4, 16]), keep=st.integers(0, 3))
 def test_every_sequence_reads_back_with_positions_from_zero(numerics, mix, min_shared, keep):
-    """With arbitrary prefixes in the cache, whose ids are not computed again."""
+    """Random prefixes count as cached, so their ids are not among the computed tokens."""
     rng = np.random.default_rng(keep)
     cached = [int(rng.integers(e.n_tokens)) if keep else 0 for e in mix]
     batch = pack(mix, numerics, min_shared, cached)

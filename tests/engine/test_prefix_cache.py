@@ -1,4 +1,4 @@
-"""A cache hit equals a miss bitwise, costs no rows, and stays within the cache's size."""
+"""A prefix cache hit equals a miss bitwise and saves computation, within the cache's size limit."""
 
 from dataclasses import replace
 from unittest.mock import create_autospec, patch
@@ -57,7 +57,7 @@ def test_a_batch_that_exactly_fills_the_budget_is_one_forward_pass(load):
 
 
 def test_every_prefix_is_computed_once_within_a_batch_and_across_calls(load):
-    """Two episodes under one system prompt, with a reward after each turn."""
+    """Two conversations share a system prompt, and each is scored after every turn."""
     engine, plain = load(head_dtype="float32"), load(head_dtype="float32", prompt_cache_mib=0)
     episodes = group(2, prompt=100, response=150, seed=2)
     turns = [Encoding(e.input_ids[:n], n - 20) for n in (150, 200, 250) for e in episodes]
@@ -112,7 +112,7 @@ def test_layers_that_share_an_index_are_not_cached(random_checkpoint, monkeypatc
     monkeypatch.setattr(CachedForward, "wrap", wrap)
     engine = load_engine(random_checkpoint, **FAST)
     assert engine.prompt_stats.max_bytes == 0
-    assert "each must attend once" in engine.info.fallbacks[0]
+    assert "call attention exactly once" in engine.info.fallbacks[0]
 
 
 def test_the_index_has_a_bounded_number_of_nodes(random_checkpoint, monkeypatch):

@@ -1,4 +1,4 @@
-"""A model split over several devices, here two processes on the CPU."""
+"""Tensor parallelism, with two processes on the CPU."""
 
 import subprocess
 import sys
@@ -27,7 +27,7 @@ def other_ranks(process=None):
 
 
 def chats():
-    """Of many lengths; the first two are responses to one prompt."""
+    """Return chats of different lengths, of which the first two share a prompt."""
     rng = np.random.default_rng(0)
     prompt, *rest = (rng.integers(0, 4096, n, dtype=np.int32) for n in (90, 7, 30, 1, 64, 200, 411))
     shared = [Encoding(np.concatenate([prompt, own]), len(prompt)) for own in rest[:2]]
@@ -42,14 +42,14 @@ def test_two_devices_score_as_one_does_until_a_process_is_killed(random_checkpoi
     together = rewards(engine, chats())
     assert together == pytest.approx(rewards(one, chats()), abs=1e-5)
     assert engine.info.forward == "packed"
-    assert together == alone(engine, chats()), "the same bits in any batch"
+    assert together == alone(engine, chats()), "rewards must be batch-invariant"
     assert engine.info.n_parameters == one.info.n_parameters
-    with pytest.raises(ConfigError, match="not kept in host memory"):
+    with pytest.raises(ConfigError, match="cannot be offloaded to host memory"):
         engine.sleep()
 
     other.kill()
     for _ in range(2):
-        with pytest.raises(DeviceLost, match="over 2 devices cannot go on"):
+        with pytest.raises(DeviceLost, match="one of the 2 tensor-parallel ranks failed"):
             engine.score(chats())
     assert other_ranks() == before
 
@@ -76,5 +76,5 @@ def test_the_other_processes_end_with_the_engine_even_if_it_is_killed(smallest_c
 
 
 def test_a_number_that_does_not_divide_the_heads_is_refused(random_checkpoint):
-    with pytest.raises(ModelRefused, match=r"does not divide num_attention_heads .*, 4"):
+    with pytest.raises(ModelRefused, match=r"does not divide num_attention_heads .* \(4\)"):
         load_engine(random_checkpoint, tensor_parallel=3)

@@ -36,8 +36,8 @@ class LayerAttention:
         scale: The factor applied to the scores q·k.
         window: A token attends to itself and the `window - 1` tokens before it. None means all.
         softcap: If set, scores become softcap * tanh(scores / softcap).
-        sinks_H: One extra score per head in the softmax's denominator, without a value.
-        alibi_slopes_H: A score falls by the head's slope for each token of distance.
+        sinks_H: Attention sinks: one extra score per head in the softmax's denominator.
+        alibi_slopes_H: The ALiBi slope of each head. A score falls by it per token of distance.
         layer: The index of the layer.
     """
 
@@ -50,7 +50,7 @@ class LayerAttention:
 
     @property
     def alters_scores(self) -> bool:
-        """Whether the layer needs more than a scale and a mask."""
+        """Whether the layer uses soft-capping, attention sinks or ALiBi."""
         return any(x is not None for x in (self.softcap, self.sinks_H, self.alibi_slopes_H))
 
 
@@ -58,10 +58,10 @@ AttentionFn = Callable[[Tensor, Tensor, Tensor, LayerAttention], Tensor]
 """(query_HTD, key_KTD, value_KTD, layer) -> out_THD."""
 
 Backend = Callable[[Batch, torch.device], AttentionFn]
-"""Prepares a batch once for all layers."""
+"""A function that takes a batch and its device, and returns the attention for all its layers."""
 
 IMPLEMENTATION = "segments"
-"""The name under which our attention function is registered with Transformers."""
+"""The name under which the packed attention function is registered with Transformers."""
 
 HALF = (torch.float16, torch.bfloat16)
 
@@ -88,13 +88,15 @@ def load_backend(name: str, device: torch.device, dtype: torch.dtype = torch.bfl
     """Return the backend called `name`. Raises ConfigError for an unknown name."""
     name = resolve_backend(name, device, dtype)
     if name not in _MODULES:
-        raise ConfigError(f"attention {name!r} is unknown; use one of auto, {', '.join(_MODULES)}")
+        raise ConfigError(
+            f"unknown attention backend {name!r}; use one of auto, {', '.join(_MODULES)}"
+        )
     backend: Backend = import_module(f"{__name__}.{_MODULES[name]}").prepare
     return backend
 
 
 def training_backend(name: str, device: torch.device, dtype: torch.dtype) -> Backend:
-    """Return a differentiable backend: `varlen` if it is named or can run, otherwise `padded`."""
+    """Return a backend with gradients: `varlen` if it is requested or supported, else `padded`."""
     has_varlen = "varlen" in (name, resolve_backend("auto", device, dtype))
     return load_backend("varlen" if has_varlen else "padded", device)
 
@@ -119,21 +121,28 @@ def _segment_attention(
     is_causal: bool | None = None,
     **kwargs: Any,
 ) -> tuple[Tensor, None]:
-    """Run attention for Transformers: query [1, H, T, D] -> output [1, T, H, D].
+    """Run packed attention for a Transformers layer: query [1, H, T, D] -> output [1, T, H, D].
 
     Raises ConfigError for arguments that a `LayerAttention` cannot express.
     """
     name = type(module).__name__
     if segments is None:
-        raise ConfigError(f"{name} does not receive the keyword arguments of the model call")
-    unknown = [
-        name
-        for name, value in kwargs.items()
-        if value is not None and name not in _KNOWN_TO_MODELS and not name.startswith("output_")
+        raise ConfigError(
+            f"the model does not pass extra keyword arguments to {name}, which packing requires"
+        )
+    unsupported = ["a custom attention mask"] if attention_mask is not None else []
+    unsupported += ["attention dropout"] if dropout else []
+    unsupported += [
+        f"the attention argument `{keyword}`"
+        for keyword, value in kwargs.items()
+        if value is not None
+        and keyword not in _KNOWN_TO_MODELS
+        and not keyword.startswith("output_")
     ]
-    if attention_mask is not None or dropout or unknown:
-        extras = ", ".join(["a mask or dropout", *unknown])
-        raise ConfigError(f"{name} needs {extras}, which packed attention does not support")
+    if unsupported:
+        raise ConfigError(
+            f"{name} uses {' and '.join(unsupported)}, which packing does not support"
+        )
     if not getattr(module, "is_causal", True) or is_causal is False:
         raise ConfigError(f"{name} uses bidirectional attention, which packing does not support")
     layer = LayerAttention(

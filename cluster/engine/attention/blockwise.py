@@ -1,8 +1,9 @@
 """The attention backend `eager`: plain torch on any device, with gradients.
 
 It supports windows, soft-capping, sinks and ALiBi, so the other backends fall back to it. Queries
-run in blocks that start at fixed positions and are padded to full size. A token therefore meets the
-same kernel call wherever its sequence is split, and memory grows linearly with the length.
+run in blocks that start at fixed positions and are padded to full size. A token's kernel call
+is therefore the same wherever its sequence is split into segments, and memory grows linearly with
+the sequence length.
 
 Shape legend: K key/value heads of G query heads each, Q queries of a block, C keys of a block.
 """
@@ -33,7 +34,7 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
 
     @cache
     def build_mask(window: int | None, dtype: torch.dtype) -> Tensor:
-        """Return the additive mask of the deepest block. Others use its last columns."""
+        """Return the additive mask of the block with the most keys. Others use its last columns."""
         distance_QC = _distance(block, max(len(keys) for *_, keys in pad_chains()), device)
         hidden_QC = (distance_QC < 0) | (distance_QC >= (window or distance_QC.shape[1]))
         return torch.zeros_like(hidden_QC, dtype=dtype).masked_fill(hidden_QC, -torch.inf)
@@ -60,7 +61,7 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
 
 
 def _pad(chain: Chain, block: int, device: torch.device) -> tuple[Tensor, Tensor]:
-    """Return the chain's rows and keys in whole blocks, padded by repeating real ones."""
+    """Return the chain's query and key indices, padded to whole blocks with repeated indices."""
     after = -len(chain.context) % block
     rows = np.arange(-(chain.depth % block), chain.n_rows + after).clip(0, chain.n_rows - 1)
     keys = np.append(chain.context, np.full(after, chain.context[0]))
@@ -68,12 +69,12 @@ def _pad(chain: Chain, block: int, device: torch.device) -> tuple[Tensor, Tensor
 
 
 def _gather(states_HTD: Tensor, index: Tensor) -> Tensor:
-    """Select tokens. The result's strides, which affect rounding, do not depend on their number."""
+    """Select tokens into a tensor whose strides, which affect rounding, ignore the token count."""
     return states_HTD.transpose(0, 1).index_select(0, index).transpose(0, 1)
 
 
 def _distance(n_queries: int, n_keys: int, device: torch.device) -> Tensor:
-    """Return how far each key lies before each query, where the queries are the last keys."""
+    """Return the distance [Q, C] from each key to each query. Queries are the last positions."""
     positions_C = torch.arange(n_keys, device=device)
     return positions_C[-n_queries:, None] - positions_C
 
@@ -90,7 +91,7 @@ def _attend_fused(
 def _attend_explicitly(
     query_HQD: Tensor, key_KCD: Tensor, value_KCD: Tensor, mask_QC: Tensor, layer: LayerAttention
 ) -> Tensor:
-    """Materialize the scores, in float32 from the soft-cap to the softmax."""
+    """Compute attention with an explicit float32 score matrix, which any option can modify."""
     (n_heads, n_queries, size), (n_kv, n_keys, _) = query_HQD.shape, key_KCD.shape
     folded_KQD = query_HQD.contiguous().view(n_kv, -1, size)
     scores_KQC = torch.bmm(folded_KQD, key_KCD.contiguous().mT).float() * layer.scale

@@ -15,10 +15,13 @@ from cluster.engine.packing import Batch, IntArray, Segment
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """The rows from `row` on, at the positions from `depth` to the end of the context.
+    """Consecutive rows of a batch that hold consecutive tokens of one sequence.
 
     Attributes:
-        context: The index among the batch's keys of each position, the chain's own included.
+        row: The batch row of the first token.
+        depth: The position of the first token in its sequence.
+        context: For each position of the sequence up to the chain's last token, the index of its
+            key among the batch's keys.
     """
 
     row: int

@@ -32,7 +32,7 @@ def activate_newest(device: torch.device) -> None:
 
 
 def active() -> str | None:
-    """Return "FA3" or "FA4", or None for torch's built-in FlashAttention 2."""
+    """Return the active version, "FA3" or "FA4", or None for torch's built-in FlashAttention 2."""
     return attention.current_flash_attention_impl()
 
 

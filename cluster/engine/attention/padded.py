@@ -21,7 +21,7 @@ from cluster.engine.packing import Batch, Segment
 
 @dataclass(frozen=True, slots=True)
 class _Rectangle:
-    """S segments of at most Q tokens in contexts of at most C tokens.
+    """A padded group of S segments, each with at most Q tokens and C tokens of context.
 
     The token indices are padded with 0, and `real_SQ` marks the queries that are not padding.
     """
@@ -33,7 +33,7 @@ class _Rectangle:
 
 
 def prepare(batch: Batch, device: torch.device) -> AttentionFn:
-    """Return the attention function of one batch, which makes one call per rectangle."""
+    """Return the attention function of one batch, which runs one call per group of segments."""
     by_size: dict[tuple[int, int], list[Segment]] = defaultdict(list)
     for segment in batch.segments:
         n_queries = segment.end - segment.start

@@ -31,7 +31,7 @@ constexpr int SPAN = 32;         // keys that are laid out together
 constexpr int KEYS = 128;        // keys of a softmax step
 constexpr int MAX_SIZE = 256;    // the largest head size
 
-// Returns the mask of those 16 elements from index `from` on whose index is below n.
+// Returns a mask over the 16 indices that start at `from`, with a bit set for each index below n.
 inline __mmask16 lanes(int n, int from) {
   return static_cast<__mmask16>((1u << std::clamp(n - from, 0, 16)) - 1);
 }
@@ -46,7 +46,7 @@ struct Block {
 };
 
 // Turns one row's scores into weights, and rescales its running sums to the new peak.
-// The row sees the keys [hidden, seen) of this step.
+// The row attends to the keys [hidden, seen) of the current block of keys.
 void softmax(Block& block, int row, int hidden, int seen, int width, float scale, int size) {
   const auto visible = [&](int i) -> __mmask16 { return lanes(seen, i) & ~lanes(hidden, i); };
   const float* scores = block.scores + row * KEYS;

@@ -30,14 +30,14 @@ log = logging.getLogger(__name__)
 BF16_FEATURES = ("avx512f", "avx512bw", "avx512vl", "avx512bf16")
 AMX_FEATURES = ("amx-tile", "amx-bf16")
 FLOAT32_FEATURES = (("avx512f", "avx512dq", "avx512vl"), ("avx2",), ())
-"""The first of these sets that the CPU has is used."""
+"""The CPU feature sets for which the float32 kernel can be compiled, fastest first."""
 SPAN, MAX_SIZE = 32, 256
-"""These equal the constants in the C++ sources."""
+"""The keys that `tiled.cpp` packs together, and the largest head size. Both must match the C++."""
 SIZE_STEP = {torch.bfloat16: 32, torch.float32: 8}
 """The head size must be a multiple of this."""
 NO_WINDOW = 2**30
 TOLERANCE = {torch.bfloat16: 2.0**-6, torch.float32: 2.0**-16}
-"""The largest allowed difference from torch's attention, for values of about 1."""
+"""The self-check's largest allowed difference from torch's attention, for values of about 1."""
 
 Indices = npt.NDArray[np.int32]
 
@@ -59,7 +59,7 @@ class _Strided(ctypes.Structure):
 
 
 class _KernelCall:
-    """The index arrays of `tiled_arguments.h` for one batch, reused by every layer."""
+    """Calls the native kernel for one batch. Its index arrays are built once for all layers."""
 
     def __init__(self, library: ctypes.CDLL, batch: Batch, group: int, dtype: torch.dtype) -> None:
         self._library, self._spans = library, None
@@ -69,7 +69,7 @@ class _KernelCall:
         if dtype is torch.bfloat16:
             padded = [np.append(keys, np.full(-len(keys) % SPAN, -1)) for keys in contexts]
             spans = np.concatenate(padded).astype(np.int32).reshape(-1, SPAN)
-            # A key's index grows with its position, and determines all the keys before it.
+            # Deduplicate spans by their largest key index, which determines all keys before it.
             _, first, inverse = np.unique(spans.max(1), return_index=True, return_inverse=True)
             self._spans, contexts = spans[first], [inverse]
             lengths = [len(keys) // SPAN for keys in padded]
@@ -146,7 +146,7 @@ def has_tiles() -> bool:
 
 @functools.cache
 def _load_kernel(dtype: torch.dtype) -> ctypes.CDLL | None:
-    """Compile and check a kernel. Return None if it cannot be built or gives wrong results."""
+    """Compile and check the kernel for `dtype`. Return None if it is unavailable or wrong."""
     if dtype is torch.float32:
         features = next(filter(has_features, FLOAT32_FEATURES))
         source, features = "tiled_float32.cpp", (*features, "fma") if features else ()

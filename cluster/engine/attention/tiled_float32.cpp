@@ -56,7 +56,7 @@ void score_keys(Block& block, int n_keys, int size) {
   }
 }
 
-// Turns the scores into weights, and rescales the running sums to the new peak.
+// Turns the scores into softmax weights, and rescales the running sums to the new maximum score.
 void softmax(Block& block, int from, int n_keys, int window, int size) {
   for (int v = 0; v < VECTORS; v++) {
     Floats peak = block.peak[v], sum = {};

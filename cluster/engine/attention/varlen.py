@@ -1,8 +1,8 @@
 """The attention backend `varlen`: FlashAttention through torch, in one or two calls per layer.
 
-Each chain is one sequence of the call, with its context gathered and the causal mask aligned to the
-bottom right. FlashAttention walks through keys in blocks that count from position 0, so with one
-split a token's output does not depend on where its chain starts.
+Each chain (see `chains`) is one sequence of the call, with its context gathered and the causal mask
+aligned to the bottom right. FlashAttention walks through keys in blocks that count from position 0,
+so with `num_splits=1` a token's output does not depend on where its chain starts.
 
 Gathering a long prompt for every response would take unbounded memory. So a token gathers only the
 keys since the last multiple of `CASCADE_DEPTH`. The keys before that are gathered once for all
@@ -32,8 +32,9 @@ from cluster.engine.packing import Batch, IntArray, pack
 from cluster.types import Encoding
 
 CASCADE_DEPTH = 4096
-"""For responses of 200 tokens on an 8B model, gathering and cascading move the same number of bytes
-at about this prompt length. Gathering 32k tokens for 64 responses would take 8.6 GB per layer."""
+"""The interval, in tokens, of the boundaries at which attention is split into two calls. For
+responses of 200 tokens on an 8B model, one call and two calls move the same number of bytes at
+about this prompt length. Gathering 32k tokens for 64 responses would take 8.6 GB per layer."""
 
 
 def prepare(batch: Batch, device: torch.device) -> AttentionFn:
@@ -80,14 +81,17 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
 
 @torch.inference_mode()
 def cascade_agrees(device: torch.device, dtype: torch.dtype) -> bool:
-    """Return whether two merged calls match one call, which needs no log-sum-exp."""
+    """Return whether attention that is merged from two calls matches a single call.
+
+    This checks the kernel's log-sum-exp, on which the merge relies.
+    """
     ids = np.arange(CASCADE_DEPTH + 40, dtype=np.int32)
     batch = pack([Encoding(ids)], cached=[CASCADE_DEPTH - 1])
     states = torch.randn(3, len(ids), 4, 64, generator=torch.Generator().manual_seed(0))
     query, key, value = states.to(device, dtype).transpose(1, 2)
     attend, inputs = prepare(batch, device), (query[:, batch.n_cached :], key, value)
     merged = attend(*inputs, LayerAttention(0.125)).float()
-    whole = attend(*inputs, LayerAttention(0.125, window=len(ids))).float()  # It never cascades.
+    whole = attend(*inputs, LayerAttention(0.125, window=len(ids))).float()  # A single call.
     return bool((merged - whole).norm() <= 2**-5 * whole.norm())
 
 
@@ -95,7 +99,12 @@ _RowsAndKeys = tuple[list[IntArray], list[IntArray]]
 
 
 def _split_at_boundaries(chains: Sequence[Chain]) -> tuple[_RowsAndKeys, _RowsAndKeys]:
-    """Pair rows with their keys since the last boundary, and with the shared keys before it."""
+    """Split each token's context at the last multiple of `CASCADE_DEPTH`.
+
+    Returns:
+        The rows and keys of the call for the keys after that boundary, and those of the call for
+        the shared keys before it.
+    """
     recent: _RowsAndKeys = [], []
     shared: dict[int, tuple[list[IntArray], IntArray]] = {}
     for chain in chains:
@@ -118,7 +127,13 @@ def _merge(
     part_QH: Tensor | None,
     rows_Q: Tensor | None,
 ) -> tuple[Tensor, Tensor]:
-    """Merge a further part of the context of `rows_Q` into `out_THD` and its log-sum-exp."""
+    """Merge attention over additional keys into the rows `rows_Q` of `out_THD` and `lse_TH`.
+
+    Args:
+        part_QHD: The attention output over the additional keys.
+        part_QH: The log-sum-exp of the scores of those keys.
+        rows_Q: The rows that have additional keys, or None for all rows.
+    """
     assert lse_TH is not None
     assert part_QH is not None
     if rows_Q is None:
@@ -199,8 +214,8 @@ class _VarlenCall:
             value,
             self.queries.bounds,
             self.keys.bounds,
-            # FlashAttention takes other kernels if all sequences have one query, or if none of
-            # them reaches the window.
+            # Overstate the lengths: FlashAttention switches to kernels that round differently if
+            # all sequences have one query, or if no sequence is as long as the window.
             max(self.queries.longest, 2),
             max(self.keys.longest, layer.window or 0),
             scale=layer.scale,
@@ -217,7 +232,7 @@ class _VarlenCall:
 
 @cache
 def _options() -> dict[str, Any]:
-    """Return the keyword arguments that this torch supports. ROCm rejects `num_splits`."""
+    """Return the optional `varlen_attn` arguments that torch supports. ROCm lacks `num_splits`."""
     from torch.nn.attention.varlen import varlen_attn
 
     known = inspect.signature(varlen_attn).parameters

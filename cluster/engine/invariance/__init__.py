@@ -1,8 +1,8 @@
 """Batch invariance (`numerics: invariant`): a reward is bitwise the same in any batch.
 
-A row of a matmul does not depend on the other rows as long as the kernel is the same, and the
-kernel is chosen by the row count. So a batch is padded to one of a few bucket sizes, at which the
-model's weights have been found to give the same results.
+Each token of a batch is one row of a matmul. A row's result does not depend on the other rows as
+long as the kernel is the same, but the row count selects the kernel. So a batch is padded to one of
+a few bucket sizes: row counts that have been checked to give bitwise the same results.
 """
 
 from cluster.engine.invariance.bucket_sizes import batch_invariant_sizes, lazy_invariant_sizes

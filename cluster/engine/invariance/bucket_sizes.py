@@ -26,11 +26,11 @@ def batch_invariant_sizes(
     """Return the batch-invariant bucket sizes up to about `token_budget`.
 
     Each distinct weight shape is tested on random rows at every size. The result is empty if even
-    the largest size is not invariant, or if the row counts of experts cannot be fixed. The model
+    the largest size is not invariant, or if the model has experts that cannot be padded. The model
     must then run one conversation per forward pass.
 
     Args:
-        matmuls: The linear layers that run. The default is all those of `module`.
+        matmuls: The linear layers to check. The default is all those in the decoder of `module`.
     """
     on_cpu = next(module.parameters()).device.type == "cpu"
     if has_experts(module) and not (on_cpu and fix_expert_rows(module, token_budget)):
@@ -47,10 +47,12 @@ def batch_invariant_sizes(
 def lazy_invariant_sizes(
     module: Any, largest: int, matmuls: Sequence[Matmul] | None = None, is_rowwise: bool = False
 ) -> tuple[tuple[int, ...], RowProbe]:
-    """Like `batch_invariant_sizes` for a dense model on a CPU, but check only the largest size.
+    """Return the candidate bucket sizes of a dense model on a CPU, and a probe that checks them.
 
-    The caller passes each batch's row count to the returned probe's `confirm`. A batch is then
-    padded exactly as if all sizes had been checked at load.
+    Unlike `batch_invariant_sizes`, this checks only the largest size now, so loading is faster.
+
+    Pass each batch's row count to the probe's `confirm`. The batch is then padded exactly as if all
+    sizes had been checked at load.
 
     Args:
         is_rowwise: Whether the elementwise kernels divide their work among threads by rows.

@@ -1,9 +1,9 @@
 """cuBLAS settings for batch invariance.
 
 On recent GPUs, the only source of batch variance in a matmul is split-K: for few rows, cuBLAS sums
-parts of a row in several blocks. It cannot do so without workspace memory. These are the settings
-that vLLM uses (model_executor/determinism/batch_invariant.py). At load, `sizes_that_agree` tests
-whether they work on the device.
+parts of a row in several blocks. Split-K needs workspace memory, so this module shrinks the
+workspace, with the settings that vLLM uses (model_executor/determinism/batch_invariant.py). At
+load, `sizes_that_agree` tests whether they work on the device.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ import os
 import torch
 
 WORKSPACES = {"CUBLAS_WORKSPACE_CONFIG": ":16:8", "CUBLASLT_WORKSPACE_SIZE": "1"}
-"""torch reads these at a process's first matmul, and ignores later changes."""
+"""Environment variables that shrink cuBLAS's workspace. torch reads them at the first matmul."""
 
 
 def forbid_split_k() -> None:
-    """Disable split-K on all devices of this process. Existing environment variables win."""
+    """Disable split-K on all devices of this process. Variables that are set are kept."""
     for name, value in WORKSPACES.items():
         os.environ.setdefault(name, value)
     matmul = torch.backends.cuda.matmul

@@ -23,7 +23,7 @@ from cluster.engine.invariance.weight_layout import linears
 from cluster.engine.padding import padded_size
 
 IMPLEMENTATION = "fixed_rows"
-"""The name under which our experts function is registered with Transformers."""
+"""The name under which the padded experts function is registered with Transformers."""
 _COUNTS = ("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")
 
 
@@ -36,10 +36,11 @@ def has_experts(module: Any) -> bool:
 
 
 def fix_expert_rows(module: Any, largest: int) -> bool:
-    """Run the experts of `module` at fixed row counts up to about `largest`, on a CPU.
+    """Make the experts of a CPU model pad their inputs to bucket sizes up to about `largest`.
 
     Returns:
-        False if the architecture loops over its experts itself, or if no row count is invariant.
+        Whether that succeeded. It fails if the architecture does not use `ExpertsInterface`, or if
+        no bucket size is batch-invariant.
     """
     experts = _find_experts(module)
     if not experts:
@@ -104,7 +105,7 @@ def _first_weight(part: Any, name: str) -> Tensor:
 def _run_with_fixed_rows(
     self: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor
 ) -> Tensor:
-    """Return the weighted sum [T, D] over the experts of each token."""
+    """Run each expert on its padded tokens, and return each token's weighted sum [T, D]."""
     n_tokens, n_taken = top_k_index.shape
     expert_S = top_k_index.reshape(-1)
     order_S = expert_S.argsort(stable=True)

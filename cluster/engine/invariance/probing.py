@@ -1,4 +1,4 @@
-"""Probing: finds the row counts at which a row's result is bitwise the same.
+"""Finds the bucket sizes: the row counts at which kernels give a row bitwise the same result.
 
 Matmuls are tested on the model's weights. For elementwise CPU kernels, the row counts follow from
 how ATen divides the work among threads.
@@ -21,23 +21,25 @@ GPU_ROW_STEP = 256
 """On a GPU, bucket sizes are multiples of this."""
 
 ANCHOR_ROWS = 2048
-"""The row count that all others must match. It is fixed, so rewards ignore the token budget."""
+"""The anchor: on a CPU, a bucket size must give the same results as this row count. It is a
+constant, so that rewards do not depend on `token_budget`."""
 
 ROW_STEP, FINE_ROW_STEP = 128, 64
-"""The step between bucket sizes up to the anchor, and the smallest bucket size."""
+"""The usual and the fine step between CPU bucket sizes up to `ANCHOR_ROWS`. The fine step is also
+the smallest bucket size."""
 
 _PERIOD = 61
 """A probe repeats this many distinct rows. It is a prime, so each row visits every position in a
 kernel's block."""
 
 LARGE_PROBE_FLOPS = 1e12
-"""The work allowed for probing sizes beyond the anchor, which only long conversations need. It is
-counted and not timed, so that the bucket sizes do not depend on how busy the machine was."""
+"""The FLOP budget for checking the sizes beyond `ANCHOR_ROWS`, which only long conversations need.
+A time limit would make the bucket sizes depend on how busy the machine was."""
 
 LANES = 32
 """The elements of the widest vector, bfloat16 in AVX-512. All narrower vectors divide it."""
 GRAIN = 32768
-"""The value of at::internal::GRAIN_SIZE."""
+"""ATen uses at most one thread per this many elements (at::internal::GRAIN_SIZE)."""
 
 
 def candidate_sizes(device_type: str, token_budget: int) -> tuple[int, ...]:
@@ -53,7 +55,10 @@ def candidate_sizes(device_type: str, token_budget: int) -> tuple[int, ...]:
 def sizes_that_agree(
     module: Any, sizes: tuple[int, ...], matmuls: Sequence[Matmul] | None = None
 ) -> tuple[int, ...]:
-    """Return the `sizes` at which rows, at several offsets, match those of the largest size."""
+    """Return the `sizes` at which each matmul gives a row the same result as at the largest size.
+
+    The rows are shifted by several offsets, so that a result cannot depend on its position.
+    """
     largest, device = sizes[-1], next(module.parameters()).device
     generator = torch.Generator(device).manual_seed(0)
     for layer in _select_distinct(matmuls or linears(module.base_model)):
@@ -73,10 +78,12 @@ def _agrees(layer: Matmul, rows: Tensor, expected: Tensor, size: int) -> bool:
 
 
 def candidates(largest: int, step: int = ROW_STEP) -> list[int]:
-    """Return ascending CPU bucket sizes, in steps of at most an eighth beyond 1,024 rows.
+    """Return the candidate bucket sizes for a CPU, up to at least `ANCHOR_ROWS` and `largest`.
+
+    Beyond 1,024 rows, each size is at most an eighth larger than the previous one.
 
     Args:
-        step: The step between the sizes up to the anchor.
+        step: The step between the sizes up to `ANCHOR_ROWS`.
     """
     sizes = [FINE_ROW_STEP, *range(ROW_STEP, ANCHOR_ROWS + 1, step)]
     while sizes[-1] < largest:
@@ -86,9 +93,10 @@ def candidates(largest: int, step: int = ROW_STEP) -> list[int]:
 
 
 class RowProbe:
-    """Checks whether matmuls give a row the same result at some row count as at `ANCHOR_ROWS`.
+    """Checks bucket sizes on a CPU: matmuls must give a row the same result as at `ANCHOR_ROWS`.
 
-    Each distinct shape of `layers` is tested with every probe row at every position.
+    Each distinct shape of `layers` is tested with a repeating pattern of random rows, and the
+    outcome for each size is cached.
     """
 
     def __init__(self, layers: Sequence[Matmul], widths: Collection[int] = ()) -> None:
@@ -113,15 +121,20 @@ class RowProbe:
         return self._agrees[n_rows]
 
     def confirm(self, sizes: tuple[int, ...], n_rows: int) -> tuple[int, ...]:
-        """Remove failing row counts from `sizes` until `n_rows` is padded to one that agrees."""
+        """Check the bucket sizes that could hold `n_rows`, smallest first, until one passes.
+
+        Returns:
+            `sizes` without those that failed.
+        """
         n_rows = (n_rows - 1) % sizes[-1] + 1
         chosen = next(size for size in sizes if size >= n_rows and self.agrees(size))
         return tuple(size for size in sizes if not n_rows <= size < chosen)
 
     def find_padding(self, sizes: tuple[int, ...], n_rows: int) -> tuple[tuple[int, ...], int]:
-        """Return the confirmed `sizes`, and the row count to which `n_rows` must be padded.
+        """Return `sizes` without those that failed, and the row count to pad `n_rows` to.
 
-        Beyond the largest size, the total must also suit the elementwise kernels.
+        A batch beyond the largest size runs its matmuls in pieces but its elementwise kernels
+        whole, so its padded row count must also pass `whole_vectors`.
         """
         for _ in range(2 * len(sizes)):
             sizes = self.confirm(sizes, n_rows)
@@ -145,9 +158,10 @@ class RowProbe:
 
 
 def agreeing_rows(layers: Sequence[Matmul], largest: int, step: int = ROW_STEP) -> tuple[int, ...]:
-    """Return the row counts that match the anchor, up to about `largest` or at least the anchor.
+    """Return the CPU bucket sizes at which `layers` give the same results as at `ANCHOR_ROWS`.
 
-    The result is empty if, even at the anchor, a row's result depends on its position.
+    Sizes are checked up to about `largest`, and at least up to `ANCHOR_ROWS`. The result is empty
+    if a row's result depends on its position even at `ANCHOR_ROWS`.
     """
     probe = RowProbe(layers)
     return tuple(filter(probe.agrees, probe.candidates(largest, step)))
@@ -160,7 +174,7 @@ def _limit_work(sizes: Sequence[int], n_weights: int) -> list[int]:
 
 
 def _select_distinct(layers: Sequence[Matmul]) -> list[Matmul]:
-    """Return one layer per kernel. The kernel also depends on the bias and the strides."""
+    """Return one layer for each combination of type, shape, bias and strides among `layers`."""
     kinds = {
         (type(m), m.in_features, m.out_features, m.bias is None, next(m.parameters()).stride()): m
         for m in layers
@@ -192,7 +206,10 @@ def invariant_rows(
 
 
 def row_step() -> int:
-    """Return a finer step if the thread count is not a power of two, as few sizes then pass."""
+    """Return the step between CPU bucket sizes.
+
+    The step is finer if the thread count is not a power of two, because few sizes then pass.
+    """
     threads = torch.get_num_threads()
     return FINE_ROW_STEP if threads & (threads - 1) else ROW_STEP
 

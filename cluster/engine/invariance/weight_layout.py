@@ -1,8 +1,8 @@
 """The linear layers of a model, and the memory layout of their weights on a CPU.
 
-oneDNN chooses the order of a matmul's sums by its row count, so on a CPU with AMX a row has one of
-two results. A weight that is transposed in memory (the same values with other strides) is read
-without a reordering, and nearly all row counts then agree.
+oneDNN chooses the order of a matmul's sums by its row count, so on a CPU with AMX the same row
+can be rounded in two ways. oneDNN reads a weight that is transposed in memory (the same values with
+other strides) without reordering it, and nearly all row counts then give the same result.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Matmul = nn.Linear | Fp8Linear
 def multiplies_bfloat16() -> bool:
     """Return whether this CPU has bfloat16 multiplication instructions.
 
-    oneDNN accepts bfloat16 on any x86 CPU with AVX-512, but converts it where there are none.
+    oneDNN accepts bfloat16 on any x86 CPU with AVX-512, but emulates it without those instructions.
     """
     if platform.machine() in ("x86_64", "AMD64"):
         return torch.cpu._is_avx512_bf16_supported() or torch.cpu._is_amx_tile_supported()
@@ -31,10 +31,11 @@ def multiplies_bfloat16() -> bool:
 def lay_out(module: nn.Module) -> None:
     """Transpose the memory of every linear layer's weight in place, keeping shapes and values.
 
-    This temporarily needs memory for a copy of the largest weight.
+    If the dtype has no optimized matmul, a weight is only copied out of its checkpoint file. This
+    temporarily needs memory for a copy of the largest weight.
     """
     for layer in linears(module):
-        # A weight that is transposed or copied already may be a view of a merged matrix.
+        # Leave weights that are already transposed or copied: they may be views of a merged matrix.
         if isinstance(layer, nn.Linear) and layer.weight.stride(0) != 1:
             weight = layer.weight.data
             if _has_optimized_matmul(input_dtype(layer)):
@@ -44,7 +45,10 @@ def lay_out(module: nn.Module) -> None:
 
 
 def _has_optimized_matmul(dtype: torch.dtype) -> bool:
-    """Without oneDNN, torch's 16-bit fallback is about 40 times slower on a transposed weight."""
+    """Return whether this CPU has an MKL or oneDNN matmul for `dtype`.
+
+    Without one, torch's 16-bit fallback is about 40 times slower on a transposed weight.
+    """
     if dtype is torch.bfloat16:
         return bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())
     return dtype is not torch.float16 or bool(torch.ops.mkldnn._is_mkldnn_fp16_supported())

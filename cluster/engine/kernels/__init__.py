@@ -19,12 +19,12 @@ from cluster.engine.kernels import cpu, eager, gpu
 
 
 class Kernels(Protocol):
-    """The elementwise steps of a layer. All tensor arguments are contiguous and share a dtype."""
+    """The row-wise operations of a layer. All tensor arguments are contiguous and share a dtype."""
 
     def add_norm(
         self, x_TD: Tensor, delta_TD: Tensor | None, weight_D: Tensor, eps: float
     ) -> Tensor:
-        """Add `delta_TD` to `x_TD` in place, and return the RMS norm of the sum."""
+        """Add `delta_TD` to `x_TD` in place, and return the RMS-normalized sum."""
 
     def rotate(
         self,
@@ -71,5 +71,5 @@ def load_kernels(name: str, device: torch.device, dtype: torch.dtype) -> Kernels
             raise RuntimeError(reason)
         return gpu
     if name != "torch":
-        raise ValueError(f"there are no kernels called {name!r}; use triton, native or torch")
+        raise ValueError(f"unknown layer kernels {name!r}; use triton, native or torch")
     return eager

@@ -31,16 +31,18 @@ def supports(dtype: torch.dtype, widths: Collection[int]) -> bool:
 
 
 class NativeKernels:
-    """The kernels for one dtype, compiled for `features` or for the best that this CPU has."""
+    """The C++ kernels for one dtype, compiled for the CPU `features`, by default the fastest."""
 
     quantize_rows = staticmethod(eager.quantize_rows)
 
     def __init__(self, dtype: torch.dtype, features: tuple[str, ...] | None = None) -> None:
         for candidate in filter(has_features, INSTRUCTION_SETS) if features is None else [features]:
-            if library := load_library(SOURCE, candidate):  # An old compiler may lack the newest.
+            if library := load_library(SOURCE, candidate):  # An old compiler may lack a feature.
                 self._library, self._dtype, self._features = library, dtype, candidate
                 return
-        raise RuntimeError("the CPU kernels cannot be compiled; install g++, or set CXX")
+        raise RuntimeError(
+            "the CPU kernels cannot be compiled; install g++, or set CXX to a C++ compiler"
+        )
 
     @property
     def prefers_own_matmul(self) -> bool:
@@ -59,7 +61,10 @@ class NativeKernels:
         """
         (n_rows, depth), n_columns = x_TD.shape, len(weight_OD)
         if weight_OD.shape[1] != depth or depth % ALIGNMENT or n_columns % ALIGNMENT:
-            raise ValueError(f"cannot multiply shapes {x_TD.shape} and {weight_OD.shape}")
+            raise ValueError(
+                f"the native matmul requires equal input widths and weight dimensions that are "
+                f"multiples of {ALIGNMENT}, got input {x_TD.shape} and weight {weight_OD.shape}"
+            )
         out_TO = x_TD.new_empty(n_rows, n_columns)
         library = load_library(MATMUL_SOURCE, self._features)
         getattr(library, f"matmul_{_name(self._dtype)}_{_name(weight_OD.dtype)}")(

@@ -9,7 +9,7 @@ from torch.nn.functional import rms_norm, silu
 FP8 = torch.float8_e4m3fn
 FP8_MAX = torch.finfo(FP8).max
 MIN_SCALE = 1e-30
-"""Keeps a row of zeros from being divided by zero."""
+"""The smallest FP8 scale. It prevents a division by zero for a row of zeros."""
 
 
 def add_norm(x_TD: Tensor, delta_TD: Tensor | None, weight_D: Tensor, eps: float) -> Tensor:

@@ -28,7 +28,7 @@ def missing_requirement() -> str | None:
     if find_spec("triton") is None:
         return "Triton is not installed; install the version that your torch requires"
     if not has_c_compiler():
-        return "Triton needs a C compiler; install gcc, or set CC"
+        return "Triton needs a C compiler; install gcc, or set CC to a C compiler"
     return None
 
 
@@ -89,7 +89,8 @@ def launch(
     """Launch a kernel on the device of its first argument.
 
     A `TorchFunctionMode` can intercept the call, for example to count memory traffic. A kernel
-    reads or writes each tensor once, in full. With `in_place`, it does both to the first.
+    reads or writes each tensor once, in full. `in_place` tells such a mode that the kernel both
+    reads and writes its first argument.
     """
     first = arguments[:1]
     if has_torch_function(first):
@@ -106,13 +107,13 @@ def load_kernel(name: str) -> Any:
 
 
 def _whole_row(x_TD: Tensor) -> dict[str, int]:
-    """Return the constants of a kernel whose program holds one row."""
+    """Return the launch constants for a kernel in which each Triton program handles one row."""
     block = _next_power_of_two(x_TD.shape[1])
     return {"WIDTH": x_TD.shape[1], "BLOCK": block, "num_warps": _n_warps(block)}
 
 
 def _n_warps(block: int) -> int:
-    """Give each thread eight elements, which is one 16-byte load, up to 16 warps."""
+    """Return the warp count, at most 16, that gives each thread 8 elements (a 16-byte load)."""
     return min(max(block // 256, 1), 16)
 
 

@@ -74,7 +74,7 @@ __attribute__((noinline)) void multiply_tile(const T* const* rows, const Floats*
     for (int v = 0; v < TILE_VECTORS; v++) result[r][v] = sums[r][v];
 }
 
-// Computes `width` columns of `rows` rows. The pointers are at the first of these.
+// Computes a block of `rows` x `width` outputs. The pointers are offset to the block's start.
 template <typename T, typename W>
 void multiply_block(const T* x, const W* weight, const T* bias, T* out, int rows, int depth,
                     int columns, int width, int block_steps) {
@@ -116,7 +116,7 @@ void matmul(const T* x, const W* weight, const T* bias, T* out, int rows, int de
   const int all_steps = depth / STEP<T>;
   const int block_steps = ceil_div(all_steps, ceil_div(all_steps, MAX_BLOCK_STEPS));
   const int max_width = BLOCK_BYTES / (block_steps * PANEL * int(sizeof(float))) * PANEL;
-  // Tasks that split the rows pack the same block, so that is done only if the columns are few.
+  // Rows are split among tasks only if there are few columns, since each task repacks the weight.
   const int n_panels = ceil_div(columns, PANEL), n_blocks = ceil_div(columns, max_width);
   const int row_parts = n_panels >= 8 * threads ? 1 : std::clamp(rows / MIN_TASK_ROWS, 1, threads);
   const int sharing = ceil_div(threads, row_parts);  // The threads that have the same rows.

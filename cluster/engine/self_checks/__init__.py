@@ -1,4 +1,7 @@
-"""Load-time self-checks: a fast path runs only if it matches the slow one on this device."""
+"""Load-time self-checks: an optimization is used only if it gives correct results on this device.
+
+Each check runs a few "trial" conversations of random token ids with and without the optimization.
+"""
 
 from cluster.engine.self_checks.batch_invariance import is_batch_invariant
 from cluster.engine.self_checks.cuda_graphs import graph_sizes, record, use_graphs

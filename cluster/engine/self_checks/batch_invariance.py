@@ -1,9 +1,9 @@
 """Batch invariance self-check: a conversation's hidden states must not depend on its batch.
 
-`engine.invariance` probes one matmul at a time. Here a few conversations of random ids run through
-whole layers with the threads in use, first alone and then in one batch. Hidden states are compared
-bitwise, because a bfloat16 head could round a difference away. A large model is checked on its
-first layers.
+`engine.invariance` checks one matmul at a time. This check runs a few conversations of random ids
+through whole layers with the current thread count, first alone and then in one batch. It compares
+hidden states bitwise, because a bfloat16 head could round a difference away. A large model is
+checked on its first layers.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from cluster.types import Encoding
 
 SHARED_PROMPT_TOKENS = 70
 LENGTHS = (75, 110, 3, 130, 250)
-"""The first two conversations share a prompt. The batch needs a larger bucket than any one."""
+"""The lengths of the trial conversations, of which the first two share a prompt. Together they need
+a larger bucket size than any of them alone."""
 
 
 @torch.inference_mode()
@@ -42,9 +43,10 @@ def is_batch_invariant(
 
 
 def trial_sizes(model: PackedRewardModel) -> tuple[int, ...]:
-    """Return the large bucket sizes to check on a GPU, where all reductions may depend on them.
+    """Return the additional bucket sizes to check on a GPU: the powers of two from 1,024 on.
 
-    On a CPU, `whole_vectors` has already removed the sizes that affect elementwise kernels.
+    Any GPU reduction may round differently at another row count. A CPU needs no additional sizes,
+    because `whole_vectors` has removed those that affect its elementwise kernels.
     """
     if model.device.type == "cpu":
         return ()
@@ -52,7 +54,7 @@ def trial_sizes(model: PackedRewardModel) -> tuple[int, ...]:
 
 
 def _build_chats(model: PackedRewardModel, max_tokens: int) -> list[Encoding]:
-    """Return random conversations. On a GPU, two of them cross the cascade boundary."""
+    """Return random conversations. On a GPU, two exceed `CASCADE_DEPTH` if `max_tokens` allows."""
     rng, vocab_size = np.random.default_rng(0), model.module.config.get_text_config().vocab_size
     deep = (CASCADE_DEPTH + 90, CASCADE_DEPTH + 200)
     deep_lengths = deep if model.device.type == "cuda" and max_tokens > CASCADE_DEPTH else ()

@@ -1,7 +1,7 @@
 """CUDA graph capture and its self-check: a replay must be bitwise equal to the eager forward pass.
 
 A trial batch runs through the graph of each bucket size. If a result differs, or the model cannot
-be captured, it runs without graphs and logs one warning.
+be captured, the engine runs without graphs and logs one warning.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 
 def use_graphs(model: PackedRewardModel, max_rows: int, max_tokens: int) -> None:
-    """Capture `model` for the bucket sizes up to `max_rows`. On a CPU, this does nothing."""
+    """Capture CUDA graphs for the bucket sizes up to `max_rows`. On a CPU, this does nothing."""
     sizes = graph_sizes(model, max_rows)
     if not sizes or model.device.type != "cuda":
         return
@@ -53,7 +53,7 @@ def graph_sizes(model: PackedRewardModel, max_rows: int) -> tuple[int, ...]:
 def record(
     model: PackedRewardModel, sizes: Sequence[int], max_tokens: int, recorder: Recorder
 ) -> None:
-    """Give `model` a graph for each of `sizes`, or no graphs if any of them fails."""
+    """Capture and check a graph for each of `sizes`. If any fails, `model` gets no graphs."""
     chats = trial_chats(model.module.config, max_tokens)
     trial = pack(chats, model.numerics, MIN_SHARED_TOKENS)
     graphs: dict[int, ForwardGraph] = {}
@@ -65,7 +65,11 @@ def record(
         model.record_fallback(f"Running without CUDA graphs: {summarize(error)}")
         return
     model.graphs = graphs
-    log.info("%s: CUDA graphs captured for %s tokens.", type(model.module).__name__, sorted(graphs))
+    log.info(
+        "%s: captured CUDA graphs for batches of %s tokens.",
+        type(model.module).__name__,
+        sorted(graphs),
+    )
 
 
 def _capture(model: PackedRewardModel, batch: Batch, recorder: Recorder) -> ForwardGraph:
@@ -75,7 +79,8 @@ def _capture(model: PackedRewardModel, batch: Batch, recorder: Recorder) -> Forw
         ModelRefused: The graph's result differs from the eager result.
     """
     n_rows = batch.n_unique_tokens
-    # Without a graph, the last layer runs on fewer rows. Only `invariant` rounds those alike.
+    # A graph computes all rows of the last layer, but the fused layers compute only the rows that
+    # the head reads. In `fast` that changes the rounding, so the expected result uses all rows too.
     all_rows = cast(ForwardGraph, model.hidden)
     model.graphs = {} if model.numerics == "invariant" else {n_rows: all_rows}
     expected_ND = model.pooled(batch)
@@ -84,5 +89,7 @@ def _capture(model: PackedRewardModel, batch: Batch, recorder: Recorder) -> Forw
     graph.record(model.hidden, recorder)
     model.graphs = {n_rows: graph}
     if not torch.equal(model.pooled(batch), expected_ND):
-        raise ModelRefused(f"the graph for {n_rows} tokens differs from the eager forward pass")
+        raise ModelRefused(
+            f"the graph for {n_rows} tokens gives different results than the eager forward pass"
+        )
     return graph

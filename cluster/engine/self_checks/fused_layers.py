@@ -1,4 +1,4 @@
-"""Fused layers self-check: they must be as accurate as the Transformers layers.
+"""Fused layers self-check: the fused layers must be as accurate as the Transformers layers.
 
 A float32 copy of the model gives the reference for a few short conversations. The copy is then
 rounded to the model's dtype and run through both kinds of layers.
@@ -28,6 +28,7 @@ from cluster.engine.self_checks.trials import (
 )
 
 FP8_ROUNDING = 2.0**-4
+"""The largest allowed relative error of a row that the kernels have quantized to FP8."""
 CHAT_TOKENS = 128
 """The maximum length of a trial conversation."""
 LAYERS_NOISE = 2.0**-8

@@ -6,9 +6,9 @@ few short conversations of random ids run both packed, two of them with a shared
 through Transformers. The model is packed only if the hidden states and rewards agree and every
 layer called the packed attention. Otherwise Transformers scores one conversation at a time.
 
-The comparison runs on a float32 copy (`float32_twin`), whose rounding error is far below any fault.
-GPU attention kernels do not support float32, so there the model itself is also compared, as closely
-as its dtype allows.
+The comparison runs on a float32 copy of the model, whose rounding error is far smaller than any
+real fault. GPU attention kernels do not support float32, so on a GPU the model itself is also
+compared, within the tolerance of its dtype.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ ROWS = (128,)
 
 @full_precision()
 def select_forward_mode(model: PackedRewardModel, max_tokens: int) -> None:
-    """Switch `model` to the Transformers forward pass, with one warning, unless packing is correct.
+    """Run the packing self-check. If it fails, warn and switch to the Transformers forward pass.
 
     Args:
         max_tokens: The length of the longest conversation that the model will receive.
@@ -71,12 +71,15 @@ def why_not_packed(model: PackedRewardModel, max_tokens: int) -> str | None:
     """Return why `model` cannot be packed, or None if it can. The model is not changed.
 
     Raises:
-        ModelRefused: Its Transformers forward pass fails, or does not end in its linear head.
+        ModelRefused: The Transformers forward pass fails, or its logit is not the head's output.
     """
     module = model.module
     switch = rope_switch(module.config)
     if switch is not None and max_tokens > switch:
-        return f"its rope scaling follows the longest chat of a batch beyond {switch} tokens"
+        return (
+            f"the model's RoPE scaling depends on the longest chat of a batch beyond {switch} "
+            f"tokens; set max_tokens to at most {switch} to allow packing"
+        )
     chats = trial_chats(module.config, max_tokens)
     twin = _build_twin(model, chats)
     if twin is not None:
@@ -96,15 +99,16 @@ def _require_outputs(module: Any, chats: Sequence[Encoding]) -> Outputs:
     except ModelRefused:
         raise
     except Exception as error:
-        remedy = "; leave out quantization" if quantized(module) else ""
+        remedy = "; try removing the quantization setting" if quantized(module) else ""
         raise ModelRefused(
-            f"the forward of {type(module).__name__} fails: {summarize(error)}{remedy}"
+            f"the Transformers forward pass of {type(module).__name__} fails: "
+            f"{summarize(error)}{remedy}"
         ) from error
 
 
 @torch.inference_mode()
 def difference(model: PackedRewardModel, truth: Outputs, chats: Sequence[Encoding]) -> str | None:
-    """Describe how the packed `model` differs from `truth`, or return None if they agree."""
+    """Describe how the packed outputs differ from Transformers' `truth`, or return None."""
     calls: list[int] = []
 
     def count_calls(attend: AttentionFn) -> AttentionFn:
@@ -124,24 +128,29 @@ def difference(model: PackedRewardModel, truth: Outputs, chats: Sequence[Encodin
     except RewardError as error:
         return str(error)
     except Exception as error:  # Whatever the cause, the model cannot be packed.
-        return f"its packed forward fails: {summarize(error)}"
+        return f"the packed forward pass fails: {summarize(error)}"
     n_expected = n_layers(model.module)
     if len(calls) < n_expected:
-        return f"only {len(calls)} of its {n_expected} layers go through the packed attention"
+        return (
+            f"packed attention runs in {len(calls)} of the model's {n_expected} layers, not in all"
+        )
     norm_N = truth.hidden_ND.norm(dim=-1)
     deviation = float(((hidden_ND.float() - truth.hidden_ND).norm(dim=-1) / norm_N).max())
     bound = BOUND[model.dtype]
     if not deviation <= bound:
-        return f"its hidden states differ by {deviation:.2g} of their norm, allowed {bound:.2g}"
+        return (
+            f"the packed hidden states differ from Transformers' by {deviation:.2g} of their norm "
+            f"(limit {bound:.2g})"
+        )
     if rewards_differ(rewards_N - truth.rewards_N, truth, model.module):
-        return "its rewards differ, though its hidden states agree"
+        return "the packed rewards differ from Transformers', although the hidden states agree"
     return None
 
 
 def _build_twin(
     model: PackedRewardModel, chats: Sequence[Encoding]
 ) -> tuple[PackedRewardModel, Outputs] | None:
-    """Return a float32 copy and its reference outputs, or None if it cannot be built or run."""
+    """Return a float32 copy of `model` and its reference outputs, or None if the copy fails."""
     try:
         twin = float32_twin(model.module)
         twin.set_attn_implementation(model.own_attention)
@@ -158,7 +167,7 @@ def _build_twin(
 
 
 def _is_half_only(model: PackedRewardModel) -> bool:
-    """Return whether the attention kernel lacks float32, so that the copy needs another one."""
+    """Return whether the attention backend may lack float32, so a float32 copy needs `eager`."""
     return model.device.type == "cuda" or model.attention == "varlen"
 
 

@@ -18,10 +18,11 @@ from cluster.types import Encoding, Score
 
 PROMPT_TOKENS = 64
 LONGEST_WINDOW = 1024
-"""The trial prompt exceeds windows up to this size. The attention tests cover longer ones."""
+"""The trial prompt is made longer than the model's sliding window, up to a window of this size."""
 RESPONSE_TOKENS = 8
 TOLERANCE = 2.0**-4
-"""The allowed error of a hit outside `invariant`, relative to max(1, |reward|): 16 bfloat16 ulp."""
+"""The allowed error of a cache hit in `fast` numerics, relative to max(1, |reward|). It is 16 times
+the relative rounding error of bfloat16."""
 
 ScoreFn = Callable[[Sequence[Encoding]], Sequence[Score | RewardError]]
 
@@ -54,7 +55,7 @@ def hit_matches_miss(
 
 
 def _build_responses(config: Any, max_tokens: int) -> tuple[Encoding, Encoding]:
-    """Return two responses of random ids to a prompt that is longer than the model's window."""
+    """Return two random responses to one prompt that is longer than the sliding window."""
     text = config.get_text_config()
     window = getattr(text, "sliding_window", None) or 0
     length = PROMPT_TOKENS + min(int(window), LONGEST_WINDOW)

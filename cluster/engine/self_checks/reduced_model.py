@@ -23,7 +23,10 @@ _WINDOWS = ("sliding_window", "attention_chunk_size", "window_size")
 
 
 def float32_twin(module: Any) -> Any:
-    """Return a float32 copy of `module` on the same device. Only deferred weights are shared."""
+    """Return a float32 copy of `module` on the same device, with only the layers to check.
+
+    Weights that are converted to float32 on each use are shared with `module` instead of copied.
+    """
     n_first = count_trial_layers(module)
     with first_layers(module):
         twin = copy.deepcopy(module, deferred_weights(module))
@@ -47,7 +50,10 @@ def n_layers(module: Any) -> int:
 
 @contextmanager
 def first_layers(module: Any, n_first: int | None = None) -> Iterator[None]:
-    """Within the block, reduce `module` to `n_first` layers, by default `count_trial_layers`."""
+    """Limit `module` to its first `n_first` layers within the block.
+
+    The default is the number that `count_trial_layers` returns.
+    """
     location, n_first = (
         layers_of(module),
         count_trial_layers(module) if n_first is None else n_first,
@@ -64,7 +70,10 @@ def first_layers(module: Any, n_first: int | None = None) -> Iterator[None]:
 
 
 def count_trial_layers(module: Any) -> int:
-    """Return how many layers to check: all of a small model, else at least two and one per kind."""
+    """Return how many leading layers the self-checks run.
+
+    A small model runs all. A large one runs at least two, and enough to include each layer type.
+    """
     n = n_layers(module)
     location = layers_of(module)
     if location is None or sum(p.numel() for p in module.parameters()) <= WHOLE_PARAMETERS:

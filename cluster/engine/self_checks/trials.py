@@ -21,20 +21,20 @@ from cluster.errors import ModelRefused
 from cluster.types import Encoding
 
 BOUND = {torch.float32: 2.0**-14, torch.float16: 2.0**-5, torch.bfloat16: 2.0**-3, FP8: 2.0**-2}
-"""The largest allowed error of a hidden state, relative to its norm. A reward's error is relative
-to that norm times the head's norm."""
+"""The largest allowed error of a hidden state, relative to its norm, by dtype. A reward's error is
+relative to that norm times the head's norm."""
 PROMPT_TOKENS = 24
 RESPONSE_TOKENS = (9, 14)
 """The lengths of two responses to one prompt."""
 UNRELATED_TOKENS = (11, 40)
 """The lengths of two unrelated conversations."""
 MIN_SHARED_TOKENS = 8
-"""This is low enough for the short trial prompt to be shared."""
+"""The `min_shared_tokens` of trial batches. It is low enough to share the short trial prompt."""
 
 
 @contextmanager
 def full_precision() -> Iterator[None]:
-    """Turn TF32 off within the block. Its rounding exceeds the bound of a float32 comparison."""
+    """Turn TF32 off within the block. Its rounding error exceeds the tolerance for float32."""
     matmul = torch.backends.cuda.matmul
     before, matmul.fp32_precision = matmul.fp32_precision, "ieee"
     try:
@@ -44,7 +44,7 @@ def full_precision() -> Iterator[None]:
 
 
 def trial_chats(config: Any, max_tokens: int) -> list[Encoding]:
-    """Return two responses to one prompt and two unrelated conversations, of random non-pad ids."""
+    """Return four conversations of random ids other than the pad id. Two share a prompt."""
     text = config.get_text_config()
     rng = np.random.default_rng(0)
     ids = rng.integers(0, text.vocab_size, 128, dtype=np.int32)
@@ -91,8 +91,8 @@ def own_outputs(module: Any, chats: Sequence[Encoding]) -> Outputs:
     head_N = module.score(torch.stack(hidden))[:, 0].float()
     if rewards_differ(outputs.rewards_N - head_N, outputs, module):
         raise ModelRefused(
-            f"the forward of {type(module).__name__} does more than its linear head `score`; "
-            "it cannot be served"
+            f"{type(module).__name__} is not supported: its forward pass does not return the "
+            "output of its head `score` for the last token"
         )
     return outputs
 
