@@ -37,7 +37,7 @@ Variant = tuple[str, dict[str, Any]]
 soft caps are set low enough for the test chats to exceed them."""
 
 
-def of(config: str, *shared: dict[str, Any], **own: Any) -> Variant:
+def variant_of(config: str, *shared: dict[str, Any], **own: Any) -> Variant:
     """Return a variant of the config class `config`, with the fields of `shared` and `own`."""
     changes = {name: value for part in shared for name, value in part.items()}
     return config, changes | own
@@ -103,97 +103,97 @@ LONGROPE = {
 }
 
 LLAMA_LIKE: dict[str, Variant] = {
-    "llama": of("LlamaConfig"),
-    "llama_bias": of("LlamaConfig", attention_bias=True, mlp_bias=True),
-    "llama_rope_llama3": of("LlamaConfig", _rope("llama3", factor=8.0, **LLAMA31)),
-    "llama_rope_linear": of("LlamaConfig", _rope("linear", factor=4.0)),
-    "llama_rope_yarn": of("LlamaConfig", YARN),
-    "llama_rope_dynamic": of(
+    "llama": variant_of("LlamaConfig"),
+    "llama_bias": variant_of("LlamaConfig", attention_bias=True, mlp_bias=True),
+    "llama_rope_llama3": variant_of("LlamaConfig", _rope("llama3", factor=8.0, **LLAMA31)),
+    "llama_rope_linear": variant_of("LlamaConfig", _rope("linear", factor=4.0)),
+    "llama_rope_yarn": variant_of("LlamaConfig", YARN),
+    "llama_rope_dynamic": variant_of(
         "LlamaConfig", _rope("dynamic", factor=4.0), max_position_embeddings=64
     ),
-    "arcee": of("ArceeConfig"),
-    "mistral": of("MistralConfig"),
-    "mistral_no_window": of("MistralConfig", sliding_window=None),
-    "mistral_window": of("MistralConfig", WINDOW),
-    "ministral": of("MinistralConfig", HEAD),
-    "ministral_window": of("MinistralConfig", HEAD, ALTERNATING, WINDOW),
-    "ministral3": of("Ministral3Config", HEAD),
-    "qwen2": of("Qwen2Config"),
-    "qwen2_window": of("Qwen2Config", UPPER_WINDOW),
-    "qwen2_yarn": of("Qwen2Config", YARN),
-    "qwen3": of("Qwen3Config", HEAD),
-    "qwen3_window": of("Qwen3Config", UPPER_WINDOW, HEAD),
-    "seed_oss": of("SeedOssConfig", HEAD),
-    "smollm3": of("SmolLM3Config", no_rope_layers=[1, 0]),
-    "diffllama": of("DiffLlamaConfig"),
-    "exaone4": of("Exaone4Config", ALTERNATING, WINDOW),
-    "helium": of("HeliumConfig", HEAD),
-    "hunyuan_v1_dense": of("HunYuanDenseV1Config", HEAD),
-    "olmo": of("OlmoConfig"),
-    "olmo2": of("Olmo2Config"),
-    "olmo3": of("Olmo3Config", ALTERNATING, WINDOW),
-    "olmo3_long_window": of("Olmo3Config", ALTERNATING),
-    "glm": of("GlmConfig", HEAD),
-    "glm4": of("Glm4Config", HEAD),
+    "arcee": variant_of("ArceeConfig"),
+    "mistral": variant_of("MistralConfig"),
+    "mistral_no_window": variant_of("MistralConfig", sliding_window=None),
+    "mistral_window": variant_of("MistralConfig", WINDOW),
+    "ministral": variant_of("MinistralConfig", HEAD),
+    "ministral_window": variant_of("MinistralConfig", HEAD, ALTERNATING, WINDOW),
+    "ministral3": variant_of("Ministral3Config", HEAD),
+    "qwen2": variant_of("Qwen2Config"),
+    "qwen2_window": variant_of("Qwen2Config", UPPER_WINDOW),
+    "qwen2_yarn": variant_of("Qwen2Config", YARN),
+    "qwen3": variant_of("Qwen3Config", HEAD),
+    "qwen3_window": variant_of("Qwen3Config", UPPER_WINDOW, HEAD),
+    "seed_oss": variant_of("SeedOssConfig", HEAD),
+    "smollm3": variant_of("SmolLM3Config", no_rope_layers=[1, 0]),
+    "diffllama": variant_of("DiffLlamaConfig"),
+    "exaone4": variant_of("Exaone4Config", ALTERNATING, WINDOW),
+    "helium": variant_of("HeliumConfig", HEAD),
+    "hunyuan_v1_dense": variant_of("HunYuanDenseV1Config", HEAD),
+    "olmo": variant_of("OlmoConfig"),
+    "olmo2": variant_of("Olmo2Config"),
+    "olmo3": variant_of("Olmo3Config", ALTERNATING, WINDOW),
+    "olmo3_long_window": variant_of("Olmo3Config", ALTERNATING),
+    "glm": variant_of("GlmConfig", HEAD),
+    "glm4": variant_of("Glm4Config", HEAD),
 }
 GEMMA_AND_PHI: dict[str, Variant] = {
-    "gemma": of("GemmaConfig", HEAD),
-    "gemma2": of("Gemma2Config", HEAD, WINDOW, attn_logit_softcapping=0.5),
-    "gemma2_long_window": of("Gemma2Config", HEAD),
-    "gemma2_no_softcap": of(
+    "gemma": variant_of("GemmaConfig", HEAD),
+    "gemma2": variant_of("Gemma2Config", HEAD, WINDOW, attn_logit_softcapping=0.5),
+    "gemma2_long_window": variant_of("Gemma2Config", HEAD),
+    "gemma2_no_softcap": variant_of(
         "Gemma2Config", HEAD, attn_logit_softcapping=None, final_logit_softcapping=None
     ),
-    "gemma3": of("Gemma3TextConfig", HEAD, ALTERNATING, WINDOW),
-    "gemma3_long_window": of("Gemma3TextConfig", HEAD, ALTERNATING),
-    "gemma3_bidirectional": of("Gemma3TextConfig", HEAD, use_bidirectional_attention=True),
-    "gemma3_with_vision": of(
+    "gemma3": variant_of("Gemma3TextConfig", HEAD, ALTERNATING, WINDOW),
+    "gemma3_long_window": variant_of("Gemma3TextConfig", HEAD, ALTERNATING),
+    "gemma3_bidirectional": variant_of("Gemma3TextConfig", HEAD, use_bidirectional_attention=True),
+    "gemma3_with_vision": variant_of(
         "Gemma3Config", text_config={**HEAD, **ALTERNATING, **WINDOW}, vision_config=VISION
     ),
-    "phi": of("PhiConfig"),
-    "phi3": of("Phi3Config"),
-    "phi3_window": of("Phi3Config", WINDOW),
-    "phi3_long_window": of("Phi3Config", sliding_window=4096),
-    "phi3_longrope": of("Phi3Config", LONGROPE),
-    "starcoder2": of("Starcoder2Config"),
-    "starcoder2_window": of("Starcoder2Config", WINDOW),
-    "persimmon": of("PersimmonConfig"),
-    "nemotron": of("NemotronConfig"),
-    "stablelm": of("StableLmConfig"),
+    "phi": variant_of("PhiConfig"),
+    "phi3": variant_of("Phi3Config"),
+    "phi3_window": variant_of("Phi3Config", WINDOW),
+    "phi3_long_window": variant_of("Phi3Config", sliding_window=4096),
+    "phi3_longrope": variant_of("Phi3Config", LONGROPE),
+    "starcoder2": variant_of("Starcoder2Config"),
+    "starcoder2_window": variant_of("Starcoder2Config", WINDOW),
+    "persimmon": variant_of("PersimmonConfig"),
+    "nemotron": variant_of("NemotronConfig"),
+    "stablelm": variant_of("StableLmConfig"),
 }
 WITH_EXPERTS: dict[str, Variant] = {
-    "axk1": of("AXK1Config", DEEPSEEK),
-    "axk2": of("AXK2Config", DEEPSEEK),
-    "deepseek_v2": of("DeepseekV2Config", DEEPSEEK, HEAD),
-    "deepseek_v3": of("DeepseekV3Config", DEEPSEEK),
-    "doge": of("DogeConfig"),
-    "gpt_oss": of("GptOssConfig", GPT_OSS),
-    "gpt_oss_long_window": of("GptOssConfig", GPT_OSS, sliding_window=4096),
-    "hunyuan_v1_moe": of("HunYuanMoEV1Config", HEAD, num_experts=4, moe_topk=2),
-    "jetmoe": of("JetMoeConfig", kv_channels=8, num_local_experts=4, num_experts_per_tok=2),
-    "minicpm3": of("MiniCPM3Config", LATENT),
-    "mistral4": of("Mistral4Config", DEEPSEEK),
-    "mixtral": of("MixtralConfig"),
-    "mixtral_window": of("MixtralConfig", WINDOW),
-    "phimoe": of("PhimoeConfig", num_local_experts=4),
-    "qwen2_moe": of("Qwen2MoeConfig", EXPERTS, shared_expert_intermediate_size=16),
-    "qwen2_moe_window": of(
+    "axk1": variant_of("AXK1Config", DEEPSEEK),
+    "axk2": variant_of("AXK2Config", DEEPSEEK),
+    "deepseek_v2": variant_of("DeepseekV2Config", DEEPSEEK, HEAD),
+    "deepseek_v3": variant_of("DeepseekV3Config", DEEPSEEK),
+    "doge": variant_of("DogeConfig"),
+    "gpt_oss": variant_of("GptOssConfig", GPT_OSS),
+    "gpt_oss_long_window": variant_of("GptOssConfig", GPT_OSS, sliding_window=4096),
+    "hunyuan_v1_moe": variant_of("HunYuanMoEV1Config", HEAD, num_experts=4, moe_topk=2),
+    "jetmoe": variant_of("JetMoeConfig", kv_channels=8, num_local_experts=4, num_experts_per_tok=2),
+    "minicpm3": variant_of("MiniCPM3Config", LATENT),
+    "mistral4": variant_of("Mistral4Config", DEEPSEEK),
+    "mixtral": variant_of("MixtralConfig"),
+    "mixtral_window": variant_of("MixtralConfig", WINDOW),
+    "phimoe": variant_of("PhimoeConfig", num_local_experts=4),
+    "qwen2_moe": variant_of("Qwen2MoeConfig", EXPERTS, shared_expert_intermediate_size=16),
+    "qwen2_moe_window": variant_of(
         "Qwen2MoeConfig", UPPER_WINDOW, EXPERTS, shared_expert_intermediate_size=16
     ),
-    "qwen3_moe": of("Qwen3MoeConfig", EXPERTS, HEAD),
+    "qwen3_moe": variant_of("Qwen3MoeConfig", EXPERTS, HEAD),
 }
 RECURRENT: dict[str, Variant] = {
-    "jamba": of("JambaConfig", JAMBA),
-    "minimax": of(
+    "jamba": variant_of("JambaConfig", JAMBA),
+    "minimax": variant_of(
         "MiniMaxConfig",
         HEAD,
         num_local_experts=4,
         layer_types=["linear_attention", "full_attention"],
         block_size=16,
     ),
-    "qwen3_5_text": of("Qwen3_5TextConfig", LINEAR),
-    "qwen3_5_with_vision": of("Qwen3_5Config", text_config=LINEAR, vision_config=VISION),
-    "qwen3_next": of("Qwen3NextConfig", LINEAR),
-    "zamba": of(
+    "qwen3_5_text": variant_of("Qwen3_5TextConfig", LINEAR),
+    "qwen3_5_with_vision": variant_of("Qwen3_5Config", text_config=LINEAR, vision_config=VISION),
+    "qwen3_next": variant_of("Qwen3NextConfig", LINEAR),
+    "zamba": variant_of(
         "ZambaConfig",
         attention_hidden_size=64,
         attention_head_dim=16,
@@ -204,7 +204,7 @@ RECURRENT: dict[str, Variant] = {
         num_hidden_layers=4,
         layers_block_type=["mamba", "hybrid", "mamba", "hybrid"],
     ),
-    "zamba2": of(
+    "zamba2": variant_of(
         "Zamba2Config",
         num_key_value_heads=4,
         mamba_d_state=4,
@@ -216,52 +216,56 @@ RECURRENT: dict[str, Variant] = {
     ),
 }
 LEARNED_POSITIONS_OR_ALIBI: dict[str, Variant] = {
-    "biogpt": of("BioGptConfig"),
-    "bloom": of("BloomConfig", n_head=4, n_layer=2),
-    "falcon": of("FalconConfig"),
-    "falcon_alibi": of("FalconConfig", alibi=True),
-    "falcon_new": of("FalconConfig", new_decoder_architecture=True, num_kv_heads=2),
-    "gpt2": of("GPT2Config"),
-    "gpt_bigcode": of("GPTBigCodeConfig"),
-    "gpt_neo": of("GPTNeoConfig", num_layers=2, attention_types=[[["global"], 2]]),
-    "gpt_neo_local": of(
+    "biogpt": variant_of("BioGptConfig"),
+    "bloom": variant_of("BloomConfig", n_head=4, n_layer=2),
+    "falcon": variant_of("FalconConfig"),
+    "falcon_alibi": variant_of("FalconConfig", alibi=True),
+    "falcon_new": variant_of("FalconConfig", new_decoder_architecture=True, num_kv_heads=2),
+    "gpt2": variant_of("GPT2Config"),
+    "gpt_bigcode": variant_of("GPTBigCodeConfig"),
+    "gpt_neo": variant_of("GPTNeoConfig", num_layers=2, attention_types=[[["global"], 2]]),
+    "gpt_neo_local": variant_of(
         "GPTNeoConfig", num_layers=2, attention_types=[[["global", "local"], 1]], window_size=32
     ),
-    "gpt_neox": of("GPTNeoXConfig"),
-    "gptj": of("GPTJConfig", n_embd=32, n_head=4, n_layer=2, rotary_dim=4),
-    "mpt": of("MptConfig", d_model=32, n_heads=4, n_layers=2, expansion_ratio=2),
-    "openai_gpt": of("OpenAIGPTConfig", n_positions=256),
-    "opt": of("OPTConfig", ffn_dim=64, word_embed_proj_dim=32),
-    "opt_post_norm": of(
+    "gpt_neox": variant_of("GPTNeoXConfig"),
+    "gptj": variant_of("GPTJConfig", n_embd=32, n_head=4, n_layer=2, rotary_dim=4),
+    "mpt": variant_of("MptConfig", d_model=32, n_heads=4, n_layers=2, expansion_ratio=2),
+    "openai_gpt": variant_of("OpenAIGPTConfig", n_positions=256),
+    "opt": variant_of("OPTConfig", ffn_dim=64, word_embed_proj_dim=32),
+    "opt_post_norm": variant_of(
         "OPTConfig", ffn_dim=64, word_embed_proj_dim=16, do_layer_norm_before=False
     ),
 }
 NO_DECODERS: dict[str, Variant] = {
-    "ctrl": of("CTRLConfig", n_embd=32, dff=64, n_layer=2, n_head=4),
-    "eurobert": of("EuroBertConfig"),
-    "modernbert_decoder": of("ModernBertDecoderConfig"),
-    "mt5": of("MT5Config", d_model=32, d_ff=64, d_kv=8, num_layers=2, num_heads=4),
-    "t5": of("T5Config", d_model=32, d_ff=64, d_kv=8, num_layers=2, num_heads=4),
+    "ctrl": variant_of("CTRLConfig", n_embd=32, dff=64, n_layer=2, n_head=4),
+    "eurobert": variant_of("EuroBertConfig"),
+    "modernbert_decoder": variant_of("ModernBertDecoderConfig"),
+    "mt5": variant_of("MT5Config", d_model=32, d_ff=64, d_kv=8, num_layers=2, num_heads=4),
+    "t5": variant_of("T5Config", d_model=32, d_ff=64, d_kv=8, num_layers=2, num_heads=4),
 }
 FEW_EXPERTS = {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16}
 WITHOUT_CLASSIFIER: dict[str, Variant] = {
-    "apertus": of("ApertusConfig"),
-    "cohere": of("CohereConfig"),
-    "cohere2": of("Cohere2Config"),
-    "deepseek_v32": of("DeepseekV32Config", DEEPSEEK),
-    "ernie4_5": of("Ernie4_5Config", HEAD),
-    "exaone_moe": of("ExaoneMoeConfig", HEAD),
-    "gemma4_text": of("Gemma4TextConfig", HEAD, global_head_dim=8, hidden_size_per_layer_input=0),
-    "glm4_moe": of("Glm4MoeConfig", HEAD, FEW_EXPERTS, first_k_dense_replace=1),
-    "granite": of("GraniteConfig"),
-    "granitemoe": of("GraniteMoeConfig", num_local_experts=4, num_experts_per_tok=2),
-    "internlm3": of("InternLM3Config", HEAD),
-    "lfm2": of("Lfm2Config", layer_types=["conv", "full_attention"]),
-    "llama4_text": of("Llama4TextConfig", HEAD, intermediate_size_mlp=64, num_local_experts=2),
-    "minimax_m2": of("MiniMaxM2Config", HEAD, num_local_experts=4, num_experts_per_tok=2),
-    "olmoe": of("OlmoeConfig", EXPERTS),
-    "vaultgemma": of("VaultGemmaConfig", HEAD),
-    "xglm": of("XGLMConfig", d_model=32, ffn_dim=64, num_layers=2, attention_heads=4),
+    "apertus": variant_of("ApertusConfig"),
+    "cohere": variant_of("CohereConfig"),
+    "cohere2": variant_of("Cohere2Config"),
+    "deepseek_v32": variant_of("DeepseekV32Config", DEEPSEEK),
+    "ernie4_5": variant_of("Ernie4_5Config", HEAD),
+    "exaone_moe": variant_of("ExaoneMoeConfig", HEAD),
+    "gemma4_text": variant_of(
+        "Gemma4TextConfig", HEAD, global_head_dim=8, hidden_size_per_layer_input=0
+    ),
+    "glm4_moe": variant_of("Glm4MoeConfig", HEAD, FEW_EXPERTS, first_k_dense_replace=1),
+    "granite": variant_of("GraniteConfig"),
+    "granitemoe": variant_of("GraniteMoeConfig", num_local_experts=4, num_experts_per_tok=2),
+    "internlm3": variant_of("InternLM3Config", HEAD),
+    "lfm2": variant_of("Lfm2Config", layer_types=["conv", "full_attention"]),
+    "llama4_text": variant_of(
+        "Llama4TextConfig", HEAD, intermediate_size_mlp=64, num_local_experts=2
+    ),
+    "minimax_m2": variant_of("MiniMaxM2Config", HEAD, num_local_experts=4, num_experts_per_tok=2),
+    "olmoe": variant_of("OlmoeConfig", EXPERTS),
+    "vaultgemma": variant_of("VaultGemmaConfig", HEAD),
+    "xglm": variant_of("XGLMConfig", d_model=32, ffn_dim=64, num_layers=2, attention_heads=4),
 }
 """Architectures for which Transformers has only a language model."""
 GROUPS: dict[str, dict[str, Variant]] = {

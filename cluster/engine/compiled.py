@@ -22,12 +22,12 @@ from torch import Tensor
 from transformers import AttentionInterface
 
 from cluster.engine.attention import IMPLEMENTATION, AttentionFn, LayerAttention
-from cluster.engine.kernels.gpu import missing_requirement
+from cluster.engine.kernels.gpu import find_missing_requirement
 
 Launch = Callable[[], None]
 HiddenFn = Callable[[Tensor, Tensor, AttentionFn], Tensor]
 """A forward pass: (ids_T, positions_T, attend) -> hidden_TD."""
-OPAQUE = "segments-opaque"
+UNTRACED_ATTENTION = "segments-opaque"
 """The name, in Transformers' registry, of packed attention that `torch.compile` does not trace."""
 
 
@@ -82,7 +82,7 @@ class ForwardGraph:
             query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
         ) -> Tensor:
             self._launches.append(recorder.end())
-            out_THD = self._output_buffer(query_HTD, value_KTD)
+            out_THD = self._get_output_buffer(query_HTD, value_KTD)
             at = RecordedAttention(query_HTD, key_KTD, value_KTD, layer, out_THD)
             self._attentions.append(at)
             recorder.begin()
@@ -97,7 +97,7 @@ class ForwardGraph:
             raise
         self._launches.append(recorder.end())
 
-    def _output_buffer(self, query_HTD: Tensor, value_KTD: Tensor) -> Tensor:
+    def _get_output_buffer(self, query_HTD: Tensor, value_KTD: Tensor) -> Tensor:
         """Return a buffer for attention's output.
 
         Layers of the same shape share one, because the next graph reads it before it is reused.
@@ -110,7 +110,7 @@ class ForwardGraph:
         return value_KTD.new_empty(shape)
 
 
-class Unrecorded:
+class WarmUpRecorder:
     """A recorder for warm-up runs, which executes kernels instead of capturing them.
 
     One-time work, such as compiling kernels, must be finished before a capture.
@@ -153,7 +153,7 @@ def has_compiler(device: torch.device) -> bool:
     from torch._inductor.exc import InvalidCxxCompiler
 
     if device.type != "cpu":
-        return missing_requirement() is None
+        return find_missing_requirement() is None
     try:
         get_cpp_compiler()
     except InvalidCxxCompiler:
@@ -161,7 +161,7 @@ def has_compiler(device: torch.device) -> bool:
     return True
 
 
-def fuse(module: Any, backend: Any = "inductor") -> None:
+def compile_layers(module: Any, backend: Any = "inductor") -> None:
     """Wrap each decoder layer of a packed `module` in `torch.compile`, which runs on first use.
 
     This speeds up models that have no fused layers. The graph breaks at attention, all
@@ -174,14 +174,14 @@ def fuse(module: Any, backend: Any = "inductor") -> None:
     registry: Any = AttentionInterface
     attention = registry()[IMPLEMENTATION]
     opaque = torch.compiler.disable(attention)  # type: ignore[no-untyped-call]
-    registry.register(OPAQUE, opaque)
-    module.set_attn_implementation(OPAQUE)
+    registry.register(UNTRACED_ATTENTION, opaque)
+    module.set_attn_implementation(UNTRACED_ATTENTION)
     for layer in module.base_model.layers:
         layer.compile(dynamic=True, backend=backend)
 
 
-def unfuse(module: Any) -> None:
-    """Undo `fuse`."""
+def uncompile_layers(module: Any) -> None:
+    """Undo `compile_layers`."""
     module.set_attn_implementation(IMPLEMENTATION)
     for layer in module.base_model.layers:
         layer._compiled_call_impl = None

@@ -38,9 +38,9 @@ from cluster.engine.checkpoint import (
 from cluster.engine.classifier import EncoderClassifier
 from cluster.engine.encoder import ChatEncoder, PairEncoder
 from cluster.engine.execution_plan import select_execution_plan
-from cluster.engine.fp8 import quantized, unrounded_inputs
+from cluster.engine.fp8 import disable_input_rounding, find_fp8_layers
 from cluster.engine.heads import HeadReader, Reading
-from cluster.engine.host_memory import HostMemory, give_back_cache, tensors_of
+from cluster.engine.host_memory import HostMemory, list_tensors, release_cuda_cache
 from cluster.engine.invariance import (
     forbid_split_k,
 )
@@ -50,15 +50,15 @@ from cluster.engine.model import PackedRewardModel
 from cluster.engine.model_info import describe_model
 from cluster.engine.out_of_memory import run_if_it_fits
 from cluster.engine.packing import NO_SHARING, Batch, pack, plan
-from cluster.engine.prefix_cache import CachedForward, PrefixCache, bytes_per_token
+from cluster.engine.prefix_cache import CachedForward, PrefixCache, count_bytes_per_token
 from cluster.engine.self_checks import (
     count_trial_layers,
-    first_layers,
+    enable_cuda_graphs,
     hit_matches_miss,
-    summarize,
-    use_graphs,
+    limit_layers,
+    summarize_error,
 )
-from cluster.engine.tensor_parallel import load_split
+from cluster.engine.tensor_parallel import load_sharded
 from cluster.engine.tuning import forward_tokens, prompt_cache_bytes
 from cluster.engine.weight_storage import copy_mapped_weights
 from cluster.errors import (
@@ -84,7 +84,7 @@ log = logging.getLogger(__name__)
 
 TRIAL_CACHE_TOKENS = 2048
 """The capacity of the temporary cache that the prefix cache self-check uses."""
-FORWARDS_A_STEP = 4
+FORWARDS_PER_STEP = 4
 """The size of one scoring step, as a multiple of `token_budget`. An encoder model receives one step
 per batch, and `OfflineScorer` reports its progress after each step."""
 
@@ -107,8 +107,8 @@ class Engine:
         self.adapters: Mapping[str, Engine] = {}
         self.info = describe_model(model, encoder, config)
         self._loaded_revision = self.info.revision
-        described = model.described
-        self._reader = HeadReader(described.head, encoder.ids_of) if described else None
+        custom_head = model.custom_head
+        self._head_reader = HeadReader(custom_head.head, encoder.ids_of) if custom_head else None
         self._host_memory: HostMemory | None = None
         self._engines_with_graphs: list[Engine] = []
         self.prefix_cache = PrefixCache(0)
@@ -137,7 +137,7 @@ class Engine:
         if isinstance(encoder, PairEncoder):
             model = EncoderClassifier(config, encoder)
         elif config.tensor_parallel > 1:
-            model = load_split(config, encoder.max_tokens)
+            model = load_sharded(config, encoder.max_tokens)
         else:
             model = PackedRewardModel.load(config, memory.upcast_per_layer)
         if is_headless(config):
@@ -255,7 +255,7 @@ class Engine:
 
     def warm_up(self) -> None:
         """Run one small forward pass, so that no request pays for lazy initialization."""
-        step = self._reader.head.step_ending if self._reader else ""
+        step = self._head_reader.head.step_ending if self._head_reader else ""
         chat: list[Message] = [
             {"role": "user", "content": "Warm up."},
             {"role": "assistant", "content": f"Warm.{step}"},
@@ -282,21 +282,23 @@ class Engine:
         """Run the prefix cache self-check. Return why it failed, or None if it passed."""
         module, exact = self.model.module, self.config.numerics == "invariant"
         trial, layout = copy.copy(self), self.prefix_cache.layout
-        trial.prefix_cache = PrefixCache(TRIAL_CACHE_TOKENS * bytes_per_token(layout), layout)
+        trial.prefix_cache = PrefixCache(TRIAL_CACHE_TOKENS * count_bytes_per_token(layout), layout)
         trial.config = replace(self.config, min_shared_tokens=1)
-        if self._reader is not None:  # Random ids lack the head's marker tokens, so read the last.
-            trial._reader = HeadReader(self._reader.head, lambda _: ())
+        if (
+            self._head_reader is not None
+        ):  # Random ids lack the head's marker tokens, so read the last.
+            trial._head_reader = HeadReader(self._head_reader.head, lambda _: ())
         try:
             with (
-                nullcontext() if exact else unrounded_inputs(module),
-                first_layers(module) if _has_slow_uniform_layers(self.model) else nullcontext(),
+                nullcontext() if exact else disable_input_rounding(module),
+                limit_layers(module) if _can_check_on_two_layers(self.model) else nullcontext(),
             ):
                 max_tokens = self.encoder.max_tokens
                 passed = hit_matches_miss(
                     trial.score, trial.prefix_cache, module.config, max_tokens, exact
                 )
         except (RuntimeError, LookupError) as error:
-            return f"the self-check raised {summarize(error)}"
+            return f"the self-check raised {summarize_error(error)}"
         return None if passed else "a cache hit did not reproduce the reward of a cache miss"
 
     @property
@@ -308,9 +310,9 @@ class Engine:
         """
         if self.model.n_devices > 1:
             return {}
-        has_linear_head = self.model.described is None and not self.info.headless
+        has_linear_head = self.model.custom_head is None and not self.info.headless
         tensors = self.model.module.state_dict()
-        for name in quantized(self.model.module):
+        for name in find_fp8_layers(self.model.module):
             tensors[name] = tensors.pop(f"{name.removesuffix('weight')}values")
         return {
             name: tuple(tensor.shape)
@@ -328,7 +330,7 @@ class Engine:
             version: The revision to report from now on.
         """
         weights, dtype = self.model.module.state_dict(), getattr(torch, self.config.dtype)
-        layers, version = quantized(self.model.module), as_quantized(self.config, version)
+        layers, version = find_fp8_layers(self.model.module), as_quantized(self.config, version)
         self.prefix_cache.clear()
         self._host_memory = None
         for name, (sent_dtype, shape, raw) in tensors.items():
@@ -371,13 +373,13 @@ class Engine:
             each.model.graphs = {}
         if self.model.device.type != "cpu":
             if self._host_memory is None:
-                tensors = (tensors_of(each.model.module) for each in engines)
+                tensors = (list_tensors(each.model.module) for each in engines)
                 self._host_memory = HostMemory(chain.from_iterable(tensors))
             if keep:
-                self._host_memory.move_there()
+                self._host_memory.offload()
             else:
-                self._host_memory.drop()
-        give_back_cache()
+                self._host_memory.free_device_memory()
+        release_cuda_cache()
 
     def wake(self) -> None:
         """Restore the weights and CUDA graphs after `sleep`.
@@ -386,9 +388,9 @@ class Engine:
             torch.OutOfMemoryError: The weights do not fit. The engine then holds no device memory.
         """
         if self._host_memory is not None:
-            self._host_memory.move_back()
+            self._host_memory.restore()
         for each in self._engines_with_graphs:
-            use_graphs(each.model, each.config.cuda_graph_rows, each.encoder.max_tokens)
+            enable_cuda_graphs(each.model, each.config.cuda_graph_rows, each.encoder.max_tokens)
         self._engines_with_graphs = []
 
     def score(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
@@ -411,19 +413,19 @@ class Engine:
         self, adapter: str, encodings: Sequence[Encoding]
     ) -> list[Score | RewardError]:
         if adapter in self.adapters:
-            return self.adapters[adapter]._score_readable(encodings)
+            return self.adapters[adapter]._check_and_score(encodings)
         if adapter or self.info.headless:
             return [UnknownAdapter.among(adapter, self.adapters)] * len(encodings)
-        return self._score_readable(encodings)
+        return self._check_and_score(encodings)
 
-    def _score_readable(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
+    def _check_and_score(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
         """Score the encodings, but reject those that lack a token which a custom head reads."""
-        if self._reader is None:
-            return self._score_all(encodings)
-        readable = [self._reader.readable(encoding) for encoding in encodings]
-        return with_errors(readable, self._score_all(valid_items(readable)))
+        if self._head_reader is None:
+            return self._score_in_batches(encodings)
+        readable = [self._head_reader.readable(encoding) for encoding in encodings]
+        return with_errors(readable, self._score_in_batches(valid_items(readable)))
 
-    def _score_all(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
+    def _score_in_batches(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
         results: dict[int, Score | RewardError] = {}
         for indices in self.plan_batches(encodings):
             scores = self._score_within_memory([encodings[i] for i in indices])
@@ -441,8 +443,10 @@ class Engine:
         if model.numerics == "invariant" and model.row_sizes:
             budget = min(budget, model.row_sizes[-1])
         if isinstance(model, EncoderClassifier):  # It groups the sequences by length itself.
-            budget = FORWARDS_A_STEP * self.config.token_budget
-        groups = plan(encodings, model.numerics, budget, self._min_shared, self._find_cached)
+            budget = FORWARDS_PER_STEP * self.config.token_budget
+        groups = plan(
+            encodings, model.numerics, budget, self._min_shared_tokens, self._count_cached_tokens
+        )
         first = next(groups, [])
         # Planning slightly overestimates the token count. Do not split a batch that really fits.
         if len(first) < len(encodings) and self.pack_batch(encodings).n_unique_tokens <= budget:
@@ -451,23 +455,23 @@ class Engine:
 
     def pack_batch(self, encodings: Sequence[Encoding]) -> Batch:
         """Pack `encodings` into one batch, which does not compute the currently cached prefixes."""
-        cached = [self._find_cached(encoding) for encoding in encodings]
-        return pack(encodings, self.model.numerics, self._min_shared, cached)
+        cached = [self._count_cached_tokens(encoding) for encoding in encodings]
+        return pack(encodings, self.model.numerics, self._min_shared_tokens, cached)
 
     @property
-    def _min_shared(self) -> int:
+    def _min_shared_tokens(self) -> int:
         return self.config.min_shared_tokens if self.model.shares_prefixes else NO_SHARING
 
-    def _find_cached(self, encoding: Encoding) -> int:
+    def _count_cached_tokens(self, encoding: Encoding) -> int:
         """Return how many leading tokens of `encoding` can come from the prefix cache.
 
         The cache holds no hidden states, so every token that the head reads must be computed.
         """
         n_cached = self.prefix_cache.match(encoding.input_ids[:-1])
-        if n_cached and self._reader is not None:
-            places = self._reader.places(encoding.input_ids, encoding.prompt_len)
+        if n_cached and self._head_reader is not None:
+            places = self._head_reader.places(encoding.input_ids, encoding.prompt_len)
             n_cached = int(min(n_cached, *places.outputs[:1], *places.gates))
-        return n_cached if n_cached >= self._min_shared else 0
+        return n_cached if n_cached >= self._min_shared_tokens else 0
 
     def _score_within_memory(
         self, encodings: list[Encoding], store: bool = True
@@ -489,7 +493,7 @@ class Engine:
         if scores is not None:
             return scores
         if len(encodings) == 1:
-            return [_out_of_memory_error(encodings[0])]
+            return [_build_out_of_memory_error(encodings[0])]
         middle = len(encodings) // 2
         halves = encodings[:middle], encodings[middle:]
         return [score for half in halves for score in self._score_within_memory(half, False)]
@@ -525,11 +529,11 @@ class Engine:
         self, batch: Batch, encodings: Sequence[Encoding], forward: CachedForward | None
     ) -> list[Reading]:
         """Run one batch, and return the head's result for each conversation."""
-        if self._reader is None:
+        if self._head_reader is None:
             return list(map(Reading, self.rewards(batch, forward)))
-        places = [self._reader.places(e.input_ids, e.prompt_len) for e in encodings]
+        places = [self._head_reader.places(e.input_ids, e.prompt_len) for e in encodings]
         with torch.inference_mode():
-            return self.model.readings(batch, places, forward.wrap if forward else None)
+            return self.model.run_custom_head(batch, places, forward.wrap if forward else None)
 
     @torch.inference_mode()
     def rewards(self, batch: Batch, forward: CachedForward | None = None) -> list[float]:
@@ -566,9 +570,9 @@ class Engine:
         )
 
     def _build_steps(self, encoding: Encoding, reading: Reading) -> tuple[Step, ...]:
-        if self._reader is None or not reading.steps:
+        if self._head_reader is None or not reading.steps:
             return ()
-        ends = self._reader.places(encoding.input_ids, encoding.prompt_len).outputs.tolist()
+        ends = self._head_reader.places(encoding.input_ids, encoding.prompt_len).outputs.tolist()
         texts = self.encoder.texts_between(encoding, ends)
         return tuple(map(Step, reading.steps, ends, texts))
 
@@ -582,7 +586,7 @@ def _reject_conflicts(config: EngineConfig) -> None:
         raise ConfigError("\n".join(problems))
 
 
-def _has_slow_uniform_layers(model: PackedRewardModel) -> bool:
+def _can_check_on_two_layers(model: PackedRewardModel) -> bool:
     """Return whether the prefix cache self-check can save time by running only two layers.
 
     This holds on a CPU if the first two layers represent all others and no layers share keys.
@@ -591,7 +595,7 @@ def _has_slow_uniform_layers(model: PackedRewardModel) -> bool:
     return model.device.type == "cpu" and not shares_keys and count_trial_layers(model.module) == 2
 
 
-def _out_of_memory_error(encoding: Encoding) -> ScoringFailed:
+def _build_out_of_memory_error(encoding: Encoding) -> ScoringFailed:
     return ScoringFailed(
         f"out of memory on {encoding.n_tokens} tokens alone; set max_tokens lower or use a "
         "larger device"

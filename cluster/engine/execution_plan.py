@@ -21,17 +21,17 @@ import torch
 from cluster.config import EngineConfig, Layers
 from cluster.engine import progress, self_checks
 from cluster.engine.attention import flash_versions, resolve_backend, tiled, varlen
-from cluster.engine.compiled import fuse, has_compiler, unfuse
-from cluster.engine.fp8 import unrounded_inputs
+from cluster.engine.compiled import compile_layers, has_compiler, uncompile_layers
+from cluster.engine.fp8 import disable_input_rounding
 from cluster.engine.invariance import (
     GPU_ROW_STEP,
     batch_invariant_sizes,
     candidate_sizes,
+    find_invariant_sizes_lazily,
     has_experts,
     lay_out,
-    lazy_invariant_sizes,
 )
-from cluster.engine.llama_layers import kernel_choices, llama_layers
+from cluster.engine.llama_layers import list_kernel_choices, llama_layers
 from cluster.engine.merged_linear import NativeLinear
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.out_of_memory import run_if_it_fits
@@ -69,7 +69,7 @@ def select_execution_plan(
     """
     progress.log.info("Comparing the model's forward pass with plain Transformers.")
     is_sharded = model.n_devices > 1
-    if not is_sharded:  # `load_split` has already run the packing self-check.
+    if not is_sharded:  # `load_sharded` has already run the packing self-check.
         _select_attention(model, max_tokens)
     progress.log.info("Selecting kernels and padded batch sizes for device %s.", model.device)
     max_rows = largest_forward(config, model.device, max_tokens)
@@ -77,7 +77,7 @@ def select_execution_plan(
     enforce_batch_invariance(model, max_tokens)
     is_packed = model.numerics != "reference"
     is_compiled = config.layers == "compiled" and is_packed and _compile(model, max_tokens)
-    self_checks.use_graphs(model, config.cuda_graph_rows, max_tokens)
+    self_checks.enable_cuda_graphs(model, config.cuda_graph_rows, max_tokens)
     layers = "compiled" if is_compiled else "Transformers"
     return ExecutionPlan(
         layers=f"fused {model.native_layers.kernels}" if model.native_layers else layers,
@@ -89,17 +89,17 @@ def select_execution_plan(
 
 
 def _select_attention(model: PackedRewardModel, max_tokens: int) -> None:
-    with unrounded_inputs(model.module):
+    with disable_input_rounding(model.module):
         if model.numerics == "reference":
             self_checks.select_forward_mode(model, max_tokens)
             return
-        if _backend(model) == "varlen":
+        if _resolve_backend_name(model) == "varlen":
             flash_versions.activate_newest(model.device)
         rejected: dict[str, str] = {}
         while reason := _check_attention(model, max_tokens):
             rejected[_describe_attention(model)] = reason
             if not _use_default_flash_attention(model) and not _use_eager_attention(model):
-                model.use_own_forward(next(iter(rejected.values())))
+                model.use_transformers_forward(next(iter(rejected.values())))
                 return
     for name, reason in rejected.items():
         model.record_fallback(f"The attention backend {name} failed its self-check: {reason}")
@@ -107,20 +107,20 @@ def _select_attention(model: PackedRewardModel, max_tokens: int) -> None:
 
 def _check_attention(model: PackedRewardModel, max_tokens: int) -> str | None:
     """Return why the model's attention backend cannot be used, or None if it can."""
-    reason = self_checks.why_not_packed(model, max_tokens)
-    if reason or _backend(model) != "varlen" or max_tokens <= varlen.CASCADE_DEPTH:
+    reason = self_checks.check_packing(model, max_tokens)
+    if reason or _resolve_backend_name(model) != "varlen" or max_tokens <= varlen.CASCADE_DEPTH:
         return reason
     try:
-        if varlen.cascade_agrees(model.device, model.dtype):
+        if varlen.is_cascade_correct(model.device, model.dtype):
             return None
     except Exception as error:  # Optional kernel packages raise many types.
-        return self_checks.summarize(error)
+        return self_checks.summarize_error(error)
     return f"attention outputs are wrong for conversations of over {varlen.CASCADE_DEPTH} tokens"
 
 
 def _use_default_flash_attention(model: PackedRewardModel) -> bool:
     """Switch from FlashAttention 3 or 4 to version 2, and return whether anything changed."""
-    if _backend(model) != "varlen" or not flash_versions.active():
+    if _resolve_backend_name(model) != "varlen" or not flash_versions.get_active_version():
         return False
     flash_versions.restore_default()
     return True
@@ -128,22 +128,24 @@ def _use_default_flash_attention(model: PackedRewardModel) -> bool:
 
 def _use_eager_attention(model: PackedRewardModel) -> bool:
     """Switch from the `varlen` backend to `eager`, and return whether anything changed."""
-    if _backend(model) != "varlen":  # `tiled` checks its kernels and falls back by itself.
+    if (
+        _resolve_backend_name(model) != "varlen"
+    ):  # `tiled` checks its kernels and falls back by itself.
         return False
     model.attention = "eager"
     return True
 
 
-def _backend(model: PackedRewardModel) -> str:
+def _resolve_backend_name(model: PackedRewardModel) -> str:
     return resolve_backend(model.attention, model.device, model.dtype)
 
 
 def _describe_attention(model: PackedRewardModel) -> str:
     if model.numerics == "reference":
-        return model.own_attention
-    name = _backend(model)
+        return model.transformers_attention
+    name = _resolve_backend_name(model)
     if name == "varlen":
-        return f"varlen ({flash_versions.active() or 'FA2'})"
+        return f"varlen ({flash_versions.get_active_version() or 'FA2'})"
     return "eager" if name == "tiled" and not tiled.is_available(model.dtype) else name
 
 
@@ -156,7 +158,7 @@ def tune(model: PackedRewardModel, max_rows: int, layers: Layers = "auto") -> No
     if model.numerics == "reference":
         return
     if layers == "auto":
-        _fuse_layers(model, kernel_choices(model.module))
+        _fuse_layers(model, list_kernel_choices(model.module))
     if model.device.type == "cpu" and model.native_layers is None:
         lay_out(model.module.base_model)
     fused = model.native_layers
@@ -173,12 +175,12 @@ def _fuse_layers(model: PackedRewardModel, choices: list[str]) -> None:
     model.native_layers = None
     for kernels in choices:
         try:
-            if self_checks.layers_agree(model, kernels):
+            if self_checks.are_fused_layers_accurate(model, kernels):
                 model.native_layers = llama_layers(model.module, kernels)
                 return
             reason = "their output differs from Transformers' layers"
         except Exception as error:  # Compilers and drivers raise many types.
-            reason = self_checks.summarize(error)
+            reason = self_checks.summarize_error(error)
         model.record_fallback(f"The fused layers with {kernels} kernels are not used: {reason}")
 
 
@@ -186,7 +188,7 @@ def _select_row_sizes(model: PackedRewardModel, max_rows: int) -> None:
     rows = max_rows
     while run_if_it_fits(_probe_row_sizes, model, rows) is None:
         if rows <= GPU_ROW_STEP:
-            _run_alone(model, "the batch invariance check ran out of memory")
+            _disable_batching(model, "the batch invariance check ran out of memory")
             return
         rows //= 2
     if rows < max_rows:
@@ -194,7 +196,7 @@ def _select_row_sizes(model: PackedRewardModel, max_rows: int) -> None:
             f"Forward passes are limited to about {rows} tokens: larger ones ran out of memory"
         )
     if not model.row_sizes:
-        _run_alone(model, _explain_missing_sizes(model))
+        _disable_batching(model, _explain_missing_sizes(model))
     elif model.row_sizes[0] > GPU_ROW_STEP:
         model.record_fallback(
             f"Small batches are padded to {model.row_sizes[0]} tokens for batch invariance; "
@@ -207,7 +209,9 @@ def _probe_row_sizes(model: PackedRewardModel, max_rows: int) -> tuple[int, ...]
     matmuls = fused.matmuls() if fused else None
     if model.device.type == "cpu" and not has_experts(model.module):
         is_rowwise = fused is not None and fused.kernels == "native"
-        sizes, model.row_probe = lazy_invariant_sizes(model.module, max_rows, matmuls, is_rowwise)
+        sizes, model.row_probe = find_invariant_sizes_lazily(
+            model.module, max_rows, matmuls, is_rowwise
+        )
         model.row_sizes = model.row_probe.confirm(sizes, 1) if sizes else ()
     else:
         model.row_sizes = batch_invariant_sizes(model.module, max_rows, matmuls)
@@ -259,13 +263,17 @@ def enforce_batch_invariance(model: PackedRewardModel, max_tokens: int) -> None:
             _fuse_layers(model, ["torch"])
             _select_row_sizes(model, model.row_sizes[-1])
         else:
-            _run_alone(model, "the batch invariance self-check failed on this device")
+            _disable_batching(model, "the batch invariance self-check failed on this device")
 
 
 def _halve_row_sizes(model: PackedRewardModel) -> None:
     largest = model.row_sizes[-1]
     model.row_sizes = tuple(size for size in model.row_sizes if size <= largest // 2)
-    while model.row_sizes and model.row_probe and not model.row_probe.agrees(model.row_sizes[-1]):
+    while (
+        model.row_sizes
+        and model.row_probe
+        and not model.row_probe.matches_anchor(model.row_sizes[-1])
+    ):
         model.row_sizes = model.row_sizes[:-1]
     if model.row_sizes:
         model.record_fallback(
@@ -273,10 +281,10 @@ def _halve_row_sizes(model: PackedRewardModel) -> None:
             f"invariance check ran out of memory with a limit of {largest}"
         )
     else:
-        _run_alone(model, "the batch invariance check ran out of memory")
+        _disable_batching(model, "the batch invariance check ran out of memory")
 
 
-def _run_alone(model: PackedRewardModel, reason: str) -> None:
+def _disable_batching(model: PackedRewardModel, reason: str) -> None:
     model.row_sizes, model.shares_prefixes = (), False
     model.record_fallback(f"Running one conversation per forward pass: {reason}")
 
@@ -287,7 +295,7 @@ def _compile(model: PackedRewardModel, max_tokens: int) -> bool:
         language = "C++" if model.device.type == "cpu" else "Triton or C"
         model.record_fallback(f"The layers are not compiled: no {language} compiler was found")
         return False
-    fuse(model.module)
+    compile_layers(model.module)
     try:  # The first forward pass does the compiling.
         if model.numerics != "invariant" or not model.row_sizes:
             self_checks.run_trial(model, max_tokens)
@@ -296,7 +304,7 @@ def _compile(model: PackedRewardModel, max_tokens: int) -> bool:
             return True
         reason = "compiled layers would not be batch-invariant on this device"
     except Exception as error:
-        reason = self_checks.summarize(error)
-    unfuse(model.module)
+        reason = self_checks.summarize_error(error)
+    uncompile_layers(model.module)
     model.record_fallback(f"The layers are not compiled: {reason}")
     return False

@@ -47,14 +47,14 @@ class Fp8Linear(nn.Module):
         self.values = nn.Parameter(values_OI.view(torch.uint8), requires_grad=False)
         self.scales = nn.Buffer(scales_O1, persistent=False)
         self.bias: Tensor | None = layer.bias
-        self._like_inputs = nn.Buffer(layer.weight.new_empty(0), persistent=False)
+        self._dtype_marker = nn.Buffer(layer.weight.new_empty(0), persistent=False)
         self.rounding = Rounding()
         self.quantize_rows: Callable[[Tensor], tuple[Tensor, Tensor]] = quantize_rows
 
     @property
     def dtype(self) -> torch.dtype:
         """The dtype of inputs and outputs, which follows the model's."""
-        return self._like_inputs.dtype
+        return self._dtype_marker.dtype
 
     def load(self, weight_OI: Tensor) -> None:
         """Quantize `weight_OI` and replace the weights in place."""
@@ -75,7 +75,7 @@ class Fp8Linear(nn.Module):
         return out_RO.view(*x.shape[:-1], self.out_features)
 
 
-def require_kernel(device: torch.device, dtype: torch.dtype) -> None:
+def require_fp8_matmul(device: torch.device, dtype: torch.dtype) -> None:
     """Raise ModelRefused unless `device` has a correct FP8 matmul with outputs in `dtype`."""
     size, generator = 4 * ALIGNMENT, torch.Generator().manual_seed(0)
     both = torch.randn(2, size, size, generator=generator) * torch.linspace(1, 4, size)[:, None]
@@ -137,7 +137,7 @@ def quantizable(module: Any) -> list[str]:
     return paths
 
 
-def quantized(module: nn.Module) -> dict[str, Fp8Linear]:
+def find_fp8_layers(module: nn.Module) -> dict[str, Fp8Linear]:
     """Return the FP8 layers of `module` by the checkpoint names of their weights."""
     return {
         f"{path}.weight": part
@@ -147,13 +147,13 @@ def quantized(module: nn.Module) -> dict[str, Fp8Linear]:
 
 
 @contextmanager
-def unrounded_inputs(module: nn.Module) -> Iterator[None]:
+def disable_input_rounding(module: nn.Module) -> Iterator[None]:
     """Keep the inputs of FP8 layers in the model's dtype within the block.
 
     Self-checks that compare within a tolerance need this. FP8 has 4 significant bits, so rounding
     can amplify a last-bit difference between two inputs until it is large enough to hide a fault.
     """
-    layers = quantized(module).values()
+    layers = find_fp8_layers(module).values()
     for layer in layers:
         layer.rounding.enabled = False
     try:

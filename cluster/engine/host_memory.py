@@ -26,7 +26,7 @@ class HostMemory:
         self._copies: list[Tensor] = []
         self._is_offloaded = False
 
-    def move_there(self) -> None:
+    def offload(self) -> None:
         """Copy the tensors to the host, and free their device memory."""
         if not self._copies:
             copies = [_allocate_host(storage.nbytes()) for storage in self._storages]
@@ -34,15 +34,15 @@ class HostMemory:
                 host_copy.copy_(_view_bytes(storage), non_blocking=True)
             self._synchronize()
             self._copies = copies
-        self.drop()
+        self.free_device_memory()
 
-    def drop(self) -> None:
+    def free_device_memory(self) -> None:
         """Free the device memory, whether or not the host has a copy."""
         self._is_offloaded = True
         for storage in self._storages:
             storage.resize_(0)
 
-    def move_back(self) -> None:
+    def restore(self) -> None:
         """Restore the tensors on their device.
 
         Raises:
@@ -57,8 +57,8 @@ class HostMemory:
             self._synchronize()
         except torch.OutOfMemoryError:
             self._synchronize()
-            self.drop()
-            give_back_cache()
+            self.free_device_memory()
+            release_cuda_cache()
             raise
         self._is_offloaded = False
 
@@ -67,7 +67,7 @@ class HostMemory:
             torch.cuda.synchronize()
 
 
-def tensors_of(module: nn.Module) -> Iterator[Tensor]:
+def list_tensors(module: nn.Module) -> Iterator[Tensor]:
     """Yield every tensor of `module`, including attributes that are not parameters or buffers."""
     yield from module.parameters()
     yield from module.buffers()
@@ -75,10 +75,10 @@ def tensors_of(module: nn.Module) -> Iterator[Tensor]:
         yield from (value for value in vars(part).values() if isinstance(value, Tensor))
 
 
-def give_back_cache() -> None:
+def release_cuda_cache() -> None:
     """Release the CUDA memory that torch has cached."""
     gc.collect()
-    if not _uses_cuda():
+    if not _is_cuda_initialized():
         return
     untyped: Any = torch._C
     if hasattr(untyped, "_cuda_clearCublasWorkspaces"):
@@ -87,10 +87,10 @@ def give_back_cache() -> None:
 
 
 def _allocate_host(n_bytes: int) -> Tensor:
-    return torch.empty(n_bytes, dtype=torch.uint8, pin_memory=_uses_cuda())
+    return torch.empty(n_bytes, dtype=torch.uint8, pin_memory=_is_cuda_initialized())
 
 
-def _uses_cuda() -> bool:
+def _is_cuda_initialized() -> bool:
     return bool(torch.cuda.is_initialized())  # type: ignore[no-untyped-call]
 
 

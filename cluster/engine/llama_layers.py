@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from cluster.engine.attention import AttentionFn, LayerAttention
-from cluster.engine.kernels import Kernels, load_kernels, supported_kernels
+from cluster.engine.kernels import Kernels, list_supported_kernels, load_kernels
 from cluster.engine.merged_linear import Matmul, can_merge, is_merged, merge
 
 FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3")
@@ -47,14 +47,14 @@ class LlamaLayers:
         ]
 
     @torch.inference_mode()
-    def pooled(
+    def compute_pooled(
         self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn, rows_N: Tensor
     ) -> Tensor:
         """Return the final hidden states [N, D] of the tokens `rows_N`."""
         return self._forward(ids_T, positions_T, attend, rows_N)
 
     @torch.inference_mode()
-    def hidden(self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn) -> Tensor:
+    def compute_hidden(self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn) -> Tensor:
         """Return the final hidden states [T, D] of all tokens."""
         return self._forward(ids_T, positions_T, attend, None)
 
@@ -74,7 +74,7 @@ class LlamaLayers:
             if layer is layers[-1] and output_rows is not None:
                 attended, x_TD = (x.index_select(0, output_rows) for x in (attended, x_TD))
             normed_TD = self._add_norm(x_TD, layer.output(attended), layer.mlp_norm)
-            delta_TD = self._mlp(layer, normed_TD)
+            delta_TD = self._run_mlp(layer, normed_TD)
         return self._add_norm(x_TD, delta_TD, body.norm)
 
     def _attend(
@@ -88,7 +88,7 @@ class LlamaLayers:
     def _add_norm(self, x_TD: Tensor, delta_TD: Tensor | None, norm: Any) -> Tensor:
         return self._ops.add_norm(x_TD, delta_TD, norm.weight, norm.variance_epsilon)
 
-    def _mlp(self, layer: _Layer, normed_TD: Tensor) -> Tensor:
+    def _run_mlp(self, layer: _Layer, normed_TD: Tensor) -> Tensor:
         out_TD: Tensor = layer.down(self._ops.silu_mul(layer.gate_up(normed_TD)))
         return out_TD
 
@@ -101,7 +101,7 @@ class _Layer:
         self.head_size: int = attention.head_dim
         self.n_heads: int = attention.q_proj.out_features // self.head_size
         self.n_kv: int = attention.k_proj.out_features // self.head_size
-        groups = _projections(layer)
+        groups = _group_projections(layer)
         # Moving all of a layer's matrices leaves one gap in GPU memory, which the next layer fills.
         move = layer.input_layernorm.weight.is_cuda and not is_merged(groups[0])
         self.qkv, self.output, self.gate_up, self.down = (merge(g, ops, move) for g in groups)
@@ -118,7 +118,7 @@ class _Layer:
         self.attention = LayerAttention(attention.scaling, window, layer=attention.layer_idx)
 
 
-def kernel_choices(module: Any) -> list[str]:
+def list_kernel_choices(module: Any) -> list[str]:
     """Return the names of the kernels that suit the device and dtype of `module`, fastest first.
 
     The list is empty if the fused forward does not support the model.
@@ -129,11 +129,11 @@ def kernel_choices(module: Any) -> list[str]:
         return []
     if any(hasattr(part, "base_layer") for part in body.modules()):  # PEFT layers
         return []
-    if not all(can_merge(group) for layer in body.layers for group in _projections(layer)):
+    if not all(can_merge(group) for layer in body.layers for group in _group_projections(layer)):
         return []
     weight, first = body.norm.weight, body.layers[0]
     widths = len(weight), first.mlp.down_proj.in_features, first.self_attn.head_dim
-    return supported_kernels(weight.device, weight.dtype, widths)
+    return list_supported_kernels(weight.device, weight.dtype, widths)
 
 
 def llama_layers(module: Any, kernels: str | None = None) -> LlamaLayers | None:
@@ -144,12 +144,12 @@ def llama_layers(module: Any, kernels: str | None = None) -> LlamaLayers | None:
 
     Args:
         module: A Transformers model with a head.
-        kernels: One of `kernel_choices(module)`. The default is the fastest that can be built.
+        kernels: One of `list_kernel_choices(module)`. The default is the fastest that can be built.
 
     Raises:
         RuntimeError: The requested kernels cannot be built.
     """
-    choices = kernel_choices(module)
+    choices = list_kernel_choices(module)
     if not choices:
         return None
     if kernels is None:
@@ -159,7 +159,7 @@ def llama_layers(module: Any, kernels: str | None = None) -> LlamaLayers | None:
     return LlamaLayers(module.base_model, kernels or choices[-1])
 
 
-def _projections(layer: Any) -> list[list[Matmul]]:
+def _group_projections(layer: Any) -> list[list[Matmul]]:
     """Return the linear layers of a decoder layer, grouped by their input."""
     attention, mlp = layer.self_attn, layer.mlp
     return [

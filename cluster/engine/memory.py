@@ -22,8 +22,8 @@ from cluster.engine.progress import format_bytes
 from cluster.engine.tensor_names import tensor_shapes
 from cluster.errors import ModelRefused
 
-CGROUP = Path("/sys/fs/cgroup")
-OWN_CGROUPS = Path("/proc/self/cgroup")
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+PROCESS_CGROUPS = Path("/proc/self/cgroup")
 UNLIMITED = 2**63
 MAX_UPCAST_SHARE = 0.6
 """Weights are converted to float32 at load only if they then fill at most this share of the free
@@ -91,7 +91,7 @@ def _can_upcast_per_layer(config: EngineConfig) -> bool:
 def _count_bytes(config: EngineConfig, upcast_per_layer: bool) -> int:
     compute_bytes = compute_dtype(with_load_dtype(config), resolve_device(config.device)).itemsize
     total = 0
-    for name, n_dims, n_values in _loaded_tensors(config):
+    for name, n_dims, n_values in _list_loaded_tensors(config):
         is_matrix = n_dims == 2 and ".lora_" not in name and ".experts." not in name
         if is_matrix and config.quantization and re.search(r"\.\d+\.", name):
             total += n_values
@@ -100,7 +100,7 @@ def _count_bytes(config: EngineConfig, upcast_per_layer: bool) -> int:
     return total // config.tensor_parallel
 
 
-def _loaded_tensors(config: EngineConfig) -> Iterator[tuple[str, int, int]]:
+def _list_loaded_tensors(config: EngineConfig) -> Iterator[tuple[str, int, int]]:
     """Yield the name, dimension count and element count of each loaded tensor, dequantized."""
     quantization = config_json(base_of(config) or config).get("quantization_config") or {}
     groups = (quantization.get("config_groups") or {}).values()
@@ -130,14 +130,14 @@ def _read_available_bytes() -> int:
 def _read_cgroup_headroom() -> int:
     """Return the memory that the tightest cgroup limit leaves, as in a container or a Slurm job."""
     try:
-        entries = [line.split(":", 2) for line in OWN_CGROUPS.read_text().splitlines()]
+        entries = [line.split(":", 2) for line in PROCESS_CGROUPS.read_text().splitlines()]
     except OSError:
         return UNLIMITED
     remaining = [UNLIMITED]
     for _, controllers, path in entries:
         is_v2, own = not controllers, Path(path.lstrip("/"))
         if is_v2 or "memory" in controllers.split(","):
-            root = CGROUP if is_v2 else CGROUP / "memory"
+            root = CGROUP_ROOT if is_v2 else CGROUP_ROOT / "memory"
             remaining += (
                 _read_group_headroom(root / group, is_v2) for group in (own, *own.parents)
             )

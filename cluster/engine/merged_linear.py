@@ -35,7 +35,12 @@ def can_merge(layers: Sequence[Any]) -> bool:
 
 def is_merged(layers: Sequence[Matmul]) -> bool:
     """Return whether the weights of `layers` are views of one merged matrix."""
-    return _view_together([_matrix(layer) for layer in layers], _transposes(layers[0])) is not None
+    return (
+        _view_concatenated(
+            [_get_matrix(layer) for layer in layers], _is_faster_transposed(layers[0])
+        )
+        is not None
+    )
 
 
 def merge(layers: Sequence[Matmul], kernels: Kernels, move: bool = False) -> Matmul:
@@ -49,15 +54,21 @@ def merge(layers: Sequence[Matmul], kernels: Kernels, move: bool = False) -> Mat
     first = layers[0]
     # Self-checks call this in inference mode. Weights that they share with the served model must
     # not become inference tensors, which cannot be updated outside that mode.
-    with torch.inference_mode(_matrix(first).is_inference()):
-        matrix = _concatenate([_matrix(layer) for layer in layers], _transposes(first), move)
+    with torch.inference_mode(_get_matrix(first).is_inference()):
+        matrix = _concatenate(
+            [_get_matrix(layer) for layer in layers], _is_faster_transposed(first), move
+        )
         biases = [layer.bias for layer in layers if layer.bias is not None]
         bias = nn.Parameter(_concatenate(biases), requires_grad=False) if biases else None
         if isinstance(first, Fp8Linear):
             scales = _concatenate([layer.get_buffer("scales") for layer in layers])
             return MergedFp8Linear(first, matrix, scales, bias, kernels)
         merged = type(first)(first.in_features, len(matrix), bias=False, device="meta")
-        if isinstance(kernels, NativeKernels) and _transposes(first) and kernels.prefers_own_matmul:
+        if (
+            isinstance(kernels, NativeKernels)
+            and _is_faster_transposed(first)
+            and kernels.has_faster_matmul
+        ):
             kind = NativeUpcastLinear if isinstance(first, UpcastLinear) else NativeLinear
             merged = kind(first.in_features, len(matrix), kernels)
         merged.weight = nn.Parameter(matrix, requires_grad=False)
@@ -96,16 +107,16 @@ class MergedFp8Linear(Fp8Linear):
         self.values = nn.Parameter(values, requires_grad=False)
         self.scales = nn.Buffer(scales, persistent=False)
         self.bias = bias
-        self._like_inputs = first._like_inputs
+        self._dtype_marker = first._dtype_marker
         self.rounding = first.rounding
         self.quantize_rows = ops.quantize_rows
 
 
-def _matrix(layer: Matmul) -> Tensor:
+def _get_matrix(layer: Matmul) -> Tensor:
     return layer.values if isinstance(layer, Fp8Linear) else layer.weight
 
 
-def _transposes(layer: Matmul) -> bool:
+def _is_faster_transposed(layer: Matmul) -> bool:
     """Return whether the matmul is faster with its weight transposed in memory.
 
     That holds for MKL and oneDNN. Without oneDNN, torch's 16-bit fallback is about 40 times slower
@@ -121,9 +132,9 @@ def _transposes(layer: Matmul) -> bool:
 
 def _concatenate(parts: Sequence[Tensor], transposed: bool = False, move: bool = False) -> Tensor:
     """Concatenate `parts` along their first dimension, and make them views of the result."""
-    if not move and (whole := _view_together(parts, transposed)) is not None:
+    if not move and (whole := _view_concatenated(parts, transposed)) is not None:
         return whole
-    shape, strides = _layout(parts, transposed)
+    shape, strides = _compute_layout(parts, transposed)
     whole = parts[0].data.new_empty_strided(shape, strides)
     views = torch.split(whole, [len(part) for part in parts])
     for part, view in zip(parts, views, strict=True):
@@ -144,9 +155,9 @@ def _copy(source: Tensor, target: Tensor) -> Tensor:
     return target
 
 
-def _view_together(parts: Sequence[Tensor], transposed: bool) -> Tensor | None:
+def _view_concatenated(parts: Sequence[Tensor], transposed: bool) -> Tensor | None:
     """Return the concatenation of `parts` as a view, or None if their layout does not allow it."""
-    shape, strides = _layout(parts, transposed)
+    shape, strides = _compute_layout(parts, transposed)
     storage, offset = parts[0].untyped_storage(), 0
     if parts[0].is_cpu and not storage.resizable():  # It is mapped from a checkpoint file.
         return None
@@ -158,7 +169,9 @@ def _view_together(parts: Sequence[Tensor], transposed: bool) -> Tensor | None:
     return parts[0].data.as_strided(shape, strides)
 
 
-def _layout(parts: Sequence[Tensor], transposed: bool) -> tuple[tuple[int, ...], tuple[int, ...]]:
+def _compute_layout(
+    parts: Sequence[Tensor], transposed: bool
+) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Return the shape and the strides of the concatenation of vectors or matrices."""
     n_rows = sum(map(len, parts))
     if parts[0].ndim == 1:

@@ -25,21 +25,21 @@ from cluster.engine.attention import (
     AttentionFn,
     LayerAttention,
     load_backend,
-    training_backend,
+    load_training_backend,
     upload,
 )
-from cluster.engine.attention.chains import ancestry
+from cluster.engine.attention.chains import list_context_ranges
 from cluster.engine.compiled import ForwardGraph
 from cluster.engine.device import compute_dtype as compute_dtype
 from cluster.engine.device import resolve_device as resolve_device
-from cluster.engine.fp8 import quantize, require_kernel
+from cluster.engine.fp8 import quantize, require_fp8_matmul
 from cluster.engine.head_layers import Chain, RewardHead
 from cluster.engine.heads import Places, Reading
 from cluster.engine.invariance import RowProbe, linears
 from cluster.engine.llama_layers import LlamaLayers
 from cluster.engine.loading import load_beside, load_module
 from cluster.engine.packing import Batch
-from cluster.engine.padding import pad_rows, padded_size, split_matmuls
+from cluster.engine.padding import pad_rows, round_up_to_bucket, split_matmuls
 from cluster.engine.progress import heartbeat
 from cluster.engine.rope_scaling import reset_dynamic_scaling
 from cluster.engine.weight_storage import UpcastEmbedding, defer_upcast, upcast
@@ -48,7 +48,7 @@ from cluster.types import ForwardPath, Numerics, TokenIds
 
 log = logging.getLogger(__name__)
 
-HEAD_ROWS = 16
+MIN_HEAD_ROWS = 16
 """In `invariant` numerics, the head's input is padded to this many rows. With fewer, CUDA uses more
 threads for each row of a reduction, which changes the order of the sum (ATen's Reduce.cuh,
 `set_block_dimension`)."""
@@ -66,7 +66,7 @@ class PackedRewardModel(nn.Module):
             is left after loading.
         native_layers: The fused layers, or None if the Transformers layers run.
         graphs: The captured CUDA graphs, by bucket size.
-        own_attention: The attention implementation of the Transformers forward pass.
+        transformers_attention: The attention implementation of the Transformers forward pass.
         not_packed: Why the model fell back to the Transformers forward pass, or "".
         fallbacks: A message for each faster option that is not used, with the reason.
         n_devices: The tensor-parallel size. Above 1, `module` is this device's shard.
@@ -99,7 +99,7 @@ class PackedRewardModel(nn.Module):
         self.row_probe: RowProbe | None = None
         self.native_layers: LlamaLayers | None = None
         self.graphs: Mapping[int, ForwardGraph] = {}
-        self.own_attention = _own_attention(module)
+        self.transformers_attention = _find_transformers_attention(module)
         self.not_packed = ""
         self.shares_prefixes = numerics != "reference"
         self.fallbacks: list[str] = []
@@ -108,7 +108,9 @@ class PackedRewardModel(nn.Module):
         self.stop_other_ranks: Callable[[], object] | None = None
         self.unread_ids = np.zeros(0, np.int32)
         is_reference = numerics == "reference"
-        module.set_attn_implementation(self.own_attention if is_reference else IMPLEMENTATION)
+        module.set_attn_implementation(
+            self.transformers_attention if is_reference else IMPLEMENTATION
+        )
 
     def _check_head(self, module: Any) -> None:
         if not isinstance(getattr(module, "score", None), nn.Linear | RewardHead):
@@ -137,11 +139,11 @@ class PackedRewardModel(nn.Module):
             module = load_module(config, dtype, device)
             if upcast_per_layer:
                 defer_upcast(module.base_model)
-            return cls.ready(module, config)
-        require_kernel(device, compute_dtype(config, device))
+            return cls.from_loaded_module(module, config)
+        require_fp8_matmul(device, compute_dtype(config, device))
         module = load_module(config, dtype, torch.device("cpu"))
         quantize(module, device)
-        return cls.ready(module, config)
+        return cls.from_loaded_module(module, config)
 
     def with_adapter(self, config: EngineConfig, base: EngineConfig) -> PackedRewardModel:
         """Load a LoRA adapter as a new model that shares this model's weights.
@@ -154,11 +156,11 @@ class PackedRewardModel(nn.Module):
             ModelRefused: The adapter does not match this model.
         """
         module = load_beside(self.module, config, base)
-        module.set_attn_implementation(self.own_attention)
-        return self.ready(module, config)
+        module.set_attn_implementation(self.transformers_attention)
+        return self.from_loaded_module(module, config)
 
     @classmethod
-    def ready(cls, module: Any, config: EngineConfig) -> PackedRewardModel:
+    def from_loaded_module(cls, module: Any, config: EngineConfig) -> PackedRewardModel:
         """Convert a newly loaded Transformers model to the compute dtype, freeze it and wrap it."""
         dtype: torch.dtype = getattr(torch, config.dtype)
         if compute_dtype(config, module.device) is torch.float32:
@@ -169,7 +171,7 @@ class PackedRewardModel(nn.Module):
         checkpoint_dtype = torch.float32 if has_float32_head else dtype
         return cls(module, config.numerics, config.head_dtype, config.attention, checkpoint_dtype)
 
-    def use_own_forward(self, reason: str = "") -> None:
+    def use_transformers_forward(self, reason: str = "") -> None:
         """Switch to `reference` numerics: the Transformers forward pass, one sequence at a time."""
         self.not_packed = reason
         self.numerics = "reference"
@@ -177,7 +179,7 @@ class PackedRewardModel(nn.Module):
         self.native_layers = None
         self.graphs = {}
         self.shares_prefixes = False
-        self.module.set_attn_implementation(self.own_attention)
+        self.module.set_attn_implementation(self.transformers_attention)
         if reason:
             self.record_fallback(
                 f"Using the Transformers forward pass, one conversation at a time: {reason}"
@@ -189,7 +191,7 @@ class PackedRewardModel(nn.Module):
         log.warning("%s: %s", type(self.module).__name__, message)
 
     @property
-    def described(self) -> RewardHead | None:
+    def custom_head(self) -> RewardHead | None:
         """The custom reward head, or None if the head is a linear layer with one output."""
         head = getattr(self.module, "score", None)
         return head if isinstance(head, RewardHead) else None
@@ -227,9 +229,9 @@ class PackedRewardModel(nn.Module):
         """
         if self.numerics == "reference":
             return self._run_reference(batch)
-        return self.head(self.pooled(batch, wrap))
+        return self.head(self.compute_pooled(batch, wrap))
 
-    def pooled(
+    def compute_pooled(
         self, batch: Batch, wrap: Callable[[AttentionFn], AttentionFn] | None = None
     ) -> Tensor:
         """Run one packed forward pass, and return each sequence's last hidden state [N, D]."""
@@ -250,15 +252,15 @@ class PackedRewardModel(nn.Module):
         """Return the padded size for `n_rows`. A bucket size is checked on its first use."""
         if self.row_probe is not None and self.row_sizes:
             self.row_sizes, n_rows = self.row_probe.find_padding(self.row_sizes, n_rows)
-        return padded_size(n_rows, self.row_sizes)
+        return round_up_to_bucket(n_rows, self.row_sizes)
 
     def _run_layers(
         self, batch: Batch, wrap: Callable[[AttentionFn], AttentionFn] | None
     ) -> Tensor:
         device, is_training = self.device, torch.is_grad_enabled()  # Training moves the model.
-        select_backend = training_backend if is_training else load_backend
+        select_backend = load_training_backend if is_training else load_backend
         attend = select_backend(self.attention, device, self._states_dtype)(batch, device)
-        attend = _with_heartbeat(wrap(attend) if wrap else attend)
+        attend = _add_heartbeat(wrap(attend) if wrap else attend)
         ids_T = upload(batch.input_ids_T.astype(np.int64), device)
         positions_T = upload(batch.position_ids_T.astype(np.int64), device)
         graph = None if is_training else self.graphs.get(len(ids_T))
@@ -268,13 +270,15 @@ class PackedRewardModel(nn.Module):
         # After the last attention, the fused layers compute only these rows.
         rows, places_N = np.unique(batch.last_token_N, return_inverse=True)
         rows = np.pad(rows, (0, self._confirm_padding(len(rows)) - len(rows)), "edge")
-        hidden_RD = self.native_layers.pooled(ids_T, positions_T, attend, upload(rows, device))
+        hidden_RD = self.native_layers.compute_pooled(
+            ids_T, positions_T, attend, upload(rows, device)
+        )
         return hidden_RD.index_select(0, upload(places_N, device))
 
     def hidden(self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn) -> Tensor:
         """Run the decoder, and return the hidden states [T, D] of all tokens after its norm."""
         if self.native_layers is not None and not torch.is_grad_enabled():
-            return self.native_layers.hidden(ids_T, positions_T, attend)
+            return self.native_layers.compute_hidden(ids_T, positions_T, attend)
         output = self.module.base_model(
             input_ids=ids_T[None],
             position_ids=positions_T[None],
@@ -295,8 +299,8 @@ class PackedRewardModel(nn.Module):
             first_N: Tensor = self.module.score(pooled_ND)[:, 0].float()
             return first_N
         n_rows = len(pooled_ND)
-        if n_rows < HEAD_ROWS and self.numerics == "invariant":
-            pooled_ND = torch.cat([pooled_ND, pooled_ND[-1:].expand(HEAD_ROWS - n_rows, -1)])
+        if n_rows < MIN_HEAD_ROWS and self.numerics == "invariant":
+            pooled_ND = torch.cat([pooled_ND, pooled_ND[-1:].expand(MIN_HEAD_ROWS - n_rows, -1)])
         weight_D = self.module.score.weight[0]
         products_ND = pooled_ND.to(self.head_dtype).float() * weight_D.float()
         rewards_N: Tensor = products_ND.sum(-1)[:n_rows]
@@ -306,26 +310,28 @@ class PackedRewardModel(nn.Module):
             return rewards_N
         return rewards_N.to(self.head_dtype).float()
 
-    def readings(
+    def run_custom_head(
         self,
         batch: Batch,
         places_N: Sequence[Places],
         wrap: Callable[[AttentionFn], AttentionFn] | None = None,
     ) -> list[Reading]:
         """Run `batch`, and apply the custom head to each sequence at its positions `places_N`."""
-        head = self.described
+        head = self.custom_head
         assert head is not None
         if self.numerics == "reference":
             results = []
-            for hidden_TD, at in zip(self._reference_states(batch), places_N, strict=True):
+            for hidden_TD, at in zip(self._compute_reference_states(batch), places_N, strict=True):
                 results.append(
                     (head(hidden_TD)[at.outputs], self._apply_gate(head, hidden_TD[at.gates]))
                 )
         else:
-            outputs = [batch.rows(i, at.outputs) for i, at in enumerate(places_N)]
-            gates = [batch.rows(i, at.gates) for i, at in enumerate(places_N)]
+            outputs = [batch.find_rows(i, at.outputs) for i, at in enumerate(places_N)]
+            gates = [batch.find_rows(i, at.gates) for i, at in enumerate(places_N)]
             rows = np.concatenate([*outputs, *gates])
-            hidden_RD = self.pooled(replace(batch, last_token_N=rows), wrap).to(self.head_dtype)
+            hidden_RD = self.compute_pooled(replace(batch, last_token_N=rows), wrap).to(
+                self.head_dtype
+            )
             n_outputs = sum(map(len, outputs))
             outputs_RK = self._apply_by_row(head.outputs, hidden_RD[:n_outputs])
             gates_GK = self._apply_gate(head, hidden_RD[n_outputs:])
@@ -358,20 +364,21 @@ class PackedRewardModel(nn.Module):
         """Score each sequence alone, exactly as the Transformers pipeline does."""
         position = -1 - len(self.unread_ids)
         rewards_N = [
-            self._reference_head(hidden_TD)[position] for hidden_TD in self._reference_states(batch)
+            self._apply_reference_head(hidden_TD)[position]
+            for hidden_TD in self._compute_reference_states(batch)
         ]
         return torch.stack(rewards_N).float()
 
-    def _reference_states(self, batch: Batch) -> Iterator[Tensor]:
+    def _compute_reference_states(self, batch: Batch) -> Iterator[Tensor]:
         """Yield each sequence's hidden states, computed alone with Transformers' attention."""
         for ids in sequences(batch):
             ids_T = torch.from_numpy(np.concatenate([ids, self.unread_ids])).to(self.device)
             reset_dynamic_scaling(self.module)
-            with _heartbeat_per_layer(self.module):
+            with _beat_after_each_layer(self.module):
                 hidden = self.module.base_model(input_ids=ids_T[None].long(), use_cache=False)
             yield hidden.last_hidden_state[0]
 
-    def _reference_head(self, hidden_TD: Tensor) -> Tensor:
+    def _apply_reference_head(self, hidden_TD: Tensor) -> Tensor:
         """Apply the head to every position as Transformers does, since shapes affect rounding."""
         if self.head_dtype is not self.dtype:
             return self.head(hidden_TD)
@@ -383,11 +390,11 @@ def sequences(batch: Batch) -> Iterator[TokenIds]:
     """Yield the token ids of each sequence in `batch`, which must have no cached prefixes."""
     for last in batch.last_token_N.tolist():
         segment = next(s for s in batch.segments if s.start <= last < s.end)
-        context = ancestry(batch.segments, segment)
+        context = list_context_ranges(batch.segments, segment)
         yield np.concatenate([batch.input_ids_T[a : min(b, last + 1)] for a, b in context])
 
 
-def _with_heartbeat(attend: AttentionFn) -> AttentionFn:
+def _add_heartbeat(attend: AttentionFn) -> AttentionFn:
     def run(query: Tensor, key: Tensor, value: Tensor, layer: LayerAttention) -> Tensor:
         heartbeat.beat()
         return attend(query, key, value, layer)
@@ -396,7 +403,7 @@ def _with_heartbeat(attend: AttentionFn) -> AttentionFn:
 
 
 @contextmanager
-def _heartbeat_per_layer(module: nn.Module) -> Iterator[None]:
+def _beat_after_each_layer(module: nn.Module) -> Iterator[None]:
     layers = next((part for part in module.modules() if isinstance(part, nn.ModuleList)), ())
     with ExitStack() as hooks:
         for layer in layers:
@@ -416,7 +423,7 @@ def weight_of(module: Any) -> Tensor:
     return first
 
 
-def _own_attention(module: Any) -> str:
+def _find_transformers_attention(module: Any) -> str:
     """Return the name of the Transformers attention implementation that `module` uses.
 
     If packed attention has replaced it, return `sdpa` where supported and `eager` otherwise.

@@ -19,11 +19,11 @@ def _describe_hardware(model: PackedRewardModel) -> str:
     if model.device.type == "cuda":
         parts = [torch.cuda.get_device_name(model.device)]
         parts[0] = parts[0] if model.n_devices == 1 else f"{model.n_devices} x {parts[0]}"
-        parts += filter(None, [flash_versions.active()])
+        parts += filter(None, [flash_versions.get_active_version()])
     else:
         parts = [f"{model.device.type} {torch.backends.cpu.get_cpu_capability()}"]
         if model.numerics != "reference" and tiled.is_available(model.dtype):
-            uses_amx = model.dtype is torch.bfloat16 and tiled.has_tiles()
+            uses_amx = model.dtype is torch.bfloat16 and tiled.has_amx()
             parts.append("tiled attention with AMX" if uses_amx else "tiled attention")
         parts += [f"{model.n_devices} processes"] if model.n_devices > 1 else []
         parts.append(f"{torch.get_num_threads()} threads")

@@ -25,8 +25,8 @@ log = logging.getLogger(__name__)
 
 COMPILERS = ("g++", "c++", "clang++")
 FLAGS = ("-O3", "-std=c++17", "-fPIC", "-shared", "-fopenmp")
-HEADERS = Path(__file__).parent
-TIMEOUT_S = 300.0
+INCLUDE_FOLDER = Path(__file__).parent
+COMPILE_TIMEOUT_S = 300.0
 
 
 @functools.cache
@@ -48,12 +48,12 @@ def load_library(source: Path, features: tuple[str, ...]) -> ctypes.CDLL | None:
             ", ".join(COMPILERS),
         )
         return None
-    command = [*compiler, *FLAGS, f"-I{HEADERS}", *(f"-m{feature}" for feature in features)]
-    headers = b"".join(path.read_bytes() for path in sorted(HEADERS.rglob("*.h")))
+    command = [*compiler, *FLAGS, f"-I{INCLUDE_FOLDER}", *(f"-m{feature}" for feature in features)]
+    headers = b"".join(path.read_bytes() for path in sorted(INCLUDE_FOLDER.rglob("*.h")))
     build_inputs = source.read_bytes() + headers + "\0".join(command).encode()
     name = f"{source.stem}-{hashlib.sha256(build_inputs).hexdigest()[:16]}.so"
     try:
-        return _load([*command, str(source)], cache_folder() / name)
+        return _load([*command, str(source)], ensure_cache_folder() / name)
     except (OSError, RuntimeError, subprocess.SubprocessError) as error:
         reason = getattr(error, "stderr", None) or str(error)
         log.warning(
@@ -88,7 +88,7 @@ def has_c_compiler() -> bool:
     return any(map(shutil.which, names))
 
 
-def cache_folder() -> Path:
+def ensure_cache_folder() -> Path:
     """Create and return the folder for compiled libraries.
 
     The folder holds executable code, so only the current user may have write access to it.
@@ -126,5 +126,5 @@ def _compile(command: list[str], library: Path) -> None:
     with tempfile.TemporaryDirectory(dir=library.parent) as folder:
         output = Path(folder) / library.name
         full = [*command, "-o", str(output)]
-        subprocess.run(full, check=True, capture_output=True, text=True, timeout=TIMEOUT_S)
+        subprocess.run(full, check=True, capture_output=True, text=True, timeout=COMPILE_TIMEOUT_S)
         output.replace(library)

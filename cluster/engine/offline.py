@@ -9,7 +9,7 @@ from threading import Lock
 from cluster.config import EngineConfig
 from cluster.data.conversation import as_list
 from cluster.data.turns import EncodedTurns, PerTurn, encode_items
-from cluster.engine.engine import FORWARDS_A_STEP, Engine
+from cluster.engine.engine import FORWARDS_PER_STEP, Engine
 from cluster.errors import RewardError
 from cluster.types import Conversation, Encoding, ModelInfo, Score
 
@@ -28,7 +28,7 @@ class OfflineScorer:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._lock = Lock()
-        self._step_tokens = FORWARDS_A_STEP * engine.config.token_budget
+        self._step_tokens = FORWARDS_PER_STEP * engine.config.token_budget
         self.on_tokens: Callable[[int], object] = lambda _: None
 
     @classmethod

@@ -10,12 +10,18 @@ import torch
 Arguments = TypeVarTuple("Arguments")
 Result = TypeVar("Result")
 
-MESSAGES = ("CUBLAS_STATUS_ALLOC_FAILED", "CUDA error: out of memory", "can't allocate memory")
+OUT_OF_MEMORY_MESSAGES = (
+    "CUBLAS_STATUS_ALLOC_FAILED",
+    "CUDA error: out of memory",
+    "can't allocate memory",
+)
 """How cuBLAS, the CUDA runtime and torch's CPU allocator report a failed allocation."""
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    return isinstance(error, torch.OutOfMemoryError) or any(m in str(error) for m in MESSAGES)
+    return isinstance(error, torch.OutOfMemoryError) or any(
+        m in str(error) for m in OUT_OF_MEMORY_MESSAGES
+    )
 
 
 def run_if_it_fits(function: Callable[[*Arguments], Result], *args: *Arguments) -> Result | None:

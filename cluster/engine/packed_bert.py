@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad, scaled_dot_product_attention
 
-from cluster.engine.invariance import lazy_invariant_sizes
+from cluster.engine.invariance import find_invariant_sizes_lazily
 from cluster.engine.progress import heartbeat
 
 FORWARD_TOKENS = 1024
@@ -54,7 +54,7 @@ class PackedBert:
         self._sizes: tuple[int, ...] = ()
         self._budget = FORWARD_TOKENS
         if invariant:
-            self._sizes, self._probe = lazy_invariant_sizes(module, FORWARD_TOKENS)
+            self._sizes, self._probe = find_invariant_sizes_lazily(module, FORWARD_TOKENS)
             self._budget = min(FORWARD_TOKENS, max(self._sizes, default=0))
 
     def logits(self, inputs: Sequence[Inputs]) -> Iterator[Tensor]:
@@ -84,14 +84,14 @@ class PackedBert:
             hidden_TD = attention_norm(output(attended_TD).add_(hidden_TD))
             hidden_TD = norm(down(activation(up(hidden_TD))).add_(hidden_TD))
             heartbeat.beat()
-        return (self._head(hidden_TD[rows].clone())[0] for rows in query_spans)
+        return (self._apply_head(hidden_TD[rows].clone())[0] for rows in query_spans)
 
     def _attend(self, *states_LD: Tensor) -> Tensor:
         n_heads = self._module.config.num_attention_heads
         query, key, value = (x.view(1, len(x), n_heads, -1).transpose(1, 2) for x in states_LD)
         return scaled_dot_product_attention(query, key, value)[0].transpose(0, 1).flatten(1)
 
-    def _head(self, first_1D: Tensor) -> Tensor:
+    def _apply_head(self, first_1D: Tensor) -> Tensor:
         module, features = self._module, first_1D[None]
         if module.config.model_type == "bert":
             features = module.bert.pooler(features)

@@ -85,7 +85,7 @@ class Batch:
     def computed(self) -> tuple[Segment, ...]:
         return self.segments[self.n_cached_segments :]
 
-    def rows(self, index: int, positions: IntArray) -> IntArray:
+    def find_rows(self, index: int, positions: IntArray) -> IntArray:
         """Return the batch rows that hold the ascending `positions` of sequence `index`."""
         last = int(self.last_token_N[index]) + self.n_cached
         at = bisect_right(self.segments, last, key=lambda segment: segment.start) - 1
@@ -212,7 +212,7 @@ class _BatchBuilder:
         self.last_segments = [-1] * n_sequences
         self._runs: list[TokenIds] = []
 
-    def depth_below(self, parent: int) -> int:
+    def find_child_depth(self, parent: int) -> int:
         """Return the position at which a child of the segment `parent` starts."""
         if parent < 0:
             return 0
@@ -221,7 +221,7 @@ class _BatchBuilder:
 
     def append(self, sequence: _Sequence, stop: int, parent: int) -> int:
         """Add the tokens of `sequence` between `parent` and position `stop` as a new segment."""
-        depth, index = self.depth_below(parent), len(self.segments)
+        depth, index = self.find_child_depth(parent), len(self.segments)
         start = self.segments[-1].end if self.segments else 0
         self._runs.append(sequence.ids[depth:stop])
         end = start + stop - depth
@@ -258,7 +258,7 @@ def _build_tree(
     stack = [(0, len(sequences), root)]
     while stack:
         low, high, parent = stack.pop()
-        needed = builder.depth_below(parent) + min_shared
+        needed = builder.find_child_depth(parent) + min_shared
         bounds = [low, *(i for i in range(low + 1, high) if shared[i] < needed), high]
         if len(bounds) > 2:
             stack += [(a, b, parent) for a, b in pairwise(bounds)][::-1]

@@ -26,7 +26,7 @@ MAX_PADDING_SEGMENT = 128
 attention as a long conversation."""
 
 
-def padded_size(n_rows: int, sizes: Sequence[int]) -> int:
+def round_up_to_bucket(n_rows: int, sizes: Sequence[int]) -> int:
     """Round `n_rows` up to one of the ascending bucket `sizes`, if there are any.
 
     Beyond the largest size, the result is a multiple of that size plus one bucket for the rest.
@@ -40,7 +40,7 @@ def padded_size(n_rows: int, sizes: Sequence[int]) -> int:
 def pad_rows(batch: Batch, sizes: Sequence[int], min_rows: int = 0) -> Batch:
     """Pad `batch` with tokens at position 0, to a bucket size of at least `min_rows` rows."""
     n_rows = batch.n_unique_tokens
-    size = padded_size(max(n_rows, min_rows), sizes)
+    size = round_up_to_bucket(max(n_rows, min_rows), sizes)
     if sizes and size > sizes[-1]:
         batch = replace(batch, max_matmul_rows=sizes[-1])
     if size == n_rows:
@@ -58,13 +58,13 @@ def pad_rows(batch: Batch, sizes: Sequence[int], min_rows: int = 0) -> Batch:
 @contextmanager
 def split_matmuls(layers: Iterable[nn.Module], max_rows: int) -> Iterator[None]:
     """Make each of the linear `layers` process at most `max_rows` rows at a time, in the block."""
-    own_forwards = {layer: vars(layer).get("forward") for layer in layers}
-    for layer in own_forwards:
+    previous_forwards = {layer: vars(layer).get("forward") for layer in layers}
+    for layer in previous_forwards:
         vars(layer)["forward"] = partial(_run_in_pieces, layer.forward, max_rows)
     try:
         yield
     finally:
-        for layer, forward in own_forwards.items():
+        for layer, forward in previous_forwards.items():
             del vars(layer)["forward"]
             vars(layer).update({"forward": forward} if forward else {})
 

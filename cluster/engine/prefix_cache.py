@@ -24,7 +24,7 @@ from torch import Tensor
 
 from cluster.engine.attention import AttentionFn, LayerAttention, upload
 from cluster.engine.packing import Batch, IntArray, Segment
-from cluster.engine.prefix_tree import Node, PrefixTree, match
+from cluster.engine.prefix_tree import Node, PrefixTree, match_prefix
 from cluster.types import Encoding, PromptCacheStats, TokenIds
 
 
@@ -40,7 +40,7 @@ Layout = Mapping[int, SlotFormat]
 """The slot format of each layer, by layer index."""
 
 
-def bytes_per_token(layout: Layout) -> int:
+def count_bytes_per_token(layout: Layout) -> int:
     return sum(prod(slot.shape) * slot.dtype.itemsize for slot in layout.values())
 
 
@@ -57,7 +57,9 @@ class _Storage:
     def reset(self) -> None:
         self.tree.clear()
         self.pools = {}
-        self.tree = PrefixTree(self.max_bytes // bytes_per_token(self.layout) if self.layout else 0)
+        self.tree = PrefixTree(
+            self.max_bytes // count_bytes_per_token(self.layout) if self.layout else 0
+        )
 
     def allocate(self) -> None:
         """Create the pools on first use. An extra last slot absorbs the tokens that do not fit."""
@@ -86,7 +88,7 @@ class PrefixCache:
         self._enabled = max_bytes > 0
         self._storage: _Storage = share_with._storage if share_with else _Storage(max_bytes)
         if layout:
-            self._adopt(layout)
+            self._set_layout_once(layout)
 
     @property
     def max_bytes(self) -> int:
@@ -99,14 +101,14 @@ class PrefixCache:
     @property
     def stats(self) -> PromptCacheStats:
         tree = self._storage.tree
-        n_bytes = tree.n_used * bytes_per_token(self.layout)
+        n_bytes = tree.n_used * count_bytes_per_token(self.layout)
         return replace(
             self._storage.counters, prompts=len(tree), bytes=n_bytes, max_bytes=self.max_bytes
         )
 
     def match(self, ids: TokenIds) -> int:
         """Return the length of the longest cached prefix of `ids`."""
-        return match(self._root, ids)[1]
+        return match_prefix(self._root, ids)[1]
 
     def clear(self) -> None:
         """Drop all prefixes, including those of other adapters, and free the device memory."""
@@ -149,10 +151,10 @@ class PrefixCache:
         for segment, slots in assigned:
             ids = encodings[segment.sequence].input_ids[: segment.depth + len(slots)]
             tree.insert(self._root, ids, slots)
-        self._adopt(forward.layout)
-        self._count(batch)
+        self._set_layout_once(forward.layout)
+        self._update_stats(batch)
 
-    def _adopt(self, layout: Layout) -> None:
+    def _set_layout_once(self, layout: Layout) -> None:
         if layout and not self.layout:
             self._storage.layout = layout
             self._storage.reset()
@@ -162,14 +164,14 @@ class PrefixCache:
         slots_C, nodes = np.empty(batch.n_cached, np.int64), set[Node]()
         for segment in batch.cached:
             stop = segment.depth + segment.end - segment.start
-            path, _ = match(self._root, encodings[segment.sequence].input_ids[:stop])
+            path, _ = match_prefix(self._root, encodings[segment.sequence].input_ids[:stop])
             self._storage.tree.touch(path)
             nodes.update(path)
             slots = np.concatenate([node.slots for node in path])
             slots_C[segment.start : segment.end] = slots[segment.depth : stop]
         return slots_C, nodes
 
-    def _count(self, batch: Batch) -> None:
+    def _update_stats(self, batch: Batch) -> None:
         n_hits = 0
         if batch.n_cached:
             has_hit: list[bool] = []

@@ -30,7 +30,7 @@ class Node:
     children: dict[int, Node] = field(default_factory=dict)
 
 
-def match(root: Node, ids: TokenIds) -> tuple[list[Node], int]:
+def match_prefix(root: Node, ids: TokenIds) -> tuple[list[Node], int]:
     """Return the nodes along the longest cached prefix of `ids`, and the length of that prefix.
 
     The prefix may end inside the last node.
@@ -94,7 +94,7 @@ class PrefixTree:
         The slots of tokens that are already cached are released. All `slots` are released if the
         tokens before them are not cached.
         """
-        path, length = match(root, ids)
+        path, length = match_prefix(root, ids)
         n_known = length - (len(ids) - len(slots))
         if n_known < 0 or length == len(ids):
             self.release(slots)

@@ -78,7 +78,9 @@ def plan_shards(module: Any, n_ranks: int, fp8: bool = False) -> dict[nn.Linear,
     return dims
 
 
-def split(module: Any, rank: int, group: Any, device: torch.device, fp8: bool = False) -> None:
+def shard_module(
+    module: Any, rank: int, group: Any, device: torch.device, fp8: bool = False
+) -> None:
     """Replace the weights of `module` with the shard of `rank`, and move it to `device`.
 
     Args:

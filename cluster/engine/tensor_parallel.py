@@ -35,7 +35,7 @@ import torch
 import torch.distributed
 
 from cluster.config import EngineConfig
-from cluster.engine.fp8 import FP8, require_kernel
+from cluster.engine.fp8 import FP8, require_fp8_matmul
 from cluster.engine.invariance import forbid_split_k, lay_out
 from cluster.engine.loading import load_module
 from cluster.engine.model import PackedRewardModel, compute_dtype, resolve_device
@@ -43,20 +43,20 @@ from cluster.engine.packing import Batch, pack
 from cluster.engine.self_checks import (
     BOUND,
     MIN_SHARED_TOKENS,
+    build_trial_chats,
+    check_packing,
     count_trial_layers,
-    distance,
-    first_layers,
     layers_of,
-    trial_chats,
-    why_not_packed,
+    limit_layers,
+    measure_relative_error,
 )
-from cluster.engine.sharding import plan_shards, split
+from cluster.engine.sharding import plan_shards, shard_module
 from cluster.engine.weight_storage import copy_mapped_weights
 from cluster.errors import ConfigError, DeviceLost, ModelRefused, RewardError
 
 distributed: Any = torch.distributed  # The process group classes have no type annotations.
 
-TIMEOUT = timedelta(minutes=5)
+COLLECTIVE_TIMEOUT = timedelta(minutes=5)
 """The timeout for one collective, and for the rendezvous of the ranks."""
 
 
@@ -80,7 +80,7 @@ class RankSettings:
         return first if first.type == "cpu" else torch.device(first.type, self.rank)
 
 
-def load_split(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
+def load_sharded(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
     """Load the model over `tensor_parallel` devices, and check it against the unsharded model.
 
     Args:
@@ -98,24 +98,24 @@ def load_split(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
             f"num_gpus: {n_ranks} for the Replica deployment"
         )
     if fp8 := bool(config.quantization):
-        require_kernel(device, compute_dtype(config, device))
-    module = _load_whole(config)
+        require_fp8_matmul(device, compute_dtype(config, device))
+    module = _load_unsharded(config)
     name, n_parameters = type(module).__name__, sum(p.numel() for p in module.parameters())
     plan_shards(module, n_ranks, fp8)
     whole = PackedRewardModel(module, config.numerics)
-    if reason := why_not_packed(whole, max_tokens):
+    if reason := check_packing(whole, max_tokens):
         raise ModelRefused(
             f"{name} does not support tensor parallelism, because it failed the packing "
             f"self-check: {reason}. Set tensor_parallel to 1"
         )
-    batch = pack(trial_chats(module.config, max_tokens), config.numerics, MIN_SHARED_TOKENS)
+    batch = pack(build_trial_chats(module.config, max_tokens), config.numerics, MIN_SHARED_TOKENS)
     n_first, bound = count_trial_layers(module), BOUND[FP8 if fp8 else whole.dtype]
-    with torch.inference_mode(), first_layers(module, n_first):
-        expected_ND = whole.pooled(batch).float()
-    ranks = Ranks(config)
-    model = ranks.join(module)
-    with torch.inference_mode(), first_layers(module, n_first):
-        deviation = distance(model.pooled(batch).cpu(), expected_ND)
+    with torch.inference_mode(), limit_layers(module, n_first):
+        expected_ND = whole.compute_pooled(batch).float()
+    workers = RankWorkers(config)
+    model = workers.load_shards(module)
+    with torch.inference_mode(), limit_layers(module, n_first):
+        deviation = measure_relative_error(model.compute_pooled(batch).cpu(), expected_ND)
     if deviation > bound:
         raise ModelRefused(
             f"{name} does not support tensor parallelism: sharding changes its hidden states by "
@@ -125,7 +125,7 @@ def load_split(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
     return model
 
 
-class Ranks:
+class RankWorkers:
     """Rank 0's handle on the worker processes of the other ranks."""
 
     def __init__(self, config: EngineConfig) -> None:
@@ -139,36 +139,36 @@ class Ranks:
         self._connections = [connection for connection, _ in started]
         self._processes = [process for _, process in started]
         self._failures: list[str] = []
-        self.end = weakref.finalize(
+        self.stop = weakref.finalize(
             self, _stop_workers, self._connections, self._processes, self._folder
         )
 
-    def join(self, module: Any) -> PackedRewardModel:
+    def load_shards(self, module: Any) -> PackedRewardModel:
         """Load every rank's shard, and return rank 0's. Its forward passes run on all ranks.
 
         Raises:
             ModelRefused: A shard cannot be loaded.
         """
-        self._wait()
+        self._wait_for_workers()
         layers = layers_of(module)
         assert layers is not None, "a tensor-parallel plan implies a list of layers"
         self._layers = layers
         try:
-            group, model = _join(self._settings[0], module)
+            group, model = _join_group(self._settings[0], module)
         except RuntimeError as error:  # This includes running out of memory.
-            self.end()
+            self.stop()
             raise ModelRefused(
                 f"tensor-parallel rank 0 cannot load its shard of the model: {error}"
             ) from error
-        self._wait()
+        self._wait_for_workers()
         for rank, process in enumerate(self._processes, 1):
             Thread(
                 target=_watch_worker, args=(rank, process, group, self._failures), daemon=True
             ).start()
-        model.run_on_all_ranks, model.stop_other_ranks = self.compute, self.end
+        model.run_on_all_ranks, model.stop_other_ranks = self.run_on_workers, self.stop
         return model
 
-    def _wait(self) -> None:
+    def _wait_for_workers(self) -> None:
         """Wait until every worker has finished its next loading step."""
         for rank, connection in enumerate(self._connections, 1):
             try:
@@ -179,11 +179,11 @@ class Ranks:
                     "shard of the model; see its output in the log"
                 )
             if error is not None:
-                self.end()
+                self.stop()
                 raise error
 
     @contextlib.contextmanager
-    def compute(self, batch: Batch) -> Iterator[None]:
+    def run_on_workers(self, batch: Batch) -> Iterator[None]:
         """Run `batch` on the workers while rank 0 runs it within the block.
 
         Raises:
@@ -202,7 +202,7 @@ class Ranks:
         except BaseException as error:
             # Record the cause first, because stopping the workers appends their exit statuses.
             self._failures.append(f"{type(error).__name__}: {error}")
-            self.end()
+            self.stop()
             if not isinstance(error, Exception):
                 raise
             raise DeviceLost(
@@ -231,7 +231,7 @@ def _watch_worker(
 ) -> None:
     """Wait for a worker to exit, then record the failure and abort pending collectives.
 
-    This is not a method, so that its thread does not keep `Ranks` from being garbage-collected.
+    This is not a method, so that its thread does not keep the `RankWorkers` object alive.
     """
     status = process.wait()
     failures.append(f"the worker process of rank {rank} exited with status {status}")
@@ -253,28 +253,28 @@ def _stop_workers(
     folder.cleanup()
 
 
-def _load_whole(config: EngineConfig) -> Any:
+def _load_unsharded(config: EngineConfig) -> Any:
     """Load the whole module on the CPU, with its weights mapped from the checkpoint files."""
     module = load_module(config, getattr(torch, config.dtype), torch.device("cpu"))
     return module.eval().requires_grad_(False)
 
 
-def _join(settings: RankSettings, module: Any) -> tuple[Any, PackedRewardModel]:
+def _join_group(settings: RankSettings, module: Any) -> tuple[Any, PackedRewardModel]:
     """Join the process group, and return the group and this rank's shard of `module`."""
     device, n_ranks = settings.device, settings.config.tensor_parallel
     store = distributed.FileStore(str(Path(settings.folder) / "store"), n_ranks)
     if device.type == "cuda":
         torch.cuda.set_device(device)
         options = distributed.ProcessGroupNCCL.Options()
-        options._timeout = TIMEOUT
+        options._timeout = COLLECTIVE_TIMEOUT
         group = distributed.ProcessGroupNCCL(store, settings.rank, n_ranks, options)
     else:
         options = distributed.ProcessGroupGloo._Options()
-        options._timeout = TIMEOUT
+        options._timeout = COLLECTIVE_TIMEOUT
         options._devices = [distributed.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
         group = distributed.ProcessGroupGloo(store, settings.rank, n_ranks, options)
-    split(module, settings.rank, group, device, bool(settings.config.quantization))
-    return group, PackedRewardModel.ready(module, settings.config)
+    shard_module(module, settings.rank, group, device, bool(settings.config.quantization))
+    return group, PackedRewardModel.from_loaded_module(module, settings.config)
 
 
 def main(connection: Connection) -> None:
@@ -286,20 +286,20 @@ def main(connection: Connection) -> None:
     if settings.config.numerics == "invariant":
         forbid_split_k()
     try:
-        module = _load_whole(settings.config)
+        module = _load_unsharded(settings.config)
     except RewardError as error:
         connection.send(error)
         return
     connection.send(None)
-    _, model = _join(settings, module)
+    _, model = _join_group(settings, module)
     if settings.device.type == "cpu":
         lay_out(module.base_model)
         copy_mapped_weights(module)
     connection.send(None)
     while True:
         batch, n_layers = batches.get()
-        with torch.inference_mode(), first_layers(module, n_layers):
-            model.pooled(batch)
+        with torch.inference_mode(), limit_layers(module, n_layers):
+            model.compute_pooled(batch)
 
 
 def _receive(connection: Connection, batches: SimpleQueue[tuple[Batch, int]]) -> None:

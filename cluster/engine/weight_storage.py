@@ -61,7 +61,7 @@ def defer_upcast(body: nn.Module) -> None:
             replace_data(layer.weight, layer.weight.data.clone())
 
 
-def deferred_weights(module: nn.Module) -> dict[int, Tensor]:
+def find_deferred_weights(module: nn.Module) -> dict[int, Tensor]:
     """Return the weights that `defer_upcast` has left in 16 bits, by their `id`."""
     layers = (part for part in module.modules() if isinstance(part, UpcastLinear | UpcastEmbedding))
     return {id(layer.weight): layer.weight for layer in layers}
@@ -69,7 +69,7 @@ def deferred_weights(module: nn.Module) -> dict[int, Tensor]:
 
 def upcast(module: nn.Module) -> None:
     """Convert `module` to float32 in place, except for the weights left to `defer_upcast`."""
-    deferred = deferred_weights(module)
+    deferred = find_deferred_weights(module)
     for tensor in (*module.parameters(), *module.buffers()):
         is_half = tensor.dtype in (torch.bfloat16, torch.float16)
         if is_half and id(tensor) not in deferred:

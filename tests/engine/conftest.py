@@ -13,14 +13,14 @@ from cluster import EngineConfig
 from cluster.engine.checkpoint import locate
 from cluster.engine.encoder import ChatEncoder
 
-OF_KERNELS = ("attention", "fp8", "kernels", "llama_layers", "numerics", "prefix_cache")
+KERNEL_TEST_FILES = ("attention", "fp8", "kernels", "llama_layers", "numerics", "prefix_cache")
 
 
 @pytest.fixture(autouse=True)
 def _all_threads(request):
     """Run kernel tests on all cores, as in production: rounding may depend on the thread count."""
     before = torch.get_num_threads()
-    if request.path.stem.removeprefix("test_") in OF_KERNELS:
+    if request.path.stem.removeprefix("test_") in KERNEL_TEST_FILES:
         torch.set_num_threads(os.cpu_count() or 1)
     yield
     torch.set_num_threads(before)

@@ -15,15 +15,21 @@ from cluster.errors import ModelRefused
 
 SCRIPT = runpy.run_path(Path(__file__).parents[2] / "ops" / "architectures_page.py")
 PAGE = SCRIPT["PAGE"].read_text()
-ONE_OF_EACH_WAY = ["llama", "qwen2", "mistral_window", "gemma2", "gpt_oss", "qwen3_next", "t5"]
-OTHERS = ["llama_rope_dynamic", "phi3_longrope", "gemma3_with_vision", "deepseek_v3", "jetmoe"]
-OTHERS += ["granite", "falcon", "gpt_neo_local", "gptj", "nemotron"]
+QUICK_VARIANTS = ["llama", "qwen2", "mistral_window", "gemma2", "gpt_oss", "qwen3_next", "t5"]
+SLOW_VARIANTS = [
+    "llama_rope_dynamic",
+    "phi3_longrope",
+    "gemma3_with_vision",
+    "deepseek_v3",
+    "jetmoe",
+]
+SLOW_VARIANTS += ["granite", "falcon", "gpt_neo_local", "gptj", "nemotron"]
 
 
 @pytest.mark.parametrize(
-    "name", ONE_OF_EACH_WAY + [pytest.param(name, marks=pytest.mark.slow) for name in OTHERS]
+    "name", QUICK_VARIANTS + [pytest.param(name, marks=pytest.mark.slow) for name in SLOW_VARIANTS]
 )
-def test_an_architecture_is_scored_as_by_transformers_and_as_the_page_says(name):
+def test_an_architecture_matches_transformers_and_its_row_in_the_docs(name):
     """The page's script also checks the accuracy and the batch invariance of the rewards."""
     torch.set_num_threads(SCRIPT["THREADS"])
     assert SCRIPT["row"](name) in PAGE.splitlines()
@@ -33,22 +39,22 @@ def test_the_page_has_every_variant():
     assert [name for name in SCRIPT["VARIANTS"] if f"\n| {name} |" not in PAGE] == []
 
 
-def test_a_config_without_a_longest_conversation_needs_max_tokens(tmp_path):
+def test_a_config_without_a_maximum_length_requires_max_tokens(tmp_path):
     save_random(tmp_path, "BloomConfig", {"max_position_embeddings": None})
     with pytest.raises(ModelRefused, match="set max_tokens"):
         load_engine(tmp_path)
-    found = rewards(load_engine(tmp_path, dtype="float32", max_tokens=256), chats(120))
-    assert found == pytest.approx(plain_rewards(tmp_path, chats(120)), abs=1e-5)
+    actual = rewards(load_engine(tmp_path, dtype="float32", max_tokens=256), chats(120))
+    assert actual == pytest.approx(plain_rewards(tmp_path, chats(120)), abs=1e-5)
 
 
 @pytest.mark.parametrize("max_tokens", [20, 256])
-def test_a_large_model_is_proven_on_its_first_layers(tmp_path, monkeypatch, max_tokens):
-    monkeypatch.setattr(reduced_model, "WHOLE_PARAMETERS", 0)
+def test_a_large_model_is_self_checked_on_its_first_layers(tmp_path, monkeypatch, max_tokens):
+    monkeypatch.setattr(reduced_model, "MAX_UNREDUCED_PARAMETERS", 0)
     save_random(tmp_path, "LlamaConfig", {"num_hidden_layers": 4})
     engine = load_engine(tmp_path, numerics="fast", max_tokens=max_tokens)
     assert engine.info.forward == "packed"
     for module, n in (
-        (reduced_model.float32_twin(engine.model.module), 2),
+        (reduced_model.copy_to_float32(engine.model.module), 2),
         (engine.model.module, 4),
     ):
         assert len(module.model.layers) == module.config.num_hidden_layers == n
@@ -66,7 +72,7 @@ def hide_the_last_token_of_the_prompt(batch):
 
 @pytest.mark.parametrize("numerics", ["invariant", "fast"])
 @pytest.mark.parametrize("fault", [shift_a_position, hide_the_last_token_of_the_prompt])
-def test_a_fault_of_packing_leads_to_the_own_forward_and_one_warning(
+def test_a_packing_fault_falls_back_to_transformers_with_one_warning(
     random_checkpoint, monkeypatch, caplog, numerics, fault
 ):
     pack = packing.pack
@@ -81,19 +87,19 @@ def test_a_fault_of_packing_leads_to_the_own_forward_and_one_warning(
 
 @pytest.mark.parametrize("numerics", ["reference", "invariant"])
 @pytest.mark.parametrize(
-    ("added", "words"),
+    ("added", "message"),
     [
         (1, "is not supported: .* does not return the output of its head"),
         (None, "fails: TypeError"),
     ],
 )
-def test_a_forward_that_fails_or_does_more_than_its_head_is_refused(
-    smallest_checkpoint, monkeypatch, numerics, added, words
+def test_a_forward_pass_that_fails_or_alters_the_logit_is_rejected(
+    smallest_checkpoint, monkeypatch, numerics, added, message
 ):
-    def bent(*args, original=LlamaForSequenceClassification.forward, **kwargs):
+    def altered(*args, original=LlamaForSequenceClassification.forward, **kwargs):
         output = original(*args, **kwargs)
         return replace(output, logits=output.logits + added)
 
-    monkeypatch.setattr(LlamaForSequenceClassification, "forward", bent)
-    with pytest.raises(ModelRefused, match=f"LlamaForSequenceClassification {words}"):
+    monkeypatch.setattr(LlamaForSequenceClassification, "forward", altered)
+    with pytest.raises(ModelRefused, match=f"LlamaForSequenceClassification {message}"):
         load_engine(smallest_checkpoint, numerics=numerics)

@@ -12,7 +12,7 @@ from support.scoring import for_mixes, group, unrelated, with_cached_keys
 from transformers import AttentionInterface
 
 from cluster.engine.attention import LayerAttention, load_backend, tiled, varlen
-from cluster.engine.attention.chains import ancestry
+from cluster.engine.attention.chains import list_context_ranges
 from cluster.engine.native import find_compiler, has_features
 from cluster.engine.packing import pack
 from cluster.errors import ConfigError
@@ -46,12 +46,12 @@ class Attention:
     """Runs one backend on random queries, keys and values for the conversations in `mix`.
 
     A token's id and position determine its states, which have the memory layout of a real model's.
-    With `keep`, a random prefix of each conversation counts as cached.
+    With `use_cache`, a random prefix of each conversation counts as cached.
     """
 
-    def __init__(self, name, mix, numerics="fast", keep=False, heads=HEADS[0], dtype=None):
+    def __init__(self, name, mix, numerics="fast", use_cache=False, heads=HEADS[0], dtype=None):
         rng = np.random.default_rng(0)
-        batch = pack(mix, numerics, 1, [int(rng.integers(e.n_tokens)) * keep for e in mix])
+        batch = pack(mix, numerics, 1, [int(rng.integers(e.n_tokens)) * use_cache for e in mix])
         ids, positions = with_cached_keys(batch, mix)
         self.backend, self.batch, self.states = load_backend(name.split(",")[0], CPU), batch, []
         dtype = dtype or (torch.bfloat16 if name in ("tiled", "varlen") else torch.float32)
@@ -61,17 +61,19 @@ class Attention:
             rows = 0.7 * (by_id[ids[first:]] + by_position[positions[first:]])
             self.states.append(rows.to(dtype).transpose(0, 1))
 
-    def computed(self, layer=LAYERS["plain"]):
+    def compute(self, layer=LAYERS["plain"]):
         with torch.set_grad_enabled(self.states[0].requires_grad):
             return self.backend(self.batch, CPU)(*self.states, layer).double()
 
-    def by_definition(self, layer):
+    def compute_reference(self, layer):
         """Compute attention in float64 from each segment's full score matrix."""
         batch, heads, outs = self.batch, len(self.states[0]), []
         query, key, value = (x.double().repeat_interleave(heads // len(x), 0) for x in self.states)
         for segment in batch.computed:
             rows = slice(segment.start - batch.n_cached, segment.end - batch.n_cached)
-            context = [i for a, b in ancestry(batch.segments, segment) for i in range(a, b)]
+            context = [
+                i for a, b in list_context_ranges(batch.segments, segment) for i in range(a, b)
+            ]
             scores = query[:, rows] @ key[:, context].mT * layer.scale
             if layer.softcap:
                 scores = layer.softcap * (scores / layer.softcap).tanh()
@@ -87,67 +89,69 @@ class Attention:
             outs.append(scores.softmax(-1)[..., : len(context)] @ value[:, context])
         return torch.cat(outs, 1).transpose(0, 1)
 
-    def assert_right(self, layer=LAYERS["plain"]):
+    def assert_matches_reference(self, layer=LAYERS["plain"]):
         bound = 2e-2 if self.states[0].dtype is torch.bfloat16 else 2e-5
-        expected = self.by_definition(layer)
-        torch.testing.assert_close(self.computed(layer), expected, atol=bound, rtol=bound)
+        expected = self.compute_reference(layer)
+        torch.testing.assert_close(self.compute(layer), expected, atol=bound, rtol=bound)
 
 
-@pytest.mark.parametrize("asked", LAYERS)
+@pytest.mark.parametrize("options", LAYERS)
 @for_mixes(6)
 @example(mix=group(2, prompt=150, response=120))
-def test_outputs_are_those_of_the_definition(backend, asked, mix):
-    for keep in (False, True):
-        Attention(backend, mix[:5], keep=keep).assert_right(LAYERS[asked])
+def test_outputs_match_the_reference(backend, options, mix):
+    for use_cache in (False, True):
+        Attention(backend, mix[:5], use_cache=use_cache).assert_matches_reference(LAYERS[options])
 
 
-@pytest.mark.parametrize("asked", LAYERS)
+@pytest.mark.parametrize("options", LAYERS)
 @pytest.mark.parametrize(("name", "bound"), [("padded", 1e-4), ("eager", 1e-4), ("varlen", 0.05)])
 @for_mixes(6)
-def test_gradients_are_those_of_the_definition(name, bound, asked, mix):
-    attention, layer = Attention(name, mix[:4]), LAYERS[asked]
+def test_gradients_match_the_reference(name, bound, options, mix):
+    attention, layer = Attention(name, mix[:4]), LAYERS[options]
     leaves = [x.requires_grad_() for x in attention.states]
     if layer.sinks_H is not None:
         layer = replace(layer, sinks_H=SINKS.clone().requires_grad_())
         leaves.append(layer.sinks_H)
-    outs = attention.computed(layer), attention.by_definition(layer)
+    outs = attention.compute(layer), attention.compute_reference(layer)
     grads = ([out.detach(), *torch.autograd.grad(out.square().sum(), leaves)] for out in outs)
-    for found, expected in zip(*grads, strict=True):
+    for actual, expected in zip(*grads, strict=True):
         allowed = bound * max(1.0, float(expected.abs().max()))
-        torch.testing.assert_close(found, expected, atol=allowed, rtol=0)
+        torch.testing.assert_close(actual, expected, atol=allowed, rtol=0)
 
 
-@pytest.mark.parametrize("asked", ["plain", "window", "long window", "softcap", "all"])
+@pytest.mark.parametrize("options", ["plain", "window", "long window", "softcap", "all"])
 @for_mixes(6)
 @example(mix=unrelated(1, 15, 31, 32, 33, 127, 128, 129, 326))  # Lengths at the block boundaries.
 @example(mix=[*group(3, 131, 170), *group(2, 33, 300), *group(2, 255, 3)])
 def test_an_output_depends_neither_on_the_batch_nor_on_where_the_sequence_is_split(
-    backend, asked, mix
+    backend, options, mix
 ):
-    def last_rows(chats, keep=False):
-        attention = Attention(backend, chats, "invariant", keep)
-        return attention.computed(LAYERS[asked])[attention.batch.last_token_N].tolist()
+    def last_rows(chats, use_cache=False):
+        attention = Attention(backend, chats, "invariant", use_cache)
+        return attention.compute(LAYERS[options])[attention.batch.last_token_N].tolist()
 
-    assert last_rows(mix) == last_rows(mix, keep=True) == [last_rows([one])[0] for one in mix]
+    assert last_rows(mix) == last_rows(mix, use_cache=True) == [last_rows([one])[0] for one in mix]
 
 
-def test_what_is_not_a_number_stays_with_the_tokens_that_see_it(backend):
+def test_a_nan_does_not_spread_to_other_sequences(backend):
     attention = Attention(backend, unrelated(50, 50), "invariant")
-    clean = attention.computed()
+    clean = attention.compute()
     attention.states[2][:, 20] = torch.nan
-    assert attention.computed()[20:50].isnan().all()
-    assert torch.equal(attention.computed()[50:], clean[50:])
+    assert attention.compute()[20:50].isnan().all()
+    assert torch.equal(attention.compute()[50:], clean[50:])
 
 
 @pytest.mark.parametrize("heads", HEADS, ids=str)
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32], ids=str)
 @for_mixes(6)
-def test_the_native_kernel_takes_heads_of_any_number_and_size(heads, dtype, mix):
-    Attention("tiled", mix[:5], heads=heads, dtype=dtype).assert_right()
+def test_the_native_kernel_supports_any_head_count_and_size(heads, dtype, mix):
+    Attention("tiled", mix[:5], heads=heads, dtype=dtype).assert_matches_reference()
 
 
 @pytest.mark.parametrize("has_bf16", [True, False])
-def test_it_is_used_only_where_it_can_run_and_is_right(monkeypatch, caplog, has_bf16):
+def test_the_native_kernel_requires_cpu_support_and_a_passing_self_check(
+    monkeypatch, caplog, has_bf16
+):
     monkeypatch.setattr(tiled, "_load_kernel", tiled._load_kernel.__wrapped__)
     monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: has_bf16)
     monkeypatch.setattr(tiled, "load_library", Mock())  # Its kernel writes no output.
@@ -156,13 +160,13 @@ def test_it_is_used_only_where_it_can_run_and_is_right(monkeypatch, caplog, has_
     assert tiled.load_library.called == ("failed its self-check" in caplog.text) == has_bf16
 
 
-def test_without_amx_its_products_are_those_of_avx512(monkeypatch):
+def test_the_native_kernel_uses_avx512_without_amx(monkeypatch):
     if not torch.cpu._is_avx512_bf16_supported() or find_compiler() is None:
         pytest.skip("needs a CPU with AVX512-BF16 and a C++ compiler")
     assert tiled.is_available()
     monkeypatch.setattr(tiled, "_load_kernel", tiled._load_kernel.__wrapped__)
     monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: False)
-    Attention("tiled", unrelated(1, 8, 40, 150), "invariant").assert_right()
+    Attention("tiled", unrelated(1, 8, 40, 150), "invariant").assert_matches_reference()
     assert tiled.is_available()
 
 
@@ -175,25 +179,31 @@ def test_the_float32_kernel_works_with_each_vector_width(monkeypatch, features):
     assert tiled.is_available(torch.float32)
     chats = group(3, 131, 70)
     together, alone = (Attention("tiled, float32", part) for part in (chats, chats[:1]))
-    together.assert_right()
-    assert torch.equal(together.computed()[together.batch.last_token_N[0]], alone.computed()[-1])
+    together.assert_matches_reference()
+    assert torch.equal(together.compute()[together.batch.last_token_N[0]], alone.compute()[-1])
 
 
-def asked_of_the_backend(causal_module=True, **asks):
+def capture_layer_options(causal_module=True, **arguments):
     state, module = torch.zeros(1, 2, 5, 4), Mock(layer_idx=3, is_causal=causal_module)
-    asks = {"attention_mask": None, "segments": Mock(return_value=state)} | asks
-    AttentionInterface()["segments"](module, state, state, state, **asks)
-    return asks["segments"].call_args.args[-1]
+    arguments = {"attention_mask": None, "segments": Mock(return_value=state)} | arguments
+    AttentionInterface()["segments"](module, state, state, state, **arguments)
+    return arguments["segments"].call_args.args[-1]
 
 
-def test_what_a_layer_asks_for_reaches_the_backend():
-    asks = {"scaling": 0.3, "sliding_window": 4, "softcap": 50.0, "s_aux": SINKS, "position_ids": 1}
-    assert asked_of_the_backend(**asks) == LayerAttention(0.3, 4, 50.0, SINKS, layer=3)
-    assert asked_of_the_backend(use_cache=False, indices=None) == LayerAttention(0.5, layer=3)
+def test_a_layers_attention_options_reach_the_backend():
+    arguments = {
+        "scaling": 0.3,
+        "sliding_window": 4,
+        "softcap": 50.0,
+        "s_aux": SINKS,
+        "position_ids": 1,
+    }
+    assert capture_layer_options(**arguments) == LayerAttention(0.3, 4, 50.0, SINKS, layer=3)
+    assert capture_layer_options(use_cache=False, indices=None) == LayerAttention(0.5, layer=3)
 
 
 @pytest.mark.parametrize(
-    "asks",
+    "arguments",
     [
         *({name: torch.zeros(1)} for name in ("position_bias", "indices", "attention_mask")),
         *({name: False} for name in ("is_causal", "causal_module")),
@@ -202,6 +212,6 @@ def test_what_a_layer_asks_for_reaches_the_backend():
     ],
     ids=str,
 )
-def test_what_the_packed_attention_does_not_have_is_refused_and_not_ignored(asks):
+def test_unsupported_attention_options_are_rejected(arguments):
     with pytest.raises(ConfigError, match="Mock"):
-        asked_of_the_backend(**asks)
+        capture_layer_options(**arguments)

@@ -13,10 +13,10 @@ from torch._inductor import config
 
 from cluster.engine import execution_plan, self_checks
 from cluster.engine.packing import pack
-from cluster.engine.self_checks import graph_sizes, record
+from cluster.engine.self_checks import capture_graphs, list_graph_sizes
 
 pytestmark = pytest.mark.usefixtures("varlen_calls")
-GRAPHS_A_FORWARD = 3
+GRAPHS_PER_FORWARD = 3
 """Two layers need one graph before, one between and one after their attention calls."""
 
 
@@ -25,11 +25,11 @@ def recorder(monkeypatch):
     """Make engines capture their graphs with an emulated recorder instead of CUDA's."""
     recorder = EmulatedRecorder()
 
-    def use_graphs(model, max_rows, max_tokens):
+    def enable_cuda_graphs(model, max_rows, max_tokens):
         model.row_sizes = GPU_ROWS
-        record(model, graph_sizes(model, max_rows), max_tokens, recorder)
+        capture_graphs(model, list_graph_sizes(model, max_rows), max_tokens, recorder)
 
-    monkeypatch.setattr(self_checks, "use_graphs", use_graphs)
+    monkeypatch.setattr(self_checks, "enable_cuda_graphs", enable_cuda_graphs)
     return recorder
 
 
@@ -46,42 +46,42 @@ def plain(random_checkpoint, graphed):
 
 
 @for_mixes(8)
-def test_graphs_give_the_bits_of_a_forward_without_them(graphed, plain, mix):
+def test_graphs_match_the_eager_forward_pass_bitwise(graphed, plain, mix):
     assert sorted(graphed.model.graphs) == [256, 512, 768]
     for _ in range(2):  # The second round hits the prefix cache.
         assert rewards(graphed, mix) == rewards(plain, mix)
 
 
-def test_graphs_run_only_packed_scoring_of_up_to_the_recorded_rows(graphed, recorder):
-    assert [graph_sizes(graphed.model, rows) for rows in (255, 300)] == [(), (256,)]
-    for n_tokens, launches in ((9, GRAPHS_A_FORWARD), (768, GRAPHS_A_FORWARD), (769, 0)):
+def test_graphs_run_only_for_packed_inference_within_the_captured_sizes(graphed, recorder):
+    assert [list_graph_sizes(graphed.model, rows) for rows in (255, 300)] == [(), (256,)]
+    for n_tokens, launches in ((9, GRAPHS_PER_FORWARD), (768, GRAPHS_PER_FORWARD), (769, 0)):
         recorder.launched = 0
         graphed.prefix_cache.clear()
         rewards(graphed, unrelated(n_tokens))
         assert recorder.launched == launches
     graphed.model.requires_grad_()(pack(unrelated(256))).sum().backward()
-    graphed.model.use_own_forward()
+    graphed.model.use_transformers_forward()
     assert (recorder.launched, graphed.model.graphs) == (0, {})
 
 
-def test_a_cpu_records_none(load):
+def test_no_graphs_are_captured_on_a_cpu(load):
     assert load(device="cpu", cuda_graph_rows=512).model.graphs == {}
 
 
 @pytest.mark.parametrize("host", ["reads a value", "counts"])
-def test_a_model_that_cannot_be_recorded_runs_without_graphs(random_checkpoint, caplog, host):
+def test_a_model_that_cannot_be_captured_runs_without_graphs(random_checkpoint, caplog, host):
     model, runs = engine_as_on_gpu(random_checkpoint, "invariant").model, count(1)
     hook, reason = {
         "reads a value": (lambda _, __, out: out * out.max().item(), "RuntimeError: operation not"),
         "counts": (lambda _, __, out: out * next(runs), "ModelRefused: the graph for 512"),
     }[host]
     model.module.base_model.layers[1].mlp.register_forward_hook(hook)
-    record(model, (256, 512), 2048, EmulatedRecorder())
+    capture_graphs(model, (256, 512), 2048, EmulatedRecorder())
     assert (model.graphs, caplog.text.count(f"without CUDA graphs: {reason}")) == ({}, 1)
 
 
 @pytest.mark.slow
-def test_layers_are_compiled_once_before_they_are_recorded_and_keep_their_bits(random_checkpoint):
+def test_layers_compile_once_before_capture_and_give_the_same_rewards(random_checkpoint):
     """No row count equals a layer's width, or the compiler would assume that it always does."""
     calls, seen = [group(1, 700, 20), group(2, 50, 90), group(5, 20, 60)], Mock()
 
@@ -92,23 +92,23 @@ def test_layers_are_compiled_once_before_they_are_recorded_and_keep_their_bits(r
     engine = engine_as_on_gpu(random_checkpoint, "invariant", prompt_cache_mib=0)
     expected = [rewards(engine, call) for call in calls]
     torch.compiler.reset()
-    execution_plan.fuse(engine.model.module, compiler)
-    record(engine.model, (256,), 2048, recorder=seen)
+    execution_plan.compile_layers(engine.model.module, compiler)
+    capture_graphs(engine.model, (256,), 2048, recorder=seen)
     assert [rewards(engine, call) for call in calls] == expected
     last_events = [name for name, *_ in seen.method_calls[seen.compile.call_count - 1 :]]
-    assert last_events == ["compile", *["begin", "end"] * GRAPHS_A_FORWARD]
-    execution_plan.unfuse(engine.model.module)
+    assert last_events == ["compile", *["begin", "end"] * GRAPHS_PER_FORWARD]
+    execution_plan.uncompile_layers(engine.model.module)
     assert [rewards(engine, call) for call in calls] == expected
     torch.compiler.reset()
 
 
 @pytest.mark.parametrize("obstacle", [None, "not be batch-invariant", "no C++ compiler"])
-def test_layers_are_compiled_or_the_log_says_why(
+def test_layers_are_compiled_or_the_reason_is_logged(
     random_checkpoint, monkeypatch, caplog, request, obstacle
 ):
     fused = []
-    monkeypatch.setattr(execution_plan, "fuse", fused.append)
-    monkeypatch.setattr(execution_plan, "unfuse", fused.remove)
+    monkeypatch.setattr(execution_plan, "compile_layers", fused.append)
+    monkeypatch.setattr(execution_plan, "uncompile_layers", fused.remove)
     if obstacle == "no C++ compiler":
         request.addfinalizer(partial(setattr, config.cpp, "cxx", config.cpp.cxx))
         config.cpp.cxx = ("no-such-compiler",)  # monkeypatch would delete the setting afterwards.
@@ -125,5 +125,5 @@ def test_fast_graphs_need_not_round_like_the_pruned_last_layer(random_checkpoint
     model.row_sizes = ()
     last = model.native_layers.matmuls()[-1]
     last.register_forward_hook(lambda _, __, out: out * 1.01 if len(out) < 64 else out)
-    record(model, (256,), 512, EmulatedRecorder())
+    capture_graphs(model, (256,), 512, EmulatedRecorder())
     assert list(model.graphs) == [256]

@@ -13,8 +13,8 @@ from support.scoring import BF16_BOUND, alone, group, load_engine, rewards, unre
 from transformers import AutoModelForSequenceClassification
 
 from cluster import OfflineScorer, Score
-from cluster.engine.engine import FORWARDS_A_STEP
-from cluster.engine.host_memory import HostMemory, tensors_of
+from cluster.engine.engine import FORWARDS_PER_STEP
+from cluster.engine.host_memory import HostMemory, list_tensors
 from cluster.errors import ConfigError, InvalidInput, NotFinite, ScoringFailed
 from cluster.serving.weight_chunks import chunks_of
 
@@ -32,7 +32,7 @@ def is_cache_allocated(engine):
     return bool(engine.prefix_cache._storage.pools)
 
 
-def test_a_score_says_what_was_scored_and_by_what(engine):
+def test_a_score_reports_its_token_counts_and_revision(engine):
     encoding = engine.encoder.encode(HI)
     (score,) = engine.score([encoding])
     assert (score.n_tokens, score.n_bos, score.truncated) == (encoding.n_tokens, 1, False)
@@ -51,7 +51,7 @@ def test_a_score_says_what_was_scored_and_by_what(engine):
         RuntimeError("DefaultCPUAllocator: can't allocate memory"),
     ],
 )
-def test_out_of_memory_drops_kept_prompts_splits_the_batch_and_goes_on(engine, monkeypatch, full):
+def test_out_of_memory_frees_the_prefix_cache_and_splits_the_batch(engine, monkeypatch, full):
     chats = unrelated(40, 5, 100, 30, 10)
     whole, original = rewards(engine, chats), engine.rewards
     rewards(engine, CHATS)
@@ -83,7 +83,7 @@ def test_a_chat_that_fits_only_without_the_cache_is_scored(random_checkpoint):
 
 
 @pytest.mark.parametrize("bad", ["nan", "inf", "-inf"])
-def test_a_reward_that_is_not_finite_is_an_error_of_its_item(engine, monkeypatch, bad):
+def test_a_non_finite_reward_fails_only_its_item(engine, monkeypatch, bad):
     outputs = iter([[1.0, float(bad), 2.0], [float(bad)]])
     monkeypatch.setattr(engine, "rewards", lambda *_: next(outputs))
     results = engine.score(CHATS)
@@ -92,7 +92,7 @@ def test_a_reward_that_is_not_finite_is_an_error_of_its_item(engine, monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("settings", "words"),
+    ("settings", "message"),
     [
         ({"min_shared_tokens": 0}, "min_shared_tokens: .* greater than or equal to 1"),
         ({"token_budget": 0}, "token_budget: .* greater than or equal to 1"),
@@ -107,19 +107,19 @@ def test_a_reward_that_is_not_finite_is_an_error_of_its_item(engine, monkeypatch
         ({"tensor_parallel": 2, "device": "cuda:1"}, "parallel is 2, .*use cuda"),
     ],
 )
-def test_a_setting_that_cannot_work_is_refused_at_load(random_checkpoint, settings, words):
-    with pytest.raises(ConfigError, match=words):
+def test_an_invalid_setting_is_rejected_at_load(random_checkpoint, settings, message):
+    with pytest.raises(ConfigError, match=message):
         load_engine(random_checkpoint, **settings)
 
 
 @pytest.mark.parametrize("one", ["a text", {"prompt": "a"}, ("Hi", "Ho"), (HI, "Ho")])
-def test_one_chat_in_the_place_of_several_is_refused(engine, one):
+def test_a_single_chat_instead_of_a_list_is_rejected(engine, one):
     """Otherwise its characters, keys or elements would be scored as separate chats."""
     with pytest.raises(InvalidInput, match="conversations must be a list"):
         OfflineScorer(engine).score(one)
 
 
-def test_steps_change_no_reward_count_their_tokens_and_leave_an_error_in_its_place(load):
+def test_offline_scoring_reports_progress_and_keeps_results_in_order(load):
     engine, counted = load(device="cpu", token_budget=64), []
     scorer = OfflineScorer(engine)
     scorer.on_tokens = counted.append
@@ -128,7 +128,7 @@ def test_steps_change_no_reward_count_their_tokens_and_leave_an_error_in_its_pla
     assert [score.reward for score in scores] == alone(engine, scorer.encode(chats))
     assert (type(bad), bad.item) == (InvalidInput, 24)
     assert sum(counted) == sum(score.n_tokens for score in scores)
-    assert min(counted[:-1]) >= FORWARDS_A_STEP * 64
+    assert min(counted[:-1]) >= FORWARDS_PER_STEP * 64
 
 
 def test_the_example_of_offline_scoring_prints_three_rewards(pytestconfig, monkeypatch, capsys):
@@ -138,16 +138,16 @@ def test_the_example_of_offline_scoring_prints_three_rewards(pytestconfig, monke
 
 
 @pytest.mark.parametrize("quantization", [None, "fp8"])
-def test_a_sleeping_engine_holds_no_prompts_or_weights_and_wakes_with_its_bits(load, quantization):
+def test_sleep_frees_the_cache_and_weights_and_wake_restores_the_rewards(load, quantization):
     """`sleep` leaves weights on a CPU in place, so the test offloads them as on a GPU."""
     engine = load(dtype="float32", layers="model", device="cpu", quantization=quantization)
-    before, memory = rewards(engine, CHATS), HostMemory(tensors_of(engine.model.module))
+    before, memory = rewards(engine, CHATS), HostMemory(list_tensors(engine.model.module))
     for _ in range(2):
         engine.sleep()
-        memory.move_there()
+        memory.offload()
         held = sum(each.untyped_storage().nbytes() for each in engine.model.parameters())
         assert (held, engine.prompt_stats.prompts) == (0, 0)
-        memory.move_back()
+        memory.restore()
         engine.wake()
         assert rewards(engine, CHATS) == before
 
@@ -162,7 +162,7 @@ def test_overwriting_the_checkpoint_changes_no_reward(random_checkpoint, tmp_pat
     assert rewards(engine, CHATS) == before
 
 
-def train_and_give(engine):
+def train_and_update(engine):
     """Perturb a float32 copy of the model like a training step, and load it into `engine`."""
     module = AutoModelForSequenceClassification.from_pretrained(engine.info.model, dtype="float32")
     torch.manual_seed(1)
@@ -186,11 +186,11 @@ def train_and_give(engine):
     ids=str,
 )
 @pytest.mark.parametrize("kind", ["LlamaConfig", "Qwen2Config"])
-def test_new_weights_score_as_a_checkpoint_that_has_them(tmp_path, kind, options, revision):
+def test_updated_weights_score_like_a_checkpoint_of_them(tmp_path, kind, options, revision):
     """Qwen2 has biases, which the fused layers also merge."""
     engine = load_engine(save_random(tmp_path, kind, {}), **options)
     first, saved = rewards(engine, CHATS), (tmp_path / "model.safetensors").read_bytes()
-    module = train_and_give(engine)
+    module = train_and_update(engine)
     assert engine.shapes == {name: tensor.shape for name, tensor in module.state_dict().items()}
     assert (tmp_path / "model.safetensors").read_bytes() == saved
     module.save_pretrained(tmp_path)
@@ -198,12 +198,12 @@ def test_new_weights_score_as_a_checkpoint_that_has_them(tmp_path, kind, options
     assert {score.revision for score in engine.score(CHATS)} == {revision}
 
 
-def test_adapters_go_on_over_new_weights(tmp_path, random_checkpoint):
+def test_loaded_adapters_apply_to_updated_weights(tmp_path, random_checkpoint):
     pytest.importorskip("peft")
     base = shutil.copytree(random_checkpoint, tmp_path / "base")
     adapters = {"kind": str(save_adapter(tmp_path / "adapter", base, task_type="SEQ_CLS"))}
     engine = load_engine(base, adapters=adapters)
-    train_and_give(engine).bfloat16().save_pretrained(base)
+    train_and_update(engine).bfloat16().save_pretrained(base)
     assert engine.info.adapters["kind"].endswith("+v2")
     chats = [*CHATS, *(replace(chat, adapter="kind") for chat in CHATS)]
     assert rewards(engine, chats) == rewards(load_engine(base, adapters=adapters), chats)

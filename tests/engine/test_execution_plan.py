@@ -42,7 +42,9 @@ def use_kernel(monkeypatch):
             return change(output, args, num_splits)
 
         monkeypatch.setattr("torch.nn.attention.varlen.varlen_attn", kernel)
-        monkeypatch.setattr(varlen, "_options", varlen._options.__wrapped__)
+        monkeypatch.setattr(
+            varlen, "_find_supported_options", varlen._find_supported_options.__wrapped__
+        )
 
     return install
 
@@ -64,7 +66,7 @@ class Tf32(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def test_tf32_stays_packed_and_stays_on(random_checkpoint):
+def test_tf32_does_not_disable_packing_and_stays_enabled(random_checkpoint):
     matmul = torch.backends.cuda.matmul
     before, matmul.fp32_precision = matmul.fp32_precision, "tf32"
     try:
@@ -81,7 +83,7 @@ def test_rocm_gets_no_num_splits(check, use_kernel, monkeypatch):
     assert "varlen (FA2) attention, prefix sharing" in check(**VARLEN).info.execution_plan
 
 
-def test_a_failing_attention_kernel_gives_way_to_eager(check, use_kernel):
+def test_a_failing_attention_kernel_falls_back_to_eager(check, use_kernel):
     use_kernel(Mock(side_effect=RuntimeError("no kernel image")))
     info = check(**VARLEN).info
     assert (info.forward, "eager attention" in info.execution_plan) == ("packed", True)
@@ -89,7 +91,7 @@ def test_a_failing_attention_kernel_gives_way_to_eager(check, use_kernel):
 
 
 @pytest.mark.parametrize(("factor", "backend"), [(1, "varlen"), (1.4427, "eager")])
-def test_a_log_sum_exp_in_another_base_gives_way_to_eager(
+def test_a_log_sum_exp_in_another_base_falls_back_to_eager(
     check, use_kernel, monkeypatch, factor, backend
 ):
     monkeypatch.setattr(varlen, "CASCADE_DEPTH", 128)
@@ -97,7 +99,7 @@ def test_a_log_sum_exp_in_another_base_gives_way_to_eager(
     assert backend in check(**VARLEN).info.execution_plan
 
 
-def test_attention_that_depends_on_the_split_only_loses_sharing(check, use_kernel):
+def test_split_dependent_attention_disables_only_prefix_sharing(check, use_kernel):
     use_kernel(lambda output, args, _: output * (1 if args[3].equal(args[4]) else 1.01))
     engine = check(**VARLEN)
     assert "no prefix sharing" in engine.info.execution_plan
@@ -123,20 +125,22 @@ def test_newer_flash_attention_is_used_where_it_is_installed_and_correct(
     monkeypatch.setattr(registry, "_FLASH_ATTENTION_ACTIVE", None)
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (major, 0))
     monkeypatch.setattr(flash_versions, "activate_newest", lambda _: activate(torch.device("cuda")))
-    use_kernel(lambda output, *_: output if works or not flash_versions.active() else -output)
+    use_kernel(
+        lambda output, *_: output if works or not flash_versions.get_active_version() else -output
+    )
     info = check(**VARLEN).info
     assert f"varlen ({version})" in info.execution_plan
     assert bool(info.fallbacks) != works
 
 
-def test_kernels_that_cannot_be_built_give_way_to_plain_torch(check, monkeypatch):
+def test_kernels_that_cannot_be_built_fall_back_to_plain_torch(check, monkeypatch):
     def build(module, kernels, original=fused_layers.llama_layers):
         if kernels != "torch":
             raise RuntimeError("Failed to find C compiler")
         return original(module, kernels)
 
     monkeypatch.setattr(fused_layers, "llama_layers", build)
-    monkeypatch.setattr(execution_plan, "kernel_choices", lambda _: ["triton", "torch"])
+    monkeypatch.setattr(execution_plan, "list_kernel_choices", lambda _: ["triton", "torch"])
     info = check().info
     assert info.execution_plan.startswith("fused torch layers")
     assert "Failed to find C compiler" in info.fallbacks[0]
@@ -144,8 +148,10 @@ def test_kernels_that_cannot_be_built_give_way_to_plain_torch(check, monkeypatch
 
 def test_a_compiler_error_leaves_the_layers_uncompiled(check, monkeypatch):
     broken = Mock(side_effect=OSError("no linker"), __name__="broken")
-    fuse = execution_plan.fuse
-    monkeypatch.setattr(execution_plan, "fuse", lambda module: fuse(module, broken))
+    compile_layers = execution_plan.compile_layers
+    monkeypatch.setattr(
+        execution_plan, "compile_layers", lambda module: compile_layers(module, broken)
+    )
     info = check(layers="compiled").info
     torch.compiler.reset()
     assert info.execution_plan.startswith("Transformers layers")
@@ -153,28 +159,26 @@ def test_a_compiler_error_leaves_the_layers_uncompiled(check, monkeypatch):
 
 
 def test_out_of_memory_in_the_size_probe_limits_the_forward_pass(check, monkeypatch):
-    def probe(module, largest, *args, original=execution_plan.lazy_invariant_sizes):
+    def probe(module, largest, *args, original=execution_plan.find_invariant_sizes_lazily):
         if largest > 2048:
             raise torch.OutOfMemoryError
         return original(module, largest, *args)
 
-    monkeypatch.setattr(execution_plan, "lazy_invariant_sizes", probe)
+    monkeypatch.setattr(execution_plan, "find_invariant_sizes_lazily", probe)
     monkeypatch.setattr(execution_plan, "largest_forward", lambda *_: 8192)
     info = check().info
     assert (info.forward, "about 2048 tokens" in info.fallbacks[0]) == ("packed", True)
 
 
 @pytest.mark.parametrize("failing_call", range(8))
-def test_one_passing_out_of_memory_error_does_not_turn_packing_off(
-    check, monkeypatch, failing_call
-):
+def test_a_transient_out_of_memory_error_does_not_disable_packing(check, monkeypatch, failing_call):
     calls = []
 
-    def pooled(*args, original=PackedRewardModel.pooled):
+    def compute_pooled(*args, original=PackedRewardModel.compute_pooled):
         calls.append(None)
         if len(calls) == failing_call + 1:
             raise torch.OutOfMemoryError
         return original(*args)
 
-    monkeypatch.setattr(PackedRewardModel, "pooled", pooled)
+    monkeypatch.setattr(PackedRewardModel, "compute_pooled", compute_pooled)
     assert check().info.forward == "packed"

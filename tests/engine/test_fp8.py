@@ -28,7 +28,7 @@ def rounded(x):
 
 
 @torch.no_grad()
-def test_rewards_are_those_of_transformers_with_rounded_weights_and_inputs(tmp_path):
+def test_rewards_match_transformers_with_rounded_weights_and_inputs(tmp_path):
     """Qwen2 has biases. A tie may round either way, so the test compares the median error."""
     folder = save_random(tmp_path, "Qwen2Config", {})
     module = AutoModelForSequenceClassification.from_pretrained(folder, dtype=torch.float32)
@@ -37,19 +37,19 @@ def test_rewards_are_those_of_transformers_with_rounded_weights_and_inputs(tmp_p
             layer.weight.copy_(rounded(layer.weight))
             layer.register_forward_pre_hook(lambda _, inputs: rounded(inputs[0]))
     expected = [module(torch.tensor(c.input_ids)[None].long()).logits.item() for c in CHATS]
-    found = rewards(load_engine(folder, dtype="float32", **FP8), CHATS)
-    assert np.median(np.abs(np.subtract(found, expected))) < 1e-5
+    actual = rewards(load_engine(folder, dtype="float32", **FP8), CHATS)
+    assert np.median(np.abs(np.subtract(actual, expected))) < 1e-5
 
 
 @pytest.mark.parametrize("compute", ["model", "float32"])
-def test_a_chat_has_the_same_bits_alone_in_a_batch_and_with_its_prompt_kept(load, compute):
+def test_rewards_are_bitwise_equal_alone_in_a_batch_and_on_a_cache_hit(load, compute):
     engine = load(compute=compute, head_dtype="float32", **FP8)
     assert engine.info.forward == "packed"
     assert rewards(engine, CHATS) == alone(engine, CHATS)
     assert engine.prompt_stats.hits
 
 
-def test_scores_name_weights_of_their_own_which_take_the_memory_foretold(load):
+def test_fp8_has_its_own_revision_and_uses_the_estimated_memory(load):
     engine, plain = load(compute="model", head_dtype="float32", **FP8), load()
     assert engine.score(CHATS)[0].revision == f"{plain.info.revision}+fp8"
     assert (engine.changed(), engine.info.n_parameters) == (set(), plain.info.n_parameters)
@@ -57,18 +57,18 @@ def test_scores_name_weights_of_their_own_which_take_the_memory_foretold(load):
     assert held == weight_bytes(engine.config) < weight_bytes(plain.config)
 
 
-def test_weights_of_a_training_job_outlast_a_change_of_quantization(load):
+def test_published_weights_still_apply_after_a_change_of_quantization(load):
     plain, rounded = load().info, load(compute="model", head_dtype="float32", **FP8).info
     for before, now in ((plain, rounded), (rounded, plain)):
         assert Published("v2", *before.source(), "owner", ()).is_over(*now.source())
 
 
-def test_an_adapter_as_the_model_stays_beside_its_quantized_base(tmp_path, random_checkpoint, load):
+def test_an_adapter_as_the_model_applies_to_its_quantized_base(tmp_path, random_checkpoint, load):
     pytest.importorskip("peft")
     adapter = save_adapter(tmp_path, random_checkpoint, task_type="SEQ_CLS")
     exact, base = np.array(rewards(load_engine(adapter), CHATS)), rewards(load(), CHATS)
-    found = rewards(load_engine(adapter, **FP8), CHATS)
-    assert 0 < np.abs(exact - found).mean() < np.abs(exact - base).mean() / 3
+    actual = rewards(load_engine(adapter, **FP8), CHATS)
+    assert 0 < np.abs(exact - actual).mean() < np.abs(exact - base).mean() / 3
 
 
 def test_an_infinite_weight_is_not_rounded_to_a_number(tmp_path, random_checkpoint):
@@ -82,26 +82,28 @@ def test_an_infinite_weight_is_not_rounded_to_a_number(tmp_path, random_checkpoi
 @pytest.mark.parametrize(
     ("kind", "fields"), [("MixtralConfig", {}), ("LlamaConfig", {"intermediate_size": 72})]
 )
-def test_a_model_whose_weights_would_mostly_stay_is_refused(tmp_path, kind, fields):
+def test_a_model_with_too_many_unquantizable_weights_is_rejected(tmp_path, kind, fields):
     with pytest.raises(ModelRefused, match=r"cannot be quantized: \d+% of"):
         load_engine(save_random(tmp_path, kind, fields), **FP8)
 
 
 @pytest.mark.parametrize(
-    "said", ["no working FP8 matmul .*capability 8.9.*remove the quant", "off by 2%"]
+    "message", ["no working FP8 matmul .*capability 8.9.*remove the quant", "off by 2%"]
 )
-def test_a_device_whose_kernel_is_missing_or_a_little_wrong_is_refused(monkeypatch, said):
+def test_a_missing_or_inaccurate_fp8_kernel_is_rejected(monkeypatch, message):
     right, missing = torch._scaled_mm, Mock(side_effect=RuntimeError("needs capability 8.9"))
     kernel = (
-        missing if "no working" in said else lambda *args, **named: 1.02 * right(*args, **named)
+        missing if "no working" in message else lambda *args, **named: 1.02 * right(*args, **named)
     )
     monkeypatch.setattr(torch, "_scaled_mm", kernel)
-    with pytest.raises(ModelRefused, match=said):
+    with pytest.raises(ModelRefused, match=message):
         load_engine("tiny", **FP8)
 
 
 @pytest.mark.parametrize(("allowed", "status"), [(0.1, 0), (0.01, 1)])
-def test_verify_says_what_it_costs_and_fails_if_that_is_too_much(monkeypatch, allowed, status):
+def test_verify_reports_the_quantization_error_and_fails_above_the_limit(
+    monkeypatch, allowed, status
+):
     monkeypatch.setattr("cluster.engine.parity.QUANTIZED_SHARE", allowed)
     options = ["--quantization=fp8", "--dtype=float32", "--numerics=fast", "--max-tokens=200"]
     done = CliRunner().invoke(main, ["verify", "--device=cpu", *options])
@@ -109,7 +111,7 @@ def test_verify_says_what_it_costs_and_fails_if_that_is_too_much(monkeypatch, al
     assert "fp8 moves rewards by" in done.stdout
 
 
-def test_verify_says_where_to_compare_a_model_that_fits_only_in_fp8(monkeypatch):
+def test_verify_suggests_a_larger_device_if_the_model_fits_only_in_fp8(monkeypatch):
     config = EngineConfig(**FP8, compute="model")
     monkeypatch.setattr("cluster.engine.parity.free_bytes", lambda _: weight_bytes(config))
     with pytest.raises(ModelRefused, match="Verify on a device with more memory"):

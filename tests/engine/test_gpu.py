@@ -10,12 +10,12 @@ from support.scoring import BF16_BOUND, alone, for_mixes, group, load_engine, re
 from support.varlen import engine_as_on_gpu
 
 from cluster import Encoding
-from cluster.engine.attention import load_backend, training_backend
+from cluster.engine.attention import load_backend, load_training_backend
 from cluster.engine.fp8 import quantize
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.packing import pack
 from cluster.engine.padding import pad_rows
-from cluster.engine.self_checks import use_graphs
+from cluster.engine.self_checks import enable_cuda_graphs
 from cluster.lab.bench import models
 
 needs_cuda = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")
@@ -33,7 +33,7 @@ def engine(request, load, random_checkpoint, numerics):
 
 @pytest.mark.parametrize("numerics", ["invariant", "fast"])
 @for_mixes(10)
-def test_random_trees_are_scored_as_by_the_plain_model(engine, load, mix):
+def test_random_prefix_trees_match_transformers(engine, load, mix):
     assert engine.info.forward == "packed"
     plain = rewards(load(numerics="reference", dtype="float32", device="cpu"), mix)
     assert rewards(engine, mix) == pytest.approx(plain, abs=BF16_BOUND)
@@ -41,7 +41,7 @@ def test_random_trees_are_scored_as_by_the_plain_model(engine, load, mix):
 
 @needs_cuda
 @for_mixes(10)
-def test_cuda_gives_a_chat_the_same_bits_alone_in_any_batch_and_in_a_graph(load, mix):
+def test_cuda_rewards_are_batch_invariant_with_and_without_graphs(load, mix):
     plain, graphed = (
         load(device="cuda", numerics="invariant", head_dtype="float32", cuda_graph_rows=rows)
         for rows in (0, 512)
@@ -53,18 +53,18 @@ def test_cuda_gives_a_chat_the_same_bits_alone_in_any_batch_and_in_a_graph(load,
 
 
 @needs_cuda
-def test_cuda_gives_fp8_rewards_near_the_cpus_and_the_same_bits_in_any_batch(load):
+def test_cuda_fp8_rewards_are_close_to_cpu_rewards_and_batch_invariant(load):
     if torch.cuda.get_device_capability() < (8, 9):
         pytest.skip("this GPU has no FP8")
     chats = [Encoding(np.arange(1, n, dtype=np.int32), 5) for n in range(9, 400, 30)]
     engine, on_cpu = (load(device=device, quantization="fp8") for device in ("cuda", "cpu"))
-    found, expected = rewards(engine, chats), rewards(on_cpu, chats)
-    assert (engine.info.forward, found) == ("packed", alone(engine, chats))
-    assert np.abs(np.subtract(found, expected)).mean() < 0.3 * np.std(expected)
+    actual, expected = rewards(engine, chats), rewards(on_cpu, chats)
+    assert (engine.info.forward, actual) == ("packed", alone(engine, chats))
+    assert np.abs(np.subtract(actual, expected)).mean() < 0.3 * np.std(expected)
 
 
 @needs_cuda
-def test_a_sleeping_engine_holds_nothing_of_its_gpu(random_checkpoint):
+def test_a_sleeping_engine_holds_no_gpu_memory(random_checkpoint):
     chats = [Encoding(np.arange(1, n, dtype=np.int32), 5) for n in (9, 30, 31)]
     before = torch.cuda.memory_reserved()
     engine = load_engine(random_checkpoint, device="cuda", cuda_graph_rows=512)
@@ -77,10 +77,10 @@ def test_a_sleeping_engine_holds_nothing_of_its_gpu(random_checkpoint):
 
 
 @needs_cuda
-def test_memory_runs_out_as_usual_after_a_recording_has_failed(random_checkpoint):
+def test_out_of_memory_is_raised_normally_after_a_failed_graph_capture(random_checkpoint):
     model = load_engine(random_checkpoint, device="cuda").model
     model.module.base_model.norm.register_forward_hook(lambda _, __, out: out * out.max().item())
-    use_graphs(model, 256, 256)
+    enable_cuda_graphs(model, 256, 256)
     assert model.graphs == {}
     with pytest.raises(torch.OutOfMemoryError):
         torch.empty(2**42, device="cuda")
@@ -88,12 +88,12 @@ def test_memory_runs_out_as_usual_after_a_recording_has_failed(random_checkpoint
 
 @pytest.mark.parametrize("numerics", ["invariant"])
 def test_no_chat_that_fits_the_device_is_lost_to_padding(engine, monkeypatch):
-    def small(batch, wrap=None, original=engine.model.pooled):
+    def small(batch, wrap=None, original=engine.model.compute_pooled):
         if pad_rows(batch, engine.model.row_sizes).n_unique_tokens > 1280:
             raise torch.OutOfMemoryError("too much")
         return original(batch, wrap)
 
-    monkeypatch.setattr(engine.model, "pooled", small)
+    monkeypatch.setattr(engine.model, "compute_pooled", small)
     assert len(rewards(engine, unrelated(300, 1270, 500, 400, 700))) == 5
 
 
@@ -103,7 +103,7 @@ def test_unusual_heads_and_windows_stay_packed(tmp_path, varlen_calls, fields):
     assert engine.info.forward == "packed"
 
 
-def test_training_under_autocast_takes_a_step_through_varlen(random_checkpoint, varlen_calls):
+def test_varlen_gives_correct_gradients_under_autocast(random_checkpoint, varlen_calls):
     """As with Accelerate, weights and rotary embeddings are float32 and values are bfloat16."""
     model, grads = load_engine(random_checkpoint, numerics="fast", dtype="float32").model, []
     for attention in ("varlen", "padded"):
@@ -112,8 +112,8 @@ def test_training_under_autocast_takes_a_step_through_varlen(random_checkpoint, 
             loss = trained(pack(unrelated(30, 50))).square().sum()
         grads.append(torch.autograd.grad(loss, list(model.parameters())))
     assert varlen_calls
-    for found, expected in zip(*grads, strict=True):
-        torch.testing.assert_close(found, expected, rtol=0.2, atol=0.05 * expected.abs().max())
+    for actual, expected in zip(*grads, strict=True):
+        torch.testing.assert_close(actual, expected, rtol=0.2, atol=0.05 * expected.abs().max())
 
 
 @pytest.mark.parametrize(
@@ -125,13 +125,13 @@ def test_training_under_autocast_takes_a_step_through_varlen(random_checkpoint, 
         ("cpu", None, torch.bfloat16, "tiled", "padded"),
     ],
 )
-def test_the_attention_follows_the_device_and_the_arithmetic(
+def test_the_attention_backend_depends_on_the_device_and_dtype(
     monkeypatch, device, capability, dtype, scoring, training
 ):
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
     device = torch.device(device)
     assert load_backend("auto", device, dtype) is load_backend(scoring, device)
-    assert training_backend("auto", device, dtype) is load_backend(training, device)
+    assert load_training_backend("auto", device, dtype) is load_backend(training, device)
 
 
 def test_a_model_that_was_moved_does_not_keep_the_kernel_of_its_old_device(load, monkeypatch):
@@ -149,5 +149,5 @@ def test_an_8b_forward_in_fp8_stays_on_its_device():
     quantize(module, torch.device("meta"))
     batch = pack([*group(3, prompt=5000), *unrelated(30)], "fast")
     with torch.no_grad():
-        found = PackedRewardModel(module, "fast", attention="varlen")(batch)
-    assert (found.device.type, found.dtype, found.shape) == ("meta", torch.float32, (4,))
+        actual = PackedRewardModel(module, "fast", attention="varlen")(batch)
+    assert (actual.device.type, actual.dtype, actual.shape) == ("meta", torch.float32, (4,))

@@ -10,7 +10,7 @@ from transformers import Qwen3Config, Qwen3ForSequenceClassification
 from transformers.models.qwen3.modeling_qwen3 import Qwen3RMSNorm, apply_rotary_pos_emb
 
 from cluster.engine.compiled import has_compiler
-from cluster.engine.kernels import cpu, eager, gpu, load_kernels, supported_kernels
+from cluster.engine.kernels import cpu, eager, gpu, list_supported_kernels, load_kernels
 from cluster.engine.llama_layers import llama_layers
 from cluster.engine.native import has_features
 
@@ -112,7 +112,7 @@ def test_silu_mul(case):
 
 
 @pytest.mark.parametrize("bad", [torch.nan, torch.inf, -torch.inf])
-def test_a_non_finite_value_spoils_only_its_own_row(case, bad):
+def test_a_non_finite_value_affects_only_its_own_row(case, bad):
     x = case.random(3, 64)
     x[1, 5] = bad
     for out in (case.ops.silu_mul(x), case.ops.add_norm(x, x.clone(), case.random(64), EPS)):
@@ -198,7 +198,7 @@ def test_a_forward_pass_with_triton_kernels_agrees_with_transformers():
         attention = torch.nn.functional.scaled_dot_product_attention
         return attention(query, key, value, is_causal=True, enable_gqa=True).transpose(0, 1)
 
-    actual_ND = llama_layers(module, "triton").pooled(ids_T, ids_T, attend, rows_N)
+    actual_ND = llama_layers(module, "triton").compute_pooled(ids_T, ids_T, attend, rows_N)
     torch.testing.assert_close(actual_ND, expected_ND)
 
 
@@ -225,7 +225,9 @@ def test_triton_compiles_each_kernel_once_for_all_row_counts(capability, monkeyp
         get_current_target=lambda: GPUTarget("cuda", capability, 32),
     )
     monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))
-    monkeypatch.setattr(sys.modules["triton.runtime.jit"], "driver", SimpleNamespace(active=driver))
+    monkeypatch.setattr(
+        sys.modules["triton.runtime.jit"], "driver", SimpleNamespace(get_active_version=driver)
+    )
     compiled = {}
 
     def compile_only(name, grid, arguments, constants, in_place=False):
@@ -251,7 +253,7 @@ def test_triton_compiles_each_kernel_once_for_all_row_counts(capability, monkeyp
 
 def test_a_gpu_without_a_c_compiler_falls_back_to_torch(monkeypatch):
     pytest.importorskip("triton")
-    assert supported_kernels(CUDA, BFLOAT16, [100]) == ["triton", "torch"]
+    assert list_supported_kernels(CUDA, BFLOAT16, [100]) == ["triton", "torch"]
     monkeypatch.setenv("CC", sys.executable)
     assert has_compiler(CUDA)
     monkeypatch.setenv("CC", "no-such-compiler")

@@ -10,9 +10,9 @@ from torch import nn
 from cluster import Encoding
 from cluster.engine import self_checks
 from cluster.engine.execution_plan import tune
-from cluster.engine.fp8 import quantize, quantized, unrounded_inputs
-from cluster.engine.host_memory import HostMemory, tensors_of
-from cluster.engine.llama_layers import LlamaLayers, kernel_choices, llama_layers
+from cluster.engine.fp8 import disable_input_rounding, find_fp8_layers, quantize
+from cluster.engine.host_memory import HostMemory, list_tensors
+from cluster.engine.llama_layers import LlamaLayers, list_kernel_choices, llama_layers
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.native import find_compiler
 from cluster.engine.packing import pack
@@ -66,15 +66,15 @@ def chats():
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_they_are_as_close_to_float32_as_the_models_own(family):
+def test_fused_layers_are_as_accurate_as_transformers_layers(family):
     model, batch = PackedRewardModel(build(family), "invariant"), pack(chats(), "invariant")
     before = {name: p.clone() for name, p in model.module.named_parameters()}
     with torch.inference_mode():
-        own = model.pooled(batch).float()
+        own = model.compute_pooled(batch).float()
         tune(model, 2048)
         assert model.native_layers is not None
-        native = model.pooled(batch).float()
-        float32 = PackedRewardModel(model.module.float(), "invariant").pooled(batch)
+        native = model.compute_pooled(batch).float()
+        float32 = PackedRewardModel(model.module.float(), "invariant").compute_pooled(batch)
     for name, parameter in model.module.named_parameters():
         assert torch.equal(parameter, before[name].float())
     noise, error = ((x - float32).norm(dim=-1) / float32.norm(dim=-1) for x in (own, native))
@@ -82,7 +82,7 @@ def test_they_are_as_close_to_float32_as_the_models_own(family):
     assert not torch.equal(own, native)
 
 
-def test_an_engine_holds_weights_once_and_chats_keep_their_bits(tmp_path, tiny_tokenizer):
+def test_an_engine_holds_weights_once_and_is_batch_invariant(tmp_path, tiny_tokenizer):
     build("Llama", vocab_size=4096, pad_token_id=5).save_pretrained(tmp_path)
     tiny_tokenizer.save_pretrained(tmp_path)
     engine = load_engine(tmp_path, head_dtype="float32")
@@ -99,7 +99,7 @@ def test_an_engine_holds_weights_once_and_chats_keep_their_bits(tmp_path, tiny_t
     assert rewards(engine, mix[::-1] * 20) == expected[::-1] * 20
 
 
-def test_rotary_that_is_not_contiguous_turns_heads_the_same():
+def test_non_contiguous_rotary_embeddings_give_the_same_result():
     model, batch = tuned(), pack(chats(), "fast")
     rotary = model.module.base_model.rotary_emb
 
@@ -108,9 +108,9 @@ def test_rotary_that_is_not_contiguous_turns_heads_the_same():
             return [x.mT.contiguous().mT for x in rotary(*args, **kwargs)]
 
     with torch.inference_mode():
-        expected = model.pooled(batch)
+        expected = model.compute_pooled(batch)
         model.module.base_model.rotary_emb = Strided()
-        assert torch.equal(model.pooled(batch), expected)
+        assert torch.equal(model.compute_pooled(batch), expected)
 
 
 def test_only_pooled_tokens_are_computed_after_the_last_attention(monkeypatch):
@@ -134,19 +134,19 @@ def test_only_pooled_tokens_are_computed_after_the_last_attention(monkeypatch):
     assert set(sizes[5:]) == {model.row_sizes[0]}
 
 
-def test_the_models_own_layers_are_kept_where_native_ones_disagree(monkeypatch, caplog):
-    original = LlamaLayers._mlp
-    monkeypatch.setattr(LlamaLayers, "_mlp", lambda *args: 1.05 * original(*args))
+def test_inaccurate_fused_layers_fall_back_to_transformers_layers(monkeypatch, caplog):
+    original = LlamaLayers._run_mlp
+    monkeypatch.setattr(LlamaLayers, "_run_mlp", lambda *args: 1.05 * original(*args))
     assert tuned().native_layers is None
     assert "fused layers" in caplog.text
-    monkeypatch.setattr(LlamaLayers, "_mlp", lambda *args: torch.nan * original(*args))
-    assert not self_checks.layers_agree(PackedRewardModel(build("Llama"), "fast"))
+    monkeypatch.setattr(LlamaLayers, "_run_mlp", lambda *args: torch.nan * original(*args))
+    assert not self_checks.are_fused_layers_accurate(PackedRewardModel(build("Llama"), "fast"))
 
 
 def test_kernel_choices_follow_the_model():
-    assert kernel_choices(build("Llama")) == ["native", "torch"]
-    assert kernel_choices(build("Llama", intermediate_size=170)) == ["torch"]
-    assert kernel_choices(build("Llama", hidden_act="gelu")) == []
+    assert list_kernel_choices(build("Llama")) == ["native", "torch"]
+    assert list_kernel_choices(build("Llama", intermediate_size=170)) == ["torch"]
+    assert list_kernel_choices(build("Llama", hidden_act="gelu")) == []
     assert llama_layers(build("Llama", hidden_act="gelu")) is None
 
 
@@ -171,7 +171,7 @@ def stored_as(storage, family="Qwen2"):
 @torch.inference_mode()
 def fused(layers):
     ids_T = torch.arange(20)
-    return layers.hidden(ids_T, ids_T, causal_attention)
+    return layers.compute_hidden(ids_T, ids_T, causal_attention)
 
 
 @torch.inference_mode()
@@ -188,22 +188,22 @@ def causal_attention(query, key, value, layer):
 @pytest.mark.parametrize("family", ["Qwen2", "Qwen3"])
 def test_merged_weights_are_held_once_and_follow_updates_and_sleep(family, storage):
     module = stored_as(storage, family)
-    with unrounded_inputs(module):
+    with disable_input_rounding(module):
         expected = unfused(module)
         with torch.inference_mode():
-            every = [llama_layers(module, name) for name in (*kernel_choices(module), "torch")]
-        held = {x.untyped_storage().data_ptr() for x in tensors_of(module)}
+            every = [llama_layers(module, name) for name in (*list_kernel_choices(module), "torch")]
+        held = {x.untyped_storage().data_ptr() for x in list_tensors(module)}
         for matmul in (matmul for layers in every for matmul in layers.matmuls()):
-            assert {x.untyped_storage().data_ptr() for x in tensors_of(matmul)} <= held
+            assert {x.untyped_storage().data_ptr() for x in list_tensors(matmul)} <= held
         torch.testing.assert_close(unfused(module), expected, atol=1e-4, rtol=0)
         for name, tensor in module.state_dict().items():
             if tensor.is_floating_point() and "_proj" in name:
                 tensor.mul_(0.5)
-        for layer in quantized(module).values():
+        for layer in find_fp8_layers(module).values():
             layer.load(torch.eye(layer.out_features, layer.in_features))
-        memory = HostMemory(tensors_of(module))
-        memory.move_there()
-        memory.move_back()
+        memory = HostMemory(list_tensors(module))
+        memory.offload()
+        memory.restore()
         assert not torch.allclose(unfused(module), expected, atol=0.1)
         for layers in every:
             torch.testing.assert_close(fused(layers), unfused(module), atol=1e-4, rtol=0)
@@ -215,13 +215,13 @@ def test_fp8_inputs_are_rounded_as_in_the_transformers_forward():
     with torch.inference_mode():
         expected = module.base_model(ids_T[:, None]).last_hidden_state[:, 0]
 
-    def own_value(query, key, value, layer):
+    def attend_to_self(query, key, value, layer):
         return value.repeat_interleave(len(query) // len(key), 0).transpose(0, 1)
 
-    actual = llama_layers(module).hidden(ids_T, torch.zeros_like(ids_T), own_value)
+    actual = llama_layers(module).compute_hidden(ids_T, torch.zeros_like(ids_T), attend_to_self)
     assert (actual - expected).abs().median() < 1e-5
 
 
-def test_converting_weights_per_layer_does_not_change_a_bit():
+def test_converting_weights_per_layer_gives_bitwise_equal_results():
     at_load, per_layer = (llama_layers(stored_as(kind)) for kind in ("float32", "bfloat16"))
     assert torch.equal(fused(at_load), fused(per_layer))

@@ -25,7 +25,7 @@ def held_bytes(engine):
 
 
 @pytest.mark.parametrize("kind", ["plain", "adapter", "ArmoRM"])
-def test_weights_stay_in_bfloat16_and_give_the_same_bits(
+def test_with_low_memory_weights_stay_in_bfloat16_and_rewards_are_equal(
     random_checkpoint, stored_bytes, tmp_path, monkeypatch, kind
 ):
     model = random_checkpoint
@@ -42,7 +42,7 @@ def test_weights_stay_in_bfloat16_and_give_the_same_bits(
     assert rewards(tight, encodings) == alone(tight, encodings) == rewards(roomy, encodings)
 
 
-def test_doctor_and_the_loader_reject_what_does_not_fit_alike(
+def test_doctor_and_the_loader_reject_an_oversized_model_with_one_message(
     random_checkpoint, stored_bytes, monkeypatch
 ):
     monkeypatch.setattr("cluster.engine.memory.free_bytes", lambda _: stored_bytes - 1)
@@ -73,15 +73,15 @@ def test_the_limit_of_an_enclosing_cgroup_counts(tmp_path, monkeypatch, entry):
     for name, content in {"own": f"1:cpu:/\n{entry}", **CGROUPS[entry]}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{content}\n")
-    monkeypatch.setattr(memory, "CGROUP", tmp_path)
-    monkeypatch.setattr(memory, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(memory, "PROCESS_CGROUPS", tmp_path / "own")
     assert memory.free_bytes("cpu") == 500
     with pytest.raises(ModelRefused, match="does not fit"):
         load_engine("tiny", device="cpu")
 
 
 @pytest.mark.parametrize("device", ["gpu", f"cuda:{torch.cuda.device_count()}"])
-def test_a_device_that_does_not_exist_is_named(device):
+def test_the_error_for_a_missing_device_names_the_device(device):
     with pytest.raises(ConfigError, match=f"'{device}'.* cpu"):
         load_engine("tiny", device=device)
 

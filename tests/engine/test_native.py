@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cluster.engine.native import cache_folder, find_compiler, load_library
+from cluster.engine.native import ensure_cache_folder, find_compiler, load_library
 
 needs_compiler = pytest.mark.skipif(find_compiler() is None, reason="needs a C++ compiler")
 
@@ -25,7 +25,7 @@ def library(tmp_path, monkeypatch):
 def test_a_library_is_compiled_again_only_if_it_is_broken_or_its_source_changes(library):
     with patch("ctypes.CDLL"):  # A process loads each path only once.
         library()
-    (file,) = cache_folder().iterdir()
+    (file,) = ensure_cache_folder().iterdir()
     file.write_text("broken")
     assert library().answer() == 42
     with patch("subprocess.run", side_effect=AssertionError("compiled again")):
@@ -34,13 +34,13 @@ def test_a_library_is_compiled_again_only_if_it_is_broken_or_its_source_changes(
 
 
 @needs_compiler
-def test_what_the_compiler_says_is_in_the_log(library, caplog):
-    assert (library("forty_two"), list(cache_folder().iterdir())) == (None, [])
+def test_compiler_errors_are_logged(library, caplog):
+    assert (library("forty_two"), list(ensure_cache_folder().iterdir())) == (None, [])
     assert "forty_two" in caplog.text
 
 
 @pytest.mark.parametrize(
-    ("environment", "mode", "told"),
+    ("environment", "mode", "message"),
     [
         ({}, 0o770, "set XDG_CACHE_HOME"),
         ({}, 0o707, "set XDG_CACHE_HOME"),
@@ -50,12 +50,14 @@ def test_what_the_compiler_says_is_in_the_log(library, caplog):
         ({"CXX": "env -u LANG no-such-argument"}, 0o700, "no-such-argument"),
     ],
 )
-def test_there_is_none_without_a_safe_cache_or_compiler(library, caplog, environment, mode, told):
-    cache_folder().chmod(mode)
+def test_no_library_is_built_without_a_private_cache_and_a_compiler(
+    library, caplog, environment, mode, message
+):
+    ensure_cache_folder().chmod(mode)
     homeless = patch("pathlib.Path.home", side_effect=RuntimeError("no home"))
     with homeless, patch.dict("os.environ", {"CXX": "false"} | environment):
         assert library() is None
-    assert told in caplog.text
+    assert message in caplog.text
 
 
 def test_a_cpu_without_a_feature_compiles_nothing(library, caplog):

@@ -31,25 +31,29 @@ from cluster.engine.padding import pad_rows
 from cluster.engine.self_checks import batch_invariance
 
 FLOAT32_BOUND = 1e-5
-ARITHMETICS = [{}, {"compute": "model"}, {"dtype": "float32"}]
+DTYPE_SETTINGS = [{}, {"compute": "model"}, {"dtype": "float32"}]
 
 
 @for_mixes(12)
-def test_reference_has_the_bits_of_the_plain_model_in_any_batch(load, mix):
+def test_reference_matches_transformers_bitwise_in_any_batch(load, mix):
     engine = load(numerics="reference")
     assert engine.info.compute_dtype == "bfloat16"
     plain = (engine.model.module(torch.tensor(e.input_ids)[None], use_cache=False) for e in mix)
     assert rewards(engine, mix) == [output.logits.item() for output in plain]
 
 
-@pytest.mark.parametrize("how", [*ARITHMETICS, {"dtype": "float32", "attention": "eager"}], ids=str)
+@pytest.mark.parametrize(
+    "settings", [*DTYPE_SETTINGS, {"dtype": "float32", "attention": "eager"}], ids=str
+)
 @pytest.mark.parametrize("numerics", ["invariant", "fast"])
 @for_mixes(12)
-def test_packed_rewards_are_the_plain_models_within_the_bound(load, numerics, how, mix):
-    engine = load(numerics=numerics, min_shared_tokens=1, **how)
+def test_packed_rewards_match_transformers_within_tolerance(load, numerics, settings, mix):
+    engine = load(numerics=numerics, min_shared_tokens=1, **settings)
     expected = rewards(load(numerics="reference", dtype=engine.info.dtype), mix)
-    for found in (rewards(engine, mix), alone(engine, mix)):
-        assert found == pytest.approx(expected, abs=FLOAT32_BOUND if "dtype" in how else BF16_BOUND)
+    for actual in (rewards(engine, mix), alone(engine, mix)):
+        assert actual == pytest.approx(
+            expected, abs=FLOAT32_BOUND if "dtype" in settings else BF16_BOUND
+        )
 
 
 def test_ids_that_end_in_pad_are_pooled_at_their_last_token(load):
@@ -62,28 +66,28 @@ def test_ids_that_end_in_pad_are_pooled_at_their_last_token(load):
 
 
 @pytest.mark.parametrize("head_dtype", ["model", "float32"])
-def test_the_head_is_on_the_models_grid_unless_float32_is_asked_for(load, head_dtype):
-    found = rewards(load(numerics="fast", head_dtype=head_dtype), group(50))
-    assert (torch.tensor(found).bfloat16().tolist() == found) is (head_dtype == "model")
+def test_rewards_are_rounded_to_the_models_dtype_unless_the_head_is_float32(load, head_dtype):
+    actual = rewards(load(numerics="fast", head_dtype=head_dtype), group(50))
+    assert (torch.tensor(actual).bfloat16().tolist() == actual) is (head_dtype == "model")
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="on other CPUs, oneDNN decides")
 @pytest.mark.parametrize("has", ["avx512_bf16", "amx", None])
-def test_arithmetic_is_widened_only_where_the_cpu_has_no_bf16_instructions(monkeypatch, has):
+def test_only_a_cpu_without_bf16_instructions_computes_in_float32(monkeypatch, has):
     """oneDNN reports bfloat16 support on any CPU with AVX-512, so it cannot decide."""
     monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: has == "avx512_bf16")
     monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: has == "amx")
     cpu, cuda = torch.device("cpu"), torch.device("cuda")
     assert compute_dtype(EngineConfig(), cpu) is (torch.bfloat16 if has else torch.float32)
-    for asked, on in (({}, cuda), ({"compute": "model"}, cpu), ({"numerics": "reference"}, cpu)):
-        assert compute_dtype(EngineConfig(**asked), on) is torch.bfloat16
+    for settings, on in (({}, cuda), ({"compute": "model"}, cpu), ({"numerics": "reference"}, cpu)):
+        assert compute_dtype(EngineConfig(**settings), on) is torch.bfloat16
 
 
-@pytest.mark.parametrize("how", ARITHMETICS, ids=str)
+@pytest.mark.parametrize("settings", DTYPE_SETTINGS, ids=str)
 @for_mixes(12)
-def test_invariant_gives_a_chat_its_bits_in_any_batch_and_order(load, how, mix):
+def test_invariant_rewards_are_bitwise_equal_in_any_batch_and_order(load, settings, mix):
     """The head is float32, because rounding to bfloat16 would hide small differences."""
-    engine, small = (load(head_dtype="float32", token_budget=n, **how) for n in (16_384, 128))
+    engine, small = (load(head_dtype="float32", token_budget=n, **settings) for n in (16_384, 128))
     assert alone(engine, mix) == rewards(engine, mix) == rewards(small, mix[::-1])[::-1]
 
 
@@ -95,7 +99,7 @@ GPT = {"num_local_experts": 4, "num_experts_per_tok": 2, "head_dim": 16, "slidin
 
 
 @pytest.mark.parametrize(
-    ("kind", "fields", "n_threads", "how"),
+    ("kind", "fields", "n_threads", "settings"),
     [
         *(("Llama", ODD, n, {key: "float32"}) for n in (1, 3) for key in ("dtype", "compute")),
         ("Llama", ODD, 3, {"compute": "model"}),
@@ -106,25 +110,29 @@ GPT = {"num_local_experts": 4, "num_experts_per_tok": 2, "head_dim": 16, "slidin
         ("GptOss", GPT, 2, {"dtype": "float32"}),
     ],
 )
-def test_threads_and_experts_leave_a_chat_its_bits(tmp_path, kind, fields, n_threads, how):
+def test_batch_invariance_holds_with_any_thread_count_and_with_experts(
+    tmp_path, kind, fields, n_threads, settings
+):
     torch.set_num_threads(n_threads)
     save_random(tmp_path, f"{kind}Config", WIDE | fields)
-    engine = load_engine(tmp_path, head_dtype="float32", prompt_cache_mib=0, **how)
+    engine = load_engine(tmp_path, head_dtype="float32", prompt_cache_mib=0, **settings)
     assert engine.info.forward == "packed"
     mix = unrelated(*np.random.default_rng(3).integers(3, 300, 20))
     in_two = rewards(engine, mix[:9]) + rewards(engine, mix[9:])
     assert alone(engine, mix) == rewards(engine, mix) == in_two
 
 
-def test_no_part_of_a_thread_ends_within_a_vector():
-    assert probing.whole_vectors((64, 128, 2048), {4096, 14336}, 2) == (64, 128, 2048)
+def test_bucket_sizes_give_each_thread_whole_vectors():
+    assert probing.select_vector_aligned((64, 128, 2048), {4096, 14336}, 2) == (64, 128, 2048)
     # 256 x 344 elements exceed twice ATen's grain size, so three threads get 29,355 each.
-    assert probing.whole_vectors((64, 128, 256, 384), {344}, 3) == (64, 128, 384)
-    assert probing.whole_vectors((8, 64), {17}, 1) == (64,)
-    assert probing.whole_vectors((2048,), {48}, 3) == ()  # A thread would stop inside a row.
+    assert probing.select_vector_aligned((64, 128, 256, 384), {344}, 3) == (64, 128, 384)
+    assert probing.select_vector_aligned((8, 64), {17}, 1) == (64,)
+    assert (
+        probing.select_vector_aligned((2048,), {48}, 3) == ()
+    )  # A thread would stop inside a row.
 
 
-def test_threads_that_are_no_power_of_two_have_row_counts_of_their_own(random_checkpoint):
+def test_an_odd_thread_count_gets_different_bucket_sizes(random_checkpoint):
     torch.set_num_threads(3)
     sizes = load_engine(random_checkpoint, dtype="float32").model.row_sizes
     assert [size for size in sizes if size % 128 and size > 64]
@@ -136,7 +144,7 @@ def test_threads_that_are_no_power_of_two_have_row_counts_of_their_own(random_ch
     [(257, (256, 512, 768), 512), (1100, (256, 512), 1280), (1300, (256, 1024), 2048)],
     ids=["to the next size", "beyond the largest", "where some sizes do not agree"],
 )
-def test_a_batch_is_filled_up_with_short_segments_at_position_0(n, sizes, n_rows):
+def test_a_batch_is_padded_with_short_segments_at_position_0(n, sizes, n_rows):
     batch = pad_rows(pack(unrelated(n)), sizes)
     assert batch.position_ids_T[n:].tolist() == [0] * (n_rows - n)
     assert all(
@@ -144,14 +152,14 @@ def test_a_batch_is_filled_up_with_short_segments_at_position_0(n, sizes, n_rows
     )
 
 
-def test_weights_are_laid_out_so_that_most_row_counts_agree_on_this_machine():
+def test_transposed_weights_are_batch_invariant_at_large_bucket_sizes():
     torch.manual_seed(0)
     layers = torch.nn.Sequential(torch.nn.Linear(512, 1536, bias=False), torch.nn.Linear(1536, 512))
     invariance.lay_out(layers)
     assert [layer.weight.stride() for layer in layers] == [(1, 1536), (1, 512)]
-    assert {1024, 2048} <= set(probing.agreeing_rows(layers, 3000))
+    assert {1024, 2048} <= set(probing.find_agreeing_sizes(layers, 3000))
     if invariance.multiplies_bfloat16():  # Emulated bfloat16 would take minutes.
-        assert {1024, 2048} <= set(probing.agreeing_rows(layers.bfloat16(), 3000))
+        assert {1024, 2048} <= set(probing.find_agreeing_sizes(layers.bfloat16(), 3000))
 
 
 def test_the_layout_of_an_adapter_leaves_the_merged_weights_of_its_base_updatable(
@@ -164,18 +172,18 @@ def test_the_layout_of_an_adapter_leaves_the_merged_weights_of_its_base_updatabl
     assert not model.native_layers.matmuls()[3].weight.any()
 
 
-def test_a_cpu_tries_few_close_row_counts_for_so_much_work_and_not_for_a_time(monkeypatch):
+def test_cpu_bucket_sizes_are_few_close_and_limited_by_a_flop_budget(monkeypatch):
     monkeypatch.setattr(probing, "linear", lambda rows, *_: rows)
     layers = [torch.nn.Linear(10, 10)]
-    sizes = probing.agreeing_rows(layers, 20_000)
+    sizes = probing.find_agreeing_sizes(layers, 20_000)
     assert (len(sizes) < 50, sizes[-1]) == (True, 20_480)
     assert all(b - a <= max(128, a / 8) for a, b in pairwise(sizes))
     monkeypatch.setattr(probing, "LARGE_PROBE_FLOPS", 2 * 100 * (2304 + 2560))
-    assert probing.agreeing_rows(layers, 20_000)[-3:] == (2048, 2304, 2560)
+    assert probing.find_agreeing_sizes(layers, 20_000)[-3:] == (2048, 2304, 2560)
 
 
 @pytest.mark.parametrize(
-    ("error", "kept", "warning"),
+    ("error", "expected_sizes", "warning"),
     [
         (lambda n, bias: n in (256, 768), {512, 1024}, ""),
         (lambda n, bias: n == 256 and bias is not None, {512, 768, 1024}, ""),
@@ -188,36 +196,42 @@ def test_a_cpu_tries_few_close_row_counts_for_so_much_work_and_not_for_a_time(mo
     ],
     ids=["some sizes", "only with a bias", "all small sizes", "by row position"],
 )
-def test_row_counts_of_other_bits_are_left_out(tmp_path, monkeypatch, caplog, error, kept, warning):
+def test_bucket_sizes_that_round_differently_are_dropped(
+    tmp_path, monkeypatch, caplog, error, expected_sizes, warning
+):
     torch.set_num_threads(2)
     monkeypatch.setattr(probing, "linear", lambda rows, _, bias: rows + error(len(rows), bias))
     save_random(tmp_path, "Qwen2Config", {"num_attention_heads": 2, "num_key_value_heads": 2})
     module = load_engine(tmp_path, dtype="float32").model.module
     tried = invariance.candidate_sizes("cuda", 1000)
-    as_on_gpu = probing.sizes_that_agree(module, tried)
+    as_on_gpu = probing.select_agreeing_sizes(module, tried)
     assert (
-        set(invariance.batch_invariant_sizes(module, 1024)) & set(tried) == set(as_on_gpu) == kept
+        set(invariance.batch_invariant_sizes(module, 1024)) & set(tried)
+        == set(as_on_gpu)
+        == expected_sizes
     )
     assert warning in caplog.text
     assert any(line.name.startswith("cluster.") for line in caplog.records) == bool(warning)
 
 
-def chats_a_forward(engine):
+def max_chats_per_forward(engine):
     with forwards(engine) as batches:
         rewards(engine, group(3, prompt=150))
     return max(map(len, batches))
 
 
-def test_experts_without_fixed_row_counts_run_one_chat_a_forward(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(bucket_sizes, "fix_expert_rows", lambda *_: False)
+def test_unpadded_experts_run_one_chat_per_forward_pass(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(bucket_sizes, "enable_expert_padding", lambda *_: False)
     engine = load_engine(save_random(tmp_path, "MixtralConfig", {}), dtype="float32")
     assert (engine.info.forward, engine.info.numerics) == ("alone", "invariant")
-    assert chats_a_forward(engine) == caplog.text.count("one conversation per forward") == 1
+    assert max_chats_per_forward(engine) == caplog.text.count("one conversation per forward") == 1
 
 
-@pytest.mark.parametrize("how", [{}, {"layers": "model"}, {"dtype": "float32"}], ids=str)
-def test_a_batch_beyond_the_largest_size_shares_and_keeps_its_bits(load, monkeypatch, how):
-    engine = load(head_dtype="float32", prompt_cache_mib=0, **how)
+@pytest.mark.parametrize("settings", [{}, {"layers": "model"}, {"dtype": "float32"}], ids=str)
+def test_a_batch_beyond_the_largest_bucket_shares_prefixes_and_is_invariant(
+    load, monkeypatch, settings
+):
+    engine = load(head_dtype="float32", prompt_cache_mib=0, **settings)
     chats = [Encoding(ids) for e in group(3, 300, 20) for ids in (e.input_ids, e.input_ids[:100])]
     expected, sizes = alone(engine, chats), []
     monkeypatch.setattr(engine.model, "row_sizes", (64, 128))
@@ -233,7 +247,7 @@ def test_a_batch_beyond_the_largest_size_shares_and_keeps_its_bits(load, monkeyp
 
 
 @pytest.mark.parametrize(("device", "tried"), [("cpu", ()), ("cuda", (1024, 2048, 4096))])
-def test_a_layer_whose_bits_follow_its_batch_is_found_out(random_checkpoint, caplog, device, tried):
+def test_a_batch_dependent_layer_fails_the_self_check(random_checkpoint, caplog, device, tried):
     def by_rows(module, args, output):
         return output * 1.01 if output.shape[1] >= max(tried, default=512) else output
 
@@ -241,13 +255,13 @@ def test_a_layer_whose_bits_follow_its_batch_is_found_out(random_checkpoint, cap
     engine.model.row_sizes = invariance.candidate_sizes("cuda", 4352)
     engine.model.module.base_model.layers[0].mlp.register_forward_hook(by_rows)
     with patch.object(type(engine.model), "device", torch.device(device)):
-        assert batch_invariance.trial_sizes(engine.model) == tried
-    with patch.object(batch_invariance, "trial_sizes", return_value=tried):
+        assert batch_invariance.list_trial_sizes(engine.model) == tried
+    with patch.object(batch_invariance, "list_trial_sizes", return_value=tried):
         execution_plan.enforce_batch_invariance(engine.model, 2048)
-    assert chats_a_forward(engine) == caplog.text.count("one conversation per forward") == 1
+    assert max_chats_per_forward(engine) == caplog.text.count("one conversation per forward") == 1
 
 
-def test_split_k_is_off_unless_the_environment_decides(smallest_checkpoint, monkeypatch):
+def test_split_k_is_disabled_without_overriding_the_environment(smallest_checkpoint, monkeypatch):
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     monkeypatch.delenv("CUBLASLT_WORKSPACE_SIZE", raising=False)
     load_engine(smallest_checkpoint)
@@ -256,8 +270,8 @@ def test_split_k_is_off_unless_the_environment_decides(smallest_checkpoint, monk
     assert not torch.backends.cuda.matmul.allow_fp16_reduced_precision_reduction_split_k
 
 
-def test_a_head_sums_over_as_many_rows_as_settle_its_order_on_a_gpu(load):
-    """Below 16 rows, CUDA sums each row in a different order. See `HEAD_ROWS`."""
+def test_the_head_pads_its_input_to_the_minimum_row_count(load):
+    """Below 16 rows, CUDA sums each row in a different order. See `MIN_HEAD_ROWS`."""
     head, summed = load().model.head, Mock(wraps=torch.sum)
     with patch.object(torch.Tensor, "sum", lambda *args: summed(*args)):
         assert torch.equal(head(torch.ones(3, 64)), head(torch.ones(40, 64))[:3])

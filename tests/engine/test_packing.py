@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from support.scoring import mixes, with_cached_keys
 
 from cluster import Encoding
-from cluster.engine.attention.chains import ancestry
+from cluster.engine.attention.chains import list_context_ranges
 from cluster.engine.packing import pack, plan
 
 NUMERICS = ["reference", "invariant", "fast"]
@@ -21,17 +21,17 @@ def encodings(*chats, split=0):
 
 
 @every_numerics
-@given(mix=mixes(max_id=3), min_shared=st.sampled_from([1, 4, 16]), keep=st.integers(0, 3))
-def test_every_sequence_reads_back_with_positions_from_zero(numerics, mix, min_shared, keep):
+@given(mix=mixes(max_id=3), min_shared=st.sampled_from([1, 4, 16]), use_cache=st.integers(0, 3))
+def test_every_sequence_reads_back_with_positions_from_zero(numerics, mix, min_shared, use_cache):
     """Random prefixes count as cached, so their ids are not among the computed tokens."""
-    rng = np.random.default_rng(keep)
-    cached = [int(rng.integers(e.n_tokens)) if keep else 0 for e in mix]
+    rng = np.random.default_rng(use_cache)
+    cached = [int(rng.integers(e.n_tokens)) if use_cache else 0 for e in mix]
     batch = pack(mix, numerics, min_shared, cached)
     ids, positions = with_cached_keys(batch, mix)
     assert batch.n_cached <= sum(cached)
     for encoding, last in zip(mix, batch.last_token_N + batch.n_cached, strict=True):
         leaf = next(segment for segment in batch.segments if segment.end == last + 1)
-        path = [i for run in ancestry(batch.segments, leaf) for i in range(*run)]
+        path = [i for run in list_context_ranges(batch.segments, leaf) for i in range(*run)]
         assert ids[path].tolist() == encoding.input_ids.tolist()
         assert positions[path].tolist() == list(range(encoding.n_tokens))
 
@@ -63,7 +63,7 @@ def test_a_plan_counts_a_shared_or_cached_prefix_once(chats, budget, cached, siz
     assert [len(group) for group in plan(chats, "invariant", budget, 1, lambda _: cached)] == sizes
 
 
-def test_a_plan_uses_what_its_earlier_groups_have_cached():
+def test_a_plan_uses_the_prefixes_that_earlier_batches_cached():
     cached = Mock(return_value=0)
     groups = plan(RESPONSES, "invariant", 80, 1, cached)
     assert len(next(groups)) == 2

@@ -18,20 +18,24 @@ from cluster.errors import NotFinite
 FAST = {"numerics": "fast", "min_shared_tokens": 1}
 
 
-@pytest.mark.parametrize("how", [{}, {"dtype": "float32"}, {"attention": "eager"}, FAST], ids=str)
-@for_mixes(12, room=st.sampled_from([3000, 20_000, 2**24]), rng=st.randoms(use_true_random=True))
-def test_hits_give_what_misses_give_in_any_order_of_arrival(load, how, mix, room, rng):
-    keeping, plain = (load(head_dtype="float32", prompt_cache_mib=n, **how) for n in (1, 0))
-    keeping.prefix_cache.resize(room)
-    bound = BF16_BOUND if how is FAST else 0
+@pytest.mark.parametrize(
+    "settings", [{}, {"dtype": "float32"}, {"attention": "eager"}, FAST], ids=str
+)
+@for_mixes(
+    12, max_bytes=st.sampled_from([3000, 20_000, 2**24]), rng=st.randoms(use_true_random=True)
+)
+def test_hits_match_misses_in_any_request_order(load, settings, mix, max_bytes, rng):
+    caching, plain = (load(head_dtype="float32", prompt_cache_mib=n, **settings) for n in (1, 0))
+    caching.prefix_cache.resize(max_bytes)
+    bound = BF16_BOUND if settings is FAST else 0
     for size in (1, 3, 5):
         call = rng.choices(mix, k=size)
-        assert rewards(keeping, call) == pytest.approx(rewards(plain, call), abs=bound)
-        assert keeping.prompt_stats.bytes <= room
+        assert rewards(caching, call) == pytest.approx(rewards(plain, call), abs=bound)
+        assert caching.prompt_stats.bytes <= max_bytes
 
 
 @pytest.mark.parametrize("numerics", ["invariant", "fast"])
-def test_one_by_one_a_prompt_costs_its_tokens_and_its_bytes_once(random_checkpoint, numerics):
+def test_a_prompt_is_computed_and_stored_once_across_calls(random_checkpoint, numerics):
     engine = load_engine(random_checkpoint, numerics=numerics)
     alone(engine, group(8, prompt=300, response=40, seed=1))
     stats, config = engine.prompt_stats, engine.model.module.config
@@ -88,9 +92,9 @@ def test_a_failed_forward_pass_caches_nothing_and_leaks_no_slots(random_checkpoi
     assert (engine.prompt_stats.bytes, engine.prefix_cache.match(group(1)[0].input_ids)) == (0, 0)
 
 
-@pytest.mark.parametrize("how", [{}, {"dtype": "float32"}, {"attention": "eager"}], ids=str)
-def test_a_nan_in_one_response_spares_those_that_share_its_prompt(random_checkpoint, how):
-    engine, (bad, good) = load_engine(random_checkpoint, **how), group(2)
+@pytest.mark.parametrize("settings", [{}, {"dtype": "float32"}, {"attention": "eager"}], ids=str)
+def test_a_nan_in_one_response_does_not_affect_others_with_its_prompt(random_checkpoint, settings):
+    engine, (bad, good) = load_engine(random_checkpoint, **settings), group(2)
     bad.input_ids[60], good.input_ids[60] = 251, 252
     expected = rewards(engine, [good])
     engine.model.module.get_input_embeddings().weight[251] = torch.nan
@@ -122,7 +126,7 @@ def test_the_index_has_a_bounded_number_of_nodes(random_checkpoint, monkeypatch)
     assert engine.prompt_stats.prompts == 5
 
 
-def test_an_engine_for_short_chats_keeps_prompts_too(load):
+def test_an_engine_with_a_low_max_tokens_has_a_prefix_cache(load):
     stats = load(max_tokens=20).prompt_stats
     assert (stats.max_bytes, stats.prompts, stats.hits) == (256 * 2**20, 0, 0)
 
@@ -136,9 +140,10 @@ def scale_one_layer(pools):
 
 
 @pytest.mark.parametrize(
-    ("how", "fault"), [(FAST, swap_layers), ({}, scale_one_layer), ({}, lambda pools: pools.pop(1))]
+    ("settings", "fault"),
+    [(FAST, swap_layers), ({}, scale_one_layer), ({}, lambda pools: pools.pop(1))],
 )
-def test_the_cache_is_disabled_if_a_hit_is_wrong(random_checkpoint, monkeypatch, how, fault):
+def test_the_cache_is_disabled_if_a_hit_is_wrong(random_checkpoint, monkeypatch, settings, fault):
     def corrupt(self, pools, read, write, original=CachedForward.__init__):
         if len(read):
             with torch.inference_mode():
@@ -146,7 +151,7 @@ def test_the_cache_is_disabled_if_a_hit_is_wrong(random_checkpoint, monkeypatch,
         original(self, pools, read, write)
 
     monkeypatch.setattr(CachedForward, "__init__", corrupt)
-    engine = load_engine(random_checkpoint, **how)
+    engine = load_engine(random_checkpoint, **settings)
     assert (engine.prompt_stats.max_bytes, engine.info.forward) == (0, "packed")
     assert engine.info.fallbacks[0].startswith("Prefix caching is disabled")
 

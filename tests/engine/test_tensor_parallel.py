@@ -11,7 +11,7 @@ from support.scoring import alone, load_engine, rewards
 from cluster import Encoding
 from cluster.errors import ConfigError, DeviceLost, ModelRefused
 
-FOREVER = """
+LOAD_AND_SLEEP = """
 import sys, time
 from cluster.config import EngineConfig
 from cluster.engine.engine import Engine
@@ -22,8 +22,8 @@ time.sleep(600)
 
 
 def other_ranks(process=None):
-    found = (process or psutil.Process()).children()
-    return {each for each in found if "cluster.engine.tensor_parallel" in each.cmdline()}
+    children = (process or psutil.Process()).children()
+    return {each for each in children if "cluster.engine.tensor_parallel" in each.cmdline()}
 
 
 def chats():
@@ -34,7 +34,7 @@ def chats():
     return [*shared, *map(Encoding, rest[2:])]
 
 
-def test_two_devices_score_as_one_does_until_a_process_is_killed(random_checkpoint, load):
+def test_two_ranks_match_one_device_and_a_killed_rank_raises_device_lost(random_checkpoint, load):
     before = other_ranks()
     engine = load_engine(random_checkpoint, dtype="float32", tensor_parallel=2)
     (other,) = other_ranks() - before
@@ -54,7 +54,7 @@ def test_two_devices_score_as_one_does_until_a_process_is_killed(random_checkpoi
     assert other_ranks() == before
 
 
-def test_each_device_quantizes_its_own_part(random_checkpoint, load):
+def test_each_rank_quantizes_its_own_shard(random_checkpoint, load):
     engine = load_engine(random_checkpoint, quantization="fp8", tensor_parallel=2)
     together, exact = rewards(engine, chats()), rewards(load(), chats())
     assert together == alone(engine, chats())
@@ -62,8 +62,8 @@ def test_each_device_quantizes_its_own_part(random_checkpoint, load):
     engine.sleep(keep=False)
 
 
-def test_the_other_processes_end_with_the_engine_even_if_it_is_killed(smallest_checkpoint):
-    command = [sys.executable, "-c", FOREVER, str(smallest_checkpoint)]
+def test_workers_exit_when_the_engine_process_is_killed(smallest_checkpoint):
+    command = [sys.executable, "-c", LOAD_AND_SLEEP, str(smallest_checkpoint)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout.readline() == "loaded\n"
@@ -75,6 +75,6 @@ def test_the_other_processes_end_with_the_engine_even_if_it_is_killed(smallest_c
     assert not alive
 
 
-def test_a_number_that_does_not_divide_the_heads_is_refused(random_checkpoint):
+def test_a_tensor_parallel_size_that_does_not_divide_the_heads_is_rejected(random_checkpoint):
     with pytest.raises(ModelRefused, match=r"does not divide num_attention_heads .* \(4\)"):
         load_engine(random_checkpoint, tensor_parallel=3)

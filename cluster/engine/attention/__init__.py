@@ -63,7 +63,7 @@ Backend = Callable[[Batch, torch.device], AttentionFn]
 IMPLEMENTATION = "segments"
 """The name under which the packed attention function is registered with Transformers."""
 
-HALF = (torch.float16, torch.bfloat16)
+HALF_DTYPES = (torch.float16, torch.bfloat16)
 
 _MODULES = {
     "cascade": "blockwise",
@@ -80,7 +80,10 @@ def resolve_backend(name: str, device: torch.device, dtype: torch.dtype) -> str:
         return name
     if device.type != "cuda":
         return "tiled"
-    has_flash_attention = dtype in HALF and torch.cuda.get_device_capability(device) >= (8, 0)
+    has_flash_attention = dtype in HALF_DTYPES and torch.cuda.get_device_capability(device) >= (
+        8,
+        0,
+    )
     return "varlen" if has_flash_attention else "eager"
 
 
@@ -95,17 +98,19 @@ def load_backend(name: str, device: torch.device, dtype: torch.dtype = torch.bfl
     return backend
 
 
-def training_backend(name: str, device: torch.device, dtype: torch.dtype) -> Backend:
+def load_training_backend(name: str, device: torch.device, dtype: torch.dtype) -> Backend:
     """Return a backend with gradients: `varlen` if it is requested or supported, else `padded`."""
     has_varlen = "varlen" in (name, resolve_backend("auto", device, dtype))
     return load_backend("varlen" if has_varlen else "padded", device)
 
 
-_KNOWN_TO_MODELS = frozenset({"position_ids", "cache_position", "position_embeddings", "use_cache"})
+_IGNORED_ARGUMENTS = frozenset(
+    {"position_ids", "cache_position", "position_embeddings", "use_cache"}
+)
 """Keyword arguments that models pass to attention and that do not affect its result."""
 
 
-def _segment_attention(
+def _run_packed_attention(
     module: torch.nn.Module,
     query: Tensor,
     key: Tensor,
@@ -136,7 +141,7 @@ def _segment_attention(
         f"the attention argument `{keyword}`"
         for keyword, value in kwargs.items()
         if value is not None
-        and keyword not in _KNOWN_TO_MODELS
+        and keyword not in _IGNORED_ARGUMENTS
         and not keyword.startswith("output_")
     ]
     if unsupported:
@@ -170,4 +175,4 @@ def upload(array: np.ndarray, device: torch.device) -> Tensor:
     return tensor.to(device)
 
 
-AttentionInterface.register(IMPLEMENTATION, _segment_attention)
+AttentionInterface.register(IMPLEMENTATION, _run_packed_attention)

@@ -35,7 +35,7 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
     @cache
     def build_mask(window: int | None, dtype: torch.dtype) -> Tensor:
         """Return the additive mask of the block with the most keys. Others use its last columns."""
-        distance_QC = _distance(block, max(len(keys) for *_, keys in pad_chains()), device)
+        distance_QC = _compute_distances(block, max(len(keys) for *_, keys in pad_chains()), device)
         hidden_QC = (distance_QC < 0) | (distance_QC >= (window or distance_QC.shape[1]))
         return torch.zeros_like(hidden_QC, dtype=dtype).masked_fill(hidden_QC, -torch.inf)
 
@@ -73,7 +73,7 @@ def _gather(states_HTD: Tensor, index: Tensor) -> Tensor:
     return states_HTD.transpose(0, 1).index_select(0, index).transpose(0, 1)
 
 
-def _distance(n_queries: int, n_keys: int, device: torch.device) -> Tensor:
+def _compute_distances(n_queries: int, n_keys: int, device: torch.device) -> Tensor:
     """Return the distance [Q, C] from each key to each query. Queries are the last positions."""
     positions_C = torch.arange(n_keys, device=device)
     return positions_C[-n_queries:, None] - positions_C
@@ -99,7 +99,7 @@ def _attend_explicitly(
     if layer.softcap is not None:
         scores_HQC = layer.softcap * torch.tanh(scores_HQC / layer.softcap)
     if layer.alibi_slopes_H is not None:
-        distance_QC = _distance(n_queries, n_keys, query_HQD.device)
+        distance_QC = _compute_distances(n_queries, n_keys, query_HQD.device)
         scores_HQC = scores_HQC - layer.alibi_slopes_H.float().view(-1, 1, 1) * distance_QC
     scores_HQC = scores_HQC + mask_QC
     if layer.sinks_H is not None:

@@ -39,13 +39,15 @@ def find_chains(batch: Batch) -> list[Chain]:
     for index in range(first, len(segments)):
         if index + 1 < len(segments) and segments[index + 1].parent == index:
             continue
-        context = np.concatenate([np.arange(*run) for run in ancestry(segments, segments[index])])
+        context = np.concatenate(
+            [np.arange(*run) for run in list_context_ranges(segments, segments[index])]
+        )
         chains.append(Chain(segments[first].start - batch.n_cached, segments[first].depth, context))
         first = index + 1
     return chains
 
 
-def ancestry(segments: tuple[Segment, ...], segment: Segment) -> list[tuple[int, int]]:
+def list_context_ranges(segments: tuple[Segment, ...], segment: Segment) -> list[tuple[int, int]]:
     """Return the key ranges of a segment's ancestors, root first, followed by its own."""
     runs = [(segment.start, segment.end)]
     while segment.parent >= 0:

@@ -20,7 +20,7 @@ def activate_newest(device: torch.device) -> None:
 
     This runs once per process, so an implementation that failed a self-check stays off.
     """
-    if device.type != "cuda" or torch.version.hip or active():
+    if device.type != "cuda" or torch.version.hip or get_active_version():
         return
     for name in PREFERRED.get(torch.cuda.get_device_capability(device)[0], ()):
         try:
@@ -31,7 +31,7 @@ def activate_newest(device: torch.device) -> None:
             return
 
 
-def active() -> str | None:
+def get_active_version() -> str | None:
     """Return the active version, "FA3" or "FA4", or None for torch's built-in FlashAttention 2."""
     return attention.current_flash_attention_impl()
 

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn.functional import scaled_dot_product_attention
 
 from cluster.engine.attention import AttentionFn, LayerAttention, blockwise
-from cluster.engine.attention.chains import ancestry
+from cluster.engine.attention.chains import list_context_ranges
 from cluster.engine.packing import Batch, Segment
 
 
@@ -78,7 +78,9 @@ def _build_rectangle(
     real_SQ = torch.zeros(len(segments), n_queries, dtype=torch.bool)
     for row, segment in enumerate(segments):
         own = segment.end - segment.start
-        context = torch.cat([torch.arange(a, b) for a, b in ancestry(batch.segments, segment)])
+        context = torch.cat(
+            [torch.arange(a, b) for a, b in list_context_ranges(batch.segments, segment)]
+        )
         queries_SQ[row, :own] = torch.arange(segment.start, segment.end)
         context_SC[row, : len(context)] = context
         mask_SQC[row, :own, : len(context)] = torch.ones(own, len(context)).tril(segment.depth) > 0

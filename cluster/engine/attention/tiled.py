@@ -115,7 +115,7 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
         query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
     ) -> Tensor:
         states, dtype = (query_HTD, key_KTD, value_KTD), query_HTD.dtype
-        supported = layer.scale > 0 and not layer.alters_scores and _supports(*states)
+        supported = layer.scale > 0 and not layer.alters_scores and _is_supported(*states)
         library = _load_kernel(dtype) if supported else None
         if library is None:
             return fallback(*states, layer)
@@ -124,7 +124,7 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
     return attend
 
 
-def _supports(query_HTD: Tensor, *others: Tensor) -> bool:
+def _is_supported(query_HTD: Tensor, *others: Tensor) -> bool:
     size, dtype = query_HTD.shape[-1], query_HTD.dtype
     if dtype not in SIZE_STEP or size % SIZE_STEP[dtype] or size > MAX_SIZE:
         return False
@@ -139,7 +139,7 @@ def is_available(dtype: torch.dtype = torch.bfloat16) -> bool:
     return dtype in SIZE_STEP and _load_kernel(dtype) is not None
 
 
-def has_tiles() -> bool:
+def has_amx() -> bool:
     """Return whether AMX computes the bfloat16 products. It rounds differently from AVX512."""
     return torch.cpu._is_amx_tile_supported() and torch.cpu._init_amx()
 
@@ -151,7 +151,7 @@ def _load_kernel(dtype: torch.dtype) -> ctypes.CDLL | None:
         features = next(filter(has_features, FLOAT32_FEATURES))
         source, features = "tiled_float32.cpp", (*features, "fma") if features else ()
     elif torch.cpu._is_avx512_bf16_supported():
-        source, features = "tiled.cpp", BF16_FEATURES + (AMX_FEATURES if has_tiles() else ())
+        source, features = "tiled.cpp", BF16_FEATURES + (AMX_FEATURES if has_amx() else ())
     else:
         return None
     library = load_library(Path(__file__).with_name(source), features)

@@ -50,37 +50,37 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
         )
 
     @cache
-    def whole_contexts() -> _VarlenCall:
+    def build_single_call() -> _VarlenCall:
         rows = [chain.row + np.arange(chain.n_rows) for chain in chains]
         return build_call(rows, [chain.context for chain in chains])
 
     @cache
-    def cascade() -> tuple[_VarlenCall, _VarlenCall]:
+    def build_cascade_calls() -> tuple[_VarlenCall, _VarlenCall]:
         recent, shared = _split_at_boundaries(chains)
         return build_call(*recent), build_call(*shared)
 
     def attend(
         query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
     ) -> Tensor:
-        if not _kernel_supports(layer, query_HTD.shape[-1]):
+        if not _is_supported(layer, query_HTD.shape[-1]):
             return fallback(query_HTD, key_KTD, value_KTD, layer)
         query, key, value = (x.transpose(0, 1) for x in (query_HTD, key_KTD, value_KTD))
         lse: Tensor | None
         if is_deep and layer.window is None and not torch.is_grad_enabled():
-            recent, shared = cascade()
+            recent, shared = build_cascade_calls()
             own = recent(query, key, value, layer, causal=True, lse=True)
             earlier = shared(query, key, value, layer, causal=False, lse=True)
             out, lse = _merge(*own, *earlier, shared.queries.index)
         else:
             has_sinks = layer.sinks_H is not None
-            out, lse = whole_contexts()(query, key, value, layer, causal=True, lse=has_sinks)
+            out, lse = build_single_call()(query, key, value, layer, causal=True, lse=has_sinks)
         return _apply_sinks(out, lse, layer.sinks_H)
 
     return attend
 
 
 @torch.inference_mode()
-def cascade_agrees(device: torch.device, dtype: torch.dtype) -> bool:
+def is_cascade_correct(device: torch.device, dtype: torch.dtype) -> bool:
     """Return whether attention that is merged from two calls matches a single call.
 
     This checks the kernel's log-sum-exp, on which the merge relies.
@@ -145,7 +145,7 @@ def _merge(
     return out_THD, lse_TH.index_copy(0, rows_Q, torch.logaddexp(own_QH, part_QH))
 
 
-def _kernel_supports(layer: LayerAttention, head_size: int) -> bool:
+def _is_supported(layer: LayerAttention, head_size: int) -> bool:
     if head_size > 256 or head_size % 8:
         return False
     # Sinks need the log-sum-exp, for which the kernel has no gradient.
@@ -202,7 +202,7 @@ class _VarlenCall:
         """Return out_QHD and, if requested, its log-sum-exp lse_QH."""
         from torch.nn.attention.varlen import AuxRequest, varlen_attn
 
-        options, query = _options(), self.queries.select(query_THD)
+        options, query = _find_supported_options(), self.queries.select(query_THD)
         key, value = self.keys.select(key_CKD), self.keys.select(value_CKD)
         if "enable_gqa" not in options and query.shape[1] != key.shape[1]:
             groups = query.shape[1] // key.shape[1]
@@ -231,7 +231,7 @@ class _VarlenCall:
 
 
 @cache
-def _options() -> dict[str, Any]:
+def _find_supported_options() -> dict[str, Any]:
     """Return the optional `varlen_attn` arguments that torch supports. ROCm lacks `num_splits`."""
     from torch.nn.attention.varlen import varlen_attn
 

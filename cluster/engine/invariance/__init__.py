@@ -5,7 +5,10 @@ long as the kernel is the same, but the row count selects the kernel. So a batch
 a few bucket sizes: row counts that have been checked to give bitwise the same results.
 """
 
-from cluster.engine.invariance.bucket_sizes import batch_invariant_sizes, lazy_invariant_sizes
+from cluster.engine.invariance.bucket_sizes import (
+    batch_invariant_sizes,
+    find_invariant_sizes_lazily,
+)
 from cluster.engine.invariance.cublas import forbid_split_k
 from cluster.engine.invariance.experts import has_experts
 from cluster.engine.invariance.probing import GPU_ROW_STEP, RowProbe, candidate_sizes
@@ -16,10 +19,10 @@ __all__ = [
     "RowProbe",
     "batch_invariant_sizes",
     "candidate_sizes",
+    "find_invariant_sizes_lazily",
     "forbid_split_k",
     "has_experts",
     "lay_out",
-    "lazy_invariant_sizes",
     "linears",
     "multiplies_bfloat16",
 ]

@@ -7,15 +7,15 @@ from typing import Any
 
 import torch
 
-from cluster.engine.invariance.experts import expert_widths, fix_expert_rows, has_experts
+from cluster.engine.invariance.experts import enable_expert_padding, find_expert_widths, has_experts
 from cluster.engine.invariance.probing import (
     ROW_STEP,
     RowProbe,
     candidate_sizes,
-    invariant_rows,
-    row_step,
-    sizes_that_agree,
-    whole_vectors,
+    choose_row_step,
+    find_invariant_cpu_sizes,
+    select_agreeing_sizes,
+    select_vector_aligned,
 )
 from cluster.engine.invariance.weight_layout import Matmul, linears
 
@@ -33,18 +33,18 @@ def batch_invariant_sizes(
         matmuls: The linear layers to check. The default is all those in the decoder of `module`.
     """
     on_cpu = next(module.parameters()).device.type == "cpu"
-    if has_experts(module) and not (on_cpu and fix_expert_rows(module, token_budget)):
+    if has_experts(module) and not (on_cpu and enable_expert_padding(module, token_budget)):
         return ()
     if on_cpu:
-        return invariant_rows(
+        return find_invariant_cpu_sizes(
             matmuls or linears(module.base_model), token_budget, _find_widths(module)
         )
     sizes = candidate_sizes("cuda", token_budget)
-    agreeing = sizes_that_agree(module, sizes, matmuls)
+    agreeing = select_agreeing_sizes(module, sizes, matmuls)
     return agreeing if sizes[-1] in agreeing else ()
 
 
-def lazy_invariant_sizes(
+def find_invariant_sizes_lazily(
     module: Any, largest: int, matmuls: Sequence[Matmul] | None = None, is_rowwise: bool = False
 ) -> tuple[tuple[int, ...], RowProbe]:
     """Return the candidate bucket sizes of a dense model on a CPU, and a probe that checks them.
@@ -59,9 +59,9 @@ def lazy_invariant_sizes(
     """
     widths = set() if is_rowwise else _find_widths(module)
     probe = RowProbe(matmuls or linears(module.base_model), widths)
-    sizes = probe.candidates(largest, ROW_STEP if is_rowwise else row_step())
-    sizes = whole_vectors(sizes, widths, torch.get_num_threads())
-    while sizes and not probe.agrees(sizes[-1]):
+    sizes = probe.list_candidates(largest, ROW_STEP if is_rowwise else choose_row_step())
+    sizes = select_vector_aligned(sizes, widths, torch.get_num_threads())
+    while sizes and not probe.matches_anchor(sizes[-1]):
         sizes = sizes[:-1]
     return sizes, probe
 
@@ -71,4 +71,6 @@ def _find_widths(module: Any) -> set[int]:
     layers = linears(module.base_model)
     widths = {n for layer in layers for n in (layer.in_features, layer.out_features)}
     head_dim = getattr(module.config.get_text_config(), "head_dim", None)
-    return widths | expert_widths(module) | ({head_dim} if isinstance(head_dim, int) else set())
+    return (
+        widths | find_expert_widths(module) | ({head_dim} if isinstance(head_dim, int) else set())
+    )

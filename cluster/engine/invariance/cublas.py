@@ -3,7 +3,7 @@
 On recent GPUs, the only source of batch variance in a matmul is split-K: for few rows, cuBLAS sums
 parts of a row in several blocks. Split-K needs workspace memory, so this module shrinks the
 workspace, with the settings that vLLM uses (model_executor/determinism/batch_invariant.py). At
-load, `sizes_that_agree` tests whether they work on the device.
+load, `select_agreeing_sizes` tests whether they work on the device.
 """
 
 from __future__ import annotations

@@ -17,25 +17,25 @@ from torch.nn.functional import linear
 from transformers.integrations.moe import ExpertsInterface
 
 from cluster.engine.invariance.probing import (
-    invariant_rows,
+    find_invariant_cpu_sizes,
 )
 from cluster.engine.invariance.weight_layout import linears
-from cluster.engine.padding import padded_size
+from cluster.engine.padding import round_up_to_bucket
 
 IMPLEMENTATION = "fixed_rows"
 """The name under which the padded experts function is registered with Transformers."""
-_COUNTS = ("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")
+_EXPERT_COUNT_FIELDS = ("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")
 
 
 def has_experts(module: Any) -> bool:
     """Return whether `module` routes tokens to experts, whose row counts depend on the batch."""
     text = module.config.get_text_config()
     configs = (text, getattr(text, "ffn_config", None))
-    counts = [getattr(config, name, None) for config in configs for name in _COUNTS]
+    counts = [getattr(config, name, None) for config in configs for name in _EXPERT_COUNT_FIELDS]
     return any(isinstance(n, int) and n > 1 for n in counts) or bool(_find_experts(module))
 
 
-def fix_expert_rows(module: Any, largest: int) -> bool:
+def enable_expert_padding(module: Any, largest: int) -> bool:
     """Make the experts of a CPU model pad their inputs to bucket sizes up to about `largest`.
 
     Returns:
@@ -46,39 +46,39 @@ def fix_expert_rows(module: Any, largest: int) -> bool:
     if not experts:
         return False
     probe = _FirstExperts(experts)
-    sizes = invariant_rows(linears(probe), largest, expert_widths(module))
+    sizes = find_invariant_cpu_sizes(linears(probe), largest, find_expert_widths(module))
     if not sizes:
         return False
-    use_fixed_rows(module, sizes)
+    _pad_experts_to(module, sizes)
     return True
 
 
-def use_fixed_rows(module: Any, sizes: tuple[int, ...]) -> None:
+def _pad_experts_to(module: Any, sizes: tuple[int, ...]) -> None:
     """Pad the rows of each expert in `module` to one of the ascending `sizes`."""
     for part in _find_experts(module):
         part.row_counts = sizes
     module.set_experts_implementation(IMPLEMENTATION)
 
 
-def expert_widths(module: Any) -> set[int]:
+def find_expert_widths(module: Any) -> set[int]:
     """Return the column counts of the experts' inputs and outputs."""
     return {
         n
         for part in _find_experts(module)
-        for name in _weight_names(part)
+        for name in _get_weight_names(part)
         for n in getattr(part, name).shape[1:]
     }
 
 
 class _FirstExperts(nn.Module):
-    """The first expert of each layer as linear layers, for `invariant_rows` to probe."""
+    """The first expert of each layer as linear layers, for `find_invariant_cpu_sizes` to probe."""
 
     def __init__(self, experts: list[Any]) -> None:
         super().__init__()
         self.base_model = nn.ModuleList()
         for part in experts:
-            for name in _weight_names(part):
-                weight = _first_weight(part, name)
+            for name in _get_weight_names(part):
+                weight = _get_first_weight(part, name)
                 layer = nn.Linear(weight.shape[1], weight.shape[0], bias=False, device="meta")
                 layer.weight = nn.Parameter(weight.detach(), requires_grad=False)
                 self.base_model.append(layer)
@@ -93,16 +93,16 @@ def _find_experts(module: Any) -> list[Any]:
     ]
 
 
-def _weight_names(part: Any) -> tuple[str, str]:
+def _get_weight_names(part: Any) -> tuple[str, str]:
     return ("gate_up_proj" if part.has_gate else "up_proj", "down_proj")
 
 
-def _first_weight(part: Any, name: str) -> Tensor:
+def _get_first_weight(part: Any, name: str) -> Tensor:
     weight: Tensor = getattr(part, name)[0]
     return weight.t() if part.is_transposed else weight
 
 
-def _run_with_fixed_rows(
+def _run_padded_experts(
     self: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor
 ) -> Tensor:
     """Run each expert on its padded tokens, and return each token's weighted sum [T, D]."""
@@ -113,7 +113,7 @@ def _run_with_fixed_rows(
     out_SD = torch.empty_like(hidden_states[:1]).expand(len(expert_S), -1).contiguous()
     for expert, rows in enumerate(torch.split(order_S, counts)):
         for piece in torch.split(rows, self.row_counts[-1]) if len(rows) else ():
-            n_rows = padded_size(len(piece), self.row_counts)
+            n_rows = round_up_to_bucket(len(piece), self.row_counts)
             x_RD = hidden_states.new_zeros(n_rows, out_SD.shape[1])
             x_RD[: len(piece)] = hidden_states[piece // n_taken]
             out_SD[piece] = _run_expert(self, expert, x_RD)[: len(piece)]
@@ -122,18 +122,18 @@ def _run_with_fixed_rows(
 
 
 def _run_expert(part: Any, expert: int, x_RD: Tensor) -> Tensor:
-    first, second = _weight_names(part)
-    inner = _linear(part, first, expert, x_RD)
+    first, second = _get_weight_names(part)
+    inner = _apply_linear(part, first, expert, x_RD)
     inner = part._apply_gate(inner) if part.has_gate else part.act_fn(inner)
-    out_RD = _linear(part, second, expert, inner)
+    out_RD = _apply_linear(part, second, expert, inner)
     norm = part.post_expert_norm if part.has_post_expert_norm else None
     return norm(out_RD) if norm else out_RD
 
 
-def _linear(part: Any, name: str, expert: int, x: Tensor) -> Tensor:
+def _apply_linear(part: Any, name: str, expert: int, x: Tensor) -> Tensor:
     weight = getattr(part, name)[expert]
     bias = getattr(part, f"{name}_bias")[expert] if part.has_bias else None
     return linear(x, weight.t() if part.is_transposed else weight, bias)
 
 
-ExpertsInterface.register(IMPLEMENTATION, _run_with_fixed_rows)
+ExpertsInterface.register(IMPLEMENTATION, _run_padded_experts)

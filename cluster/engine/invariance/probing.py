@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import linear
 
-from cluster.engine.invariance.weight_layout import Matmul, input_dtype, linears
-from cluster.engine.padding import padded_size
+from cluster.engine.invariance.weight_layout import Matmul, get_input_dtype, linears
+from cluster.engine.padding import round_up_to_bucket
 
 GPU_ROW_STEP = 256
 """On a GPU, bucket sizes are multiples of this."""
@@ -45,14 +45,14 @@ GRAIN = 32768
 def candidate_sizes(device_type: str, token_budget: int) -> tuple[int, ...]:
     """Return the bucket sizes to probe on a device."""
     if device_type == "cpu":
-        return tuple(candidates(token_budget))
+        return tuple(list_cpu_sizes(token_budget))
     return tuple(
         range(GPU_ROW_STEP, -(-token_budget // GPU_ROW_STEP) * GPU_ROW_STEP + 1, GPU_ROW_STEP)
     )
 
 
 @torch.inference_mode()
-def sizes_that_agree(
+def select_agreeing_sizes(
     module: Any, sizes: tuple[int, ...], matmuls: Sequence[Matmul] | None = None
 ) -> tuple[int, ...]:
     """Return the `sizes` at which each matmul gives a row the same result as at the largest size.
@@ -63,13 +63,13 @@ def sizes_that_agree(
     generator = torch.Generator(device).manual_seed(0)
     for layer in _select_distinct(matmuls or linears(module.base_model)):
         rows = torch.randn(2 * largest, layer.in_features, generator=generator, device=device)
-        rows = rows.to(input_dtype(layer))
+        rows = rows.to(get_input_dtype(layer))
         expected = _apply(layer, rows, largest)
-        sizes = tuple(size for size in sizes if _agrees(layer, rows, expected, size))
+        sizes = tuple(size for size in sizes if _matches_at_offsets(layer, rows, expected, size))
     return sizes
 
 
-def _agrees(layer: Matmul, rows: Tensor, expected: Tensor, size: int) -> bool:
+def _matches_at_offsets(layer: Matmul, rows: Tensor, expected: Tensor, size: int) -> bool:
     for shift in (0, 1, 2, 3, 5, 7, 13):
         actual = _apply(layer, rows[shift:], size)[: len(expected) - shift]
         if not torch.equal(actual, expected[shift : shift + size]):
@@ -77,7 +77,7 @@ def _agrees(layer: Matmul, rows: Tensor, expected: Tensor, size: int) -> bool:
     return True
 
 
-def candidates(largest: int, step: int = ROW_STEP) -> list[int]:
+def list_cpu_sizes(largest: int, step: int = ROW_STEP) -> list[int]:
     """Return the candidate bucket sizes for a CPU, up to at least `ANCHOR_ROWS` and `largest`.
 
     Beyond 1,024 rows, each size is at most an eighth larger than the previous one.
@@ -104,21 +104,21 @@ class RowProbe:
         self._layers = _select_distinct(layers)
         self.n_weights = sum(layer.in_features * layer.out_features for layer in self._layers)
         self._samples: list[tuple[Matmul, Tensor, Tensor]] = []
-        self._agrees: dict[int, bool] = {}
+        self._outcomes: dict[int, bool] = {}
 
-    def candidates(self, largest: int, step: int = ROW_STEP) -> tuple[int, ...]:
-        return tuple(_limit_work(candidates(largest, step), self.n_weights))
+    def list_candidates(self, largest: int, step: int = ROW_STEP) -> tuple[int, ...]:
+        return tuple(_limit_work(list_cpu_sizes(largest, step), self.n_weights))
 
     @torch.inference_mode()
-    def agrees(self, n_rows: int) -> bool:
-        if not self._agrees:
-            self._agrees[ANCHOR_ROWS] = self._run_anchor()
-        if n_rows not in self._agrees:
-            self._agrees[n_rows] = self._agrees[ANCHOR_ROWS] and all(
+    def matches_anchor(self, n_rows: int) -> bool:
+        if not self._outcomes:
+            self._outcomes[ANCHOR_ROWS] = self._run_anchor()
+        if n_rows not in self._outcomes:
+            self._outcomes[n_rows] = self._outcomes[ANCHOR_ROWS] and all(
                 torch.equal(_apply(layer, _repeat(rows, n_rows), n_rows), _repeat(outputs, n_rows))
                 for layer, rows, outputs in self._samples
             )
-        return self._agrees[n_rows]
+        return self._outcomes[n_rows]
 
     def confirm(self, sizes: tuple[int, ...], n_rows: int) -> tuple[int, ...]:
         """Check the bucket sizes that could hold `n_rows`, smallest first, until one passes.
@@ -127,19 +127,21 @@ class RowProbe:
             `sizes` without those that failed.
         """
         n_rows = (n_rows - 1) % sizes[-1] + 1
-        chosen = next(size for size in sizes if size >= n_rows and self.agrees(size))
+        chosen = next(size for size in sizes if size >= n_rows and self.matches_anchor(size))
         return tuple(size for size in sizes if not n_rows <= size < chosen)
 
     def find_padding(self, sizes: tuple[int, ...], n_rows: int) -> tuple[tuple[int, ...], int]:
         """Return `sizes` without those that failed, and the row count to pad `n_rows` to.
 
         A batch beyond the largest size runs its matmuls in pieces but its elementwise kernels
-        whole, so its padded row count must also pass `whole_vectors`.
+        whole, so its padded row count must also pass `select_vector_aligned`.
         """
         for _ in range(2 * len(sizes)):
             sizes = self.confirm(sizes, n_rows)
-            total = padded_size(n_rows, sizes)
-            if total <= sizes[-1] or whole_vectors((total,), self._widths, torch.get_num_threads()):
+            total = round_up_to_bucket(n_rows, sizes)
+            if total <= sizes[-1] or select_vector_aligned(
+                (total,), self._widths, torch.get_num_threads()
+            ):
                 break
             n_rows = total + 1
         return sizes, total
@@ -148,7 +150,7 @@ class RowProbe:
         generator = torch.Generator().manual_seed(0)
         for layer in self._layers:
             rows = torch.randn(_PERIOD, layer.in_features, generator=generator).to(
-                input_dtype(layer)
+                get_input_dtype(layer)
             )
             outputs = _apply(layer, _repeat(rows, ANCHOR_ROWS), ANCHOR_ROWS)
             if not torch.equal(outputs, _repeat(outputs[:_PERIOD], ANCHOR_ROWS)):
@@ -157,14 +159,16 @@ class RowProbe:
         return True
 
 
-def agreeing_rows(layers: Sequence[Matmul], largest: int, step: int = ROW_STEP) -> tuple[int, ...]:
+def find_agreeing_sizes(
+    layers: Sequence[Matmul], largest: int, step: int = ROW_STEP
+) -> tuple[int, ...]:
     """Return the CPU bucket sizes at which `layers` give the same results as at `ANCHOR_ROWS`.
 
     Sizes are checked up to about `largest`, and at least up to `ANCHOR_ROWS`. The result is empty
     if a row's result depends on its position even at `ANCHOR_ROWS`.
     """
     probe = RowProbe(layers)
-    return tuple(filter(probe.agrees, probe.candidates(largest, step)))
+    return tuple(filter(probe.matches_anchor, probe.list_candidates(largest, step)))
 
 
 def _limit_work(sizes: Sequence[int], n_weights: int) -> list[int]:
@@ -193,7 +197,7 @@ def _repeat(rows: Tensor, n_rows: int) -> Tensor:
     return rows.repeat(-(-n_rows // len(rows)), 1)[:n_rows]
 
 
-def invariant_rows(
+def find_invariant_cpu_sizes(
     layers: Sequence[Matmul], largest: int, widths: Collection[int]
 ) -> tuple[int, ...]:
     """Return the batch-invariant row counts up to about `largest`, for the threads in use.
@@ -201,11 +205,11 @@ def invariant_rows(
     Args:
         widths: The column counts of the activations between the `layers`.
     """
-    sizes = agreeing_rows(layers, largest, row_step())
-    return whole_vectors(sizes, widths, torch.get_num_threads())
+    sizes = find_agreeing_sizes(layers, largest, choose_row_step())
+    return select_vector_aligned(sizes, widths, torch.get_num_threads())
 
 
-def row_step() -> int:
+def choose_row_step() -> int:
     """Return the step between CPU bucket sizes.
 
     The step is finer if the thread count is not a power of two, because few sizes then pass.
@@ -214,7 +218,9 @@ def row_step() -> int:
     return FINE_ROW_STEP if threads & (threads - 1) else ROW_STEP
 
 
-def whole_vectors(sizes: tuple[int, ...], widths: Collection[int], threads: int) -> tuple[int, ...]:
+def select_vector_aligned(
+    sizes: tuple[int, ...], widths: Collection[int], threads: int
+) -> tuple[int, ...]:
     """Return the `sizes` at which every thread of an elementwise kernel gets whole vectors.
 
     A partial vector runs through scalar code, whose exp rounds differently. ATen gives each thread

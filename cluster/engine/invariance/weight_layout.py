@@ -38,7 +38,7 @@ def lay_out(module: nn.Module) -> None:
         # Leave weights that are already transposed or copied: they may be views of a merged matrix.
         if isinstance(layer, nn.Linear) and layer.weight.stride(0) != 1:
             weight = layer.weight.data
-            if _has_optimized_matmul(input_dtype(layer)):
+            if _has_optimized_matmul(get_input_dtype(layer)):
                 replace_data(layer.weight, weight.t().contiguous().t())
             elif not weight.untyped_storage().resizable():  # It is mapped from a checkpoint file.
                 replace_data(layer.weight, weight.clone())
@@ -59,7 +59,7 @@ def linears(module: nn.Module) -> list[Matmul]:
     return [m for m in module.modules() if isinstance(m, Matmul)]
 
 
-def input_dtype(layer: Matmul) -> torch.dtype:
+def get_input_dtype(layer: Matmul) -> torch.dtype:
     if isinstance(layer, UpcastLinear):
         return torch.float32
     return layer.dtype if isinstance(layer, Fp8Linear) else layer.weight.dtype

@@ -47,7 +47,7 @@ class Kernels(Protocol):
         """Return `x_TD` in FP8 and each row's float32 scale [T, 1]. Non-finite rows get NaN."""
 
 
-def supported_kernels(
+def list_supported_kernels(
     device: torch.device, dtype: torch.dtype, widths: Collection[int]
 ) -> list[str]:
     """Return the names of the kernels for rows of the given `widths`, fastest first."""
@@ -67,7 +67,7 @@ def load_kernels(name: str, device: torch.device, dtype: torch.dtype) -> Kernels
     if name == "native":
         return cpu.NativeKernels(dtype)
     if name == "triton":
-        if device.type == "cuda" and (reason := gpu.missing_requirement()):
+        if device.type == "cuda" and (reason := gpu.find_missing_requirement()):
             raise RuntimeError(reason)
         return gpu
     if name != "torch":

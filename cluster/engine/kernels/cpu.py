@@ -45,7 +45,7 @@ class NativeKernels:
         )
 
     @property
-    def prefers_own_matmul(self) -> bool:
+    def has_faster_matmul(self) -> bool:
         """Whether `matmul` is faster than torch's, which holds on AMD CPUs with AVX-512."""
         is_amd = "AMD" in str(torch.cpu.get_capabilities().get("cpu_name"))
         needed = "avx512f" if self._dtype is torch.float32 else "avx512bf16"
@@ -67,7 +67,7 @@ class NativeKernels:
             )
         out_TO = x_TD.new_empty(n_rows, n_columns)
         library = load_library(MATMUL_SOURCE, self._features)
-        getattr(library, f"matmul_{_name(self._dtype)}_{_name(weight_OD.dtype)}")(
+        getattr(library, f"matmul_{_format_dtype(self._dtype)}_{_format_dtype(weight_OD.dtype)}")(
             _to_c(x_TD, self._dtype),
             _to_c(weight_OD.t(), weight_OD.dtype),
             _to_c(bias_O, self._dtype),
@@ -103,11 +103,11 @@ class NativeKernels:
         return out_TI
 
     def _call(self, name: str, *arguments: Tensor | int | float | None) -> None:
-        kernel = getattr(self._library, f"{name}_{_name(self._dtype)}")
+        kernel = getattr(self._library, f"{name}_{_format_dtype(self._dtype)}")
         kernel(*(_to_c(value, self._dtype) for value in arguments), torch.get_num_threads())
 
 
-def _name(dtype: torch.dtype) -> str:
+def _format_dtype(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 
 

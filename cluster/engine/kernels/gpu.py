@@ -23,7 +23,7 @@ HEAD_BLOCK = 8
 SILU_BLOCK = 1024
 
 
-def missing_requirement() -> str | None:
+def find_missing_requirement() -> str | None:
     """Return why Triton cannot compile kernels on this machine, or None if it can."""
     if find_spec("triton") is None:
         return "Triton is not installed; install the version that your torch requires"
@@ -35,7 +35,13 @@ def missing_requirement() -> str | None:
 def add_norm(x_TD: Tensor, delta_TD: Tensor | None, weight_D: Tensor, eps: float) -> Tensor:
     out_TD = torch.empty_like(x_TD)
     arguments = x_TD, delta_TD, weight_D, out_TD, float(eps)
-    launch("add_norm", (len(x_TD),), arguments, _whole_row(x_TD), in_place=delta_TD is not None)
+    launch(
+        "add_norm",
+        (len(x_TD),),
+        arguments,
+        _build_row_constants(x_TD),
+        in_place=delta_TD is not None,
+    )
     return out_TD
 
 
@@ -49,14 +55,14 @@ def rotate(
 ) -> None:
     heads = qkv[:, :-n_kv]
     n_rows, n_heads, size = heads.shape
-    block = _next_power_of_two(size // 2)
+    block = _round_up_to_power_of_two(size // 2)
     constants = {
         "N_QUERIES": n_heads - n_kv,
         "N_KEYS": n_kv,
         "HALF": size // 2,
         "HEAD_BLOCK": HEAD_BLOCK,
         "BLOCK": block,
-        "num_warps": _n_warps(HEAD_BLOCK * block),
+        "num_warps": _count_warps(HEAD_BLOCK * block),
     }
     arguments = heads, cosine_TS, sine_TS, *(norm_weights or (None, None)), float(eps)
     launch("rotate", (n_rows, -(-n_heads // HEAD_BLOCK)), arguments, constants, in_place=True)
@@ -65,7 +71,7 @@ def rotate(
 def silu_mul(gate_up: Tensor) -> Tensor:
     n_rows, width = len(gate_up), gate_up.shape[1] // 2
     out_TI = gate_up.new_empty(n_rows, width)
-    constants = {"WIDTH": width, "BLOCK": SILU_BLOCK, "num_warps": _n_warps(SILU_BLOCK)}
+    constants = {"WIDTH": width, "BLOCK": SILU_BLOCK, "num_warps": _count_warps(SILU_BLOCK)}
     launch("silu_mul", (n_rows, -(-width // SILU_BLOCK)), (gate_up, out_TI), constants)
     return out_TI
 
@@ -75,7 +81,7 @@ def quantize_rows(x_TD: Tensor) -> tuple[Tensor, Tensor]:
     values_TD = torch.empty_like(x_TD, dtype=FP8)
     scales_T1 = x_TD.new_empty(len(x_TD), 1, dtype=torch.float32)
     arguments = x_TD, values_TD, scales_T1, FP8_MAX, MIN_SCALE
-    launch("quantize_rows", (len(x_TD),), arguments, _whole_row(x_TD))
+    launch("quantize_rows", (len(x_TD),), arguments, _build_row_constants(x_TD))
     return values_TD, scales_T1
 
 
@@ -106,16 +112,16 @@ def load_kernel(name: str) -> Any:
     return getattr(import_module("cluster.engine.kernels.gpu_triton"), name)
 
 
-def _whole_row(x_TD: Tensor) -> dict[str, int]:
+def _build_row_constants(x_TD: Tensor) -> dict[str, int]:
     """Return the launch constants for a kernel in which each Triton program handles one row."""
-    block = _next_power_of_two(x_TD.shape[1])
-    return {"WIDTH": x_TD.shape[1], "BLOCK": block, "num_warps": _n_warps(block)}
+    block = _round_up_to_power_of_two(x_TD.shape[1])
+    return {"WIDTH": x_TD.shape[1], "BLOCK": block, "num_warps": _count_warps(block)}
 
 
-def _n_warps(block: int) -> int:
+def _count_warps(block: int) -> int:
     """Return the warp count, at most 16, that gives each thread 8 elements (a 16-byte load)."""
     return min(max(block // 256, 1), 16)
 
 
-def _next_power_of_two(n: int) -> int:
+def _round_up_to_power_of_two(n: int) -> int:
     return 1 << (n - 1).bit_length()

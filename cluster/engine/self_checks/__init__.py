@@ -4,35 +4,39 @@ Each check runs a few "trial" conversations of random token ids with and without
 """
 
 from cluster.engine.self_checks.batch_invariance import is_batch_invariant
-from cluster.engine.self_checks.cuda_graphs import graph_sizes, record, use_graphs
-from cluster.engine.self_checks.fused_layers import layers_agree
-from cluster.engine.self_checks.packing import run_trial, select_forward_mode, why_not_packed
+from cluster.engine.self_checks.cuda_graphs import (
+    capture_graphs,
+    enable_cuda_graphs,
+    list_graph_sizes,
+)
+from cluster.engine.self_checks.fused_layers import are_fused_layers_accurate
+from cluster.engine.self_checks.packing import check_packing, run_trial, select_forward_mode
 from cluster.engine.self_checks.prefix_cache import hit_matches_miss
-from cluster.engine.self_checks.reduced_model import count_trial_layers, first_layers, layers_of
+from cluster.engine.self_checks.reduced_model import count_trial_layers, layers_of, limit_layers
 from cluster.engine.self_checks.trials import (
     BOUND,
     MIN_SHARED_TOKENS,
-    distance,
-    summarize,
-    trial_chats,
+    build_trial_chats,
+    measure_relative_error,
+    summarize_error,
 )
 
 __all__ = [
     "BOUND",
     "MIN_SHARED_TOKENS",
+    "are_fused_layers_accurate",
+    "build_trial_chats",
+    "capture_graphs",
+    "check_packing",
     "count_trial_layers",
-    "distance",
-    "first_layers",
-    "graph_sizes",
+    "enable_cuda_graphs",
     "hit_matches_miss",
     "is_batch_invariant",
-    "layers_agree",
     "layers_of",
-    "record",
+    "limit_layers",
+    "list_graph_sizes",
+    "measure_relative_error",
     "run_trial",
     "select_forward_mode",
-    "summarize",
-    "trial_chats",
-    "use_graphs",
-    "why_not_packed",
+    "summarize_error",
 ]

@@ -15,7 +15,7 @@ from cluster.engine.attention.varlen import CASCADE_DEPTH
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.packing import NO_SHARING, pack
 from cluster.engine.padding import pad_rows
-from cluster.engine.self_checks.reduced_model import first_layers
+from cluster.engine.self_checks.reduced_model import limit_layers
 from cluster.engine.self_checks.trials import (
     MIN_SHARED_TOKENS,
 )
@@ -36,17 +36,19 @@ def is_batch_invariant(
     min_shared = MIN_SHARED_TOKENS if share_prefixes else NO_SHARING
     short = pack(chats[: len(LENGTHS)], "invariant", min_shared)
     batches = [pack(chats, "invariant", min_shared)]
-    batches += [pad_rows(short, (size,)) for size in trial_sizes(model)]
-    with first_layers(model.module):
-        alone_ND = torch.cat([model.pooled(pack([chat], "invariant")) for chat in chats])
-        return all(torch.equal(model.pooled(batch), alone_ND[: len(batch)]) for batch in batches)
+    batches += [pad_rows(short, (size,)) for size in list_trial_sizes(model)]
+    with limit_layers(model.module):
+        alone_ND = torch.cat([model.compute_pooled(pack([chat], "invariant")) for chat in chats])
+        return all(
+            torch.equal(model.compute_pooled(batch), alone_ND[: len(batch)]) for batch in batches
+        )
 
 
-def trial_sizes(model: PackedRewardModel) -> tuple[int, ...]:
+def list_trial_sizes(model: PackedRewardModel) -> tuple[int, ...]:
     """Return the additional bucket sizes to check on a GPU: the powers of two from 1,024 on.
 
     Any GPU reduction may round differently at another row count. A CPU needs no additional sizes,
-    because `whole_vectors` has removed those that affect its elementwise kernels.
+    because `select_vector_aligned` has removed those that affect its elementwise kernels.
     """
     if model.device.type == "cpu":
         return ()

@@ -12,35 +12,35 @@ from typing import Any, cast
 
 import torch
 
-from cluster.engine.compiled import CudaRecorder, ForwardGraph, Recorder, Unrecorded
+from cluster.engine.compiled import CudaRecorder, ForwardGraph, Recorder, WarmUpRecorder
 from cluster.engine.invariance import candidate_sizes
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.packing import Batch, pack
 from cluster.engine.padding import pad_rows
 from cluster.engine.self_checks.trials import (
     MIN_SHARED_TOKENS,
-    summarize,
-    trial_chats,
+    build_trial_chats,
+    summarize_error,
 )
 from cluster.errors import ModelRefused
 
 log = logging.getLogger(__name__)
 
 
-def use_graphs(model: PackedRewardModel, max_rows: int, max_tokens: int) -> None:
+def enable_cuda_graphs(model: PackedRewardModel, max_rows: int, max_tokens: int) -> None:
     """Capture CUDA graphs for the bucket sizes up to `max_rows`. On a CPU, this does nothing."""
-    sizes = graph_sizes(model, max_rows)
+    sizes = list_graph_sizes(model, max_rows)
     if not sizes or model.device.type != "cuda":
         return
     create_stream: Any = torch.cuda.Stream
     stream = create_stream(model.device)  # The default stream cannot be captured.
     stream.wait_stream(torch.cuda.current_stream(model.device))
     with torch.cuda.device(model.device), torch.cuda.stream(stream):
-        record(model, sizes, max_tokens, CudaRecorder())
+        capture_graphs(model, sizes, max_tokens, CudaRecorder())
     torch.cuda.current_stream(model.device).wait_stream(stream)
 
 
-def graph_sizes(model: PackedRewardModel, max_rows: int) -> tuple[int, ...]:
+def list_graph_sizes(model: PackedRewardModel, max_rows: int) -> tuple[int, ...]:
     """Return the bucket sizes to capture, up to `max_rows`."""
     if model.numerics == "invariant":
         return tuple(size for size in model.row_sizes if size <= max_rows)
@@ -50,11 +50,11 @@ def graph_sizes(model: PackedRewardModel, max_rows: int) -> tuple[int, ...]:
 
 
 @torch.inference_mode()
-def record(
+def capture_graphs(
     model: PackedRewardModel, sizes: Sequence[int], max_tokens: int, recorder: Recorder
 ) -> None:
     """Capture and check a graph for each of `sizes`. If any fails, `model` gets no graphs."""
-    chats = trial_chats(model.module.config, max_tokens)
+    chats = build_trial_chats(model.module.config, max_tokens)
     trial = pack(chats, model.numerics, MIN_SHARED_TOKENS)
     graphs: dict[int, ForwardGraph] = {}
     try:
@@ -62,7 +62,7 @@ def record(
             graphs[size] = _capture(model, pad_rows(trial, (size,)), recorder)
     except Exception as error:
         model.graphs = {}
-        model.record_fallback(f"Running without CUDA graphs: {summarize(error)}")
+        model.record_fallback(f"Running without CUDA graphs: {summarize_error(error)}")
         return
     model.graphs = graphs
     log.info(
@@ -83,12 +83,12 @@ def _capture(model: PackedRewardModel, batch: Batch, recorder: Recorder) -> Forw
     # the head reads. In `fast` that changes the rounding, so the expected result uses all rows too.
     all_rows = cast(ForwardGraph, model.hidden)
     model.graphs = {} if model.numerics == "invariant" else {n_rows: all_rows}
-    expected_ND = model.pooled(batch)
-    ForwardGraph(n_rows, model.device).record(model.hidden, Unrecorded())
+    expected_ND = model.compute_pooled(batch)
+    ForwardGraph(n_rows, model.device).record(model.hidden, WarmUpRecorder())
     graph = ForwardGraph(n_rows, model.device)
     graph.record(model.hidden, recorder)
     model.graphs = {n_rows: graph}
-    if not torch.equal(model.pooled(batch), expected_ND):
+    if not torch.equal(model.compute_pooled(batch), expected_ND):
         raise ModelRefused(
             f"the graph for {n_rows} tokens gives different results than the eager forward pass"
         )

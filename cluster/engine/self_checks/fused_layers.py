@@ -12,19 +12,19 @@ import math
 
 import torch
 
-from cluster.engine.fp8 import quantized, unrounded_inputs
+from cluster.engine.fp8 import disable_input_rounding, find_fp8_layers
 from cluster.engine.kernels import load_kernels
 from cluster.engine.llama_layers import llama_layers
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.packing import pack
-from cluster.engine.self_checks.reduced_model import first_layers, float32_twin
+from cluster.engine.self_checks.reduced_model import copy_to_float32, limit_layers
 from cluster.engine.self_checks.trials import (
     BOUND,
     MIN_SHARED_TOKENS,
-    distance,
-    full_precision,
-    own_outputs,
-    trial_chats,
+    build_trial_chats,
+    disable_tf32,
+    measure_relative_error,
+    run_transformers_forward,
 )
 
 FP8_ROUNDING = 2.0**-4
@@ -35,32 +35,32 @@ LAYERS_NOISE = 2.0**-8
 """The allowed difference between two equally accurate bfloat16 results."""
 
 
-@full_precision()
+@disable_tf32()
 @torch.inference_mode()
-def layers_agree(model: PackedRewardModel, kernels: str | None = None) -> bool:
+def are_fused_layers_accurate(model: PackedRewardModel, kernels: str | None = None) -> bool:
     """Return whether the fused layers with `kernels` are as accurate as the Transformers layers."""
-    twin = float32_twin(model.module)
-    with first_layers(model.module):
+    reduced = copy_to_float32(model.module)
+    with limit_layers(model.module):
         originals = list(model.module.parameters())
-    chats = trial_chats(twin.config, CHAT_TOKENS)
-    twin.set_attn_implementation(model.own_attention)
-    with unrounded_inputs(twin):  # FP8's rounding of the inputs would hide a fault.
-        truth_ND = own_outputs(twin, chats).hidden_ND
-        for copied, original in zip(twin.parameters(), originals, strict=True):
+    chats = build_trial_chats(reduced.config, CHAT_TOKENS)
+    reduced.set_attn_implementation(model.transformers_attention)
+    with disable_input_rounding(reduced):  # FP8's rounding of the inputs would hide a fault.
+        truth_ND = run_transformers_forward(reduced, chats).hidden_ND
+        for copied, original in zip(reduced.parameters(), originals, strict=True):
             copied.data = copied.data.to(original.dtype)
-        trial = PackedRewardModel(twin, model.numerics, attention=model.attention)
+        trial = PackedRewardModel(reduced, model.numerics, attention=model.attention)
         batch = pack(chats, model.numerics, MIN_SHARED_TOKENS)
-        baseline = distance(trial.pooled(batch), truth_ND)
-        fused = trial.native_layers = llama_layers(twin, kernels)
+        baseline = measure_relative_error(trial.compute_pooled(batch), truth_ND)
+        fused = trial.native_layers = llama_layers(reduced, kernels)
         if fused is None:
             return True
-        error = distance(trial.pooled(batch), truth_ND)
-    if quantized(twin):
+        error = measure_relative_error(trial.compute_pooled(batch), truth_ND)
+    if find_fp8_layers(reduced):
         inputs_ND = truth_ND.to(model.dtype)
         quantize_rows = load_kernels(
             fused.kernels, device=model.device, dtype=model.dtype
         ).quantize_rows
         values_ND, scales_N1 = quantize_rows(inputs_ND)
-        if distance(values_ND.float() * scales_N1, inputs_ND.float()) > FP8_ROUNDING:
+        if measure_relative_error(values_ND.float() * scales_N1, inputs_ND.float()) > FP8_ROUNDING:
             return False
     return error <= 2 * baseline + min(LAYERS_NOISE, BOUND[model.dtype]) < math.inf

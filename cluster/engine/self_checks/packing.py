@@ -21,32 +21,32 @@ import torch
 from torch import Tensor
 
 from cluster.engine.attention import IMPLEMENTATION, AttentionFn, LayerAttention
-from cluster.engine.fp8 import quantized
+from cluster.engine.fp8 import find_fp8_layers
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.out_of_memory import run_if_it_fits
 from cluster.engine.packing import pack
 from cluster.engine.rope_scaling import rope_switch
-from cluster.engine.self_checks.reduced_model import float32_twin, n_layers
+from cluster.engine.self_checks.reduced_model import copy_to_float32, count_layers
 from cluster.engine.self_checks.trials import (
     BOUND,
     MIN_SHARED_TOKENS,
-    Outputs,
-    full_precision,
-    own_outputs,
+    ReferenceOutputs,
+    build_trial_chats,
+    disable_tf32,
     rewards_differ,
-    summarize,
-    trial_chats,
+    run_transformers_forward,
+    summarize_error,
 )
 from cluster.errors import ModelRefused, RewardError
 from cluster.types import Encoding
 
 log = logging.getLogger(__name__)
 
-ROWS = (128,)
+TRIAL_BUCKET_SIZES = (128,)
 """The trial batch is padded to this size, so that padding is checked too."""
 
 
-@full_precision()
+@disable_tf32()
 def select_forward_mode(model: PackedRewardModel, max_tokens: int) -> None:
     """Run the packing self-check. If it fails, warn and switch to the Transformers forward pass.
 
@@ -57,17 +57,17 @@ def select_forward_mode(model: PackedRewardModel, max_tokens: int) -> None:
         ModelRefused: Even the Transformers forward pass fails.
     """
     if model.numerics == "reference":
-        chats = trial_chats(model.module.config, max_tokens)
-        if _build_twin(model, chats) is None:
+        chats = build_trial_chats(model.module.config, max_tokens)
+        if _build_float32_copy(model, chats) is None:
             _require_outputs(model.module, chats)
         return
-    reason = why_not_packed(model, max_tokens)
+    reason = check_packing(model, max_tokens)
     if reason is not None:
-        model.use_own_forward(reason)
+        model.use_transformers_forward(reason)
 
 
-@full_precision()
-def why_not_packed(model: PackedRewardModel, max_tokens: int) -> str | None:
+@disable_tf32()
+def check_packing(model: PackedRewardModel, max_tokens: int) -> str | None:
     """Return why `model` cannot be packed, or None if it can. The model is not changed.
 
     Raises:
@@ -80,34 +80,36 @@ def why_not_packed(model: PackedRewardModel, max_tokens: int) -> str | None:
             f"the model's RoPE scaling depends on the longest chat of a batch beyond {switch} "
             f"tokens; set max_tokens to at most {switch} to allow packing"
         )
-    chats = trial_chats(module.config, max_tokens)
-    twin = _build_twin(model, chats)
-    if twin is not None:
-        reason = difference(*twin, chats)
+    chats = build_trial_chats(module.config, max_tokens)
+    float32_copy = _build_float32_copy(model, chats)
+    if float32_copy is not None:
+        reason = describe_difference(*float32_copy, chats)
         if reason is not None or not _is_half_only(model):
             return reason
-    module.set_attn_implementation(model.own_attention)
+    module.set_attn_implementation(model.transformers_attention)
     truth = _require_outputs(module, chats)
     module.set_attn_implementation(IMPLEMENTATION)
-    return difference(model, truth, chats)
+    return describe_difference(model, truth, chats)
 
 
-def _require_outputs(module: Any, chats: Sequence[Encoding]) -> Outputs:
-    """Call `own_outputs`, and turn any exception into ModelRefused."""
+def _require_outputs(module: Any, chats: Sequence[Encoding]) -> ReferenceOutputs:
+    """Call `run_transformers_forward`, and turn any exception into ModelRefused."""
     try:
-        return own_outputs(module, chats)
+        return run_transformers_forward(module, chats)
     except ModelRefused:
         raise
     except Exception as error:
-        remedy = "; try removing the quantization setting" if quantized(module) else ""
+        remedy = "; try removing the quantization setting" if find_fp8_layers(module) else ""
         raise ModelRefused(
             f"the Transformers forward pass of {type(module).__name__} fails: "
-            f"{summarize(error)}{remedy}"
+            f"{summarize_error(error)}{remedy}"
         ) from error
 
 
 @torch.inference_mode()
-def difference(model: PackedRewardModel, truth: Outputs, chats: Sequence[Encoding]) -> str | None:
+def describe_difference(
+    model: PackedRewardModel, truth: ReferenceOutputs, chats: Sequence[Encoding]
+) -> str | None:
     """Describe how the packed outputs differ from Transformers' `truth`, or return None."""
     calls: list[int] = []
 
@@ -120,16 +122,16 @@ def difference(model: PackedRewardModel, truth: Outputs, chats: Sequence[Encodin
 
     batch = pack(chats, model.numerics, MIN_SHARED_TOKENS)
     try:
-        hidden_ND = run_if_it_fits(model.pooled, batch, count_calls)
+        hidden_ND = run_if_it_fits(model.compute_pooled, batch, count_calls)
         if hidden_ND is None:  # Another process may have held the memory for a moment.
             calls.clear()
-            hidden_ND = model.pooled(batch, count_calls)
+            hidden_ND = model.compute_pooled(batch, count_calls)
         rewards_N = model.head(hidden_ND)
     except RewardError as error:
         return str(error)
     except Exception as error:  # Whatever the cause, the model cannot be packed.
-        return f"the packed forward pass fails: {summarize(error)}"
-    n_expected = n_layers(model.module)
+        return f"the packed forward pass fails: {summarize_error(error)}"
+    n_expected = count_layers(model.module)
     if len(calls) < n_expected:
         return (
             f"packed attention runs in {len(calls)} of the model's {n_expected} layers, not in all"
@@ -147,22 +149,22 @@ def difference(model: PackedRewardModel, truth: Outputs, chats: Sequence[Encodin
     return None
 
 
-def _build_twin(
+def _build_float32_copy(
     model: PackedRewardModel, chats: Sequence[Encoding]
-) -> tuple[PackedRewardModel, Outputs] | None:
+) -> tuple[PackedRewardModel, ReferenceOutputs] | None:
     """Return a float32 copy of `model` and its reference outputs, or None if the copy fails."""
     try:
-        twin = float32_twin(model.module)
-        twin.set_attn_implementation(model.own_attention)
-        truth = own_outputs(twin, chats)
+        float32_copy = copy_to_float32(model.module)
+        float32_copy.set_attn_implementation(model.transformers_attention)
+        truth = run_transformers_forward(float32_copy, chats)
         attention = "eager" if _is_half_only(model) else model.attention
-        trial = PackedRewardModel(twin, model.numerics, attention=attention)
+        trial = PackedRewardModel(float32_copy, model.numerics, attention=attention)
     except ModelRefused:
         raise
     except Exception as error:  # The model itself is checked instead.
         log.debug("Cannot run a float32 copy of %s: %s", type(model.module).__name__, error)
         return None
-    trial.row_sizes = ROWS
+    trial.row_sizes = TRIAL_BUCKET_SIZES
     return trial, truth
 
 
@@ -174,4 +176,4 @@ def _is_half_only(model: PackedRewardModel) -> bool:
 @torch.inference_mode()
 def run_trial(model: PackedRewardModel, max_tokens: int) -> None:
     """Run one small batch, and raise whatever its forward pass raises."""
-    model.pooled(pack(trial_chats(model.module.config, max_tokens), model.numerics))
+    model.compute_pooled(pack(build_trial_chats(model.module.config, max_tokens), model.numerics))

@@ -13,43 +13,43 @@ from typing import Any
 
 from torch import nn
 
-from cluster.engine.weight_storage import deferred_weights, upcast
+from cluster.engine.weight_storage import find_deferred_weights, upcast
 
-WHOLE_PARAMETERS = 50_000_000
+MAX_UNREDUCED_PARAMETERS = 50_000_000
 """A model with more parameters is reduced to its first layers."""
 WINDOW = 16
 """The copy's attention windows are shortened to this many tokens."""
 _WINDOWS = ("sliding_window", "attention_chunk_size", "window_size")
 
 
-def float32_twin(module: Any) -> Any:
+def copy_to_float32(module: Any) -> Any:
     """Return a float32 copy of `module` on the same device, with only the layers to check.
 
     Weights that are converted to float32 on each use are shared with `module` instead of copied.
     """
     n_first = count_trial_layers(module)
-    with first_layers(module):
-        twin = copy.deepcopy(module, deferred_weights(module))
-    upcast(twin)
-    twin.eval().requires_grad_(False)
-    text = twin.config.get_text_config()
-    if n_first < n_layers(module):
+    with limit_layers(module):
+        float32_copy = copy.deepcopy(module, find_deferred_weights(module))
+    upcast(float32_copy)
+    float32_copy.eval().requires_grad_(False)
+    text = float32_copy.config.get_text_config()
+    if n_first < count_layers(module):
         text.num_hidden_layers = n_first
-    for part in (text, *twin.modules()):
+    for part in (text, *float32_copy.modules()):
         for name in _WINDOWS:
             window = getattr(part, name, None)
             if isinstance(window, int) and window > WINDOW:
                 setattr(part, name, WINDOW)
-    return twin
+    return float32_copy
 
 
-def n_layers(module: Any) -> int:
+def count_layers(module: Any) -> int:
     """Return the number of layers in the model's config."""
     return int(module.config.get_text_config().num_hidden_layers)
 
 
 @contextmanager
-def first_layers(module: Any, n_first: int | None = None) -> Iterator[None]:
+def limit_layers(module: Any, n_first: int | None = None) -> Iterator[None]:
     """Limit `module` to its first `n_first` layers within the block.
 
     The default is the number that `count_trial_layers` returns.
@@ -58,7 +58,7 @@ def first_layers(module: Any, n_first: int | None = None) -> Iterator[None]:
         layers_of(module),
         count_trial_layers(module) if n_first is None else n_first,
     )
-    if location is None or n_first == n_layers(module):
+    if location is None or n_first == count_layers(module):
         yield
         return
     layers = getattr(*location)
@@ -74,9 +74,9 @@ def count_trial_layers(module: Any) -> int:
 
     A small model runs all. A large one runs at least two, and enough to include each layer type.
     """
-    n = n_layers(module)
+    n = count_layers(module)
     location = layers_of(module)
-    if location is None or sum(p.numel() for p in module.parameters()) <= WHOLE_PARAMETERS:
+    if location is None or sum(p.numel() for p in module.parameters()) <= MAX_UNREDUCED_PARAMETERS:
         return n
     types = getattr(module.config.get_text_config(), "layer_types", None) or [""] * n
     kinds = [
@@ -88,7 +88,7 @@ def count_trial_layers(module: Any) -> int:
 
 def layers_of(module: Any) -> tuple[nn.Module, str] | None:
     """Return the parent module and the attribute name of the list of decoder layers."""
-    n = n_layers(module)
+    n = count_layers(module)
     for parent in module.modules():
         for name, child in parent.named_children():
             if isinstance(child, nn.ModuleList) and len(child) == n:

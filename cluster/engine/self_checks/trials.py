@@ -33,7 +33,7 @@ MIN_SHARED_TOKENS = 8
 
 
 @contextmanager
-def full_precision() -> Iterator[None]:
+def disable_tf32() -> Iterator[None]:
     """Turn TF32 off within the block. Its rounding error exceeds the tolerance for float32."""
     matmul = torch.backends.cuda.matmul
     before, matmul.fp32_precision = matmul.fp32_precision, "ieee"
@@ -43,7 +43,7 @@ def full_precision() -> Iterator[None]:
         matmul.fp32_precision = before
 
 
-def trial_chats(config: Any, max_tokens: int) -> list[Encoding]:
+def build_trial_chats(config: Any, max_tokens: int) -> list[Encoding]:
     """Return four conversations of random ids other than the pad id. Two share a prompt."""
     text = config.get_text_config()
     rng = np.random.default_rng(0)
@@ -60,7 +60,7 @@ def trial_chats(config: Any, max_tokens: int) -> list[Encoding]:
 
 
 @dataclass(frozen=True, slots=True)
-class Outputs:
+class ReferenceOutputs:
     """The last tokens' hidden states and the rewards of N conversations."""
 
     hidden_ND: Tensor
@@ -68,7 +68,7 @@ class Outputs:
 
 
 @torch.inference_mode()
-def own_outputs(module: Any, chats: Sequence[Encoding]) -> Outputs:
+def run_transformers_forward(module: Any, chats: Sequence[Encoding]) -> ReferenceOutputs:
     """Run each conversation alone through the model's Transformers forward pass.
 
     Raises:
@@ -87,7 +87,7 @@ def own_outputs(module: Any, chats: Sequence[Encoding]) -> Outputs:
             rewards.append(module(input_ids=ids, use_cache=False).logits[0, 0])
     finally:
         hook.remove()
-    outputs = Outputs(torch.stack(hidden).float(), torch.stack(rewards).float())
+    outputs = ReferenceOutputs(torch.stack(hidden).float(), torch.stack(rewards).float())
     head_N = module.score(torch.stack(hidden))[:, 0].float()
     if rewards_differ(outputs.rewards_N - head_N, outputs, module):
         raise ModelRefused(
@@ -97,7 +97,7 @@ def own_outputs(module: Any, chats: Sequence[Encoding]) -> Outputs:
     return outputs
 
 
-def rewards_differ(difference_N: Tensor, truth: Outputs, module: Any) -> bool:
+def rewards_differ(difference_N: Tensor, truth: ReferenceOutputs, module: Any) -> bool:
     """Return whether rewards differ by more than rounding in the dtype of `module` explains."""
     head = module.score
     gain = head.gain if isinstance(head, RewardHead) else float(head.weight[0].float().norm())
@@ -105,12 +105,12 @@ def rewards_differ(difference_N: Tensor, truth: Outputs, module: Any) -> bool:
     return not bool((difference_N.abs() <= BOUND[weight_of(module).dtype] * scale_N).all())
 
 
-def distance(hidden_ND: Tensor, truth_ND: Tensor) -> float:
+def measure_relative_error(hidden_ND: Tensor, truth_ND: Tensor) -> float:
     """Return the largest relative error of a hidden state, or infinity if one is NaN."""
     error = float(((hidden_ND.float() - truth_ND).norm(dim=-1) / truth_ND.norm(dim=-1)).max())
     return error if error == error else float("inf")
 
 
-def summarize(error: Exception) -> str:
+def summarize_error(error: Exception) -> str:
     """Return the type and the first line of `error`."""
     return f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
