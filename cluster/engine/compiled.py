@@ -164,8 +164,8 @@ def has_compiler(device: torch.device) -> bool:
 def compile_layers(module: Any, backend: Any = "inductor") -> None:
     """Wrap each decoder layer of a packed `module` in `torch.compile`, which runs on first use.
 
-    This speeds up models that have no fused layers. The graph breaks at attention, all
-    layers share the code compiled for the first, and row counts are dynamic.
+    This speeds up models that have no fused layers. The graph breaks at attention, all layers
+    share the code compiled for the first, and row counts are dynamic.
 
     On one core of an AMD EPYC (Zen 5), with four layers of width 512 and 1,905 tokens, uncompiled
     layers took 1.21 times the CPU time for Gemma-2 and 1.12 times for Phi-3 in bfloat16, and 1.08

@@ -41,9 +41,7 @@ from cluster.engine.execution_plan import select_execution_plan
 from cluster.engine.fp8 import disable_input_rounding, find_fp8_layers
 from cluster.engine.heads import HeadReader, Reading
 from cluster.engine.host_memory import HostMemory, list_tensors, release_cuda_cache
-from cluster.engine.invariance import (
-    forbid_split_k,
-)
+from cluster.engine.invariance import forbid_split_k
 from cluster.engine.loading import reject_unreadable
 from cluster.engine.memory import plan_memory
 from cluster.engine.model import PackedRewardModel
@@ -284,9 +282,8 @@ class Engine:
         trial, layout = copy.copy(self), self.prefix_cache.layout
         trial.prefix_cache = PrefixCache(TRIAL_CACHE_TOKENS * count_bytes_per_token(layout), layout)
         trial.config = replace(self.config, min_shared_tokens=1)
-        if (
-            self._head_reader is not None
-        ):  # Random ids lack the head's marker tokens, so read the last.
+        if self._head_reader is not None:
+            # Random ids lack the tokens that a custom head looks for, so it reads the last token.
             trial._head_reader = HeadReader(self._head_reader.head, lambda _: ())
         try:
             with (

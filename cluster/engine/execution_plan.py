@@ -128,9 +128,8 @@ def _use_default_flash_attention(model: PackedRewardModel) -> bool:
 
 def _use_eager_attention(model: PackedRewardModel) -> bool:
     """Switch from the `varlen` backend to `eager`, and return whether anything changed."""
-    if (
-        _resolve_backend_name(model) != "varlen"
-    ):  # `tiled` checks its kernels and falls back by itself.
+    # `tiled` checks its kernels and falls back by itself.
+    if _resolve_backend_name(model) != "varlen":
         return False
     model.attention = "eager"
     return True
@@ -269,11 +268,8 @@ def enforce_batch_invariance(model: PackedRewardModel, max_tokens: int) -> None:
 def _halve_row_sizes(model: PackedRewardModel) -> None:
     largest = model.row_sizes[-1]
     model.row_sizes = tuple(size for size in model.row_sizes if size <= largest // 2)
-    while (
-        model.row_sizes
-        and model.row_probe
-        and not model.row_probe.matches_anchor(model.row_sizes[-1])
-    ):
+    probe = model.row_probe
+    while model.row_sizes and probe and not probe.matches_anchor(model.row_sizes[-1]):
         model.row_sizes = model.row_sizes[:-1]
     if model.row_sizes:
         model.record_fallback(

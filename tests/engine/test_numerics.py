@@ -127,9 +127,8 @@ def test_bucket_sizes_give_each_thread_whole_vectors():
     # 256 x 344 elements exceed twice ATen's grain size, so three threads get 29,355 each.
     assert probing.select_vector_aligned((64, 128, 256, 384), {344}, 3) == (64, 128, 384)
     assert probing.select_vector_aligned((8, 64), {17}, 1) == (64,)
-    assert (
-        probing.select_vector_aligned((2048,), {48}, 3) == ()
-    )  # A thread would stop inside a row.
+    # A thread would stop inside a row.
+    assert probing.select_vector_aligned((2048,), {48}, 3) == ()
 
 
 def test_an_odd_thread_count_gets_different_bucket_sizes(random_checkpoint):

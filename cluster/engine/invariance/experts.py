@@ -16,9 +16,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 from transformers.integrations.moe import ExpertsInterface
 
-from cluster.engine.invariance.probing import (
-    find_invariant_cpu_sizes,
-)
+from cluster.engine.invariance.probing import find_invariant_cpu_sizes
 from cluster.engine.invariance.weight_layout import linears
 from cluster.engine.padding import round_up_to_bucket
 

@@ -16,9 +16,7 @@ from cluster.engine.model import PackedRewardModel
 from cluster.engine.packing import NO_SHARING, pack
 from cluster.engine.padding import pad_rows
 from cluster.engine.self_checks.reduced_model import limit_layers
-from cluster.engine.self_checks.trials import (
-    MIN_SHARED_TOKENS,
-)
+from cluster.engine.self_checks.trials import MIN_SHARED_TOKENS
 from cluster.types import Encoding
 
 SHARED_PROMPT_TOKENS = 70
