@@ -1,0 +1,121 @@
+"""Checks of a checkpoint that load no weights: files, config, tokenizer, memory and adapters."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+from cluster.config import EngineConfig, conflicts
+from cluster.data.input_files import hub_problem
+from cluster.doctor.check import Check, run_check
+from cluster.engine.checkpoint import (
+    adapter_configs,
+    base_of,
+    described_head,
+    has_own_head,
+    is_encoder,
+    is_headless,
+    load_config,
+    locate,
+    reject_unreachable,
+    revision,
+    tensor_shapes,
+    weight_files,
+)
+from cluster.engine.encoder import ChatEncoder
+from cluster.engine.loading import (
+    check_tensors,
+    reject_unfit,
+    reject_unreadable,
+)
+from cluster.engine.memory import plan_memory
+from cluster.engine.progress import format_bytes
+from cluster.errors import ConfigError, RewardError
+from cluster.types import Message
+
+ENCODED_CHAT = [Message(role="user", content="Hi"), Message(role="assistant", content="Hello!")]
+
+
+def model_checks(config: EngineConfig) -> Iterator[Check]:
+    """Check that a checkpoint exists, can tokenize a chat and fits in memory.
+
+    These are the engine's load-time checks, except those that need the weights in memory, which
+    `reward-cluster verify` runs. A problem skips the checks that depend on it.
+    """
+    check = run_check("files", lambda: _describe_files(config))
+    yield check
+    if check.state == "problem":
+        return
+    check = run_check("config", lambda: _describe_architecture(config))
+    yield check
+    if check.state == "problem":
+        return
+    yield run_check("tokenizer and template", lambda: _describe_encoding(config))
+    if not weight_files(config):
+        yield Check("weights", "note", "not on this machine; downloaded at the first load")
+        if tensor_shapes(config):
+            yield _check_memory(config)
+        return
+    check = run_check("weights", lambda: _describe_weights(config))
+    yield check
+    if check.state == "problem":
+        return
+    yield _check_memory(config)
+    for name, own in adapter_configs(config).items():
+        yield run_check(f"adapter {name}", partial(_describe_adapter, own, config))
+
+
+def _describe_adapter(own: EngineConfig, config: EngineConfig) -> str:
+    reject_unfit(own, config)
+    ChatEncoder.load(config).reject_other(own, config)
+    return f"fits, with {'a head of its own' if has_own_head(own) else 'the head of its base'}"
+
+
+def _describe_files(config: EngineConfig) -> str:
+    reject_unreachable(config)
+    model = locate(config.model)
+    problem = hub_problem(model, config.revision)
+    if problem:
+        return f"from this machine's cache of the hub; {problem}"
+    return model if model != config.model else f"{model}, revision {revision(config)}"
+
+
+def _describe_architecture(config: EngineConfig) -> str:
+    if problems := list(conflicts(config)):
+        raise ConfigError("; ".join(problems))
+    model_config = load_config(config)
+    reject_unreadable(config)
+    base = base_of(config)
+    role = f"an adapter of {base.model}, " if base else ""
+    head = described_head(config)
+    head_text = "one scalar head" if head is None else head.in_words
+    head_text = "an encoder with a classification head" if is_encoder(config) else head_text
+    head_text = "no head of its own" if is_headless(config) else head_text
+    return (
+        f"{role}{', '.join(model_config.architectures or [model_config.model_type])}, {head_text}"
+    )
+
+
+def _describe_encoding(config: EngineConfig) -> str:
+    encoder = ChatEncoder.load(config)
+    encoding = encoder.encode(ENCODED_CHAT)
+    return (
+        f"a one-word chat has {encoding.n_tokens} tokens, {encoding.n_bos} BOS; "
+        f"at most {encoder.max_tokens} tokens per chat"
+    )
+
+
+def _describe_weights(config: EngineConfig) -> str:
+    check_tensors(config)
+    n_bytes = sum(path.stat().st_size for path in weight_files(config))
+    return f"{len(tensor_shapes(config))} tensors, {format_bytes(n_bytes)} on disk"
+
+
+def _check_memory(config: EngineConfig) -> Check:
+    try:
+        plan = plan_memory(config)
+    except RewardError as error:
+        return Check("memory for it", "problem", str(error))
+    if plan.needed_bytes > 0.8 * plan.free_bytes:
+        return Check("memory for it", "note", f"{plan}: little is left for activations")
+    return Check("memory for it", "ok", str(plan))

@@ -1,0 +1,132 @@
+"""Checks of a running service, over HTTP or through Ray."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import ray
+from ray.exceptions import GetTimeoutError
+
+from cluster.doctor.check import Check, State, run_check
+from cluster.errors import DeadlineExceeded, IncompleteInput, NotReady, RewardError
+from cluster.serving.client.http_client import HttpClient
+from cluster.serving.status import Snapshot, snapshot
+from cluster.types import Conversation, ModelInfo, Score
+
+SCORE_TIMEOUT_S = 20.0
+"""Timeout for scoring the test chat, in seconds."""
+START_TIMEOUT_S = 60.0
+"""Timeout for a client actor to start and load its tokenizer, in seconds."""
+SCORED_CHAT: Conversation = ("Hi", "Hello!")
+Scorer = Callable[[Sequence[Conversation]], Sequence[Score | RewardError]]
+
+
+def url_checks(url: str, key: str | None) -> Iterator[Check]:
+    """Check the service at `url`, with the API key `key` if it requires one."""
+    with HttpClient(url, key, patience_s=SCORE_TIMEOUT_S) as client:
+        if not client.ready():
+            yield Check("readiness", "problem", _explain_not_ready(client))
+            return
+        yield Check("readiness", "ok", f"{url} is ready")
+        check = run_check("model and key", lambda: _describe_model(client.model()))
+        yield check
+        if check.state == "ok":
+            yield scoring_check(lambda chats: client.score(chats, deadline_s=SCORE_TIMEOUT_S))
+
+
+def app_checks(app: str) -> Iterator[Check]:
+    """Check the application `app` on the Ray cluster that `ray_session` finds."""
+    from cluster.serving.client.connect import RewardService
+    from cluster.serving.ray_session import join_service
+
+    def describe() -> str:
+        join_service(app)
+        return f"{app!r} is deployed"
+
+    check = run_check("application", describe)
+    yield check
+    if check.state == "problem":
+        return
+    now = snapshot(app, SCORE_TIMEOUT_S)
+    yield from snapshot_checks(now)
+    if not now.serves:
+        return
+    check = run_check("client actor", lambda: _start_client(RewardService(app)))
+    yield check
+    if check.state == "ok":
+        yield scoring_check(
+            lambda chats: RewardService(app).score(chats, deadline_s=SCORE_TIMEOUT_S)
+        )
+
+
+def snapshot_checks(now: Snapshot) -> Iterator[Check]:
+    """Check the deployments, models, disks and queue in a status snapshot."""
+    state: State = "ok" if now.status == "RUNNING" else "problem"
+    yield Check("status", state, f"{now.status} {now.message}".strip())
+    for deployment in now.deployments:
+        n = deployment.replicas.get("RUNNING", 0)
+        other = {name: k for name, k in deployment.replicas.items() if name != "RUNNING" and k}
+        waiting = "".join(f", {k} {name}" for name, k in other.items())
+        silent = f", {deployment.silent} of them not answering" if deployment.silent else ""
+        text = f"{n} running{silent}{waiting}; {deployment.status}"
+        healthy = n > 0 and not silent and deployment.status == "HEALTHY"
+        hint = "" if healthy else ": see `reward-cluster status` and the Ray logs"
+        yield Check(deployment.name, "ok" if healthy else "problem", text + hint)
+    for model in {info.model: info for info in now.models}.values():
+        yield Check("model", "problem" if model.load_error else "ok", _describe_model(model))
+    for line in now.full_disks:
+        yield Check("disk", "problem", line)
+    if now.queue is not None:
+        queue = now.queue
+        text = f"{queue.queued_items} items ({queue.queued_tokens} tokens) queued"
+        if queue.struck:
+            text += f"; unresponsive replicas: {', '.join(queue.struck)}"
+        yield Check("queue", "note" if queue.struck else "ok", text)
+
+
+def scoring_check(score: Scorer) -> Check:
+    """Score one test chat, as a trainer would."""
+
+    def describe() -> str:
+        started = time.monotonic()
+        [result] = score([SCORED_CHAT])
+        if isinstance(result, IncompleteInput):
+            return f"the service responds, and needs fields that the test chat lacks: {result}"
+        if isinstance(result, RewardError):
+            raise result
+        ms = (time.monotonic() - started) * 1000
+        return f"a chat of {result.n_tokens} tokens got {result.reward:.3f} in {ms:.0f} ms"
+
+    return run_check("scoring", describe)
+
+
+def _start_client(service: Any) -> str:
+    ready = service.client.ready.remote(START_TIMEOUT_S)
+    try:
+        revision = ray.get(ready, timeout=START_TIMEOUT_S)
+    except (GetTimeoutError, DeadlineExceeded):
+        raise DeadlineExceeded(
+            f"it has not started within {START_TIMEOUT_S:g} s: the machine is busy, or Ray has no "
+            "capacity for its process; see `ray status`"
+        ) from None
+    return f"encodes for revision {revision}" if revision else "started"
+
+
+def _describe_model(model: ModelInfo) -> str:
+    if not model.model:
+        return "no model: the service has only rules, functions or judges"
+    where = f"{model.model} @ {model.revision}, {model.numerics}, {model.device}"
+    where += f"; adapters {', '.join(model.adapters)}" if model.adapters else ""
+    return f"{where}; not loaded: {model.load_error}" if model.load_error else where
+
+
+def _explain_not_ready(client: HttpClient) -> str:
+    try:
+        client.model()
+    except NotReady as error:
+        return f"{error}; start one with `reward-cluster serve`, or wait until it has loaded"
+    except RewardError:
+        pass  # The service responds, but needs a key.
+    return f"{client.url} responds, but no replica is ready; wait, or check its `status`"
