@@ -10,20 +10,16 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
-from cluster.cli.messages import warn_default_model
-from cluster.cli.options import (
+from cluster.cli.config_flags import SettingsCommand, given_settings
+from cluster.cli.file_options import (
     OutFile,
-    SettingsCommand,
-    adapter_option,
     by_option,
     columns_option,
-    engine_config,
-    engine_options,
     file_arguments,
-    given_settings,
-    reject_beside_service,
     rejects_path,
 )
+from cluster.cli.messages import warn_default_model
+from cluster.cli.options import adapter_option, engine_config, engine_options, reject_beside_service
 from cluster.cli.terminal import TokenProgress, rows_of, rows_to_show
 from cluster.data.groups import Rejects
 from cluster.offline.runs import Progress, logged

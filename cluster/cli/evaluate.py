@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 import click
 from click.core import ParameterSource
 
+from cluster.cli.config_flags import SettingsCommand
+from cluster.cli.file_options import columns_option
 from cluster.cli.messages import warn_default_model
 from cluster.cli.options import (
-    SettingsCommand,
-    columns_option,
     engine_config,
     engine_options,
     engine_options_beside,

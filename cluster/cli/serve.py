@@ -14,15 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from cluster.cli.config_flags import SettingsCommand, given_settings, setting_options
 from cluster.cli.messages import warn_default_model
-from cluster.cli.options import (
-    SettingsCommand,
-    engine_config,
-    engine_options,
-    engine_options_beside,
-    given_settings,
-    setting_options,
-)
+from cluster.cli.options import engine_config, engine_options, engine_options_beside
 from cluster.config import ClusterConfig, EngineConfig, split_revision
 from cluster.config_loader import config_fields, packaged
 

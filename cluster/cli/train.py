@@ -11,14 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from cluster.cli.config_flags import SettingsCommand, given_settings, setting_options
+from cluster.cli.file_options import columns_option
 from cluster.cli.messages import warn_default_model
-from cluster.cli.options import (
-    SettingsCommand,
-    columns_option,
-    given_settings,
-    reject_beside_service,
-    setting_options,
-)
+from cluster.cli.options import reject_beside_service
 from cluster.config_loader import layered, parse_config
 from cluster.offline.runs import Say, logged
 from cluster.rlhf.config import DpoRun, PpoRun, RaftRun, TrainConfig

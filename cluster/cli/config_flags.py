@@ -1,0 +1,154 @@
+"""Command-line flags that are generated from the fields of config dataclasses.
+
+Each config key becomes a flag with its dotted name (`--ppo.loss.kl-coef`), and takes its help,
+default and choices from the class (`cluster.config_loader`). Only flags that the user passed are
+returned, so flags override the config file, which overrides the class defaults.
+
+The commands use click because they mix settings with files, switches and lazily imported
+subcommands. tyro and jsonargparse were no faster: all three print help in 0.2 to 0.3 s.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from cluster.config_loader import ConfigField, config_fields, load_yaml, yaml_value
+
+F = TypeVar("F", bound=Callable[..., Any])
+HELP_WIDTH = 100
+"""Maximum width of a help page, in columns."""
+
+
+class SettingsCommand(click.Command):
+    """A command whose help lists its options first, then the config settings by section."""
+
+    def __init__(self, *args: Any, **more: Any) -> None:
+        super().__init__(*args, **more)
+        self.context_settings.setdefault("max_content_width", HELP_WIDTH)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        shown: dict[str, list[tuple[str, str]]] = {"Options": []}
+        for option in self.get_params(ctx):
+            record = option.get_help_record(ctx) if isinstance(option, click.Option) else None
+            if record is not None:
+                title = option.section if isinstance(option, SettingOption) else "Options"
+                shown.setdefault(title, []).append(record)
+        for title, records in shown.items():
+            with formatter.section(title):
+                formatter.write_dl(records)
+
+
+def setting_options(
+    cls: type[Any], *, skip: Iterable[str] = (), short: Mapping[str, str] | None = None
+) -> Callable[[F], F]:
+    """Add a flag for each key of `cls`. The command passes the keywords to `given_settings`.
+
+    Args:
+        cls: The configuration class.
+        skip: Keys that get no flag.
+        short: Flag aliases by key, such as `--steps` for `ppo.steps`.
+    """
+    names, left_out = short or {}, set(skip)
+    fields = [f for f in config_fields(cls) if f.key not in left_out and not _section_only(f)]
+    unknown = {*names, *left_out} - {field.key for field in config_fields(cls)}
+    assert not unknown, f"{cls.__name__} has no {unknown}"
+
+    def add(command: F) -> F:
+        for field in reversed(fields):
+            command = setting_option(field, names.get(field.key))(command)
+        return command
+
+    return add
+
+
+def given_settings(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the flags that the user passed, nested as in a config file."""
+    values: dict[str, Any] = {}
+    for name, value in options.items():
+        if value is not None:
+            *sections, key = name.split(SEPARATOR)
+            inner = values
+            for section in sections:
+                inner = inner.setdefault(section, {})
+            inner[key] = None if value is NULL else value
+    return values
+
+
+def _section_only(field: ConfigField) -> bool:
+    """Return whether a field is a section that can only be set through its keys."""
+    return field.type == "section" and not field.nullable
+
+
+if TYPE_CHECKING:
+    AnyParamType = click.ParamType[Any]
+else:
+    AnyParamType = click.ParamType  # It is not generic in older click releases.
+
+
+SEPARATOR = "__"
+"""Separates the sections of a config key in a command's parameter name."""
+NULL = object()
+"""Represents the flag value `null`, since click uses None for a flag that was not passed."""
+
+
+class SettingOption(click.Option):
+    """An option generated from a config key."""
+
+    @property
+    def section(self) -> str:
+        """The heading under which the help page lists this option."""
+        sections = (self.name or "").split(SEPARATOR)[:-1]
+        return f"Settings of {sections[0]}" if sections else "Settings"
+
+
+class SettingType(AnyParamType):
+    """Parses a flag value as YAML unless the key is a string. Bounds are checked later."""
+
+    def __init__(self, field: ConfigField) -> None:
+        self.name = field.type
+        self._field = field
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        import yaml
+
+        if not isinstance(value, str):
+            return value
+        if self._field.nullable and value == "null":
+            return NULL
+        if self._field.type == "string":
+            return value
+        try:
+            return load_yaml(value)
+        except yaml.YAMLError:
+            self.fail(f"{value!r} is not YAML", param, ctx)
+
+
+def setting_option(field: ConfigField, short: str | None) -> Callable[[F], F]:
+    """Return a decorator that adds the flag for `field`, with the optional alias `short`."""
+    flag = "--" + ".".join(part.replace("_", "-") for part in field.path)
+    names = [flag, *([short] if short else [])]
+    if field.type == "boolean":
+        *sections, last = flag.removeprefix("--").split(".")
+        names[0] = f"{flag}/--{'.'.join([*sections, f'no-{last}'])}"
+        kind: dict[str, Any] = {}
+    else:
+        kind = {"type": _type(field)}
+    default = "" if field.default is None else f"  [{yaml_value(field.default)}]"
+    bounds = f" ({field.bounds})" if field.bounds else ""
+    return click.option(
+        SEPARATOR.join(field.path),
+        *names,
+        cls=SettingOption,
+        default=None,
+        help=f"{field.help}{bounds}{default}",
+        **kind,
+    )
+
+
+def _type(field: ConfigField) -> click.ParamType[Any]:
+    return (
+        click.Choice(field.choices) if field.choices and not field.nullable else SettingType(field)
+    )

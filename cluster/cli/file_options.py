@@ -1,0 +1,96 @@
+"""Arguments and options of the commands that read or write data files."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+
+from cluster.cli.config_flags import AnyParamType
+from cluster.data.formats import check_columns
+from cluster.data.jsonl import STDIO
+from cluster.errors import ConfigError
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class OutFile(click.Path):
+    """An output file in an existing directory, or `-` for stdout."""
+
+    def __init__(self) -> None:
+        super().__init__(dir_okay=False, writable=True, allow_dash=True, path_type=Path)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
+        path = Path(os.fsdecode(super().convert(value, param, ctx)))
+        folder = path.absolute().parent
+        if path != STDIO and not folder.is_dir():
+            self.fail(f"the folder {folder} does not exist; create it first", param, ctx)
+        return path
+
+
+class ColumnsType(AnyParamType):
+    """Parses NAME=COLUMN,... into a mapping."""
+
+    name = "columns"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if not isinstance(value, str):
+            return value
+        parts = [part.partition("=") for part in value.split(",")]
+        if not all(equals for _, equals, _ in parts):
+            self.fail(f"{value!r} is not NAME=COLUMN,NAME=COLUMN", param, ctx)
+        try:
+            return check_columns({name.strip(): column for name, _, column in parts})
+        except ConfigError as error:
+            self.fail(str(error), param, ctx)
+
+
+columns_option = click.option(
+    "--columns",
+    type=ColumnsType(),
+    metavar="NAME=COLUMN,...",
+    help="Map fields to columns, as in prompt=question,response=answer. An empty column "
+    "name, as in context=, ignores that field's column.",
+)
+
+
+def file_arguments(bad_row: str, bad_rows: str) -> Callable[[F], F]:
+    """Add IN, OUT, --rejects and --strict as the parameters source, out, rejects and strict.
+
+    Args:
+        bad_row: How the help text describes one rejected row.
+        bad_rows: The plural of that description.
+    """
+    decorators: tuple[Callable[[F], F], ...] = (
+        click.argument("source", metavar="IN"),
+        click.argument("out", metavar="OUT", type=OutFile()),
+        click.option(
+            "--rejects",
+            type=OutFile(),
+            help=f"File for {bad_rows}. Default: OUT.rejects.jsonl.",
+        ),
+        click.option("--strict", is_flag=True, help=f"Stop at the first {bad_row}."),
+    )
+
+    def add(command: F) -> F:
+        for decorate in reversed(decorators):
+            command = decorate(command)
+        return command
+
+    return add
+
+
+def rejects_path(out: Path, rejects: Path | None) -> Path | None:
+    """Return the file for rejected rows: `rejects`, or one next to OUT unless OUT is stdout."""
+    if rejects is not None or out == STDIO:
+        return rejects
+    return out.with_name(f"{out.name}.rejects.jsonl")
+
+
+by_option = click.option(
+    "--by", metavar="NAME", help="Use this entry of `reward_components`, not the total."
+)
+"""For commands that select by reward from rows annotated with composite rewards."""
