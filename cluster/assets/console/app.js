@@ -6,8 +6,8 @@ import { byId } from "./dom.js";
 import { explorePage } from "./explore.js";
 import { livePage } from "./live.js";
 
-const NAMES = ["compare", "explore", "live"];
-const MODEL_EVERY_MS = 10_000;
+const PAGE_NAMES = ["compare", "explore", "live"];
+const MODEL_POLL_INTERVAL_MS = 10_000;
 
 const compare = comparePage(byId("compare"), (body) => {
   history.replaceState(null, "", body ? `#compare=${body}` : "#compare");
@@ -20,7 +20,7 @@ explorePage(byId("explore"), (comparison) => {
 
 /** @param {string} name @param {boolean} [focus] */
 function open(name, focus = false) {
-  for (const each of NAMES) {
+  for (const each of PAGE_NAMES) {
     const tab = byId(`tab-${each}`);
     tab.setAttribute("aria-selected", String(each === name));
     tab.tabIndex = each === name ? 0 : -1;
@@ -34,7 +34,7 @@ function open(name, focus = false) {
 function openFromUrl() {
   const [name, body] = location.hash.slice(1).split("=", 2);
   if (name === "compare" && body) compare.restore(body);
-  open(NAMES.includes(name) ? name : "compare");
+  open(PAGE_NAMES.includes(name) ? name : "compare");
 }
 
 async function showModel() {
@@ -50,7 +50,7 @@ async function showModel() {
   }
 }
 
-for (const [at, name] of NAMES.entries()) {
+for (const [at, name] of PAGE_NAMES.entries()) {
   const tab = byId(`tab-${name}`);
   tab.onclick = () => {
     history.replaceState(null, "", `#${name}`);
@@ -58,7 +58,7 @@ for (const [at, name] of NAMES.entries()) {
   };
   tab.onkeydown = (/** @type {KeyboardEvent} */ event) => {
     const step = { ArrowRight: 1, ArrowLeft: -1 }[event.key];
-    if (step) open(NAMES[(at + step + NAMES.length) % NAMES.length], true);
+    if (step) open(PAGE_NAMES[(at + step + PAGE_NAMES.length) % PAGE_NAMES.length], true);
   };
 }
 byId("key-form").onsubmit = (/** @type {Event} */ event) => event.preventDefault();
@@ -69,4 +69,4 @@ byId("key").oninput = () => {
 addEventListener("hashchange", openFromUrl);
 openFromUrl();
 void showModel();
-setInterval(showModel, MODEL_EVERY_MS);
+setInterval(showModel, MODEL_POLL_INTERVAL_MS);

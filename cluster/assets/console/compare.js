@@ -15,6 +15,7 @@ const EXAMPLE = {
 };
 
 /**
+ * Build the Compare page inside `page`.
  * @param {HTMLElement} page
  * @param {(link: string) => void} changed called with the encoded comparison, for the URL
  */

@@ -11,12 +11,13 @@ const ROLES = new Map([
 ]);
 const TURN = /^(system|human|user|assistant|gpt|model|bot):[ \t]*/gim;
 const TEMPLATED = /^\s*(?:<s>|<\||<｜|\[INST\]|<start_of_turn>|### Instruction:)|(?:ASSISTANT|### Response):\s*$/;
-/** Fields that may belong to the conversation, in rows and in messages. */
-const CONTEXT = [
+/** Row fields that may be part of the conversation, and so must not be dropped silently. */
+const CONTEXT_FIELDS = [
   "system", "system_prompt", "history", "tools", "images", "context", "documents", "question",
   "instruction", "query", "input", "context_messages", "rejected_response", "rejected_messages",
 ];
-const NO_TEXT = ["tool_calls", "reasoning_content", "reasoning", "thinking", "images", "function_call"];
+/** Message fields that this page cannot show or edit. */
+const UNSUPPORTED_FIELDS = ["tool_calls", "reasoning_content", "reasoning", "thinking", "images", "function_call"];
 
 /** Parse pasted text. Throws Error for JSON in an unknown format. @param {string} text @returns {Comparison} */
 export function parseConversation(text) {
@@ -26,7 +27,7 @@ export function parseConversation(text) {
   try {
     value = JSON.parse(trimmed);
   } catch (error) {
-    throw new Error(`This is not valid JSON: ${error instanceof Error ? error.message : error}`);
+    throw new Error(`The pasted text is not valid JSON: ${error instanceof Error ? error.message : error}`);
   }
   return comparisonOf(value);
 }
@@ -39,8 +40,8 @@ export function comparisonOf(value) {
   if (Array.isArray(value)) return split(messagesOf(value));
   const comparison = parseRow(value);
   const read = JSON.stringify(comparison);
-  const lost = CONTEXT.find((name) => value[name]?.length && !read.includes(JSON.stringify(value[name]).slice(1, -1)));
-  if (lost) throw new Error(`\`${lost}\` may belong to the conversation. Paste the full messages, or remove the field.`);
+  const lost = CONTEXT_FIELDS.find((name) => value[name]?.length && !read.includes(JSON.stringify(value[name]).slice(1, -1)));
+  if (lost) throw new Error(`The field \`${lost}\` may belong to the conversation but would be ignored. Paste the full messages, or remove the field.`);
   return comparison;
 }
 
@@ -95,7 +96,7 @@ function messagesOf(turns) {
     if (typeof role !== "string" || content === undefined) {
       throw new Error("A turn must be {role, content} or {from, value}.");
     }
-    const lost = NO_TEXT.find((name) => turn[name]?.length);
+    const lost = UNSUPPORTED_FIELDS.find((name) => turn[name]?.length);
     if (lost) throw new Error(`This page cannot show \`${lost}\`; send the chat to /v1/score.`);
     return { role: ROLES.get(role.toLowerCase()) ?? role, content: textOf(content) };
   });
@@ -118,7 +119,7 @@ function textOf(value) {
   if (typeof value === "string") return value;
   if (Array.isArray(value) && value.length) return value.map(textOf).join("\n");
   const text = value?.content ?? value?.text;
-  if (text === undefined || text === null) throw new Error(`This is not text: ${JSON.stringify(value)}`);
+  if (text === undefined || text === null) throw new Error(`A message or response must be text, got ${JSON.stringify(value)}`);
   return textOf(text);
 }
 

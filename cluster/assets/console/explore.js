@@ -2,24 +2,25 @@
 
 import { histogram, scatter } from "./charts.js";
 import { comparisonOf } from "./conversation.js";
-import { el, number, shortened } from "./dom.js";
+import { count, el, number, shortened } from "./dom.js";
 import { readTable, responsesOf } from "./rows.js";
 import { agreement, correlation, disagreements, meanAndSpread, picked, validItems, spreads } from "./statistics.js";
 
 /** @typedef {import("./rows.js").Table} Table */
 
-const SHOWN = 10;
+const MAX_LISTED = 10;
 /** The correlation with length above which the page warns of length bias. */
 const LENGTH_BIAS = 0.5;
 
 /**
+ * Build the Explore page inside `page`.
  * @param {HTMLElement} page
  * @param {(comparison: import("./conversation.js").Comparison) => void} compare opens the Compare page
  */
 export function explorePage(page, compare) {
   const input = el("input", { type: "file", id: "file", accept: ".jsonl,.json,.ndjson,.txt" });
   const message = el("p", { class: "message", role: "alert" });
-  const meter = el("progress", { max: 1, value: 0, hidden: true, "aria-label": "Reading" });
+  const meter = el("progress", { max: 1, value: 0, hidden: true, "aria-label": "Reading the file" });
   const view = el("div", {});
   const drop = el("label", { class: "drop", for: "file" },
     el("strong", {}, "Drop a scored file here"),
@@ -56,16 +57,16 @@ export function explorePage(page, compare) {
   function show(name, table) {
     const names = [...table.columns.keys()];
     const first = chooser("Reward", names, 0);
-    const second = chooser("Second model", names, 1);
+    const second = chooser("Compare with", names, 1);
     const body = el("div", {});
     const redraw = () => drawAll(body, table, first.select.value, names.length > 1 ? second.select.value : "", compare);
     first.select.onchange = redraw;
     second.select.onchange = redraw;
     view.replaceChildren(
       el("h2", {}, name),
-      el("p", { class: "hint" }, `${number(table.rows.length)} rows, ${number(table.row.length)} responses`,
-        table.failed ? `, ${number(table.failed)} rows with an error` : "",
-        table.broken ? `, ${number(table.broken)} lines without a reward` : ""),
+      el("p", { class: "hint" }, `${count(table.rows.length, "row")}, ${count(table.row.length, "response")}`,
+        table.failed ? `, ${count(table.failed, "row")} with an error` : "",
+        table.broken ? `, ${count(table.broken, "line")} without a reward` : ""),
       el("div", { class: "row" }, first.label, names.length > 1 && second.label),
       body);
     redraw();
@@ -79,6 +80,7 @@ function chooser(text, names, chosen) {
 }
 
 /**
+ * Draw the charts and tables of the reward column `first`, and its comparison with `second`.
  * @param {HTMLElement} place
  * @param {Table} table
  * @param {string} first
@@ -105,9 +107,9 @@ function drawAll(place, table, first, second, compare) {
         Math.abs(byLength) > LENGTH_BIAS && el("p", { class: "warning" },
           `${byLength > 0 ? "Longer" : "Shorter"} responses get higher rewards: length explains ${number(100 * byLength ** 2, 0)}% of their variance.`)),
       ranges.length > 0 && el("section", {}, el("h3", {}, "Reward range per prompt"), figures.spreads,
-        el("p", { class: "hint" }, `best minus worst response, mean ${number(meanAndSpread(ranges).mean, 3)} over ${number(ranges.length)} prompts`))),
-    list("Best", order.slice(0, SHOWN)),
-    list("Worst", order.slice(-SHOWN).reverse()));
+        el("p", { class: "hint" }, `best minus worst response, mean ${number(meanAndSpread(ranges).mean, 3)} over ${count(ranges.length, "prompt")}`))),
+    list("Highest rewards", order.slice(0, MAX_LISTED)),
+    list("Lowest rewards", order.slice(-MAX_LISTED).reverse()));
   if (second && second !== first) place.append(disagreementTable(table, first, second, compare));
   histogram(figures.rewards, values, first);
   scatter(figures.lengths, lengths, values, ["characters", first]);
@@ -117,13 +119,13 @@ function drawAll(place, table, first, second, compare) {
 /** @param {Table} table @param {string} first @param {string} second @param {(comparison: any) => void} compare */
 function disagreementTable(table, first, second, compare) {
   const [a, b] = [first, second].map((name) => /** @type {Float64Array} */ (table.columns.get(name)));
-  const largest = disagreements(a, b, SHOWN);
+  const largest = disagreements(a, b, MAX_LISTED);
   const gaps = new Map(largest.map(({ item, gap }) => [item, gap]));
   const same = agreement(table, a, b);
   const section = itemTable("Largest disagreements", table, largest.map(({ item }) => item),
     (i) => [number(a[i], 3), number(b[i], 3), number(gaps.get(i) ?? NaN, 2)], [first, second, "gap (standard deviations)"], compare);
   if (Number.isFinite(same)) {
-    section.prepend(el("p", { class: "hint" }, `Both rank the same response first for ${number(100 * same, 1)}% of the prompts.`));
+    section.prepend(el("p", { class: "hint" }, `Both rewards rank the same response first for ${number(100 * same, 1)}% of the prompts.`));
   }
   return section;
 }

@@ -1,16 +1,16 @@
-/** Live page: polls the metrics of `reward-cluster status` once per second. */
+/** Live page: polls /v1/status once per second and shows what `reward-cluster status` prints. */
 
 import { request } from "./api.js";
 import { lines } from "./charts.js";
 import { duration, el, number } from "./dom.js";
 
-const EVERY_MS = 1000;
-const SHORTEST_S = 0.5;
+const POLL_INTERVAL_MS = 1000;
+const MIN_SAMPLE_GAP_S = 0.5;
 const MAX_POINTS = 180;
 
 /** @typedef {{at: number, rate: number, waiting: number, p50: number, p95: number, p99: number}} Point */
 
-/** @param {HTMLElement} page */
+/** Build the Live page inside `page`; `watch` starts and stops polling. @param {HTMLElement} page */
 export function livePage(page) {
   const message = el("p", { class: "message", role: "alert" });
   const tiles = el("div", { class: "tiles" });
@@ -51,7 +51,7 @@ export function livePage(page) {
   /** @param {any} now */
   function update(now) {
     page.classList.remove("stale");
-    if (before && now.at - before.at < SHORTEST_S) return; // Too soon after the last sample to compute rates.
+    if (before && now.at - before.at < MIN_SAMPLE_GAP_S) return; // Too soon after the last sample to compute rates.
     const done = before ? rates(before, now) : null;
     before = now;
     const quantiles = now.totals?.latency_s?.quantiles ?? {};
@@ -83,7 +83,7 @@ export function livePage(page) {
     timer = undefined;
     if (!on) return;
     void poll();
-    timer = setInterval(() => { if (!document.hidden) void poll(); }, EVERY_MS);
+    timer = setInterval(() => { if (!document.hidden) void poll(); }, POLL_INTERVAL_MS);
   }
 
   return { watch };
@@ -117,8 +117,8 @@ function figures(now, done) {
     ["Chats per second", number(done?.items ?? NaN, 1), `${number(totals?.items ?? NaN)} since startup`],
     ["Tokens per second", number(done?.tokens ?? NaN), `${number(totals?.tokens ?? NaN)} since startup`],
     ["Queued chats", number(queue?.queued_items ?? NaN), `${number(queue?.queued_tokens ?? NaN)} tokens, oldest ${duration(queue?.oldest_s ?? NaN)}`],
-    ["Latency p50", duration(quantiles["0.5"] ?? NaN), `p95 ${duration(quantiles["0.95"] ?? NaN)}, p99 ${duration(quantiles["0.99"] ?? NaN)}`],
-    ["Batch fill", percent(done?.fill ?? NaN), `${percent(totals?.fill / totals?.batches)} since startup`],
+    ["Batch latency p50", duration(quantiles["0.5"] ?? NaN), `p95 ${duration(quantiles["0.95"] ?? NaN)}, p99 ${duration(quantiles["0.99"] ?? NaN)}`],
+    ["Token budget used", percent(done?.fill ?? NaN), `${percent(totals?.fill / totals?.batches)} since startup`],
     ["Saved by prefix sharing", percent(done?.saved ?? NaN), `${percent(totals?.saved_tokens / totals?.tokens)} since startup`],
     ["Cached prefixes", number(prompts?.prompts ?? NaN), `${percent(prompts?.hits / (prompts?.hits + prompts?.misses))} prefix cache hit rate`],
   ];

@@ -7,6 +7,7 @@ import { rankBody } from "./snippets.js";
 /** @typedef {import("./conversation.js").Comparison} Comparison */
 
 /**
+ * Replace the contents of `place` with the ranked responses.
  * @param {HTMLElement} place
  * @param {Comparison} comparison
  * @param {any} result the response of /v1/rank
@@ -37,7 +38,7 @@ function facts(result, scored, seconds) {
   ];
   return el("div", {},
     second && !first.components && el("p", { class: "verdict" },
-      `P(1 beats 2) = ${number(probability(first.reward - second.reward), 3)}`,
+      `P(rank 1 beats rank 2) = ${number(probability(first.reward - second.reward), 3)}`,
       el("span", { class: "hint" }, " sigmoid of the margin (Bradley-Terry)")),
     el("p", { class: "hint facts" }, parts.join(" · ")));
 }
@@ -67,7 +68,7 @@ function card(comparison, each, at, next, share) {
       ...warnings(each)),
     parts(each),
     el("details", { ontoggle: (/** @type {any} */ event) => event.target.open && showTokens(tokens, comparison, each.response) },
-      el("summary", {}, "What the model reads"), tokens));
+      el("summary", {}, "Tokenized input"), tokens));
 }
 
 /** List a reward's components, steps and objectives. @param {any} each */

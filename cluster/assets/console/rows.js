@@ -16,6 +16,7 @@ const CHUNK_ROWS = 2000;
 const REWARDS = /reward|score|rating|logit/i;
 
 /**
+ * Parse a file into a Table, with one item per response.
  * @param {Blob} file
  * @param {(share: number) => void} progress
  * @returns {Promise<Table>}

@@ -20,7 +20,7 @@ export function asCurl(comparison) {
   ].join("\n");
 }
 
-/** The body's JSON has only strings, lists and objects, so it is valid Python. @param {Comparison} comparison */
+/** Return a Python script. The JSON body has only strings, lists and objects, so it is valid Python. @param {Comparison} comparison */
 export function asPython(comparison) {
   return [
     "import os",

@@ -16,14 +16,14 @@ export function picked(column, items) {
   return Float64Array.from(items, (i) => column[i]);
 }
 
-/** @param {Float64Array} values */
+/** Return the mean and the standard deviation. @param {Float64Array} values */
 export function meanAndSpread(values) {
   const mean = values.reduce((sum, x) => sum + x, 0) / values.length;
   const square = values.reduce((sum, x) => sum + (x - mean) ** 2, 0) / values.length;
   return { mean, spread: Math.sqrt(square) };
 }
 
-/** Pearson's r. @param {Float64Array} xs @param {Float64Array} ys */
+/** Return Pearson's correlation coefficient. @param {Float64Array} xs @param {Float64Array} ys */
 export function correlation(xs, ys) {
   const [a, b] = [meanAndSpread(xs), meanAndSpread(ys)];
   let sum = 0;

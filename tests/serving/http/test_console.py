@@ -25,7 +25,7 @@ def installed(*names):
     return next(filter(None, map(shutil.which, names)), None) or pytest.skip(f"no {names[0]}")
 
 
-def test_the_page_may_run_its_own_files_and_ask_its_own_service_alone(client):
+def test_the_content_security_policy_allows_only_the_same_origin(client):
     policy = client.get("/").headers["content-security-policy"]
     rules = dict(rule.strip().split(" ", 1) for rule in policy.split(";"))
     assert rules.pop("img-src") == "'self' data:"
@@ -39,39 +39,39 @@ def test_every_file_that_the_page_names_is_served_under_any_prefix(http_app):
     named = re.findall(r'(?:src|href)="console/([^"]+)"', client.get("/reward").text)
     assert named
     for name in named + [file.name for file in CONSOLE.glob("*.*")]:
-        answer = client.get(f"/reward/console/{name}")
-        assert answer.headers["content-type"].startswith(kinds[Path(name).suffix]), name
+        response = client.get(f"/reward/console/{name}")
+        assert response.headers["content-type"].startswith(kinds[Path(name).suffix]), name
 
 
-def test_no_file_names_another_host_makes_html_of_text_or_stores_a_key():
+def test_no_file_names_another_host_parses_html_or_stores_a_key():
     text = "".join(file.read_text() for file in CONSOLE.glob("*.*"))
     assert not re.findall(r"//[a-z0-9-]+\.[a-z]", text)
     assert not re.findall(r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|eval\(", text)
     assert not re.findall(r"localStorage|sessionStorage|document\.cookie", text)
 
 
-def test_the_scripts_have_sound_types():
+def test_the_scripts_pass_the_type_checker():
     rules = ["--noEmit", "--allowJs", "--checkJs", "--strict", "--skipLibCheck"]
     target = ["--target", "es2022", "--module", "es2022", "--lib", "es2023,dom,dom.iterable"]
     subprocess.run([installed("tsc"), *rules, *target, *CONSOLE.glob("*.js")], check=True)
 
 
-ASKED = [{"role": "user", "content": "hi"}]
+PROMPT = [{"role": "user", "content": "hi"}]
 YES, NO = ({"role": "assistant", "content": text} for text in ("yes", "no"))
 HUMAN = {"from": "human", "value": "hi"}
 PASTED = [
     ({"prompt": "hi", "responses": ["yes", "no"]}, ["yes", "no"]),
     ({"prompt": "hi", "chosen": "yes", "rejected": ["no"]}, ["yes", "no"]),
-    ({"prompt": ASKED, "chosen": [YES], "rejected": [NO]}, ["yes", "no"]),
-    ({"chosen": [*ASKED, YES], "rejected": [*ASKED, NO]}, ["yes", "no"]),
+    ({"prompt": PROMPT, "chosen": [YES], "rejected": [NO]}, ["yes", "no"]),
+    ({"chosen": [*PROMPT, YES], "rejected": [*PROMPT, NO]}, ["yes", "no"]),
     ({"prompt": "\n\nHuman: hi\n\nAssistant:", "response": " yes"}, ["yes"]),
     ([HUMAN, {"from": "chatgpt", "value": "yes"}], ["yes"]),
     ({"conversations": [HUMAN, {"from": "gpt", "value": "yes"}]}, ["yes"]),
     ({"question": "hi", "chosen": "yes", "rejected": "no"}, "The responses have no `prompt`"),
     ({"system": "be kind", "prompt": "hi", "response": "yes"}, "`system` may belong"),
-    ({"prompt": "hi", "response": None}, "This is not text: null"),
+    ({"prompt": "hi", "response": None}, "must be text, got null"),
     ({"prompt": "<s>[INST] hi [/INST]", "response": "yes"}, "already has a chat template"),
-    ([*ASKED, {**YES, "reasoning_content": "Hm."}], "cannot show `reasoning_content`"),
+    ([*PROMPT, {**YES, "reasoning_content": "Hm."}], "cannot show `reasoning_content`"),
 ]
 
 
@@ -81,16 +81,16 @@ def test_a_pasted_row_gives_its_responses_or_the_reason_why_not(pasted, expected
     script += "try { console.log(JSON.stringify(parseConversation(process.argv[1]))); }"
     script += "catch (error) { console.log(error.message); }"
     node = [installed("node"), "--input-type=module", "--eval", script, json.dumps(pasted)]
-    said = subprocess.check_output(node, text=True)
+    output = subprocess.check_output(node, text=True)
     if isinstance(expected, str):
-        assert expected in said
+        assert expected in output
     else:
-        assert json.loads(said) == {"messages": ASKED, "responses": expected}
+        assert json.loads(output) == {"messages": PROMPT, "responses": expected}
 
 
 @pytest.fixture(scope="module")
 def browser():
-    """While it runs, this thread has an event loop and can start no other."""
+    """A Chromium instance. While it runs, this thread cannot start another event loop."""
     path = installed("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
     with pytest.importorskip("playwright.sync_api").sync_playwright() as driver:
         yield driver.chromium.launch(executable_path=path, args=["--no-sandbox"])
@@ -103,18 +103,20 @@ def url(listen, http_app):
 
 @pytest.fixture
 def page(browser, url):
-    """With the key given. Fails for a script's error, an alert, or a request to another host."""
-    wrong, asked = [], []
+    """The console with its key entered. Fails on a script error, alert or request to another
+    host."""
+    problems, requested = [], []
     with browser.new_context() as context:
         context.set_default_timeout(1000 * PATIENCE_S)
-        context.on("request", lambda request: asked.append(request.url))
+        context.on("request", lambda request: requested.append(request.url))
         page = context.new_page()
-        page.on("pageerror", lambda error: wrong.append(error))
-        page.on("dialog", lambda dialog: (wrong.append(dialog), dialog.dismiss()))
+        page.on("pageerror", lambda error: problems.append(error))
+        page.on("dialog", lambda dialog: (problems.append(dialog), dialog.dismiss()))
         page.goto(url)
         page.get_by_label("API key").fill("open-sesame")
         yield page
-    assert wrong + [each for each in asked if not each.startswith((f"{url}/", "data:"))] == []
+    external = [each for each in requested if not each.startswith((f"{url}/", "data:"))]
+    assert problems + external == []
 
 
 def texts(page, selector):
@@ -140,7 +142,7 @@ def paste(page, text):
 
 def test_responses_are_ranked_with_their_parts_their_errors_and_their_tokens(page, scorer):
     steps = (Step(0.75, 12, "12 is a dozen."), Step(0.25, 20, "<b>So it is 35.</b>"))
-    late = Component(None, "rule math", "scoring_failed", "no answer")
+    late = Component(None, "rule math", "scoring_failed", "no response")
     scorer.instead = [
         ScoringFailed("why").made_of({"correct": late, "style": Component(7.0, "judge")}),
         replace(made_score(1.0), objectives={"tone": 1.5, "truth": -0.5}),
@@ -148,17 +150,17 @@ def test_responses_are_ranked_with_their_parts_their_errors_and_their_tokens(pag
     ]
     assert rank(page) == ["Bananas are yellow.", "7 + 5 = 13", "7 + 5 = 12"]
     assert list(map(float, texts(page, ".card:not(.failed) .reward"))) == [2.0, 1.0]
-    assert "P(1 beats 2) = " in page.text_content(".verdict")
+    assert "P(rank 1 beats rank 2) = " in page.text_content(".verdict")
     assert "scoring_failed" in page.text_content(".card.failed")
     assert [texts(card, ".parts li") for card in page.locator(".card").all()] == [
         ["0.750 12 is a dozen.", "0.250 <b>So it is 35.</b>"],
         ["1.500 tone", "-0.500 truth"],
-        ["– correct: no answer", "7.000 style"],
+        ["– correct: no response", "7.000 style"],
     ]
     assert "<|eot_id|>" in special_tokens(page)[-1]
 
 
-def test_a_wrong_key_is_told_and_the_right_one_opens(page):
+def test_a_wrong_key_shows_an_error_and_the_right_one_works(page):
     page.get_by_label("API key").fill("wrong")
     page.get_by_role("button", name="Rank", exact=True).click()
     page.locator("#compare .message", has_text="send one of the service's keys").first.wait_for()
@@ -166,7 +168,7 @@ def test_a_wrong_key_is_told_and_the_right_one_opens(page):
     assert len(rank(page)) == 3
 
 
-def test_what_is_pasted_fills_the_form_or_the_dialog_says_why_not(page):
+def test_pasted_text_fills_the_form_or_shows_an_error(page):
     paste(page, "User: a\nAssistant: b\nUser: c\nAssistant: d")
     assert page.locator("[aria-label^='Role of turn']").count() == 3
     assert page.locator(".responses textarea").input_value() == "d"
@@ -174,7 +176,7 @@ def test_what_is_pasted_fills_the_form_or_the_dialog_says_why_not(page):
     assert "Supported formats" in page.text_content("dialog .message")
 
 
-def test_a_link_restores_the_comparison_and_tells_no_server(page, url):
+def test_a_link_restores_the_comparison_from_its_fragment(page, url):
     page.get_by_label("Response 1", exact=True).fill("grüße 🙂")
     rank(page)
     assert page.url.startswith(f"{url}/#")
@@ -196,7 +198,7 @@ def test_the_keyboard_alone_is_enough(page):
 
 @pytest.fixture
 def explore(page, tmp_path):
-    """`explore(rows)`: what the page says of a file of these rows."""
+    """A function that opens a file of `rows` on the Explore page and returns the page's text."""
 
     def open_file(rows, more=""):
         (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows) + more)
@@ -214,16 +216,16 @@ def group(i):
 
 
 @pytest.mark.slow
-def test_a_file_of_100_000_rows_is_summed_up_with_its_failed_rows_and_broken_lines(page, explore):
+def test_a_file_of_100_000_rows_is_summarized_with_its_failed_and_invalid_rows(page, explore):
     failed = {"prompt": "p", "response": 5, "error": {"code": "invalid_input"}}
     text = explore([failed, [1], *map(group, range(100_000))], more="no json\n")
-    assert "100,000 rows, 400,000 responses, 1 rows with an error, 2 lines without a reward" in text
-    assert "mean 3.375" in text  # of i % 7 = 3 less a little, and of j / 4 = 0.375
+    assert "100,000 rows, 400,000 responses, 1 row with an error, 2 lines without a reward" in text
+    assert "mean 3.375" in text  # the mean of i % 7 is about 3, and that of j / 4 is 0.375
     assert "mean 0.750 over 100,000 prompts" in text
     assert page.locator("#explore canvas").count() == 3
 
 
-def test_a_file_without_rewards_says_what_is_looked_for(explore):
+def test_a_file_without_rewards_shows_an_error(explore):
     assert "No row of this file has a reward" in explore([{"prompt": "p", "response": "r"}])
 
 
@@ -234,7 +236,7 @@ def test_rows_of_two_models_show_where_they_disagree(page, explore):
     assert texts(table, "tbody .response")[0].startswith("response 7-")
 
 
-def test_each_of_several_rewards_is_a_column_that_is_checked_for_length_bias(page, explore):
+def test_each_reward_component_is_a_column_that_is_checked_for_length_bias(page, explore):
     def row(i):
         found = {"long": {"value": i + 0.5}, "right": {"value": i % 2}, "style": {"value": None}}
         return {"prompt": "p", "response": "x" * i, "reward": 1.0, "reward_components": found}
@@ -254,7 +256,7 @@ def test_a_row_opens_in_compare(page, explore):
 
 
 def test_hostile_text_stays_text_in_every_field(page, explore):
-    paste(page, json.dumps([{"role": HOSTILE, "content": HOSTILE}, *ASKED]))
+    paste(page, json.dumps([{"role": HOSTILE, "content": HOSTILE}, *PROMPT]))
     page.get_by_label("Response 1", exact=True).fill(HOSTILE)
     assert HOSTILE in rank(page)
     special_tokens(page)
