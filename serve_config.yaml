@@ -1,4 +1,4 @@
-# The model card's deployment: FsfairX-LLaMA3-RM in bfloat16, one GPU per replica.
+# Serves FsfairX-LLaMA3-RM in bfloat16, as its model card does, with one GPU per replica.
 #   reward-cluster serve serve_config.yaml                    on a machine with GPUs
 #   reward-cluster serve serve_config.yaml --address auto     on this machine's running Ray cluster
 #   serve run serve_config.yaml                               with Ray's own command
@@ -39,12 +39,13 @@ applications:
       - name: Replica
         # A replica reserves one CPU and engine.tensor_parallel GPUs (none with device: cpu).
         # To override that, set both: ray_actor_options: {num_gpus: 0.5, num_cpus: 1}
-        # A batcher keeps two batches on a replica, one running and one waiting, and everything else
-        # in its queue. The remaining slots are for probes and for a second batcher.
+        # The Batcher sends a replica at most two batches (one running, one waiting) and queues the
+        # rest itself. The other request slots are for health probes and for a second Batcher.
         max_ongoing_requests: 100
         # For a rolling update that loses no request, change model or revision here and deploy
-        # again; the tokenizer changes with them. If they cannot be loaded, the old ones keep serving
-        # and `reward-cluster status` says why. If a GPU cannot hold both, set drop_old_first: true.
+        # again; the tokenizer is updated too. If the new weights fail to load, the old ones keep
+        # serving and `reward-cluster status` shows the reason. If a GPU cannot hold the old and the
+        # new weights together, set drop_old_first: true.
         user_config:
           model: sfairXC/FsfairX-LLaMA3-RM-v0.1
           revision: 94fad49f1b3227aa8b566f415a335adb68ec544c
@@ -68,5 +69,5 @@ applications:
       policy_kwargs:
         target_drain_s: 5
         tokens_per_s: 40000   # initial estimate per replica, until it is measured
-        stale_s: 30
-        max_cpu_replicas: 1   # with device: cpu, where replicas share the host's memory
+        stale_s: 30           # load reports older than this are ignored
+        max_cpu_replicas: 1   # replica limit with device: cpu, where all share the host's memory
