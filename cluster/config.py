@@ -1,4 +1,4 @@
-"""Frozen configuration dataclasses. Unknown keys are rejected.
+"""The settings of the engine and the service, as frozen dataclasses. Unknown keys are rejected.
 
 Replica counts, GPUs per replica and autoscaling are set in Serve's sections of serve_config.yaml.
 Field annotations carry the bounds, which `cluster.config_loader` enforces when it parses a mapping
@@ -45,7 +45,7 @@ Layers = Literal["auto", "model", "compiled"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineConfig(Stored):
-    """The settings of one model, on one device or split across several."""
+    """Settings of the engine, which runs one model on one device or split across several."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
     inserted_fields: ClassVar[Mapping[int, tuple[str, ...]]] = {
@@ -53,51 +53,58 @@ class EngineConfig(Stored):
     }
 
     model: Text = "tiny"
-    """A Hugging Face Hub name, a local folder, or `tiny` for the built-in test model."""
+    """The reward model: a Hugging Face Hub name, a local folder, or `tiny` for the built-in test
+    model."""
     revision: Text | None = None
-    """The Hub commit, tag or branch. Every score reports the commit that produced it."""
+    """The model's Hub commit, tag or branch. Every score reports the commit that produced it."""
     adapters: Mapping[Text, Text] = field(default_factory=dict, hash=False)
     """LoRA adapters for `model`, keyed by the name that requests use. Each is a local folder, a Hub
     name or `name@revision`, and uses its own reward head if it has one."""
     device: Text = "auto"
-    """The device: `auto` (the first GPU, otherwise the CPU), `cpu`, `cuda` or `cuda:N`."""
+    """The device that runs the model: `auto` (the first GPU, otherwise the CPU), `cpu`, `cuda` or
+    `cuda:N`."""
     tensor_parallel: Annotated[int, Interval(ge=1, le=64)] = 1
     """The tensor-parallel size (single node), for a model that does not fit on one GPU. Set the
     replica's `num_gpus` to the same number."""
     dtype: Dtype = "bfloat16"
-    """The dtype of the weights. FsfairX's model card uses bfloat16."""
+    """The dtype of the weights. The default follows the model card of FsfairX-LLaMA3-RM."""
     quantization: Literal["fp8"] | None = None
-    """`fp8` quantizes the layers' weights and inputs to 8-bit floats, which halves the memory.
-    Rewards then differ from the unquantized model's; `verify` reports by how much."""
+    """The quantization method, if any. `fp8` quantizes the layers' weights and inputs to 8-bit
+    floats, which halves the memory. Rewards then differ from the unquantized model's;
+    `reward-cluster verify` reports by how much."""
     compute: Literal["auto", "model", "float32"] = "auto"
-    """The compute dtype, except in `reference`. `model` uses the weights' dtype, and `float32`
-    converts them at load, or layer by layer if CPU memory is short. `auto` chooses float32 on a CPU
-    without bf16 instructions, and loads encoder models in float32 on every device."""
+    """The dtype of the computation. `model` uses the weights' dtype. `float32` converts the weights
+    at load, or layer by layer if CPU memory is short. `auto` chooses float32 on a CPU without bf16
+    instructions, and loads encoder models in float32 on every device. `numerics: reference` ignores
+    this setting."""
     numerics: Numerics = "invariant"
-    """`invariant` makes rewards batch-invariant: bitwise the same in any batch and on a cache hit.
-    `fast` drops that guarantee and its padding. `reference` runs the model card's pipeline, one
-    conversation at a time, and shares no prefixes."""
+    """The trade-off between reproducibility and speed. `invariant` makes rewards batch-invariant:
+    bitwise the same in any batch and on a prefix cache hit. `fast` drops that guarantee and the
+    padding that it needs. `reference` runs the plain Transformers pipeline, as the model card does:
+    one conversation at a time, without prefix sharing."""
     head_dtype: Literal["model", "float32"] = "model"
     """The dtype of the reward head. `model` matches the model card's pipeline, and `float32` gives
-    finer rewards with fewer ties."""
+    more precise rewards with fewer ties."""
     attention: str = "auto"
     """The attention backend: `auto` (chosen by device), `varlen`, `tiled` or `eager`."""
     head: Text | None = None
     """The reward head of a model that does not end in one linear `score` layer: a known name such
-    as `nemotron`, or a JSON file that describes the head. None detects it from the checkpoint."""
+    as `nemotron`, or a JSON file that describes the head. By default, the head is detected from the
+    checkpoint."""
     bos: BosPolicy = "tokenizer"
-    """BOS policy. `tokenizer` follows the model's published usage and never duplicates the leading
-    BOS. `template` gives the ids of `apply_chat_template(tokenize=True)`. `one` and `none` set the
-    number of leading BOS tokens. `strip` deletes every BOS that the template writes, for models
-    that were trained that way."""
+    """Which beginning-of-sequence (BOS) tokens a chat gets. `tokenizer` follows the model's
+    published usage and never duplicates the leading BOS. `template` gives the same token ids as
+    Transformers' `apply_chat_template`. `one` and `none` set the number of leading BOS tokens.
+    `strip` deletes every BOS that the template writes, for models that were trained that way."""
     truncate: Truncation = "error"
-    """`error` rejects a conversation over `max_tokens`; `left` keeps the BOS and the end, and marks
-    the score as truncated."""
+    """How to treat a conversation longer than `max_tokens`. `error` rejects it. `left` removes
+    tokens from its start, keeps the BOS, and marks the score as truncated."""
     retemplate: Retemplate = "auto"
     """How to treat text in another model's chat template, such as the policy's. `auto` parses it
     into messages and rejects text that it cannot parse. `never` scores every text unchanged."""
     max_tokens: Count | None = None
-    """The maximum conversation length in tokens. None uses the model's max_position_embeddings."""
+    """The maximum conversation length in tokens. The default is the model's
+    `max_position_embeddings`."""
     token_budget: Count = 16384
     """The maximum number of tokens per batch, with shared prefixes counted once. A longer
     conversation is batched only with others that share its prefix. On a CPU, a batch runs in
@@ -105,18 +112,19 @@ class EngineConfig(Stored):
     min_shared_tokens: Count = 16
     """The shortest prefix, in tokens, that is shared within a batch or read from the cache."""
     prompt_cache_mib: Annotated[int, Ge(0)] | None = None
-    """The size of the prefix cache (KV cache) in MiB; Llama-3-8B needs 128 KiB per token. None uses
-    a quarter of the device's free memory, but at most 256 MiB on a CPU. 0 disables the cache, as
-    does `reference`."""
+    """The size of the prefix cache (KV cache) in MiB; Llama-3-8B needs 128 KiB per token. The
+    default is a quarter of the device's free memory, but at most 256 MiB on a CPU. 0 disables the
+    cache, as does `numerics: reference`."""
     layers: Layers = "auto"
-    """The implementation of the decoder layers, except in `reference`. `auto` uses the fused
-    forward pass for Llama, Mistral, Qwen2 and Qwen3, and Transformers' layers otherwise. `model`
-    always uses Transformers' layers. `compiled` runs them through torch.compile, which starts
-    slowly."""
+    """The implementation of the decoder layers. `auto` uses the fused forward pass for Llama,
+    Mistral, Qwen2 and Qwen3, and Transformers' layers otherwise. `model` always uses Transformers'
+    layers. `compiled` runs those through torch.compile, which slows down startup. `numerics:
+    reference` ignores this setting."""
     cuda_graph_rows: Annotated[int, Interval(ge=0, le=2048)] = 0
-    """Forward passes of up to this many tokens run as CUDA graphs, which saves launch time on small
-    batches. One graph is captured at load for every 256 tokens; 512 suits an 8B model and takes 288
-    MiB. The default of 0 captures none, because graphs have not been tested on a GPU."""
+    """The largest forward pass, in tokens, that runs as a CUDA graph, which saves kernel launch
+    time on small batches. One graph is captured at load for every 256 tokens; 512 suits an 8B model
+    and takes 288 MiB. The default of 0 captures none, because graphs have not been tested on a
+    GPU."""
     trust_remote_code: bool = False
     """Run Python code from the checkpoint. Leave it off unless you have read that code."""
     verify_at_start: bool = False
@@ -127,38 +135,63 @@ class EngineConfig(Stored):
     label: str | Annotated[int, Ge(0)] | None = None
     """For a classifier with several labels: the name or index of the label to use as the reward."""
     activation: Literal["none", "sigmoid", "softmax"] = "none"
-    """`none` returns a classifier's logit. `softmax` (exclusive labels) and `sigmoid` (independent
-    labels, or a single one) return the probability of the label."""
+    """The function that is applied to a classifier's output. `none` returns the logit. `softmax`
+    (for exclusive labels) and `sigmoid` (for independent labels, or a single one) return the
+    probability of the label."""
 
 
 def conflicts(config: EngineConfig) -> Iterator[str]:
-    """Yield one line for each combination of settings that is not supported."""
+    """Yield an error message for each unsupported combination of engine settings."""
     if (config.label is not None or config.activation != "none") and (
         config.head or config.adapters
     ):
         yield "label and activation cannot be combined with head or adapters: remove one of them"
-    of_both = [
-        ("numerics: reference", config.numerics == "reference", "use invariant or fast"),
-        ("adapters", config.adapters, "merge one into its base (peft's merge_and_unload)"),
+    unsupported_by_both = [
+        (
+            "numerics: reference",
+            config.numerics == "reference",
+            "use invariant or fast numerics",
+        ),
+        (
+            "adapters",
+            config.adapters,
+            "merge one adapter into the model with peft's merge_and_unload",
+        ),
     ]
-    of_split = [
-        ("prompt_cache_mib", config.prompt_cache_mib, "leave it out or set it to 0"),
+    unsupported_by_tensor_parallel = [
+        ("prompt_cache_mib", config.prompt_cache_mib, "remove it or set it to 0"),
         ("cuda_graph_rows", config.cuda_graph_rows, "set it to 0"),
-        ("layers: compiled", config.layers == "compiled", "use auto"),
-        ("verify_at_start", config.verify_at_start, "the pipeline it loads has one device"),
-        ("a numbered device", ":" in config.device, "use cuda, which takes the first ones"),
+        ("layers: compiled", config.layers == "compiled", "set layers to auto"),
+        (
+            "verify_at_start",
+            config.verify_at_start,
+            "disable it, because its reference pipeline runs on a single device",
+        ),
+        (
+            "a numbered device",
+            ":" in config.device,
+            "use cuda, which selects the first GPUs",
+        ),
     ]
     for key, is_set, others in (
-        ("quantization", config.quantization, of_both),
-        ("tensor_parallel", config.tensor_parallel > 1, [*of_both, *of_split]),
+        ("quantization", config.quantization, unsupported_by_both),
+        (
+            "tensor_parallel",
+            config.tensor_parallel > 1,
+            [*unsupported_by_both, *unsupported_by_tensor_parallel],
+        ),
     ):
-        for name, given, remedy in others:
-            if is_set and given:
-                yield f"{key} is {getattr(config, key)}, which does not go with {name}: {remedy}"
+        for name, other_is_set, remedy in others:
+            if is_set and other_is_set:
+                value = getattr(config, key)
+                yield f"{key} is {value}, which cannot be combined with {name}; {remedy}"
 
 
 def split_revision(text: str) -> dict[str, Any]:
-    """Parse MODEL[@REVISION]. An existing path is never split, because it may contain `@`."""
+    """Parse MODEL[@REVISION] into a dict with `model` and, if there is one, `revision`.
+
+    An existing path is never split, because it may contain `@`.
+    """
     name, at, revision = text.rpartition("@")
     return (
         {"model": name, "revision": revision} if at and not Path(text).exists() else {"model": text}
@@ -174,9 +207,9 @@ class SchedulerConfig(Stored):
     max_queued_tokens: Count = 4_000_000
     """Backpressure limit: with more tokens than this in the queue, new requests get 429."""
     ageing_s: Positive = 5.0
-    """Seconds of waiting that raise a request by one priority level."""
+    """Seconds in the queue after which a request gains one priority level, so that none starves."""
     max_attempts: Count = 3
-    """Number of replica deaths after which a batch is split to isolate the cause."""
+    """Number of times that a batch may crash a replica before it is split to isolate the cause."""
     dedupe_s: NotNegative = 60.0
     """Seconds for which a score is cached, so that a client's retry is not scored again."""
 
@@ -188,9 +221,10 @@ class TransformConfig(Stored):
     __pydantic_config__: ClassVar[Any] = STRICT
 
     name: TransformName
-    """`centre`, `leave_one_out` and `normalise` work on the rewards of one prompt's responses."""
+    """The transform to apply. `centre`, `leave_one_out` and `normalise` work on the rewards of one
+    prompt's responses."""
     parameters: Mapping[str, Any] = field(default_factory=dict)
-    """Keyword arguments of the transform. For `whiten`, pass the moments as a mapping."""
+    """Keyword arguments of the transform. For `whiten`, pass its `moments` as a mapping."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -200,17 +234,18 @@ class HttpConfig(Stored):
     __pydantic_config__: ClassVar[Any] = STRICT
 
     keys_file: Text | None = None
-    """File with one bearer key per line, read by the process that deploys; None reads
-    REWARD_CLUSTER_KEYS (comma-separated). Without either, requests need no key."""
+    """File with one API key per line, read by the process that deploys the service. By default,
+    keys are read from REWARD_CLUSTER_KEYS (comma-separated). Without either, requests need no
+    key."""
     open_to_network: bool = False
-    """Allow serving without keys on an address that other machines can reach."""
+    """Allow serving without API keys on an address that other machines can reach."""
     max_body_bytes: Count = 8 * 2**20
     """Maximum size of a request body in bytes."""
     body_timeout_s: Positive = 30.0
     """Timeout in seconds for uploading a request body. Slower requests get 408."""
     max_slow_bodies: Count = 128
-    """Maximum number of concurrent uploads that take longer than 1 s. Beyond it, the oldest gets
-    408."""
+    """Maximum number of concurrent uploads that take longer than 1 s. If there are more, the
+    oldest gets 408."""
     max_requests: Count = 1000
     """Maximum number of requests in flight; further ones get 429. Health probes are never rejected.
     """
@@ -218,8 +253,8 @@ class HttpConfig(Stored):
     """Maximum number of conversations per request."""
     max_tokens_per_request: Count = 4_000_000
     """Maximum number of tokens per request, counting a shared prompt once per response. Together
-    with `max_body_bytes`, it limits a request's memory in the Ingress: 256 MiB at the defaults, and
-    32 times the body size for chats that share nothing."""
+    with `max_body_bytes`, it limits the memory that a request uses in the Ingress. That is 256 MiB
+    at the defaults, and 32 times the body size for chats without a shared prompt."""
     max_priority: Annotated[int, Interval(ge=0, le=MAX_PRIORITY)] = MAX_PRIORITY
     """Highest priority allowed in an HTTP request. Calls through Ray may use up to 1000."""
     deadline_s: Positive = 300.0
@@ -230,20 +265,22 @@ class HttpConfig(Stored):
     """Compatible APIs of other servers and trainers to enable; an empty list disables all. If a
     request body matches two of them, the first one handles it."""
     retemplate: ForeignTemplate | None = None
-    """Chat template of all text inputs that arrive through `dialects`. They are parsed back into
-    messages, and texts in another format are rejected. None defers to `engine.retemplate`, which
-    detects the template."""
+    """Chat template of all text inputs that arrive through the compatible APIs (`dialects`). These
+    texts are parsed back into messages, and texts in another format are rejected. By default,
+    `engine.retemplate` applies, which detects the template."""
     reward_for_failed: Reward | None = None
-    """Reward that `dialects` return for a sample that can never be scored, for clients that retry
-    every error. With None the request fails instead, so a failure never becomes a number."""
+    """Reward that the compatible APIs (`dialects`) return for a sample that can never be scored,
+    for clients that retry every error. By default, the request fails instead, so that a failure
+    never becomes a reward."""
     admin_keys_file: Text | None = None
-    """File with one admin key per line; None reads REWARD_CLUSTER_ADMIN_KEYS (comma-separated).
-    If there are admin keys, `/sleep` and `/wake_up` require one. Admin keys can also score."""
+    """File with one admin key per line. By default, they are read from REWARD_CLUSTER_ADMIN_KEYS
+    (comma-separated). If there are admin keys, `/sleep` and `/wake_up` require one. Admin keys are
+    also accepted for scoring."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FakeGpuConfig(Stored):
-    """Performance model of the `sleep` backend. The defaults are an 8B model on an H200."""
+    """The speed that the `sleep` backend simulates. The defaults are an 8B model on an H200."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
@@ -257,13 +294,14 @@ class FakeGpuConfig(Stored):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaConfig(Stored):
-    """A replica's backend and hang detection. Its GPUs and the replica count are set in Serve's
-    deployment block."""
+    """Settings of a replica's backend and of hang detection. Its GPUs and the replica count are set
+    in Serve's deployment block."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     backend: Literal["engine", "sleep"] = "engine"
-    """`engine` runs the model. `sleep` is a fake GPU for tests and control-plane benchmarks."""
+    """What computes the rewards. `engine` runs the model. `sleep` only simulates a GPU's latency,
+    for tests and for benchmarks of the serving overhead."""
     fake_gpu: FakeGpuConfig = field(default_factory=FakeGpuConfig)
     """The device that the `sleep` backend simulates."""
     stuck_after_s: Positive = 300.0
@@ -281,15 +319,16 @@ class WeightsConfig(Stored):
     inserted_fields: ClassVar[Mapping[int, tuple[str, ...]]] = {3: ("adapters", "content")}
 
     model: Text | None = None
-    """Overrides `engine.model`; None keeps that value."""
+    """The model to serve. It overrides `engine.model`, which applies by default."""
     revision: Text | None = None
-    """Overrides `engine.revision`; if this and `model` are both None, that value is kept."""
+    """The model's Hub revision. `engine.revision` applies only if this and `model` are both
+    unset."""
     adapters: Mapping[Text, Text] | None = None
-    """Overrides `engine.adapters`; None keeps that value. Changing only the adapters does not
-    reload the base model."""
+    """The LoRA adapters to serve. They override `engine.adapters`, which applies by default.
+    Changing only the adapters does not reload the base model."""
     content: Text | None = None
-    """Arbitrary text. When it changes, replicas reload the local folders whose files have changed.
-    `reward-cluster serve` sets it to a fingerprint of those folders."""
+    """An arbitrary version string. When it changes, replicas reload the local model and adapter
+    folders whose files have changed. `reward-cluster serve` sets it to a fingerprint of them."""
     drop_old_first: bool = False
     """Free the old weights before loading the new ones, for a device that cannot hold both. The
     replica scores nothing in between, and is replaced if the new weights fail to load."""
@@ -297,7 +336,7 @@ class WeightsConfig(Stored):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterConfig(Stored):
-    """The `args` of the Serve application."""
+    """All settings of a service: the `args` of its Serve application."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 

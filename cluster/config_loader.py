@@ -1,4 +1,4 @@
-"""Parsing of config dataclasses, and their description as flags, commented YAML and tables.
+"""Parses config dataclasses from YAML, and describes them as flags, commented YAML and tables.
 
 Defaults, types, bounds and help texts (the docstring under each field) are read from the dataclass
 through pydantic's JSON schema, so each setting is defined once. The commented YAML of a class
@@ -54,16 +54,21 @@ def parse_config(cls: type[C], values: Mapping[str, Any]) -> C:
 
     values = _fill_sections(cls, values)
     try:
-        return typing.cast(C, _adapter(typing.cast(Any, cls)).validate_python(dict(values)))
+        return typing.cast(
+            C, _get_type_adapter(typing.cast(Any, cls)).validate_python(dict(values))
+        )
     except ValidationError as error:
         problems: list[Any] = error.errors()
         if (updated := _apply_renames(cls, values, problems)) is not None:
             return parse_config(cls, updated)
-        raise ConfigError(_explain(cls, problems)) from None
+        raise ConfigError(_format_problems(cls, problems)) from None
 
 
 def _fill_sections(cls: type[Any], values: Mapping[str, Any]) -> dict[str, Any]:
-    """Add the defaults that `cls` sets for its sections; pydantic only knows each class's own."""
+    """Complete each partly specified section in `values` with the defaults that `cls` gives it.
+
+    Pydantic would use the defaults of the section's own class, which may differ.
+    """
     filled = dict(values)
     for field in dataclasses.fields(cls) if is_dataclass(cls) else ():
         given = filled.get(field.name)
@@ -81,9 +86,8 @@ def _fill_sections(cls: type[Any], values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 @cache
-def _adapter(cls: Any) -> Any:
-    """Build a cached validator. Pydantic parses the class's source, which is too slow per
-    request."""
+def _get_type_adapter(cls: Any) -> Any:
+    """Return a validator for `cls`. It is cached because building one parses the class's source."""
     from pydantic import TypeAdapter
 
     return TypeAdapter(cls)
@@ -103,23 +107,24 @@ def _apply_renames(
     updated, changed = copy.deepcopy(dict(values)), False
     for problem in problems:
         *path, old = problem["loc"] or ("",)
-        new = getattr(_section(cls, path), "renamed", {}).get(old)
+        new = getattr(_find_section(cls, path), "renamed", {}).get(old)
         if new is None:
             continue
         section = functools.reduce(operator.getitem, path, updated)
         if new not in section:  # If both names are given, the old one remains an error.
             section[new] = section.pop(old)
             changed = True
-            warnings.warn(f"the setting {old} is called {new} now", FutureWarning, stacklevel=3)
+            warnings.warn(f"the setting {old} was renamed to {new}", FutureWarning, stacklevel=3)
     return updated if changed else None
 
 
-def _explain(cls: type[Any], problems: list[Any]) -> str:
-    lines = [f"{cls.__name__} cannot be used:"]
+def _format_problems(cls: type[Any], problems: list[Any]) -> str:
+    """Format pydantic's errors as one line per key, followed by the keys that are valid."""
+    lines = [f"invalid settings for {cls.__name__}:"]
     known = cls
     for problem in problems:
         *path, key = problem["loc"] or ("",)
-        known = _section(cls, path)
+        known = _find_section(cls, path)
         name = getattr(known, "renamed", {}).get(key)
         why = f"was renamed to {name}" if name else problem["msg"]
         where = ".".join(map(str, problem["loc"]))
@@ -128,7 +133,7 @@ def _explain(cls: type[Any], problems: list[Any]) -> str:
     return "\n".join(lines)
 
 
-def _section(cls: type[Any], path: Sequence[Any]) -> type[Any]:
+def _find_section(cls: type[Any], path: Sequence[Any]) -> type[Any]:
     """Return the dataclass of the section at `path`, or the deepest one that exists."""
     for key in path:
         kind = typing.get_type_hints(cls).get(key)
@@ -151,7 +156,7 @@ Text = Annotated[str, MinLen(1)]
 
 
 Schema = Mapping[str, Any]
-_YAML = {"None": "null", "True": "true", "False": "false"}
+_YAML_CONSTANTS = {"None": "null", "True": "true", "False": "false"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +168,10 @@ class ConfigField:
         type: `string`, `integer`, `number`, `boolean`, `array`, `object` or `section`.
         default: The default as a JSON value.
         help: One paragraph of help text.
-        bounds: The allowed range in words, or "" if it is unbounded.
+        choices: The allowed values, or () if the key is not limited to a list of values.
+        bounds: The allowed range in words, such as `at least 1`, or "" if it is unbounded.
+        nullable: Whether the key may be null.
+        interval: The allowed range as click writes it, such as `x>=1`, or "" if it is unbounded.
     """
 
     path: tuple[str, ...]
@@ -173,6 +181,7 @@ class ConfigField:
     choices: tuple[str, ...] = ()
     bounds: str = ""
     nullable: bool = False
+    interval: str = ""
 
     @property
     def key(self) -> str:
@@ -189,12 +198,12 @@ def config_fields(cls: type[Any], default: Any = None) -> list[ConfigField]:
     """
     from pydantic_core import to_jsonable_python
 
-    schema = _schema(cls)
+    schema = _build_schema(cls)
     values = to_jsonable_python(cls() if default is None else default)
-    return list(_fields(schema, schema.get("$defs", {}), values, ()))
+    return list(_walk_fields(schema, schema.get("$defs", {}), values, ()))
 
 
-def _schema(cls: Any) -> Schema:
+def _build_schema(cls: Any) -> Schema:
     """Return the JSON schema of `cls`, with the help of inherited fields, which pydantic omits."""
     from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
     from pydantic_core import core_schema
@@ -203,15 +212,15 @@ def _schema(cls: Any) -> Schema:
         def dataclass_schema(self, schema: core_schema.DataclassSchema) -> JsonSchemaValue:
             result = super().dataclass_schema(schema)
             for base in filter(is_dataclass, schema["cls"].__mro__[1:]):
-                for name, known in _adapter(base).json_schema()["properties"].items():
+                for name, known in _get_type_adapter(base).json_schema()["properties"].items():
                     if text := known.get("description"):
                         result["properties"][name].setdefault("description", text)
             return result
 
-    return dict(_adapter(cls).json_schema(schema_generator=WithInheritedTexts))
+    return dict(_get_type_adapter(cls).json_schema(schema_generator=WithInheritedTexts))
 
 
-def _fields(
+def _walk_fields(
     schema: Schema, classes: Schema, values: Mapping[str, Any] | None, path: tuple[str, ...]
 ) -> Iterator[ConfigField]:
     for name, given in schema["properties"].items():
@@ -219,19 +228,19 @@ def _fields(
         variants = [_resolve_ref(v, classes) for v in given.get("anyOf", [given])]
         field_schema = next(v for v in variants if v.get("type") != "null")
         nullable = len(variants) > 1
-        # A section that is null by default has its class's own defaults inside.
+        # The keys of a section that defaults to null take the defaults of the section's class.
         default = (
             field_schema.get("default", given.get("default")) if values is None else values[name]
         )
         if "properties" not in field_schema:
-            yield _leaf(here, given, field_schema, default, nullable)
+            yield _build_leaf_field(here, given, field_schema, default, nullable)
             continue
-        text = _help(given) or _help(field_schema)
+        text = _get_help(given) or _get_help(field_schema)
         yield ConfigField(here, "section", default, text, nullable=nullable)
-        yield from _fields(field_schema, classes, default, here)
+        yield from _walk_fields(field_schema, classes, default, here)
 
 
-def _leaf(
+def _build_leaf_field(
     path: tuple[str, ...], given: Schema, field_schema: Schema, default: Any, nullable: bool
 ) -> ConfigField:
     choices = tuple(
@@ -241,10 +250,11 @@ def _leaf(
         path,
         field_schema.get("type", "string"),
         default,
-        _help(given),
+        _get_help(given),
         choices,
-        _bounds(field_schema),
+        _describe_bounds(field_schema),
         nullable,
+        _format_interval(field_schema),
     )
 
 
@@ -254,13 +264,13 @@ def _resolve_ref(schema: Schema, classes: Schema) -> Schema:
     return schema if reference is None else classes[reference.rpartition("/")[2]]
 
 
-def _help(schema: Schema) -> str:
+def _get_help(schema: Schema) -> str:
     """Return the description on one line, with Python constants spelled as in YAML."""
     text = " ".join(schema.get("description", "").split())
-    return re.sub(r"\b(None|True|False)\b", lambda match: _YAML[match[0]], text)
+    return re.sub(r"\b(None|True|False)\b", lambda match: _YAML_CONSTANTS[match[0]], text)
 
 
-def _bounds(schema: Schema) -> str:
+def _describe_bounds(schema: Schema) -> str:
     words = {
         "minimum": "at least",
         "exclusiveMinimum": "above",
@@ -270,32 +280,43 @@ def _bounds(schema: Schema) -> str:
     return ", ".join(f"{word} {schema[key]:g}" for key, word in words.items() if key in schema)
 
 
-FOLDER = Path(__file__).parent / "assets" / "configs"
+def _format_interval(schema: Schema) -> str:
+    """Return the bounds of a number as an inequality, such as `x>0` or `1<=x<=64`."""
+    low = schema.get("minimum", schema.get("exclusiveMinimum"))
+    high = schema.get("maximum", schema.get("exclusiveMaximum"))
+    low_equal, high_equal = ("=" if key in schema else "" for key in ("minimum", "maximum"))
+    if high is None:
+        return "" if low is None else f"x>{low_equal}{low:g}"
+    lower = "" if low is None else f"{low:g}<{low_equal}"
+    return f"{lower}x<{high_equal}{high:g}"
+
+
+PACKAGED_CONFIGS = Path(__file__).parent / "assets" / "configs"
 
 
 def packaged(name: str) -> Path:
     """Return the path of a config file that ships with the package, such as `train.yaml`."""
-    path = FOLDER / name
+    path = PACKAGED_CONFIGS / name
     assert path.is_file(), f"{name} is not in the package"
     return path
 
 
-def layered(path: Path | None, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Read the YAML file at `path`, if any, and override its values with those of `given`.
+def read_with_overrides(path: Path | None, overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Read the YAML file at `path`, if any, and apply `overrides` to its values.
 
     Raises:
         ConfigError: If the file is invalid.
     """
-    return merged(read_yaml(path), given)
+    return merged(read_yaml(path), overrides)
 
 
-def merged(base: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `base` with the keys of `over` applied recursively."""
+def merged(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of `base` in which the values of `overrides` replace its own, at any depth."""
     result = dict(base)
-    for key, value in over.items():
-        below = result.get(key)
-        if isinstance(value, Mapping) and isinstance(below, Mapping):
-            value = merged(below, value)
+    for key, value in overrides.items():
+        base_value = result.get(key)
+        if isinstance(value, Mapping) and isinstance(base_value, Mapping):
+            value = merged(base_value, value)
         result[key] = value
     return result
 
@@ -347,13 +368,13 @@ def read_yaml(path: Path | None) -> dict[str, Any]:
         line = path.read_bytes()[: error.position].count(b"\n") + 1
         raise ConfigError(f"{path}, line {line} is not UTF-8; save the file as UTF-8") from None
     except yaml.YAMLError as error:
-        raise ConfigError(f"{path} is not YAML: {error}") from None
+        raise ConfigError(f"{path} is not valid YAML: {error}") from None
     if not isinstance(values, dict):
-        raise ConfigError(f"{path} must hold `key: value` lines")
+        raise ConfigError(f"{path} must contain a YAML mapping (`key: value` lines)")
     return values
 
 
-WIDTH = 100
+YAML_WIDTH = 100
 
 
 def commented_yaml(cls: type[Any], default: Any = None, indent: int = 0) -> str:
@@ -368,18 +389,19 @@ def commented_yaml(cls: type[Any], default: Any = None, indent: int = 0) -> str:
     hidden: tuple[str, ...] | None = None
     for field in config_fields(cls, default):
         if hidden is not None and field.path[: len(hidden)] == hidden:
-            lines.append(_line(field, commented=True))
+            lines.append(_format_key_line(field, commented=True))
             continue
         hidden = field.path if field.type == "section" and field.default is None else None
-        lines += _comment(field, WIDTH - indent)
-        lines.append(_line(field))
+        lines += _format_comment(field, YAML_WIDTH - indent)
+        lines.append(_format_key_line(field))
     return textwrap.indent("\n".join(lines), " " * indent) + "\n"
 
 
 def markdown_table(cls: type[Any], *, without: str | None = None) -> str:
     """Format the keys of `cls` as a Markdown table, except for the section `without`."""
     rows = [
-        f"| `{field.key}` | {_cell(_default(field))} | {_cell(_meaning(field), code=False)} |"
+        f"| `{field.key}` | {_format_cell(_format_default(field))} "
+        f"| {_format_cell(_describe_field(field), code=False)} |"
         for field in config_fields(cls)
         if field.path[0] != without
     ]
@@ -394,20 +416,22 @@ def yaml_value(value: Any) -> str:
     return text.removesuffix("\n").removesuffix("\n...")
 
 
-def _line(field: ConfigField, commented: bool = False) -> str:
+def _format_key_line(field: ConfigField, commented: bool = False) -> str:
     depth = "  " * (len(field.path) - 1)
     opens = field.type == "section" and (field.default is not None or commented)
     value = "" if opens else f" {yaml_value(field.default)}"
     return f"{'# ' if commented else ''}{depth}{field.path[-1]}:{value}"
 
 
-def _comment(field: ConfigField, width: int) -> Iterator[str]:
+def _format_comment(field: ConfigField, width: int) -> Iterator[str]:
     depth = "  " * (len(field.path) - 1)
     start = f"{depth}# "
-    yield from textwrap.wrap(_meaning(field), width, initial_indent=start, subsequent_indent=start)
+    yield from textwrap.wrap(
+        _describe_field(field), width, initial_indent=start, subsequent_indent=start
+    )
 
 
-def _meaning(field: ConfigField) -> str:
+def _describe_field(field: ConfigField) -> str:
     """Return the help text followed by the allowed values."""
     allowed = " | ".join(field.choices) or field.bounds
     if allowed and field.nullable:
@@ -418,12 +442,12 @@ def _meaning(field: ConfigField) -> str:
     return text
 
 
-def _default(field: ConfigField) -> str:
+def _format_default(field: ConfigField) -> str:
     if field.type == "section":
         return "" if field.default is not None else "null"
     return yaml_value(field.default)
 
 
-def _cell(text: str, code: bool = True) -> str:
+def _format_cell(text: str, code: bool = True) -> str:
     escaped = text.replace("|", "\\|")
     return f"`{escaped}`" if code and escaped else escaped

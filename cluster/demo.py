@@ -28,13 +28,13 @@ from cluster.serving.deployment.foreground import wait_until_signalled
 from cluster.serving.deployment.local_cluster import local_service
 from cluster.types import Chat, Score
 
-PLACEHOLDER = """\
-The built-in model only recognises plainly damaged replies; choose a real one with --model."""
-NEXT = """
+TEST_MODEL_NOTE = """\
+The test model only detects obviously corrupted responses; select a real one with --model."""
+NEXT_STEPS = """
 Next:
   reward-cluster score chats.jsonl --out scored.jsonl   score your own chats from a file
   reward-cluster verify --model HUB_ID                  check another model before use"""
-NEXT_UNLESS_KEPT = """\
+KEEP_HINT = """\
   reward-cluster demo --keep                            keep the service up, with its web console"""
 
 
@@ -59,7 +59,7 @@ def run_demo(
         InvalidInput: A row is malformed.
     """
     groups = list(read_demo_groups(source or packaged_chats()))
-    console.print("Starting a local Ray with one replica, the batcher and a client actor ...")
+    console.print("Starting a local Ray cluster with one replica, a batcher and a client actor ...")
     started = time.perf_counter()
     with local_service(ClusterConfig(engine=engine), http_port=http_port) as client:
         remote: Any = client
@@ -69,15 +69,15 @@ def run_demo(
         futures = [remote.score.remote(group.conversations) for group in groups]
         results: list[list[Result]] = ray.get(futures)
         seconds = time.perf_counter() - sent
-        console.print(reward_table(groups, results))
-        console.print(summary(results, seconds))
+        console.print(build_reward_table(groups, results))
+        console.print(summarize_results(results, seconds))
         if any(group.expected is not None for group in groups):
-            console.print(agreement(groups, results))
+            console.print(describe_agreement(groups, results))
         if engine.model in EMBEDDED:
-            console.print(PLACEHOLDER, highlight=False)
-        console.print(NEXT, highlight=False, soft_wrap=True)
+            console.print(TEST_MODEL_NOTE, highlight=False)
+        console.print(NEXT_STEPS, highlight=False, soft_wrap=True)
         if http_port is None:
-            console.print(NEXT_UNLESS_KEPT, highlight=False)
+            console.print(KEEP_HINT, highlight=False)
         else:
             console.print(f"\nThe service stays up at http://127.0.0.1:{http_port}/ until Ctrl-C.")
             wait_until_signalled()
@@ -99,7 +99,7 @@ class DemoGroup:
 
 
 def packaged_chats() -> Path:
-    """Return the path of the packaged chats. A language model labelled their best responses."""
+    """Return the path of the demo's built-in chats, whose best responses are model-labelled."""
     return Path(str(files("cluster") / "assets" / "demo.jsonl"))
 
 
@@ -133,14 +133,14 @@ def _parse_expected(row: Mapping[str, Any], n_responses: int) -> int | None:
         return None
     if type(index) is not int or not 0 <= index < n_responses:
         last = n_responses - 1
-        raise InvalidInput(f"`{name}` is {index!r}; give an integer from 0 to {last}")
+        raise InvalidInput(f"`{name}` must be a response index from 0 to {last}, got {index!r}")
     return index
 
 
 Result = Score | RewardError
 
 
-def reward_table(groups: Sequence[DemoGroup], results: Sequence[Sequence[Result]]) -> Table:
+def build_reward_table(groups: Sequence[DemoGroup], results: Sequence[Sequence[Result]]) -> Table:
     """Build a table with one row per response, marking the best and the expected one."""
     table = Table(title="Rewards", show_lines=False)
     table.add_column("prompt", ratio=2)
@@ -150,7 +150,7 @@ def reward_table(groups: Sequence[DemoGroup], results: Sequence[Sequence[Result]
     table.add_column("model", no_wrap=True)
     table.add_column("expected", no_wrap=True)
     for group, items in zip(groups, results, strict=True):
-        best = best_of(items)
+        best = find_best(items)
         for i, (response, item) in enumerate(zip(group.responses, items, strict=True)):
             table.add_row(
                 _shorten(str(group.prompt[-1]["content"]), 65) if i == 0 else "",
@@ -164,20 +164,22 @@ def reward_table(groups: Sequence[DemoGroup], results: Sequence[Sequence[Result]
     return table
 
 
-def best_of(items: Sequence[Result]) -> int | None:
+def find_best(items: Sequence[Result]) -> int | None:
     """Return the index of the highest reward, or None if every item failed."""
     rewards = {i: item.reward for i, item in enumerate(items) if isinstance(item, Score)}
     return max(rewards, key=rewards.__getitem__, default=None)
 
 
-def agreement(groups: Sequence[DemoGroup], results: Sequence[Sequence[Result]]) -> str:
+def describe_agreement(groups: Sequence[DemoGroup], results: Sequence[Sequence[Result]]) -> str:
     """Describe how often the expected response has the highest reward."""
     both = zip(groups, results, strict=True)
-    same = [best_of(items) == group.expected for group, items in both if group.expected is not None]
+    same = [
+        find_best(items) == group.expected for group, items in both if group.expected is not None
+    ]
     return f"The expected response has the highest reward for {sum(same)} of {len(same)} prompts."
 
 
-def summary(results: Sequence[Sequence[Result]], seconds: float) -> str:
+def summarize_results(results: Sequence[Sequence[Result]], seconds: float) -> str:
     """Describe in one line what was scored and how long it took."""
     scores = [item for items in results for item in items if isinstance(item, Score)]
     n_tokens = sum(score.n_tokens for score in scores)

@@ -1,18 +1,18 @@
-"""Exceptions. Each class has one HTTP status and one metric label.
+"""The package's exceptions. Each class has one HTTP status and one error code.
 
     RewardError
     ├── InvalidInput          400  the item is malformed; the message explains what to change
-    │   ├── EmptyInput        400  there is no text, for compatible APIs with a separate error
+    │   ├── EmptyInput        400  there is no text; some compatible APIs report this separately
     │   ├── UnknownAdapter    400  no adapter has this name; the message lists the loaded ones
     │   ├── IncompleteInput   400  the sample lacks a field that a reward component requires
     │   └── TooLong           413  more tokens, bytes or items than allowed
     ├── Unauthorized          401  the API key is missing or wrong
-    ├── TooSlow               408  the request did not arrive in time
+    ├── TooSlow               408  the request body was not uploaded in time
     ├── Overloaded            429  the queue is full; retry after `retry_after_s`
     ├── Cancelled             499  the caller cancelled before the item was scored
     ├── NotFinite             500  the model returned NaN or infinity
     ├── ScoringFailed         500  a replica, rule, function or judge failed on the item
-    ├── EncoderChanged        503  encoded for another tokenizer or template than the replica serves
+    ├── EncoderChanged        503  the ids were encoded with an outdated tokenizer or template
     ├── RevisionChanged       503  the weights changed during the call; retry
     ├── NotReady              503  no replica is available
     ├── DeviceLost            503  a tensor-parallel device failed; the model is reloaded
@@ -35,18 +35,18 @@ if TYPE_CHECKING:
     from cluster.types import Component
 
 MAX_RETRY_AFTER_S = 5.0
-"""The longest retry delay, in seconds, that a full queue requests. The drain rate is an estimate,
-so the queue could be empty after a longer wait."""
+"""The upper limit of `Overloaded.retry_after_s`, in seconds. That delay is only an estimate, and
+a longer one could leave the replicas idle."""
 
 
 class RewardError(Exception):
-    """Base class of all errors, and the class of internal and unknown ones.
+    """Base class of the package's errors. Internal and unrecognized errors use it directly.
 
     Attributes:
-        sample_fault: Whether the sample was identified as the cause. Only then may a substitute
-            (`failed`, `if_failed`) replace the error.
-        components: The components of a composite reward whose total failed.
-        unrouted: The components that the sample's route excludes.
+        sample_fault: Whether the sample itself, rather than the service, caused the error. Only
+            then may a substitute reward (`failed`, `if_failed`) replace the error.
+        components: If the total of a composite reward failed, the result of each component.
+        unrouted: Names of the reward components that `total.routes` excludes for this sample.
     """
 
     code: ClassVar[str] = "internal"
@@ -69,7 +69,7 @@ class RewardError(Exception):
         return type(self)(self.message, item)._copy_details(self)
 
     def blame_sample(self, sample_fault: bool = True) -> Self:
-        """Set `sample_fault` and return this error."""
+        """Record whether the sample caused this error (`sample_fault`), and return the error."""
         self.sample_fault = sample_fault
         return self
 
@@ -98,7 +98,11 @@ class UnknownAdapter(InvalidInput):
 
     @classmethod
     def among(cls, adapter: str, known: Iterable[str]) -> UnknownAdapter:
-        """Build the error for an unknown `adapter`, or for a missing one on a headless model."""
+        """Build the error for an `adapter` that is not among the `known` ones.
+
+        An empty `adapter` means that the call named none, although the base model has no reward
+        head.
+        """
         names = ", ".join(sorted(known))
         if not adapter:
             return cls(
@@ -161,7 +165,10 @@ class NotFinite(RewardError):
 
 
 class ScoringFailed(RewardError):
-    """A reward function raises this to report that it cannot score a particular response."""
+    """A replica, rule, function or judge failed on the item.
+
+    A reward function raises this error to report that it cannot score a particular response.
+    """
 
     code = "scoring_failed"
     sample_fault = True
@@ -174,14 +181,14 @@ class NotReady(RewardError):
 
 
 class DeviceLost(RewardError):
-    """The engine cannot continue. Its replica exits, and another replica scores the batch."""
+    """A tensor-parallel device failed. Its replica exits, and another replica scores the batch."""
 
     code = "device_lost"
     http_status = 503
 
 
 class EncoderChanged(RewardError):
-    """The ids do not match the served model. Reload the tokenizer and encode again."""
+    """The token ids were encoded for another model. Reload the tokenizer and encode again."""
 
     code = "encoder_changed"
     http_status = 503
@@ -220,7 +227,7 @@ def error_of(code: str, message: str, sample_fault: bool | None = None) -> Rewar
     Args:
         code: The error code. An unknown code gives a plain `RewardError`.
         message: The error message.
-        sample_fault: Overrides the default of the error's class.
+        sample_fault: Whether the sample caused the error. None uses the default of its class.
     """
     classes = {cls.code: cls for cls in reversed(all_error_classes())}
     error = classes.get(code, RewardError)(message)
@@ -228,7 +235,7 @@ def error_of(code: str, message: str, sample_fault: bool | None = None) -> Rewar
 
 
 def sample_fault_override(error: RewardError) -> bool | None:
-    """Return `error.sample_fault` if the error code does not imply it, otherwise None."""
+    """Return `error.sample_fault` if it differs from the default of its class, else None."""
     return None if error.sample_fault == type(error).sample_fault else error.sample_fault
 
 

@@ -22,23 +22,23 @@ class CriterionConfig(Stored):
     text: Text = "How good is the response?"
     """Description of the criterion, which is shown to the judge."""
     range: tuple[float, float] = (1.0, 5.0)
-    """Worst and best score."""
+    """The worst and the best score that the judge may give for this criterion."""
     weight: Positive = 1.0
-    """Weight of the criterion in the mean."""
+    """Weight of this criterion in the rubric's weighted mean."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JudgeConfig(Stored):
-    """An LLM judge behind an OpenAI-compatible server."""
+    """Settings of an LLM judge that runs on an OpenAI-compatible server."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     url: Text = "http://127.0.0.1:8001/v1"
-    """The server's address, with an optional query such as Azure's `?api-version=...`."""
+    """Base URL of the judge's server, with an optional query such as Azure's `?api-version=...`."""
     model: Text = "default"
-    """The model's name on that server."""
+    """Name of the judge model on its server."""
     key_variable: Text | None = None
-    """Environment variable of the service that holds the server's API key."""
+    """Name of the environment variable in which the service finds the judge server's API key."""
     against: Text | None = None
     """Field of the row that holds a baseline response. The judge compares the two responses in both
     orders, and the reward is the fraction of comparisons won: 0, 0.25, ... 1."""
@@ -50,28 +50,30 @@ class JudgeConfig(Stored):
     `response`, `parsed`, the row's fields, `first` and `second` (the responses to compare) and
     `rubric`. The default rates correctness, completeness and helpfulness, or applies the rubric."""
     pattern: Text | None = None
-    """Regular expression whose one group is the verdict. The last match outside the judge's
-    reasoning counts. The default finds `Score: 7`, `[[7]]`, `Better: 1`, `[[A]]` and labels."""
+    """Regular expression with one group, which captures the verdict in the judge's reply. The last
+    match outside the judge's reasoning counts. The default finds `Score: 7`, `[[7]]`, `Better: 1`,
+    `[[A]]` and the keys of `labels`."""
     json_verdict: bool = False
     """Request the verdict as JSON with `reason` and `score` (or `better`). The server must support
     JSON schemas."""
     range: tuple[float, float] = (1.0, 10.0)
-    """Lowest and highest score. A score outside this range is not a verdict."""
+    """The lowest and the highest valid score. A reply with another score counts as unparsable."""
     options: Mapping[str, Any] | None = None
-    """Other fields of each request, such as `temperature` and `max_tokens`."""
+    """Extra fields for each request to the judge, such as `temperature` and `max_tokens`."""
     attempts: Annotated[int, Interval(ge=1, le=10)] = 3
-    """Maximum number of replies that are requested to obtain one with a verdict."""
+    """Maximum number of times that the judge is queried until its reply contains a verdict."""
     timeout_s: Positive = 120.0
-    """Timeout for one response in seconds, including all attempts."""
+    """Timeout in seconds for judging one response, including all attempts."""
     concurrency: Count = 32
-    """Maximum number of requests in flight, per replica of `Rewards`."""
+    """Maximum number of concurrent requests to the judge, per replica of `Rewards`."""
     cache: Annotated[int, Ge(0)] = 10_000
-    """Number of verdicts that are cached by prompt."""
+    """Maximum number of verdicts to cache, keyed by the judge's prompt."""
     labels: Mapping[Text, FiniteFloat] | None = None
-    """The reward of each verdict in words, such as `{"Yes": 1, "No": 0}`. Case is ignored. With
-    `against`, a value is the first response's share."""
+    """Maps each word that the judge may reply with to its reward, such as `{"Yes": 1, "No": 0}`.
+    Case is ignored. With `against`, a value is the credit, from 0 to 1, for the first of the two
+    responses."""
     key_header: Text | None = None
-    """HTTP header that carries the key. The default is `api-key` if the URL has an `api-version`,
-    and otherwise `Authorization` with a bearer token."""
+    """HTTP header that carries the API key. The default is `api-key` if the URL has an
+    `api-version`, and otherwise `Authorization` with a bearer token."""
     detect_truncation: bool = True
-    """Reject a verdict if the server reports too few prompt tokens to have read the prompt."""
+    """Reject a verdict if the server's token count shows that it truncated the prompt."""

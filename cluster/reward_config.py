@@ -18,7 +18,7 @@ Reward = Annotated[float, Interval(ge=-1e6, le=1e6)]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RewardConfig(Stored):
-    """One component of a composite reward.
+    """Settings of one component of a composite reward.
 
     Set exactly one of `model`, `app`, `adapter`, `rule`, `call` and `judge`, or `app` with
     `adapter`.
@@ -33,20 +33,20 @@ class RewardConfig(Stored):
     adapter: Text | None = None
     """Name of a LoRA adapter of this application's model, or of the model of `app`."""
     rule: RuleConfig | None = None
-    """A built-in rule."""
+    """Compute the reward with a built-in rule."""
     call: Text | None = None
-    """A Python function, as `package.module:function`; see Composite rewards."""
+    """Compute the reward with a Python function, given as `package.module:function`."""
     judge: JudgeConfig | None = None
-    """An LLM judge."""
+    """Compute the reward with an LLM judge."""
     weight: Reward = 1.0
-    """Weight in the total. With 0, the reward is still computed and reported."""
+    """Weight of this component in the total. With 0, it is still computed and reported."""
     clip: tuple[float, float] | None = None
     """Lower and upper bound to which the reward is clipped before it is weighted."""
     gate: Reward | None = None
-    """If the reward is below this value, the total is `total.gated`."""
+    """Minimum reward for this component. Below it, `total.gated` replaces the whole total."""
     if_failed: Reward | None = None
-    """Substitute for a failure that the response caused, such as a rule that times out on it. None
-    makes the total an error, as every other failure does."""
+    """Reward to use if this component fails because of the response, for example if a rule times
+    out on it. By default, the total is then an error, as it is after every other failure."""
     timeout_s: Positive = 10.0
     """Timeout of a rule or function for one response, in seconds."""
     processes: Annotated[int, Interval(ge=1, le=256)] = 1
@@ -54,8 +54,8 @@ class RewardConfig(Stored):
     memory_mib: Annotated[int, Ge(64)] = 2048
     """Memory limit of each worker process, in MiB."""
     max_failure_rate: Annotated[float, Interval(ge=0, le=1)] = 0.9
-    """`if_failed` is suspended while a larger share of a job's recent samples fails. 1 disables
-    this circuit breaker."""
+    """Circuit breaker: `if_failed` is not applied while more than this fraction of a training job's
+    recent samples fails. 1 disables the breaker."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,9 +67,9 @@ class TotalConfig(Stored):
     clip: tuple[float, float] | None = None
     """Lower and upper bound to which the sum is clipped."""
     gated: Reward = 0.0
-    """The total of a response that fails the `gate` of any component."""
+    """The total of a response for which any component is below its `gate`."""
     route: Text | None = None
     """Field of the row, such as `data_source`, whose value selects one of `routes`."""
     routes: Mapping[str, tuple[str, ...] | Mapping[str, float]] = field(default_factory=dict)
-    """Maps each value of the field to a list of rewards, or to weights by name. `*` matches any
-    other value."""
+    """Maps each value of the `route` field to the components that score such rows: a list of names,
+    or weights by name. `*` matches any other value."""

@@ -16,7 +16,7 @@ ResponsePart = Literal["full", "answer", "reasoning"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MathRule(Stored):
-    """1 if the response's final answer equals the reference, by math-verify; else 0."""
+    """A rule that gives 1 if math-verify finds the final answer equal to the reference, else 0."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
@@ -30,7 +30,7 @@ class MathRule(Stored):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExactRule(Stored):
-    """1 if the final answer is the reference, ignoring surrounding whitespace; else 0."""
+    """A rule that gives 1 if the trimmed final answer is the same text as the reference, else 0."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
@@ -48,7 +48,7 @@ class ExactRule(Stored):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegexRule(Stored):
-    """1 if the pattern is found in the response, else 0."""
+    """A rule that gives 1 if `pattern` is found in the response, else 0."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
@@ -56,67 +56,70 @@ class RegexRule(Stored):
     """A Python regular expression. `(?s)` lets a dot match newlines; `\\A` and `\\Z` match the
     start and end of the text."""
     part: ResponsePart = "full"
-    """Text to evaluate: the reasoning in its tags followed by the answer, or one of the two."""
+    """Part of the response to evaluate: `reasoning`, the final `answer`, or `full` for the
+    reasoning in its tags followed by the answer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JsonRule(Stored):
-    """1 if the final answer is JSON that matches the schema, else 0."""
+    """A rule that gives 1 if the final answer is JSON that matches `schema`, else 0."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     schema: Mapping[str, Any] | None = None
-    """JSON schema; None accepts any JSON."""
+    """JSON schema that the answer must match. By default, any JSON is accepted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LengthRule(Stored):
-    """1 if the response's length is within the limits, 0 if it is outside."""
+    """A rule that gives 1 if the response's length is between `min` and `max`, and less outside."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     unit: Literal["words", "characters"] = "words"
     """Unit of length. In scripts without spaces, such as Chinese, each character is a word."""
     min: Annotated[int, Ge(0)] = 0
-    """Shortest length that gets 1."""
+    """Shortest length, in `unit`, that gets a reward of 1."""
     max: Count | None = None
-    """Longest length that gets 1; None sets no limit."""
+    """Longest length, in `unit`, that gets a reward of 1. By default, there is no limit."""
     soft: Annotated[int, Ge(0)] = 0
     """Length beyond `max` over which the reward falls linearly from 1 to 0."""
     part: ResponsePart = "full"
-    """Text to evaluate: the reasoning in its tags followed by the answer, or one of the two."""
+    """Part of the response to evaluate: `reasoning`, the final `answer`, or `full` for the
+    reasoning in its tags followed by the answer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RepetitionRule(Stored):
-    """Fraction of the response's word n-grams that are distinct: 1 if nothing is repeated."""
+    """A rule that gives the fraction of the response's word n-grams that are distinct."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     words: Count = 4
-    """Length of the n-grams, in words. A shorter response gets 1."""
+    """Length of the n-grams, in words. A shorter response gets 1, like one without repetition."""
     part: ResponsePart = "full"
-    """Text to evaluate: the reasoning in its tags followed by the answer, or one of the two."""
+    """Part of the response to evaluate: `reasoning`, the final `answer`, or `full` for the
+    reasoning in its tags followed by the answer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RuleConfig(Stored):
-    """A rule. Set exactly one key, and use `{}` for its default settings."""
+    """Selects a built-in rule. Set exactly one key; the value `{}` uses that rule's defaults."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     math: MathRule | None = None
-    """1 if the final answer equals the reference, by math-verify; else 0."""
+    """Gives 1 if math-verify finds the final answer equal to the reference, else 0."""
     exact: ExactRule | None = None
-    """1 if the final answer is the reference, else 0."""
+    """Gives 1 if the final answer is the same text as the reference, else 0."""
     regex: RegexRule | None = None
-    """1 if a pattern is found in the response, else 0."""
+    """Gives 1 if a regular expression is found in the response, else 0."""
     json: JsonRule | None = None
-    """1 if the final answer is JSON that matches a schema, else 0."""
+    """Gives 1 if the final answer is JSON that matches a schema, else 0."""
     length: LengthRule | None = None
-    """1 if the length is within limits, falling to 0 beyond them."""
+    """Gives 1 if the response's length is within limits, falling to 0 beyond them."""
     repetition: RepetitionRule | None = None
-    """Fraction of the word n-grams that are distinct."""
+    """Gives the fraction of the response's word n-grams that are distinct."""
     language: Text | None = None
-    """Fraction of the text that is in this language, such as `en`, according to py3langid. Code,
-    formulas and sentences that are too short to identify are ignored."""
+    """Gives the fraction of the text that is in this language, such as `en`, according to
+    py3langid. Code, formulas and sentences that are too short to identify are ignored."""

@@ -17,20 +17,20 @@ import numpy.typing as npt
 TokenIds = npt.NDArray[np.int32]
 
 MAX_PRIORITY = 1000
-"""Priorities are integers from -MAX_PRIORITY to MAX_PRIORITY. One level is worth `ageing_s` of
-waiting, so this bounds how long other requests can starve."""
+"""Priorities are integers from -MAX_PRIORITY to MAX_PRIORITY. A queued request gains one level per
+`ageing_s` seconds, so this also bounds how long higher priorities can delay it."""
 
 MAX_STEP = 2**53 - 1
 """The highest training step, which is the largest integer that JSON represents exactly."""
 
 SCORING_VERSION = 2
-"""Increases when a release changes the reward of some input under the same model and settings.
-Data that was stored without a scoring version has version 1."""
+"""The version of the scoring code. It increases when a release changes the reward of some input
+under the same model and settings. Data that was stored without a scoring version has version 1."""
 
 Numerics = Literal["reference", "invariant", "fast"]
 BosPolicy = Literal["tokenizer", "one", "none", "template", "strip"]
 ForwardPath = Literal["packed", "alone", "own", "padded"]
-"""How a batch runs.
+"""How the engine runs the forward pass for a batch.
 
 - `packed`: all chats in one forward pass without padding.
 - `alone`: one chat per packed forward pass, if `invariant` scores would otherwise depend on the
@@ -42,7 +42,8 @@ Truncation = Literal["error", "left"]
 Dialect = Literal[
     "openrlhf", "slime", "llamafactory", "infinity", "vllm", "sglang", "tei", "triton"
 ]
-"""Compatible APIs of other servers and trainers. If a body fits two, the first one handles it."""
+"""The HTTP APIs of other servers and trainers that the service can emulate. If a request body
+matches two of them, the first one handles it."""
 ForeignTemplate = Literal[
     "chatml",
     "llama3",
@@ -63,7 +64,8 @@ ForeignTemplate = Literal[
     "alpaca",
     "transcript",
 ]
-"""Chat templates that can be parsed. Qwen uses `chatml`, and `mistral` also covers Llama-2."""
+"""Chat templates whose text can be parsed back into messages. Qwen uses `chatml`, and `mistral`
+also covers Llama-2."""
 Retemplate = Literal["auto", "never"]
 TransformName = Literal[
     "affine", "clip", "centre", "leave_one_out", "normalise", "subtract_reference", "whiten"
@@ -81,8 +83,8 @@ class Stored:
     that is sent to their clients, such as `Score`, must therefore only gain fields at the end.
 
     Attributes:
-        inserted_fields: Needed for pickles without names if a release inserted fields in the
-            middle. Maps the number of values in such a pickle to the fields that it lacks.
+        inserted_fields: Maps the number of values in an old pickle without field names to the
+            fields that it lacks. Only a class that gained fields in the middle needs this.
     """
 
     __slots__ = ()
@@ -100,7 +102,10 @@ _NAMES_KEY = "__fields__"
 
 @cache
 def _names_entry(cls: type[Any]) -> dict[str, tuple[str, ...]]:
-    """Return the last entry of a state. It is one object per class, so a pickle holds it once."""
+    """Return the entry with the field names that ends the pickled state of a `Stored` instance.
+
+    It is cached, so a pickle of many instances of `cls` contains it only once.
+    """
     return {_NAMES_KEY: tuple(one.name for one in fields(cls))}
 
 
@@ -129,10 +134,12 @@ def restore_state(self: Any, state: Any) -> None:
     renamed = getattr(self, "renamed", {})
     values = {renamed.get(name, name): one for name, one in zip(stored_names, state, strict=False)}
     for one in fields(self):
-        set_field(self, one.name, values[one.name] if one.name in values else _default(self, one))
+        set_field(
+            self, one.name, values[one.name] if one.name in values else _get_default(self, one)
+        )
 
 
-def _default(owner: Any, missing: Field[Any]) -> Any:
+def _get_default(owner: Any, missing: Field[Any]) -> Any:
     if missing.default_factory is not MISSING:
         return missing.default_factory()
     if missing.default is MISSING:
@@ -194,12 +201,15 @@ class Encoding(Stored):
     Attributes:
         input_ids: An int32 array of shape [T], never empty.
         prompt_len: Number of tokens before the response, or 0 if the conversation has no such
-            split. `invariant` numerics split a sequence only here.
+            split. The batcher uses it to group sequences that share a prompt, and a process reward
+            model scores only the steps after it.
         n_bos: Number of leading BOS tokens.
         truncated: Whether the start of the conversation was removed to fit.
-        fingerprint: Identifies the encoder that produced the ids. A replica compares it with that
-            of its model. It is empty for ids from the caller, which are only range-checked.
-        retemplated: See `Score`. It is not sent to the service.
+        fingerprint: Identifies the tokenizer and chat template that produced the ids. A replica
+            compares it with that of its model. It is empty for ids from the caller, which are only
+            checked against the vocabulary size.
+        retemplated: The other model's chat template that the text was parsed with, or "". It is
+            copied to the `Score`, but not sent to the service.
         adapter: Name of the LoRA adapter to score with, or "" for the base model.
     """
 
@@ -218,17 +228,17 @@ class Encoding(Stored):
 
 @dataclass(frozen=True, slots=True)
 class ModelInfo(Stored):
-    """A loaded model, as `/v1/model` returns it.
+    """The description of a loaded model, as `/v1/model` returns it.
 
     Attributes:
         numerics: The configured numerics mode.
-        encoder: Fingerprint of the model's encoder, or "" if any ids are accepted (the `sleep`
-            backend).
+        encoder: Fingerprint of the model's tokenizer and chat template, or "" if any token ids are
+            accepted (the `sleep` backend).
         load_error: Why newer weights could not be loaded, or None if these are the newest.
         hardware: The device type, which bitwise results depend on, or "" if it is not reported.
-        forward: `packed` (one forward pass per batch), `alone` (one chat per packed forward pass),
-            `padded` (encoder models), or `own` (the Transformers fallback, used for `reference`
-            numerics and if the packing self-check fails).
+        forward: How a batch runs: `packed` (one forward pass per batch), `alone` (one chat per
+            packed forward pass), `padded` (encoder models), or `own` (the Transformers fallback,
+            used for `reference` numerics and if the packing self-check fails).
         not_packed: Why packing is not used, or "" if it is.
         adapters: The revision of each loaded adapter, by name.
         headless: Whether only the adapters have a reward head.
@@ -259,7 +269,10 @@ class ModelInfo(Stored):
     fallbacks: tuple[str, ...] = ()
 
     def source(self, adapter: str = "") -> tuple[str, str]:
-        """Return the model and revision that scores of `adapter`, or of the base model, report."""
+        """Return the `model` and `revision` that a `Score` reports for the given adapter.
+
+        An empty `adapter` means the base model.
+        """
         if not adapter:
             return self.model, self.revision
         return f"{self.model}:{adapter}", self.adapters[adapter]
@@ -272,11 +285,11 @@ class PromptCacheStats(Stored):
     Attributes:
         hits: Number of prompts found in the cache since the start.
         misses: Number of prompts not found in the cache since the start.
-        hit_tokens: Number of tokens that hits saved from being computed.
+        hit_tokens: Number of tokens that were read from the cache instead of being computed.
         computed_tokens: Number of tokens in all forward passes.
         prompts: Number of prompts cached now.
-        bytes: Current size of the cache.
-        max_bytes: Capacity of the cache.
+        bytes: Current size of the cache in bytes.
+        max_bytes: Capacity of the cache in bytes.
     """
 
     hits: int = 0
@@ -305,15 +318,15 @@ class Step(Stored):
 
 @dataclass(frozen=True, slots=True)
 class Component(Stored):
-    """One component of a composite reward.
+    """The result of one component of a composite reward, for one sample.
 
     Attributes:
-        value: The value that the source returned, or None if it failed.
+        value: The component's reward, or None if it failed.
         source: What produced the value, such as `rule math`.
         code: The error code, or "" if there is a value.
         message: The error message, or "" if there is a value.
         parts: The scores of a judge's rubric criteria, by name.
-        sample_fault: Whether the sample caused the error, or None if the error code implies that.
+        sample_fault: Whether the sample caused the error. None uses the default for `code`.
         substitute: The `if_failed` value that replaced the error in the total, if any.
         revision: The revision of the weights, if a model produced the value. Over HTTP it is only
             part of `source`.
@@ -358,7 +371,7 @@ class Score(Stored):
         steps: For a process reward model, the score of each step in order.
         components: For composite rewards, each component by name.
         scoring_version: The `SCORING_VERSION` of the code that computed the reward.
-        unrouted: Names of the components that the sample's route excludes.
+        unrouted: Names of the reward components that `total.routes` excludes for this sample.
         turn_rewards: The reward after each assistant turn, if the call set `per_turn`.
     """
 
@@ -411,15 +424,17 @@ class EncodedBatch(Stored):
         offsets = np.zeros(len(encodings) + 1, np.int64)
         np.cumsum([e.n_tokens for e in encodings], out=offsets[1:])
         ids = [e.input_ids for e in encodings]
-        place = {f: i for i, f in enumerate(dict.fromkeys(e.fingerprint for e in encodings))}
+        fingerprint_index = {
+            f: i for i, f in enumerate(dict.fromkeys(e.fingerprint for e in encodings))
+        }
         return cls(
             np.concatenate(ids, dtype=np.int32) if ids else np.zeros(0, np.int32),
             offsets,
             np.array([e.prompt_len for e in encodings], np.int32),
             np.array([e.n_bos for e in encodings], np.int32),
             np.array([e.truncated for e in encodings], np.bool_),
-            tuple(place),
-            np.array([place[e.fingerprint] for e in encodings], np.int32),
+            tuple(fingerprint_index),
+            np.array([fingerprint_index[e.fingerprint] for e in encodings], np.int32),
             tuple(e.adapter for e in encodings) if any(e.adapter for e in encodings) else (),
         )
 
@@ -452,12 +467,12 @@ class EncodedBatch(Stored):
 
 
 def unquantized(revision: str) -> str:
-    """Return the revision of the weights before quantization."""
+    """Return `revision` without the suffix that marks quantized weights."""
     return revision.removesuffix("+fp8")
 
 
 class Packed(NamedTuple):
-    """A tensor that other processes can read without a copy. `raw` holds its bytes."""
+    """A tensor as raw bytes, which other processes read from Ray's object store without a copy."""
 
     dtype: str
     shape: tuple[int, ...]

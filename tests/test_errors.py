@@ -1,4 +1,4 @@
-"""Errors: each has a code of its own, crosses processes unchanged, and is no reward unasked."""
+"""Errors have unique codes, survive pickling, and become rewards only if the caller opts in."""
 
 import pickle
 
@@ -17,10 +17,10 @@ from cluster.errors import (
 )
 
 CLASSES = all_error_classes()
-OF_THE_CHAT = {"too_long", "scoring_failed"}
+SAMPLE_FAULT_CODES = {"too_long", "scoring_failed"}
 
 
-def test_every_class_has_a_code_of_its_own_and_the_status_of_an_error():
+def test_every_class_has_a_unique_code_and_an_http_error_status():
     assert len({cls.code for cls in CLASSES}) == len(CLASSES) == 19
     assert all(400 <= cls.http_status < 600 for cls in CLASSES)
     retryable = {cls.code for cls in CLASSES if cls.retryable}
@@ -30,27 +30,29 @@ def test_every_class_has_a_code_of_its_own_and_the_status_of_an_error():
 
 
 @pytest.mark.parametrize("cls", CLASSES)
-def test_an_error_keeps_its_class_and_message_by_pickle_by_place_and_by_code(cls):
+def test_an_error_keeps_its_class_when_pickled_reindexed_or_rebuilt_from_its_code(cls):
     copy = pickle.loads(pickle.dumps(cls("broken", 3)))
     assert type(copy) is type(copy.at(7)) is type(error_of(cls.code, "broken")) is cls
     assert (copy.message, copy.item, str(copy)) == ("broken", 3, "item 3: broken")
 
 
-def test_results_stand_where_their_items_stood_and_errors_name_their_place():
+def test_results_keep_the_order_of_their_items_and_errors_name_their_index():
     results = with_errors(["a", InvalidInput("no text", 9), "b", "c"], [1, Overloaded("full"), 3])
     assert list(map(str, results)) == ["1", "item 1: no text", "item 2: full", "3"]
 
 
-@pytest.mark.parametrize(("seconds", "kept"), [(2.5, 2.5), (float("inf"), 5)])
-def test_an_overload_keeps_its_retry_time_which_is_at_most_a_few_seconds(seconds, kept):
-    assert pickle.loads(pickle.dumps(Overloaded("full", None, seconds))).at(4).retry_after_s == kept
+@pytest.mark.parametrize(("seconds", "capped"), [(2.5, 2.5), (float("inf"), 5)])
+def test_overloaded_keeps_its_capped_retry_delay(seconds, capped):
+    assert (
+        pickle.loads(pickle.dumps(Overloaded("full", None, seconds))).at(4).retry_after_s == capped
+    )
 
 
 @pytest.mark.parametrize("cls", CLASSES)
 @pytest.mark.parametrize("options", [{}, {"failed": None}, {"failed": -5.0}], ids=str)
-def test_an_error_is_raised_unless_it_is_the_chats_own_and_the_caller_replaces_it(cls, options):
+def test_an_error_is_raised_unless_it_is_a_sample_fault_with_a_substitute(cls, options):
     results = [made_score(1.5), cls("no")]
-    if options and cls.code in OF_THE_CHAT:
+    if options and cls.code in SAMPLE_FAULT_CODES:
         assert rewards_of(results, **options) == [1.5, options["failed"]]
     else:
         with pytest.raises(cls, match="item 1: no"):

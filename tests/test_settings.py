@@ -1,4 +1,4 @@
-"""One source of settings: what is printed, flagged and documented is the config classes' own."""
+"""The printed configs, the flags and the docs are all derived from the config classes."""
 
 import re
 from dataclasses import FrozenInstanceError, fields
@@ -15,7 +15,7 @@ from cluster.cli.config import CONFIGS, config_class
 from cluster.config_loader import config_fields, markdown_table, parse_config
 from cluster.rlhf.config import LoraSettings, PpoRun, TrainConfig
 from cluster.rlhf.training import run as training
-from cluster.serving.deployment.serve_config import LOCAL, load_config_file, own_apps
+from cluster.serving.deployment.serve_config import LOCAL, iter_reward_apps, load_config_file
 
 CLASSES = {name: config_class(name) for name, (where, _) in CONFIGS.items() if where}
 EXAMPLES = {name: LOCAL.with_name(file) for name, (_, file) in CONFIGS.items() if file}
@@ -32,8 +32,10 @@ def test_the_printed_config_is_the_default_with_every_key_explained(tmp_path, na
     file = tmp_path / "config.yaml"
     file.write_text(printed(f"config {name}"))
     values, default = yaml.safe_load(file.read_text()), cls()
-    if name == "serve":  # inside a file of Serve's, and what `serve --local` serves
-        [(app, _)], [(_, default)] = (own_apps(load_config_file(path)) for path in (file, LOCAL))
+    if name == "serve":  # The settings are nested in a Serve file, with the values of --local.
+        [(app, _)], [(_, default)] = (
+            iter_reward_apps(load_config_file(path)) for path in (file, LOCAL)
+        )
         values = app.args
     assert parse_config(cls, values) == default
     assert list(values) == [field.name for field in fields(cls)]
@@ -61,7 +63,7 @@ def test_yaml_and_the_docs_have_every_key_with_its_default_and_meaning():
 
 SAVED = "# für später\nmixed_precision: no\nmargin: yes\nepochs: 010\n"
 READ = {"mixed_precision": "no", "margin": True, "epochs": 10}
-GIVEN = [
+OVERRIDE_CASES = [
     (b"{}", "--model 7 --score null", {"model": "7", "score": "null"}),
     (b"revision: v1", "--revision null --max-tokens null", {"max_tokens": None}),
     (b"margin: true", "--no-margin --betas '[0, 2e-3]'", {"betas": (0.0, 0.002)}),
@@ -72,7 +74,7 @@ GIVEN = [
 ]
 
 
-@pytest.mark.parametrize(("file", "flags", "expected"), GIVEN)
+@pytest.mark.parametrize(("file", "flags", "expected"), OVERRIDE_CASES)
 def test_flags_override_the_file_and_the_file_the_defaults(tmp_path, file, flags, expected):
     (tmp_path / "train.yaml").write_bytes(file)
     with patch.object(training, "train_reward_model") as train:
@@ -88,10 +90,10 @@ def test_every_key_of_a_config_is_a_flag_of_its_commands():
         assert missing == (["verify_at_start"] if cls is EngineConfig else []), name
 
 
-def test_a_key_by_its_old_name_is_taken_with_a_warning():
-    with pytest.warns(FutureWarning, match="warmup is called warmup_ratio now"):
+def test_a_renamed_key_is_accepted_with_a_warning():
+    with pytest.warns(FutureWarning, match="warmup was renamed to warmup_ratio"):
         assert parse_config(TrainConfig, {"warmup": 0.5}).warmup_ratio == 0.5
-    with pytest.warns(FutureWarning, match="is called"):
+    with pytest.warns(FutureWarning, match="was renamed"):
         loss = parse_config(PpoRun, {"ppo": {"batch": 8, "loss": {"clip": 0.5}}}).ppo.loss
     assert loss.cliprange == 0.5
 

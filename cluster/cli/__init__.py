@@ -22,14 +22,17 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "doctor": ("cluster.cli.serve:doctor", "Check a model, this machine or a running service."),
     "verify": (
         "cluster.cli.evaluate:verify",
-        "Compare the rewards with the plain transformers pipeline.",
+        "Compare a model's rewards with the Transformers pipeline.",
     ),
     "serve": ("cluster.cli.serve:serve", "Serve a reward model over HTTP and Ray."),
     "status": ("cluster.cli.serve:status", "Show the status of a running service."),
     "sleep": ("cluster.cli.serve:sleep", "Put a service to sleep to free its GPU memory."),
     "wake": ("cluster.cli.serve:wake", "Wake a sleeping service."),
-    "config": ("cluster.cli.config:config", "Print every setting with its default."),
-    "score": ("cluster.cli.data:score", "Score every row of a file."),
+    "config": (
+        "cluster.cli.config:config",
+        "Print a config file with every setting and its default.",
+    ),
+    "score": ("cluster.cli.data:score", "Score the chats in a data file."),
     "annotate": (
         "cluster.cli.data:annotate",
         "Score a large dataset on several GPUs (resumable).",
@@ -38,19 +41,21 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "cluster.cli.data:select",
         "Keep the best responses of annotated rows (best of n).",
     ),
-    "pairs": ("cluster.cli.data:pairs", "Make preference pairs for DPO from annotated rows."),
+    "pairs": ("cluster.cli.data:pairs", "Build preference pairs for DPO from annotated rows."),
     "evaluate": ("cluster.cli.evaluate:evaluate", "Compare reward models on a benchmark."),
     "train": ("cluster.cli.train:train", "Train a reward model on preference pairs."),
     "ppo": ("cluster.cli.train:ppo", "Train a policy with PPO, GRPO or RLOO on Ray."),
-    "raft": ("cluster.cli.train:raft", "RAFT: sample, keep the best, fine-tune, repeat."),
-    "dpo": ("cluster.cli.train:dpo", "Iterative DPO: sample, pair by reward, train, repeat."),
-    "bench": ("cluster.cli.bench:bench", "Measure speed against plain transformers."),
+    "raft": ("cluster.cli.train:raft", "Train a policy with RAFT (best-of-n fine-tuning)."),
+    "dpo": ("cluster.cli.train:dpo", "Train a policy with iterative DPO."),
+    "bench": ("cluster.cli.bench:bench", "Benchmark the speed of the engine and the service."),
     "chaos": ("cluster.cli.chaos:chaos", "Inject faults into a test service and check rewards."),
 }
 """Maps each subcommand to its `module:attribute` and its one-line help."""
 
 
 class _FatalError(click.ClickException):
+    """An error that click prints without a traceback before it exits with status 2."""
+
     exit_code = 2
 
 
@@ -77,13 +82,13 @@ class LazyGroup(click.Group):
         except RewardError as error:
             raise _FatalError(f"{error} [{error.code}]") from error
         except OSError as error:  # For example, a full disk or a read-only directory.
-            raise _FatalError(f"{error}; complete files are unchanged") from error
+            raise _FatalError(f"{error}; files that were already complete are intact") from error
 
 
 @click.command(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="reward-cluster")
 def main() -> None:
-    """Score chats with reward models, for trainers, datasets and evaluations.
+    """Serve reward models to RL trainers, and score, evaluate and train on datasets.
 
     Exit status: 0 on success; 1 if some rows or checks failed; 2 if nothing was done because of a
     usage, model or config error.
@@ -91,7 +96,7 @@ def main() -> None:
     from cluster.cli.messages import print_loading_progress
 
     click.get_current_context().with_resource(print_loading_progress())
-    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Child processes inherit it.
+    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Idle OpenMP threads must not spin.
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
         sys.stdout.reconfigure(encoding="utf-8")  # Output rows are UTF-8 in every locale.
     if not sys.stderr.isatty():

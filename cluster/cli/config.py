@@ -19,36 +19,38 @@ CONFIGS: dict[str, tuple[str | None, str | None]] = {
     "fake-gpu": (None, "serve_fake_gpu.yaml"),
     "fsdp": (None, "fsdp.yaml"),
 }
-"""Maps each name to its `module:class` and its packaged example file."""
+"""Maps each NAME argument to its config class (`module:class`) and its packaged example file."""
 
 
 @click.command()
-@click.argument("name", type=click.Choice(list(CONFIGS)))
+@click.argument("name", type=click.Choice(list(CONFIGS)), metavar="NAME")
 @click.option("--example", is_flag=True, help="Print a short example instead of every key.")
 def config(name: str, example: bool) -> None:
     """Print the settings of NAME as commented YAML, with every key and its default.
 
-    The output is a config file for the command NAME: save it, edit the keys that you need, and
-    delete the rest. Every key is also a flag of that command.
+    Save the output, edit the keys that you need, and delete the rest. NAME is one of:
 
-    The `engine` keys form the `engine` section of `serve` and the `reward` section of `ppo`, `raft`
-    and `dpo`, and are flags of every command that loads a model. The `rewards` keys apply to each
-    entry in the `rewards` section of `serve`.
-
-    Two names print only an example: `fake-gpu` (a service that simulates GPU latency) and `fsdp`
-    (`accelerate launch` settings for 8 GPUs).
+    \b
+      serve, train, ppo, raft, dpo
+                 a config file for that command; every key is also a flag
+      engine     the `engine` section of `serve` and the `reward` section of
+                 `ppo`, `raft` and `dpo`; also flags of commands that load a model
+      rewards    one entry in the `rewards` section of `serve`
+      head       a file for --head, which describes a custom reward head
+      fake-gpu   an example service that simulates GPU latency
+      fsdp       example `accelerate launch` settings for 8 GPUs
     """
     from cluster.config_loader import commented_yaml, packaged
 
-    cls, file = CONFIGS[name]
+    class_path, file = CONFIGS[name]
     if example and file is None:
-        raise click.UsageError(f"`{name}` has no example; see serve or ppo")
-    if file is not None and (example or cls is None):
+        raise click.UsageError(f"`{name}` has no example file; omit --example to print every key")
+    if file is not None and (example or class_path is None):
         click.echo(packaged(file).read_text(), nl=False)
     elif name == "serve":
-        from cluster.serving.deployment.serve_config import default_file
+        from cluster.serving.deployment.serve_config import format_full_config
 
-        click.echo(default_file(), nl=False)
+        click.echo(format_full_config(), nl=False)
     else:
         click.echo(commented_yaml(config_class(name)), nl=False)
 

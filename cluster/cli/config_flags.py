@@ -4,8 +4,8 @@ Each config key becomes a flag with its dotted name (`--ppo.loss.kl-coef`), and 
 default and choices from the class (`cluster.config_loader`). Only flags that the user passed are
 returned, so flags override the config file, which overrides the class defaults.
 
-The commands use click because they mix settings with files, switches and lazily imported
-subcommands. tyro and jsonargparse were no faster: all three print help in 0.2 to 0.3 s.
+The commands use click because they mix settings with file arguments, switches and lazily imported
+subcommands. tyro and jsonargparse are no faster: all three print help in 0.2 to 0.3 s.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ HELP_WIDTH = 100
 class SettingsCommand(click.Command):
     """A command whose help lists its options first, then the config settings by section."""
 
-    def __init__(self, *args: Any, **more: Any) -> None:
-        super().__init__(*args, **more)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self.context_settings.setdefault("max_content_width", HELP_WIDTH)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        shown: dict[str, list[tuple[str, str]]] = {"Options": []}
+        records_by_title: dict[str, list[tuple[str, str]]] = {"Options": []}
         for option in self.get_params(ctx):
             record = option.get_help_record(ctx) if isinstance(option, click.Option) else None
             if record is not None:
                 title = option.section if isinstance(option, SettingOption) else "Options"
-                shown.setdefault(title, []).append(record)
-        for title, records in shown.items():
+                records_by_title.setdefault(title, []).append(record)
+        for title, records in records_by_title.items():
             with formatter.section(title):
                 formatter.write_dl(records)
 
@@ -44,27 +44,29 @@ class SettingsCommand(click.Command):
 def setting_options(
     cls: type[Any], *, skip: Iterable[str] = (), short: Mapping[str, str] | None = None
 ) -> Callable[[F], F]:
-    """Add a flag for each key of `cls`. The command passes the keywords to `given_settings`.
+    """Return a decorator that adds a flag for each key of `cls` to a command.
+
+    The command receives the flags as keyword arguments and passes them to `collect_settings`.
 
     Args:
         cls: The configuration class.
         skip: Keys that get no flag.
         short: Flag aliases by key, such as `--steps` for `ppo.steps`.
     """
-    names, left_out = short or {}, set(skip)
-    fields = [f for f in config_fields(cls) if f.key not in left_out and not _section_only(f)]
-    unknown = {*names, *left_out} - {field.key for field in config_fields(cls)}
-    assert not unknown, f"{cls.__name__} has no {unknown}"
+    aliases, skipped = short or {}, set(skip)
+    fields = [f for f in config_fields(cls) if f.key not in skipped and not _is_plain_section(f)]
+    unknown = {*aliases, *skipped} - {field.key for field in config_fields(cls)}
+    assert not unknown, f"{cls.__name__} has no settings named {unknown}"
 
     def add(command: F) -> F:
         for field in reversed(fields):
-            command = setting_option(field, names.get(field.key))(command)
+            command = setting_option(field, aliases.get(field.key))(command)
         return command
 
     return add
 
 
-def given_settings(options: Mapping[str, Any]) -> dict[str, Any]:
+def collect_settings(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the flags that the user passed, nested as in a config file."""
     values: dict[str, Any] = {}
     for name, value in options.items():
@@ -77,8 +79,8 @@ def given_settings(options: Mapping[str, Any]) -> dict[str, Any]:
     return values
 
 
-def _section_only(field: ConfigField) -> bool:
-    """Return whether a field is a section that can only be set through its keys."""
+def _is_plain_section(field: ConfigField) -> bool:
+    """Return whether `field` is a section that cannot be null, and so needs no flag itself."""
     return field.type == "section" and not field.nullable
 
 
@@ -101,11 +103,11 @@ class SettingOption(click.Option):
     def section(self) -> str:
         """The heading under which the help page lists this option."""
         sections = (self.name or "").split(SEPARATOR)[:-1]
-        return f"Settings of {sections[0]}" if sections else "Settings"
+        return f"Settings in `{sections[0]}`" if sections else "Settings"
 
 
 class SettingType(AnyParamType):
-    """Parses a flag value as YAML unless the key is a string. Bounds are checked later."""
+    """Parses a flag's value as YAML, except for string settings. `parse_config` checks bounds."""
 
     def __init__(self, field: ConfigField) -> None:
         self.name = field.type
@@ -123,7 +125,7 @@ class SettingType(AnyParamType):
         try:
             return load_yaml(value)
         except yaml.YAMLError:
-            self.fail(f"{value!r} is not YAML", param, ctx)
+            self.fail(f"{value!r} is not valid YAML", param, ctx)
 
 
 def setting_option(field: ConfigField, short: str | None) -> Callable[[F], F]:
@@ -133,22 +135,27 @@ def setting_option(field: ConfigField, short: str | None) -> Callable[[F], F]:
     if field.type == "boolean":
         *sections, last = flag.removeprefix("--").split(".")
         names[0] = f"{flag}/--{'.'.join([*sections, f'no-{last}'])}"
-        kind: dict[str, Any] = {}
+        type_argument: dict[str, Any] = {}
     else:
-        kind = {"type": _type(field)}
-    default = "" if field.default is None else f"  [{yaml_value(field.default)}]"
-    bounds = f" ({field.bounds})" if field.bounds else ""
+        type_argument = {"type": _choose_param_type(field)}
     return click.option(
         SEPARATOR.join(field.path),
         *names,
         cls=SettingOption,
         default=None,
-        help=f"{field.help}{bounds}{default}",
-        **kind,
+        help=_format_help(field),
+        **type_argument,
     )
 
 
-def _type(field: ConfigField) -> click.ParamType[Any]:
+def _format_help(field: ConfigField) -> str:
+    """Return the help text of a flag, followed by its default and range in click's notation."""
+    notes = [] if field.default is None else [f"default: {yaml_value(field.default)}"]
+    notes += [field.interval] if field.interval else []
+    return f"{field.help}  [{'; '.join(notes)}]" if notes else field.help
+
+
+def _choose_param_type(field: ConfigField) -> click.ParamType[Any]:
     return (
         click.Choice(field.choices) if field.choices and not field.nullable else SettingType(field)
     )

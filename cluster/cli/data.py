@@ -10,17 +10,23 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
-from cluster.cli.config_flags import SettingsCommand, given_settings
+from cluster.cli.config_flags import SettingsCommand, collect_settings
 from cluster.cli.file_options import (
     OutFile,
     by_option,
     columns_option,
     file_arguments,
-    rejects_path,
+    resolve_rejects_path,
 )
 from cluster.cli.messages import warn_default_model
-from cluster.cli.options import adapter_option, engine_config, engine_options, reject_beside_service
-from cluster.cli.terminal import TokenProgress, rows_of, rows_to_show
+from cluster.cli.options import (
+    adapter_option,
+    api_key_option,
+    build_engine_config,
+    engine_options,
+    reject_engine_settings,
+)
+from cluster.cli.terminal import TokenProgress, count_rows, count_rows_for_progress
 from cluster.data.groups import Rejects
 from cluster.offline.runs import Progress, logged
 from cluster.offline.selection import (
@@ -40,19 +46,20 @@ from cluster.offline.selection import (
 if TYPE_CHECKING:
     from cluster.offline.annotate import Annotated
 
-patience_option = click.option(
+service_timeout_option = click.option(
     "--patience-s",
     type=click.FloatRange(min=0, min_open=True),
+    metavar="SECONDS",
     default=600.0,
     show_default=True,
-    help="Seconds to wait for an unresponsive service.",
+    help="Time to wait for an unresponsive service before failing.",
 )
 fields_option = click.option(
     "--field",
     "fields",
     multiple=True,
     metavar="NAME",
-    help="Column to send to the service's rules and functions, such as `answer`. Repeatable.",
+    help="Input column that the service's rules and functions need, such as `answer`. Repeatable.",
 )
 
 
@@ -61,18 +68,20 @@ fields_option = click.option(
 @click.option(
     "--out",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Output file, written atomically. Use .gz for gzip or .parquet for Parquet. Default: "
-    "standard output.",
+    show_default="standard output",
+    help="Output file, written atomically. Use .gz for gzip or .parquet for Parquet.",
 )
-@click.option("--url", help="Use the running service at this HTTP address instead of --model.")
-@click.option("--app", help="Use this running Serve application instead of --model.")
-@click.option("--api-key", envvar="REWARD_API_KEY", help="API key for --url. [$REWARD_API_KEY]")
+@click.option("--url", metavar="URL", help="Score with the service at this URL instead of --model.")
+@click.option(
+    "--app", metavar="NAME", help="Score with this running Serve application instead of --model."
+)
+@api_key_option("API key for --url.")
 @click.option(
     "--per-turn",
     is_flag=True,
     help="Also write the reward after each assistant turn, as `reward_turns`.",
 )
-@patience_option
+@service_timeout_option
 @fields_option
 @adapter_option
 @columns_option
@@ -90,39 +99,42 @@ def score(
     columns: Mapping[str, str] | None,
     **options: Any,
 ) -> None:
-    """Score every row of IN.
+    """Score the chats in IN, and write each row with its rewards added.
 
     IN is a file, - for stdin, a folder, a glob, a URL or a Hub dataset (org/name:split). Files can
     be JSON lines, a JSON array, CSV or Parquet, and may be compressed.
 
     \b
-    A row has                             and gets
+    Fields of the input row               Fields that are added
       messages                              reward
       prompt, response                      reward
       prompt, responses                     rewards
       chosen, rejected (and prompt)         chosen_reward, rejected_reward
       input, output_1, output_2, label      chosen_reward, rejected_reward
 
-    A field is a list of messages or a string, under any name that public datasets use (question,
-    instruction, completion, ...) or that --columns specifies. A string prompt is one user message;
-    a dialogue in the form of HH-RLHF (blank line, "Human:", blank line, "Assistant:") becomes its
-    turns; any other string in place of a whole conversation counts as already templated. A row that
-    cannot be scored is kept and gets an error (line, item, code, message) instead. If only some of
-    its responses fail, their rewards are null and reward_errors explains why.
+    A field holds a list of messages or a string. Its column may have any name that public datasets
+    use (question, instruction, completion, ...) or that --columns specifies. A string prompt is one
+    user message. A dialogue in HH-RLHF's format (blank line, "Human:", blank line, "Assistant:") is
+    split into turns. Any other string in place of a whole conversation is treated as text that
+    already has a chat template.
+
+    A row that cannot be scored is written with an `error` (line, item, code, message) instead of a
+    reward. If only some of its responses fail, their rewards are null and `reward_errors` has the
+    reasons.
 
     Exit status: 0 if every row was scored; 1 if some rows failed (the output is still written); 2
     for invalid usage, model or config (nothing is written).
     """
     service = app if url is None else url
-    reject_beside_service(service, given_settings(options))
-    config = engine_config(**options) if service is None else None
+    reject_engine_settings(service, collect_settings(options))
+    config = build_engine_config(**options) if service is None else None
     if service is not None:
         click.echo(f"Connecting to {service} (waiting up to {patience_s:g} s).", err=True)
     elif options["model"] is None:
         warn_default_model("--model, --url or --app")
     from cluster.offline.score_file import score_file
 
-    with TokenProgress(rows_to_show(source)) as progress:
+    with TokenProgress(count_rows_for_progress(source)) as progress:
         report = score_file(
             source,
             out,
@@ -145,31 +157,43 @@ def score(
 
 @click.command(cls=SettingsCommand)
 @file_arguments("row that cannot be scored", "rows that cannot be scored")
-@click.option("--histogram", type=OutFile(), help="Histogram of the rewards: .png, .svg or .pdf.")
 @click.option(
-    "--engines", type=click.IntRange(min=1), help="Number of engines. [one per GPU, else one]"
+    "--histogram",
+    type=OutFile(),
+    help="File to save a histogram of the rewards to: .png, .svg or .pdf.",
+)
+@click.option(
+    "--engines",
+    type=click.IntRange(min=1),
+    metavar="N",
+    show_default="one per GPU, or 1 without a GPU",
+    help="Number of copies of the model that score in parallel.",
 )
 @click.option(
     "--address",
     default="local",
     show_default=True,
-    help="Ray cluster; `auto` joins the one on this machine.",
+    help="Ray cluster to run on: `local` starts a new one, and `auto` joins this machine's.",
 )
-@click.option("--app", help="Use this running Serve application instead of new engines.")
-@patience_option
+@click.option(
+    "--app", metavar="NAME", help="Score with this running Serve application instead of --model."
+)
+@service_timeout_option
 @click.option(
     "--part-rows",
     type=click.IntRange(min=1),
+    metavar="N",
     default=1024,
     show_default=True,
-    help="Rows per checkpoint. An interrupted run loses the parts in progress.",
+    help="Rows per checkpoint file (part). An interrupted run scores unfinished parts again.",
 )
 @click.option(
     "--transform",
     "transforms",
     multiple=True,
     metavar="NAME|YAML",
-    help="Also write transformed rewards: `centre`, or `{name: clip, parameters: {low: -5}}`.",
+    help="Reward transform whose result is also written, as `transformed_rewards`: a name such as "
+    "`centre`, or YAML such as `{name: clip, parameters: {low: -5}}`. Repeatable.",
 )
 @adapter_option
 @fields_option
@@ -192,8 +216,9 @@ def annotate(
     columns: Mapping[str, str] | None,
     **options: Any,
 ) -> None:
-    """Score every response of every row of IN and write the rows with `rewards` to OUT: JSON lines,
-    or Parquet if OUT ends in .parquet.
+    """Score every response in IN, and write the rows with `rewards` added to OUT.
+
+    OUT is written as JSON lines, or as Parquet if its name ends in .parquet.
 
     IN is a file, a folder, a glob or a URL (s3://, gs://, hdfs://, file://) of JSON lines, JSON
     arrays, CSV or Parquet, compressed or not, or the name of a Hub dataset (org/name:split). A row
@@ -201,25 +226,25 @@ def annotate(
     is kept. A response that cannot be scored gets null as its reward and its error in
     `reward_errors`.
 
-    A killed run resumes where it stopped when you repeat the command, and produces identical
-    output. Until then, its parts are in the folder OUT.parts. Parts from different data, settings
-    or weights are rejected, as is a concurrent run on OUT. Parts of another scoring version
-    are scored again.
+    To resume an interrupted run, repeat the command; the output is the same as without the
+    interruption. Finished parts are stored in the folder OUT.parts until the run ends. The command
+    fails if they come from other data, settings or weights, or if another run is writing OUT. Parts
+    with another scoring version (from a release that computed other rewards) are scored again.
 
-    Exit status: 0 done; 1 done, but some responses could not be scored; 2 invalid usage, or no row
+    Exit status: 0 if every response was scored; 1 if some failed; 2 for invalid usage, or if no row
     could be scored.
     """
-    config = engine_config(**options)
-    reject_beside_service(app, given_settings(options))
+    config = build_engine_config(**options)
+    reject_engine_settings(app, collect_settings(options))
     if fields and app is None:
-        raise click.UsageError("--field needs a service with composite rewards; name it with --app")
+        raise click.UsageError("--field requires a service with composite rewards; pass --app")
     if app is None and options["model"] is None:
         warn_default_model("--model or --app")
-    click.echo(f"annotate: the rows go to {out}, this run's log to {out}.log", err=True)
+    click.echo(f"annotate: writing the rows to {out} and the log to {out}.log", err=True)
     from cluster.data.transforms import parse_step
     from cluster.offline.annotate import annotate_file
 
-    log, n_rows = out.with_name(f"{out.name}.log"), rows_of(source)
+    log, n_rows = out.with_name(f"{out.name}.log"), count_rows(source)
     say = logged(partial(click.echo, err=True), log)
     if out.is_file() and not out.with_name(f"{out.name}.parts").exists():
         say(f"{out} already exists; all rows will be scored again to replace it")
@@ -227,7 +252,7 @@ def annotate(
     rows = Progress(logged(lambda _: None, log) if on_terminal else say, "scored row", n_rows)
 
     def on_resume(n_done: int) -> None:
-        say(f"resuming after the {n_done} rows already done")
+        say(f"resuming after the {n_done} {'row' if n_done == 1 else 'rows'} already done")
         rows.skip(n_done)
 
     def on_row(row: Annotated) -> None:
@@ -242,7 +267,7 @@ def annotate(
             columns=columns,
             app=app,
             patience_s=patience_s,
-            rejects=rejects_path(out, rejects),
+            rejects=resolve_rejects_path(out, rejects),
             strict=strict,
             engines=engines,
             address=address,
@@ -262,24 +287,49 @@ def annotate(
 
 
 @click.command()
-@file_arguments("broken row", "broken rows")
+@file_arguments("invalid row", "invalid rows")
 @by_option
 @click.option(
-    "--top-k", type=click.IntRange(min=1), metavar="K", help="Keep the top K per prompt. [1]"
+    "--top-k",
+    type=click.IntRange(min=1),
+    metavar="K",
+    help="Keep the K best responses of each prompt. The default rule is --top-k 1.",
 )
 @click.option(
-    "--top-fraction", type=float, metavar="P", help="Keep the top fraction P of all responses."
-)
-@click.option("--threshold", type=float, metavar="R", help="Keep responses with a reward >= R.")
-@click.option("--random", type=int, metavar="SEED", help="Choose at random instead, as a control.")
-@click.option(
-    "--first-n", type=click.IntRange(min=1), help="Use only the first N responses of a row."
+    "--top-fraction",
+    type=float,
+    metavar="P",
+    help="Keep the best fraction P (at most 1) of all responses, across prompts.",
 )
 @click.option(
-    "--min-chars", type=click.IntRange(min=0), default=0, help="Discard shorter responses."
+    "--threshold", type=float, metavar="R", help="Keep every response with a reward of at least R."
 )
 @click.option(
-    "--forbid", multiple=True, metavar="TEXT", help="Discard responses that contain TEXT."
+    "--random",
+    type=int,
+    metavar="SEED",
+    help="Keep the same number of responses, but choose them at random with SEED, as a baseline.",
+)
+@click.option(
+    "--first-n",
+    type=click.IntRange(min=1),
+    metavar="N",
+    show_default="all",
+    help="Consider only the first N responses of each row.",
+)
+@click.option(
+    "--min-chars",
+    type=click.IntRange(min=0),
+    metavar="N",
+    default=0,
+    show_default=True,
+    help="Discard responses with fewer than N characters.",
+)
+@click.option(
+    "--forbid",
+    multiple=True,
+    metavar="TEXT",
+    help="Discard responses that contain TEXT. Repeatable.",
 )
 @click.option(
     "--form",
@@ -302,37 +352,46 @@ def select(
 ) -> None:
     """Select the best responses of annotated rows as chats to fine-tune on (RAFT, best of n).
 
-    IN has rows {"prompt": ..., "responses": [...], "rewards": [...]}; equal rewards go to the
-    first response. A row of OUT:
+    IN has rows {"prompt": ..., "responses": [...], "rewards": [...]}, as `annotate` writes them. If
+    rewards are equal, the earlier response wins. Each row of OUT has these fields:
 
     \b
-      messages    the prompt's messages, then the response as an assistant turn
-      loss_mask   one number per message: 1 = train on it and its end-of-turn token, 0 = do not
-      reward      the raw reward
-      line, index the response's position in IN
+      messages     the prompt's messages, then the response as an assistant turn
+      loss_mask    per message, 1 to train on it and its end-of-turn token, else 0
+      reward       the raw reward
+      line, index  the response's position in IN
 
-    Exit status: 0 done; 1 done, but some rows of IN are broken; 2 nothing kept, nothing written.
+    Exit status: 0 on success; 1 if some rows of IN are invalid (the output is still written); 2 if
+    no response was selected (nothing is written).
     """
-    selector = _selector(**rule)
+    selector = _build_selector(**rule)
     allowed = Candidates(first_n, min_chars, forbid)
     to_row = sft_chat if form == "messages" else sft_completion
-    broken = Rejects(rejects_path(out, rejects), strict)
+    invalid_rows = Rejects(resolve_rejects_path(out, rejects), strict)
     report = best_of_n_file(
-        source, out, selector=selector, candidates=allowed, to_row=to_row, rejects=broken, by=by
+        source,
+        out,
+        selector=selector,
+        candidates=allowed,
+        to_row=to_row,
+        rejects=invalid_rows,
+        by=by,
     )
-    for line in (*broken.lines(), *report.lines()):
+    for line in (*invalid_rows.lines(), *report.lines()):
         click.echo(line, err=True)
     sys.exit(1 if report.n_broken else 0)
 
 
-def _selector(
+def _build_selector(
     top_k: int | None, top_fraction: float | None, threshold: float | None, random: int | None
 ) -> Selector:
     if sum(rule is not None for rule in (top_k, top_fraction, threshold)) > 1:
         raise click.UsageError("use only one of --top-k, --top-fraction and --threshold")
     if threshold is not None:
         if random is not None:
-            raise click.UsageError("--threshold has no random control; use --top-fraction")
+            raise click.UsageError(
+                "--random cannot be combined with --threshold; use --top-fraction"
+            )
         return Threshold(threshold)
     if top_fraction is not None:
         return TopFraction(top_fraction, random)
@@ -340,29 +399,31 @@ def _selector(
 
 
 @click.command()
-@file_arguments("broken row", "broken rows")
+@file_arguments("invalid row", "invalid rows")
 @by_option
 @click.option(
     "--method",
     type=click.Choice(get_args(PairMethod)),
     default="max_min",
     show_default=True,
-    help="How the pair is chosen; see above.",
+    help="Which two responses of a row form the pair; see the list above.",
 )
 @click.option(
     "--length-penalty",
     type=click.FloatRange(min=0),
+    metavar="PENALTY",
     default=0.0,
     show_default=True,
     help="Reward penalty per character, applied when choosing the pair and computing its margin.",
 )
-@click.option("--seed", type=int, help="Seed of max_uniform. [0]")
+@click.option("--seed", type=int, show_default="0", help="Random seed for --method max_uniform.")
 @click.option(
     "--min-responses",
     type=click.IntRange(min=2),
+    metavar="N",
     default=2,
     show_default=True,
-    help="Drop rows with fewer responses.",
+    help="Drop rows with fewer than N responses.",
 )
 def pairs(
     source: str,
@@ -375,28 +436,30 @@ def pairs(
     seed: int | None,
     min_responses: int,
 ) -> None:
-    """Make one preference pair from every annotated row, ready for TRL's DPOTrainer.
+    """Build one preference pair from each annotated row, in the format of TRL's DPOTrainer.
 
-    IN has rows {"prompt": ..., "responses": [...], "rewards": [...]}; OUT has prompt, chosen and
-    rejected as messages, and margin: the difference of their rewards, always above 0.
+    IN has rows {"prompt": ..., "responses": [...], "rewards": [...]}, as `annotate` writes them.
+    Each row of OUT has `prompt`, `chosen` and `rejected` as messages, and `margin`, the difference
+    of the two rewards, which is always above 0. --method selects the two responses:
 
     \b
-      max_min      best and worst
-      max_random   best and the first other, as RLHFlow does
-      max_uniform  best and one of the others at random
-      max_max      best and second best
+      max_min      the best and the worst
+      max_random   the best and the first of the others, as in RLHFlow
+      max_uniform  the best and one of the others at random
+      max_max      the best and the second best
       random       the first two
 
-    Equal rewards go to the first response. A row whose pair ties, or that has too few responses,
-    is dropped and counted.
+    If rewards are equal, the earlier response is selected. A row is dropped, and counted in the
+    summary, if its pair is tied or it has too few responses.
 
-    Exit status: 0 done; 1 done, but some rows of IN are broken; 2 no pair, nothing written.
+    Exit status: 0 on success; 1 if some rows of IN are invalid (the output is still written); 2 if
+    no pair was built (nothing is written).
     """
     if seed is not None and method != "max_uniform":
         raise click.UsageError("--seed applies only to --method max_uniform")
     rule = PairRule(method, length_penalty, seed or 0, min_responses)
-    broken = Rejects(rejects_path(out, rejects), strict)
-    report = dpo_pairs_file(source, out, rule, broken, by)
-    for line in (*broken.lines(), report.line()):
+    invalid_rows = Rejects(resolve_rejects_path(out, rejects), strict)
+    report = dpo_pairs_file(source, out, rule, invalid_rows, by)
+    for line in (*invalid_rows.lines(), report.line()):
         click.echo(line, err=True)
     sys.exit(1 if report.n_broken else 0)

@@ -1,5 +1,4 @@
-"""The commands `evaluate`, which runs a benchmark, and `verify`, which compares with
-Transformers."""
+"""The commands `evaluate` (accuracy on a benchmark) and `verify` (parity with Transformers)."""
 
 from __future__ import annotations
 
@@ -15,10 +14,11 @@ from cluster.cli.config_flags import SettingsCommand
 from cluster.cli.file_options import columns_option
 from cluster.cli.messages import warn_default_model
 from cluster.cli.options import (
-    engine_config,
+    api_key_option,
+    build_engine_config,
     engine_options,
-    engine_options_beside,
-    reject_beside_service,
+    engine_options_except,
+    reject_engine_settings,
 )
 from cluster.cli.terminal import TokenProgress, table, table_console
 from cluster.config import split_revision
@@ -40,7 +40,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def contender_options(command: F) -> F:
-    """Add the options that select the models to evaluate. See `asked_contenders`."""
+    """Add the options that select the models to evaluate. See `build_contenders`."""
     for decorate in reversed(
         (
             click.option(
@@ -48,36 +48,41 @@ def contender_options(command: F) -> F:
                 "models",
                 multiple=True,
                 metavar="MODEL[@REVISION]",
-                help="Model to evaluate: built in, a local folder or a Hub id. Repeatable. [tiny]",
+                show_default="tiny, unless --app or --url is passed",
+                help="Model to evaluate: a Hub name, a local folder or `tiny`. Repeatable.",
             ),
             click.option(
-                "--app", "apps", multiple=True, help="Serve application to evaluate. Repeatable."
+                "--app",
+                "apps",
+                multiple=True,
+                metavar="NAME",
+                help="Running Serve application to evaluate. Repeatable.",
             ),
             click.option(
-                "--url", "urls", multiple=True, help="Reward service to evaluate. Repeatable."
+                "--url",
+                "urls",
+                multiple=True,
+                metavar="URL",
+                help="URL of a running service to evaluate. Repeatable.",
             ),
-            click.option(
-                "--api-key",
-                envvar="REWARD_API_KEY",
-                help="API key of the services. [$REWARD_API_KEY]",
-            ),
+            api_key_option("API key for every --url."),
         )
     ):
         command = decorate(command)
     return command
 
 
-def asked_contenders(
+def build_contenders(
     models: tuple[str, ...],
     apps: tuple[str, ...],
     urls: tuple[str, ...],
     api_key: str | None,
     **engine_settings: Any,
 ) -> list[Contender]:
-    """Return the contenders that the options name, or `tiny` if they name none.
+    """Return the models and services to evaluate, or the test model `tiny` if none is specified.
 
     Raises:
-        UsageError: If engine settings are given that no contender would use.
+        UsageError: If engine flags were passed although only running services are evaluated.
     """
     context = click.get_current_context()
     given = [
@@ -85,13 +90,13 @@ def asked_contenders(
         for name in engine_settings
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
     ]
-    reject_beside_service(not models and (apps or urls), given)
+    reject_engine_settings(not models and (apps or urls), given)
     if not (models or apps or urls):
         warn_default_model("--model, --url or --app")
     local_models = models or (() if apps or urls else ("tiny",))
     return [
         *(
-            engine(engine_config(**split_revision(model), **engine_settings))
+            engine(build_engine_config(**split_revision(model), **engine_settings))
             for model in local_models
         ),
         *map(application, apps),
@@ -103,27 +108,39 @@ def asked_contenders(
 @click.argument("suite", type=click.Choice((AUTO, *SUITES)))
 @click.argument("data", nargs=-1, required=True)
 @contender_options
-@click.option("--by", help="Column that names each row's subset. Suite `pairs` only.")
+@click.option(
+    "--by",
+    metavar="COLUMN",
+    help="Column by which to split the results into subsets. Suite `pairs` only.",
+)
 @columns_option
 @click.option(
     "--tie-rule",
     type=click.Choice(get_args(TieRule)),
-    help="Give ties no credit (ai2) or half credit (rlhflow). Suite `rewardbench` only. [ai2]",
+    show_default="ai2",
+    help="Credit for a tie: none (ai2) or half (rlhflow). Suite `rewardbench` only.",
 )
 @click.option(
     "--prior",
     multiple=True,
     metavar="DATA",
-    help="Prior sets, each named by its split or file. Repeatable. Suite `rewardbench` only.",
+    help="Data of RewardBench's Prior Sets section. Each set is named after its split or file. "
+    "Repeatable. Suite `rewardbench` only.",
 )
 @click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Folder for report.json, report.png and each model's results.jsonl; a run resumes there.",
+    help="Output folder for report.json, report.png and each model's results.jsonl. An interrupted "
+    "run resumes from it.",
 )
-@click.option("--seed", default=0, show_default=True, help="Seed of the bootstrap.")
+@click.option(
+    "--seed",
+    default=0,
+    show_default=True,
+    help="Random seed for the bootstrap confidence intervals.",
+)
 @click.option("--strict", is_flag=True, help="Stop at the first row that cannot be evaluated.")
-@engine_options_beside("model", "revision")
+@engine_options_except("model", "revision")
 def evaluate(
     suite: str,
     data: tuple[str, ...],
@@ -136,25 +153,25 @@ def evaluate(
     strict: bool,
     **options: Any,
 ) -> None:
-    """Compare how often reward models prefer the right response on the benchmark SUITE.
+    """Compare how often reward models prefer the better response on a benchmark suite.
 
-    SUITE `auto` detects the benchmark from the columns, and `pairs` accepts any file of chosen and
-    rejected responses. DATA is files (JSON lines, JSON arrays, CSV or Parquet, optionally
-    compressed), folders, globs, URLs or Hub datasets (org/name, org/name:split or
-    org/name:config:split) with the suite's columns.
+    The first argument is the suite: `auto` detects it from the columns, and `pairs` accepts any
+    file of chosen and rejected responses. DATA is one or more files (JSON lines, JSON arrays, CSV
+    or Parquet, optionally compressed), folders, globs, URLs or Hub datasets (org/name,
+    org/name:split or org/name:config:split) with the suite's columns.
 
-    Prints the suite's published metrics, a paired bootstrap of the differences between models, and
-    accuracy by length and format. Published results keep the last 2048 tokens of each chat, which
-    corresponds to --max-tokens 2048 --truncate left.
+    The command prints the suite's published metrics, a paired bootstrap of the differences between
+    models, and accuracy by length and format. Published results keep the last 2048 tokens of each
+    chat, which corresponds to --max-tokens 2048 --truncate left.
 
-    Exit status: 0 done; 1 done, but some rows could not be evaluated; 2 nothing done.
+    Exit status: 0 on success; 1 if some rows could not be evaluated; 2 if nothing was evaluated.
     """
-    contenders = asked_contenders(**options)
+    contenders = build_contenders(**options)
     chosen: str | Suite = with_options(
         suite, by=by, columns=columns, tie_rule=tie_rule, prior=prior
     )
     with TokenProgress(None) as progress:
-        done = run_evaluation(
+        evaluation = run_evaluation(
             chosen,
             data,
             contenders,
@@ -163,67 +180,68 @@ def evaluate(
             strict=strict,
             on_window=lambda name, n: progress.add_rows(n),
         )
-    for each in report.tables(done):
+    for each in report.tables(evaluation):
         table_console().print(each)
-    for line in report.notes(done):
+    for line in report.notes(evaluation):
         click.echo(line)
-    for line in [*report.refusals(done), *report.identities(done)]:
+    for line in [*report.refusals(evaluation), *report.identities(evaluation)]:
         click.echo(line, err=True)
     if out is not None:
-        save(done, out)
+        save(evaluation, out)
         click.echo(f"wrote report.json, report.png and the results to {out}", err=True)
-    sys.exit(1 if done.refused else 0)
+    sys.exit(1 if evaluation.refused else 0)
 
 
 @click.command(cls=SettingsCommand)
 @engine_options
 def verify(**options: Any) -> None:
-    """Score a fixed set of chats with the model card's pipeline and with the engine, and compare.
+    """Check that the engine's rewards match those of the plain Transformers pipeline.
 
-    Token ids must be equal. Rewards must be bitwise equal with `--numerics reference` on a CPU.
-    Otherwise they may differ by a few rounding steps, which is checked again in float32. The
-    pipeline scores one chat at a time, and the engine scores all in one call. With
-    `--quantization`, the command also reports how much quantization changes the rewards.
+    Both score a fixed set of chats: the pipeline one at a time, as the model card does, and the
+    engine all in one call. Token ids must be equal. Rewards must be bitwise equal with `--numerics
+    reference` on a CPU. Otherwise they may differ by a few units in the last place (ulp), and the
+    comparison is repeated in float32. With `--quantization`, the command also reports how much
+    quantization changes the rewards.
 
-    Exit status: 0 they agree; 1 they do not; 2 invalid usage, model or config.
+    Exit status: 0 if the rewards match; 1 if they do not; 2 for invalid usage, model or config.
     """
     if options["model"] is None:
         warn_default_model()
-    config = engine_config(**options)
+    config = build_engine_config(**options)
     from cluster.engine.parity import verify as run
 
     report = run(config)
     console = table_console()
-    console.print(_table(report))
-    console.print(*_verdict(report), sep="\n", soft_wrap=True, highlight=False)
+    console.print(_build_verify_table(report))
+    console.print(*_format_verdict(report), sep="\n", soft_wrap=True, highlight=False)
     sys.exit(0 if report.passed else 1)
 
 
-def _table(report: VerifyReport) -> Table:
+def _build_verify_table(report: VerifyReport) -> Table:
     info = report.info
     numbers = ["tokens", "same ids", "pipeline", "engine", "difference"]
-    rows = [[row.name, str(row.n_tokens), *_cells(row)] for row in report.rows]
+    rows = [[row.name, str(row.n_tokens), *_format_cells(row)] for row in report.rows]
     if report.quantized is not None:
         numbers.append(f"with {report.quantized.name}")
         for cells, row in zip(rows, report.quantized.rows, strict=True):
             cells.append(row.problem or f"{row.difference:.3g}")
     return table(
         f"{info.model} @ {info.revision}: {info.numerics}, weights {info.dtype}, "
-        f"arithmetic {info.compute_dtype}, {info.device}, {info.forward} forward",
+        f"compute {info.compute_dtype}, {info.device}, {info.forward} forward",
         ["chat"],
         numbers,
         rows,
     )
 
 
-def _cells(row: VerifyRow) -> tuple[str, ...]:
+def _format_cells(row: VerifyRow) -> tuple[str, ...]:
     same_ids = "yes" if row.same_ids else "NO"
     if row.problem is not None:
         return same_ids, row.problem, "", ""
     return same_ids, f"{row.pipeline:.9g}", f"{row.engine:.9g}", f"{row.difference:.3g}"
 
 
-def _verdict(report: VerifyReport) -> list[str]:
-    skipped = [f"not compared: {', '.join(report.skipped)}"]
+def _format_verdict(report: VerifyReport) -> list[str]:
+    skipped = [f"chats that were not compared: {', '.join(report.skipped)}"]
     verdict = "PASSED" if report.passed else "FAILED"
     return [*report.findings, *(skipped if report.skipped else []), verdict]

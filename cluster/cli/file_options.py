@@ -18,7 +18,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class OutFile(click.Path):
-    """An output file in an existing directory, or `-` for stdout."""
+    """The parameter type of an output file in an existing folder, or `-` for stdout."""
 
     def __init__(self) -> None:
         super().__init__(dir_okay=False, writable=True, allow_dash=True, path_type=Path)
@@ -32,7 +32,7 @@ class OutFile(click.Path):
 
 
 class ColumnsType(AnyParamType):
-    """Parses NAME=COLUMN,... into a mapping."""
+    """Parses the value of --columns, NAME=COLUMN,..., into a mapping from field to column."""
 
     name = "columns"
 
@@ -41,7 +41,7 @@ class ColumnsType(AnyParamType):
             return value
         parts = [part.partition("=") for part in value.split(",")]
         if not all(equals for _, equals, _ in parts):
-            self.fail(f"{value!r} is not NAME=COLUMN,NAME=COLUMN", param, ctx)
+            self.fail(f"expected NAME=COLUMN,NAME=COLUMN, got {value!r}", param, ctx)
         try:
             return check_columns({name.strip(): column for name, _, column in parts})
         except ConfigError as error:
@@ -52,13 +52,15 @@ columns_option = click.option(
     "--columns",
     type=ColumnsType(),
     metavar="NAME=COLUMN,...",
-    help="Map fields to columns, as in prompt=question,response=answer. An empty column "
-    "name, as in context=, ignores that field's column.",
+    help="Input column to read each field from, as in prompt=question,response=answer. An empty "
+    "column name, as in context=, ignores that field's column.",
 )
 
 
 def file_arguments(bad_row: str, bad_rows: str) -> Callable[[F], F]:
-    """Add IN, OUT, --rejects and --strict as the parameters source, out, rejects and strict.
+    """Return a decorator that adds the arguments IN and OUT, and --rejects and --strict.
+
+    The command receives them as `source`, `out`, `rejects` and `strict`.
 
     Args:
         bad_row: How the help text describes one rejected row.
@@ -70,7 +72,8 @@ def file_arguments(bad_row: str, bad_rows: str) -> Callable[[F], F]:
         click.option(
             "--rejects",
             type=OutFile(),
-            help=f"File for {bad_rows}. Default: OUT.rejects.jsonl.",
+            show_default="OUT.rejects.jsonl",
+            help=f"File to write {bad_rows} to.",
         ),
         click.option("--strict", is_flag=True, help=f"Stop at the first {bad_row}."),
     )
@@ -83,7 +86,7 @@ def file_arguments(bad_row: str, bad_rows: str) -> Callable[[F], F]:
     return add
 
 
-def rejects_path(out: Path, rejects: Path | None) -> Path | None:
+def resolve_rejects_path(out: Path, rejects: Path | None) -> Path | None:
     """Return the file for rejected rows: `rejects`, or one next to OUT unless OUT is stdout."""
     if rejects is not None or out == STDIO:
         return rejects
@@ -91,6 +94,8 @@ def rejects_path(out: Path, rejects: Path | None) -> Path | None:
 
 
 by_option = click.option(
-    "--by", metavar="NAME", help="Use this entry of `reward_components`, not the total."
+    "--by",
+    metavar="NAME",
+    show_default="the total",
+    help="Component of a composite reward (an entry of `reward_components`) to rank responses by.",
 )
-"""For commands that select by reward from rows annotated with composite rewards."""

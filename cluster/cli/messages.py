@@ -27,7 +27,7 @@ def warn_default_model(remedy: str = "--model") -> None:
 
 
 class _StderrHandler(logging.Handler):
-    """Looks up stderr for every record, because a progress bar replaces it."""
+    """Logs to the current `sys.stderr`, which a progress bar replaces while it is shown."""
 
     def emit(self, record: logging.LogRecord) -> None:
         click.echo(record.getMessage(), err=True)
@@ -35,7 +35,7 @@ class _StderrHandler(logging.Handler):
 
 @contextmanager
 def print_loading_progress() -> Iterator[None]:
-    """Print the engine's download and loading progress on stderr."""
+    """Print the engine's download and loading progress on stderr while the block runs."""
     logger, handler = logging.getLogger(PROGRESS_LOGGER), _StderrHandler()
     level, propagate = logger.level, logger.propagate
     logger.setLevel(logging.INFO)

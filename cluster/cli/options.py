@@ -7,44 +7,55 @@ from typing import Any, TypeVar
 
 import click
 
-from cluster.cli.config_flags import given_settings, setting_options
+from cluster.cli.config_flags import collect_settings, setting_options
 from cluster.config import EngineConfig
 from cluster.config_loader import parse_config
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-SERVED_ONLY = "verify_at_start"
-"""A setting that only applies to replicas. Other commands use `reward-cluster verify` instead."""
+REPLICA_ONLY_SETTING = "verify_at_start"
+"""The engine setting that is a flag of `serve` only, because only a replica applies it."""
 
 
 def engine_options(command: F) -> F:
-    """Add the engine's flags. The command passes the keywords to `engine_config`."""
-    return setting_options(EngineConfig, skip=[SERVED_ONLY])(command)
+    """Add a flag for each `EngineConfig` setting; `build_engine_config` reads their values."""
+    return setting_options(EngineConfig, skip=[REPLICA_ONLY_SETTING])(command)
 
 
-def engine_options_beside(*own: str) -> Callable[[F], F]:
-    """Add the engine's flags, except those that the command defines itself."""
-    return setting_options(EngineConfig, skip=[SERVED_ONLY, *own])
+def engine_options_except(*keys: str) -> Callable[[F], F]:
+    """Return a decorator like `engine_options` without `keys`, which the command defines itself."""
+    return setting_options(EngineConfig, skip=[REPLICA_ONLY_SETTING, *keys])
 
 
-def engine_config(**options: Any) -> EngineConfig:
+def build_engine_config(**options: Any) -> EngineConfig:
     """Build a validated EngineConfig from the flags, or raise ConfigError."""
-    return parse_config(EngineConfig, given_settings(options))
+    return parse_config(EngineConfig, collect_settings(options))
 
 
 adapter_option = click.option(
     "--adapter",
     default="",
     metavar="NAME",
-    help="LoRA adapter to score with, from --adapters or the service. Default: the base model.",
+    show_default="the base model",
+    help="LoRA adapter to score with: a name from --adapters, or one that the service has loaded.",
 )
 
 
-def reject_beside_service(service: object, given: Iterable[str]) -> None:
-    """Raise UsageError if `service` is set and engine flags were given, which it would ignore."""
-    names = ", ".join(sorted(given))
-    if service and names:
-        raise click.UsageError(
-            f"a running service uses its own model and settings; leave out {names}"
-        )
+def api_key_option(text: str) -> Callable[[F], F]:
+    """Return a decorator that adds --api-key, with the help `text`."""
+    return click.option(
+        "--api-key", envvar="REWARD_API_KEY", show_envvar=True, metavar="KEY", help=text
+    )
+
+
+def reject_engine_settings(service: object, keys: Iterable[str]) -> None:
+    """Raise UsageError if engine flags were passed for a running service, which would ignore them.
+
+    Args:
+        service: The value of --app or --url. If it is empty, every flag is accepted.
+        keys: The engine settings that the user passed, such as `max_tokens`.
+    """
+    flags = ", ".join(f"--{key.replace('_', '-')}" for key in sorted(keys))
+    if service and flags:
+        raise click.UsageError(f"a running service uses its own model and settings; remove {flags}")

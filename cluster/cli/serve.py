@@ -7,30 +7,34 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from cluster.cli.config_flags import SettingsCommand, given_settings, setting_options
+from cluster.cli.config_flags import SettingsCommand, collect_settings, setting_options
 from cluster.cli.messages import warn_default_model
-from cluster.cli.options import engine_config, engine_options, engine_options_beside
+from cluster.cli.options import (
+    api_key_option,
+    build_engine_config,
+    engine_options,
+    engine_options_except,
+)
 from cluster.config import ClusterConfig, EngineConfig, split_revision
 from cluster.config_loader import config_fields, packaged
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from cluster.serving.status import Snapshot, Throughput
+    from cluster.serving.status_snapshot import Snapshot, Throughput
 
 ENGINE_FLAGS = {
     f"engine.{field.key}": f"--{field.key.replace('_', '-')}"
     for field in config_fields(EngineConfig)
     if field.key not in ("model", "revision")
 }
-"""Aliases that let `serve` accept the engine flags as the other commands spell them."""
+"""Aliases that let `serve` accept `--dtype` for `--engine.dtype`, as the other commands do."""
 
 
 @click.command(cls=SettingsCommand)
@@ -40,38 +44,54 @@ ENGINE_FLAGS = {
 @click.option(
     "--model",
     metavar="MODEL[@REVISION]",
-    help="Local folder or Hub id to serve. Replaces the model and revision of CONFIG.",
+    help="Model to serve: a Hub name or a local folder. Overrides CONFIG's model and revision.",
 )
-@click.option("--revision", help="Hub commit or tag of the model.")
+@click.option("--revision", help="Hub commit, tag or branch of the model.")
 @click.option("--local", is_flag=True, help="Serve on this machine's CPU, without CONFIG.")
-@click.option("--check", is_flag=True, help="Check the file and exit.")
+@click.option("--check", is_flag=True, help="Validate the config and exit without serving.")
 @click.option(
-    "--port", type=click.IntRange(1, 65535), help="HTTP port; overrides http_options.port."
+    "--port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    show_default="http_options.port in CONFIG, or 8000",
+    help="HTTP port to listen on.",
 )
 @click.option(
     "--address",
     default=lambda: os.environ.get("RAY_ADDRESS", "local"),
-    help="Ray cluster to deploy to; `auto` joins one running on this machine. Default: "
-    "RAY_ADDRESS, else a new local cluster that stops with this command.",
+    show_default="$RAY_ADDRESS, or local",
+    help="Ray cluster to deploy to: `local` starts a new one that stops with this command, and "
+    "`auto` joins the one on this machine.",
 )
-@click.option("--timeout", default=1800.0, show_default=True, help="Seconds to wait for startup.")
+@click.option(
+    "--timeout",
+    metavar="SECONDS",
+    default=1800.0,
+    show_default=True,
+    help="Time to wait for the service to start.",
+)
 @click.option(
     "--drain",
     default=30.0,
     show_default=True,
     type=click.FloatRange(min=0),
-    help="Seconds to wait for in-flight requests after SIGTERM or Ctrl-C.",
+    metavar="SECONDS",
+    help="Time to wait for in-flight requests after SIGTERM or Ctrl-C.",
 )
-@click.option("--non-blocking", is_flag=True, help="With --address: exit once the service is up.")
+@click.option(
+    "--non-blocking", is_flag=True, help="Exit once the service is running. Requires --address."
+)
 @click.option(
     "--metrics-port",
     type=click.IntRange(1, 65535),
-    help="Without --address: the port for Prometheus metrics. See also --allow-remote.",
+    metavar="PORT",
+    show_default="any free port",
+    help="Port on which a new Ray cluster exports Prometheus metrics. See also --allow-remote.",
 )
 @click.option(
     "--allow-remote",
     is_flag=True,
-    help="Without --address: let other machines join the new Ray cluster and scrape its metrics. "
+    help="Let other machines join a new Ray cluster and scrape its metrics. "
     "By default Ray listens on loopback only. The HTTP host is not affected.",
 )
 @setting_options(ClusterConfig, short=ENGINE_FLAGS)
@@ -97,9 +117,10 @@ def serve(
     The settings below override `args` in CONFIG (`reward-cluster config serve` prints a complete
     file). Replicas, GPUs and HTTP ports are set in Serve's sections of the file.
 
-    Unlike `serve run`, this command rejects unknown keys and ports that are in use, applies the API
-    keys in its own REWARD_CLUSTER_KEYS and REWARD_CLUSTER_ADMIN_KEYS wherever the service runs, and
-    exits with the reason if the deployment can never start (no GPU, unsupported model).
+    Unlike Ray's `serve run`, this command rejects unknown keys and ports that are in use, and exits
+    with the reason if the deployment can never start (no GPU, unsupported model). It reads the API
+    keys from REWARD_CLUSTER_KEYS and REWARD_CLUSTER_ADMIN_KEYS in its own environment, even if the
+    service runs on other nodes.
 
     On SIGTERM or Ctrl-C, in-flight requests finish first. Trainers and `status` on this machine
     find the service automatically.
@@ -108,18 +129,20 @@ def serve(
     """
     from cluster.serving.deployment.serve_config import (
         LOCAL,
-        key_warnings,
+        find_admin_key_warnings,
         load_config_file,
         uses_default_model,
     )
 
     if (local and config) or not (local or config or model):
-        raise click.UsageError("give a CONFIG, or --local for this machine's CPU, or --model")
+        raise click.UsageError(
+            "pass either CONFIG or --local (this machine's CPU), or only --model"
+        )
     if model and options["engine__model"]:
-        raise click.UsageError("give either --model or --engine.model")
+        raise click.UsageError("--model and --engine.model are mutually exclusive; remove one")
     if non_blocking and address == "local":
         raise click.UsageError(
-            "--non-blocking needs --address: a new cluster stops with the command"
+            "--non-blocking requires --address, because a new Ray cluster stops with this command"
         )
     if metrics_port and address != "local":
         raise click.UsageError(
@@ -133,15 +156,15 @@ def serve(
     checkpoint = {} if model is None else {"revision": None, **split_revision(model)}
     if revision := revision or (model and options["engine__revision"]):
         checkpoint["revision"] = revision
-    here = address in ("local", "auto")
+    runs_here = address in ("local", "auto")
     schema = load_config_file(
-        path, given_settings(options), files_here=here or check, checkpoint=checkpoint
+        path, collect_settings(options), files_here=runs_here or check, checkpoint=checkpoint
     )
     if uses_default_model(schema) or (local and not model and not options["engine__model"]):
         warn_default_model()
     if port is not None:
         schema.http_options.port = port
-    for warning in key_warnings(schema):
+    for warning in find_admin_key_warnings(schema):
         click.echo(f"WARNING: {warning}", err=True)
     if check:
         from cluster.serving.deployment.deploy import with_keys
@@ -157,6 +180,7 @@ def serve(
 
 
 def _selects_gpu(device: str | None) -> bool:
+    """Return whether the value of --device resolves to a GPU on this machine."""
     if device not in (None, "auto"):
         return device != "cpu"
     from cluster.engine.device import resolve_device
@@ -164,21 +188,29 @@ def _selects_gpu(device: str | None) -> bool:
     return resolve_device("auto").type == "cuda"
 
 
-@click.command()
-@click.option(
+address_option = click.option(
     "--address",
     default=lambda: os.environ.get("RAY_ADDRESS", "auto"),
-    help="Ray cluster to inspect. Default: RAY_ADDRESS, else the one that serves on this machine.",
+    show_default="$RAY_ADDRESS, or auto",
+    help="Ray cluster that runs the service; `auto` finds the one on this machine.",
 )
-@click.option("--app", default="reward", show_default=True, help="Serve application name.")
-@click.option("--once", is_flag=True, help="Print one table and exit.")
-@click.option("--json", "as_json", is_flag=True, help="Print a line of JSON per update.")
+app_option = click.option(
+    "--app", metavar="NAME", default="reward", show_default=True, help="Serve application name."
+)
+
+
+@click.command()
+@address_option
+@app_option
+@click.option("--once", is_flag=True, help="Print the status once and exit.")
+@click.option("--json", "as_json", is_flag=True, help="Print each update as one line of JSON.")
 @click.option(
     "--interval",
     default=2.0,
     show_default=True,
     type=click.FloatRange(min=0.1),
-    help="Seconds between updates, over which throughput is measured.",
+    metavar="SECONDS",
+    help="Time between updates, over which throughput is measured.",
 )
 def status(address: str, app: str, once: bool, as_json: bool, interval: float) -> None:
     """Show the replicas, queue and throughput of a running service until interrupted.
@@ -187,7 +219,9 @@ def status(address: str, app: str, once: bool, as_json: bool, interval: float) -
     not; 2 if there is no Ray cluster.
     """
     from cluster.serving.ray_session import join
-    from cluster.serving.status import snapshot, status_view, throughput
+    from cluster.serving.status import snapshot
+    from cluster.serving.status_snapshot import throughput
+    from cluster.serving.status_table import render_status
 
     join(address, app=app, quiet=True)
     before = snapshot(app)
@@ -195,29 +229,29 @@ def status(address: str, app: str, once: bool, as_json: bool, interval: float) -
         while True:
             time.sleep(interval)
             now = snapshot(app)
-            done = throughput(before, now)
+            rates = throughput(before, now)
             if as_json:
-                click.echo(json.dumps(as_record(now, done)))
+                click.echo(json.dumps(_build_status_record(now, rates)))
             else:
-                screen.show(status_view(now, done))
+                screen.show(render_status(now, rates))
             if once:
                 raise SystemExit(0 if now.serves else 1)
             before = now
 
 
-def as_record(now: Snapshot, done: Throughput | None) -> dict[str, object]:
-    """Return the contents of the status table as JSON values."""
+def _build_status_record(now: Snapshot, rates: Throughput | None) -> dict[str, object]:
+    """Return the JSON object that `status --json` prints for one update."""
     from pydantic_core import to_jsonable_python
 
-    from cluster.serving import status
+    from cluster.serving.status_snapshot import as_record
 
-    record = status.as_record(now)
+    record = as_record(now)
     del record["at"]
-    return record | {"throughput": to_jsonable_python(done)}
+    return record | {"throughput": to_jsonable_python(rates)}
 
 
 class _Screen:
-    """Prints views, or redraws them in place if `live`. Ctrl-C exits without a traceback."""
+    """Prints each status update, or redraws it in place if `live`. Suppresses Ctrl-C."""
 
     def __init__(self, live: bool) -> None:
         from rich.live import Live
@@ -244,23 +278,13 @@ class _Screen:
             self._live.update(view, refresh=True)
 
 
-def _sleep_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that `sleep` and `wake` share."""
-    for option in (
-        click.option(
-            "--deadline",
-            type=click.FloatRange(min=0.0, min_open=True),
-            help="Seconds to wait for all replicas. Default: no timeout.",
-        ),
-        click.option("--app", default="reward", show_default=True, help="Serve application name."),
-        click.option(
-            "--address",
-            default=lambda: os.environ.get("RAY_ADDRESS", "auto"),
-            help="Ray cluster. Default: RAY_ADDRESS, else the one that serves on this machine.",
-        ),
-    ):
-        command = option(command)
-    return command
+deadline_option = click.option(
+    "--deadline",
+    type=click.FloatRange(min=0, min_open=True),
+    metavar="SECONDS",
+    show_default="no timeout",
+    help="Time to wait for all replicas.",
+)
 
 
 @click.command()
@@ -269,9 +293,13 @@ def _sleep_options(command: Callable[..., Any]) -> Callable[..., Any]:
     type=click.IntRange(1, 2),
     default=1,
     show_default=True,
-    help="1 keeps the weights in host memory; 2 discards them and reloads them on wake.",
+    metavar="LEVEL",
+    help="Sleep level: 1 moves the weights to host memory; 2 discards them, and waking reloads "
+    "them.",
 )
-@_sleep_options
+@address_option
+@app_option
+@deadline_option
 def sleep(address: str, app: str, deadline: float | None, level: int) -> None:
     """Put a service to sleep: every replica finishes its batches and frees its GPU memory.
 
@@ -282,39 +310,41 @@ def sleep(address: str, app: str, deadline: float | None, level: int) -> None:
 
     join_service(app, address)
     asyncio.run(fall_asleep(app, level, _absolute_deadline(deadline)))
-    click.echo(f"{app} is asleep; calls wait until `reward-cluster wake`")
+    click.echo(f"application {app!r} is asleep; calls wait until you run `reward-cluster wake`")
 
 
 @click.command()
-@_sleep_options
+@address_option
+@app_option
+@deadline_option
 def wake(address: str, app: str, deadline: float | None) -> None:
-    """Wake a sleeping service."""
+    """Wake a sleeping service: its replicas restore their weights and resume scoring."""
     from cluster.serving.ray_session import join_service
     from cluster.serving.sleeping import wake_up
 
     join_service(app, address)
     asyncio.run(wake_up(app, _absolute_deadline(deadline)))
-    click.echo(f"{app} is awake")
+    click.echo(f"application {app!r} is awake")
 
 
 def _absolute_deadline(deadline_s: float | None) -> float | None:
     return None if deadline_s is None else time.monotonic() + deadline_s
 
 
-MARKS = {"ok": "ok     ", "note": "note   ", "problem": "PROBLEM"}
+STATE_LABELS = {"ok": "ok     ", "note": "note   ", "problem": "PROBLEM"}
+CHECK_LABELS = {"memory for it": "memory for the model"}
+"""Printed names of checks, where they differ from the stable names in `doctor --json`."""
 
 
 @click.command(cls=SettingsCommand)
 @click.argument("target", metavar="MODEL|APP|URL")
-@click.option(
-    "--api-key", envvar="REWARD_API_KEY", help="API key of the service. [$REWARD_API_KEY]"
-)
-@click.option("--json", "as_json", is_flag=True, help="Print a line of JSON per check.")
-@engine_options_beside("model")
+@api_key_option("API key of the service at URL.")
+@click.option("--json", "as_json", is_flag=True, help="Print each check as one line of JSON.")
+@engine_options_except("model")
 def doctor(target: str, api_key: str | None, as_json: bool, **options: Any) -> None:
     """Check that MODEL can be served on this machine, or that a running service works.
 
-    MODEL is a built-in model, a folder or a Hub id. The checks cover packages, devices, memory,
+    MODEL is a built-in model, a folder or a Hub name. The checks cover packages, devices, memory,
     Ray, the port and API keys, then the model's files, head, tokenizer, chat template, pad token
     and size. No weights are loaded.
 
@@ -323,17 +353,18 @@ def doctor(target: str, api_key: str | None, as_json: bool, **options: Any) -> N
 
     Exit status: 0 if there is no problem; 1 if there is one; 2 for a usage or config error.
     """
-    from cluster.doctor import examine, kind, next_line
+    from cluster.doctor import classify_target, run_checks, suggest_next_step
 
-    named = {"model": target} if kind(target) == "model" else {}
+    model_setting = {"model": target} if classify_target(target) == "model" else {}
     failed = False
-    for check in examine(target, engine_config(**options, **named), api_key):
+    for check in run_checks(target, build_engine_config(**options, **model_setting), api_key):
         failed = failed or check.state == "problem"
         if as_json:
             click.echo(json.dumps(asdict(check)))
         else:
-            click.echo(f"{MARKS[check.state]}  {check.name}: {check.found}")
-    line = next_line(target, failed)
+            label = CHECK_LABELS.get(check.name, check.name)
+            click.echo(f"{STATE_LABELS[check.state]}  {label}: {check.found}")
+    line = suggest_next_step(target, failed)
     if line and not as_json:
         click.echo(f"next: {line}")
     sys.exit(1 if failed else 0)
@@ -350,7 +381,8 @@ def doctor(target: str, api_key: str | None, as_json: bool, **options: Any) -> N
 @click.option(
     "--keep",
     is_flag=True,
-    help="Keep the service running until Ctrl-C, with HTTP on a free port of 127.0.0.1.",
+    help="Keep the service running until Ctrl-C, with HTTP and the web console on a free port of "
+    "127.0.0.1.",
 )
 @engine_options
 def demo(source: Path | None, keep: bool, **options: Any) -> None:
@@ -362,7 +394,7 @@ def demo(source: Path | None, keep: bool, **options: Any) -> None:
 
     Exit status: 0 if every response has a reward; 1 if some failed; 2 if nothing could be scored.
     """
-    config = engine_config(**options)
+    config = build_engine_config(**options)
     if source is not None and options["model"] is None:
         warn_default_model()
     from cluster.cli.terminal import table_console

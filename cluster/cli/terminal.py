@@ -46,12 +46,12 @@ def table(
     return result
 
 
-def rows_to_show(source: str) -> int | None:
-    """Return the row count for a progress bar, or None if stderr is not a terminal."""
-    return rows_of(source) if sys.stderr.isatty() else None
+def count_rows_for_progress(source: str) -> int | None:
+    """Count the rows for a progress bar. Return None if stderr is not a terminal."""
+    return count_rows(source) if sys.stderr.isatty() else None
 
 
-def rows_of(source: str) -> int | None:
+def count_rows(source: str) -> int | None:
     """Count the rows of a local JSONL file. Return None for other sources."""
     if not source.endswith(".jsonl") or not Path(source).is_file():
         return None
@@ -68,7 +68,7 @@ class TokenProgress:
             MofNCompleteColumn(),
             TextColumn("{task.fields[speed]}"),
             TimeElapsedColumn(),
-            TextColumn("left"),
+            TextColumn("elapsed, remaining"),
             TimeRemainingColumn(),
             console=text_console(stderr=True),
             disable=not sys.stderr.isatty(),

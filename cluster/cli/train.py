@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cluster.cli.config_flags import SettingsCommand, given_settings, setting_options
+from cluster.cli.config_flags import SettingsCommand, collect_settings, setting_options
 from cluster.cli.file_options import columns_option
 from cluster.cli.messages import warn_default_model
-from cluster.cli.options import reject_beside_service
-from cluster.config_loader import layered, parse_config
+from cluster.config_loader import parse_config, read_with_overrides
 from cluster.offline.runs import Say, logged
 from cluster.rlhf.config import DpoRun, PpoRun, RaftRun, TrainConfig
 
@@ -27,7 +26,9 @@ if TYPE_CHECKING:
 
 
 MIN_GENERATED_ACCURACY, MIN_REAL_ACCURACY = 0.9, 0.85
+"""The held-out accuracy that `--preset tiny` must reach on generated chats and real dialogues."""
 PRESET_SETTINGS = {"out", "max_steps"}
+"""The settings that may be combined with `--preset`."""
 
 
 @click.command(cls=SettingsCommand)
@@ -35,13 +36,16 @@ PRESET_SETTINGS = {"out", "max_steps"}
     "config", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path)
 )
 @click.option(
-    "--preset", type=click.Choice(["tiny"]), help="Train the built-in model from scratch."
+    "--preset",
+    type=click.Choice(["tiny"]),
+    help="Train the built-in test model from scratch instead of using CONFIG.",
 )
 @click.option(
     "--texts",
     metavar="FILE|NAME",
-    help="Real dialogues for --preset tiny: HH-RLHF's harmless-base/test.jsonl.gz, or the Hub's "
-    "copy (Anthropic/hh-rlhf:test) by default.",
+    show_default="Anthropic/hh-rlhf:test",
+    help="Real dialogues that --preset tiny trains on: HH-RLHF's harmless-base/test.jsonl.gz, as a "
+    "file or a Hub dataset.",
 )
 @click.option("--strict", is_flag=True, help="Stop at the first invalid row.")
 @columns_option
@@ -57,23 +61,25 @@ def train(
     from its last checkpoint. Invalid rows are listed and saved in rejects.jsonl.
 
     --preset tiny builds the built-in model from scratch (tokenizer, pretraining, preferences) and
-    prints its held-out accuracy for each kind of pair. It accepts --texts, --out (out/tiny) and
-    --max-steps. The same texts give the same file on the same machine.
+    prints its held-out accuracy for each kind of pair. It accepts --texts, --max-steps and --out
+    (default: out/tiny). On one machine, the same --texts always give the same weights.
 
-    Exit status: 0 done; 1 the preset's held-out accuracy is below 0.9 on generated chats or 0.85 on
-    real ones; 2 invalid usage or config.
+    Exit status: 0 on success; 1 if the preset's held-out accuracy is below 0.9 on generated chats
+    or 0.85 on real ones; 2 for invalid usage or config.
     """
-    given = given_settings(options)
-    if (config is None and not given.keys() - PRESET_SETTINGS) == (preset is None):
-        raise click.UsageError("give either CONFIG.yaml (or its settings) or --preset tiny")
+    overrides = collect_settings(options)
+    if (config is None and not overrides.keys() - PRESET_SETTINGS) == (preset is None):
+        raise click.UsageError("pass either CONFIG (or its settings as flags) or --preset tiny")
     if texts is not None and preset is None:
-        raise click.UsageError("--texts belongs to --preset tiny; a config's file is --train")
+        raise click.UsageError(
+            "--texts requires --preset tiny; otherwise pass the data with --train"
+        )
     if preset is not None:
-        out = Path(given.get("out", "out/tiny"))
-        sys.exit(0 if _train_tiny(texts, out, given.get("max_steps")) else 1)
-    given = layered(config, given)
-    settings = parse_config(TrainConfig, given)
-    if "model" not in given:
+        out = Path(overrides.get("out", "out/tiny"))
+        sys.exit(0 if _train_tiny(texts, out, overrides.get("max_steps")) else 1)
+    overrides = read_with_overrides(config, overrides)
+    settings = parse_config(TrainConfig, overrides)
+    if "model" not in overrides:
         warn_default_model()
     from cluster.rlhf.training.run import train_reward_model
 
@@ -96,6 +102,8 @@ def _train_tiny(texts: str | None, out: Path, max_steps: int | None) -> bool:
 
 
 def _make_step_printer(every: int) -> OnStep:
+    """Return a callback that prints the metrics of every `every`-th step and of the last one."""
+
     def show(report: StepReport) -> None:
         if report.step % every == 0 or report.step == report.n_steps:
             measures = ("accuracy", "margin", "error")
@@ -109,19 +117,23 @@ def _make_step_printer(every: int) -> OnStep:
     return show
 
 
-HELP = """{what}
+POLICY_HELP = """{summary}
 
 CONFIG is YAML (`reward-cluster config {name}` prints every key); the options below override it.
-Without CONFIG, a tiny policy is trained on generated prompts. {how} Rerun the command to resume a
-killed run. With several seeds, each run gets a separate folder, and {name}.png shows them all.
+Without CONFIG, a tiny policy is trained on generated prompts. {details} Rerun the command to resume
+a killed run. With several seeds, each run gets a separate folder, and {name}.png shows them all.
 
-Exit status: 0 done; 1 done, but some prompt rows are invalid; 2 invalid usage or config.
+Exit status: 0 on success; 1 if training finished but some prompt rows are invalid; 2 for invalid
+usage or config.
 """
-STAGES = "Each stage is a folder. {name}.png compares the rewards with a control that {control}."
+STAGES_HELP = (
+    "Each stage is saved in its own folder. {name}.png compares the rewards with those of a "
+    "control run that {control}."
+)
 
 
 def policy_command(
-    config_class: type[Any], *, short: dict[str, str], what: str, how: str
+    config_class: type[Any], *, short: dict[str, str], summary: str, details: str
 ) -> Callable[[Callable[..., Sequence[PolicyReport]]], click.Command]:
     """Build a decorator that turns a training function into a command.
 
@@ -130,32 +142,41 @@ def policy_command(
     Args:
         config_class: The dataclass of the run's settings.
         short: Short flag names. See `setting_options`.
-        what: The first paragraph of the help text.
-        how: A sentence that is inserted into the help text.
+        summary: The first paragraph of the help text.
+        details: Sentences on the algorithm, for the second paragraph of the help text.
     """
 
     def command(train: Callable[..., Sequence[PolicyReport]]) -> click.Command:
         name = train.__name__
         yaml = click.Path(exists=True, dir_okay=False, path_type=Path)
 
-        @click.command(name, cls=SettingsCommand, help=HELP.format(name=name, what=what, how=how))
+        @click.command(
+            name,
+            cls=SettingsCommand,
+            help=POLICY_HELP.format(name=name, summary=summary, details=details),
+        )
         @click.argument("config", required=False, type=yaml)
         @click.option(
             "--seed",
             "seeds",
             type=int,
             multiple=True,
-            help=f"Overrides `{name}.seed`. Repeat it for several runs.",
+            help=f"Random seed, which overrides `{name}.seed`. Repeatable, for one run per seed.",
         )
         @click.option("--strict", is_flag=True, help="Stop at the first invalid row.")
-        @click.option("--app", help="Use this running Serve application for rewards.")
+        @click.option(
+            "--app",
+            metavar="NAME",
+            help="Get rewards from this running Serve application instead of --reward.model.",
+        )
         @click.option(
             "--field",
             "--fields",
             "fields",
             multiple=True,
             metavar="NAME",
-            help="Field of each prompt row that the rewards of --app need, such as `answer`.",
+            help="Prompt column that the rules and functions of --app need, such as `answer`. "
+            "Repeatable.",
         )
         @setting_options(config_class, skip=["fields"], short=short)
         def run(
@@ -166,14 +187,19 @@ def policy_command(
             fields: tuple[str, ...],
             **flags: Any,
         ) -> None:
-            given = layered(config, given_settings({**flags, "fields": list(fields) or None}))
-            if "reward" in given:
-                reject_beside_service(app, ["reward (of the config)"])
-            settings = parse_config(config_class, given)
-            if app is None and "model" not in given.get("reward", {}):
+            overrides = read_with_overrides(
+                config, collect_settings({**flags, "fields": list(fields) or None})
+            )
+            if app and "reward" in overrides:
+                raise click.UsageError(
+                    "a running service uses its own model and settings; with --app, remove the "
+                    "config's `reward` section and any --reward.* flags"
+                )
+            settings = parse_config(config_class, overrides)
+            if app is None and "model" not in overrides.get("reward", {}):
                 warn_default_model("--reward.model or --app")
             say = logged(click.echo, Path(settings.out) / "run.log")
-            say(f"{name}: all files go to {settings.out}, these lines to run.log there")
+            say(f"{name}: writing all files to {settings.out}, including this log as run.log")
             reports = train(settings, app=app, seeds=seeds, strict=strict, say=say)
             sys.exit(1 if any(report.n_broken for report in reports) else 0)
 
@@ -185,9 +211,9 @@ def policy_command(
 @policy_command(
     PpoRun,
     short={"ppo.steps": "--steps", "ppo.futures": "--futures/--blocking"},
-    what="Train a policy by PPO, GRPO or RLOO on Ray. This is a small example of rewards as "
-    "futures.",
-    how="Each chunk of responses is scored while the next one is generated.",
+    summary="Train a policy with PPO, GRPO or RLOO on Ray. This small trainer shows how to overlap "
+    "scoring with generation by requesting rewards as futures.",
+    details="Each chunk of responses is scored while the next one is generated.",
 )
 def ppo(settings: PpoRun, say: Say, **options: Any) -> Sequence[PolicyReport]:
     from cluster.rlhf.ppo.run import train_ppo
@@ -195,33 +221,39 @@ def ppo(settings: PpoRun, say: Say, **options: Any) -> Sequence[PolicyReport]:
     def on_step(row: StepRow) -> None:
         say(_format_step(row, settings.ppo.steps))
 
-    return train_ppo(settings, on_step=on_step, on_run=_show_ppo, say=say, **options)
+    return train_ppo(settings, on_step=on_step, on_run=_print_ppo_report, say=say, **options)
 
 
 @policy_command(
     RaftRun,
     short={"raft.stages": "--stages"},
-    what="Sample from a policy, keep the best of n by reward, fine-tune on it, repeat (RAFT).",
-    how=STAGES.format(name="raft", control="keeps random responses"),
+    summary="Train a policy with RAFT: each stage samples n responses per prompt and fine-tunes on "
+    "those with the highest reward.",
+    details=STAGES_HELP.format(name="raft", control="keeps random responses"),
 )
 def raft(settings: RaftRun, say: Say, **options: Any) -> Sequence[PolicyReport]:
     from cluster.rlhf.raft import train_raft
 
-    on_stage = partial(_show_stage, say)
-    return train_raft(settings, on_stage=on_stage, on_run=_show_loop, say=say, **options)
+    on_stage = partial(_print_stage, say)
+    return train_raft(
+        settings, on_stage=on_stage, on_run=_print_iterative_report, say=say, **options
+    )
 
 
 @policy_command(
     DpoRun,
     short={"dpo.stages": "--stages"},
-    what="Sample from a policy, pair by reward, train by DPO, repeat (iterative DPO).",
-    how=STAGES.format(name="dpo", control="has random preferences"),
+    summary="Train a policy with iterative DPO: each stage samples responses, pairs them by reward "
+    "and trains on the pairs.",
+    details=STAGES_HELP.format(name="dpo", control="trains on random preferences"),
 )
 def dpo(settings: DpoRun, say: Say, **options: Any) -> Sequence[PolicyReport]:
     from cluster.rlhf.dpo import train_dpo
 
-    on_stage = partial(_show_stage, say)
-    return train_dpo(settings, on_stage=on_stage, on_run=_show_loop, say=say, **options)
+    on_stage = partial(_print_stage, say)
+    return train_dpo(
+        settings, on_stage=on_stage, on_run=_print_iterative_report, say=say, **options
+    )
 
 
 def _format_step(row: StepRow, steps: int) -> str:
@@ -229,36 +261,42 @@ def _format_step(row: StepRow, steps: int) -> str:
     return (
         f"step {row.step} of {steps}, {left} left  reward {row.reward:.3f} +- "
         f"{row.reward_std:.3f}  kl {row.kl:.2f}  clip_fraction {row.clip_fraction:.3f}  "
-        f"explained_variance {row.explained_variance:.2f}  cut off {row.unfinished}  "
+        f"explained_variance {row.explained_variance:.2f}  truncated {row.unfinished}  "
         f"failed {row.failed}  {row.step_s:.1f} s: generating {row.generating_s:.1f}, "
         f"waiting {row.waiting_s:.2f}, learning {row.learning_s:.1f}"
     )
 
 
-def _show_ppo(report: PpoReport) -> None:
-    how = "with futures" if report.futures else "blocking"
-    click.echo(f"{how}: {100 * report.waiting_share:.1f}% of the time waiting for rewards")
-    _show_end(report.broken, f"{report.folder}/policy")
+def _print_ppo_report(report: PpoReport) -> None:
+    mode = "with futures" if report.futures else "blocking"
+    click.echo(
+        f"{mode}: {100 * report.waiting_share:.1f}% of the time was spent waiting for rewards"
+    )
+    _print_final_lines(report.broken, f"{report.folder}/policy")
 
 
-def _show_stage(say: Say, loop: str, stage: Stage) -> None:
-    drawn = ""
+def _print_stage(say: Say, loop: str, stage: Stage) -> None:
+    samples = ""
     if stage.kept is not None:
-        worse = "" if stage.rejected is None else f", rejected {stage.rejected:.3f}"
-        drawn = (
-            f"  sampled: first {stage.first:.3f}, all {stage.mean:.3f}, kept {stage.kept:.3f}"
-            f"{worse} ({stage.n_kept}; {stage.n_unfinished} cut off, {stage.n_failed} not scored)"
+        rejected_reward = "" if stage.rejected is None else f", rejected {stage.rejected:.3f}"
+        samples = (
+            f"  mean reward of samples: first {stage.first:.3f}, all {stage.mean:.3f}, "
+            f"kept {stage.kept:.3f}{rejected_reward} ({stage.n_kept} trained on, "
+            f"{stage.n_unfinished} truncated, {stage.n_failed} not scored)"
         )
-    say(f"{loop:<7} stage {stage.stage}  evaluation {stage.evaluation:.3f}{drawn}")
+    say(f"{loop:<7} stage {stage.stage}  evaluation {stage.evaluation:.3f}{samples}")
 
 
-def _show_loop(report: PolicyReport) -> None:
+def _print_iterative_report(report: PolicyReport) -> None:
     if report.was_finished:
-        click.echo(f"{report.folder} was already finished; raise `stages` to continue", err=True)
-    _show_end(report.broken, report.policy)
+        click.echo(
+            f"the run in {report.folder} was already finished; increase --stages to continue it",
+            err=True,
+        )
+    _print_final_lines(report.broken, report.policy)
 
 
-def _show_end(broken: Sequence[str], policy: object) -> None:
-    for line in broken:
+def _print_final_lines(invalid_row_messages: Sequence[str], policy: object) -> None:
+    for line in invalid_row_messages:
         click.echo(line, err=True)
-    click.echo(f"the policy is in {policy}", err=True)
+    click.echo(f"the trained policy is in {policy}", err=True)

@@ -17,20 +17,20 @@ from cluster.engine.checkpoint import EMBEDDED
 __all__ = [
     "Check",
     "app_checks",
-    "examine",
-    "kind",
+    "classify_target",
     "machine_checks",
     "model_checks",
-    "next_line",
+    "run_checks",
     "scoring_check",
     "snapshot_checks",
+    "suggest_next_step",
     "url_checks",
 ]
 
 _HOST_AND_PORT = re.compile(r"[^/\s]+:\d+")
 
 
-def kind(target: str) -> str:
+def classify_target(target: str) -> str:
     """Classify `target` as `url`, `model` or `app`.
 
     A URL contains `://` or is host:port. A model is built in, a folder, or owner/name.
@@ -42,24 +42,31 @@ def kind(target: str) -> str:
     return "app"
 
 
-def examine(target: str, config: EngineConfig, key: str | None = None) -> Iterator[Check]:
-    """Run the checks for `target`, yielding each result. `config` applies if it is a model."""
-    what = kind(target)
-    if what == "url":
+def run_checks(target: str, config: EngineConfig, key: str | None = None) -> Iterator[Check]:
+    """Run the checks for `target` and yield each result.
+
+    Args:
+        target: A model, the name of a Serve application, or the URL of a service.
+        config: The engine settings, if `target` is a model.
+        key: The API key, if `target` is a URL.
+    """
+    kind = classify_target(target)
+    if kind == "url":
         yield from url_checks(target, key)
-    elif what == "app":
+    elif kind == "app":
         yield from app_checks(target)
     else:
         yield from machine_checks()
         yield from model_checks(config)
 
 
-def next_line(target: str, failed: bool) -> str:
+def suggest_next_step(target: str, failed: bool) -> str:
     """Return the suggested next command, or "" after a failure, whose message has the remedy."""
     if failed:
         return ""
     return {
-        "url": f"HttpClient({target!r}).score(chats), or REWARD_CLUSTER_URL={target} for a trainer",
-        "app": f"connect({target!r}), or REWARD_CLUSTER_APP={target} for a trainer",
+        "url": f"call HttpClient({target!r}).score(chats), or set REWARD_CLUSTER_URL={target} in a "
+        "trainer",
+        "app": f"call connect({target!r}), or set REWARD_CLUSTER_APP={target} in a trainer",
         "model": f"reward-cluster verify --model {quote(target)}",
-    }[kind(target)]
+    }[classify_target(target)]

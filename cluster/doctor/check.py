@@ -27,13 +27,16 @@ class Check:
 
 
 def run_check(name: str, describe: Callable[[], str]) -> Check:
-    """Run a check that returns a description. Errors become problems, and timeouts become notes."""
+    """Call `describe` and return its text as a passed check named `name`.
+
+    If it raises a `RewardError` or a Ray error, the result is a problem, or a note for a timeout.
+    """
     try:
         return Check(name, "ok", describe())
     except (RewardError, RayError) as error:
-        why = unwrap_ray_error(error)
-    if isinstance(why, DeadlineExceeded):
-        return Check(name, "note", f"slow: {why.message}")
-    if isinstance(why, RewardError):
-        return Check(name, "problem", str(why))
-    return Check(name, "problem", f"{first_line(why)} See Ray's logs")
+        cause = unwrap_ray_error(error)
+    if isinstance(cause, DeadlineExceeded):
+        return Check(name, "note", f"timed out: {cause.message}")
+    if isinstance(cause, RewardError):
+        return Check(name, "problem", str(cause))
+    return Check(name, "problem", f"{first_line(cause)} See Ray's logs for details")

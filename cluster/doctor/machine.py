@@ -13,7 +13,7 @@ from cluster.doctor.check import Check, run_check
 from cluster.engine.invariance import multiplies_bfloat16
 from cluster.engine.memory import free_bytes
 from cluster.engine.progress import format_bytes
-from cluster.serving.deployment.ports import bound_alone
+from cluster.serving.deployment.ports import bind_free_port
 from cluster.serving.http.api_keys import VARIABLE
 from cluster.serving.ray_session import (
     EXPORT_TOKEN,
@@ -24,7 +24,7 @@ from cluster.serving.ray_session import (
 from cluster.serving.versions import check_protobuf
 
 NVIDIA_DRIVER = Path("/proc/driver/nvidia/version")
-PORT = 8000
+DEFAULT_PORT = 8000
 """Default port of `reward-cluster serve`."""
 
 
@@ -53,11 +53,14 @@ def _check_device() -> Check:
         return Check(
             "device",
             "problem",
-            f"there is an NVIDIA driver, but torch {torch.__version__} finds no GPU: install a "
+            f"an NVIDIA driver is installed, but torch {torch.__version__} finds no GPU: install a "
             "torch build with CUDA, or check CUDA_VISIBLE_DEVICES",
         )
-    kind = "with" if multiplies_bfloat16() else "without"
-    return Check("device", "note", f"no GPU; a CPU {kind} bfloat16 instructions: small models only")
+    support = "has" if multiplies_bfloat16() else "lacks"
+    text = (
+        f"no GPU found, so only small models are practical; the CPU {support} bfloat16 instructions"
+    )
+    return Check("device", "note", text)
 
 
 def _check_ray() -> Check:
@@ -65,8 +68,12 @@ def _check_ray() -> Check:
         address = find_address()
         with_token = use_auth_mode_of(address) == "token"
         check_versions(address)
-        needs = f"with a token: `{EXPORT_TOKEN}` before ray.init or `ray start` joins it"
-        return f"a cluster runs at {address}, {needs if with_token else 'without a token'}"
+        if not with_token:
+            return f"a cluster is running at {address} without token authentication"
+        return (
+            f"a cluster is running at {address} with token authentication; to join it, run "
+            f"`{EXPORT_TOKEN}` before ray.init or `ray start`"
+        )
 
     check = run_check("Ray", describe)
     if check.state == "ok":
@@ -76,15 +83,15 @@ def _check_ray() -> Check:
 
 def _check_port() -> Check:
     try:
-        bound_alone("127.0.0.1", PORT).close()
+        bind_free_port("127.0.0.1", DEFAULT_PORT).close()
     except OSError:
-        taken = f"{PORT} is in use, perhaps by a service; choose another with `serve --port`"
-        return Check("port", "note", taken)
-    return Check("port", "ok", f"{PORT} is free")
+        text = f"{DEFAULT_PORT} is in use, perhaps by a service; choose another with `serve --port`"
+        return Check("port", "note", text)
+    return Check("port", "ok", f"{DEFAULT_PORT} is free")
 
 
 def _check_keys() -> Check:
     if os.environ.get(VARIABLE):
         return Check("API keys", "ok", f"`serve` uses the keys in {VARIABLE}")
-    none = f"{VARIABLE} is not set: a service needs no key and accepts local requests only"
-    return Check("API keys", "note", none)
+    text = f"{VARIABLE} is not set, so a service will accept only local requests, without a key"
+    return Check("API keys", "note", text)

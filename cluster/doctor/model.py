@@ -33,7 +33,7 @@ from cluster.engine.progress import format_bytes
 from cluster.errors import ConfigError, RewardError
 from cluster.types import Message
 
-ENCODED_CHAT = [Message(role="user", content="Hi"), Message(role="assistant", content="Hello!")]
+TEST_CHAT = [Message(role="user", content="Hi"), Message(role="assistant", content="Hello!")]
 
 
 def model_checks(config: EngineConfig) -> Iterator[Check]:
@@ -52,7 +52,9 @@ def model_checks(config: EngineConfig) -> Iterator[Check]:
         return
     yield run_check("tokenizer and template", lambda: _describe_encoding(config))
     if not weight_files(config):
-        yield Check("weights", "note", "not on this machine; downloaded at the first load")
+        yield Check(
+            "weights", "note", "not on this machine; they will be downloaded at the first load"
+        )
         if tensor_shapes(config):
             yield _check_memory(config)
         return
@@ -61,14 +63,15 @@ def model_checks(config: EngineConfig) -> Iterator[Check]:
     if check.state == "problem":
         return
     yield _check_memory(config)
-    for name, own in adapter_configs(config).items():
-        yield run_check(f"adapter {name}", partial(_describe_adapter, own, config))
+    for name, adapter in adapter_configs(config).items():
+        yield run_check(f"adapter {name}", partial(_describe_adapter, adapter, config))
 
 
-def _describe_adapter(own: EngineConfig, config: EngineConfig) -> str:
-    reject_unfit(own, config)
-    ChatEncoder.load(config).reject_other(own, config)
-    return f"fits, with {'a head of its own' if has_own_head(own) else 'the head of its base'}"
+def _describe_adapter(adapter: EngineConfig, config: EngineConfig) -> str:
+    reject_unfit(adapter, config)
+    ChatEncoder.load(config).reject_other(adapter, config)
+    head = "a head of its own" if has_own_head(adapter) else "the base model's head"
+    return f"compatible with the base model, and uses {head}"
 
 
 def _describe_files(config: EngineConfig) -> str:
@@ -76,7 +79,7 @@ def _describe_files(config: EngineConfig) -> str:
     model = locate(config.model)
     problem = hub_problem(model, config.revision)
     if problem:
-        return f"from this machine's cache of the hub; {problem}"
+        return f"using this machine's Hub cache; {problem}"
     return model if model != config.model else f"{model}, revision {revision(config)}"
 
 
@@ -90,7 +93,7 @@ def _describe_architecture(config: EngineConfig) -> str:
     head = described_head(config)
     head_text = "one scalar head" if head is None else head.in_words
     head_text = "an encoder with a classification head" if is_encoder(config) else head_text
-    head_text = "no head of its own" if is_headless(config) else head_text
+    head_text = "no reward head of its own" if is_headless(config) else head_text
     return (
         f"{role}{', '.join(model_config.architectures or [model_config.model_type])}, {head_text}"
     )
@@ -98,10 +101,10 @@ def _describe_architecture(config: EngineConfig) -> str:
 
 def _describe_encoding(config: EngineConfig) -> str:
     encoder = ChatEncoder.load(config)
-    encoding = encoder.encode(ENCODED_CHAT)
+    encoding = encoder.encode(TEST_CHAT)
     return (
-        f"a one-word chat has {encoding.n_tokens} tokens, {encoding.n_bos} BOS; "
-        f"at most {encoder.max_tokens} tokens per chat"
+        f"a two-word test chat has {encoding.n_tokens} tokens, including {encoding.n_bos} BOS; "
+        f"the limit is {encoder.max_tokens} tokens per chat"
     )
 
 
@@ -117,5 +120,5 @@ def _check_memory(config: EngineConfig) -> Check:
     except RewardError as error:
         return Check("memory for it", "problem", str(error))
     if plan.needed_bytes > 0.8 * plan.free_bytes:
-        return Check("memory for it", "note", f"{plan}: little is left for activations")
+        return Check("memory for it", "note", f"{plan}: little memory is left for activations")
     return Check("memory for it", "ok", str(plan))

@@ -19,7 +19,7 @@ SCORE_TIMEOUT_S = 20.0
 """Timeout for scoring the test chat, in seconds."""
 START_TIMEOUT_S = 60.0
 """Timeout for a client actor to start and load its tokenizer, in seconds."""
-SCORED_CHAT: Conversation = ("Hi", "Hello!")
+TEST_CHAT: Conversation = ("Hi", "Hello!")
 Scorer = Callable[[Sequence[Conversation]], Sequence[Score | RewardError]]
 
 
@@ -37,7 +37,7 @@ def url_checks(url: str, key: str | None) -> Iterator[Check]:
 
 
 def app_checks(app: str) -> Iterator[Check]:
-    """Check the application `app` on the Ray cluster that `ray_session` finds."""
+    """Check the Serve application `app`, on the Ray cluster that `join_service` finds for it."""
     from cluster.serving.client.connect import RewardService
     from cluster.serving.ray_session import join_service
 
@@ -68,10 +68,10 @@ def snapshot_checks(now: Snapshot) -> Iterator[Check]:
     for deployment in now.deployments:
         n = deployment.replicas.get("RUNNING", 0)
         other = {name: k for name, k in deployment.replicas.items() if name != "RUNNING" and k}
-        waiting = "".join(f", {k} {name}" for name, k in other.items())
-        silent = f", {deployment.silent} of them not answering" if deployment.silent else ""
-        text = f"{n} running{silent}{waiting}; {deployment.status}"
-        healthy = n > 0 and not silent and deployment.status == "HEALTHY"
+        other_states = "".join(f", {k} {name}" for name, k in other.items())
+        unresponsive = f", {deployment.silent} of them unresponsive" if deployment.silent else ""
+        text = f"{n} running{unresponsive}{other_states}; {deployment.status}"
+        healthy = n > 0 and not unresponsive and deployment.status == "HEALTHY"
         hint = "" if healthy else ": see `reward-cluster status` and the Ray logs"
         yield Check(deployment.name, "ok" if healthy else "problem", text + hint)
     for model in {info.model: info for info in now.models}.values():
@@ -91,35 +91,38 @@ def scoring_check(score: Scorer) -> Check:
 
     def describe() -> str:
         started = time.monotonic()
-        [result] = score([SCORED_CHAT])
+        [result] = score([TEST_CHAT])
         if isinstance(result, IncompleteInput):
-            return f"the service responds, and needs fields that the test chat lacks: {result}"
+            return f"the service responds, but requires fields that the test chat lacks: {result}"
         if isinstance(result, RewardError):
             raise result
         ms = (time.monotonic() - started) * 1000
-        return f"a chat of {result.n_tokens} tokens got {result.reward:.3f} in {ms:.0f} ms"
+        return (
+            f"a chat of {result.n_tokens} tokens got the reward {result.reward:.3f} in {ms:.0f} ms"
+        )
 
     return run_check("scoring", describe)
 
 
 def _start_client(service: Any) -> str:
+    """Wait until the client actor of `service` is ready, and return a description of it."""
     ready = service.client.ready.remote(START_TIMEOUT_S)
     try:
         revision = ray.get(ready, timeout=START_TIMEOUT_S)
     except (GetTimeoutError, DeadlineExceeded):
         raise DeadlineExceeded(
-            f"it has not started within {START_TIMEOUT_S:g} s: the machine is busy, or Ray has no "
-            "capacity for its process; see `ray status`"
+            f"the client actor did not start within {START_TIMEOUT_S:g} s: the machine is busy, or "
+            "Ray has no capacity for its process; see `ray status`"
         ) from None
-    return f"encodes for revision {revision}" if revision else "started"
+    return f"started, with the tokenizer of revision {revision}" if revision else "started"
 
 
 def _describe_model(model: ModelInfo) -> str:
     if not model.model:
         return "no model: the service has only rules, functions or judges"
-    where = f"{model.model} @ {model.revision}, {model.numerics}, {model.device}"
-    where += f"; adapters {', '.join(model.adapters)}" if model.adapters else ""
-    return f"{where}; not loaded: {model.load_error}" if model.load_error else where
+    text = f"{model.model} @ {model.revision}, {model.numerics}, {model.device}"
+    text += f"; adapters {', '.join(model.adapters)}" if model.adapters else ""
+    return f"{text}; newer weights failed to load: {model.load_error}" if model.load_error else text
 
 
 def _explain_not_ready(client: HttpClient) -> str:
@@ -129,4 +132,4 @@ def _explain_not_ready(client: HttpClient) -> str:
         return f"{error}; start one with `reward-cluster serve`, or wait until it has loaded"
     except RewardError:
         pass  # The service responds, but needs a key.
-    return f"{client.url} responds, but no replica is ready; wait, or check its `status`"
+    return f"{client.url} responds, but no replica is ready; wait, or run `reward-cluster status`"

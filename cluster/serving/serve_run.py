@@ -26,7 +26,7 @@ from cluster.serving.ray_private import jobs
 logger = logging.getLogger("ray.serve.reward_cluster")
 
 SERVE_RUN = (("serve", "run"), ("ray.serve.scripts", "run"))
-"""The program or module name, and the subcommand."""
+"""The consecutive command-line words that identify `serve run`, as a program and as a module."""
 LOG_DELAY_S = 2.0
 """Seconds to wait for Ray to forward the error message to the command's terminal."""
 
@@ -34,14 +34,14 @@ LOG_DELAY_S = 2.0
 def end_waiting_command(reason: str) -> None:
     """Log `reason` and stop `serve run`. Call this in the task that builds the application.
 
-    Nothing happens if anything is being served, or if this node runs several such commands.
+    Nothing happens if any replica is running, or if this node runs several such commands.
     """
     if not ray.is_initialized():  # Getting the runtime context would start or join a cluster.
         return
     context: Any = ray.get_runtime_context()
-    if context.worker.mode != ray.WORKER_MODE or _anything_serves():
+    if context.worker.mode != ray.WORKER_MODE or _has_running_replica():
         return
-    commands = list(_waiting_commands())
+    commands = list(_find_serve_run_processes())
     if len(commands) > 1:  # It is unknown which one submitted this application.
         return
     for command in commands:
@@ -59,17 +59,17 @@ def is_serve_run(command: Sequence[str]) -> bool:
     return any(pair in pairwise(names) for pair in SERVE_RUN)
 
 
-def _anything_serves() -> bool:
+def _has_running_replica() -> bool:
     apps = serve.status().applications.values()
     deployments = (deployment for app in apps for deployment in app.deployments.values())
     states = (state for each in deployments for state, n in each.replica_states.items() if n)
     return any(state.value == "RUNNING" for state in states)
 
 
-def _waiting_commands() -> Iterator[psutil.Process]:
-    here: str = ray.util.get_node_ip_address()  # type: ignore[no-untyped-call]
+def _find_serve_run_processes() -> Iterator[psutil.Process]:
+    node_ip: str = ray.util.get_node_ip_address()  # type: ignore[no-untyped-call]
     for job in jobs().values():
-        if job.ended or job.ip != here:
+        if job.ended or job.ip != node_ip:
             continue
         with contextlib.suppress(psutil.Error):
             process = psutil.Process(job.pid)

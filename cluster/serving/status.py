@@ -28,23 +28,26 @@ from cluster.serving.probes import PROBE_S, every_answer, full_disks
 from cluster.serving.ray_private import http_proxy, unchecked_handle
 from cluster.serving.ray_session import serve_status
 from cluster.serving.reward_stats import OUTCOMES, RewardStats
-from cluster.serving.status_snapshot import Deployment as Deployment
+from cluster.serving.status_snapshot import Deployment
 from cluster.serving.status_snapshot import Snapshot as Snapshot
-from cluster.serving.status_snapshot import Throughput as Throughput
 from cluster.serving.status_snapshot import as_record as as_record
 from cluster.serving.status_snapshot import throughput as throughput
-from cluster.serving.status_table import status_view as status_view
 from cluster.types import ModelInfo, PromptCacheStats
 
 T = TypeVar("T")
-REQUEST_S = 30.0
-"""Extra seconds for a status from the client actor, which may first have to import Serve."""
+STATUS_REQUEST_MARGIN_S = 30.0
+"""Seconds that are added to the timeout of a status request to the client actor, which may first
+have to import Serve."""
 PROXY = "HTTP proxy"
-"""Serve's proxy is listed as a deployment, because every HTTP request passes through it."""
+"""The name under which Serve's proxies are listed among the deployments. Every HTTP request passes
+through one of them."""
 
 
 def snapshot(app: str, patience_s: float = PROBE_S) -> Snapshot:
-    """Run `read_status` from synchronous code, which may belong to another version."""
+    """Return the status of the application `app`; the blocking form of `read_status`.
+
+    The service may run another version of this package.
+    """
     return asyncio.run(read_status(app, patience_s, delegate=True))
 
 
@@ -53,7 +56,7 @@ async def read_status(app: str, patience_s: float = PROBE_S, delegate: bool = Fa
 
     Args:
         app: The name of the application.
-        patience_s: The timeout after which a replica counts as unresponsive.
+        patience_s: Seconds after which a replica counts as unresponsive.
         delegate: Whether to get the status from the service's client actor if the service runs
             another version of this package.
     """
@@ -63,7 +66,8 @@ async def read_status(app: str, patience_s: float = PROBE_S, delegate: bool = Fa
         return Snapshot(app, "UNKNOWN", error.message, time.monotonic())
     application = serve_state.applications.get(app)
     if application is None:
-        message = f"this Ray cluster serves: {', '.join(serve_state.applications) or 'nothing'}"
+        deployed = ", ".join(serve_state.applications) or "none"
+        message = f"applications on this Ray cluster: {deployed}"
         return Snapshot(app, "NOT_DEPLOYED", message, time.monotonic())
     if delegate and (reported := await _request_status(app, patience_s)) is not None:
         return reported
@@ -92,10 +96,10 @@ async def read_status(app: str, patience_s: float = PROBE_S, delegate: bool = Fa
     infos, prompts, disks, states, totals, rejected, replaced, stats, plans, proxies = responses
     # This takes tens of milliseconds after a long run, and this process may also be scoring.
     summary = await asyncio.to_thread(
-        _summarize, _of_type(RewardStats, stats), sum(_of_type(int, replaced))
+        _summarize_rewards, _filter_by_type(RewardStats, stats), sum(_filter_by_type(int, replaced))
     )
     probes = {REPLICA: infos, BATCHER: states, INGRESS: rejected, REWARDS: plans}
-    silent = {name: responses.count(None) for name, responses in probes.items()}
+    n_unresponsive = {name: responses.count(None) for name, responses in probes.items()}
     return Snapshot(
         app,
         str(application.status.value),
@@ -103,26 +107,27 @@ async def read_status(app: str, patience_s: float = PROBE_S, delegate: bool = Fa
         time.monotonic(),
         (
             *(
-                _describe_deployment(name, of, silent.get(name, 0))
-                for name, of in application.deployments.items()
+                _describe_deployment(name, overview, n_unresponsive.get(name, 0))
+                for name, overview in application.deployments.items()
             ),
             *proxies,
         ),
-        tuple(_of_type(ModelInfo, infos)),
-        _sum_queues(_of_type(QueueState, states)),
-        _sum_totals(_of_type(Totals, totals), _of_type(Counter, rejected)),
-        summed(_of_type(PromptCacheStats, prompts)),
+        tuple(_filter_by_type(ModelInfo, infos)),
+        _sum_queues(_filter_by_type(QueueState, states)),
+        _sum_totals(_filter_by_type(Totals, totals), _filter_by_type(Counter, rejected)),
+        summed(_filter_by_type(PromptCacheStats, prompts)),
         full_disks=tuple(
-            sorted(set(await asyncio.to_thread(full_disks)).union(*_of_type(list, disks)))
+            sorted(set(await asyncio.to_thread(full_disks)).union(*_filter_by_type(list, disks)))
         ),
         **summary,
     )
 
 
 async def _request_status(app: str, timeout_s: float) -> Snapshot | None:
-    """Get the status as plain data if the service runs another version, whose pickles may differ.
+    """Request the status from the client actor of a service that runs another package version.
 
-    Returns None if the versions are equal, or if the service's client actor cannot report it.
+    The status arrives as plain data, because the pickles of two versions may differ. Returns None
+    if the versions are equal, or if the client actor cannot report the status.
     """
     try:
         actor: Any = await asyncio.to_thread(ray.get_actor, app, NAMESPACE)
@@ -132,14 +137,16 @@ async def _request_status(app: str, timeout_s: float) -> Snapshot | None:
         if version == cluster.__version__:
             return None
         request = wire.make_request("status", {"timeout_s": timeout_s})
-        response = await asyncio.wait_for(actor.handle.remote(request), timeout_s + REQUEST_S)
+        response = await asyncio.wait_for(
+            actor.handle.remote(request), timeout_s + STATUS_REQUEST_MARGIN_S
+        )
     except (RayError, ValueError, TimeoutError):
         return None
     record = wire.read_response(response) | {"at": time.monotonic()}
     return TypeAdapter(Snapshot).validate_python(record)
 
 
-def _summarize(parts: Sequence[RewardStats], n_replaced_totals: int) -> dict[str, Any]:
+def _summarize_rewards(parts: Sequence[RewardStats], n_replaced_totals: int) -> dict[str, Any]:
     """Merge the statistics of all batchers into the reward fields of a `Snapshot`."""
     stats = RewardStats()
     for part in parts:
@@ -149,7 +156,8 @@ def _summarize(parts: Sequence[RewardStats], n_replaced_totals: int) -> dict[str
     for name, job in stats.jobs.items():
         steps = job.health.latest()
         jobs[name] = {step: report(moments) for step, moments in steps.items()}
-        prefix = f"Job {name}: " if name and len(stats.jobs) > 1 else ""
+        label = f"Job {name}" if name else "Unnamed callers"
+        prefix = f"{label}: " if len(stats.jobs) > 1 else ""
         notes += [prefix + remark for remark in remarks(steps)]
         if job.health is stats.current_health():
             current = jobs[name]
@@ -157,11 +165,11 @@ def _summarize(parts: Sequence[RewardStats], n_replaced_totals: int) -> dict[str
     return {"rewards": current, "remarks": tuple(notes), "jobs": jobs, "outcomes": outcomes}
 
 
-def _describe_deployment(name: str, overview: Any, silent: int) -> Deployment:
-    """Convert Serve's overview. Only running replicas can count as unresponsive."""
+def _describe_deployment(name: str, overview: Any, n_unresponsive: int) -> Deployment:
+    """Build a `Deployment` from Serve's status. Only running replicas count as unresponsive."""
     replicas = {str(state): n for state, n in overview.replica_states.items()}
     return Deployment(
-        name, str(overview.status.value), replicas, min(silent, replicas.get("RUNNING", 0))
+        name, str(overview.status.value), replicas, min(n_unresponsive, replicas.get("RUNNING", 0))
     )
 
 
@@ -178,12 +186,12 @@ async def _probe_proxies(states: Mapping[str, Any], patience_s: float) -> list[D
 
     if not states:
         return []
-    silent = (await asyncio.gather(*map(responds, states))).count(False)
+    n_unresponsive = (await asyncio.gather(*map(responds, states))).count(False)
     worst = next((str(s.value) for s in states.values() if s.value != "HEALTHY"), "HEALTHY")
-    return [Deployment(PROXY, worst, {"RUNNING": len(states)}, silent)]
+    return [Deployment(PROXY, worst, {"RUNNING": len(states)}, n_unresponsive)]
 
 
-def _of_type(kind: type[T], responses: Sequence[Any]) -> list[T]:
+def _filter_by_type(kind: type[T], responses: Sequence[Any]) -> list[T]:
     return [response for response in responses if isinstance(response, kind)]
 
 
@@ -224,10 +232,10 @@ def _sum_totals(totals: Sequence[Totals], rejected: Sequence[Counter[str]]) -> T
         forward_s=sum(t.forward_s for t in totals),
         retries=sum(t.retries for t in totals),
         errors=sum([*(t.errors for t in totals), *rejected], Counter()),
-        rewards=_largest([t.rewards for t in totals]),
-        latency_s=_largest([t.latency_s for t in totals]),
+        rewards=_pick_most_samples([t.rewards for t in totals]),
+        latency_s=_pick_most_samples([t.latency_s for t in totals]),
     )
 
 
-def _largest(shapes: Sequence[Shape | None]) -> Shape | None:
+def _pick_most_samples(shapes: Sequence[Shape | None]) -> Shape | None:
     return max((s for s in shapes if s is not None), key=lambda shape: shape.n, default=None)

@@ -1,4 +1,4 @@
-"""The data of a service status, and the throughput between two snapshots."""
+"""Snapshots of a service's status, and the throughput between two of them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Deployment:
 
     Attributes:
         replicas: The number of replicas in each of Serve's states.
-        silent: The number of running replicas that are unresponsive, which Serve notices late.
+        silent: The number of replicas that Serve lists as running but that did not respond.
     """
 
     name: str
@@ -46,8 +46,8 @@ class Snapshot:
         status: Serve's application status, NOT_DEPLOYED, or UNKNOWN if Serve is unresponsive.
         at: The time of the snapshot, as a `time.monotonic` value.
         models: The model of each running replica.
-        queue: The sum over all batchers, or None if none responds.
-        totals: Counters since the start, summed like `queue`.
+        queue: The queue state summed over all batchers, or None if no batcher responds.
+        totals: The batchers' summed counters since startup, or None if no batcher responds.
         prompts: The sum of the replicas' prefix cache statistics.
         rewards: The newest job's reward statistics by training step, or by minute without steps.
         remarks: Warnings about the reward statistics.
@@ -74,14 +74,20 @@ class Snapshot:
 
     @property
     def serves(self) -> bool:
-        """Whether every deployment responds, which can hold while Serve replaces replicas."""
+        """Whether every deployment has a responsive replica, even if Serve is replacing others."""
         parts = self.deployments if self.status != "DELETING" else ()
         return bool(parts) and all(each.answers for each in parts)
 
 
 @dataclass(frozen=True, slots=True)
 class Throughput:
-    """The throughput between two snapshots. `errors` is keyed by error code."""
+    """The throughput between two snapshots.
+
+    Attributes:
+        saved_share: The fraction of tokens that prefix sharing saved.
+        busy_replicas: The mean number of replicas that were running a forward pass.
+        errors: The number of new errors, by error code.
+    """
 
     seconds: float
     items_per_s: float
@@ -100,7 +106,7 @@ def as_record(now: Snapshot) -> dict[str, Any]:
 
 
 def throughput(before: Snapshot, after: Snapshot) -> Throughput | None:
-    """Return the throughput, or None if a batcher was unresponsive or restarted."""
+    """Return the throughput between two snapshots, or None if a batcher was down or restarted."""
     old, new = before.totals, after.totals
     seconds = after.at - before.at
     if old is None or new is None or new.batches < old.batches or seconds <= 0:

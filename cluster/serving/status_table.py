@@ -18,20 +18,20 @@ from cluster.serving.status_snapshot import (
 )
 
 
-def status_view(now: Snapshot, rates: Throughput | None) -> RenderableType:
+def render_status(now: Snapshot, rates: Throughput | None) -> RenderableType:
     """Render the status as a column of tables."""
     color = "green" if now.serves else "yellow"
     unresponsive = [each.name for each in now.deployments if not each.answers and each.silent]
-    words = [now.message, f"({', '.join(unresponsive)} not answering)" if unresponsive else ""]
+    words = [now.message, f"({', '.join(unresponsive)} unresponsive)" if unresponsive else ""]
     head = Text.assemble(now.app, " ", (now.status, color), *(f" {word}" for word in words if word))
-    jobs = now.jobs if len(now.jobs) > 1 else {"": now.rewards}
+    jobs = {_label_job(job): steps for job, steps in now.jobs.items()} or {"": now.rewards}
     tables = [
         _render_deployments(now),
         _render_models(now),
         _render_queue(now, rates),
         _render_outcomes(now),
     ]
-    tables += [_render_rewards(job, steps) for job, steps in jobs.items()]
+    tables += [_render_rewards(label, steps) for label, steps in jobs.items()]
     errors = sorted({model.load_error for model in now.models if model.load_error})
     load_failures = (f"requested weights failed to load: {reason}" for reason in errors)
     problems = (Text(line, "yellow") for line in (*now.full_disks, *load_failures))
@@ -55,7 +55,7 @@ def _render_deployments(now: Snapshot) -> Table:
     table = _make_table("deployment", "status", "replicas")
     for each in now.deployments:
         states = [f"{n} {state.lower()}" for state, n in each.replicas.items()]
-        states += [f"{each.silent} not answering"] if each.silent else []
+        states += [f"{each.silent} unresponsive"] if each.silent else []
         table.add_row(each.name, each.status, ", ".join(states))
     return table
 
@@ -75,14 +75,14 @@ def _render_models(now: Snapshot) -> Table:
 def _render_queue(now: Snapshot, rates: Throughput | None) -> Table:
     table = _make_table("queue and throughput", "")
     if now.deployments and all(each.name != REPLICA for each in now.deployments):
-        return table  # these numbers describe the model
+        return table  # A service without a model has no batches, so the table is empty.
     queue, totals = now.queue, now.totals
     if queue is not None:
         if queue.asleep:
             table.add_row("asleep", f"level {queue.asleep}; calls wait for `reward-cluster wake`")
-        table.add_row("waiting", f"{queue.queued_items:,} chats, {queue.queued_tokens:,} tokens")
+        table.add_row("queued", f"{queue.queued_items:,} chats, {queue.queued_tokens:,} tokens")
         table.add_row("running", f"{queue.running_tokens:,} tokens")
-        table.add_row("oldest item", f"{queue.oldest_s:.1f} s")
+        table.add_row("oldest pending chat", f"{queue.oldest_s:.1f} s")
         table.add_row("last batch sent", f"{queue.since_dispatch_s:.1f} s ago")
         if queue.struck:
             table.add_row("unresponsive replicas", ", ".join(queue.struck))
@@ -94,39 +94,51 @@ def _render_queue(now: Snapshot, rates: Throughput | None) -> Table:
         table.add_row("replicas busy", f"{rates.busy_replicas:.2f}")
     if (cache := now.prompts) is not None and cache.max_bytes:
         usage = (
-            f"{cache.prompts:,}, {cache.bytes / 2**20:,.0f} of {cache.max_bytes / 2**20:,.0f} MiB"
+            f"{cache.prompts:,}, using {cache.bytes / 2**20:,.0f} of "
+            f"{cache.max_bytes / 2**20:,.0f} MiB"
         )
         table.add_row("cached prefixes", usage)
-        table.add_row("prompt hits", f"{cache.hits:,} of {cache.hits + cache.misses:,}")
+        table.add_row("prefix cache hits", f"{cache.hits:,} of {cache.hits + cache.misses:,}")
         table.add_row("tokens saved by hits", f"{cache.hit_tokens:,}")
     if totals is not None:
-        table.add_row("since start", f"{totals.items:,} chats, {totals.tokens:,} tokens")
+        table.add_row("scored since start", f"{totals.items:,} chats, {totals.tokens:,} tokens")
         table.add_row("batches retried", f"{totals.retries:,}")
         errors = ", ".join(f"{n:,} {code}" for code, n in totals.errors.most_common())
         table.add_row("errors", errors or "none")
         if (shape := totals.rewards) is not None:
             low, high = min(shape.quantiles.values()), max(shape.quantiles.values())
             spread = f"{shape.mean:.3f} ± {shape.std:.3f}, 98% in [{low:.3f}, {high:.3f}]"
-            table.add_row("rewards", spread)
+            table.add_row("recent rewards", spread)
     return table
 
 
 def _render_outcomes(now: Snapshot) -> Table:
-    table = _make_table("since start", *OUTCOMES)
+    table = _make_table("samples since start", *OUTCOMES)
     for name, counts in now.outcomes.items():
         table.add_row(name, *(f"{counts[kind]:,}" for kind in OUTCOMES))
     return table
 
 
-def _render_rewards(job: str, steps: StepReports) -> Table:
-    """Show the latest training step of one job."""
-    names = ("reward", "mean", "spread", "at maximum", "by length", "by repetition")
-    table = _make_table(*names)
-    table.title = Text(f"job {job}") if job else None
+def _label_job(job: str) -> str:
+    return f"job {job}" if job else "unnamed callers"
+
+
+def _render_rewards(label: str, steps: StepReports) -> Table:
+    """Tabulate the reward statistics of one job's latest training step or minute."""
+    table = _make_table(
+        "reward", "mean", "std", "at maximum", "length correlation", "repetition correlation"
+    )
+    table.title = Text(
+        f"latest reward statistics of {label}" if label else "latest reward statistics"
+    )
     for name, health in steps[max(steps)].items() if steps else ():
-        by = [f"{r:+.2f}" for r in (health.by_length, health.by_repetition)]
+        correlations = [f"{r:+.2f}" for r in (health.by_length, health.by_repetition)]
         table.add_row(
-            name, f"{health.mean:.3f}", f"{health.std:.3f}", f"{health.saturated:.0%}", *by
+            name,
+            f"{health.mean:.3f}",
+            f"{health.std:.3f}",
+            f"{health.saturated:.0%}",
+            *correlations,
         )
     return table
 

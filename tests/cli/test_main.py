@@ -1,4 +1,4 @@
-"""The command as a whole: its help, its output, and its answer to what cannot work."""
+"""The command as a whole: its help, its output encoding and its usage errors."""
 
 import json
 import os
@@ -36,7 +36,20 @@ def test_help_explains_every_command_and_loads_neither_torch_nor_ray():
     )
 
 
-def test_the_version_is_the_packages():
+@pytest.mark.parametrize(
+    ("command", "note"),
+    [
+        ("score", "[default: 16384; x>=1]"),
+        ("score", "[default: 1; 1<=x<=64]"),
+        ("score", "[default: 600.0; x>0]"),
+        ("train", "[default: 2.0e-06; x>0]"),
+    ],
+)
+def test_generated_and_handwritten_options_show_default_and_range_alike(command, note):
+    assert note in " ".join(CliRunner().invoke(main, [command, "--help"]).output.split())
+
+
+def test_version_prints_the_package_version():
     assert __version__ in CliRunner().invoke(main, ["--version"]).output
 
 
@@ -47,14 +60,14 @@ def test_rows_on_standard_output_are_utf_8_in_any_locale():
 
 
 DIALOGUE = json.dumps({"chosen": "\n\nHuman: a\n\nAssistant: b", "rejected": "c"})
-REFUSED = [
+USAGE_ERRORS = [
     ("scoer", "", "No such command 'scoer'"),
-    ("serve", "", "give a CONFIG, or --local"),
-    ("serve FILE --local", "", "give a CONFIG, or --local"),
+    ("serve", "", "pass either CONFIG or --local"),
+    ("serve FILE --local", "", "pass either CONFIG or --local"),
     ("serve FILE --port 0", "", "--port"),
     ("config engine --example", "", "`engine` has no example"),
     ("verify --model .", "", "[model_refused]"),
-    ("score FILE --app reward --model tiny", ROW, "leave out model"),
+    ("score FILE --app reward --model tiny", ROW, "remove --model"),
     ("score FILE --app reward --url http://127.0.0.1", ROW, "only one of"),
     ("score FILE --field answer", ROW, "add --app or --url"),
     ("score FILE --numerics exact", ROW, "'reference', 'invariant', 'fast'"),
@@ -66,7 +79,7 @@ REFUSED = [
     ("score FILE --adapters 'kind: .' --adapter kidn", ROW, "no adapter 'kidn'; it has kind"),
     ("evaluate llmbar FILE --by kind", "", "--by applies only to suite pairs, not llmbar"),
     ("evaluate auto FILE --tie-rule ai2", "", "--tie-rule applies only to suite rewardbench, not"),
-    ("evaluate pairs FILE --app rewards --dtype float16", "", "leave out dtype"),
+    ("evaluate pairs FILE --app rewards --dtype float16", "", "remove --dtype"),
     ("evaluate pairs FILE --model a/b@v1 --model a/b@v1", "", "a/b@v1 is given twice"),
     ("train --out out", "", "either CONFIG"),
     ("train FILE --preset tiny", "epochs: 1", "either CONFIG"),
@@ -90,12 +103,14 @@ REFUSED = [
     ("ppo FILE", "ppo: {sampling: {temperature: 0}}", "ppo.sampling.temperature: "),
     ("raft FILE", "raft: {sft: {batch: 0}}", "raft.sft.batch: "),
     ("raft FILE", "evaluation_prompts: none", "evaluation_prompts: "),
-    ("raft FILE --app reward", "reward: {model: tiny}", "reward"),
+    ("raft FILE --app reward", "reward: {model: tiny}", "remove the config's `reward` section"),
 ]
 
 
-@pytest.mark.parametrize(("command", "file", "cause"), REFUSED)
-def test_what_cannot_work_is_status_2_with_the_cause(tmp_path, monkeypatch, command, file, cause):
+@pytest.mark.parametrize(("command", "file", "cause"), USAGE_ERRORS)
+def test_invalid_usage_exits_with_status_2_and_the_cause(
+    tmp_path, monkeypatch, command, file, cause
+):
     monkeypatch.chdir(tmp_path)
     Path("FILE").write_text(file, "cp1252")
     done = CliRunner().invoke(main, command)
@@ -104,7 +119,7 @@ def test_what_cannot_work_is_status_2_with_the_cause(tmp_path, monkeypatch, comm
 
 
 def test_without_a_ray_cluster_status_names_the_command_that_starts_one():
-    with socket.socket() as bound:  # and deaf
+    with socket.socket() as bound:  # bound, but not listening
         bound.bind(("127.0.0.1", 0))
         done = CliRunner().invoke(
             main, f"status --once --address 127.0.0.1:{bound.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""`reward-cluster score`: every row comes back with its rewards, or with what is wrong with it."""
+"""`reward-cluster score`: every row is written with its rewards or its error."""
 
 import gzip
 import json
@@ -20,7 +20,7 @@ ROW = {"prompt": "Hi", "response": "Yes"}
 
 
 def score(model, rows, options=""):
-    """How the command ended for these rows on standard input, and the rows that it printed."""
+    """Run `score` with `rows` on standard input. Return its result and the rows that it printed."""
     text = "\n".join(row if isinstance(row, str) else json.dumps(row) for row in rows)
     done = CliRunner().invoke(main, f"score - --model {model} {options}", input=text)
     return done, [json.loads(line) for line in done.stdout.splitlines()]
@@ -30,13 +30,13 @@ def error(line, item, code="too_long"):
     return {"line": line, "item": item, "code": code, "message": ANY}
 
 
-def test_rows_get_the_engines_rewards_or_their_error_in_place_of_an_earlier_runs(random_checkpoint):
+def test_new_rewards_and_errors_replace_those_of_an_earlier_run(random_checkpoint):
     scorer = OfflineScorer.load(EngineConfig(model=str(random_checkpoint), max_tokens=40))
     first, too_long, last = scorer.score([("Hi", "Yes"), ("Hi", LONG), ("Hi", "No")])
     yes, no, old = first.reward, last.reward, error(9, None) | {"message": "old"}
     assert (too_long.item, yes != no) == (1, True)
     half = {"rewards": [None, no], "reward_errors": [error(1, "responses[0]")]}
-    cases = [  # what stays, what an earlier run left, what is added
+    cases = [  # the input fields, stale fields from an earlier run, the added fields
         ({"responses": [LONG, "No"]}, {"rewards": [1, 2]}, half),
         ({"responses": [LONG]}, {"rewards": [1]}, {"error": error(2, "responses[0]")}),
         ({"response": LONG, "error": {"code": 5}}, {}, {"reward_error": error(3, "response")}),
@@ -53,18 +53,18 @@ def test_rows_get_the_engines_rewards_or_their_error_in_place_of_an_earlier_runs
         ),
     ]
     rows = [{"prompt": "Hi"} | stays | stale for stays, stale, _ in cases]
-    done, found = score(random_checkpoint, rows, "--max-tokens 40")
-    assert found == [{"prompt": "Hi"} | stays | added for stays, _, added in cases]
-    assert found[1]["error"]["message"] == too_long.message
+    done, written = score(random_checkpoint, rows, "--max-tokens 40")
+    assert written == [{"prompt": "Hi"} | stays | added for stays, _, added in cases]
+    assert written[1]["error"]["message"] == too_long.message
     assert f"line 1: responses[0]: {too_long.message} [too_long]" in done.stderr
     assert f"Loading {random_checkpoint}" in done.stderr
     assert (done.exit_code, "10 rows (4 bad)" in done.stderr) == (1, True)
 
 
-def test_a_line_that_is_no_chat_is_kept_with_its_error_and_a_cut_chat_is_flagged(random_checkpoint):
+def test_an_invalid_line_keeps_its_error_and_a_truncated_chat_is_flagged(random_checkpoint):
     rows = [{"id": 1}, "", "{oops", ROW | {"prompt": LONG}]
-    _, found = score(random_checkpoint, rows, "--max-tokens 40 --truncate left")
-    assert found == [
+    _, written = score(random_checkpoint, rows, "--max-tokens 40 --truncate left")
+    assert written == [
         {"id": 1, "error": error(1, None, "invalid_input")},
         {"text": "{oops", "error": error(3, None, "invalid_input")},
         rows[3] | {"reward": ANY, "reward_truncated": True},
@@ -72,7 +72,9 @@ def test_a_line_that_is_no_chat_is_kept_with_its_error_and_a_cut_chat_is_flagged
 
 
 @pytest.mark.slow
-def test_public_preferences_go_through_whole(shared_data, smallest_checkpoint, tmp_path):
+def test_every_row_of_public_preference_datasets_is_scored(
+    shared_data, smallest_checkpoint, tmp_path
+):
     hh, out = shared_data / "hh-rlhf/harmless-base-test.jsonl.gz", tmp_path / "out.jsonl"
     dialogues = [json.loads(line) for line in gzip.decompress(hh.read_bytes()).splitlines()]
     files = sorted(shared_data.glob("llmbar/*.json"))

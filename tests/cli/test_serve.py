@@ -1,6 +1,6 @@
-"""`reward-cluster serve` and its callers as separate programs of a user who has exported nothing.
+"""`reward-cluster serve` and its callers, run as separate programs in an empty environment.
 
-The scripts and requests of the README, the docs and `ops/examples` run as they stand there.
+The scripts and requests of the README, the docs and `ops/examples` run unmodified.
 """
 
 import itertools
@@ -27,7 +27,7 @@ from cluster.serving.deployment.local_cluster import free_port
 pytestmark = pytest.mark.ray
 ROOT = Path(__file__).resolve().parents[2]
 NUMBER = r"-?\d+\.\d+"
-ONE_BY_ONE = """
+RUN_SCRIPTS = """
 import runpy, sys
 for path in sys.argv[1:]:
     runpy.run_path(path, run_name="__main__")
@@ -54,7 +54,7 @@ def code_block(page, containing):
     return found
 
 
-def refusal(arguments, env):
+def run_for_error(arguments, env):
     done = run(arguments, env)
     assert done.returncode == 2, done.stderr
     return done.stderr.splitlines()[-1]
@@ -66,15 +66,15 @@ def status(env):
     return json.loads(done.stdout.splitlines()[-1])
 
 
-def process_of(part, service):
-    """The pid of the one process of a deployment or actor, which works in the service's folder."""
+def find_pid(part, service):
+    """Return the pid of the only process of a deployment or actor in the service's folder."""
     every = psutil.process_iter(["cmdline", "cwd"], ad_value=())
     own = (each for each in every if each.info["cwd"] == str(service.out.parent))
     [found] = [each.pid for each in own if f":{part}" in "".join(each.info["cmdline"][:1])]
     return found
 
 
-def test_it_says_where_it_serves_and_how_a_trainer_joins(service, env):
+def test_serve_prints_its_address_and_how_a_trainer_joins(service, env):
     assert re.search(f"\nServing on {service.url}, open, no keys, .*Ctrl-C to stop.\n", service.log)
     service.wait_for("  export ")
     [join] = re.findall(r"ray\.init\(address=\S+?\)", service.log)
@@ -95,16 +95,16 @@ def test_a_local_service_listens_on_loopback_only_and_has_no_usage_collector(ser
     assert {host.removeprefix("::ffff:") for host in hosts} - {"::1"} == {"127.0.0.1"}
 
 
-def test_a_trainer_with_another_ray_hears_both_versions_and_the_way_by_http(service, env):
+def test_a_ray_version_mismatch_names_both_versions_and_the_http_url(service, env):
     code = "import ray; ray.__version__ = '2.1.0'; from cluster import connect; connect()"
-    said = run(["-c", code], env, program=[sys.executable]).stderr
-    assert re.search(f"NotReady.*{version('ray')}.*2.1.0.*REWARD_CLUSTER_URL={service.url}", said)
+    output = run(["-c", code], env, program=[sys.executable]).stderr
+    assert re.search(f"NotReady.*{version('ray')}.*2.1.0.*REWARD_CLUSTER_URL={service.url}", output)
 
 
 def test_the_script_of_the_readme_and_the_example_trainers_get_rewards(service, env, tmp_path):
     (readme := tmp_path / "readme.py").write_text(code_block("README.md", "= connect()"))
     trainers = [ROOT / f"ops/examples/{kind}_trainer.py" for kind in ("ppo", "async")]
-    text = python("-c", ONE_BY_ONE, readme, *trainers, env=env)
+    text = python("-c", RUN_SCRIPTS, readme, *trainers, env=env)
     better, worse = map(float, re.findall(f"^{NUMBER}$", text, re.M))
     assert better > worse
     lines = [rf"advantage \+{NUMBER}", rf"\[{NUMBER}, {NUMBER}, {NUMBER}\]", f"stream: .* {NUMBER}"]
@@ -112,11 +112,11 @@ def test_the_script_of_the_readme_and_the_example_trainers_get_rewards(service, 
 
 
 @pytest.mark.parametrize("page", ["README.md", "ops/docs/clients.md"])
-def test_the_request_of_a_page_is_answered_as_it_says(service, page):
+def test_a_documented_request_gets_the_documented_response(service, page):
     text = code_block(page, "curl -s localhost:8000/v1/score -H")
     [body] = shlex.split(re.search(r"curl -s .*? -d ('.*?')", text, re.S)[1])
-    answer = httpx.post(f"{service.url}/v1/score", json=json.loads(body), timeout=PATIENCE_S)
-    better, worse, *failed = answer.raise_for_status().json()["results"]
+    response = httpx.post(f"{service.url}/v1/score", json=json.loads(body), timeout=PATIENCE_S)
+    better, worse, *failed = response.raise_for_status().json()["results"]
     assert [(each["item"], each["response"]) for each in (better, worse)] == [(0, 0), (0, 1)]
     assert better["reward"] > worse["reward"]
     assert all(each["error"]["message"] in " ".join(text.split()) for each in failed)
@@ -134,31 +134,33 @@ def test_prometheus_finds_the_metrics_at_their_port_with_rays_token(service, env
     until(lambda: "ray_reward_" in httpx.get(url, headers=token, timeout=PATIENCE_S).text)
 
 
-def test_other_commands_find_it_and_name_its_app_to_who_asks_for_another(service, env, tmp_path):
+def test_other_commands_find_the_service_and_list_it_for_a_wrong_app(service, env, tmp_path):
     assert status(env)["models"][0]["model"] == "tiny"
     (rows := tmp_path / "in.jsonl").write_text('{"prompt": "Hi", "responses": ["Yes"]}')
-    said = refusal(["annotate", rows, tmp_path / "out.jsonl", "--app=rewards"], env)
-    assert re.search(r"no application 'rewards' .* which serves reward;", said)
+    output = run_for_error(["annotate", rows, tmp_path / "out.jsonl", "--app=rewards"], env)
+    assert re.search(r"no application 'rewards' .* which serves reward;", output)
 
 
-def test_a_second_service_gets_neither_of_its_ports(service, env):
+def test_a_second_service_cannot_use_the_same_ports(service, env):
     second = ["serve", "--local", f"--metrics-port={service.metrics_port}", "--port"]
-    assert f"{service.port} of 127.0.0.1 cannot be used" in refusal([*second, service.port], env)
-    assert "choose another --metrics-port" in refusal([*second, free_port()], env)
+    assert f"listen on 127.0.0.1:{service.port}" in run_for_error([*second, service.port], env)
+    assert "choose another --metrics-port" in run_for_error([*second, free_port()], env)
 
 
-def test_it_waits_for_a_batcher_that_does_not_answer_and_names_it(service):
-    """The last test of this service."""
-    with frozen(process_of("Batcher", service)):
+def test_shutdown_waits_for_an_unresponsive_batcher_and_names_it(service):
+    """This test stops the shared service, so it must be the last one that uses it."""
+    with frozen(find_pid("Batcher", service)):
         assert service.end() == 0
     assert "press Ctrl-C again to stop now" in service.log
     assert "still in flight: no response from Batcher" in service.log
 
 
-def test_a_ray_that_does_not_start_is_told_in_one_line(env, tmp_path):
+def test_a_failure_to_start_ray_is_reported_in_one_line(env, tmp_path):
     (file := tmp_path / "file").touch()
-    said = refusal(["serve", "--local", f"--port={free_port()}"], env | {"RAY_TMPDIR": str(file)})
-    assert said.startswith("Error: Ray failed to start on this machine: ")
+    output = run_for_error(
+        ["serve", "--local", f"--port={free_port()}"], env | {"RAY_TMPDIR": str(file)}
+    )
+    assert output.startswith("Error: Ray failed to start on this machine: ")
 
 
 N_REQUESTS, N_CALLS = 59, 100
@@ -177,7 +179,7 @@ print("is ready")
 wait_for_chats({N_REQUESTS})
 refs = [client.score.remote([[300 + i, *range(100)]]) for i in range({N_CALLS})]
 wait_for_chats({N_REQUESTS + N_CALLS})
-print("all under way")
+print("all in flight")
 while ray.get(client.score.remote([[1]], deadline_s=0.2))[0].code != "not_ready":
     pass
 [streamed] = client.score_stream.options(num_returns="streaming").remote([[2]])
@@ -188,21 +190,21 @@ print("scored", sum(isinstance(item, Score) for [item] in ray.get(refs)))
 
 def check_niceness_and_that_only_the_replica_has_torch(service):
     for part in ("Replica", "Ingress", "RewardClient"):
-        pid = process_of(part, service)
+        pid = find_pid(part, service)
         libraries = Path(f"/proc/{pid}/maps").read_text()
         assert ("tokenizers" in libraries, "libtorch" in libraries) == (True, part == "Replica")
         assert psutil.Process(pid).nice() == psutil.Process(service.pid).nice()
 
 
-def test_after_sigterm_accepted_work_is_answered_new_work_refused_and_nothing_left(tmp_path):
-    """The one service of which no process is forked: each imports what it does for a user."""
+def test_sigterm_finishes_accepted_work_rejects_new_work_and_cleans_up(tmp_path):
+    """This service runs without the fork server, so its processes import what a user's would."""
     env, port = own_environment(tmp_path) | {"FORK_SERVERS": ""}, free_port()
     changes = {"args.engine.token_budget": 200, "Replica.health_check_timeout_s": PATIENCE_S}
     serve = ["serve", config_file(tmp_path, changes), f"--port={port}", f"--drain={PATIENCE_S}"]
     train = [sys.executable, "-u", "-c", DRAINED_TRAINER]
 
-    def score(first, **terms):
-        body = {"conversations": [{"ids": [first, *range(100)]}], **terms}
+    def score(first, **options):
+        body = {"conversations": [{"ids": [first, *range(100)]}], **options}
         return httpx.post(f"http://127.0.0.1:{port}/v1/score", json=body, timeout=PATIENCE_S)
 
     with (
@@ -213,20 +215,20 @@ def test_after_sigterm_accepted_work_is_answered_new_work_refused_and_nothing_le
         processes = psutil.Process(service.pid).children(recursive=True)
         assert score(0).status_code == 200
         check_niceness_and_that_only_the_replica_has_torch(service)
-        with frozen(process_of("Replica", service)):
+        with frozen(find_pid("Replica", service)):
             accepted = pool.map(score, range(1, N_REQUESTS + 1))
-            trainer.wait_for("all under way")
+            trainer.wait_for("all in flight")
             service.terminate()
             later = (score(first, deadline_s=0.2) for first in itertools.count(200))
-            refused = next(answer for answer in later if answer.status_code != 504)
-            assert (refused.status_code, refused.json()["error"]["code"]) == (503, "not_ready")
+            rejected = next(response for response in later if response.status_code != 504)
+            assert (rejected.status_code, rejected.json()["error"]["code"]) == (503, "not_ready")
             trainer.wait_for("a stream is not_ready")
-        assert [answer.status_code for answer in accepted] == [200] * N_REQUESTS
+        assert [response.status_code for response in accepted] == [200] * N_REQUESTS
         trainer.wait_for(f"scored {N_CALLS}")
         assert trainer.wait(PATIENCE_S) == service.wait(PATIENCE_S) == 0
     assert not re.search("Traceback|still in flight", service.log)
     assert psutil.wait_procs(processes, timeout=PATIENCE_S)[1] == []
-    assert not list(tmp_path.glob("tmp/reward-cluster-*/*.json")), "it is still announced"
+    assert not list(tmp_path.glob("tmp/reward-cluster-*/*.json")), "the service is still registered"
 
 
 JOINED_TRAINER = """
@@ -255,18 +257,20 @@ def trainers_ray(lone_env, tmp_path):
         yield
         for each in [*psutil.Process(head.pid).children(recursive=True), head]:
             with suppress(psutil.NoSuchProcess):
-                each.kill()  # asked to end, Ray takes half a minute
+                each.kill()  # A graceful stop takes Ray half a minute.
 
 
-def test_on_a_trainers_ray_it_outlives_the_command(trainers_ray, lone_env, tmp_path):
+def test_on_a_trainers_ray_the_service_outlives_the_command(trainers_ray, lone_env, tmp_path):
     port, locked = free_port(), lone_env | {"REWARD_CLUSTER_KEYS": "secret"}
     serve = ["serve", config_file(tmp_path, {}), "--address=auto", f"--port={port}"]
-    assert f"py_executable: {sys.executable}" in refusal(serve, locked)
+    assert f"py_executable: {sys.executable}" in run_for_error(serve, locked)
     config_file(tmp_path, {"app.runtime_env.py_executable": sys.executable})
     with started(serve, locked, tmp_path / "log") as service:
-        assert re.search(r"1 key, .* It keeps running after this command exits", service.log)
+        assert re.search(
+            r"1 key, .* The service keeps running after this command exits", service.log
+        )
         assert service.end() == 0
-    assert "\nTraceback" not in service.log  # its own: Serve's processes have a mark before it
+    assert "\nTraceback" not in service.log  # Lines from Serve's processes have a prefix.
     assert httpx.get(f"http://127.0.0.1:{port}/v1/model", timeout=PATIENCE_S).status_code == 401
     assert status(lone_env)["status"] == "RUNNING"
     assert re.search(f"^reward {NUMBER}$", python("-c", JOINED_TRAINER, env=lone_env), re.M)

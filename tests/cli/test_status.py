@@ -1,4 +1,4 @@
-"""What `reward-cluster status` shows of two snapshots, and how it exits."""
+"""The output and exit status of `reward-cluster status`, given two snapshots."""
 
 import json
 from collections import Counter
@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from support.model_info import model_info
 
 from cluster.cli import main
+from cluster.rewards.health import Moments, report
 from cluster.serving import status
 from cluster.serving.batching.load_tracker import QueueState
 from cluster.serving.metrics import Shape, Totals
@@ -19,24 +20,26 @@ from cluster.types import PromptCacheStats
 MODEL = model_info(model="some/model", revision="abc123")
 SLOWER = replace(MODEL, execution_plan="eager", fallbacks=("no compiler",))
 REPLICAS = status.Deployment("Replica", "HEALTHY", {"RUNNING": 2, "STARTING": 1})
-DEAF = status.Deployment("Batcher", "HEALTHY", {"RUNNING": 1}, silent=1)
+UNRESPONSIVE = status.Deployment("Batcher", "HEALTHY", {"RUNNING": 1}, silent=1)
 
 
 def snapshot(at, batches):
     errors, rewards = Counter(too_long=batches), Shape(2, 2.0, 1.0, {0.01: 1.0, 0.99: 3.0})
     work = {"items": 2 * batches, "tokens": 200 * batches, "saved_tokens": 50 * batches}
     totals = Totals(batches, forward_s=batches / 2, errors=errors, rewards=rewards, **work)
-    kept = PromptCacheStats(hits=7, misses=3, hit_tokens=9, prompts=3, bytes=2**20, max_bytes=2**23)
+    cache = PromptCacheStats(
+        hits=7, misses=3, hit_tokens=9, prompts=3, bytes=2**20, max_bytes=2**23
+    )
     queue = QueueState(12, 3456, 789, 1000.0)
-    return status.Snapshot("reward", "RUNNING", "", at, (REPLICAS,), (MODEL,), queue, totals, kept)
+    return status.Snapshot("reward", "RUNNING", "", at, (REPLICAS,), (MODEL,), queue, totals, cache)
 
 
 BEFORE, NOW = snapshot(10.0, 4), snapshot(12.0, 10)
-NO_ANSWER = status.Snapshot("reward", "DEPLOYING", "one moment", 11.0)
+NO_RESPONSE = status.Snapshot("reward", "DEPLOYING", "one moment", 11.0)
 
 
 @pytest.fixture
-def shown(monkeypatch):
+def run_status(monkeypatch):
     def command(before, now, flags=""):
         monkeypatch.setattr(ray, "is_initialized", lambda: True)
         monkeypatch.setattr(status, "snapshot", Mock(side_effect=[before, now]))
@@ -51,28 +54,45 @@ def shown(monkeypatch):
     [
         (NOW, 0, ["reward RUNNING", "2 running, 1 starting", "some/model abc123", "10 too_long"]),
         (NOW, 0, ["12 chats, 3,456 tokens", "2.0 s 6.0 chats/s, 600 tokens/s", "batch 200"]),
-        (NOW, 0, ["25.0%", "busy 1.50", "2.000 ± 1.000", "3, 1 of 8 MiB", "7 of 10", "by hits 9"]),
+        (NOW, 0, ["25.0%", "busy 1.50", "2.000 ± 1.000", "3, using 1 of 8 MiB", "by hits 9"]),
+        (NOW, 0, ["prefix cache hits 7 of 10"]),
         (snapshot(11.0, 4), 0, [" 0 tokens/s", "per batch 0", "saved 0.0%"]),
         (replace(NOW, models=(replace(MODEL, load_error="no such file"),)), 0, ["no such file"]),
         (replace(NOW, models=(SLOWER,)), 0, ["execution plan: eager", "fallback: no compiler"]),
         (replace(NOW, status="DEPLOYING"), 0, ["reward DEPLOYING"]),
         (replace(NOW, status="DELETING"), 1, ["reward DELETING"]),
-        (replace(NOW, deployments=(DEAF,)), 1, ["(Batcher not answering)", "1 not answering"]),
-        (NO_ANSWER, 1, ["reward DEPLOYING one moment"]),
+        (
+            replace(NOW, deployments=(UNRESPONSIVE,)),
+            1,
+            ["(Batcher unresponsive)", "1 unresponsive"],
+        ),
+        (NO_RESPONSE, 1, ["reward DEPLOYING one moment"]),
     ],
 )
-def test_it_shows_the_service_and_fails_unless_every_part_answers(shown, now, exit_code, parts):
-    done = shown(BEFORE, now)
+def test_status_shows_the_service_and_fails_unless_all_parts_respond(
+    run_status, now, exit_code, parts
+):
+    done = run_status(BEFORE, now)
     missing = [part for part in parts if part not in " ".join(done.output.split())]
     assert (done.exit_code, missing) == (exit_code, []), done.output
 
 
-def test_json_holds_the_same(shown):
-    record = json.loads(shown(BEFORE, NOW, "--json").output)
+@pytest.mark.parametrize("names", [[""], ["ppo"], ["", "ppo"]])
+def test_every_table_of_reward_statistics_names_its_job(run_status, names):
+    steps = {1: report(Moments.of({"reward": [0.0, 1.0]}))}
+    output = run_status(BEFORE, replace(NOW, jobs=dict.fromkeys(names, steps))).output
+    assert ("statistics of unnamed callers" in output) == ("" in names)
+    assert ("statistics of job ppo" in output) == ("ppo" in names)
+
+
+def test_json_has_the_same_figures(run_status):
+    record = json.loads(run_status(BEFORE, NOW, "--json").output)
     assert (record["queue"]["queued_tokens"], record["totals"]["rewards"]["mean"]) == (3456, 2)
     assert record["throughput"].items() >= {"batches_per_s": 3, "errors": {"too_long": 6}}.items()
 
 
-@pytest.mark.parametrize("before", [NO_ANSWER, snapshot(10.0, 11)], ids=["silent", "restarted"])
-def test_throughput_is_unknown_where_the_totals_do_not_belong_together(shown, before):
-    assert json.loads(shown(before, NOW, "--json").output)["throughput"] is None
+@pytest.mark.parametrize(
+    "before", [NO_RESPONSE, snapshot(10.0, 11)], ids=["unresponsive", "restarted"]
+)
+def test_throughput_is_unknown_if_the_totals_are_not_comparable(run_status, before):
+    assert json.loads(run_status(before, NOW, "--json").output)["throughput"] is None

@@ -1,3 +1,5 @@
+"""The output and exit status of `reward-cluster verify`."""
+
 from click.testing import CliRunner
 
 from cluster.cli import main
@@ -14,15 +16,15 @@ def test_agreement_is_printed_chat_by_chat_with_status_0(random_checkpoint):
 
 
 def test_disagreement_is_status_1(random_checkpoint, monkeypatch):
-    right = CardPipeline.reward
+    original_reward = CardPipeline.reward
 
-    def other(self, chat):
-        answer = right(self, chat)
-        if isinstance(answer, NotScored):
-            return answer
-        return PipelineReward(answer.reward + 1.0, answer.input_ids)
+    def shifted_reward(self, chat):
+        result = original_reward(self, chat)
+        if isinstance(result, NotScored):
+            return result
+        return PipelineReward(result.reward + 1.0, result.input_ids)
 
-    monkeypatch.setattr(CardPipeline, "reward", other)
+    monkeypatch.setattr(CardPipeline, "reward", shifted_reward)
     done = CliRunner().invoke(main, ["verify", "--model", str(random_checkpoint)])
     assert done.exit_code == 1
     assert done.stdout.endswith("FAILED\n")

@@ -27,7 +27,7 @@ from cluster.engine.checkpoint import contents
 from cluster.errors import ConfigError, NotReady
 from cluster.rewards.plan import needs_model
 from cluster.serving import ray_private, ray_session
-from cluster.serving.deployment.serve_config import own_apps
+from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.names import INGRESS, REPLICA
 from cluster.serving.probes import every_answer
@@ -36,12 +36,12 @@ from cluster.serving.ray_session import first_line, serve_status
 from cluster.serving.replica.loaded import engine_of
 from cluster.types import ModelInfo
 
-MISSING = re.compile("No module named '([^']+)'")
-FAILED = (ApplicationStatus.DEPLOY_FAILED, ApplicationStatus.UNHEALTHY)
-HEAD = "node:__internal_head__"
-"""The resource that only the head node has."""
-READY_S = 30.0
-POLL_S = 0.2
+MISSING_MODULE = re.compile("No module named '([^']+)'")
+FAILED_STATUSES = (ApplicationStatus.DEPLOY_FAILED, ApplicationStatus.UNHEALTHY)
+HEAD_RESOURCE = "node:__internal_head__"
+"""The Ray resource that only the head node has."""
+INGRESS_READY_TIMEOUT_S = 30.0
+POLL_INTERVAL_S = 0.2
 
 
 def check_resources(schema: ServeDeploySchema) -> None:
@@ -50,24 +50,24 @@ def check_resources(schema: ServeDeploySchema) -> None:
     The check is skipped for applications that set `replica.gpus_may_join`.
     """
     nodes: list[dict[str, Any]] = ray.nodes()  # type: ignore[no-untyped-call]
-    most = max((node["Resources"].get("GPU", 0) for node in nodes), default=0)
-    for app, config in own_apps(schema):
+    max_node_gpus = max((node["Resources"].get("GPU", 0) for node in nodes), default=0)
+    for app, config in iter_reward_apps(schema):
         for deployment in app.deployments:
             if config.replica.gpus_may_join:
                 continue
             block = deployment.model_dump(exclude_unset=True)
-            wanted = (block.get("ray_actor_options") or {}).get("num_gpus") or 0
-            if deployment.name == REPLICA and wanted > most:
+            requested = (block.get("ray_actor_options") or {}).get("num_gpus") or 0
+            if deployment.name == REPLICA and requested > max_node_gpus:
                 raise ConfigError(
-                    f"a replica asks for {wanted:g} GPU and the largest node has {most:g}: it "
-                    "would stay pending. Run `ray start` on a GPU machine first, set "
-                    "replica.gpus_may_join if an autoscaler adds one, or serve on the CPU: "
-                    "`reward-cluster serve --local`"
+                    f"each replica requests {requested:g} GPU, but the largest node has "
+                    f"{max_node_gpus:g}, so replicas would stay pending. Run `ray start` on a "
+                    "GPU machine first, set replica.gpus_may_join if an autoscaler will add one, "
+                    "or serve on the CPU with `reward-cluster serve --local`"
                 )
 
 
 def check_runtime_envs(schema: ServeDeploySchema, timeout_s: float) -> None:
-    """Start one worker on the head node in each application's `runtime_env`.
+    """Check each application's `runtime_env` by starting a worker in it on the head node.
 
     Ray retries forever if a worker exits during startup, and Serve then waits without a timeout.
 
@@ -80,12 +80,14 @@ def check_runtime_envs(schema: ServeDeploySchema, timeout_s: float) -> None:
         if not app.runtime_env:
             continue
         subject = f"the runtime_env of application {app.name!r}"
-        if program := _missing_python(app.runtime_env):
+        if program := _find_missing_python(app.runtime_env):
             raise ConfigError(
                 f"{subject} sets py_executable to {program!r}, which is not an executable on the "
                 "head node; use a path that exists on every node"
             )
-        task: Any = ray.remote(num_cpus=0, max_retries=0, resources={HEAD: 0.001})(lambda: None)
+        task: Any = ray.remote(num_cpus=0, max_retries=0, resources={HEAD_RESOURCE: 0.001})(
+            lambda: None
+        )
         try:
             probe = task.options(runtime_env=app.runtime_env).remote()
             ray.get(probe, timeout=max(0.0, end - time.monotonic()))
@@ -101,13 +103,13 @@ def check_runtime_envs(schema: ServeDeploySchema, timeout_s: float) -> None:
             raise ConfigError(f"{subject} cannot be set up: {cause}") from None
 
 
-def _missing_python(runtime_env: Mapping[str, Any]) -> str | None:
+def _find_missing_python(runtime_env: Mapping[str, Any]) -> str | None:
     """Return the path in `py_executable` if this is the head node and the file is missing."""
     program = next(iter(str(runtime_env.get("py_executable") or "").split()), "")
     if not program.startswith("/") or "$" in program or shutil.which(program):
         return None
     nodes: list[dict[str, Any]] = ray.nodes()  # type: ignore[no-untyped-call]
-    heads = [node for node in nodes if HEAD in node["Resources"]]
+    heads = [node for node in nodes if HEAD_RESOURCE in node["Resources"]]
     is_head = any(node["NodeManagerHostname"] == socket.gethostname() for node in heads)
     return program if is_head else None
 
@@ -122,29 +124,29 @@ def with_keys(schema: ServeDeploySchema) -> tuple[ServeDeploySchema, str]:
         ConfigError: A key source is unreadable or empty.
     """
     schema, summaries = schema.model_copy(deep=True), []
-    for app, config in own_apps(schema):
+    for app, config in iter_reward_apps(schema):
         block = next((d for d in app.deployments if d.name == INGRESS), None)
         if block is None:
             block = DeploymentSchema(name=INGRESS)
             app.deployments.append(block)
-        keys = KeyRing.from_user_config(given_user_config(block), config.http)
+        keys = KeyRing.from_user_config(get_user_config(block), config.http)
         block.user_config = keys.user_config()
         summaries.append(str(keys))
     return schema, ", ".join(dict.fromkeys(summaries))
 
 
-def with_contents(schema: ServeDeploySchema) -> ServeDeploySchema:
+def with_folder_fingerprints(schema: ServeDeploySchema) -> ServeDeploySchema:
     """Add a fingerprint of local model folders to each Replica's `user_config`.
 
     Serve notifies replicas only if their config changes, so without the fingerprint they would miss
     new files in the same folder.
     """
     schema = schema.model_copy(deep=True)
-    for app, config in own_apps(schema):
+    for app, config in iter_reward_apps(schema):
         if not needs_model(config):
             continue
         block = next((d for d in app.deployments if d.name == REPLICA), None)
-        given = given_user_config(block) if block else {}
+        given = get_user_config(block) if block else {}
         weights = parse_config(WeightsConfig, given)
         fingerprint = contents(engine_of(config.engine, weights))
         if not fingerprint or weights.content:
@@ -157,7 +159,7 @@ def with_contents(schema: ServeDeploySchema) -> ServeDeploySchema:
     return schema
 
 
-def given_user_config(block: DeploymentSchema) -> dict[str, Any]:
+def get_user_config(block: DeploymentSchema) -> dict[str, Any]:
     return block.model_dump(exclude_unset=True).get("user_config") or {}
 
 
@@ -184,9 +186,11 @@ def deploy(schema: ServeDeploySchema) -> None:
             start()  # Serve replaces a proxy that is slow to start, so try again.
         ray_private.deploy(schema)
     except (RayError, RayServeException) as error:
-        if MISSING.search(str(error)):
+        if MISSING_MODULE.search(str(error)):
             raise ConfigError(_extract_reason(str(error))) from None
-        raise NotReady(f"Serve is shutting down; deploy again ({first_line(error)})") from None
+        raise NotReady(
+            f"Serve is shutting down; deploy again once it has stopped ({first_line(error)})"
+        ) from None
 
 
 def wait_until_running(
@@ -203,49 +207,56 @@ def wait_until_running(
         ConfigError: An application failed to deploy.
         NotReady: The timeout expired.
     """
-    names, shown = [app.name for app in schema.applications], ""
+    names, last_line = [app.name for app in schema.applications], ""
     end = (time.monotonic() if started is None else started) + timeout_s
     while True:
         status = serve_status()
         statuses, proxies = status.applications, status.proxies.values()
         apps = {name: statuses[name] for name in names if name in statuses}
         for name, app in apps.items():
-            if app.status in FAILED:
-                reason = _extract_reason(_failure_message(app))
+            if app.status in FAILED_STATUSES:
+                reason = _extract_reason(_get_failure_message(app))
                 raise ConfigError(f"application {name!r} cannot be served:\n{reason}")
         line = ", ".join(f"{name} {app.status.value}" for name, app in apps.items())
-        if line != shown:
-            shown = line
+        if line != last_line:
+            last_line = line
             yield line
-        run = all(app.status == ApplicationStatus.RUNNING for app in apps.values())
-        if len(apps) == len(names) and run and (not proxies or ProxyStatus.HEALTHY in proxies):
+        all_running = all(app.status == ApplicationStatus.RUNNING for app in apps.values())
+        if (
+            len(apps) == len(names)
+            and all_running
+            and (not proxies or ProxyStatus.HEALTHY in proxies)
+        ):
             return
         if time.monotonic() > end:
-            raise NotReady(f"not running after {timeout_s:g} s: {line}; see `serve status`")
-        time.sleep(0.2)
+            raise NotReady(
+                f"the service is not running after {timeout_s:g} s ({line or 'no status yet'}); "
+                "run `serve status` for details, or increase --timeout"
+            )
+        time.sleep(POLL_INTERVAL_S)
 
 
 def wait_until_ready(schema: ServeDeploySchema) -> None:
-    """Wait up to `READY_S` seconds for each Ingress to load its tokenizer.
+    """Wait up to `INGRESS_READY_TIMEOUT_S` seconds for each Ingress to load its tokenizer.
 
     Applications that are scaled to zero replicas are skipped.
     """
-    end = time.monotonic() + READY_S
+    end = time.monotonic() + INGRESS_READY_TIMEOUT_S
     apps = serve_status().applications
-    names = [app.name for app, _ in own_apps(schema)]
+    names = [app.name for app, _ in iter_reward_apps(schema)]
     replicas = {name: apps[name].deployments.get(REPLICA) for name in names}
     names = [name for name, status in replicas.items() if status is None or status.replica_states]
     while names and time.monotonic() < end:
         names = [name for name in names if True not in call_replicas(name, INGRESS, "is_ready")]
-        time.sleep(POLL_S if names else 0)
+        time.sleep(POLL_INTERVAL_S if names else 0)
 
 
 def check_weights(schema: ServeDeploySchema, deadline: float = math.inf) -> None:
     """Wait for a rolling update, and raise ConfigError if a replica kept its old weights.
 
-    Serve reports such a replica as running.
+    Serve reports such a replica as running, so its status does not reveal the failure.
     """
-    for app, config in own_apps(schema):
+    for app, config in iter_reward_apps(schema):
         if not needs_model(config):
             continue
         # Serve reports RUNNING while replicas download the next model in the background.
@@ -255,32 +266,34 @@ def check_weights(schema: ServeDeploySchema, deadline: float = math.inf) -> None
                     f"application {app.name!r} is still downloading or loading its new model and "
                     "serves the old one; follow it with `reward-cluster status`, or raise --timeout"
                 )
-            time.sleep(POLL_S)
+            time.sleep(POLL_INTERVAL_S)
         for info in call_replicas(app.name, REPLICA, "info"):
             if isinstance(info, ModelInfo) and info.load_error:
                 raise ConfigError(
-                    f"application {app.name!r} still has {info.model} at {info.revision}, since "
-                    f"the new weights cannot be loaded: {info.load_error}"
+                    f"application {app.name!r} still serves {info.model} at {info.revision}, "
+                    f"because the new weights cannot be loaded: {info.load_error}"
                 )
 
 
-def _failure_message(app: Any) -> str:
-    """Return the failed deployments' messages, which have the cause, or else the application's."""
+def _get_failure_message(app: Any) -> str:
+    """Return the messages of an application's failed deployments, or else its own message."""
     statuses = app.deployments.values()
-    failed = [each.message for each in statuses if each.status.value in FAILED and each.message]
+    failed = [
+        each.message for each in statuses if each.status.value in FAILED_STATUSES and each.message
+    ]
     return "\n".join(failed) or str(app.message)
 
 
 def _extract_reason(message: str) -> str:
     """Extract this package's error from a traceback, or return the whole message."""
-    if missing := MISSING.search(message):
+    if missing := MISSING_MODULE.search(message):
         return (
             f"the cluster's Python has no package {missing[1]!r}. Install it there, or set the "
             "application's `runtime_env` to a Python that has this package and exists on every "
             f"node: {{py_executable: {sys.executable}}}"
         )
-    _, sign, own = message.rpartition("cluster.errors.")
-    return own.strip() if sign else message
+    _, separator, error_text = message.rpartition("cluster.errors.")
+    return error_text.strip() if separator else message
 
 
 def check_http_options(schema: ServeDeploySchema) -> None:
@@ -291,19 +304,23 @@ def check_http_options(schema: ServeDeploySchema) -> None:
         NotReady: Serve is shutting down.
     """
     with ray_session.calling_serve():
-        running, wanted = http_host_and_port(), schema.http_options
+        running, requested = http_host_and_port(), schema.http_options
     if running is None or schema.proxy_location == "Disabled":
         return
-    if running != (wanted.host, wanted.port):
+    if running != (requested.host, requested.port):
         host, port = running
         raise ConfigError(
-            f"Serve already runs on this Ray at {host}:{port} and would ignore http_options "
-            f"{wanted.host}:{wanted.port}; use the same, or run `serve shutdown` first"
+            f"Serve already listens on {host}:{port} in this Ray cluster and would ignore "
+            f"http_options {requested.host}:{requested.port}; use the same host and port, or run "
+            "`serve shutdown` first"
         )
 
 
 def call_replicas(app: str, deployment: str, method: str) -> list[Any]:
-    """Call `method` on each replica, like `every_answer`. Return [] if the app is not running."""
+    """Call `method` on every replica of a deployment and return the results.
+
+    The result of an unresponsive replica is None. The list is empty if `app` is not running.
+    """
     with contextlib.suppress(RayError, RayServeException):
         handle: Any = serve.get_deployment_handle(deployment, app)
         return asyncio.run(every_answer(handle, method))

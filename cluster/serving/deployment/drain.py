@@ -21,15 +21,15 @@ from ray.serve.exceptions import RayServeException
 from ray.serve.schema import ServeDeploySchema
 
 from cluster.serving.client.connect import client_actors
-from cluster.serving.deployment.deploy import call_replicas, deploy, given_user_config
-from cluster.serving.deployment.serve_config import own_apps
+from cluster.serving.deployment.deploy import call_replicas, deploy, get_user_config
+from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.names import BATCHER, DRAINING, INGRESS
 
-POLL_S = 0.2
+POLL_INTERVAL_S = 0.2
 CLIENT_TIMEOUT_S = 2.0
 """Seconds to wait for client actors to report their in-flight calls. An unresponsive actor may be
 restarting, in which case it will rerun its calls."""
-COLLECT_S = 1.0
+RESULT_FETCH_DELAY_S = 1.0
 """Seconds for callers to fetch large results from the object store before Ray stops."""
 
 
@@ -53,8 +53,8 @@ class PendingWork:
         return bool(self.calls or self.requests or self.tokens or self.unresponsive)
 
     def __str__(self) -> str:
-        counts = {"calls": self.calls, "HTTP requests": self.requests, "queued tokens": self.tokens}
-        parts = [f"{n:,} {what}" for what, n in counts.items() if n]
+        counts = {"call": self.calls, "HTTP request": self.requests, "queued token": self.tokens}
+        parts = [f"{n:,} {noun}{'' if n == 1 else 's'}" for noun, n in counts.items() if n]
         parts += [f"no response from {part}" for part in self.unresponsive]
         return ", ".join(parts) or "nothing"
 
@@ -66,22 +66,22 @@ def drain(schema: ServeDeploySchema, drain_s: float) -> PendingWork:
         The work that was still in flight at the end.
     """
     end = time.monotonic() + drain_s
-    names = [app.name for app, _ in own_apps(schema)]
-    remaining = first = pending_work(names)
-    if first:
-        deploy(draining(schema))
+    names = [app.name for app, _ in iter_reward_apps(schema)]
+    remaining = initial = poll_pending_work(names)
+    if initial:
+        deploy(_with_draining_flag(schema))
     while remaining and time.monotonic() < end:
-        time.sleep(POLL_S)
-        remaining = pending_work(names)
-    if first.calls or first.unresponsive:
-        time.sleep(max(0.0, min(COLLECT_S, end - time.monotonic())))
+        time.sleep(POLL_INTERVAL_S)
+        remaining = poll_pending_work(names)
+    if initial.calls or initial.unresponsive:
+        time.sleep(max(0.0, min(RESULT_FETCH_DELAY_S, end - time.monotonic())))
     for name in [app.name for app in schema.applications]:
         with contextlib.suppress(RayError, RayServeException):  # Serve has been shut down
             serve.delete(name, _blocking=time.monotonic() < end)
     return remaining
 
 
-def pending_work(names: list[str]) -> PendingWork:
+def poll_pending_work(names: list[str]) -> PendingWork:
     """Close the applications' client actors to new calls, and return the work in flight."""
     calls, stuck_clients = _close_clients(names)
     states = [state for name in names for state in call_replicas(name, BATCHER, "state")]
@@ -105,20 +105,20 @@ def _close_clients(names: list[str]) -> tuple[int, bool]:
     if not refs:
         return 0, False
     ready, unresponsive = ray.wait(refs, num_returns=len(refs), timeout=CLIENT_TIMEOUT_S)
-    return sum(_counts(ready)), bool(unresponsive)
+    return sum(_fetch_call_counts(ready)), bool(unresponsive)
 
 
-def _counts(refs: list[Any]) -> Iterator[int]:
+def _fetch_call_counts(refs: list[Any]) -> Iterator[int]:
     for ref in refs:
         with contextlib.suppress(RayError):  # An actor that has exited holds no calls.
             yield ray.get(ref)
 
 
-def draining(schema: ServeDeploySchema) -> ServeDeploySchema:
+def _with_draining_flag(schema: ServeDeploySchema) -> ServeDeploySchema:
     """Return a config whose Ingress rejects new requests; see `Ingress.reconfigure`."""
     schema = schema.model_copy(deep=True)
-    for app, _ in own_apps(schema):
+    for app, _ in iter_reward_apps(schema):
         for block in app.deployments:
             if block.name == INGRESS:
-                block.user_config = given_user_config(block) | {DRAINING: True}
+                block.user_config = get_user_config(block) | {DRAINING: True}
     return schema

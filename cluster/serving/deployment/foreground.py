@@ -27,14 +27,14 @@ from cluster.serving.deployment.deploy import (
     check_runtime_envs,
     check_weights,
     wait_until_ready,
-    with_contents,
+    with_folder_fingerprints,
 )
 from cluster.serving.deployment.deploy import deploy as deploy
 from cluster.serving.deployment.deploy import wait_until_running as wait_until_running
 from cluster.serving.deployment.deploy import with_keys as with_keys
 from cluster.serving.deployment.drain import drain
-from cluster.serving.deployment.ports import check_metrics_port, port_held
-from cluster.serving.deployment.serve_config import own_apps
+from cluster.serving.deployment.ports import check_metrics_port, reserve_http_port
+from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.http.proxy_errors import set_proxy_errors
 from cluster.serving.registry import announced
 from cluster.serving.versions import check_protobuf
@@ -74,11 +74,11 @@ def serve_until_signalled(
         NotReady: Ray is unavailable, or the timeout expired.
     """
     check_protobuf()
-    schema, access = with_keys(with_contents(schema))
+    schema, access = with_keys(with_folder_fingerprints(schema))
     with contextlib.ExitStack() as stack:
         owns_ray = address == "local"
         if owns_ray:
-            stack.enter_context(port_held(schema))
+            stack.enter_context(reserve_http_port(schema))
             set_proxy_errors()
             if metrics_port is not None:
                 check_metrics_port(metrics_port)
@@ -88,7 +88,7 @@ def serve_until_signalled(
                 _metrics_export_port=metrics_port,
             )
         else:
-            ray_session.join(address, runtime_env=_first_runtime_env(schema))
+            ray_session.join(address, runtime_env=_get_first_runtime_env(schema))
             check_http_options(schema)
         stack.enter_context(_hide_startup_lines())
         stack.callback(_leave_ray)
@@ -103,17 +103,17 @@ def serve_until_signalled(
         if not owns_ray:
             check_weights(schema, started + timeout_s)
         ray_address = ray.get_runtime_context().gcs_address
-        endpoint, stop_hint = _describe_endpoint(schema), _stop_hint(schema, owns_ray)
+        endpoint, stop_hint = _describe_endpoint(schema), _describe_how_to_stop(schema, owns_ray)
         echo(f"Serving {endpoint}, {access}, Ray at {ray_address}. {stop_hint}")
         if not blocking:
             return
         if not owns_ray:
-            echo("Streaming its logs until Ctrl-C; pass --non-blocking to exit here instead.")
+            echo("Streaming the service's logs until Ctrl-C; pass --non-blocking to exit instead.")
         if owns_ray and os.environ.get("RAY_AUTH_MODE") == "token":
             echo(ray_session.token_lines(ray_address))
         if owns_ray:
             names = [app.name for app in schema.applications]
-            stack.enter_context(announced(ray_address, names, _url(schema)))
+            stack.enter_context(announced(ray_address, names, _get_url(schema)))
         with contextlib.suppress(KeyboardInterrupt):
             _wait_for_signal()
         if owns_ray:
@@ -125,10 +125,14 @@ def serve_until_signalled(
 
 
 def _expects_other_machines(schema: ServeDeploySchema, metrics_port: int | None) -> bool:
-    """Return whether the config waits for GPU nodes, or exports a networked service's metrics."""
+    """Return whether a new Ray cluster must be reachable from other machines.
+
+    That is the case if GPU nodes will join it, or if a service on a non-loopback host exports
+    metrics.
+    """
     if metrics_port is not None and schema.http_options.host not in LOOPBACK:
         return True
-    return any(config.replica.gpus_may_join for _, config in own_apps(schema))
+    return any(config.replica.gpus_may_join for _, config in iter_reward_apps(schema))
 
 
 def _leave_ray() -> None:
@@ -142,15 +146,15 @@ def _hide_startup_lines() -> Iterator[None]:
     """Hide Serve's routine startup messages while the block runs."""
     driver = logging.getLogger("ray.serve")
 
-    def wanted(record: logging.LogRecord) -> bool:
+    def is_above_info(record: logging.LogRecord) -> bool:
         return record.levelno > logging.INFO
 
-    driver.addFilter(wanted)
+    driver.addFilter(is_above_info)
     try:
         with ray_private.without_lines(STARTUP_LINES):
             yield
     finally:
-        driver.removeFilter(wanted)
+        driver.removeFilter(is_above_info)
 
 
 @contextmanager
@@ -181,7 +185,7 @@ def _wait_for_signal() -> None:
         signal.pause()  # also returns for signals that Python code handles
 
 
-def _first_runtime_env(schema: ServeDeploySchema) -> dict[str, Any] | None:
+def _get_first_runtime_env(schema: ServeDeploySchema) -> dict[str, Any] | None:
     """Return the first application `runtime_env`, for use by Serve's controller and proxies.
 
     An existing cluster may lack the packages that those processes need.
@@ -189,7 +193,7 @@ def _first_runtime_env(schema: ServeDeploySchema) -> dict[str, Any] | None:
     return next((app.runtime_env for app in schema.applications if app.runtime_env), None)
 
 
-def _url(schema: ServeDeploySchema) -> str | None:
+def _get_url(schema: ServeDeploySchema) -> str | None:
     if schema.proxy_location == "Disabled":
         return None
     host = schema.http_options.host
@@ -197,11 +201,11 @@ def _url(schema: ServeDeploySchema) -> str | None:
 
 
 def _describe_endpoint(schema: ServeDeploySchema) -> str:
-    url = _url(schema)
+    url = _get_url(schema)
     return "through actor handles only, without HTTP" if url is None else f"on {url}"
 
 
-def _stop_hint(schema: ServeDeploySchema, owns_ray: bool) -> str:
+def _describe_how_to_stop(schema: ServeDeploySchema, owns_ray: bool) -> str:
     if owns_ray:
         return "Press Ctrl-C to stop."
-    return "It keeps running after this command exits; stop it with `serve shutdown`."
+    return "The service keeps running after this command exits; stop it with `serve shutdown`."

@@ -65,7 +65,7 @@ def local_service(
             batcher_options=batcher_options,
         )
         serve.run(app, name=APP, route_prefix=None if http_port is None else "/")
-        # Reuse the application's client actor. Like one for this job, it stops with the cluster.
+        # Prefer the service's own client actor to a new one. Either stops with the cluster.
         yield find_actor(APP) or connect(APP, detached=False)
 
 
@@ -79,7 +79,7 @@ def local_ray(
     set_proxy_errors()
     start(log_to_driver=verbose, logging_level=level, **options)
     try:
-        with _serve_logger(level):
+        with _set_serve_log_level(level):
             if http_port is None:
                 serve.start(proxy_location="Disabled")
             else:
@@ -101,11 +101,11 @@ def free_port() -> int:
             except OSError:
                 continue
             return port
-    raise RuntimeError("None of a hundred ports from 20000 to 31999 is free on 127.0.0.1.")
+    raise RuntimeError("no free port found on 127.0.0.1 after trying 100 from 20000 to 31999")
 
 
 @contextmanager
-def _serve_logger(level: int) -> Iterator[None]:
+def _set_serve_log_level(level: int) -> Iterator[None]:
     """Set the level of Serve's logger, and undo Serve's changes to it after the block."""
     logger = logging.getLogger("ray.serve")
     before = logger.level, logger.propagate, logger.handlers[:]

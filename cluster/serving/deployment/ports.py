@@ -12,7 +12,7 @@ from cluster.errors import ConfigError
 
 
 @contextmanager
-def port_held(schema: ServeDeploySchema) -> Iterator[None]:
+def reserve_http_port(schema: ServeDeploySchema) -> Iterator[None]:
     """Reserve the config's HTTP port while the block runs.
 
     Serve's proxies bind with SO_REUSEPORT, so a second service on the same port would silently
@@ -26,11 +26,11 @@ def port_held(schema: ServeDeploySchema) -> Iterator[None]:
         return
     host, port = schema.http_options.host, schema.http_options.port
     try:
-        held = bound_alone(host, port)
+        held = bind_free_port(host, port)
     except OSError as error:
         raise ConfigError(
-            f"port {port} of {host} cannot be used ({error.strerror}); stop the program that uses "
-            "it, or choose another port with --port or http_options.port"
+            f"cannot listen on {host}:{port} ({error.strerror}); stop the program that uses this "
+            "port, or choose another port with --port or http_options.port"
         ) from None
     with held:
         yield
@@ -39,15 +39,20 @@ def port_held(schema: ServeDeploySchema) -> Iterator[None]:
 def check_metrics_port(metrics_port: int) -> None:
     """Raise ConfigError if the port is in use. Ray would only log this and run without metrics."""
     try:
-        bound_alone("127.0.0.1", metrics_port).close()
+        bind_free_port("127.0.0.1", metrics_port).close()
     except OSError as error:
         raise ConfigError(
-            f"port {metrics_port} cannot be used ({error.strerror}); choose another --metrics-port"
+            f"cannot export metrics on port {metrics_port} ({error.strerror}); choose another "
+            "--metrics-port"
         ) from None
 
 
-def bound_alone(host: str, port: int) -> socket.socket:
-    """Return a bound socket whose port only Serve's proxies can share, or raise OSError."""
+def bind_free_port(host: str, port: int) -> socket.socket:
+    """Bind a socket that reserves `port`, so that only Serve's proxies can still bind it.
+
+    Raises:
+        OSError: The port is in use.
+    """
     family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     with socket.socket(family) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -30,9 +30,9 @@ from cluster.serving.names import BATCHER, DEPLOYMENTS, INGRESS, REPLICA, REWARD
 
 LOCAL = packaged("serve_local.yaml")
 """The config that serves the built-in model on a CPU."""
-BUILDER = "cluster.serving.app:build"
-POLICY = f"{TokenPolicy.__module__}:{TokenPolicy.__name__}"
-FREE_FORM: dict[str, type[BaseModel]] = {
+APP_IMPORT_PATH = "cluster.serving.app:build"
+POLICY_IMPORT_PATH = f"{TokenPolicy.__module__}:{TokenPolicy.__name__}"
+FREE_FORM_SECTIONS: dict[str, type[BaseModel]] = {
     "autoscaling_config": AutoscalingConfig,
     "request_router_config": RequestRouterConfig,
 }
@@ -51,35 +51,38 @@ def load_config_file(
     Args:
         path: The YAML file.
         args: Overrides for the `args` of the file's only reward-cluster application.
-        files_here: Also reject model folders that do not exist on this machine.
-        checkpoint: A `model` and/or `revision` that replace the file's, wherever it names them.
+        files_here: Whether to reject model folders that do not exist on this machine.
+        checkpoint: A `model`, a `revision` or both, which replace those in the file.
 
     Raises:
         ConfigError: The file is invalid. The message lists every problem.
     """
     values = read_yaml(path)
-    schema = _validated(ServeDeploySchema, values, path)
+    schema = _validate_schema(ServeDeploySchema, values, path)
     if schema.logging_config is None:  # By default Serve prints every request on the console.
         schema.logging_config = LoggingConfig(enable_access_log=False)
     if args:
-        app = _single_app(schema, path)
+        app = _get_only_app(schema, path)
         app.args = merged(app.args, args)
     if checkpoint:
-        _replace_checkpoint(_single_app(schema, path), checkpoint)
-    problems = list(_problems(schema, values, files_here))
+        _replace_checkpoint(_get_only_app(schema, path), checkpoint)
+    problems = list(_find_problems(schema, values, files_here))
     if problems:
-        raise ConfigError("\n  ".join([f"{path} cannot be used:", *problems]))
-    for app, config in own_apps(schema):
-        if not needs_model(config):  # Serve rejects a block without a deployment.
+        raise ConfigError("\n  ".join([f"invalid config file {path}:", *problems]))
+    for app, config in iter_reward_apps(schema):
+        if not needs_model(config):  # Serve rejects a Replica block if no Replica is deployed.
             app.deployments = [block for block in app.deployments if block.name != REPLICA]
             if checkpoint:
-                raise ConfigError(f"no reward in {path} uses --model; add one with `model: true`")
+                raise ConfigError(
+                    f"--model has no effect, because no reward in {path} uses a model; add a "
+                    "reward with `model: true`"
+                )
     return schema
 
 
 def _replace_checkpoint(app: ServeApplicationSchema, checkpoint: Mapping[str, Any]) -> None:
     """Set the model in `user_config` if possible, because changing `args` restarts replicas."""
-    weights = _block(app, REPLICA).get("user_config") or {}
+    weights = _get_block(app, REPLICA).get("user_config") or {}
     if weights.get("model") or weights.get("revision"):
         replica = next(block for block in app.deployments if block.name == REPLICA)
         replica.user_config = {**weights, **checkpoint}
@@ -93,65 +96,72 @@ def uses_default_model(schema: ServeDeploySchema) -> bool:
         config.replica.backend == "engine"
         and needs_model(config)
         and "model" not in app.args.get("engine", {})
-        and not (_block(app, REPLICA).get("user_config") or {}).get("model")
-        for app, config in own_apps(schema)
+        and not (_get_block(app, REPLICA).get("user_config") or {}).get("model")
+        for app, config in iter_reward_apps(schema)
     )
 
 
-def key_warnings(schema: ServeDeploySchema) -> Iterator[str]:
-    """Yield a warning for each application that any HTTP client could put to sleep."""
-    for app, config in own_apps(schema):
+def find_admin_key_warnings(schema: ServeDeploySchema) -> Iterator[str]:
+    """Yield a warning for each shared application whose `/sleep` route needs no admin key."""
+    for app, config in iter_reward_apps(schema):
         if schema.proxy_location == "Disabled" or app.route_prefix is None:
             continue
-        keys = KeyRing.from_user_config(_block(app, INGRESS).get("user_config") or {}, config.http)
+        keys = KeyRing.from_user_config(
+            _get_block(app, INGRESS).get("user_config") or {}, config.http
+        )
         if warning := admin_key_warning(config, keys):
             yield warning
 
 
-def own_apps(schema: ServeDeploySchema) -> Iterator[tuple[ServeApplicationSchema, ClusterConfig]]:
+def iter_reward_apps(
+    schema: ServeDeploySchema,
+) -> Iterator[tuple[ServeApplicationSchema, ClusterConfig]]:
     """Yield each reward-cluster application with its parsed `args`, or raise ConfigError."""
     for app in schema.applications:
-        if app.import_path == BUILDER:
+        if app.import_path == APP_IMPORT_PATH:
             yield app, parse_config(ClusterConfig, app.args)
 
 
-def _single_app(schema: ServeDeploySchema, path: Path) -> ServeApplicationSchema:
-    apps = [app for app in schema.applications if app.import_path == BUILDER]
+def _get_only_app(schema: ServeDeploySchema, path: Path) -> ServeApplicationSchema:
+    apps = [app for app in schema.applications if app.import_path == APP_IMPORT_PATH]
     if len(apps) != 1:
         raise ConfigError(
-            f"{path} has {len(apps)} applications of `{BUILDER}`, so flags cannot tell which one "
-            "to change; write the settings into its `args`"
+            f"{path} has {len(apps)} applications of `{APP_IMPORT_PATH}`, so it is unclear which "
+            "one the flags should change; put the settings into that application's `args`"
         )
     return apps[0]
 
 
-def _validated(model: type[ServeDeploySchema], values: Any, path: Path) -> ServeDeploySchema:
+def _validate_schema(model: type[ServeDeploySchema], values: Any, path: Path) -> ServeDeploySchema:
     try:
         return model.model_validate(values)
     except ValidationError as error:
-        raise ConfigError(f"{path} is not a Serve config: {error}") from None
+        raise ConfigError(f"{path} is not a valid Serve config: {error}") from None
 
 
-def _problems(
+def _find_problems(
     schema: ServeDeploySchema, values: Mapping[str, Any], files_here: bool
 ) -> Iterator[str]:
-    yield from _unknown_keys(schema, values, "")
+    yield from _find_unknown_keys_recursively(schema, values, "")
     for app in schema.applications:
         for deployment in app.deployments:
             block = deployment.model_dump(exclude_unset=True)
-            yield from _deployment_problems(f"{app.name}.{deployment.name}", block)
-            if app.import_path == BUILDER and deployment.name not in DEPLOYMENTS:
-                yield f"{app.name}: no deployment {deployment.name!r}; there are {DEPLOYMENTS}"
-        if app.import_path == BUILDER:
-            yield from _policy_problems(app)
-            yield from _app_problems(app, schema, files_here)
+            yield from _find_deployment_problems(f"{app.name}.{deployment.name}", block)
+            if app.import_path == APP_IMPORT_PATH and deployment.name not in DEPLOYMENTS:
+                yield (
+                    f"{app.name}: unknown deployment {deployment.name!r}; known: "
+                    f"{', '.join(DEPLOYMENTS)}"
+                )
+        if app.import_path == APP_IMPORT_PATH:
+            yield from _find_policy_problems(app)
+            yield from _find_app_problems(app, schema, files_here)
 
 
-def _app_problems(
+def _find_app_problems(
     app: ServeApplicationSchema, schema: ServeDeploySchema, files_here: bool
 ) -> Iterator[str]:
-    """Report problems in `args` and the deployment blocks that depend on it."""
-    replica = _block(app, REPLICA)
+    """Yield the problems in `args` and the deployment blocks that depend on it."""
+    replica = _get_block(app, REPLICA)
     weights = replica.get("user_config") or {}
     try:
         parse_config(WeightsConfig, weights)
@@ -160,77 +170,87 @@ def _app_problems(
     try:
         config = parse_config(ClusterConfig, app.args)
         check.check_config(config)
-        keys = KeyRing.from_user_config(_block(app, INGRESS).get("user_config") or {}, config.http)
+        keys = KeyRing.from_user_config(
+            _get_block(app, INGRESS).get("user_config") or {}, config.http
+        )
     except ConfigError as error:
         yield error.message
         return
     plan = RewardPlan.of(config)
-    if _block(app, REWARDS) and not (plan and plan.computed):
-        yield f"{app.name}: {REWARDS!r} is deployed only for a rule, call or judge in args.rewards"
-    yield from check.two_models(app.args, weights)
+    if _get_block(app, REWARDS) and not (plan and plan.computed):
+        yield (
+            f"{app.name}: the {REWARDS} deployment exists only for a rule, call or judge in "
+            "args.rewards; add one, or remove the deployment's block"
+        )
+    yield from check.find_model_conflict(app.args, weights)
     if needs_model(config):
-        yield from check.gpu_problems(config, replica)
+        yield from check.find_gpu_problems(config, replica)
     elif weights.get("model") or weights.get("adapters"):
         yield (
             f"{app.name}: the Replica block names a model, but no reward uses it; add a reward "
             "with `model: true`, or remove the block"
         )
     if files_here:
-        yield from check.missing_files(config, weights)
+        yield from check.find_missing_folders(config, weights)
     if schema.proxy_location != "Disabled" and app.route_prefix is not None:
         problem = check.open_problem(config, schema.http_options.host, len(keys))
         yield from [problem] if problem else []
 
 
-def _block(app: ServeApplicationSchema, name: str) -> dict[str, Any]:
+def _get_block(app: ServeApplicationSchema, name: str) -> dict[str, Any]:
     """Return the config block of the deployment `name`, or an empty dict."""
     blocks = (d for d in app.deployments if d.name == name)
     return next((d.model_dump(exclude_unset=True) for d in blocks), {})
 
 
-def _policy_problems(app: ServeApplicationSchema) -> Iterator[str]:
-    """Report autoscaling policy errors, which Serve would only raise inside its controller."""
+def _find_policy_problems(app: ServeApplicationSchema) -> Iterator[str]:
+    """Yield autoscaling policy errors, which Serve would only raise inside its controller."""
     policy, where = app.autoscaling_policy or {}, f"{app.name}.autoscaling_policy"
-    yield from _unknown_names(AutoscalingPolicy, policy, where)
-    if policy.get("policy_function") != POLICY:
+    yield from _find_unknown_keys(AutoscalingPolicy, policy, where)
+    if policy.get("policy_function") != POLICY_IMPORT_PATH:
         return
     given = policy.get("policy_kwargs") or {}
-    yield from _policy_kwargs_problems(given, f"{where}.policy_kwargs")
-    reports = _block(app, BATCHER).get("autoscaling_config")
+    yield from _find_policy_kwargs_problems(given, f"{where}.policy_kwargs")
+    reports = _get_block(app, BATCHER).get("autoscaling_config")
     if not reports:
-        yield f"{where}: {BATCHER} reports nothing to it; give it an autoscaling_config with " + (
-            "min_replicas equal to max_replicas"
+        yield (
+            f"{where}: the {BATCHER} deployment would send no load reports to this policy; give "
+            f"{BATCHER} an autoscaling_config with min_replicas equal to max_replicas"
         )
         return
-    every_s = AutoscalingConfig(**reports).metrics_interval_s
-    if given.get("stale_s", every_s) < every_s:
-        yield f"{where}.policy_kwargs.stale_s is below the {every_s:g} s between two reports " + (
-            f"({BATCHER}.autoscaling_config.metrics_interval_s): the service would never scale"
+    report_interval_s = AutoscalingConfig(**reports).metrics_interval_s
+    if given.get("stale_s", report_interval_s) < report_interval_s:
+        yield (
+            f"{where}.policy_kwargs.stale_s must be at least the {report_interval_s:g} s between "
+            f"two reports ({BATCHER}.autoscaling_config.metrics_interval_s), or the service never "
+            "scales"
         )
 
 
-def _policy_kwargs_problems(given: Mapping[str, Any], where: str) -> Iterator[str]:
+def _find_policy_kwargs_problems(given: Mapping[str, Any], where: str) -> Iterator[str]:
     known = sorted(signature(TokenPolicy).parameters)
     for name in given.keys() - known:
         yield f"unknown key {name!r} in {where}; known: {', '.join(known)}"
-    yield from check.not_finite(given, where)
+    yield from check.find_non_finite(given, where)
     try:
         TokenPolicy(**{name: value for name, value in given.items() if name in known})
     except (TypeError, ValueError) as error:
         yield f"{where}: {error}"
 
 
-def _deployment_problems(where: str, block: Mapping[str, Any]) -> Iterator[str]:
-    for name, model in FREE_FORM.items():
+def _find_deployment_problems(where: str, block: Mapping[str, Any]) -> Iterator[str]:
+    for name, model in FREE_FORM_SECTIONS.items():
         given = block.get(name)
         if not isinstance(given, Mapping):
             continue
-        unknown = list(_unknown_names(model, given, f"{where}.{name}"))
-        yield from unknown or _invalid(model, given, f"{where}.{name}")
+        unknown = list(_find_unknown_keys(model, given, f"{where}.{name}"))
+        yield from unknown or _find_invalid_values(model, given, f"{where}.{name}")
 
 
-def _invalid(model: type[BaseModel], given: Mapping[str, Any], where: str) -> Iterator[str]:
-    """Report errors that Serve finds only at deploy time, such as a minimum above the maximum."""
+def _find_invalid_values(
+    model: type[BaseModel], given: Mapping[str, Any], where: str
+) -> Iterator[str]:
+    """Yield errors that Serve finds only at deploy time, such as a minimum above the maximum."""
     try:
         model(**given)
     except ValidationError as error:
@@ -240,9 +260,9 @@ def _invalid(model: type[BaseModel], given: Mapping[str, Any], where: str) -> It
         yield f"{where}: {error}"
 
 
-def _unknown_keys(model: BaseModel, values: Any, where: str) -> Iterator[str]:
-    """Report keys of `values`, at any depth, that the parsed `model` does not define."""
-    yield from _unknown_names(type(model), values, where)
+def _find_unknown_keys_recursively(model: BaseModel, values: Any, where: str) -> Iterator[str]:
+    """Yield a problem for each key of `values`, at any depth, that `model` does not define."""
+    yield from _find_unknown_keys(type(model), values, where)
     for name in type(model).model_fields.keys() & values.keys():
         parsed, given = getattr(model, name), values[name]
         pairs = zip(parsed, given, strict=True) if isinstance(parsed, list) else [(parsed, given)]
@@ -250,10 +270,12 @@ def _unknown_keys(model: BaseModel, values: Any, where: str) -> Iterator[str]:
             if isinstance(inner, BaseModel) and isinstance(inner_values, Mapping):
                 part = inner_values.get("name", name)
                 inside = f"{where}.{part}" if where else part
-                yield from _unknown_keys(inner, inner_values, inside)
+                yield from _find_unknown_keys_recursively(inner, inner_values, inside)
 
 
-def _unknown_names(model: type[BaseModel], values: Mapping[str, Any], where: str) -> Iterator[str]:
+def _find_unknown_keys(
+    model: type[BaseModel], values: Mapping[str, Any], where: str
+) -> Iterator[str]:
     known = sorted(model.model_fields)
     for name in values:
         if name not in known:
@@ -264,7 +286,7 @@ _ARGS = re.compile(r"(?m)^( *)args:\n(?:\1 +.*\n)+")
 """Matches the `args:` block of a Serve config with one application."""
 
 
-def default_file() -> str:
+def format_full_config() -> str:
     """Return the config of `serve --local`, with every key of `args` listed and explained."""
     text = packaged("serve_local.yaml").read_text()
     match = _ARGS.search(text)

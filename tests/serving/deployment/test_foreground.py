@@ -1,4 +1,4 @@
-"""`reward-cluster serve` on a running Ray, the port that it holds, and what it drains."""
+"""`reward-cluster serve` on an existing Ray cluster, its port reservation, and draining."""
 
 import re
 import shutil
@@ -20,9 +20,9 @@ from cluster.cli import main
 from cluster.errors import ConfigError, NotReady
 from cluster.serving import ray_private
 from cluster.serving.deployment.deploy import deploy
-from cluster.serving.deployment.drain import PendingWork, pending_work
+from cluster.serving.deployment.drain import PendingWork, poll_pending_work
 from cluster.serving.deployment.local_cluster import free_port
-from cluster.serving.deployment.ports import port_held
+from cluster.serving.deployment.ports import reserve_http_port
 
 # The only way to set the interval for one deployment in this version of Ray.
 pytestmark = pytest.mark.filterwarnings("ignore:The `metrics_interval_s` field:DeprecationWarning")
@@ -30,8 +30,8 @@ APP, HOST = "from-file", "127.0.0.1"
 
 
 @pytest.fixture
-def served(ray_cluster, http_port, tmp_path, monkeypatch):
-    """`served(changes)`: what the command says of such a config file."""
+def run_serve(ray_cluster, http_port, tmp_path, monkeypatch):
+    """A function that deploys a config file with `changes` and returns the command's output."""
     monkeypatch.setattr(ray, "shutdown", Mock())  # this process stays in the shared Ray
     where = {"app.name": APP, "app.route_prefix": f"/{APP}", "http_options.port": http_port}
 
@@ -47,8 +47,8 @@ def served(ray_cluster, http_port, tmp_path, monkeypatch):
 
 
 @pytest.mark.ray
-def test_a_new_deploy_replaces_the_keys_but_no_weights_by_broken_ones(
-    served, http_port, smallest_checkpoint, tmp_path, monkeypatch
+def test_a_redeploy_replaces_the_keys_and_keeps_the_weights_if_new_ones_are_broken(
+    run_serve, http_port, smallest_checkpoint, tmp_path, monkeypatch
 ):
     def statuses(*keys, method="GET", path="v1/model"):
         send = partial(httpx.request, method, f"http://{HOST}:{http_port}/{APP}/{path}")
@@ -57,18 +57,18 @@ def test_a_new_deploy_replaces_the_keys_but_no_weights_by_broken_ones(
 
     tiny = {"args.engine": {"device": "cpu"}, "Replica.user_config.model": "tiny"}
     monkeypatch.setenv("REWARD_CLUSTER_KEYS", "first,second")
-    output = served(tiny)
+    output = run_serve(tiny)
     assert f"{APP} RUNNING\nServing on http://{HOST}:{http_port}, 2 keys" in output
     assert "WARNING: No admin key is configured" in output
     until(lambda: statuses("first", "third") == [200, 401])
     broken = shutil.copytree(smallest_checkpoint, tmp_path / "broken")
     (broken / "model.safetensors").write_bytes(b"cut short")
-    assert "still has tiny at" in served(
+    assert "still serves tiny at" in run_serve(
         tiny | {"Replica.user_config.model": str(broken)}, status=2
     )
     monkeypatch.setenv("REWARD_CLUSTER_KEYS", "third")
     monkeypatch.setenv("REWARD_CLUSTER_ADMIN_KEYS", "admin")
-    output = served(tiny)
+    output = run_serve(tiny)
     assert "1 key, 1 admin key" in output
     assert "No admin key" not in output
     until(lambda: statuses("first", "third", "admin") == [401, 200, 200])
@@ -76,7 +76,7 @@ def test_a_new_deploy_replaces_the_keys_but_no_weights_by_broken_ones(
 
 
 @pytest.mark.ray
-def test_replicas_come_and_go_with_the_queued_tokens_and_no_call_is_lost(served, byte_tokenizer):
+def test_replicas_scale_with_the_queued_tokens_and_no_call_is_lost(run_serve, byte_tokenizer):
     reports = {"min_replicas": 1, "metrics_interval_s": 0.5, "look_back_period_s": 2.0}
     quick = {"max_replicas": 2, "upscale_delay_s": 0.5, "downscale_delay_s": 2.0}
     changes = {
@@ -94,7 +94,7 @@ def test_replicas_come_and_go_with_the_queued_tokens_and_no_call_is_lost(served,
         ledger.ask(n_calls - len(pending), n_sequences)
         return serve.status().applications[APP].deployments["Replica"].replica_states.get("RUNNING")
 
-    served(changes, base=SHIPPED)
+    run_serve(changes, base=SHIPPED)
     with client_of(APP) as client:
         ledger = Ledger(client)
         until(lambda: replicas_under(30, 64) == 2)  # 6 s of work for one replica
@@ -103,13 +103,15 @@ def test_replicas_come_and_go_with_the_queued_tokens_and_no_call_is_lost(served,
 
 
 @pytest.mark.ray
-def test_without_a_gpu_the_command_ends_with_the_remedy_unless_one_may_join(served):
-    assert "reward-cluster serve --local" in served({}, base=SHIPPED, status=2)
+def test_without_a_gpu_the_command_ends_with_the_remedy_unless_one_may_join(run_serve):
+    assert "reward-cluster serve --local" in run_serve({}, base=SHIPPED, status=2)
     cuda = {"args.engine.device": "cuda", "app.deployments": []}
-    assert re.search(r"no node of the Ray .* serve --local", served(cuda, status=2))
+    assert re.search(r"no node of the Ray .* serve --local", run_serve(cuda, status=2))
     auto = {"args.engine.device": "auto", "Replica.ray_actor_options.num_gpus": 1}
-    assert "asks for 1 GPU" in served(auto, "--timeout=0", status=2)
-    assert "not running after" in served(auto, "--timeout=0", "--replica.gpus-may-join", status=2)
+    assert "requests 1 GPU" in run_serve(auto, "--timeout=0", status=2)
+    assert "not running after" in run_serve(
+        auto, "--timeout=0", "--replica.gpus-may-join", status=2
+    )
 
 
 @pytest.mark.ray
@@ -121,59 +123,59 @@ def test_without_a_gpu_the_command_ends_with_the_remedy_unless_one_may_join(serv
         ({"working_dir": "file:///missing/code.zip"}, PATIENCE_S, "cannot be set up: .*code.zip"),
     ],
 )
-def test_a_broken_runtime_env_ends_the_command(served, runtime_env, timeout_s, message):
-    output = served({"app.runtime_env": runtime_env}, f"--timeout={timeout_s}", status=2)
+def test_a_broken_runtime_env_ends_the_command(run_serve, runtime_env, timeout_s, message):
+    output = run_serve({"app.runtime_env": runtime_env}, f"--timeout={timeout_s}", status=2)
     assert re.search(message, output.splitlines()[-1])
     assert APP not in serve.status().applications
 
 
 @pytest.mark.ray
-def test_a_replica_that_cannot_load_ends_the_command_with_its_error(served, tmp_path):
+def test_a_replica_that_cannot_load_ends_the_command_with_its_error(run_serve, tmp_path):
     (empty := tmp_path / "empty").mkdir()
     model = {"args.engine": {"device": "cpu"}, "Replica.user_config.model": str(empty)}
-    output = served(model, status=2)
+    output = run_serve(model, status=2)
     assert str(empty) in output.rpartition("cannot be served:")[2]
 
 
 @pytest.mark.ray
-def test_a_port_that_the_running_serve_would_ignore_is_refused(served):
-    assert "would ignore http_options" in served({"http_options.port": free_port()}, status=2)
+def test_a_port_that_the_running_serve_would_ignore_is_rejected(run_serve):
+    assert "would ignore http_options" in run_serve({"http_options.port": free_port()}, status=2)
 
 
 @pytest.mark.ray
-def test_a_call_is_under_way_until_it_is_answered(plain_app, client, gate):
+def test_a_call_is_pending_until_it_returns(plain_app, client, gate):
     with gate.shut():
         held = gate.n_held
-        ref = client.score.remote([[211, 17, 93, 5]])  # asked nowhere else
+        ref = client.score.remote([[211, 17, 93, 5]])  # unique, so it is not cached
         until(lambda: gate.n_held > held)
-        assert str(pending_work([plain_app])) == "1 calls, 4 queued tokens"
+        assert str(poll_pending_work([plain_app])) == "1 call, 4 queued tokens"
     get(ref)
-    until(lambda: not pending_work([plain_app]))
+    until(lambda: not poll_pending_work([plain_app]))
     disconnect(plain_app)  # this job's client actor takes no more calls
 
 
-def test_what_is_left_is_said_in_words():
+def test_pending_work_is_described_in_words():
     assert str(PendingWork(requests=2, tokens=3000)) == "2 HTTP requests, 3,000 queued tokens"
 
 
 @pytest.mark.parametrize("as_a_proxy", [False, True])
-def test_a_port_is_refused_while_somebody_serves_there_and_not_for_what_lingers(as_a_proxy):
+def test_a_port_in_use_is_rejected_but_one_in_time_wait_is_not(as_a_proxy):
     address = HOST, free_port()
     schema = ServeDeploySchema(http_options={"host": HOST, "port": address[1]}, applications=[])
     with socket.create_server(address, reuse_port=as_a_proxy) as server:
-        with pytest.raises(ConfigError, match="cannot be used"), port_held(schema):
+        with pytest.raises(ConfigError, match="cannot listen on"), reserve_http_port(schema):
             pass
         with socket.create_connection(address) as caller:
             server.accept()[0].close()  # the server's side is in TIME_WAIT from now on
             assert caller.recv(1) == b""
     for _ in range(2):
-        with port_held(schema):
+        with reserve_http_port(schema):
             socket.create_server(address, reuse_port=True).close()  # as Serve's proxies do
-            with pytest.raises(ConfigError, match="cannot be used"), port_held(schema):
+            with pytest.raises(ConfigError, match="cannot listen on"), reserve_http_port(schema):
                 pass  # a second service, while the first still starts
 
 
-def test_a_proxy_that_died_at_its_start_ends_no_deployment_unless_serve_is_gone(monkeypatch):
+def test_a_proxy_that_dies_at_startup_is_retried_unless_serve_is_gone(monkeypatch):
     monkeypatch.setattr(serve, "start", Mock(side_effect=[ActorDiedError, None, ActorDiedError]))
     monkeypatch.setattr(ray_private, "serve_controller", Mock(side_effect=["alive", None]))
     monkeypatch.setattr(ray_private, "deploy", Mock())

@@ -1,4 +1,5 @@
-"""Serve config files: every key is known and given once; values can work, alone and together."""
+"""Validation of Serve config files: unknown and duplicate keys, and invalid or conflicting
+values."""
 
 import dataclasses
 import math
@@ -12,26 +13,26 @@ from cluster import config as sections
 from cluster.cli import main
 from cluster.config_loader import parse_config
 from cluster.errors import ConfigError
-from cluster.serving.deployment.deploy import with_contents, with_keys
-from cluster.serving.deployment.serve_config import LOCAL, load_config_file, own_apps
+from cluster.serving.deployment.deploy import with_folder_fingerprints, with_keys
+from cluster.serving.deployment.serve_config import LOCAL, iter_reward_apps, load_config_file
 
 POLICY = "app.autoscaling_policy"
 
 
 @pytest.fixture
 def load(tmp_path):
-    """The shipped file with changes."""
+    """A function that loads the shipped config file with changes."""
     return lambda changes, **how: load_config_file(config_file(tmp_path, changes, SHIPPED), **how)
 
 
-def test_the_shipped_configs_are_sound():
+def test_the_shipped_configs_are_valid():
     for file in (SHIPPED, LOCAL):
         assert load_config_file(file).http_options.host == "127.0.0.1"
     assert (LOCAL.parent / "serve.yaml").read_bytes() == SHIPPED.read_bytes()
 
 
 @pytest.mark.parametrize(
-    ("path", "value", "said"),
+    ("path", "value", "message"),
     [
         ("http_option", {}, "http_option"),
         ("http_options.prot", 1, "prot"),
@@ -49,28 +50,28 @@ def test_the_shipped_configs_are_sound():
         ("args.scheduler.max_queued_tokens", 100, "max_queued_tokens"),
         ("args.engine.device", "gpu", "engine.device"),
         ("Batcher.name", "Rewards", "only for a rule, call or judge"),
-        ("args.engine.device", "cuda:1", "counted from 0"),
-        ("args.engine.device", "cpu", "leave out num_gpus"),
+        ("args.engine.device", "cuda:1", "numbered from 0"),
+        ("args.engine.device", "cpu", "remove num_gpus"),
         ("args.engine.tensor_parallel", 2, "num_gpus: 2"),
-        ("args.engine", {"tensor_parallel": 2, "cuda_graph_rows": 256}, "does not go with"),
+        ("args.engine", {"tensor_parallel": 2, "cuda_graph_rows": 256}, "cannot be combined with"),
         ("args.engine.max_tokens", 5_000_000, "max_tokens_per_request"),
         ("args.engine.model", "/nowhere", "no such folder"),
-        ("args.engine.model", "another/model", "Name the model once"),
+        ("args.engine.model", "another/model", "Remove engine.model"),
         ("args.http", {"keys_file": "/nowhere"}, "keys_file"),
         ("Replica.user_config.model", "./nowhere", "no such folder"),
         ("Replica.ray_actor_options.num_gpus", 0, "num_gpus: 1"),
         ("Replica.ray_actor_options", {"num_cpus": 1}, "num_gpus: 1"),
         ("Replica.autoscaling_config", {"min_replicas": 3, "max_replicas": 1}, "max_replicas"),
-        ("Batcher.autoscaling_config", None, "reports nothing"),
+        ("Batcher.autoscaling_config", None, "no load reports"),
         (f"{POLICY}.policy_kwargs.stale_s", 0, "must be positive"),
         (f"{POLICY}.policy_kwargs.stale_s", 1, "between two reports"),
         (f"{POLICY}.policy_kwargs.tokens_per_s", math.nan, "finite"),
-        ("http_options.host", "0.0.0.0", "there is no key"),
-        ("http_options.host", "::", "there is no key"),
+        ("http_options.host", "0.0.0.0", "no API key is configured"),
+        ("http_options.host", "::", "no API key is configured"),
     ],
 )
-def test_a_typo_or_a_value_that_can_never_work_is_named(load, path, value, said):
-    with pytest.raises(ConfigError, match=said):
+def test_a_typo_or_a_value_that_can_never_work_is_named(load, path, value, message):
+    with pytest.raises(ConfigError, match=message):
         load({"Replica.ray_actor_options.num_gpus": 1, path: value})
 
 
@@ -81,81 +82,81 @@ NUMBERS = [
     for name, hint in typing.get_type_hints(section).items()
     if name != "__pydantic_config__" and {int, float} & {hint, *typing.get_args(hint)}
 ]
-OF_REWARDS = {"reward_for_failed", "weight", "gate", "if_failed", "gated"}
-"""They may be below 0, but not far."""
+SIGNED_SETTINGS = {"reward_for_failed", "weight", "gate", "if_failed", "gated"}
+"""Settings that hold a reward or weight. They may be negative, but are still bounded."""
 
 
 @pytest.mark.parametrize(("section", "name"), NUMBERS)
 def test_no_number_may_be_negative_or_infinite(section, name):
-    negative = -1e9 if name in OF_REWARDS else -1
+    negative = -1e9 if name in SIGNED_SETTINGS else -1
     for value in (negative, math.nan, math.inf, -math.inf):
         with pytest.raises(ConfigError, match=name):
             parse_config(section, {name: value})
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [(text, "config.yaml") for text in ("a: [", "- 1", "applications: 3")]
     + [(text, "duplicate key") for text in ("a: 1\na: 1", "a: {b: 1, b: 2}")],
 )
-def test_a_file_that_is_no_serve_config_is_refused(tmp_path, text, said):
+def test_a_file_that_is_not_a_serve_config_is_rejected(tmp_path, text, message):
     (file := tmp_path / "config.yaml").write_text(text)
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=message):
         load_config_file(file)
 
 
-def test_a_base_may_be_merged_into_a_mapping_in_any_encoding(tmp_path):
+def test_yaml_merge_keys_and_utf_16_are_accepted(tmp_path):
     text = LOCAL.read_text().replace("http_options:", "http_options:\n  <<: {port: 8001}")
     (file := tmp_path / "config.yaml").write_text(text, encoding="utf-16")
     assert load_config_file(file).http_options.port == 8000
 
 
-def test_a_folder_on_another_machine_is_not_looked_for_here(load):
+def test_model_folders_are_not_checked_for_a_remote_cluster(load):
     assert load({"Replica.user_config.model": "/nowhere"}, files_here=False)
 
 
-def test_the_network_is_served_on_request_or_with_a_key_that_serve_never_sees(load, monkeypatch):
+def test_a_public_host_needs_opt_in_or_a_key_that_serve_never_sees(load, monkeypatch):
     load({"http_options.host": "0.0.0.0", "args.http.open_to_network": True})
     monkeypatch.setenv("REWARD_CLUSTER_KEYS", "secret")
     assert "secret" not in repr(with_keys(load({"http_options.host": "0.0.0.0"})))
 
 
-def test_a_file_that_says_nothing_of_logs_has_no_access_log(tmp_path):
+def test_the_access_log_is_off_by_default(tmp_path):
     (file := tmp_path / "config.yaml").write_text("applications: []")
     assert load_config_file(file).logging_config.enable_access_log is False
 
 
-def test_settings_beside_a_file_replace_those_of_its_one_application(load):
+def test_flags_override_the_args_of_the_only_application(load):
     settings = {"engine": {"token_budget": 4096}}
     [app] = load_config_file(LOCAL, settings).applications
     assert app.args == {"engine": {"model": "tiny", "device": "cpu", "token_budget": 4096}}
     two = [{"name": name, "route_prefix": None, "import_path": app.import_path} for name in "ab"]
-    assert len(list(own_apps(load({"applications": two})))) == 2
+    assert len(list(iter_reward_apps(load({"applications": two})))) == 2
     with pytest.raises(ConfigError, match="has 2 applications"):
         load({"applications": two}, args=settings)
 
 
 @pytest.mark.parametrize(
-    ("flags", "keys", "status", "said"),
+    ("flags", "keys", "status", "message"),
     [
         ("--engine.token-budget=4096", None, 0, "valid; open, no keys"),
         ("", "a,b", 0, "valid; 2 keys"),
         ("--engine.device=cuda", None, 2, "num_gpus"),
-        ("--non-blocking", None, 2, "needs --address"),
+        ("--non-blocking", None, 2, "requires --address"),
         ("--metrics-port=9000 --address=auto", None, 2, "--metrics-export-port"),
     ],
 )
-def test_serve_checks_its_flags_with_the_file_and_says_who_may_call(flags, keys, status, said):
+def test_check_validates_the_flags_with_the_file_and_reports_the_keys(flags, keys, status, message):
     env = {"REWARD_CLUSTER_KEYS": keys, "RAY_ADDRESS": None}
     done = CliRunner().invoke(main, f"serve --local --check {flags}", env=env)
-    assert (done.exit_code, said in done.output) == (status, True), done.output
+    assert (done.exit_code, message in done.output) == (status, True), done.output
 
 
-def test_a_deploy_says_what_is_in_the_folders_that_it_names(load, tmp_path):
-    """Else Serve would tell no replica of a file that was saved again."""
+def test_a_deploy_includes_a_fingerprint_of_local_folders(load, tmp_path):
+    """Without it, Serve would not notify the replicas of a changed file."""
 
     def content(changes):
-        [app] = with_contents(load(changes)).applications
+        [app] = with_folder_fingerprints(load(changes)).applications
         return app.deployments[0].user_config.get("content")
 
     named = {"Replica.user_config.adapters.kind": str(tmp_path)}
