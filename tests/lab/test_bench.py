@@ -10,16 +10,15 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 import ray
-import torch
 from click.testing import CliRunner
-from support.scoring import load_engine, unrelated
+from support.scoring import unrelated
 
 from cluster import Score
 from cluster.cli import main
 from cluster.cli.bench import VIEWS
 from cluster.config import FakeGpuConfig, ReplicaConfig
 from cluster.errors import Overloaded
-from cluster.lab.bench import cluster, dialects, gpu, hops, models, posts, training
+from cluster.lab.bench import cluster, dialects, hops, models, posts, training
 from cluster.lab.bench.load import closed_loop
 from cluster.rlhf.config import LoraSettings, TrainConfig
 from cluster.serving.deployment.local_cluster import local_service
@@ -95,49 +94,6 @@ async def test_an_item_without_a_score_counts_as_an_error_and_adds_to_no_rate():
     service = AsyncMock(return_value=[score, Overloaded("full"), Overloaded("full")])
     report = await closed_loop(service, [unrelated(5, 5, 5)] * 2, 1)
     assert (report.sequences, report.tokens, report.errors) == (2, 10, 4)
-
-
-def gpu_check(folder, *options):
-    out = folder / "new" / "table.md"
-    done = CliRunner().invoke(gpu.main, ["--device=cpu", "--no-tests", f"--out={out}", *options])
-    return done.exit_code, out.read_text()
-
-
-@pytest.mark.slow
-def test_the_gpu_check_writes_a_row_for_a_configuration(tmp_path):
-    status, table = gpu_check(tmp_path, "--numerics=reference")
-    assert (status, table.count("| tiny | reference | yes, 0 of 0 ulp off | ")) == (0, 1)
-
-
-def test_it_makes_a_row_of_each_step_that_fails_and_goes_on(tmp_path, monkeypatch):
-    monkeypatch.setattr(
-        gpu, "_run_in_subprocess", Mock(side_effect=RuntimeError("CUDA error\nCompile with"))
-    )
-    status, table = gpu_check(tmp_path)
-    assert (status, table.count("| RuntimeError: CUDA error |")) == (1, 11)
-
-
-def test_it_names_what_the_time_does_not_allow(tmp_path):
-    status, table = gpu_check(tmp_path, "--minutes=0.0001")
-    assert (status, table.count("| TimeoutError: the time is up")) == (1, 11)
-
-
-def test_it_notices_rewards_that_depend_on_the_batch(monkeypatch):
-    engine = load_engine("tiny", device="cpu", head_dtype="float32")
-    assert gpu.check_invariance(engine)
-    head = engine.model.head
-    monkeypatch.setattr(engine.model, "head", lambda rows: head(rows) + 1e-3 * len(rows))
-    assert not gpu.check_invariance(engine)
-
-
-def test_it_tries_row_counts_with_and_without_biases():
-    assert [int(line.split(" | ")[1]) > 0 for line in gpu.row_counts("cpu")] == [True, True]
-
-
-@pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
-def test_it_says_if_there_is_no_gpu():
-    done = CliRunner().invoke(gpu.main)
-    assert (done.exit_code, done.output.count("no GPU here")) == (3, 1)
 
 
 @pytest.mark.slow

@@ -253,7 +253,7 @@ class Trainer:
     """Controls the `drive` process."""
 
     def __init__(self, machine: Machine) -> None:
-        command = [sys.executable, "-m", "cluster.lab.nodes", f"--drive={machine.address}"]
+        command = [sys.executable, __file__, f"--drive={machine.address}"]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self._process = machine.run(command, **pipes)
         self.calls: list[tuple[float, int]] = []

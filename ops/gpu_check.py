@@ -39,7 +39,7 @@ from cluster.lab.bench.machine import describe, matmul_peak
 from cluster.lab.bench.models import Preset, flops_per_token, save
 from cluster.types import Encoding, Numerics
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[1]
 TESTS = ("tests/engine/test_gpu.py", "tests/engine/test_kernels.py")
 NO_GPU = 3
 GRAPH_ROWS = 512
