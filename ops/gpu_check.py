@@ -34,7 +34,8 @@ from cluster.engine.parity import verify
 from cluster.engine.tuning import forward_tokens
 from cluster.errors import RewardError
 from cluster.lab.bench import workloads
-from cluster.lab.bench.engine import ONE_BY_ONE, bench_engine
+from cluster.lab.bench.engine import bench_engine
+from cluster.lab.bench.engine_candidates import ONE_BY_ONE
 from cluster.lab.bench.machine import describe, matmul_peak
 from cluster.lab.bench.models import Preset, flops_per_token, save
 from cluster.types import Encoding, Numerics

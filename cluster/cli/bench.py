@@ -212,7 +212,8 @@ def cluster(
     timestamps in every process. --posts compares one sample per request, as OpenRLHF sends them,
     with whole groups per request and with a server that works like OpenRLHF's.
     """
-    from cluster.lab.bench.cluster import bench_cluster, bench_control_plane
+    from cluster.lab.bench.cluster import bench_cluster
+    from cluster.lab.bench.control_plane import bench_control_plane
     from cluster.lab.bench.hops import bench_hops
     from cluster.lab.bench.posts import bench_posts
 
@@ -267,7 +268,7 @@ def training(
     from cluster.lab.bench.training import bench_training, loss_curves
 
     if gpu:
-        from cluster.lab.bench.training import count_training
+        from cluster.lab.bench.training_count import count_training
 
         result = count_training(preset or "8b", gpu, gpus or 8, log=_log)
     elif curve:

@@ -20,6 +20,7 @@ from cluster.config import FakeGpuConfig, ReplicaConfig
 from cluster.errors import Overloaded
 from cluster.lab.bench import cluster, dialects, hops, models, posts, training
 from cluster.lab.bench.load import closed_loop
+from cluster.lab.bench.training_count import count_training
 from cluster.rlhf.config import LoraSettings, TrainConfig
 from cluster.serving.deployment.local_cluster import local_service
 
@@ -104,7 +105,7 @@ def test_in_training_each_gpu_holds_its_share_and_computes_a_prompt_once(monkeyp
     step = {"pairs_per_step": 16, "forward_tokens": 1000}
     of_all = TrainConfig(**step, gradient_checkpointing=False)
     of_lora = TrainConfig(**step, lora=LoraSettings(base_dtype="bfloat16"))
-    result = training.count_training(cases=[("all", of_all, 2), ("LoRA", of_lora, 2)])
+    result = count_training(cases=[("all", of_all, 2), ("LoRA", of_lora, 2)])
     full, lora = result["rows"]
     share, weights_a_layer = full["parameters"] / 8, 218_103_808
     assert (full["forwards"], full["tokens"], full["unique_tokens"]) == (2, 2800, 2000)

@@ -8,28 +8,22 @@ workload, since what it can share depends on all of it. Tokenization is never ti
 
 from __future__ import annotations
 
-import copy
 import statistics
-import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from itertools import chain
-from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.execution_plan import tune
-from cluster.engine.model import PackedRewardModel, compute_dtype
 from cluster.engine.packing import pack, plan
-from cluster.engine.prefix_cache import PrefixCache
-from cluster.engine.tuning import forward_tokens, prompt_cache_bytes
+from cluster.engine.tuning import forward_tokens
 from cluster.errors import ConfigError
 from cluster.lab.bench import workloads
+from cluster.lab.bench.engine_candidates import ONE_BY_ONE, Baseline, contenders, vllm_contender
 from cluster.lab.bench.machine import (
     describe,
     matmul_peak,
@@ -37,9 +31,8 @@ from cluster.lab.bench.machine import (
     reset_peak_memory,
     synchronize,
 )
-from cluster.lab.bench.models import Preset, build, flops_per_token, save
-from cluster.lab.bench.vllm_process import start_vllm
-from cluster.types import Encoding, Numerics
+from cluster.lab.bench.models import Preset, build, flops_per_token
+from cluster.types import Encoding
 
 WARM_UP_TOKENS = 2048
 """The maximum length of the warm-up conversation. A long one would take as long as a round."""
@@ -237,164 +230,3 @@ def _describe(load: list[Encoding], token_budget: int) -> dict[str, Any]:
         "unique_tokens": sum(b.n_unique_tokens for b in batches),
         "packing_s": time.perf_counter() - started,
     }
-
-
-ONE_BY_ONE = "one by one"
-"""The names of the candidates that others are compared with contain this."""
-
-Unit = Callable[[], object]
-Units = Callable[[Sequence[Encoding]], Iterator[tuple[Unit, Sequence[Encoding]]]]
-
-
-@dataclass(frozen=True)
-class Baseline:
-    """A candidate, which scores in units: a sequence, a padded batch or a whole packed workload.
-
-    Attributes:
-        units: Yields a callable for each unit, with the encodings that it scores.
-        reset: Clears the state of earlier rounds, such as the prefix cache.
-        streams: Whether it takes part in the streaming workload, with one call per response.
-        calls: Whether it takes part in the workloads that are scored in one call.
-    """
-
-    name: str
-    units: Units
-    reset: Callable[[], None] = lambda: None
-    streams: bool = False
-    calls: bool = True
-
-
-def contenders(module: Any, token_budget: int, longest: int = 0) -> list[Baseline]:
-    """Return all candidates on the weights of `module`, which has the checkpoint's dtype.
-
-    Those whose names do not start with `engine` are plain Transformers.
-
-    Args:
-        token_budget: The unique tokens per forward pass.
-        longest: The longest conversation. The engine is tuned for it if it exceeds the budget.
-    """
-    device = module.score.weight.device
-    config = EngineConfig()
-    plain = _copy_module(module)
-    candidates = [
-        Baseline(f"{ONE_BY_ONE} (the card's pipeline)", _padded(plain, 1, False), streams=True)
-    ]
-    if compute_dtype(config, device) is not module.dtype:
-        wide = _copy_module(module).float()
-        candidates.append(Baseline(f"{ONE_BY_ONE}, float32", _padded(wide, 1, False), streams=True))
-    for size in (8, 32):
-        for by_length in (False, True):
-            name = f"padded batches of {size}{', sorted' if by_length else ''}"
-            candidates.append(Baseline(name, _padded(plain, size, by_length)))
-    for numerics in get_args(Numerics):
-        candidates.append(_packed(f"engine, {numerics}", module, numerics, token_budget, longest))
-        if numerics != "reference":
-            name = f"engine, {numerics}, no prefix cache"
-            uncached = _packed(name, module, numerics, token_budget, longest, prompt_cache_mib=0)
-            candidates.append(replace(uncached, calls=False))
-    if device.type == "cuda":
-        name = "engine, fast, sharing off"
-        candidates.append(
-            _packed(name, module, "fast", token_budget, longest, min_shared_tokens=2**30)
-        )
-    return candidates
-
-
-def _copy_module(module: Any) -> Any:
-    """Copy `module` with a separate config and Transformers' default attention.
-
-    The weights are copied only on a CPU, where candidates convert and transpose them. Eight copies
-    of an 8B model would fill any GPU.
-    """
-    shared = () if module.device.type == "cpu" else module.parameters()
-    twin = copy.deepcopy(module, {id(each): each for each in shared})
-    twin.set_attn_implementation("sdpa")
-    return twin
-
-
-def _padded(module: Any, size: int, by_length: bool) -> Units:
-    """Return units of `size` sequences with right padding and an attention mask."""
-
-    def units(encodings: Sequence[Encoding]) -> Iterator[tuple[Unit, Sequence[Encoding]]]:
-        order = sorted(encodings, key=lambda e: e.n_tokens) if by_length else list(encodings)
-        batches = [order[i : i + size] for i in range(0, len(order), size)]
-        for batch in _middle_first(batches) if by_length else batches:
-            yield partial(_padded_forward, module, batch), batch
-
-    return units
-
-
-def _middle_first(batches: list[list[Encoding]]) -> list[list[Encoding]]:
-    """Order sorted batches from the middle outwards, so that a partial run has typical lengths."""
-    middle = len(batches) // 2
-    order = sorted(range(len(batches)), key=lambda i: abs(i - middle))
-    return [batches[i] for i in order]
-
-
-def _padded_forward(module: Any, batch: Sequence[Encoding]) -> None:
-    longest = max(e.n_tokens for e in batch)
-    ids = torch.full((len(batch), longest), module.config.pad_token_id)
-    mask = torch.zeros_like(ids)
-    for row, encoding in enumerate(batch):
-        ids[row, : encoding.n_tokens] = torch.from_numpy(encoding.input_ids)
-        mask[row, : encoding.n_tokens] = 1
-    device = module.score.weight.device
-    module(
-        input_ids=ids.to(device), attention_mask=mask.to(device), use_cache=False
-    ).logits.tolist()
-
-
-def _packed(
-    name: str, module: Any, numerics: Numerics, token_budget: int, longest: int, **settings: Any
-) -> Baseline:
-    """Return this engine as a candidate. A unit is the workload, or a sequence in `reference`."""
-    config = EngineConfig(numerics=numerics, token_budget=token_budget, **settings)
-    model = packed_model(module, numerics, max(token_budget, longest))
-    cache = PrefixCache(prompt_cache_bytes(config, model.device))
-    shared = config.min_shared_tokens
-
-    def find_cached(encoding: Encoding) -> int:
-        n_cached = cache.match(encoding.input_ids[:-1])
-        return n_cached if n_cached >= shared else 0
-
-    def score(encodings: Sequence[Encoding]) -> None:
-        for group in plan(encodings, numerics, token_budget, shared, find_cached):
-            part = [encodings[i] for i in group]
-            batch = pack(part, numerics, shared, list(map(find_cached, part)))
-            with cache.use(batch, part) as forward:
-                model(batch, forward.wrap).tolist()
-
-    def units(encodings: Sequence[Encoding]) -> Iterator[tuple[Unit, Sequence[Encoding]]]:
-        parts = [[e] for e in encodings] if numerics == "reference" else [list(encodings)]
-        for part in parts:
-            yield partial(score, part), part
-
-    return Baseline(name, units, cache.clear, streams=numerics != "reference")
-
-
-def packed_model(module: Any, numerics: Numerics, largest_forward: int) -> PackedRewardModel:
-    """Return the engine's model on the same weights, in the engine's default compute dtype.
-
-    Args:
-        largest_forward: The number of tokens of the largest forward pass to tune for.
-    """
-    config = EngineConfig(numerics=numerics)
-    dtype = compute_dtype(config, module.score.weight.device)
-    twin = _copy_module(module).to(dtype)
-    model = PackedRewardModel(twin, numerics, checkpoint_dtype=module.dtype)
-    tune(model, largest_forward)
-    return model
-
-
-@contextmanager
-def vllm_contender(python: str, preset: Preset, max_tokens: int) -> Iterator[Baseline]:
-    """Yield vLLM as a baseline on the preset's weights. Its process ends with the block."""
-    options = {"dtype": "bfloat16", "enforce_eager": True, "max_model_len": max_tokens}
-    with tempfile.TemporaryDirectory() as folder:
-        save(preset, Path(folder), max_tokens)
-        with start_vllm(python, folder, options) as vllm:
-
-            def units(encodings: Sequence[Encoding]) -> Iterator[tuple[Unit, Sequence[Encoding]]]:
-                yield partial(vllm.score, encodings), encodings
-
-            yield Baseline(f"vLLM {vllm.version}, prefix cache", units, vllm.clear_cache, True)

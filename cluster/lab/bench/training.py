@@ -24,7 +24,6 @@ from cluster.errors import ConfigError, install_hint
 from cluster.lab.bench import workloads
 from cluster.lab.bench.machine import describe
 from cluster.lab.bench.models import Preset, save
-from cluster.lab.bench.training_count import count_training as count_training
 from cluster.offline.runs import save_figure
 from cluster.rlhf.config import TrainConfig
 from cluster.rlhf.toy_preferences import generated_groups, of_each

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -23,10 +23,6 @@ from cluster.lab.tiny.span_damage import labelled_reply
 from cluster.lab.tiny.token_labels import LabelledBatch, LabelledTokens, Labeller
 from cluster.lab.tiny.word_swapper import WordSwapper
 from cluster.rlhf.training.trainer import Schedule
-
-if TYPE_CHECKING:
-    pass
-
 
 POOL = 128
 """The number of replies that are sampled together and sorted by length to reduce padding."""

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from math import log
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -22,10 +22,6 @@ from cluster.lab.tiny.dialogues import Dialogue
 from cluster.lab.tiny.span_damage import LabelledReply
 from cluster.lab.tiny.tokenizer import EOT
 from cluster.types import Message
-
-if TYPE_CHECKING:
-    pass
-
 
 IGNORED = -1
 

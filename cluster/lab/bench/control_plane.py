@@ -1,0 +1,79 @@
+"""Control plane benchmark (`bench cluster --fake-gpu N`): throughput with simulated GPUs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from cluster.config import ClusterConfig, EngineConfig, FakeGpuConfig, ReplicaConfig
+from cluster.lab.bench import workloads
+from cluster.lab.bench.load import (
+    Call,
+    LoadReport,
+    client_caller,
+    closed_loop,
+)
+from cluster.lab.bench.machine import describe
+from cluster.lab.bench.service import service
+from cluster.types import Encoding
+
+
+def bench_control_plane(
+    n_gpus: int,
+    n_batchers: int = 1,
+    speed: float = 1.0,
+    seconds: float = 10.0,
+    log: Callable[[str], None] = print,
+) -> dict[str, Any]:
+    """Measure the control plane's throughput with replicas that sleep instead of computing.
+
+    This is `bench cluster --fake-gpu N`. Each replica sleeps for as long as an H200 would compute.
+    A call has 64 sequences of 500 tokens, and each step doubles the number of calls in flight. The
+    result's `best` is the step with the highest throughput.
+
+    Args:
+        n_gpus: The number of replicas.
+        speed: The speed of a fake GPU relative to an H200. A few fast GPUs load the control plane
+            like many real ones, without the processes that would run on other machines.
+        seconds: The approximate duration of a step.
+    """
+    engine = EngineConfig(model="tiny", device="cpu", token_budget=16384)
+    h200 = FakeGpuConfig()
+    gpu = replace(h200, flops=speed * h200.flops)
+    config = ClusterConfig(engine=engine, replica=ReplicaConfig(backend="sleep", fake_gpu=gpu))
+    floor = n_gpus * gpu.flops / gpu.flops_per_token / 500
+    options = {"num_replicas": n_gpus, "ray_actor_options": {"num_cpus": 0}}
+    steps = []
+    with service(config, options, n_batchers) as client:
+        asyncio.run(closed_loop(client_caller(client), _make_fake_calls(4, 0), 4))
+        for in_flight in (n for n in (1, 2, 4, 8, 16, 32, 64) if n <= max(4, 4 * n_gpus * speed)):
+            log(f"{n_gpus} fake GPUs, {n_batchers} batchers: {in_flight} calls in flight")
+            report = _run_sustained(client_caller(client), in_flight, seconds)
+            steps.append({"under_way": in_flight, **report.summary()})
+    best = max(steps, key=lambda step: step["sequences_per_s"])
+    return {
+        "bench": "cluster-fake-gpu",
+        "machine": describe(torch.device("cpu")),
+        "gpus": n_gpus,
+        "speed": speed,
+        "batchers": n_batchers,
+        "gpu_floor_sequences_per_s": floor,
+        "steps": steps,
+        "best": best,
+    }
+
+
+def _run_sustained(call: Call, in_flight: int, seconds: float) -> LoadReport:
+    """Run a closed loop for about `seconds`, after one round that estimates the call rate."""
+    first = asyncio.run(closed_loop(call, _make_fake_calls(in_flight, in_flight), in_flight))
+    n = max(2 * in_flight, min(2000, int(in_flight * seconds / first.wall_s)))
+    return asyncio.run(closed_loop(call, _make_fake_calls(n, 1000 + in_flight), in_flight))
+
+
+def _make_fake_calls(n: int, seed: int) -> list[list[Encoding]]:
+    """Build `n` calls of 64 sequences, with token ids from tiny's vocabulary."""
+    return [workloads.uniform(500, 64, 500, seed * 10_000 + i) for i in range(n)]
