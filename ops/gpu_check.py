@@ -1,4 +1,4 @@
-"""`ops/gpu-check`: tests, parity and speed of the engine on a GPU, as Markdown tables.
+"""The program behind `ops/gpu-check`: tests the engine on a GPU and writes Markdown tables.
 
 Each row is measured in a separate process, because some CUDA errors make the device unusable for
 the rest of a process.
@@ -42,44 +42,52 @@ from cluster.types import Encoding, Numerics
 
 ROOT = Path(__file__).resolve().parents[1]
 TESTS = ("tests/engine/test_gpu.py", "tests/engine/test_kernels.py")
-NO_GPU = 3
+NO_GPU_STATUS = 3
 GRAPH_ROWS = 512
 CHAT_TOKENS = 300
 TURN_TOKENS = 75
-BOX_S = 2.0
-"""How long a measurement is repeated."""
+TIMING_S = 2.0
+"""The seconds for which each timing is repeated."""
 N_PROMPTS = {"cuda": 16, "cpu": 2}
 """The number of prompts in the timed workload. Each has 8 responses."""
-COLUMNS = (
+ENGINE_COLUMNS = (
     "model",
     "settings",
-    "agrees with the card's pipeline",
+    "agrees with plain Transformers",
     "bitwise equal alone, shared and cached",
     "tokens/s",
     "share of the matmul peak",
-    f"a chat of {CHAT_TOKENS} tokens",
+    f"latency for {CHAT_TOKENS} tokens",
     "execution plan",
 )
-COMPARED = ("workload", "contender", "tokens/s", "ratio", "share of the matmul peak")
-ROW_COUNTS = ("layer of", "batch-invariant matmul sizes", "rejected sizes")
-FALLBACKS = ("model", "settings", "fallback")
-LAYERS = {
+SPEED_COLUMNS = (
+    "workload",
+    "candidate",
+    "tokens/s",
+    "ratio to unbatched",
+    "share of the matmul peak",
+)
+MATMUL_SIZE_COLUMNS = ("layer shape", "batch-invariant matmul sizes", "rejected sizes")
+FALLBACK_COLUMNS = ("model", "settings", "fallback")
+LAYER_SHAPES = {
     "Llama-3-8B": ("llama", 4096, 14_336, 32, 8),
     "Qwen2-7B, with biases": ("qwen2", 3584, 18_944, 28, 4),
 }
-"""Model type, hidden size, intermediate size, query heads and key/value heads."""
+"""The layer shapes whose matmuls are checked for batch invariance: model type, hidden size,
+intermediate size, query heads and key/value heads."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Figures:
-    """The results of one configuration.
+class EngineResult:
+    """The correctness and speed results of one engine configuration.
 
     Attributes:
-        verified: The outcome of `verify`, or "" if it did not run.
+        verified: The result of the comparison with plain Transformers, or "" if it was skipped.
         is_invariant: The outcome of `check_invariance`, or None outside `invariant` numerics.
-        peak_share: The FLOP/s of the distinct tokens, relative to the measured matmul peak.
+        peak_share: The useful FLOP/s, with shared prefixes counted once, as a share of the
+            measured matmul peak.
         chat_s: The latency of a single conversation of `CHAT_TOKENS`.
     """
 
@@ -93,10 +101,10 @@ class Figures:
     chat_s: float
 
 
-def measure(config: EngineConfig) -> Figures:
+def measure(config: EngineConfig) -> EngineResult:
     """Verify `config`, check its batch invariance, and time rollouts and a single conversation."""
     if config.numerics == "invariant":
-        forbid_split_k()  # This must precede the pipeline's first matmul.
+        forbid_split_k()  # This must precede the first matmul of the Transformers reference.
     # The self-check at load has compared CUDA graphs with the forward pass that they capture.
     verified, passed = ("", True) if config.cuda_graph_rows else _verify(config)
     engine = Engine.load(config)
@@ -107,7 +115,7 @@ def measure(config: EngineConfig) -> Figures:
     flops = pack(rollouts, "fast").n_unique_tokens * flops_per_token(module)
     peak = matmul_peak(device, getattr(torch, engine.info.compute_dtype))
     is_invariant = check_invariance(engine) if config.numerics == "invariant" else None
-    return Figures(
+    return EngineResult(
         engine.info.execution_plan,
         engine.info.fallbacks,
         verified,
@@ -124,15 +132,18 @@ def _verify(config: EngineConfig) -> tuple[str, bool]:
     if not report.passed:
         return f"NO: {'; '.join(report.findings)}", False
     if report.quantized is not None:
-        return f"yes, {report.quantized.share:.0%} of the rewards' standard deviation off", True
-    return f"yes, {report.max_difference / report.ulp:.2g} of {report.bound_ulp:g} ulp off", True
+        return f"yes, within {report.quantized.share:.0%} of the rewards' std (RMS)", True
+    ulps = report.max_difference / report.ulp
+    return f"yes, within {ulps:.2g} ulp (limit {report.bound_ulp:g})", True
 
 
 def check_invariance(engine: Engine) -> bool:
-    """Return whether batching, prefix sharing, cache hits and split matmuls change no reward.
+    """Return whether rewards are bitwise equal however the conversations are batched.
 
-    The conversations are the turns of two episodes under one system prompt. If the model allows it,
-    that prompt is long enough for cascade attention.
+    Scoring each conversation alone is compared with one batch with shared prefixes, with prefix
+    cache hits, and with matmuls that are split into pieces. The conversations are the turns of two
+    episodes under one system prompt. If the model's context length allows it, that prompt is long
+    enough for cascade attention.
     """
     rng, vocab_size = np.random.default_rng(0), engine.info.vocab_size
     n_system = max(1, min(CASCADE_DEPTH - TURN_TOKENS, engine.info.max_tokens - 3 * TURN_TOKENS))
@@ -171,7 +182,7 @@ def _median_s(engine: Engine, encodings: Sequence[Encoding]) -> float:
     """Return the median time for `encodings` with an empty prefix cache, after one warm-up."""
     engine.score(encodings)
     rounds: list[float] = []
-    while sum(rounds) < BOX_S:
+    while sum(rounds) < TIMING_S:
         engine.prefix_cache.clear()
         started = time.perf_counter()
         _score(engine, encodings)
@@ -179,13 +190,15 @@ def _median_s(engine: Engine, encodings: Sequence[Encoding]) -> float:
     return statistics.median(rounds)
 
 
-def against_transformers(preset: Preset, device: str, workload: workloads.Workload) -> list[str]:
-    """Return the rows of `COMPARED` from one short round of `bench engine`."""
+def compare_with_transformers(
+    preset: Preset, device: str, workload: workloads.Workload
+) -> list[str]:
+    """Run one short round of `bench engine` on `workload`, and return Markdown table rows."""
     result = bench_engine(
         preset,
         torch.device(device),
         rounds=1,
-        box_s=BOX_S,
+        time_limit_s=TIMING_S,
         only=(ONE_BY_ONE, "batches of 8", "engine"),
         report=lambda _: None,
         names=(workload,),
@@ -197,14 +210,17 @@ def against_transformers(preset: Preset, device: str, workload: workloads.Worklo
     ]
 
 
-def row_counts(device: str) -> list[str]:
-    """Return the rows of `ROW_COUNTS` for one random layer of each of `LAYERS`, scaled on a CPU."""
+def check_matmul_sizes(device: str) -> list[str]:
+    """Find each layer shape's batch-invariant matmul sizes, and return Markdown table rows.
+
+    Each check uses one layer with random weights. On a CPU, the layer is 32 times narrower.
+    """
     forbid_split_k()
     config, on = EngineConfig(), torch.device(device)
     budget, narrower = forward_tokens(config, on), 32 if device == "cpu" else 1
     tried, lines = candidate_sizes(device, budget), []
     auto: Any = AutoModelForSequenceClassification
-    for name, (kind, width, inner, n_heads, n_kv) in LAYERS.items():
+    for name, (kind, width, inner, n_heads, n_kv) in LAYER_SHAPES.items():
         shape = AutoConfig.for_model(
             kind,
             vocab_size=256,
@@ -234,11 +250,11 @@ def _run_in_subprocess(deadline: float, work: Callable[..., T], *arguments: Any)
             except TimeoutError:
                 for process in active_children():
                     process.kill()
-    raise TimeoutError("the time is up; raise --minutes")
+    raise TimeoutError("the time limit was reached; increase --minutes")
 
 
 class Report:
-    """Markdown tables. A failed step becomes a row, and the remaining steps still run."""
+    """Collects the Markdown tables. A failed step becomes a row, and the other steps still run."""
 
     def __init__(self, deadline: float) -> None:
         self._deadline = deadline
@@ -246,12 +262,15 @@ class Report:
         self.fallbacks: list[str] = []
         self.passed = True
 
-    def table(self, columns: Sequence[str]) -> None:
+    def start_table(self, columns: Sequence[str]) -> None:
         self.lines += ["", f"| {' | '.join(columns)} |", "|---" * len(columns) + "|"]
 
-    def step(self, cells: str, work: Callable[..., T], *arguments: Any) -> T | None:
-        """Return the result of `work`. If it fails, add a row after `cells` and return None."""
-        click.echo(cells, err=True)
+    def run_step(self, cells: str, work: Callable[..., T], *arguments: Any) -> T | None:
+        """Run `work` in a subprocess and return its result, or None if it fails.
+
+        A failure adds a table row with the label `cells` and the error.
+        """
+        click.echo(f"Running: {cells}", err=True)
         try:
             return _run_in_subprocess(self._deadline, work, *arguments)
         except Exception as error:  # A new device can fail in any way.
@@ -260,13 +279,13 @@ class Report:
             self.passed = False
             return None
 
-    def engine(self, name: str, config: EngineConfig) -> None:
-        """Add a row of `COLUMNS`, and note the fallbacks of its execution plan."""
+    def add_engine_row(self, name: str, config: EngineConfig) -> None:
+        """Measure one engine configuration, add its table row, and record its fallbacks."""
         settings: list[str | None] = [config.numerics, config.quantization]
         settings.append("CUDA graphs" if config.cuda_graph_rows else None)
         settings.append("layers: model" if config.layers == "model" else None)
         cells = f"{name} | {', '.join(filter(None, settings))}"
-        if figures := self.step(cells, measure, config):
+        if figures := self.run_step(cells, measure, config):
             invariant = {True: "yes", False: "NO", None: ""}[figures.is_invariant]
             self.lines.append(
                 f"| {cells} | {figures.verified} | {invariant} | {figures.tokens_per_s:,.0f} "
@@ -277,7 +296,7 @@ class Report:
             self.passed &= figures.passed
 
 
-def _configs(model: str, device: str, chosen: Sequence[Numerics]) -> Iterator[EngineConfig]:
+def _list_configs(model: str, device: str, chosen: Sequence[Numerics]) -> Iterator[EngineConfig]:
     has_fp8 = device == "cpu" or torch.cuda.get_device_capability() >= (8, 9)
     for numerics in chosen:
         yield (config := EngineConfig(model=model, device=device, numerics=numerics))
@@ -303,13 +322,20 @@ def _run_tests(seconds: float) -> tuple[str, bool]:
 
 
 @click.command()
-@click.option("--device", type=click.Choice(["cuda", "cpu"]), default="cuda", show_default=True)
+@click.option(
+    "--device",
+    type=click.Choice(["cuda", "cpu"]),
+    default="cuda",
+    show_default=True,
+    help="Device to test. With cpu, the same steps run on small models.",
+)
 @click.option(
     "--numerics",
     "chosen",
     type=click.Choice(get_args(Numerics)),
     multiple=True,
-    help="Run only the engine table, in these numerics.",
+    help="Check the engine only in this numerics mode, and skip the matmul size check and the "
+    "speed comparison with Transformers; repeatable.",
 )
 @click.option("--tests/--no-tests", default=True, help="Run the CUDA tests.", show_default=True)
 @click.option(
@@ -317,56 +343,60 @@ def _run_tests(seconds: float) -> tuple[str, bool]:
     type=click.FloatRange(0, 600),
     default=15.0,
     show_default=True,
-    help="Time limit. Steps that remain after it are reported as timed out.",
+    help="Time limit in minutes. Steps that have not finished by then are reported as timed out.",
 )
 @click.option(
     "--out",
     type=click.Path(dir_okay=False, path_type=Path),
     default=ROOT / "out" / "gpu-check.md",
-    help="File that also receives the tables. Default: out/gpu-check.md.",
+    help="Markdown file to write the tables to. Default: out/gpu-check.md.",
 )
 def main(device: str, chosen: tuple[Numerics, ...], tests: bool, minutes: float, out: Path) -> None:
     """Test the engine on this machine's GPU and print the results as tables.
 
     Runs the CUDA tests, including those of the Triton kernels, and finds the batch-invariant matmul
-    sizes. Times a model of Llama-3-8B's shape with random weights against plain Transformers. Then
-    compares that model and the built-in one with the model card's pipeline, checks that prefix
-    sharing and cache hits change no reward, and times them: in all numerics, without fused layers,
-    with CUDA graphs and in FP8. Each row names its execution plan, and every fallback is listed.
+    sizes. Compares the speed of a randomly initialized model of Llama-3-8B's shape with plain
+    Transformers. Then, for that model and the built-in one, compares the rewards with plain
+    Transformers, checks that prefix sharing and cache hits change no reward, and measures speed.
+    This last step covers every numerics mode, unfused layers, CUDA graphs and FP8. Each row names
+    the execution plan that the engine chose, and every fallback to a slower path is listed.
 
-    Needs 16 GB for temporary files, but neither Ray nor a network. `--device cpu` runs the same
-    steps on small models.
+    Requires 16 GB for temporary files, but neither Ray nor a network.
 
     Exit status: 0 all checks passed; 1 a check failed; 2 invalid usage; 3 no GPU was found.
     """
     if device == "cuda" and not torch.cuda.is_available():
         click.echo(
-            f"gpu-check: no GPU here: torch {torch.__version__} finds no CUDA device", err=True
+            f"gpu-check: no CUDA device found by torch {torch.__version__}; pass --device cpu to "
+            "run the checks on the CPU",
+            err=True,
         )
-        sys.exit(NO_GPU)
+        sys.exit(NO_GPU_STATUS)
     machine = describe(torch.device(device))
     if device == "cuda":
         machine["CUDA"] = torch.version.cuda
     report = Report(time.monotonic() + 60 * minutes)
     summary, report.passed = _run_tests(20 * minutes) if tests else ("not run", True)
     if not chosen:
-        report.table(ROW_COUNTS)
-        report.lines += report.step("row counts", row_counts, device) or []
-        report.table(COMPARED)
+        report.start_table(MATMUL_SIZE_COLUMNS)
+        report.lines += report.run_step("matmul sizes", check_matmul_sizes, device) or []
+        report.start_table(SPEED_COLUMNS)
         preset = "8b" if device == "cuda" else "small"
         for name in ("grouped", "ungrouped", "long-8k"):
-            report.lines += report.step(name, against_transformers, preset, device, name) or []
-    report.table(COLUMNS)
+            report.lines += (
+                report.run_step(name, compare_with_transformers, preset, device, name) or []
+            )
+    report.start_table(ENGINE_COLUMNS)
     with tempfile.TemporaryDirectory() as folder:
         models = [("tiny", "tiny")]
         if device == "cuda":
-            report.step("8B, random", save, "8b", Path(folder), 0, torch.device(device))
+            report.run_step("8B, random", save, "8b", Path(folder), 0, torch.device(device))
             models.insert(0, (folder, "8B, random"))
         for model, name in models:
-            for config in _configs(model, device, chosen or get_args(Numerics)):
-                report.engine(name, config)
+            for config in _list_configs(model, device, chosen or get_args(Numerics)):
+                report.add_engine_row(name, config)
     if report.fallbacks:
-        report.table(FALLBACKS)
+        report.start_table(FALLBACK_COLUMNS)
         report.lines += report.fallbacks
     about = ", ".join(f"{name} {value}" for name, value in machine.items())
     text = "\n".join([f"{about}. CUDA tests: {summary}.", *report.lines]) + "\n"

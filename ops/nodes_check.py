@@ -1,4 +1,4 @@
-"""A node failure test: a multi-node Ray cluster with a service and a trainer, on one machine.
+"""The program behind `ops/nodes-check`: node failures in a six-node Ray cluster on one machine.
 
 Each node runs in its own network namespace behind an isolated bridge, so it can be disconnected or
 powered off. Rollout workers on two nodes continuously request rewards from replicas with simulated
@@ -31,26 +31,27 @@ import ray
 from cluster.errors import ConfigError
 from cluster.types import Score
 
-ADDRESS = "10.77.0."
+SUBNET = "10.77.0."
 """The subnet of the nodes. It exists only inside this run's network namespaces."""
-REDIS = f"{ADDRESS}254"
+REDIS = f"{SUBNET}254"
 PORT = 6379
 TIMEOUT_S = 300.0
-MARK = "report:"
+REPORT_PREFIX = "report:"
+"""The prefix that distinguishes the driver's JSON reports from Ray's output on the same pipe."""
 SEQUENCES_PER_CALL = 16
-"""The number of sequences in each call."""
+"""The number of sequences in each scoring call of a rollout worker."""
 COLUMNS = "Scenario", "Seconds", "Rewards", "Lost or wrong", "Median ms", "p99 ms", "Max ms"
 RAY = (sys.executable, "-c", "from ray.scripts.scripts import main; main()")
 ROLES = {"head": "", "trainer": "rollouts", "replicas": "scorer"}
 """The custom Ray resource that identifies the nodes of each role."""
 
 
-def _ip(*words: str) -> None:
+def _run_ip(*words: str) -> None:
     subprocess.run(["ip", *words], check=True)
 
 
 @dataclass
-class Machine:
+class Node:
     """One simulated node.
 
     Attributes:
@@ -69,15 +70,15 @@ class Machine:
 
     @property
     def address(self) -> str:
-        return f"{ADDRESS}{self.number}"
+        return f"{SUBNET}{self.number}"
 
     def plug_in(self) -> None:
         """Create the node's network namespace and link it to the bridge."""
-        _ip("netns", "add", self.name)
-        _ip(
+        _run_ip("netns", "add", self.name)
+        _run_ip(
             "link", "add", f"cable{self.number}", "type", "veth", "peer", "eth0", "netns", self.name
         )
-        _ip("link", "set", f"cable{self.number}", "master", "bridge", "up")
+        _run_ip("link", "set", f"cable{self.number}", "master", "bridge", "up")
         for words in (
             ("addr", "add", f"{self.address}/24", "dev", "eth0"),
             ("link", "set", "eth0", "up"),
@@ -85,10 +86,10 @@ class Machine:
             # Ray detects its address from the default route, so the node needs one.
             ("route", "add", "default", "via", REDIS),
         ):
-            _ip("-n", self.name, *words)
+            _run_ip("-n", self.name, *words)
 
     def run(self, command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
-        """Start a program on this machine."""
+        """Start `command` in this node's network namespace, with the node's own /tmp/ray."""
         mount = ["sh", "-c", 'mount --bind "$0" /tmp/ray && exec "$@"', str(self.disk)]
         inside = ["ip", "netns", "exec", self.name, *mount, *command]
         self.processes.append(subprocess.Popen(inside, **options))
@@ -98,7 +99,7 @@ class Machine:
         """Start Ray on this node. Raises ConfigError if it does not start in time."""
         head = self.role == "head"
         as_head = ("--head", f"--port={PORT}", "--include-dashboard=false")
-        where = as_head if head else (f"--address={ADDRESS}1:{PORT}",)
+        where = as_head if head else (f"--address={SUBNET}1:{PORT}",)
         resource = ROLES[self.role]
         options = (
             *(f"--node-ip-address={self.address}", "--num-cpus=8", "--disable-usage-stats"),
@@ -115,12 +116,12 @@ class Machine:
         end = time.monotonic() + TIMEOUT_S
         while "Ray runtime started" not in (log_text := output.read_text()):
             if process.poll() is not None or time.monotonic() > end:
-                raise ConfigError(f"{self.name} did not start: {log_text[-2000:]}")
+                raise ConfigError(f"Ray did not start on node {self.name}; log: {log_text[-2000:]}")
             time.sleep(0.2)
 
     def set_link(self, state: str) -> None:
         """Set the node's network link `up` or `down`."""
-        _ip("link", "set", f"cable{self.number}", state)
+        _run_ip("link", "set", f"cable{self.number}", state)
 
     def throttle(self, seconds: float) -> None:
         """Limit the node's incoming traffic to 1 Mbit/s for `seconds`."""
@@ -142,34 +143,34 @@ class Machine:
 
 
 @contextlib.contextmanager
-def machines(roles: Sequence[str], folder: Path) -> Iterator[list[Machine]]:
+def start_nodes(roles: Sequence[str], folder: Path) -> Iterator[list[Node]]:
     """Start Redis and one node for each of `roles`. The first role must be the head."""
     Path("/tmp/ray").mkdir(exist_ok=True)
-    _ip("link", "set", "lo", "up")
-    _ip("link", "add", "bridge", "type", "bridge")
-    _ip("addr", "add", f"{REDIS}/24", "dev", "bridge")
-    _ip("link", "set", "bridge", "up")
+    _run_ip("link", "set", "lo", "up")
+    _run_ip("link", "add", "bridge", "type", "bridge")
+    _run_ip("addr", "add", f"{REDIS}/24", "dev", "bridge")
+    _run_ip("link", "set", "bridge", "up")
     redis = subprocess.Popen(
         ["redis-server", "--bind", REDIS, "--port", str(PORT), "--protected-mode", "no"],
         cwd=folder,
         stdout=subprocess.DEVNULL,
     )
-    nodes = [Machine(i, role, folder / f"node{i}") for i, role in enumerate(roles, 1)]
+    nodes = [Node(i, role, folder / f"node{i}") for i, role in enumerate(roles, 1)]
     try:
-        for machine in nodes:
-            machine.plug_in()
-            machine.start()
+        for node in nodes:
+            node.plug_in()
+            node.start()
         yield nodes
     finally:
-        for machine in nodes:
-            machine.switch_off()
-            _ip("netns", "del", machine.name)
+        for node in nodes:
+            node.switch_off()
+            _run_ip("netns", "del", node.name)
         redis.terminate()
         redis.wait(TIMEOUT_S)
 
 
 @ray.remote(num_cpus=0, resources={ROLES["trainer"]: 1})
-class Rollouts:
+class RolloutWorker:
     """A rollout worker that continuously scores random token ids and checks the rewards."""
 
     def __init__(self, seed: int) -> None:
@@ -194,8 +195,8 @@ class Rollouts:
             ]
             self._calls.append((time.monotonic() - began, SEQUENCES_PER_CALL - sum(right)))
 
-    def take(self) -> list[tuple[float, int]]:
-        """Return the latency and the number of wrong rewards of each call since the last `take`."""
+    def take_calls(self) -> list[tuple[float, int]]:
+        """Return and clear the finished calls, as (seconds, number of lost or wrong rewards)."""
         calls, self._calls = self._calls, []
         return calls
 
@@ -222,10 +223,11 @@ def _make_schema(n_replicas: int) -> Any:
 
 
 def drive(own_address: str) -> None:
-    """Run the trainer's driver on the node with that address.
+    """Run the trainer's Ray driver on the node whose IP address is `own_address`.
 
-    Each input line is either empty or a number of replicas to deploy. For each one, the driver
-    prints the calls since the previous line and the number of responsive replicas.
+    Each line on stdin is either empty or a number of replicas to deploy. For each line, the driver
+    prints a JSON report with the calls that finished since the previous report and the number of
+    responsive replicas.
     """
     from ray import serve
 
@@ -234,10 +236,10 @@ def drive(own_address: str) -> None:
 
     # All nodes share one process list, from which Ray would infer the wrong node address.
     quiet: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
-    ray.init(f"{ADDRESS}1:{PORT}", _node_ip_address=own_address, **quiet)
+    ray.init(f"{SUBNET}1:{PORT}", _node_ip_address=own_address, **quiet)
     logging.getLogger("ray.serve").setLevel(logging.ERROR)
     serve.start()
-    start: Any = Rollouts
+    start: Any = RolloutWorker
     workers: list[Any] = []
     for line in sys.stdin:
         if line.strip():
@@ -245,17 +247,17 @@ def drive(own_address: str) -> None:
         models = snapshot("reward").models
         if models and not workers:
             workers = [start.remote(seed) for seed in range(6)]
-        calls = [call for worker in workers for call in ray.get(worker.take.remote())]
-        print(MARK, json.dumps({"calls": calls, "replicas": len(models)}), flush=True)
+        calls = [call for worker in workers for call in ray.get(worker.take_calls.remote())]
+        print(REPORT_PREFIX, json.dumps({"calls": calls, "replicas": len(models)}), flush=True)
 
 
 class Trainer:
-    """Controls the `drive` process."""
+    """Starts the trainer's driver (`drive`) on a node, sends it commands and reads its reports."""
 
-    def __init__(self, machine: Machine) -> None:
-        command = [sys.executable, __file__, f"--drive={machine.address}"]
+    def __init__(self, node: Node) -> None:
+        command = [sys.executable, __file__, f"--drive={node.address}"]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        self._process = machine.run(command, **pipes)
+        self._process = node.run(command, **pipes)
         self.calls: list[tuple[float, int]] = []
 
     def poll(self, deploy: int | None = None) -> int:
@@ -265,11 +267,11 @@ class Trainer:
         self._process.stdin.write(f"{deploy or ''}\n".encode())
         self._process.stdin.flush()
         for line in self._process.stdout:  # Ray's output is interleaved
-            if line.startswith(MARK.encode()):
-                report = json.loads(line.removeprefix(MARK.encode()))
+            if line.startswith(REPORT_PREFIX.encode()):
+                report = json.loads(line.removeprefix(REPORT_PREFIX.encode()))
                 break
         else:
-            raise ConfigError("the trainer has exited; see its output above")
+            raise ConfigError("the trainer's driver exited unexpectedly; see its output above")
         self.calls += map(tuple, report["calls"])
         return int(report["replicas"])
 
@@ -278,11 +280,16 @@ class Trainer:
         end = time.monotonic() + TIMEOUT_S
         while (n_responding := self.poll()) != n_replicas:
             if time.monotonic() > end:
-                raise ConfigError(f"{n_responding} replicas respond instead of {n_replicas}")
+                raise ConfigError(
+                    f"expected {n_replicas} responsive replicas within {TIMEOUT_S:g} s, "
+                    f"found {n_responding}"
+                )
             time.sleep(0.5)
 
 
-def _events(nodes: Sequence[Machine], trainer: Trainer) -> Iterator[tuple[str, Callable[[], None]]]:
+def _list_scenarios(
+    nodes: Sequence[Node], trainer: Trainer
+) -> Iterator[tuple[str, Callable[[], None]]]:
     """Yield the name and the function of each scenario, in order."""
     head, lost, cut = nodes[0], nodes[-1], nodes[-2]
 
@@ -321,12 +328,14 @@ def _events(nodes: Sequence[Machine], trainer: Trainer) -> Iterator[tuple[str, C
     yield "Scaling from 8 replicas to 1", lambda: scale(1)
 
 
-def _format_row(event: str, seconds: float, calls: Sequence[tuple[float, int]]) -> tuple[str, ...]:
+def _format_row(
+    scenario: str, seconds: float, calls: Sequence[tuple[float, int]]
+) -> tuple[str, ...]:
     times = [1000 * took for took, _ in calls]
     p99 = quantiles(times, n=100)[-1] if len(times) > 1 else 0.0
     wrong = sum(bad for _, bad in calls)
     numbers = (SEQUENCES_PER_CALL * len(calls), wrong, median(times or [0]), p99, max(times or [0]))
-    return event, f"{seconds:.0f}", *(f"{number:,.0f}" for number in numbers)
+    return scenario, f"{seconds:.0f}", *(f"{number:,.0f}" for number in numbers)
 
 
 @click.command()
@@ -346,19 +355,19 @@ def main(trainer_address: str | None) -> None:
     rows, n_wrong = [], 0
     with tempfile.TemporaryDirectory() as folder:
         roles = ["head", "trainer", "trainer", "replicas", "replicas", "replicas"]
-        with machines(roles, Path(folder)) as nodes:
+        with start_nodes(roles, Path(folder)) as nodes:
             trainer = Trainer(nodes[1])
             trainer.poll(deploy=3)
             trainer.wait_for_replicas(3)
-            for event, run_scenario in _events(nodes, trainer):
-                click.echo(event, err=True)
+            for scenario, run_scenario in _list_scenarios(nodes, trainer):
+                click.echo(f"Running scenario: {scenario}", err=True)
                 trainer.poll()
                 trainer.calls.clear()
                 began = time.monotonic()
                 run_scenario()
                 trainer.poll()
                 n_wrong += sum(bad for _, bad in trainer.calls)
-                rows.append(_format_row(event, time.monotonic() - began, trainer.calls))
+                rows.append(_format_row(scenario, time.monotonic() - began, trainer.calls))
     for row in (COLUMNS, ("---", *(["---:"] * (len(COLUMNS) - 1))), *rows):
         print("|", " | ".join(row), "|")
     sys.exit(1 if n_wrong else 0)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal, get_args
@@ -16,19 +16,33 @@ from cluster.data.jsonl import write_json
 from cluster.lab.bench.workloads import DEFAULT, Workload
 
 HOP_REQUESTS = 40
-"""The number of requests that --hops sends."""
+"""The number of HTTP requests that `bench cluster --hops` times."""
 
 json_option = click.option(
     "--json",
     "json_file",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Also write the figures to this file.",
+    help="Also write the results to this JSON file.",
 )
+
+
+def _rounds_option(default: int) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    return click.option(
+        "--rounds",
+        type=click.IntRange(min=1),
+        default=default,
+        show_default=True,
+        help="Number of times to repeat each measurement. The median is reported.",
+    )
 
 
 @click.group()
 def bench() -> None:
-    """Measure speed as ratios within one run, since machines differ and are noisy."""
+    """Run speed benchmarks.
+
+    Machines differ and are noisy, so the benchmarks report ratios between candidates that are
+    measured in the same run.
+    """
 
 
 def _parse_json_objects(_: object, __: object, texts: tuple[str, ...]) -> list[dict[str, Any]]:
@@ -36,70 +50,102 @@ def _parse_json_objects(_: object, __: object, texts: tuple[str, ...]) -> list[d
         objects = [json.loads(text) for text in texts]
         if all(isinstance(each, dict) for each in objects):
             return objects
-    raise click.BadParameter("give a JSON object, such as '{\"block_size\": 32}'")
+    raise click.BadParameter("the value must be a JSON object, such as '{\"block_size\": 32}'")
 
 
 @bench.command()
-@click.option("--model", help="Measure this checkpoint (a Hub name or a folder) on real text.")
+@click.option("--model", help="Checkpoint to benchmark on real text: a Hub name or a folder.")
 @click.option(
     "--texts",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="With --model, an HH-RLHF file to take text from. Default: Python's language reference.",
+    help="HH-RLHF JSONL file that supplies the text for --model. Default: the Python language "
+    "reference that ships with Python.",
 )
 @click.option(
     "--compute",
     type=click.Choice(["auto", "model", "float32"]),
     default="auto",
-    help="With --model, the compute dtype of both the engine and vLLM.",
+    help="Compute dtype of both the engine and vLLM; `model` is the checkpoint's dtype. "
+    "Requires --model.",
 )
 @click.option(
     "--vllm-options",
     metavar="JSON",
     multiple=True,
     callback=_parse_json_objects,
-    help="With --model, arguments of vllm.LLM. Repeat it to compare with the fastest of several.",
+    help="Keyword arguments for vllm.LLM, as a JSON object. Repeat the option to compare with the "
+    "fastest of several vLLM configurations. Requires --model and --vllm.",
 )
 @click.option(
     "--preset",
     type=click.Choice(["small", "cpu", "8b"]),
-    help="Model shape, random weights: 4M or 24M layer parameters, or Llama-3-8B for a GPU. "
+    help="Size of the randomly initialized model: small (4M parameters in its layers), cpu (24M) "
+    "or 8b (the shape of Llama-3-8B, for a GPU). "
     "Default: cpu, or small with --heads and --adapters.",
 )
-@click.option("--device", default="auto", show_default=True, help="auto, cpu, cuda, cuda:N.")
 @click.option(
-    "--token-budget", default=8192, show_default=True, help="Unique tokens per forward pass."
+    "--device",
+    default="auto",
+    show_default=True,
+    help="Device to run the model on: auto, cpu, cuda or cuda:N.",
+)
+@click.option(
+    "--token-budget",
+    default=8192,
+    show_default=True,
+    help="Maximum number of tokens per forward pass, counting a shared prefix once. Ignored with "
+    "--count, --heads and --adapters.",
 )
 @click.option(
     "--rounds",
     type=click.IntRange(min=1),
-    help="Number of rounds; medians are reported. Default: 3, or 12 with --heads or --adapters.",
+    help="Number of times to repeat each measurement. The median is reported. "
+    "Default: 3, or 12 with --heads or --adapters.",
 )
 @click.option(
     "--box",
     default=8.0,
     show_default=True,
-    help="Time limit in seconds per round and candidate. Slow ones score part of the workload.",
+    help="Time limit in seconds for each candidate in each round. A candidate that reaches the "
+    "limit is measured on the part of the workload that it has scored.",
 )
 @click.option(
     "--workload",
     "names",
     type=click.Choice(get_args(Workload)),
     multiple=True,
-    help="Workload to run; repeatable. Default: grouped, ungrouped, streaming. "
-    "long-32k takes minutes on a CPU.",
+    help="Workload to run; repeatable. grouped: 8 responses per prompt; ungrouped: unrelated "
+    "conversations; streaming: like grouped, with one call per response; long-8k and long-32k: "
+    "8 responses to one long prompt (long-32k takes minutes on a CPU). "
+    "Default: grouped, ungrouped and streaming.",
 )
 @click.option(
-    "--only", multiple=True, help="Measure only candidates whose name contains this; repeatable."
+    "--only",
+    multiple=True,
+    help="Measure only the candidates (table rows) whose name contains this text; repeatable.",
 )
 @click.option(
     "--count",
     "gpu",
     type=click.Choice(["h100", "h200"]),
-    help="Estimate a forward pass on this GPU by counting operations. No GPU is needed.",
+    help="Estimate the time of a forward pass on this GPU type by counting operations. No GPU is "
+    "required.",
 )
-@click.option("--vllm", metavar="PYTHON", help="Also measure vLLM, using this Python interpreter.")
-@click.option("--adapters", is_flag=True, help="Measure one and two LoRA adapters.")
-@click.option("--heads", is_flag=True, help="Measure multi-label, multi-layer and step heads.")
+@click.option(
+    "--vllm",
+    metavar="PYTHON",
+    help="Also benchmark vLLM, using this Python interpreter, in which vLLM must be installed.",
+)
+@click.option(
+    "--adapters",
+    is_flag=True,
+    help="Compare the throughput of two alternating LoRA adapters with that of one.",
+)
+@click.option(
+    "--heads",
+    is_flag=True,
+    help="Measure the overhead of multi-label, two-layer and per-step reward heads.",
+)
 @json_option
 def engine(
     model: str | None,
@@ -119,12 +165,12 @@ def engine(
     heads: bool,
     json_file: Path | None,
 ) -> None:
-    """Measure the engine against plain Transformers or vLLM, on rollouts of several shapes.
+    """Compare the engine's throughput with plain Transformers or vLLM on RL-style workloads.
 
-    With --model, a real checkpoint runs five workloads of real text; otherwise the weights and
-    tokens are random. --count measures nothing: it counts the kernels, FLOPs and bytes of several
-    batches, and gives the shortest time that the GPU's data sheet allows. --heads and --adapters
-    measure only the cost of those features.
+    With --model, a real checkpoint scores six workloads of real text; otherwise the weights and
+    tokens are random. --count times nothing: it counts the kernels, FLOPs and bytes of several
+    batches, and reports the shortest time that the GPU's data sheet allows. --heads and --adapters
+    measure only the overhead of those features.
     """
     from cluster.config import EngineConfig
     from cluster.engine.model import resolve_device
@@ -135,17 +181,16 @@ def engine(
 
     if (heads or adapters) and (gpu or vllm or names or only):
         raise click.UsageError(
-            "--heads and --adapters run separately; leave out --count, --only, --vllm and "
-            "--workload"
+            "--heads and --adapters cannot be combined with --count, --only, --vllm or --workload"
         )
     if model and (preset or gpu or names or only or heads or adapters):
         raise click.UsageError(
-            "--model has its own workloads; leave out --preset, --count, --workload, --only, "
-            "--heads and --adapters"
+            "--model runs a fixed set of workloads and cannot be combined with --preset, --count, "
+            "--workload, --only, --heads or --adapters"
         )
     if (not model and (texts or compute != "auto")) or (vllm_options and not (model and vllm)):
         raise click.UsageError(
-            "--texts and --compute need --model; --vllm-options also needs --vllm"
+            "--texts and --compute require --model; --vllm-options requires --model and --vllm"
         )
     resolved = resolve_device(device)
     if model:
@@ -163,36 +208,51 @@ def engine(
             *(preset or "cpu", resolved, token_budget, rounds or 3, box),
             *(only, _log, vllm, names or DEFAULT),
         )
-    _show(result, json_file)
+    _print_result(result, json_file)
 
 
 @bench.command()
 @click.option(
-    "--fake-gpu", type=click.IntRange(1), help="Measure the control plane with N fake GPUs."
-)
-@click.option("--hops", is_flag=True, help="Time each step of one HTTP request.")
-@click.option(
-    "--posts", type=click.IntRange(16), help="Measure OpenRLHF's one-sample posts, N at a time."
+    "--fake-gpu",
+    type=click.IntRange(1),
+    help="Measure the service's maximum throughput with this many simulated GPUs.",
 )
 @click.option(
-    "--gpu-speed", default=1.0, show_default=True, help="Fake GPU speed relative to an H200."
+    "--hops", is_flag=True, help="Break down the latency of an HTTP request by processing step."
+)
+@click.option(
+    "--posts",
+    type=click.IntRange(16),
+    help="Compare one-sample HTTP requests, which OpenRLHF sends, with grouped requests. The value "
+    "is the number of samples in flight.",
+)
+@click.option(
+    "--gpu-speed",
+    default=1.0,
+    show_default=True,
+    help="Speed of each simulated GPU as a multiple of an H200's, for --fake-gpu.",
 )
 @click.option(
     "--batchers",
     type=click.IntRange(1),
     default=1,
     show_default=True,
-    help="Number of batchers, with --fake-gpu.",
+    help="Number of Batcher replicas, for --fake-gpu.",
 )
-@click.option("--seconds", default=10.0, show_default=True, help="Seconds per step of --fake-gpu.")
+@click.option(
+    "--seconds",
+    default=10.0,
+    show_default=True,
+    help="Approximate seconds to measure each concurrency level, for --fake-gpu.",
+)
 @click.option(
     "--calls",
     type=click.IntRange(3),
     default=8,
     show_default=True,
-    help="Calls per round, with 16 conversations each.",
+    help="Number of scoring calls per round. Each call has 16 conversations.",
 )
-@click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True)
+@_rounds_option(3)
 @json_option
 def cluster(
     fake_gpu: int | None,
@@ -205,12 +265,13 @@ def cluster(
     rounds: int,
     json_file: Path | None,
 ) -> None:
-    """Measure the service against the engine alone, or measure one part of the service.
+    """Compare the whole service with the engine alone, or measure one part of the service.
 
-    --fake-gpu measures only the control plane: a fake GPU sleeps as long as an 8B model would take
-    on an H200 (ReplicaConfig.fake_gpu). --hops sends one conversation at a time over HTTP and takes
-    timestamps in every process. --posts compares one sample per request, as OpenRLHF sends them,
-    with whole groups per request and with a server that works like OpenRLHF's.
+    --fake-gpu measures only the control plane (client, batcher and Ray calls): each replica sleeps
+    for as long as an 8B model would compute on an H200 (ReplicaConfig.fake_gpu). --hops sends one
+    conversation at a time over HTTP and records timestamps in every process. --posts compares one
+    sample per request, as OpenRLHF sends them, with all responses to a prompt in one request, both
+    on this service and on a server that works like OpenRLHF's.
     """
     from cluster.lab.bench.cluster import bench_cluster
     from cluster.lab.bench.control_plane import bench_control_plane
@@ -218,7 +279,7 @@ def cluster(
     from cluster.lab.bench.posts import bench_posts
 
     if sum(map(bool, (fake_gpu, hops, posts))) > 1:
-        raise click.UsageError("give only one of --fake-gpu, --hops and --posts")
+        raise click.UsageError("--fake-gpu, --hops and --posts are mutually exclusive")
     if hops:
         result = bench_hops("cpu", HOP_REQUESTS, _log)
     elif posts:
@@ -227,24 +288,37 @@ def cluster(
         result = bench_control_plane(fake_gpu, batchers, gpu_speed, seconds, _log)
     else:
         result = bench_cluster("cpu", calls, rounds, _log)
-    _show(result, json_file)
+    _print_result(result, json_file)
 
 
 @bench.command()
-@click.option("--preset", type=click.Choice(["cpu"]), help="Use random weights of this shape.")
-@click.option("--prompts", type=click.IntRange(min=2), default=16, show_default=True)
-@click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True)
+@click.option(
+    "--preset",
+    type=click.Choice(["cpu"]),
+    help="Train a randomly initialized model with 24M parameters in its layers instead of the "
+    "built-in model.",
+)
+@click.option(
+    "--prompts",
+    type=click.IntRange(min=2),
+    default=16,
+    show_default=True,
+    help="Number of prompts in the training data, each with 4 responses.",
+)
+@_rounds_option(3)
 @click.option(
     "--count",
     "gpu",
     type=click.Choice(["h100", "h200"]),
-    help="Estimate an FSDP step of an 8B model on this GPU type. Takes minutes and needs no GPU.",
+    help="Estimate the memory and time of an FSDP training step of an 8B model on this GPU type, "
+    "by counting operations. This takes minutes and requires no GPU.",
 )
 @click.option("--gpus", type=click.IntRange(2, 512), help="Number of GPUs for --count. Default: 8.")
 @click.option(
     "--curve",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Plot both trainers' loss on the same batches to this image file.",
+    help="Train with reward-cluster and with TRL on the same batches, and plot both loss curves to "
+    "this image file.",
 )
 @json_option
 def training(
@@ -256,15 +330,18 @@ def training(
     curve: Path | None,
     json_file: Path | None,
 ) -> None:
-    """Measure training on preference pairs against TRL's RewardTrainer (extra: train).
+    """Compare the throughput of reward model training with TRL's RewardTrainer.
 
-    Without --preset the built-in model is trained. Prompts have 100 to 600 tokens and 4 responses
-    each; one workload takes all 6 pairs of each prompt, the other one pair of each.
+    Requires the `train` extra. Without --preset, the built-in model is trained. Prompts have 100 to
+    600 tokens and 4 responses each. One workload uses all 6 preference pairs of each prompt, and
+    the other uses one pair per prompt.
     """
     if gpus and not gpu:
-        raise click.UsageError("--gpus needs --count")
+        raise click.UsageError("--gpus requires --count")
     if curve and (gpu or preset):
-        raise click.UsageError("--curve uses a fixed model; leave out --count and --preset")
+        raise click.UsageError(
+            "--curve uses a fixed model and cannot be combined with --count or --preset"
+        )
     from cluster.lab.bench.training import bench_training, loss_curves
 
     if gpu:
@@ -275,7 +352,7 @@ def training(
         result = loss_curves(curve, log=_log)
     else:
         result = bench_training(preset, prompts, rounds, _log)
-    _show(result, json_file)
+    _print_result(result, json_file)
 
 
 @bench.command()
@@ -285,16 +362,20 @@ def training(
     multiple=True,
     default=(8, 64, 512),
     show_default=True,
-    help="Number of H200s to simulate; repeatable.",
+    help="Number of H200 GPUs to simulate; repeatable.",
 )
 @click.option(
     "--call-ms",
     default=3.0,
     show_default=True,
-    help="The batcher's CPU time for one Ray call and its response, in milliseconds.",
+    help="Assumed CPU time in milliseconds that the batcher spends on each Ray call and its "
+    "response.",
 )
 @click.option(
-    "--seconds", default=8.0, show_default=True, help="Seconds to simulate for each size."
+    "--seconds",
+    default=8.0,
+    show_default=True,
+    help="Simulated seconds for each combination of GPU count and batcher count.",
 )
 @json_option
 def scale(gpus: tuple[int, ...], call_ms: float, seconds: float, json_file: Path | None) -> None:
@@ -305,46 +386,51 @@ def scale(gpus: tuple[int, ...], call_ms: float, seconds: float, json_file: Path
     """
     from cluster.lab.bench.scale import bench_scale
 
-    _show(bench_scale(gpus, call_ms / 1e3, seconds, _log), json_file)
+    _print_result(bench_scale(gpus, call_ms / 1e3, seconds, _log), json_file)
 
 
 @bench.command()
-@click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True)
+@_rounds_option(5)
 @json_option
 def dialects(rounds: int, json_file: Path | None) -> None:
-    """Measure the share of a request that each compatible API spends parsing and rendering.
+    """Measure the parsing and rendering overhead of the APIs that imitate other servers.
 
-    Requests go over HTTP, one at a time, to a fake GPU that sleeps as long as an 8B model would
-    take on an H200. Each has 64 items of 500 tokens, or one item if the client posts single
-    samples.
+    Requests go over HTTP, one at a time, to a replica that sleeps for as long as an 8B model would
+    compute on an H200. Each request has 64 items of 500 tokens, or one item if the imitated client
+    sends single samples.
     """
     from cluster.lab.bench.dialects import bench_dialects
 
-    _show(bench_dialects(rounds, _log), json_file)
+    _print_result(bench_dialects(rounds, _log), json_file)
 
 
 @bench.command()
 @click.option(
-    "--samples", type=click.IntRange(8), default=2048, show_default=True, help="Samples per round."
+    "--samples",
+    type=click.IntRange(8),
+    default=2048,
+    show_default=True,
+    help="Number of samples that the `math` rule scores per round.",
 )
-@click.option("--rounds", type=click.IntRange(min=1), default=3, show_default=True)
+@_rounds_option(3)
 @json_option
 def rules(samples: int, rounds: int, json_file: Path | None) -> None:
-    """Measure rule-based rewards in a service without a model (extra: rewards).
+    """Measure the throughput of rule-based rewards in a service without a model.
 
-    Compares `math` with a plain process pool on the same cores. Also measures three cheap rules
-    (regex, length, repetition), and their memory use at ten times the load.
+    Requires the `rewards` extra. Compares the `math` rule in the service with the same rule in a
+    plain process pool on the same cores. Also measures three cheap rules (regex, length,
+    repetition), and the service's memory use at one and ten times --samples.
     """
     from cluster.lab.bench.rules import bench_rules
 
-    _show(bench_rules(samples, rounds, _log), json_file)
+    _print_result(bench_rules(samples, rounds, _log), json_file)
 
 
 def _log(text: str) -> None:
     text_console(stderr=True).print(text)
 
 
-def _show(result: Mapping[str, Any], json_file: Path | None) -> None:
+def _print_result(result: Mapping[str, Any], json_file: Path | None) -> None:
     console = table_console()
     for part in VIEWS[result["bench"]](result):
         console.print(part)

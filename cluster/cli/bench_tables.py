@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import groupby
 from operator import itemgetter
 from typing import Any
@@ -12,328 +12,319 @@ from rich.table import Table
 
 from cluster.cli.terminal import table
 
+Result = Mapping[str, Any]
+"""The JSON data that a benchmark returns, or one row of that data."""
 View = Iterator[str | Table]
+"""The lines and tables to print for a result."""
+Columns = Mapping[str, str | Callable[[Result], str]]
+"""Maps each column heading to a `str.format` template over a row's keys, or to a function."""
 
 
-def _machine(result: Mapping[str, Any]) -> str:
-    head = result["machine"]
-    text = (
-        f"{head['device']}, {head['threads']} threads, torch {head['torch']}, "
-        f"transformers {head['transformers']}, {head['date']}"
-    )
+def _build_table(title: str, rows: Iterable[Result], labels: Columns, figures: Columns) -> Table:
+    """Build a table with the text columns `labels`, then the right-aligned columns `figures`."""
+    cells = [*labels.values(), *figures.values()]
+    texts = ([c.format_map(row) if isinstance(c, str) else c(row) for c in cells] for row in rows)
+    return table(title, list(labels), list(figures), texts)
+
+
+def _add_names(rows: Mapping[str, Result]) -> list[Result]:
+    """Return the values of `rows`, each with its key added as `name`."""
+    return [{"name": name, **row} for name, row in rows.items()]
+
+
+def _describe_machine(result: Result) -> str:
+    text = "{device}, {threads} threads, torch {torch}, transformers {transformers}, {date}"
+    text = text.format_map(result["machine"])
     load = result.get("load_average")
     return text if load is None else f"{text}; load average {load:.1f} at the end"
 
 
-def _latency(milliseconds: Mapping[str, float]) -> str:
+def _describe_workload(name: str, size: Result) -> str:
+    return (
+        f"{name}: {size['sequences']} sequences, {size['tokens']:,} tokens, "
+        f"{size['unique_tokens']:,} unique"
+    )
+
+
+def _format_percentiles(milliseconds: Mapping[str, float]) -> str:
     return " / ".join(f"{value:,.0f}" for value in milliseconds.values())
 
 
-def _engine(result: Mapping[str, Any]) -> View:
-    """Yield a table per workload. Ratios are relative to the model card's pipeline."""
+def _render_engine(result: Result) -> View:
+    """Yield one table per workload, with one row per candidate."""
     peaks = result["matmul_peak_flops"]
-    yield _machine(result)
-    yield "matmul peak: " + ", ".join(f"{k} {v / 1e9:,.0f} GFLOP/s" for k, v in peaks.items())
+    yield _describe_machine(result)
+    rates = ", ".join(f"{dtype} {flops / 1e9:,.0f} GFLOP/s" for dtype, flops in peaks.items())
+    yield f"Measured peak matmul throughput: {rates}"
+    yield (
+        "Ratios are relative to the model card's pipeline, which is plain Transformers with one "
+        "conversation per forward pass."
+    )
     ratios = ("ratio", "to float32")[: len(result["rows"][0]["ratios"])]
-    for name, load in result["workloads"].items():
-        yield table(
-            f"{name}: {load['sequences']} sequences, {load['tokens']:,} tokens, "
-            f"{load['unique_tokens']:,} unique; packing {1e3 * load['packing_s']:.1f} ms",
-            ["candidate"],
-            ["tokens/s", *ratios, *(f"{dtype} peak" for dtype in peaks), "MiB"],
-            (
-                (
-                    row["contender"],
-                    f"{row['tokens_per_s']:,.0f}",
-                    *(f"{ratio:.2f}" for ratio in row["ratios"]),
-                    *(f"{row['fraction_of_peak'][dtype]:.0%}" for dtype in peaks),
-                    f"{row['peak_mib']:,.0f}" if row["peak_mib"] else "-",
-                )
-                for row in result["rows"]
-                if row["workload"] == name
-            ),
-        )
+    figures: Columns = {
+        "tokens/s": "{tokens_per_s:,.0f}",
+        **{heading: f"{{ratios[{i}]:.2f}}" for i, heading in enumerate(ratios)},
+        **{f"{dtype} peak": f"{{fraction_of_peak[{dtype}]:.0%}}" for dtype in peaks},
+        "MiB": lambda row: f"{row['peak_mib']:,.0f}" if row["peak_mib"] else "-",
+    }
+    for name, size in result["workloads"].items():
+        title = f"{_describe_workload(name, size)}; packing {1e3 * size['packing_s']:.1f} ms"
+        rows = (row for row in result["rows"] if row["workload"] == name)
+        yield _build_table(title, rows, {"candidate": "{contender}"}, figures)
 
 
-def _checkpoint(result: Mapping[str, Any]) -> View:
-    yield _machine(result)
+def _render_checkpoint(result: Result) -> View:
+    """Yield one table and one line of throughput ratios per workload."""
+    yield _describe_machine(result)
     yield f"{result['model']} in {result['compute_dtype']}: {result['execution_plan']}"
     for name, row in result["workloads"].items():
-        yield table(
-            f"{name}: {row['sequences']} sequences, {row['tokens']:,} tokens, "
-            f"{row['unique_tokens']:,} unique",
-            ["candidate"],
-            ["tokens/s"],
-            ((label, f"{rate:,.0f}") for label, rate in row["tokens_per_s"].items()),
-        )
-        ratios = f"invariant / fast: {row['against_fast']:.2f}"
+        rates = ((label, f"{rate:,.0f}") for label, rate in row["tokens_per_s"].items())
+        yield table(_describe_workload(name, row), ["candidate"], ["tokens/s"], rates)
+        ratios = f"Throughput ratio, invariant / fast: {row['against_fast']:.2f}"
         if "against_vllm" in row:
             ratios += f"; invariant / fastest vLLM: {row['against_vllm']:.2f}"
-            ratios += f"; rewards differ by at most {row['largest_difference']:.2g}"
+            ratios += f"; rewards differ from vLLM's by at most {row['largest_difference']:.2g}"
         yield ratios
-    yield f"Rewards for all turns cost {result['all_turns_cost']:.2f} times the last turn alone."
+    yield (
+        f"Scoring every turn takes {result['all_turns_cost']:.2f} times as long as scoring only "
+        "the last turn."
+    )
 
 
-def _rules(result: Mapping[str, Any]) -> View:
-    rows, ratios = result["rows"], result["ratios"]
-    yield table(
+def _render_rules(result: Result) -> View:
+    """Yield one row per way of running the rules, then the ratios and the memory use."""
+    yield _build_table(
         f"{result['cores']} cores; load average {result['load_average']:.1f} at the end",
-        ["rewards"],
-        ["samples/s", "samples per CPU-second"],
-        ((name, f"{row['per_s']:,.0f}", f"{row['per_cpu_s']:,.0f}") for name, row in rows.items()),
+        _add_names(result["rows"]),
+        {"rewards": "{name}"},
+        {"samples/s": "{per_s:,.0f}", "samples per CPU-second": "{per_cpu_s:,.0f}"},
     )
-    yield f"math, service / pool: {ratios['per_s']:.2f}, by CPU time {ratios['per_cpu_s']:.2f}"
+    yield (
+        "Throughput of the `math` rule, service / process pool: {per_s:.2f} by wall time, "
+        "{per_cpu_s:.2f} by CPU time"
+    ).format_map(result["ratios"])
     for load in result["memory"]:
-        yield f"peak memory with {load['samples']:,} samples in flight: {load['mib']:,.0f} MiB"
+        yield f"Peak memory with {load['samples']:,} samples in flight: {load['mib']:,.0f} MiB"
 
 
-def _heads(result: Mapping[str, Any]) -> View:
-    """Yield a row per head or adapter setup. Ratios are relative to the simpler setup."""
-    yield _machine(result)
-    yield table(
+def _render_heads(result: Result) -> View:
+    """Yield one row per reward head or adapter setup, with its ratio to a simpler setup."""
+    yield _describe_machine(result)
+    yield _build_table(
         f"{result['sequences']} sequences, {result['tokens']:,} tokens",
-        ["candidate"],
-        ["tokens/s", "ratio", "to"],
-        (
-            (
-                row["contender"],
-                f"{row['tokens_per_s']:,.0f}",
-                f"{row['ratio']:.3f}" if row["against"] else "",
-                row["against"],
-            )
-            for row in result["rows"]
-        ),
+        result["rows"],
+        {"candidate": "{contender}"},
+        {
+            "tokens/s": "{tokens_per_s:,.0f}",
+            "ratio": lambda row: f"{row['ratio']:.3f}" if row["against"] else "",
+            "relative to": "{against}",
+        },
     )
 
 
-def _count(result: Mapping[str, Any]) -> View:
-    """A table per batch shape, with a row per numerics."""
+def _render_count(result: Result) -> View:
+    """Yield one table of operation counts per batch shape, with one row per numerics mode."""
     peaks = result["peaks"]
     yield (
-        f"{result['preset']} on {result['device']}, counted: {peaks['matmul_flops'] / 1e12:,.0f} "
-        f"TFLOP/s matmul, {peaks['attention_flops'] / 1e12:,.0f} attention, "
-        f"{peaks['bytes_per_s'] / 1e12:.2f} TB/s, {1e6 * peaks['launch_s']:.0f} us per launch. "
-        "ms is the roofline, not a measurement; host: copies to the device and waits for it; "
-        "gather: GB that are only moved"
+        f"Operation counts for the {result['preset']} preset on an {result['device']}, assuming "
+        f"{peaks['matmul_flops'] / 1e12:,.0f} TFLOP/s for matmuls, "
+        f"{peaks['attention_flops'] / 1e12:,.0f} TFLOP/s for attention, "
+        f"{peaks['bytes_per_s'] / 1e12:.2f} TB/s, and {1e6 * peaks['launch_s']:.0f} us per launch."
     )
-    columns = "rows", "launches", "host", "TFLOP", "attention", "GB", "gather", "ms", "of peak"
-    for shape, found in groupby(result["rows"], key=itemgetter("shape")):
-        rows = list(found)
-        yield table(
-            f"{shape}: {rows[0]['sequences']} sequences, {rows[0]['tokens']:,} tokens, "
-            f"{rows[0]['unique_tokens']:,} unique",
-            ["numerics"],
-            columns,
-            (
-                (
-                    "  as graphs" if row["graphs"] else row["numerics"],
-                    f"{row['rows']:,}",
-                    f"{row['launches']:,}",
-                    f"{row['host_copies'] + row['host_syncs']:,}",
-                    f"{row['matmul_flops'] / 1e12:,.1f}",
-                    f"{row['attention_flops'] / 1e12:,.1f}",
-                    f"{sum(row['bytes'].values()) / 1e9:,.0f}",
-                    f"{row['bytes']['gather'] / 1e9:,.0f}",
-                    f"{1e3 * row['seconds']:,.1f}",
-                    f"{row['fraction_of_peak']:.0%}",
-                )
-                for row in rows
-            ),
-        )
-
-
-def _cluster(result: Mapping[str, Any]) -> View:
-    """Yield a row per client interface, compared with the engine alone."""
-    yield _machine(result)
-    yield f"engine alone: {result['engine_alone_tokens_per_s']:,.0f} tokens/s"
-    yield table(
-        "calls of 2 prompts x 8 responses",
-        ["through"],
-        ["tokens/s", "ratio", "call p50/p95/p99 ms", "open loop p50/p95/p99 ms", "idle +ms"],
-        (
-            (
-                name,
-                f"{served['closed']['tokens_per_s']:,.0f}",
-                f"{result['ratios'][name]:.2f}",
-                _latency(served["closed"]["call_ms"]),
-                _latency(served["open"]["call_ms"]),
-                f"{served['idle_added_ms']:.1f}",
-            )
-            for name, served in result["served"].items()
-        ),
-    )
-
-
-def _control_plane(result: Mapping[str, Any]) -> View:
-    """Yield a row per number of calls in flight, to show where throughput saturates."""
-    yield _machine(result)
-    yield table(
-        f"{result['gpus']} fake GPUs ({result['gpu_floor_sequences_per_s']:,.0f} sequences/s at "
-        f"most), {result['batchers']} batchers",
-        [],
-        ["calls in flight", "sequences/s", "call p50/p95/p99 ms", "errors"],
-        (
-            (
-                str(step["under_way"]),
-                f"{step['sequences_per_s']:,.0f}",
-                _latency(step["call_ms"]),
-                str(step["errors"]),
-            )
-            for step in result["steps"]
-        ),
-    )
-
-
-def _hops(result: Mapping[str, Any]) -> View:
-    """Yield a row per hop, in the order in which a request passes them."""
-    yield _machine(result)
-    yield table(
-        f"one chat at a time over HTTP, {result['requests']} requests",
-        ["hop", "what happens"],
-        ["median ms", "p90 ms"],
-        (
-            (hop["between"], hop["what"], f"{hop['median_ms']:.2f}", f"{hop['p90_ms']:.2f}")
-            for hop in result["hops"]
-        ),
-    )
-    spent = ", ".join(f"{role} {ms:.1f} ms" for role, ms in result["cpu_ms"].items())
     yield (
-        f"HTTP adds {result['added_ms']:.1f} ms to the forward's {result['forward_ms']:.0f} ms "
-        f"(medians; p90 {result['added_p90_ms']:.1f} ms). "
-        f"CPU time of a request: {spent}. "
-        f"{result['traced_whole']} of {result['requests']} requests have every time stamp."
+        "Columns: rows = computed tokens, including padding; host = host-to-device copies and "
+        "synchronizations; TFLOP = matmul work; attention = attention work in TFLOP; GB = memory "
+        "traffic; gather = the GB that are only copied; ms = a roofline lower bound, not a "
+        "measurement; of peak = useful FLOP/s as a share of the matmul peak."
+    )
+    labels: Columns = {"numerics": lambda row: "  as graphs" if row["graphs"] else row["numerics"]}
+    figures: Columns = {
+        "rows": "{rows:,}",
+        "launches": "{launches:,}",
+        "host": lambda row: f"{row['host_copies'] + row['host_syncs']:,}",
+        "TFLOP": lambda row: f"{row['matmul_flops'] / 1e12:,.1f}",
+        "attention": lambda row: f"{row['attention_flops'] / 1e12:,.1f}",
+        "GB": lambda row: f"{sum(row['bytes'].values()) / 1e9:,.0f}",
+        "gather": lambda row: f"{row['bytes']['gather'] / 1e9:,.0f}",
+        "ms": lambda row: f"{1e3 * row['seconds']:,.1f}",
+        "of peak": "{fraction_of_peak:.0%}",
+    }
+    for shape, group in groupby(result["rows"], key=itemgetter("shape")):
+        rows = list(group)
+        yield _build_table(_describe_workload(shape, rows[0]), rows, labels, figures)
+
+
+def _render_cluster(result: Result) -> View:
+    """Yield one row per client interface, compared with the engine without the service."""
+    yield _describe_machine(result)
+    yield f"Throughput of the engine alone: {result['engine_alone_tokens_per_s']:,.0f} tokens/s"
+    yield _build_table(
+        "Calls of 2 prompts x 8 responses",
+        _add_names(result["served"]),
+        {"interface": "{name}"},
+        {
+            "tokens/s": "{closed[tokens_per_s]:,.0f}",
+            "ratio to engine": lambda row: f"{result['ratios'][row['name']]:.2f}",
+            "closed loop p50/p95/p99 ms": lambda row: _format_percentiles(row["closed"]["call_ms"]),
+            "open loop p50/p95/p99 ms": lambda row: _format_percentiles(row["open"]["call_ms"]),
+            "overhead when idle, ms": "{idle_added_ms:.1f}",
+        },
     )
 
 
-def _posts(result: Mapping[str, Any]) -> View:
-    """Yield a row per way of posting. Ratios are relative to posts of whole groups."""
-    yield _machine(result)
-    rates, ratios = result["tokens_per_s"], result["ratios_of_rounds"]
-    yield table(
+def _render_control_plane(result: Result) -> View:
+    """Yield one row per number of calls in flight, to show where throughput saturates."""
+    yield _describe_machine(result)
+    yield _build_table(
+        f"{result['gpus']} fake GPUs (at most {result['gpu_floor_sequences_per_s']:,.0f} "
+        f"sequences/s), {result['batchers']} batchers",
+        result["steps"],
+        {},
+        {
+            "calls in flight": "{under_way}",
+            "sequences/s": "{sequences_per_s:,.0f}",
+            "call p50/p95/p99 ms": lambda step: _format_percentiles(step["call_ms"]),
+            "errors": "{errors}",
+        },
+    )
+
+
+def _render_hops(result: Result) -> View:
+    """Yield one row per step of an HTTP request, in the order in which the steps run."""
+    yield _describe_machine(result)
+    yield _build_table(
+        f"{result['requests']} sequential HTTP requests of one conversation each",
+        result["hops"],
+        {"hop": "{between}", "what happens": "{what}"},
+        {"median ms": "{median_ms:.2f}", "p90 ms": "{p90_ms:.2f}"},
+    )
+    cpu_times = ", ".join(f"{role} {ms:.1f} ms" for role, ms in result["cpu_ms"].items())
+    yield (
+        f"Serving over HTTP adds {result['added_ms']:.1f} ms (median; p90 "
+        f"{result['added_p90_ms']:.1f} ms) to a median forward pass of "
+        f"{result['forward_ms']:.0f} ms. CPU time per request: {cpu_times}. "
+        f"{result['traced_whole']} of {result['requests']} requests have a complete trace."
+    )
+
+
+def _render_posts(result: Result) -> View:
+    """Yield one row per server and request size, relative to this service with grouped requests."""
+    yield _describe_machine(result)
+    yield (
+        "A grouped post is one request with all responses to a prompt. OpenRLHF's loop is a server "
+        "that works like OpenRLHF's serve_rm. Ratios are relative to the first row."
+    )
+    ratios = result["ratios_of_rounds"]
+    yield _build_table(
         f"POST /get_reward, {result['under_way']} samples in flight",
-        ["candidate"],
-        ["tokens/s", "ratio", "rounds"],
-        (
-            (
-                name,
-                f"{rate:,.0f}",
-                f"{statistics.median(ratios[name]):.2f}",
-                ", ".join(f"{ratio:.2f}" for ratio in ratios[name]),
-            )
-            for name, rate in rates.items()
-        ),
+        ({"name": name, "rate": rate} for name, rate in result["tokens_per_s"].items()),
+        {"candidate": "{name}"},
+        {
+            "tokens/s": "{rate:,.0f}",
+            "median ratio": lambda row: f"{statistics.median(ratios[row['name']]):.2f}",
+            "ratio per round": lambda row: ", ".join(f"{r:.2f}" for r in ratios[row["name"]]),
+        },
     )
 
 
-def _training(result: Mapping[str, Any]) -> View:
-    """Yield a row per workload."""
-    yield _machine(result)
-    yield table(
-        result["preset"],
-        ["workload"],
-        ["pairs", "tokens", "TRL pairs/s", "our pairs/s", "ratio"],
-        (
-            (
-                row["workload"],
-                f"{row['pairs']}",
-                f"{row['tokens']:,}",
-                f"{row['pairs_per_s']['trl']:.2f}",
-                f"{row['pairs_per_s']['here']:.2f}",
-                f"{row['ratio']:.2f}",
-            )
-            for row in result["rows"]
-        ),
+def _render_training(result: Result) -> View:
+    """Yield one row per workload, with the throughput of TRL and of this project's trainer."""
+    yield _describe_machine(result)
+    yield _build_table(
+        f"Training throughput, model: {result['preset']}",
+        result["rows"],
+        {"workload": "{workload}"},
+        {
+            "pairs": "{pairs}",
+            "tokens": "{tokens:,}",
+            "TRL pairs/s": "{pairs_per_s[trl]:.2f}",
+            "reward-cluster pairs/s": "{pairs_per_s[here]:.2f}",
+            "ratio": "{ratio:.2f}",
+        },
     )
 
 
-def _training_count(result: Mapping[str, Any]) -> View:
+def _render_training_count(result: Result) -> View:
+    """Yield one row per training setup, with one GPU's estimated memory and work per step."""
     yield (
-        f"{result['preset']} on {result['gpus']} x {result['device']}, counted: prompts of "
-        f"{result['prompt']} tokens, responses of {result['response']}. held: weights and moments; "
-        "s is the roofline without communication, not a measurement"
+        f"Operation counts for the {result['preset']} preset on {result['gpus']} x "
+        f"{result['device']}, with prompts of {result['prompt']} tokens and responses of "
+        f"{result['response']}. Columns: computed = tokens after prefix sharing; state = weights "
+        "and optimizer state; s = a roofline lower bound without communication, not a measurement."
     )
-    yield table(
-        f"one GPU's part of a step of {result['rows'][0]['pairs']} pairs",
-        ["trained"],
-        ["tokens", "computed", "held GB", "peak GB", "TFLOP", "s"],
-        (
-            (
-                row["case"],
-                f"{row['tokens']:,}",
-                f"{row['unique_tokens']:,}",
-                f"{row['held_bytes'] / 1e9:.1f}",
-                f"{row['peak_bytes'] / 1e9:.1f}",
-                f"{(row['matmul_flops'] + row['attention_flops']) / 1e12:,.0f}",
-                f"{row['seconds']:.1f}",
-            )
-            for row in result["rows"]
-        ),
+    yield _build_table(
+        f"One GPU's share of a training step of {result['rows'][0]['pairs']} pairs",
+        result["rows"],
+        {"trained": "{case}"},
+        {
+            "tokens": "{tokens:,}",
+            "computed": "{unique_tokens:,}",
+            "state GB": lambda row: f"{row['held_bytes'] / 1e9:.1f}",
+            "peak GB": lambda row: f"{row['peak_bytes'] / 1e9:.1f}",
+            "TFLOP": lambda row: f"{(row['matmul_flops'] + row['attention_flops']) / 1e12:,.0f}",
+            "s": "{seconds:.1f}",
+        },
     )
 
 
-def _training_curve(result: Mapping[str, Any]) -> View:
-    yield _machine(result)
-    for name, losses in result["losses"].items():
+def _render_training_curve(result: Result) -> View:
+    """Yield each trainer's first and last loss, and the largest difference between the two."""
+    yield _describe_machine(result)
+    for key, name in (("here", "reward-cluster"), ("trl", "TRL")):
+        losses = result["losses"][key]
         yield f"{name}: loss {losses[0]:.5f} at step 1, {losses[-1]:.5f} at step {len(losses)}"
-    yield f"largest difference of a step: {result['largest_difference']:.1e}"
+    yield f"The largest difference in loss at any step is {result['largest_difference']:.1e}."
 
 
-def _scale(result: Mapping[str, Any]) -> View:
-    """Yield a row per simulated service."""
-    yield _machine(result)
-    yield table(
-        f"simulated; a Ray call takes {result['ray_call_ms']:.1f} ms of the batcher's core",
-        ["H200s"],
-        ["batchers", "sequences/s", "GPUs busy", "each batcher busy", "limited by"],
-        (
-            (
-                str(row["gpus"]),
-                str(row["batchers"]),
-                f"{row['sequences_per_s']:,.0f}",
-                f"{row['gpus_busy']:.0%}",
-                f"{row['batcher_busy']:.0%}",
-                row["limited_by"],
-            )
-            for row in result["rows"]
-        ),
+def _render_scale(result: Result) -> View:
+    """Yield one row per simulated combination of GPU count and batcher count."""
+    yield _describe_machine(result)
+    yield _build_table(
+        f"Simulation in which each Ray call costs the batcher {result['ray_call_ms']:.1f} ms of "
+        "CPU time",
+        result["rows"],
+        {"H200s": "{gpus}"},
+        {
+            "batchers": "{batchers}",
+            "sequences/s": "{sequences_per_s:,.0f}",
+            "GPUs busy": "{gpus_busy:.0%}",
+            "each batcher busy": "{batcher_busy:.0%}",
+            "limited by": "{limited_by}",
+        },
     )
 
 
-def _dialects(result: Mapping[str, Any]) -> View:
-    """Yield a row per kind of request."""
-    yield _machine(result)
-    yield table(
-        f"items of {result['tokens_per_item']:.0f} tokens, one request at a time",
-        ["client"],
-        ["items", "parse ms", "render ms", "request ms", "share"],
-        (
-            (
-                row["name"],
-                str(row["items"]),
-                f"{row['parse_ms']:.2f}",
-                f"{row['render_ms']:.2f}",
-                f"{row['request_ms']:.0f}",
-                f"{row['share']:.2%}",
-            )
-            for row in result["rows"]
-        ),
+def _render_dialects(result: Result) -> View:
+    """Yield one row per request format, with its parsing, rendering and total time."""
+    yield _describe_machine(result)
+    yield _build_table(
+        f"Sequential requests with {result['tokens_per_item']:.0f} tokens per item",
+        result["rows"],
+        {"client": "{name}"},
+        {
+            "items": "{items}",
+            "parse ms": "{parse_ms:.2f}",
+            "render ms": "{render_ms:.2f}",
+            "request ms": "{request_ms:.0f}",
+            "parse + render share": "{share:.2%}",
+        },
     )
 
 
-VIEWS: dict[str, Callable[[Mapping[str, Any]], View]] = {
-    "engine": _engine,
-    "checkpoint": _checkpoint,
-    "heads": _heads,
-    "rules": _rules,
-    "count": _count,
-    "cluster": _cluster,
-    "cluster-fake-gpu": _control_plane,
-    "hops": _hops,
-    "posts": _posts,
-    "training": _training,
-    "training-count": _training_count,
-    "training-curve": _training_curve,
-    "scale": _scale,
-    "dialects": _dialects,
+VIEWS: dict[str, Callable[[Result], View]] = {
+    "engine": _render_engine,
+    "checkpoint": _render_checkpoint,
+    "heads": _render_heads,
+    "rules": _render_rules,
+    "count": _render_count,
+    "cluster": _render_cluster,
+    "cluster-fake-gpu": _render_control_plane,
+    "hops": _render_hops,
+    "posts": _render_posts,
+    "training": _render_training,
+    "training-count": _render_training_count,
+    "training-curve": _render_training_curve,
+    "scale": _render_scale,
+    "dialects": _render_dialects,
 }
-"""The view of each result, by its `bench` key."""
+"""Maps the `bench` key of a benchmark's result to the function that renders that result."""

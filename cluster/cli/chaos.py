@@ -20,51 +20,51 @@ if TYPE_CHECKING:
     default=1.0,
     show_default=True,
     type=click.FloatRange(min=0.1),
-    help="Minimum duration of the run.",
+    help="Minimum duration of the run, in minutes.",
 )
 @click.option("--seed", default=0, show_default=True, help="Random seed for requests and faults.")
 @click.option(
     "--min-faults",
     default=0,
     type=click.IntRange(min=0),
-    help="Continue until this many faults have been injected.",
+    help="Run past --minutes until this many faults have been injected.",
 )
 @click.option(
     "--min-rewards",
     default=0,
     type=click.IntRange(min=0),
-    help="Continue until this many composite rewards have been checked.",
+    help="Run past --minutes until this many composite rewards have been checked.",
 )
 def chaos(minutes: float, seed: int, min_faults: int, min_rewards: int) -> None:
     """Start a test service, inject random faults, and check every reward.
 
     The command starts a new Ray cluster and kills, freezes and overloads its processes while the
     service changes weights and sleeps. Every call must finish, and every reward component must be
-    bitwise equal to its offline value. No response may mix revisions, and `if_failed` may replace
-    only failures that a sample caused. At the end, the queues must be empty. Runs of three minutes
-    or more also check for memory leaks.
+    bitwise equal to the value computed offline. No non-streaming response may mix model revisions,
+    and a reward's `if_failed` value may replace only failures that the sample caused. At the end,
+    the queues must be empty. Runs of more than about a minute also check for memory leaks.
 
     The exit status is 0 if all checks passed and 1 otherwise.
     """
     from cluster.lab.chaos.run import run_chaos
 
     outcome = run_chaos(minutes, seed, text_console(stderr=True).print, min_faults, min_rewards)
-    _show(outcome, table_console())
+    _print_outcome(outcome, table_console())
     raise SystemExit(1 if outcome.ledger.n_violations else 0)
 
 
-def _show(outcome: Outcome, console: Console) -> None:
+def _print_outcome(outcome: Outcome, console: Console) -> None:
     ledger, memory = outcome.ledger, outcome.memory
     console.print(
         table(
             None,
-            [f"{outcome.seconds:.0f} s of calls"],
-            ["submitted", "answered", "expected errors"],
+            [f"app: call type ({outcome.seconds:.0f} s run)"],
+            ["items sent", "results", "errors"],
             (
                 (
                     name,
                     f"{row.submitted:,}",
-                    f"{row.answered:,}",
+                    f"{row.received:,}",
                     ", ".join(f"{n:,} {code}" for code, n in row.errors.items()) or "none",
                 )
                 for name, row in sorted(ledger.rows.items())
@@ -73,13 +73,13 @@ def _show(outcome: Outcome, console: Console) -> None:
         table(
             None,
             ["fault"],
-            ["times"],
+            ["times injected"],
             ((kind, str(times)) for kind, times in sorted(outcome.faults.done.items())),
         ),
         table(
             None,
-            ["largest process, MiB"],
-            ["1st third", "2nd third", "3rd third"],
+            ["peak memory of one process, MiB"],
+            ["first third of run", "second third", "last third"],
             (
                 (role, *(f"{size:.0f}" for size in memory.peak_by_third(role)))
                 for role in sorted(memory.samples)
@@ -87,12 +87,12 @@ def _show(outcome: Outcome, console: Console) -> None:
         ),
     )
     console.print(
-        f"{ledger.n_composite:,} composite rewards, {ledger.n_substituted:,} with an expected "
-        f"substitute; {len(ledger.revisions)} revisions"
+        f"Checked {ledger.n_composite:,} composite rewards from {len(ledger.revisions)} model "
+        f"revisions; {ledger.n_substituted:,} of the rewards were expected to use `if_failed`."
     )
     n = ledger.n_violations
     console.print(
-        f"{n} violations"
+        f"{n} violations of the service's guarantees:"
         if n
         else "0 violations: every item got a result, and every reward was correct"
     )

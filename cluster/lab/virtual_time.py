@@ -30,18 +30,21 @@ class _Clock:
 
     def __init__(self, work_takes_time: bool) -> None:
         self._real, self._thread = time.monotonic, threading.get_ident()
-        self._work = time.thread_time if work_takes_time else float
+        self._read_cpu_time = time.thread_time if work_takes_time else float
         self.now = self._real()
 
-    def in_owner_thread(self) -> bool:
+    def is_owner_thread(self) -> bool:
         return threading.get_ident() == self._thread
 
     def __call__(self) -> float:
-        return self.now + self._work() if self.in_owner_thread() else self._real()
+        return self.now + self._read_cpu_time() if self.is_owner_thread() else self._real()
 
 
 class _Selector(selectors.DefaultSelector):
-    """A selector that skips the wait for the next timer, unless an executor job is running."""
+    """A selector that advances the virtual clock instead of waiting for the next timer.
+
+    While an executor job is running, it waits in real time and leaves the clock unchanged.
+    """
 
     def __init__(self, clock: _Clock) -> None:
         super().__init__()
@@ -50,7 +53,7 @@ class _Selector(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[Any]:
         if timeout is not None and timeout <= 0:
-            return super().select(0)  # something can run
+            return super().select(0)  # A callback is ready to run.
         if timeout is None or self.n_executor_jobs:
             return super().select(None)
         ready = super().select(0)
@@ -60,24 +63,26 @@ class _Selector(selectors.DefaultSelector):
 
 
 class _Loop(asyncio.SelectorEventLoop):
+    """An event loop that tells its selector how many executor jobs are running."""
+
     def __init__(self, selector: _Selector) -> None:
         super().__init__(selector)
-        self._counting = selector
+        self._virtual_selector = selector
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
-        self._counting.n_executor_jobs += 1
+        self._virtual_selector.n_executor_jobs += 1
         future = super().run_in_executor(executor, func, *args)
-        future.add_done_callback(self._done)
+        future.add_done_callback(self._count_finished_job)
         return future
 
-    def _done(self, _: object) -> None:
-        self._counting.n_executor_jobs -= 1
+    def _count_finished_job(self, _: object) -> None:
+        self._virtual_selector.n_executor_jobs -= 1
 
 
 def hold_up(seconds: float) -> None:
-    """Advance the clock as if this thread's event loop had been blocked for `seconds`."""
+    """Advance the virtual clock as if this thread's event loop had been blocked for `seconds`."""
     clock: Any = time.monotonic
     clock.now += seconds
 
@@ -93,7 +98,7 @@ def virtual_time(work_takes_time: bool = False) -> Iterator[None]:
     clock, real_loop = _Clock(work_takes_time), asyncio.events.new_event_loop
 
     def new_loop() -> asyncio.AbstractEventLoop:
-        return _Loop(_Selector(clock)) if clock.in_owner_thread() else real_loop()
+        return _Loop(_Selector(clock)) if clock.is_owner_thread() else real_loop()
 
     with (
         patch.object(time, "monotonic", clock),

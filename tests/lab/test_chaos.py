@@ -1,4 +1,4 @@
-"""`reward-cluster chaos`: nothing is lost or wrong, and its ledger would see it if it were."""
+"""`reward-cluster chaos`: faults lose no reward, and the ledger detects lost or wrong rewards."""
 
 import sys
 from dataclasses import replace
@@ -9,15 +9,17 @@ from support.serve_command import own_environment, run
 
 from cluster import Score
 from cluster.errors import InvalidInput, NotReady
-from cluster.lab.chaos.ledger import Call, Ledger, Serving, Total
-from cluster.lab.chaos.processes import GROWTH_MIB, MIN_SAMPLES, Memory
+from cluster.lab.chaos.ledger import CheckedCall, ExpectedTotal, Ledger, ServedRevision
+from cluster.lab.chaos.processes import GROWTH_MIB, MIN_SAMPLES, MemoryMonitor
 from cluster.types import Component
 
 
 @pytest.mark.ray
-def test_five_faults_lose_nothing_and_show_no_wrong_number(tmp_path):
-    """This seed kills an Ingress, a replica and a sleeping batcher, and rolls and updates the
-    weights. It finds processes among its descendants, so it needs a separate fork server."""
+def test_five_faults_cause_no_lost_or_wrong_reward(tmp_path):
+    """Run a seed that kills an Ingress, a replica and a sleeping batcher, and changes weights.
+
+    The command finds processes among its descendants, so it needs a separate fork server.
+    """
     with TemporaryDirectory(dir="/tmp") as servers:
         env = own_environment(tmp_path) | {"FORK_SERVERS": servers}
         program = [sys.executable, "-m", "cluster"]
@@ -26,7 +28,7 @@ def test_five_faults_lose_nothing_and_show_no_wrong_number(tmp_path):
         )
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]
     assert "0 violations" in done.stdout
-    for fault in ("kill Ingress", "roll", "update", "asleep: kill Batcher"):
+    for fault in ("kill Ingress", "rolling update", "weight update", "asleep: kill Batcher"):
         assert fault in done.stdout
 
 
@@ -34,41 +36,53 @@ def score(reward, revision="r1"):
     return Score(reward, 3, 1, False, 0.0, 0.0, "m", revision, "invariant")
 
 
-R1, R2, R1_AGAIN = Serving(1, "r1"), Serving(2, "r2"), Serving(3, "r1")
-CALLS = {
-    "right": ([score(1.0), score(2.0)], (R1, R1), (), 0),
-    "an error that is due": ([score(1.0), InvalidInput("bad")], (R1, R1), (1,), 0),
-    "rolled meanwhile": ([score(10.0, "r2"), score(20.0, "r2")], (R1, R2), (), 0),
-    "rolled twice": ([score(10.0, "r2"), score(20.0, "r2")], (R1, R1_AGAIN), (), 0),
+R1, R2, R1_AGAIN = ServedRevision(1, "r1"), ServedRevision(2, "r2"), ServedRevision(3, "r1")
+CASES = {
+    "correct": ([score(1.0), score(2.0)], (R1, R1), (), 0),
+    "an expected error": ([score(1.0), InvalidInput("bad")], (R1, R1), (1,), 0),
+    "a rolling update during the call": ([score(10.0, "r2"), score(20.0, "r2")], (R1, R2), (), 0),
+    "two rolling updates during the call": (
+        [score(10.0, "r2"), score(20.0, "r2")],
+        (R1, R1_AGAIN),
+        (),
+        0,
+    ),
     "mixed revisions": ([score(10.0, "r2"), score(2.0)], (None, None), (), 1),
-    "wrong blame": ([score(1.0), InvalidInput("bad").blame_sample()], (R1, R1), (1,), 1),
-    "one missing": ([score(1.0)], (R1, R1), (), 1),
-    "one too many": ([score(1.0), score(2.0), score(2.0)], (R1, R1), (), 1),
-    "a bit off": ([score(1.0), score(2.0000001)], (R1, R1), (), 1),
-    "old weights": ([score(1.0), score(20.0, "r2")], (R1, R1), (), 2),
-    "unknown weights": ([score(1.0), score(2.0, "r9")], (R1, R1), (), 2),
-    "an error": ([score(1.0), NotReady("lost")], (R1, R1), (), 1),
-    "no error where one is due": ([score(1.0), score(2.0)], (R1, R1), (1,), 1),
-    "never answered": (None, (R1, R1), (), 1),
+    "an error wrongly blamed on the sample": (
+        [score(1.0), InvalidInput("bad").blame_sample()],
+        (R1, R1),
+        (1,),
+        1,
+    ),
+    "a missing result": ([score(1.0)], (R1, R1), (), 1),
+    "an extra result": ([score(1.0), score(2.0), score(2.0)], (R1, R1), (), 1),
+    "a slightly wrong reward": ([score(1.0), score(2.0000001)], (R1, R1), (), 1),
+    "a revision that is not being served": ([score(1.0), score(20.0, "r2")], (R1, R1), (), 2),
+    "an unknown revision": ([score(1.0), score(2.0, "r9")], (R1, R1), (), 2),
+    "an unexpected error": ([score(1.0), NotReady("lost")], (R1, R1), (), 1),
+    "a score instead of an expected error": ([score(1.0), score(2.0)], (R1, R1), (1,), 1),
+    "no response": (None, (R1, R1), (), 1),
 }
+"""For each case: the results, the served revision before and after the call, the positions that
+must fail, and the expected number of violations."""
 
 
-@pytest.mark.parametrize("call", CALLS)
-def test_the_ledger_sees_every_loss_and_every_wrong_number(call):
-    answers, (before, after), must_fail, violations = CALLS[call]
+@pytest.mark.parametrize("case", CASES)
+def test_the_ledger_detects_lost_and_wrong_rewards(case):
+    results, (before, after), must_fail, violations = CASES[case]
     ledger = Ledger({"app": {"r1": [1.0, 2.0], "r2": [10.0, 20.0]}})
-    ask = Call("score", "app", (0, 1), before, must_fail)
-    ledger.record_call(ask)
-    if answers is not None:
-        ledger.check_results(ask, answers, after)
+    call = CheckedCall("score", "app", (0, 1), before, must_fail)
+    ledger.record_call(call)
+    if results is not None:
+        ledger.check_results(call, results, after)
     ledger.close()
     assert ledger.n_violations == violations
 
 
 def test_a_stream_may_span_revisions():
     ledger = Ledger({"app": {"r1": [1.0], "r2": [10.0]}})
-    ledger.record_call(ask := Call("stream", "app", (0, 0), streamed=True))
-    ledger.check_results(ask, [score(1.0), score(10.0, "r2")], None)
+    ledger.record_call(call := CheckedCall("stream", "app", (0, 0), streamed=True))
+    ledger.check_results(call, [score(1.0), score(10.0, "r2")], None)
     assert ledger.violations == []
 
 
@@ -77,25 +91,25 @@ def test_a_stream_may_span_revisions():
     [
         (-3.0, {"adapter": 2.0, "function": None}, []),
         (15.0, {"adapter": 20.0, "function": None}, ["wrong 'adapter'"]),
-        (-10.0, {"adapter": None, "function": None}, ["wrong substitution"]),
+        (-10.0, {"adapter": None, "function": None}, ["wrongly replaced by `if_failed`"]),
         (2.0, {"adapter": 2.0, "function": 0.0}, ["wrong 'function'"]),
         (2.0, {"adapter": 2.0, "function": None}, ["wrong total"]),
         (-3.0, {"adapter": 2.0}, ["wrong components"]),
     ],
 )
 def test_the_ledger_checks_every_component_of_a_total(total, values, problems):
-    ledger = Ledger({"app": {"r1": [Total(-3.0, {"adapter": 2.0, "function": None})]}})
-    ledger.record_call(ask := Call("score", "app", (0,)))
+    ledger = Ledger({"app": {"r1": [ExpectedTotal(-3.0, {"adapter": 2.0, "function": None})]}})
+    ledger.record_call(call := CheckedCall("score", "app", (0,)))
     components = {name: Component(value, name) for name, value in values.items()}
-    ledger.check_results(ask, [replace(score(total), components=components)], None)
+    ledger.check_results(call, [replace(score(total), components=components)], None)
     for problem, violation in zip(problems, ledger.violations, strict=True):
         assert problem in violation
 
 
-def test_memory_that_keeps_growing_is_named_and_warm_up_is_not():
-    memory = Memory(["app"])
+def test_steady_memory_growth_is_reported_as_a_leak_but_warm_up_is_not():
+    memory = MemoryMonitor(["app"])
     step = 3 * GROWTH_MIB / MIN_SAMPLES
-    memory.samples["leaks"] = [100 + 2 * step * i for i in range(MIN_SAMPLES)]
+    memory.samples["leaking"] = [100 + 2 * step * i for i in range(MIN_SAMPLES)]
     memory.samples["warms up"] = [100 + min(i, MIN_SAMPLES // 3) * 9 for i in range(MIN_SAMPLES)]
     (message,) = memory.describe_leaks()
-    assert "leaks" in message
+    assert "leaking" in message

@@ -35,7 +35,7 @@ def test_gpu_check_writes_a_row_for_a_configuration(tmp_path):
     options = ["--device=cpu", "--no-tests", "--numerics=reference", f"--out={out}"]
     env = os.environ | {"PYTHON": sys.executable}
     subprocess.run(["bash", OPS / "gpu-check", *options], env=env, cwd=tmp_path, check=True)
-    assert out.read_text().count("| tiny | reference | yes, 0 of 0 ulp off | ") == 1
+    assert out.read_text().count("| tiny | reference | yes, within 0 ulp (limit 0) | ") == 1
 
 
 def test_gpu_check_reports_each_failed_step_and_continues(gpu_check, tmp_path, monkeypatch):
@@ -47,7 +47,7 @@ def test_gpu_check_reports_each_failed_step_and_continues(gpu_check, tmp_path, m
 
 def test_gpu_check_lists_the_steps_that_exceed_the_time_limit(gpu_check, tmp_path):
     status, table = run_on_cpu(gpu_check, tmp_path, "--minutes=0.0001")
-    assert (status, table.count("| TimeoutError: the time is up")) == (1, 11)
+    assert (status, table.count("| TimeoutError: the time limit was reached")) == (1, 11)
 
 
 def test_gpu_check_detects_rewards_that_depend_on_the_batch(gpu_check, monkeypatch):
@@ -59,7 +59,7 @@ def test_gpu_check_detects_rewards_that_depend_on_the_batch(gpu_check, monkeypat
 
 
 def test_gpu_check_finds_batch_invariant_sizes_with_and_without_biases(gpu_check):
-    lines = gpu_check.row_counts("cpu")
+    lines = gpu_check.check_matmul_sizes("cpu")
     assert [int(line.split(" | ")[1]) > 0 for line in lines] == [True, True]
 
 
@@ -70,4 +70,4 @@ def test_gpu_check_names_existing_test_files(gpu_check):
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
 def test_gpu_check_reports_a_missing_gpu(gpu_check):
     result = CliRunner().invoke(gpu_check.main)
-    assert (result.exit_code, result.output.count("no GPU here")) == (3, 1)
+    assert (result.exit_code, result.output.count("no CUDA device found")) == (3, 1)

@@ -1,4 +1,4 @@
-"""`bench engine --count`: the counter itself, and the budgets of the GPU path that it guards."""
+"""`bench engine --count`: the operation counter, and the GPU path's kernel and traffic budgets."""
 
 from dataclasses import replace
 
@@ -12,11 +12,11 @@ from cluster.lab.bench.count import DEVICES, META, SHAPES, BatchShape, Peaks, co
 from cluster.lab.bench.op_counter import FusedKernels, Kernel, OpCounter
 
 GROUP = BatchShape("a group", prompts=1, prompt=40, n=4, response=10)
-FULL = next(shape for shape in SHAPES if shape.name == "full")
+FULL = next(shape for shape in SHAPES if shape.name == "full batch")
 LAYERS = 8
 
 
-def counted(numerics, shape=GROUP, graphs=False, budget=16_384):
+def count_small(numerics, shape=GROUP, graphs=False, budget=16_384):
     return count(models.build("cpu", META), numerics, shape, budget, DEVICES["h200"], graphs)
 
 
@@ -39,7 +39,7 @@ def test_a_full_8b_batch_stays_within_its_kernel_and_traffic_budgets():
 
 
 def test_the_kernels_of_a_forward_do_not_depend_on_the_batch_size():
-    """Cached prompts with several responses each take every gather and the cache write."""
+    """Use cached prompts with several responses, which need every gather and the cache write."""
     module, shape = models.build("8b", META), replace(GROUP, cached=True)
     few, many = (count_8b(module, replace(shape, prompts=n)) for n in (8, 96))
     assert few["kernels"] == many["kernels"] <= 600
@@ -64,16 +64,16 @@ def test_a_cache_write_counts_its_rows_and_not_the_pool():
     assert counter.kernels[0].bytes == 2 * states.nbytes + slots.nbytes
 
 
-def test_flops_follow_from_the_rows_computed_and_what_each_sees():
-    row, pairs = counted("fast"), 40 * 41 // 2 + 4 * (10 * 40 + 10 * 11 // 2)
+def test_flops_follow_from_the_computed_tokens_and_their_attention_spans():
+    row, pairs = count_small("fast"), 40 * 41 // 2 + 4 * (10 * 40 + 10 * 11 // 2)
     pruned = 2 * (512 * 512 + 3 * 512 * 1536) * (80 - 4)
     assert row["matmul_flops"] == models.flops_per_token(models.build("cpu", META)) * 80 - pruned
     assert row["attention_flops"] == 4 * pairs * 512 * LAYERS
-    assert (row["unique_tokens"], counted("reference")["rows"]) == (80, 4 * 50)
+    assert (row["unique_tokens"], count_small("reference")["rows"]) == (80, 4 * 50)
 
 
 def test_a_call_beyond_the_token_budget_computes_its_prompt_once():
-    row = counted("fast", replace(GROUP, prompt=200, n=8, response=100), budget=512)
+    row = count_small("fast", replace(GROUP, prompt=200, n=8, response=100), budget=512)
     assert row["forwards"] > 1
     assert row["rows"] == 200 + 8 * 100
 
@@ -88,28 +88,31 @@ def test_a_call_beyond_the_token_budget_computes_its_prompt_once():
     ],
 )
 def test_a_packed_forward_is_uploaded_once_and_the_host_never_waits(shape, rows, padded, uploads):
-    for row, n_rows in ((counted("fast", shape), rows), (counted("invariant", shape), padded)):
+    for row, n_rows in (
+        (count_small("fast", shape), rows),
+        (count_small("invariant", shape), padded),
+    ):
         assert (row["rows"], row["host_syncs"]) == (n_rows, 0)
         assert row["host_copies"] <= uploads
 
 
-def test_responses_to_a_long_prompt_do_not_gather_it_each():
-    few, many = (counted("fast", replace(GROUP, prompt=4100, n=n)) for n in (8, 64))
+def test_a_long_prompt_is_not_gathered_once_per_response():
+    few, many = (count_small("fast", replace(GROUP, prompt=4100, n=n)) for n in (8, 64))
     prompt_bytes = 4100 * 2 * 2 * 2 * 64 * LAYERS  # Keys and values in bf16, 2 heads of 64.
     assert many["bytes"]["gather"] - few["bytes"]["gather"] < 8 * prompt_bytes
 
 
-def test_cuda_graphs_need_five_launches_a_layer(monkeypatch):
-    """They are the graph, two for the cache write, attention, and the copy of its output."""
+def test_cuda_graphs_need_five_launches_per_layer(monkeypatch):
+    """A layer launches its graph, two cache writes, attention, and a copy of the output."""
     alone = BatchShape("alone", 1, 0, 1, 256)
-    graphed = counted("invariant", alone, graphs=True)
+    graphed = count_small("invariant", alone, graphs=True)
     assert graphed["matmul_flops"] == models.flops_per_token(models.build("cpu", META)) * 256
     assert graphed["host_syncs"] == 0
     monkeypatch.setitem(models._SHAPES["cpu"], "num_hidden_layers", LAYERS - 1)
-    assert counted("invariant", alone, graphs=True)["launches"] == graphed["launches"] - 5
+    assert count_small("invariant", alone, graphs=True)["launches"] == graphed["launches"] - 5
 
 
-def test_the_time_is_the_longer_of_work_and_launches():
+def test_the_estimate_is_the_longer_of_gpu_time_and_launch_time():
     peaks = Peaks("a device", 100.0, 50.0, 10.0, launch_s=1.0)
     kernels = [Kernel("mm", "matmul", 400.0, 1.0), Kernel("add", "elementwise", 0.0, 20.0)]
     assert forward_s(kernels, 100.0, peaks, 2) == 4.0 + 2.0 + 2.0

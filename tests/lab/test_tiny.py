@@ -1,8 +1,8 @@
-"""The built-in model: what it promises its users, and that its recipe writes the same bytes again.
+"""The built-in model: its accuracy, its files, and the reproducibility of its training recipe.
 
 The whole recipe reproduces the shipped file on the machine that made it:
 `reward-cluster train --preset tiny --texts FILE --out out/tiny && cmp out/tiny/model.safetensors
-cluster/assets/tiny/model.safetensors`. Here it is cut to a few steps.
+cluster/assets/tiny/model.safetensors`. These tests run only a few steps of the recipe.
 """
 
 import json
@@ -38,36 +38,38 @@ def scorer():
     return OfflineScorer.load(EngineConfig(model="tiny", device="cpu", numerics="fast"))
 
 
-def right_by_kind(scorer, groups):
-    """Whether the better response of each pair has the higher reward."""
+def check_pairs_by_kind(scorer, groups):
+    """Return, for each kind of pair, whether each better response got the higher reward."""
     chats = [(list(group.prompt), response) for group in groups for response in group.responses]
-    found = iter(rewards(scorer, chats))
-    right = {}
+    scores = iter(rewards(scorer, chats))
+    correct = {}
     for group in groups:
-        of_group = [next(found) for _ in group.responses]
-        right.setdefault(group.kind, []).extend(of_group[a] > of_group[b] for a, b in group.pairs())
-    return right
+        group_rewards = [next(scores) for _ in group.responses]
+        correct.setdefault(group.kind, []).extend(
+            group_rewards[a] > group_rewards[b] for a, b in group.pairs()
+        )
+    return correct
 
 
-def test_it_is_right_on_nine_of_ten_held_out_pairs(scorer):
-    right = right_by_kind(scorer, list(generated_groups("held_out", of_each(12), seed=7)))
-    assert sum(map(len, right.values())) > 500
-    assert mean(chain(*right.values())) >= 0.9
+def test_the_model_ranks_nine_of_ten_held_out_pairs_correctly(scorer):
+    correct = check_pairs_by_kind(scorer, list(generated_groups("held_out", of_each(12), seed=7)))
+    assert sum(map(len, correct.values())) > 500
+    assert mean(chain(*correct.values())) >= 0.9
 
 
-def test_it_sees_plain_damage_to_real_replies(scorer, shared_data):
-    dialogues = read_dialogues(shared_data / "hh-rlhf/harmless-base-test.jsonl.gz").judging
-    right = right_by_kind(scorer, held_out_groups(dialogues, 0, 200, seed=7))
-    assert min(mean(right[kind]) for kind in DAMAGE) >= 0.75
-    assert mean(chain(*right.values())) >= 0.85
+def test_the_model_prefers_real_replies_to_corrupted_ones(scorer, shared_data):
+    dialogues = read_dialogues(shared_data / "hh-rlhf/harmless-base-test.jsonl.gz").held_out
+    correct = check_pairs_by_kind(scorer, held_out_groups(dialogues, 0, 200, seed=7))
+    assert min(mean(correct[kind]) for kind in DAMAGE) >= 0.75
+    assert mean(chain(*correct.values())) >= 0.85
 
 
-def test_it_prefers_the_expected_response_in_eight_demo_chats_of_ten(scorer):
-    found = [(rewards(scorer, group.conversations), group.expected) for group in DEMO]
-    assert mean(one.index(max(one)) == expected for one, expected in found) >= 0.8
+def test_the_model_prefers_the_expected_response_in_eight_of_ten_demo_chats(scorer):
+    scores = [(rewards(scorer, group.conversations), group.expected) for group in DEMO]
+    assert mean(one.index(max(one)) == expected for one, expected in scores) >= 0.8
 
 
-def test_it_was_not_trained_on_the_demo_nor_on_what_it_is_judged_by():
+def test_the_training_data_excludes_the_demo_and_the_held_out_sentences():
     seen = {text for one in everyday_dialogues() for text in (one.prompt[0]["content"], one.reply)}
     for group in DEMO:
         assert not seen & {*group.responses, *(turn["content"] for turn in group.prompt)}
@@ -77,7 +79,7 @@ def test_it_was_not_trained_on_the_demo_nor_on_what_it_is_judged_by():
         assert not [part for part in unseen if len(part.split()) > 3 and f"{part}." in known]
 
 
-def test_its_files_suit_any_tool_and_are_small():
+def test_the_checkpoint_is_small_and_has_a_standard_config():
     assert sum(path.stat().st_size for path in FOLDER.iterdir()) <= 3_000_000
     config = AutoConfig.from_pretrained(FOLDER)
     assert config.pad_token_id != config.eos_token_id
@@ -85,14 +87,14 @@ def test_its_files_suit_any_tool_and_are_small():
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])))
-def test_any_text_decodes_to_itself_behind_one_bos(text):
+def test_any_text_decodes_to_itself_after_one_bos(text):
     bos, *ids = TOKENIZER.encode(text, split_special_tokens=True)
     assert (bos, TOKENIZER.decode(ids)) == (TOKENIZER.bos_token_id, text)
 
 
-def test_its_tokenizer_has_llama_3s_template_and_one_token_per_digit():
-    said = {"system": "  Be terse. ", "user": "Hi\n", "assistant": "Hello!"}
-    messages = [{"role": role, "content": content} for role, content in said.items()]
+def test_the_tokenizer_has_the_llama_3_template_and_one_token_per_digit():
+    contents = {"system": "  Be terse. ", "user": "Hi\n", "assistant": "Hello!"}
+    messages = [{"role": role, "content": content} for role, content in contents.items()]
     assert TOKENIZER.apply_chat_template(messages, tokenize=False) == (
         "<|begin_of_text|><|start_header_id|>system<|end_header_id|>\n\nBe terse.<|eot_id|>"
         "<|start_header_id|>user<|end_header_id|>\n\nHi<|eot_id|>"
@@ -102,7 +104,7 @@ def test_its_tokenizer_has_llama_3s_template_and_one_token_per_digit():
 
 
 @pytest.mark.slow
-def test_the_recipe_writes_the_same_bytes_again(tmp_path):
+def test_the_recipe_is_bitwise_reproducible(tmp_path):
     rng, texts = Random(0), tmp_path / "rows.jsonl"
 
     def side(row):

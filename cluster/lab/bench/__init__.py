@@ -1,1 +1,1 @@
-"""Benchmarks: `reward-cluster bench`."""
+"""The benchmarks behind `reward-cluster bench`."""

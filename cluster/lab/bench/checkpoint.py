@@ -32,13 +32,17 @@ from cluster.lab.bench.text_workloads import EACH_TURN, LAST_TURN, build_workloa
 from cluster.lab.bench.vllm_process import start_vllm
 from cluster.types import Encoding
 
-DEFAULT, FAST = "invariant", "fast"
-SETTLE_S = 0.3
-"""OpenMP threads spin for a while after their work, which would slow the next candidate."""
+INVARIANT, FAST = "invariant", "fast"
+"""The names of the engine's two candidates, which are their numerics modes."""
+COOLDOWN_S = 0.3
+"""The pause before each measurement, in seconds. OpenMP threads keep spinning after their work,
+which would slow the next candidate."""
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class CheckpointCandidate:
+    """An engine or a vLLM process under test, as functions that score and clear its cache."""
+
     score: Callable[[Sequence[Encoding]], Sequence[float | None]]
     clear_cache: Callable[[], None]
 
@@ -51,18 +55,21 @@ def bench_checkpoint(
     vllm: str | None = None,
     vllm_options: Sequence[Mapping[str, Any]] = (),
 ) -> dict[str, Any]:
-    """Measure each candidate on each workload, and return the figures as JSON data.
+    """Measure the engine and vLLM on each text workload, and return a JSON-serializable dict.
 
     Args:
-        vllm: A Python interpreter that has vLLM.
-        vllm_options: The arguments of each vLLM configuration. Ratios use the fastest one.
+        texts: An HH-RLHF file, or None to take the text from Python's language reference.
+        report: Receives progress messages.
+        vllm: A Python interpreter in which vLLM is installed, or None to skip vLLM.
+        vllm_options: The `vllm.LLM` arguments of each vLLM configuration to measure. Ratios use the
+            fastest configuration.
     """
     conversations = build_workloads(read_exchanges(texts))
     with ExitStack() as stack:
         checkpoint = stack.enter_context(_with_reward_head(config.model, report))
         engine = Engine.load(replace(config, model=checkpoint))
         fast = Engine.load(replace(config, model=checkpoint, numerics="fast"))
-        candidates = {DEFAULT: _wrap_engine(engine), FAST: _wrap_engine(fast)}
+        candidates = {INVARIANT: _wrap_engine(engine), FAST: _wrap_engine(fast)}
         workloads = {name: list(map(engine.encoder.encode, c)) for name, c in conversations.items()}
         longest = max(e.n_tokens for workload in workloads.values() for e in workload)
         shared = {"dtype": engine.info.compute_dtype, "max_model_len": longest + 1}
@@ -70,7 +77,7 @@ def bench_checkpoint(
             report(f"Starting vLLM with {json.dumps(options)}")
             process = stack.enter_context(start_vllm(str(vllm), checkpoint, {**shared, **options}))
             name = f"vLLM {process.version}, {json.dumps(options)}"
-            candidates[name] = Candidate(process.score, process.clear_cache)
+            candidates[name] = CheckpointCandidate(process.score, process.clear_cache)
         seconds, rewards = _measure(candidates, workloads, rounds, report)
     return {
         "bench": "checkpoint",
@@ -82,22 +89,24 @@ def bench_checkpoint(
             name: _summarize(workload, seconds[name], rewards[name])
             for name, workload in workloads.items()
         },
-        "all_turns_cost": _ratio(seconds[EACH_TURN][DEFAULT], seconds[LAST_TURN][DEFAULT]),
+        "all_turns_cost": _median_ratio(
+            seconds[EACH_TURN][INVARIANT], seconds[LAST_TURN][INVARIANT]
+        ),
     }
 
 
 @contextmanager
 def _with_reward_head(model: str, report: Callable[[str], None]) -> Iterator[str]:
-    """Yield `model`, or a copy with a random head if it is a language model."""
+    """Yield the folder of `model`, or of a copy with a random reward head if it is a causal LM."""
     model = str(locate(model))
     try:
         architectures = AutoConfig.from_pretrained(model).architectures or [""]
     except (OSError, ValueError) as error:
-        raise ConfigError(f"--model {model} cannot be loaded: {error}") from error
+        raise ConfigError(f"cannot load the config of --model {model}: {error}") from error
     if not architectures[0].endswith("ForCausalLM"):
         yield model
         return
-    report(f"{model} has no reward head; using a random one, which does not affect the speed.")
+    report(f"{model} has no reward head; adding a random head, which does not affect speed.")
     with TemporaryDirectory() as folder, torch.random.fork_rng([]):
         torch.manual_seed(0)
         classifier: Any = AutoModelForSequenceClassification
@@ -107,30 +116,36 @@ def _with_reward_head(model: str, report: Callable[[str], None]) -> Iterator[str
         yield folder
 
 
-def _wrap_engine(engine: Engine) -> Candidate:
-    return Candidate(lambda batch: rewards_of(engine.score(batch)), engine.prefix_cache.clear)
+def _wrap_engine(engine: Engine) -> CheckpointCandidate:
+    return CheckpointCandidate(
+        lambda batch: rewards_of(engine.score(batch)), engine.prefix_cache.clear
+    )
 
 
-Table = dict[str, dict[str, list[Any]]]
-"""Lists by workload and candidate."""
+Measurements = dict[str, dict[str, list[Any]]]
+"""Measured values, indexed by workload name and then by candidate name."""
 
 
 def _measure(
-    candidates: Mapping[str, Candidate],
+    candidates: Mapping[str, CheckpointCandidate],
     workloads: Mapping[str, list[Encoding]],
     rounds: int,
     report: Callable[[str], None],
-) -> tuple[Table, Table]:
-    """Return the seconds of each round, and the rewards. An extra first round warms up."""
-    seconds: Table = {name: {label: [] for label in candidates} for name in workloads}
-    rewards: Table = {name: {} for name in workloads}
+) -> tuple[Measurements, Measurements]:
+    """Time every candidate on every workload, after one untimed warm-up round.
+
+    Returns:
+        The seconds of each round, and the rewards of the last round.
+    """
+    seconds: Measurements = {name: {label: [] for label in candidates} for name in workloads}
+    rewards: Measurements = {name: {} for name in workloads}
     order = list(candidates)
     for number in range(rounds + 1):
         report(f"Round {number} of {rounds}" if number else "Warming up")
         for name, workload in workloads.items():
             for label in order:
                 candidates[label].clear_cache()
-                time.sleep(SETTLE_S)
+                time.sleep(COOLDOWN_S)
                 started = time.perf_counter()
                 rewards[name][label] = list(candidates[label].score(workload))
                 seconds[name][label] += [time.perf_counter() - started] if number else []
@@ -148,15 +163,15 @@ def _summarize(
         "unique_tokens": pack(workload, min_shared_tokens=1).n_unique_tokens,
         "seconds": seconds,
         "tokens_per_s": {label: n_tokens / median(times) for label, times in seconds.items()},
-        "against_fast": _ratio(seconds[FAST], seconds[DEFAULT]),
+        "against_fast": _median_ratio(seconds[FAST], seconds[INVARIANT]),
     }
-    if baselines := seconds.keys() - {DEFAULT, FAST}:
+    if baselines := seconds.keys() - {INVARIANT, FAST}:
         best = min(baselines, key=lambda label: median(seconds[label]))
-        difference = np.abs(np.subtract(rewards[best], rewards[DEFAULT])).max()
-        summary["against_vllm"] = _ratio(seconds[best], seconds[DEFAULT])
+        difference = np.abs(np.subtract(rewards[best], rewards[INVARIANT])).max()
+        summary["against_vllm"] = _median_ratio(seconds[best], seconds[INVARIANT])
         summary["largest_difference"] = float(difference)
     return summary
 
 
-def _ratio(numerators: Sequence[float], denominators: Sequence[float]) -> float:
+def _median_ratio(numerators: Sequence[float], denominators: Sequence[float]) -> float:
     return median(a / b for a, b in zip(numerators, denominators, strict=True))

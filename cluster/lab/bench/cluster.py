@@ -22,11 +22,11 @@ from cluster.engine.encoder import ChatEncoder
 from cluster.engine.engine import Engine
 from cluster.lab.bench import workloads
 from cluster.lab.bench.load import (
-    Call,
     LoadReport,
-    client_caller,
+    ScoreFunction,
     closed_loop,
-    http_caller,
+    make_actor_caller,
+    make_http_caller,
     merge_reports,
     open_loop,
 )
@@ -36,33 +36,37 @@ from cluster.lab.bench.service import preset_checkpoint, service
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.types import Chat, Encoding, Message
 
-VOCAB = 31_000
+TOKEN_ID_LIMIT = 31_000
+"""The exclusive upper bound of the random token ids. It is below each preset's vocabulary size."""
 IN_FLIGHT = 3
+"""The number of concurrent calls while throughput is measured."""
 Log = Callable[[str], None]
 
 
 @dataclass(frozen=True)
-class Workload:
-    """Calls of 2 prompts x 8 responses, from which variants with new token ids are derived."""
+class CallTemplate:
+    """Scoring calls of 2 prompts x 8 responses, which can be repeated with new token ids."""
 
     calls: list[list[Encoding]]
     header: list[int]
-    """The token ids of the assistant header. A chat is split into prompt and response after it."""
+    """The token ids that the chat template puts before a response. The service finds the end of the
+    prompt by them."""
 
     @classmethod
-    def of(cls, config: EngineConfig, n_calls: int) -> Workload:
+    def from_config(cls, config: EngineConfig, n_calls: int) -> CallTemplate:
         """Build `n_calls` calls that use the assistant header of the engine's chat template."""
-        header = assistant_header(config)
+        header = _find_assistant_header(config)
         return cls(
-            [workloads.grouped(VOCAB, 2, 8, 100 + i, header) for i in range(n_calls)], header
+            [workloads.grouped(TOKEN_ID_LIMIT, 2, 8, 100 + i, header) for i in range(n_calls)],
+            header,
         )
 
-    def version(self, salt: int) -> list[list[Encoding]]:
-        """Return calls with the same shapes and shared prompts, but different token ids."""
-        return [[self._shift_ids(one, salt) for one in call] for call in self.calls]
+    def make_variant(self, offset: int) -> list[list[Encoding]]:
+        """Return the calls with their ids shifted by `offset`, so that no cache recognizes them."""
+        return [[self._shift_ids(one, offset) for one in call] for call in self.calls]
 
-    def _shift_ids(self, one: Encoding, salt: int) -> Encoding:
-        ids = (one.input_ids + salt) % VOCAB
+    def _shift_ids(self, one: Encoding, offset: int) -> Encoding:
+        ids = (one.input_ids + offset) % TOKEN_ID_LIMIT
         ids[one.prompt_len - len(self.header) : one.prompt_len] = self.header
         return replace(one, input_ids=ids)
 
@@ -79,15 +83,15 @@ def bench_cluster(
         The measurements, as a JSON-serializable dict.
     """
     with preset_checkpoint(preset) as (config, threads):
-        work = Workload.of(config, n_calls)
+        template = CallTemplate.from_config(config, n_calls)
         port = free_port()
         options = {"ray_actor_options": {"num_cpus": threads}}
         with service(ClusterConfig(engine=config), options, http_port=port) as client:
             callers = {
-                "client": client_caller(client),
-                "http": http_caller(f"http://127.0.0.1:{port}"),
+                "client": make_actor_caller(client),
+                "http": make_http_caller(f"http://127.0.0.1:{port}"),
             }
-            result = _compare(Engine.load(config), callers, work, rounds, log)
+            result = _compare(Engine.load(config), callers, template, rounds, log)
     return {
         "bench": "cluster",
         "preset": preset,
@@ -97,28 +101,34 @@ def bench_cluster(
 
 
 def _compare(
-    engine: Engine, callers: dict[str, Call], work: Workload, rounds: int, log: Log
+    engine: Engine, callers: dict[str, ScoreFunction], template: CallTemplate, rounds: int, log: Log
 ) -> dict[str, Any]:
-    """Measure each caller's idle latency, closed-loop throughput and open-loop latency."""
-    versions = map(work.version, range(1, VOCAB))
+    """Measure the engine alone and the service through each client interface in `callers`.
+
+    For each interface, this measures the overhead when idle, the closed-loop throughput, and the
+    open-loop latency at 70% of that throughput.
+    """
+    variants = map(template.make_variant, range(1, TOKEN_ID_LIMIT))
     served: dict[str, dict[str, Any]] = {name: {} for name in callers}
     for name, caller in callers.items():
-        log(f"through {name}: idle")
-        single = [call[:1] for call in next(versions)]
-        served[name]["idle_added_ms"] = _added_ms(asyncio.run(closed_loop(caller, single, 1)))
+        log(f"Measuring idle latency through the {name} interface")
+        single = [call[:1] for call in next(variants)]
+        served[name]["idle_added_ms"] = _median_overhead_ms(
+            asyncio.run(closed_loop(caller, single, 1))
+        )
     engine_rates: list[float] = []
     closed: dict[str, list[LoadReport]] = {name: [] for name in callers}
     for turn in range(1, rounds + 1):
-        log(f"round {turn}/{rounds}: the engine alone")
-        engine_rates.append(_measure_engine(engine, next(versions)))
+        log(f"Round {turn}/{rounds}: measuring the throughput of the engine alone")
+        engine_rates.append(_measure_engine(engine, next(variants)))
         for name, caller in callers.items():
-            log(f"round {turn}/{rounds}: through {name}")
-            closed[name].append(asyncio.run(closed_loop(caller, next(versions), IN_FLIGHT)))
+            log(f"Round {turn}/{rounds}: measuring throughput through the {name} interface")
+            closed[name].append(asyncio.run(closed_loop(caller, next(variants), IN_FLIGHT)))
     for name, caller in callers.items():
-        log(f"through {name}: open loop")
+        log(f"Measuring open-loop latency through the {name} interface")
         total = merge_reports(closed[name])
-        rate = 0.7 * rounds * len(work.calls) / total.wall_s
-        open_report = asyncio.run(open_loop(caller, next(versions), rate))
+        rate = 0.7 * rounds * len(template.calls) / total.wall_s
+        open_report = asyncio.run(open_loop(caller, next(variants), rate))
         served[name]["closed"] = total.summary()
         served[name]["open"] = {"calls_per_s": rate, **open_report.summary()}
     ratios = {
@@ -135,13 +145,13 @@ def _compare(
     }
 
 
-def _added_ms(idle: LoadReport) -> float:
-    """Return the median latency that a call adds to its forward pass, in milliseconds."""
+def _median_overhead_ms(idle: LoadReport) -> float:
+    """Return the median of call latency minus forward pass time, in milliseconds."""
     added = [c - f for c, f in zip(idle.call_s, idle.forward_s, strict=True)]
     return 1e3 * statistics.median(added)
 
 
-def assistant_header(config: EngineConfig) -> list[int]:
+def _find_assistant_header(config: EngineConfig) -> list[int]:
     """Return the token ids that the chat template puts before a response."""
     encoder = ChatEncoder.load(config)
     user: Chat = [Message(role="user", content="x")]

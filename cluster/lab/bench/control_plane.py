@@ -12,10 +12,10 @@ import torch
 from cluster.config import ClusterConfig, EngineConfig, FakeGpuConfig, ReplicaConfig
 from cluster.lab.bench import workloads
 from cluster.lab.bench.load import (
-    Call,
     LoadReport,
-    client_caller,
+    ScoreFunction,
     closed_loop,
+    make_actor_caller,
 )
 from cluster.lab.bench.machine import describe
 from cluster.lab.bench.service import service
@@ -29,11 +29,12 @@ def bench_control_plane(
     seconds: float = 10.0,
     log: Callable[[str], None] = print,
 ) -> dict[str, Any]:
-    """Measure the control plane's throughput with replicas that sleep instead of computing.
+    """Measure the service's throughput with replicas that sleep instead of computing.
 
-    This is `bench cluster --fake-gpu N`. Each replica sleeps for as long as an H200 would compute.
-    A call has 64 sequences of 500 tokens, and each step doubles the number of calls in flight. The
-    result's `best` is the step with the highest throughput.
+    Each replica sleeps for as long as an H200 would compute, so only the control plane (the client,
+    the batchers and Ray's calls) uses the CPU. A call has 64 sequences of 500 tokens, and each step
+    doubles the number of calls in flight. The result's `best` is the step with the highest
+    throughput.
 
     Args:
         n_gpus: The number of replicas.
@@ -45,14 +46,16 @@ def bench_control_plane(
     h200 = FakeGpuConfig()
     gpu = replace(h200, flops=speed * h200.flops)
     config = ClusterConfig(engine=engine, replica=ReplicaConfig(backend="sleep", fake_gpu=gpu))
-    floor = n_gpus * gpu.flops / gpu.flops_per_token / 500
+    max_sequences_per_s = n_gpus * gpu.flops / gpu.flops_per_token / 500
     options = {"num_replicas": n_gpus, "ray_actor_options": {"num_cpus": 0}}
     steps = []
     with service(config, options, n_batchers) as client:
-        asyncio.run(closed_loop(client_caller(client), _make_fake_calls(4, 0), 4))
+        asyncio.run(closed_loop(make_actor_caller(client), _make_fake_calls(4, 0), 4))
         for in_flight in (n for n in (1, 2, 4, 8, 16, 32, 64) if n <= max(4, 4 * n_gpus * speed)):
-            log(f"{n_gpus} fake GPUs, {n_batchers} batchers: {in_flight} calls in flight")
-            report = _run_sustained(client_caller(client), in_flight, seconds)
+            log(
+                f"Measuring {in_flight} calls in flight ({n_gpus} fake GPUs, {n_batchers} batchers)"
+            )
+            report = _run_sustained(make_actor_caller(client), in_flight, seconds)
             steps.append({"under_way": in_flight, **report.summary()})
     best = max(steps, key=lambda step: step["sequences_per_s"])
     return {
@@ -61,13 +64,13 @@ def bench_control_plane(
         "gpus": n_gpus,
         "speed": speed,
         "batchers": n_batchers,
-        "gpu_floor_sequences_per_s": floor,
+        "gpu_floor_sequences_per_s": max_sequences_per_s,
         "steps": steps,
         "best": best,
     }
 
 
-def _run_sustained(call: Call, in_flight: int, seconds: float) -> LoadReport:
+def _run_sustained(call: ScoreFunction, in_flight: int, seconds: float) -> LoadReport:
     """Run a closed loop for about `seconds`, after one round that estimates the call rate."""
     first = asyncio.run(closed_loop(call, _make_fake_calls(in_flight, in_flight), in_flight))
     n = max(2 * in_flight, min(2000, int(in_flight * seconds / first.wall_s)))
@@ -75,5 +78,5 @@ def _run_sustained(call: Call, in_flight: int, seconds: float) -> LoadReport:
 
 
 def _make_fake_calls(n: int, seed: int) -> list[list[Encoding]]:
-    """Build `n` calls of 64 sequences, with token ids from tiny's vocabulary."""
+    """Build `n` calls of 64 random sequences, with token ids that the built-in model accepts."""
     return [workloads.uniform(500, 64, 500, seed * 10_000 + i) for i in range(n)]

@@ -32,7 +32,7 @@ from cluster.types import Encoding, Numerics
 
 META = torch.device("meta")
 GRAPH_ROWS = 512
-"""Batches of up to this many rows are also counted with CUDA graphs."""
+"""Batches with at most this many tokens, including padding, are also counted with CUDA graphs."""
 CACHE_BYTES = 16 * 2**30
 """About the default size of the prefix cache for an 8B model on an 80 GB GPU."""
 
@@ -63,10 +63,15 @@ DEVICES = {
 
 @dataclass(frozen=True, slots=True)
 class BatchShape:
-    """`n` responses of `response` tokens to each of `prompts` prompts of `prompt` tokens.
+    """The shape of a scoring call: a number of prompts, each with several responses.
 
     Attributes:
-        cached: Whether the prompts are in the prefix cache already. `reference` has no cache.
+        prompts: The number of prompts.
+        prompt: The length of each prompt in tokens.
+        n: The number of responses per prompt.
+        response: The length of each response in tokens.
+        cached: Whether the prompts are already in the prefix cache. This has no effect in
+            `reference` numerics, which use no cache.
     """
 
     name: str
@@ -77,7 +82,7 @@ class BatchShape:
     cached: bool = False
 
     def encodings(self, vocab_size: int) -> list[Encoding]:
-        """Return one encoding of seeded random ids per response."""
+        """Return one sequence of seeded random token ids per response, including its prompt."""
         rng = np.random.default_rng(0)
         encodings = []
         for _ in range(self.prompts):
@@ -89,17 +94,17 @@ class BatchShape:
 
 
 SHAPES = (
-    BatchShape("one chat", 1, 900, 1, 300),
-    BatchShape("a group of 8", 1, 300, 8, 300),
-    BatchShape("one of them, prompt cached", 1, 300, 1, 300, cached=True),
-    BatchShape("a short one, prompt cached", 1, 900, 1, 100, cached=True),
-    BatchShape("a group of 16", 1, 600, 16, 400),
-    BatchShape("half full", 4, 448, 8, 200),
-    BatchShape("full", 8, 448, 8, 200),
-    BatchShape("96 unrelated chats", 96, 120, 1, 50),
-    BatchShape("160 answers, 3,900 cached", 1, 3900, 160, 100, cached=True),
-    BatchShape("one chat of 5,000", 1, 4700, 1, 300),
-    BatchShape("64 answers to 32k", 1, 32_768, 64, 200),
+    BatchShape("one conversation", 1, 900, 1, 300),
+    BatchShape("8 responses to a prompt", 1, 300, 8, 300),
+    BatchShape("one response, prompt cached", 1, 300, 1, 300, cached=True),
+    BatchShape("one short response, prompt cached", 1, 900, 1, 100, cached=True),
+    BatchShape("16 responses to a prompt", 1, 600, 16, 400),
+    BatchShape("half-full batch", 4, 448, 8, 200),
+    BatchShape("full batch", 8, 448, 8, 200),
+    BatchShape("96 unrelated conversations", 96, 120, 1, 50),
+    BatchShape("160 responses, prompt of 3,900 tokens cached", 1, 3900, 160, 100, cached=True),
+    BatchShape("one conversation of 5,000 tokens", 1, 4700, 1, 300),
+    BatchShape("64 responses to a 32k prompt", 1, 32_768, 64, 200),
 )
 
 
@@ -109,7 +114,7 @@ def count_forward(
     token_budget: int = 16_384,
     shapes: Sequence[BatchShape] = SHAPES,
 ) -> dict[str, Any]:
-    """Count one call per shape and numerics, and return a JSON-serializable result.
+    """Count the operations of each batch shape in each numerics mode, and return JSON data.
 
     Args:
         device: A key of `DEVICES`.
@@ -141,7 +146,12 @@ def count(
     peaks: Peaks,
     graphs: bool = False,
 ) -> dict[str, Any]:
-    """Count all forward passes of one call of `shape`, with or without CUDA `graphs`."""
+    """Count the kernels, FLOPs and bytes of all forward passes of one scoring call.
+
+    Args:
+        module: A Transformers model on the meta device.
+        graphs: Whether the forward pass is replayed from CUDA graphs.
+    """
     engine = _build_engine(module, numerics, token_budget)
     encodings = shape.encodings(module.config.vocab_size)
     if shape.cached:
@@ -152,15 +162,15 @@ def count(
     unique = pack(encodings, "fast") if numerics == "reference" else engine.pack_batch(encodings)
     useful_flops = flops_per_token(module) * unique.n_unique_tokens
     useful_flops += attention_flops(unique, module.config)
-    last = module.base_model.layers[-1]  # After its attention, only pooled tokens are needed.
+    last = module.base_model.layers[-1]  # After its attention, only last tokens are computed.
     pruned = sum(p.numel() for p in (*last.self_attn.o_proj.parameters(), *last.mlp.parameters()))
     useful_flops -= 2 * pruned * (unique.n_unique_tokens - len(encodings))
     # `reference` runs one sequence at a time. All have the same length, so one is counted.
-    times = len(encodings) if numerics == "reference" else 1
-    counter, batches = _run(engine, encodings[: len(encodings) // times], graphs)
+    n_repeats = len(encodings) if numerics == "reference" else 1
+    counter, batches = _run_counted(engine, encodings[: len(encodings) // n_repeats], graphs)
     kernels = counter.kernels
     attention = sum(attention_flops(batch, module.config) for batch in batches)
-    seconds = times * forward_s(kernels, attention, peaks, counter.launches)
+    seconds = n_repeats * forward_s(kernels, attention, peaks, counter.launches)
     return {
         "shape": shape.name,
         "numerics": numerics,
@@ -168,15 +178,15 @@ def count(
         "sequences": len(encodings),
         "tokens": unique.n_tokens,
         "unique_tokens": unique.n_unique_tokens,
-        "forwards": times * len(batches),
-        "rows": times * sum(batch.n_unique_tokens for batch in batches),
-        "kernels": times * len(kernels),
-        "launches": times * counter.launches,
-        "host_copies": times * counter.host_copies,
-        "host_syncs": times * counter.host_syncs,
-        "matmul_flops": times * sum(kernel.flops for kernel in kernels),
-        "attention_flops": times * attention,
-        "bytes": {kind: times * _bytes_of_kind(kernels, kind) for kind in get_args(Kind)},
+        "forwards": n_repeats * len(batches),
+        "rows": n_repeats * sum(batch.n_unique_tokens for batch in batches),
+        "kernels": n_repeats * len(kernels),
+        "launches": n_repeats * counter.launches,
+        "host_copies": n_repeats * counter.host_copies,
+        "host_syncs": n_repeats * counter.host_syncs,
+        "matmul_flops": n_repeats * sum(kernel.flops for kernel in kernels),
+        "attention_flops": n_repeats * attention,
+        "bytes": {kind: n_repeats * _bytes_of_kind(kernels, kind) for kind in get_args(Kind)},
         "seconds": seconds,
         "host_bound": counter.launches * peaks.launch_s > device_s(kernels, attention, peaks),
         "tokens_per_s": unique.n_tokens / seconds,
@@ -185,7 +195,7 @@ def count(
 
 
 def _build_engine(module: Any, numerics: Numerics, token_budget: int) -> Engine:
-    """Return an engine with the execution plan of a GPU on which every self-check passes."""
+    """Return an engine that is set up as on a GPU whose load-time self-checks all pass."""
     model = PackedRewardModel(module, numerics, attention="varlen")
     config = EngineConfig(numerics=numerics, token_budget=token_budget)
     if numerics == "invariant":
@@ -202,12 +212,12 @@ def _build_engine(module: Any, numerics: Numerics, token_budget: int) -> Engine:
 
 @cache
 def _load_encoder() -> ChatEncoder:
-    """Return the built-in model's encoder. An engine needs one, although nothing is encoded."""
+    """Return the built-in model's encoder, which `Engine` requires although nothing is encoded."""
     return ChatEncoder.load(EngineConfig())
 
 
 @torch.inference_mode()
-def _run(
+def _run_counted(
     engine: Engine, encodings: Sequence[Encoding], graphs: bool
 ) -> tuple[OpCounter, list[Batch]]:
     """Run `encodings` as `Engine.score` does, and return the counts and the padded batches."""
@@ -231,12 +241,16 @@ def _run(
 def forward_s(
     kernels: Sequence[Kernel], attention_flops: float, peaks: Peaks, launches: int
 ) -> float:
-    """Return the device's time for `kernels`, or the host's if launching them takes longer."""
+    """Return the roofline seconds of a forward pass: the longer of GPU time and launch time."""
     return max(device_s(kernels, attention_flops, peaks), launches * peaks.launch_s)
 
 
 def device_s(kernels: Sequence[Kernel], attention_flops: float, peaks: Peaks) -> float:
-    """Return the time of `kernels` run in sequence. `attention_flops` covers all layers."""
+    """Return the roofline seconds that the GPU needs to run `kernels` one after another.
+
+    Args:
+        attention_flops: The attention FLOPs of all layers, which `kernels` do not include.
+    """
     others = sum(
         max(k.flops / peaks.matmul_flops, k.bytes / peaks.bytes_per_s)
         for k in kernels
@@ -251,9 +265,9 @@ def _bytes_of_kind(kernels: Sequence[Kernel], kind: Kind) -> float:
 
 
 def attention_flops(batch: Batch, config: Any) -> float:
-    """Return the FLOPs of all layers: 4 x hidden size for each query and each key that it sees."""
-    own = ((s.depth, s.end - s.start) for s in batch.computed)
-    pairs = sum(n * depth + n * (n + 1) // 2 for depth, n in own)
+    """Return the attention FLOPs of `batch`: 4 x hidden size per query-key pair and layer."""
+    spans = ((s.depth, s.end - s.start) for s in batch.computed)
+    pairs = sum(n * depth + n * (n + 1) // 2 for depth, n in spans)
     layers: int = config.num_hidden_layers
     width: int = config.hidden_size
     return 4.0 * pairs * width * layers

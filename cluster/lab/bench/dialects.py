@@ -34,7 +34,7 @@ from cluster.serving.http.dialects.triton_tensors import HEADER_LENGTH
 from cluster.types import Score
 
 REPEATS = 20
-"""How often each body is parsed and rendered."""
+"""The number of times that each request is parsed and its response rendered, for timing."""
 SCORE = Score(1.5, 500, 1, False, 0.25, 0.5, "model", "revision", "invariant")
 
 
@@ -53,15 +53,15 @@ def bench_dialects(rounds: int = 5, log: Callable[[str], None] = print) -> dict[
     timings: dict[str, list[tuple[float, float, float]]] = {each.name: [] for each in REQUESTS}
     n_tokens: list[int] = []
     with service(config, {"ray_actor_options": {"num_cpus": 0}}, http_port=port):
-        for turn in range(rounds + 1):  # the first is a warm-up
-            log(f"round {turn}/{rounds}")
+        for turn in range(rounds + 1):  # Round 0 is a warm-up.
+            log(f"Round {turn}/{rounds}" if turn else "Warming up")
             for each in REQUESTS:
-                texts = templated_texts(encoder, each.n_items, rng)
+                texts = _generate_texts(encoder, each.n_items, rng)
                 content = each.content(texts)
-                whole_s = _time_request(port, each.path, content)
+                request_s = _time_request(port, each.path, content)
                 parse_s, render_s = _time_parse_and_render(each, content)
                 if turn:
-                    timings[each.name].append((parse_s, render_s, whole_s))
+                    timings[each.name].append((parse_s, render_s, request_s))
                     n_tokens += [encoder.encode(text).n_tokens for text in texts]
     return {
         "bench": "dialects",
@@ -74,14 +74,14 @@ def bench_dialects(rounds: int = 5, log: Callable[[str], None] = print) -> dict[
 def _summarize(
     request: DialectRequest, rounds: Sequence[tuple[float, float, float]]
 ) -> dict[str, Any]:
-    parse_s, render_s, whole_s = (statistics.median(each) for each in zip(*rounds, strict=True))
+    parse_s, render_s, request_s = (statistics.median(each) for each in zip(*rounds, strict=True))
     return {
         "name": request.name,
         "path": request.path,
         "items": request.n_items,
         "parse_ms": 1e3 * parse_s,
         "render_ms": 1e3 * render_s,
-        "request_ms": 1e3 * whole_s,
+        "request_ms": 1e3 * request_s,
         "share": statistics.median((parse + render) / whole for parse, render, whole in rounds),
     }
 
@@ -96,7 +96,7 @@ def _time_request(port: int, path: str, content: Content) -> float:
     elapsed_s = time.perf_counter() - started
     connection.close()
     if response.status != 200:
-        raise RuntimeError(f"{path} returned {response.status}: {body[:200]!r}")
+        raise RuntimeError(f"POST {path} returned status {response.status}: {body[:200]!r}")
     return elapsed_s
 
 
@@ -112,7 +112,7 @@ def _time_parse_and_render(request: DialectRequest, content: Content) -> tuple[f
         started = time.perf_counter()
         body = endpoints[0].decode(content.body, headers)
         endpoint = taking(endpoints, body)
-        assert endpoint is not None, "the body has the dialect's keys"
+        assert endpoint is not None, "no compatible API accepts the benchmark's request body"
         parsed = endpoint.parse(body)
         n_items = len(list(parsed.conversations_N))
         middle = time.perf_counter()
@@ -137,7 +137,7 @@ WORDS = (
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """Body and headers of a request."""
+    """The body and headers of an HTTP request."""
 
     body: bytes
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -145,7 +145,11 @@ class Content:
 
 @dataclass(frozen=True, slots=True)
 class DialectRequest:
-    """A client's request, which `content` builds from `n_items` texts."""
+    """A request in the format of another server's or trainer's client.
+
+    Attributes:
+        content: Builds the body and headers from `n_items` texts.
+    """
 
     name: str
     path: str
@@ -153,7 +157,7 @@ class DialectRequest:
     n_items: int = N_ITEMS
 
 
-def templated_texts(encoder: ChatEncoder, n: int, rng: np.random.Generator) -> list[str]:
+def _generate_texts(encoder: ChatEncoder, n: int, rng: np.random.Generator) -> list[str]:
     """Generate `n` different texts in the Llama-3 template, each of about `N_TOKENS` tokens."""
     probe = _apply_template(rng.choice(WORDS, N_TOKENS))
     n_words = N_TOKENS * N_TOKENS // encoder.encode(probe).n_tokens
@@ -169,11 +173,13 @@ def _apply_template(words: np.ndarray[Any, Any]) -> str:
     )
 
 
-def _json(make: Callable[[Sequence[str]], Any]) -> Callable[[Sequence[str]], Content]:
+def _as_json(make: Callable[[Sequence[str]], Any]) -> Callable[[Sequence[str]], Content]:
+    """Turn a function that builds a JSON value from texts into one that builds a request body."""
     return lambda texts: Content(json.dumps(make(texts)).encode())
 
 
-def _openrlhf(texts: Sequence[str]) -> Any:
+def _build_openrlhf_body(texts: Sequence[str]) -> Any:
+    """Build the request body that OpenRLHF sends for `texts`."""
     prompts = [text[: text.rindex("\n\n") + 2] for text in texts]
     return {"query": list(texts), "prompts": prompts, "labels": [None] * len(texts)}
 
@@ -184,7 +190,7 @@ def _strip_special_tokens(text: str) -> str:
 
 
 def _make_ids(text: str) -> list[int]:
-    """Derive `N_TOKENS` arbitrary token ids that are valid in any vocabulary."""
+    """Convert the first `N_TOKENS` characters to token ids that are valid in any vocabulary."""
     return [ord(char) % 64 for char in text[:N_TOKENS]]
 
 
@@ -203,12 +209,12 @@ def _encode_binary_sentences(texts: Sequence[str]) -> Content:
 
 
 REQUESTS = (
-    DialectRequest("OpenRLHF", "/get_reward", _json(_openrlhf)),
-    DialectRequest("OpenRLHF, one sample", "/get_reward", _json(_openrlhf), 1),
+    DialectRequest("OpenRLHF", "/get_reward", _as_json(_build_openrlhf_body)),
+    DialectRequest("OpenRLHF, one sample", "/get_reward", _as_json(_build_openrlhf_body), 1),
     DialectRequest(
         "slime, one sample",
         "/get_reward",
-        _json(
+        _as_json(
             lambda texts: {
                 "prompt": "Go on.",
                 "response": _strip_special_tokens(texts[0]),
@@ -217,20 +223,22 @@ REQUESTS = (
         ),
         1,
     ),
-    DialectRequest("LLaMA-Factory", "/get_reward", _json(lambda texts: {"messages": texts})),
-    DialectRequest("vLLM", "/classify", _json(lambda texts: {"model": "m", "input": texts})),
+    DialectRequest("LLaMA-Factory", "/get_reward", _as_json(lambda texts: {"messages": texts})),
+    DialectRequest("vLLM", "/classify", _as_json(lambda texts: {"model": "m", "input": texts})),
     DialectRequest(
         "vLLM, ids",
         "/classify",
-        _json(lambda texts: {"input": [_make_ids(text) for text in texts]}),
+        _as_json(lambda texts: {"input": [_make_ids(text) for text in texts]}),
     ),
-    DialectRequest("SGLang", "/classify", _json(lambda texts: {"text": texts})),
-    DialectRequest("SGLang, embeddings", "/v1/embeddings", _json(lambda texts: {"input": texts})),
+    DialectRequest("SGLang", "/classify", _as_json(lambda texts: {"text": texts})),
+    DialectRequest(
+        "SGLang, embeddings", "/v1/embeddings", _as_json(lambda texts: {"input": texts})
+    ),
     DialectRequest(
         "text-embeddings-inference",
         "/predict",
-        _json(lambda texts: {"inputs": [[text] for text in texts], "raw_scores": True}),
+        _as_json(lambda texts: {"inputs": [[text] for text in texts], "raw_scores": True}),
     ),
-    DialectRequest("infinity", "/infinity/classify", _json(lambda texts: {"input": texts})),
+    DialectRequest("infinity", "/infinity/classify", _as_json(lambda texts: {"input": texts})),
     DialectRequest("Triton, binary", "/v2/models/reward_model/infer", _encode_binary_sentences),
 )

@@ -1,9 +1,10 @@
-"""Engine benchmark (`bench engine`): all candidates on the same weights and workloads in one run.
+"""Engine benchmark (`bench engine`): the engine against plain Transformers, on random weights.
 
-The candidates take turns in every round, so that drift in the machine's speed affects them equally,
-and each reports its median. A slow candidate scores only as much of the workload as fits its time
-limit, since its throughput does not depend on the rest. The packed engine always scores the whole
-workload, since what it can share depends on all of it. Tokenization is never timed.
+All candidates (see `engine_candidates`) use the same weights and workloads. They take turns in
+every round, so that drift in the machine's speed affects them equally, and the median of each is
+reported. A slow baseline scores only as much of the workload as fits in the time limit, because its
+throughput does not depend on the rest. With packing, the engine always scores a whole call, because
+prefix sharing depends on all its sequences. Tokenization is never timed.
 """
 
 from __future__ import annotations
@@ -23,7 +24,12 @@ from cluster.engine.packing import pack, plan
 from cluster.engine.tuning import forward_tokens
 from cluster.errors import ConfigError
 from cluster.lab.bench import workloads
-from cluster.lab.bench.engine_candidates import ONE_BY_ONE, Baseline, contenders, vllm_contender
+from cluster.lab.bench.engine_candidates import (
+    ONE_BY_ONE,
+    EngineCandidate,
+    build_candidates,
+    start_vllm_candidate,
+)
 from cluster.lab.bench.machine import (
     describe,
     matmul_peak,
@@ -40,19 +46,25 @@ WARM_UP_TOKENS = 2048
 
 @dataclass
 class BenchRow:
-    """One candidate on one workload. Rates count a shared prompt's tokens for each response."""
+    """The measurements of one candidate on one workload.
 
-    contender: str
+    Attributes:
+        rates: The tokens per second in each round. A shared prompt counts once per response.
+        sampled_tokens: The largest number of tokens that the candidate scored in one round.
+        overrun: Whether a round took more than twice the time limit without finishing the workload.
+            The candidate then skips the remaining rounds.
+    """
+
+    candidate_name: str
     workload: workloads.Workload
     rates: list[float] = field(default_factory=list)
     sampled_tokens: int = 0
     overrun: bool = False
-    """Whether part of the workload took over twice the time limit, which ends the rounds."""
     peak_mib: float | None = None
 
     @property
     def tokens_per_s(self) -> float:
-        """The median over the rounds."""
+        """The median throughput over all rounds."""
         return statistics.median(self.rates)
 
 
@@ -61,86 +73,95 @@ def bench_engine(
     device: torch.device,
     token_budget: int = 8192,
     rounds: int = 3,
-    box_s: float = 8.0,
+    time_limit_s: float = 8.0,
     only: Sequence[str] = (),
     report: Callable[[str], None] = print,
     vllm: str | None = None,
     names: Sequence[workloads.Workload] = workloads.DEFAULT,
 ) -> dict[str, Any]:
-    """Measure every candidate on every workload, and return the figures as JSON data.
+    """Measure every candidate on every workload, and return a JSON-serializable dict.
 
     Args:
-        token_budget: The unique tokens per forward pass.
-        box_s: The time limit per round for a candidate that may score part of the workload.
+        token_budget: The maximum tokens per forward pass, counting a shared prefix once.
+        time_limit_s: The seconds after which a candidate stops a round, even if it has scored only
+            part of the workload.
         only: Substrings that select candidates by name. Empty selects all.
-        vllm: A Python interpreter that has vLLM, which adds it as a candidate.
+        vllm: A Python interpreter in which vLLM is installed. If given, vLLM is a candidate.
         names: The workloads to run.
 
     Raises:
-        ConfigError: `vllm` cannot run vLLM, or `only` matches no candidate.
+        ConfigError: vLLM does not start, or `only` matches no candidate.
     """
     module = build(preset, device)
     budget = forward_tokens(EngineConfig(token_budget=token_budget), device)
     loads = {name: workloads.make(name, module.config.vocab_size) for name in names}
     longest = max(e.n_tokens for load in loads.values() for e in load)
-    candidates = contenders(module, budget, longest if device.type == "cpu" else 0)
+    candidates = build_candidates(module, budget, longest if device.type == "cpu" else 0)
     with ExitStack() as stack:
-        extra = [stack.enter_context(vllm_contender(vllm, preset, longest))] if vllm else []
+        extra = [stack.enter_context(start_vllm_candidate(vllm, preset, longest))] if vllm else []
         pairs = _build_rows(candidates, extra, list(loads), only)
         stack.enter_context(torch.inference_mode())
         for turn in range(rounds):
             for row, candidate in pairs:
                 if not row.overrun:
-                    report(f"round {turn + 1}/{rounds}: {row.workload}, {row.contender}")
-                    _measure(row, candidate, loads[row.workload], device, box_s)
+                    report(
+                        f"Round {turn + 1}/{rounds}, {row.workload} workload: {row.candidate_name}"
+                    )
+                    _measure(row, candidate, loads[row.workload], device, time_limit_s)
     rows = [row for row, _ in pairs]
-    return _result(preset, module, device, budget, loads, rows)
+    return _summarize_run(preset, module, device, budget, loads, rows)
 
 
 def _build_rows(
-    candidates: Sequence[Baseline],
-    extra: Sequence[Baseline],
+    candidates: Sequence[EngineCandidate],
+    extra: Sequence[EngineCandidate],
     names: Sequence[workloads.Workload],
     only: Sequence[str],
-) -> list[tuple[BenchRow, Baseline]]:
-    """Return a row for each candidate on each workload that it takes part in.
+) -> list[tuple[BenchRow, EngineCandidate]]:
+    """Pair each selected candidate with an empty result row for each workload that it runs.
 
     Args:
-        extra: The candidates to which `only` does not apply.
+        extra: Candidates that are selected regardless of `only`.
 
     Raises:
-        ConfigError: There are no rows.
+        ConfigError: No candidate is selected.
     """
     chosen = [c for c in candidates if not only or any(part in c.name for part in only)]
     pairs = [
         (BenchRow(c.name, name), c)
         for name in names
         for c in (*chosen, *extra)
-        if _takes_part(c, name)
+        if _can_run(c, name)
     ]
     if not pairs:
-        fitting = [c.name for c in candidates if any(_takes_part(c, name) for name in names)]
+        fitting = [c.name for c in candidates if any(_can_run(c, name) for name in names)]
         raise ConfigError(
-            f"no candidate for {', '.join(names)} has {' or '.join(map(repr, only))} in its name; "
-            f"there are: {'; '.join(fitting)}"
+            f"--only {' or '.join(map(repr, only))} matches no candidate for the workloads "
+            f"{', '.join(names)}; the candidates are: {'; '.join(fitting)}"
         )
     return pairs
 
 
-def _takes_part(candidate: Baseline, workload: workloads.Workload) -> bool:
+def _can_run(candidate: EngineCandidate, workload: workloads.Workload) -> bool:
     """Return whether to measure the candidate on the workload.
 
     Padded batches skip the long workloads, which would take minutes and show nothing new.
     """
     if workload == "streaming":
-        return candidate.streams
-    return candidate.calls and (candidate.streams or workload not in workloads.LONG)
+        return candidate.runs_streaming
+    return candidate.runs_single_call and (
+        candidate.runs_streaming or workload not in workloads.LONG
+    )
 
 
 def _measure(
-    row: BenchRow, candidate: Baseline, load: list[Encoding], device: torch.device, box_s: float
+    row: BenchRow,
+    candidate: EngineCandidate,
+    load: list[Encoding],
+    device: torch.device,
+    time_limit_s: float,
 ) -> None:
-    """Run one round, until the workload is done or the time limit is reached."""
+    """Add one round to `row`: score `load` until it is done or the time limit is reached."""
     reset_peak_memory(device)
     if not row.rates:
         _warm_up(candidate, [_truncate(load[0])])
@@ -151,17 +172,17 @@ def _measure(
     for unit, covered in units:
         unit()
         tokens += workloads.n_tokens(covered)
-        if time.perf_counter() - started > box_s:
+        if time.perf_counter() - started > time_limit_s:
             break
     synchronize(device)
     elapsed = time.perf_counter() - started
     row.rates.append(tokens / elapsed)
-    row.overrun = elapsed > 2 * box_s and tokens < workloads.n_tokens(load)
+    row.overrun = elapsed > 2 * time_limit_s and tokens < workloads.n_tokens(load)
     row.sampled_tokens = max(row.sampled_tokens, tokens)
     row.peak_mib = max(row.peak_mib or 0.0, peak_memory(device) or 0.0) or None
 
 
-def _warm_up(candidate: Baseline, load: Sequence[Encoding]) -> None:
+def _warm_up(candidate: EngineCandidate, load: Sequence[Encoding]) -> None:
     for unit, _ in candidate.units(load):
         unit()
 
@@ -171,7 +192,7 @@ def _truncate(encoding: Encoding) -> Encoding:
     return Encoding(ids, encoding.prompt_len if encoding.prompt_len < len(ids) else 0)
 
 
-def _result(
+def _summarize_run(
     preset: str,
     module: Any,
     device: torch.device,
@@ -191,26 +212,26 @@ def _result(
         "matmul_peak_flops": peaks,
         "layer_flops_per_token": flops,
         "token_budget": budget,
-        "workloads": {name: _describe(load, budget) for name, load in loads.items()},
-        "rows": [_row(row, rows, loads[row.workload], flops, peaks) for row in rows],
+        "workloads": {name: _describe_workload(load, budget) for name, load in loads.items()},
+        "rows": [_summarize_row(row, rows, loads[row.workload], flops, peaks) for row in rows],
     }
 
 
-def _row(
+def _summarize_row(
     row: BenchRow, rows: list[BenchRow], load: list[Encoding], flops: float, peaks: dict[str, float]
 ) -> dict[str, Any]:
-    """Return one row of the result.
+    """Return the JSON data of one candidate on one workload.
 
-    Ratios are relative to one-by-one scoring in the checkpoint's dtype, and also in float32 if the
-    engine computes in float32. Fractions of the matmul peak count each distinct token once, however
-    often it is computed.
+    Ratios are relative to unbatched Transformers in the checkpoint's dtype, and also in float32 if
+    the engine computes in float32. Fractions of the matmul peak count a shared prefix once, even if
+    the candidate computes it repeatedly.
     """
-    one_by_one = [r for r in rows if r.workload == row.workload and ONE_BY_ONE in r.contender]
+    one_by_one = [r for r in rows if r.workload == row.workload and ONE_BY_ONE in r.candidate_name]
     distinct = pack(load, "fast").n_unique_tokens / workloads.n_tokens(load)
     rate = row.tokens_per_s
     return {
         "workload": row.workload,
-        "contender": row.contender,
+        "contender": row.candidate_name,
         "tokens_per_s": rate,
         "ratios": [rate / baseline.tokens_per_s for baseline in one_by_one],
         "rounds": row.rates,
@@ -220,7 +241,7 @@ def _row(
     }
 
 
-def _describe(load: list[Encoding], token_budget: int) -> dict[str, Any]:
+def _describe_workload(load: list[Encoding], token_budget: int) -> dict[str, Any]:
     """Return the size of a workload, and the seconds that planning and packing it take."""
     started = time.perf_counter()
     batches = [pack([load[i] for i in group], "fast") for group in plan(load, "fast", token_budget)]

@@ -24,62 +24,82 @@ from cluster.lab.bench.vllm_process import start_vllm
 from cluster.types import Encoding, Numerics
 
 ONE_BY_ONE = "one by one"
-"""The names of the candidates that others are compared with contain this."""
+"""The name prefix of the unbatched Transformers candidates, to which all ratios refer."""
 
 Unit = Callable[[], object]
+"""A function that scores one unit of work. The time limit is checked between units."""
 Units = Callable[[Sequence[Encoding]], Iterator[tuple[Unit, Sequence[Encoding]]]]
+"""A function that splits a call into units, and yields each with the sequences that it scores."""
 
 
 @dataclass(frozen=True)
-class Baseline:
-    """A candidate, which scores in units: a sequence, a padded batch or a whole packed workload.
+class EngineCandidate:
+    """One implementation of scoring that the benchmark times.
 
     Attributes:
-        units: Yields a callable for each unit, with the encodings that it scores.
+        units: Splits a call into units of work: single sequences, padded batches or the whole call.
         reset: Clears the state of earlier rounds, such as the prefix cache.
-        streams: Whether it takes part in the streaming workload, with one call per response.
-        calls: Whether it takes part in the workloads that are scored in one call.
+        runs_streaming: Whether to run the streaming workload, with one call per response.
+        runs_single_call: Whether to run the workloads that are scored in a single call.
     """
 
     name: str
     units: Units
     reset: Callable[[], None] = lambda: None
-    streams: bool = False
-    calls: bool = True
+    runs_streaming: bool = False
+    runs_single_call: bool = True
 
 
-def contenders(module: Any, token_budget: int, longest: int = 0) -> list[Baseline]:
-    """Return all candidates on the weights of `module`, which has the checkpoint's dtype.
+def build_candidates(module: Any, token_budget: int, longest: int = 0) -> list[EngineCandidate]:
+    """Build the Transformers and engine candidates on the weights of `module`.
 
-    Those whose names do not start with `engine` are plain Transformers.
+    Candidates whose names do not start with `engine` are plain Transformers.
 
     Args:
-        token_budget: The unique tokens per forward pass.
-        longest: The longest conversation. The engine is tuned for it if it exceeds the budget.
+        module: A Transformers model in the checkpoint's dtype.
+        token_budget: The maximum tokens per forward pass, counting a shared prefix once.
+        longest: The length of the longest conversation in tokens. The engine is tuned for this
+            length if it exceeds `token_budget`.
     """
     device = module.score.weight.device
     config = EngineConfig()
     plain = _copy_module(module)
     candidates = [
-        Baseline(f"{ONE_BY_ONE} (the card's pipeline)", _padded(plain, 1, False), streams=True)
+        EngineCandidate(
+            f"{ONE_BY_ONE} (the card's pipeline)",
+            _make_padded_units(plain, 1, False),
+            runs_streaming=True,
+        )
     ]
     if compute_dtype(config, device) is not module.dtype:
-        wide = _copy_module(module).float()
-        candidates.append(Baseline(f"{ONE_BY_ONE}, float32", _padded(wide, 1, False), streams=True))
+        float32_module = _copy_module(module).float()
+        candidates.append(
+            EngineCandidate(
+                f"{ONE_BY_ONE}, float32",
+                _make_padded_units(float32_module, 1, False),
+                runs_streaming=True,
+            )
+        )
     for size in (8, 32):
         for by_length in (False, True):
             name = f"padded batches of {size}{', sorted' if by_length else ''}"
-            candidates.append(Baseline(name, _padded(plain, size, by_length)))
+            candidates.append(EngineCandidate(name, _make_padded_units(plain, size, by_length)))
     for numerics in get_args(Numerics):
-        candidates.append(_packed(f"engine, {numerics}", module, numerics, token_budget, longest))
+        candidates.append(
+            _build_engine_candidate(f"engine, {numerics}", module, numerics, token_budget, longest)
+        )
         if numerics != "reference":
             name = f"engine, {numerics}, no prefix cache"
-            uncached = _packed(name, module, numerics, token_budget, longest, prompt_cache_mib=0)
-            candidates.append(replace(uncached, calls=False))
+            uncached = _build_engine_candidate(
+                name, module, numerics, token_budget, longest, prompt_cache_mib=0
+            )
+            candidates.append(replace(uncached, runs_single_call=False))
     if device.type == "cuda":
         name = "engine, fast, sharing off"
         candidates.append(
-            _packed(name, module, "fast", token_budget, longest, min_shared_tokens=2**30)
+            _build_engine_candidate(
+                name, module, "fast", token_budget, longest, min_shared_tokens=2**30
+            )
         )
     return candidates
 
@@ -91,31 +111,31 @@ def _copy_module(module: Any) -> Any:
     of an 8B model would fill any GPU.
     """
     shared = () if module.device.type == "cpu" else module.parameters()
-    twin = copy.deepcopy(module, {id(each): each for each in shared})
-    twin.set_attn_implementation("sdpa")
-    return twin
+    duplicate = copy.deepcopy(module, {id(each): each for each in shared})
+    duplicate.set_attn_implementation("sdpa")
+    return duplicate
 
 
-def _padded(module: Any, size: int, by_length: bool) -> Units:
-    """Return units of `size` sequences with right padding and an attention mask."""
+def _make_padded_units(module: Any, size: int, by_length: bool) -> Units:
+    """Return a function that splits a call into right-padded Transformers batches of `size`."""
 
     def units(encodings: Sequence[Encoding]) -> Iterator[tuple[Unit, Sequence[Encoding]]]:
         order = sorted(encodings, key=lambda e: e.n_tokens) if by_length else list(encodings)
         batches = [order[i : i + size] for i in range(0, len(order), size)]
-        for batch in _middle_first(batches) if by_length else batches:
-            yield partial(_padded_forward, module, batch), batch
+        for batch in _order_from_middle(batches) if by_length else batches:
+            yield partial(_run_padded_forward, module, batch), batch
 
     return units
 
 
-def _middle_first(batches: list[list[Encoding]]) -> list[list[Encoding]]:
+def _order_from_middle(batches: list[list[Encoding]]) -> list[list[Encoding]]:
     """Order sorted batches from the middle outwards, so that a partial run has typical lengths."""
     middle = len(batches) // 2
     order = sorted(range(len(batches)), key=lambda i: abs(i - middle))
     return [batches[i] for i in order]
 
 
-def _padded_forward(module: Any, batch: Sequence[Encoding]) -> None:
+def _run_padded_forward(module: Any, batch: Sequence[Encoding]) -> None:
     longest = max(e.n_tokens for e in batch)
     ids = torch.full((len(batch), longest), module.config.pad_token_id)
     mask = torch.zeros_like(ids)
@@ -128,12 +148,15 @@ def _padded_forward(module: Any, batch: Sequence[Encoding]) -> None:
     ).logits.tolist()
 
 
-def _packed(
+def _build_engine_candidate(
     name: str, module: Any, numerics: Numerics, token_budget: int, longest: int, **settings: Any
-) -> Baseline:
-    """Return this engine as a candidate. A unit is the workload, or a sequence in `reference`."""
+) -> EngineCandidate:
+    """Build a candidate that runs this project's engine with the `EngineConfig` `settings`.
+
+    Its unit of work is the whole call, or one sequence in `reference` numerics.
+    """
     config = EngineConfig(numerics=numerics, token_budget=token_budget, **settings)
-    model = packed_model(module, numerics, max(token_budget, longest))
+    model = _build_packed_model(module, numerics, max(token_budget, longest))
     cache = PrefixCache(prompt_cache_bytes(config, model.device))
     shared = config.min_shared_tokens
 
@@ -153,10 +176,10 @@ def _packed(
         for part in parts:
             yield partial(score, part), part
 
-    return Baseline(name, units, cache.clear, streams=numerics != "reference")
+    return EngineCandidate(name, units, cache.clear, runs_streaming=numerics != "reference")
 
 
-def packed_model(module: Any, numerics: Numerics, largest_forward: int) -> PackedRewardModel:
+def _build_packed_model(module: Any, numerics: Numerics, largest_forward: int) -> PackedRewardModel:
     """Return the engine's model on the same weights, in the engine's default compute dtype.
 
     Args:
@@ -164,15 +187,15 @@ def packed_model(module: Any, numerics: Numerics, largest_forward: int) -> Packe
     """
     config = EngineConfig(numerics=numerics)
     dtype = compute_dtype(config, module.score.weight.device)
-    twin = _copy_module(module).to(dtype)
-    model = PackedRewardModel(twin, numerics, checkpoint_dtype=module.dtype)
+    duplicate = _copy_module(module).to(dtype)
+    model = PackedRewardModel(duplicate, numerics, checkpoint_dtype=module.dtype)
     tune(model, largest_forward)
     return model
 
 
 @contextmanager
-def vllm_contender(python: str, preset: Preset, max_tokens: int) -> Iterator[Baseline]:
-    """Yield vLLM as a baseline on the preset's weights. Its process ends with the block."""
+def start_vllm_candidate(python: str, preset: Preset, max_tokens: int) -> Iterator[EngineCandidate]:
+    """Start vLLM on the preset's weights and yield it as a candidate. It stops after the block."""
     options = {"dtype": "bfloat16", "enforce_eager": True, "max_model_len": max_tokens}
     with tempfile.TemporaryDirectory() as folder:
         save(preset, Path(folder), max_tokens)
@@ -181,4 +204,6 @@ def vllm_contender(python: str, preset: Preset, max_tokens: int) -> Iterator[Bas
             def units(encodings: Sequence[Encoding]) -> Iterator[tuple[Unit, Sequence[Encoding]]]:
                 yield partial(vllm.score, encodings), encodings
 
-            yield Baseline(f"vLLM {vllm.version}, prefix cache", units, vllm.clear_cache, True)
+            yield EngineCandidate(
+                f"vLLM {vllm.version}, prefix cache", units, vllm.clear_cache, True
+            )

@@ -1,7 +1,7 @@
-"""Benchmark of reward heads and adapters (`bench engine --heads --adapters`): their overhead.
+"""Benchmark of the overhead of reward heads and LoRA adapters (`bench engine --heads --adapters`).
 
-The candidates alternate in every round, on the same weights and chats. Each ratio compares a
-candidate with its baseline in the same round and is the median over the rounds. This resolves
+The candidates alternate in every round, on the same weights and conversations. Each ratio compares
+a candidate with its baseline in the same round and is the median over the rounds. This resolves
 differences of one percent on a machine whose speed drifts.
 """
 
@@ -30,13 +30,19 @@ from cluster.types import Encoding
 ROUNDS = 12
 N_PROMPTS, N_RESPONSES = 4, 4
 N_STEPS = 8
-STEP = "<|eot_id|>"
+STEP_TOKEN = "<|eot_id|>"
+"""The token that marks the end of each reasoning step, for the head that scores every step."""
 N_LABELS = 64
 
 
 @dataclass(frozen=True)
-class Candidate:
-    """An engine and the chats that it scores. `against` names its baseline, or is "" if none."""
+class HeadCandidate:
+    """An engine under test and the conversations that it scores.
+
+    Attributes:
+        against: The name of the candidate that is its baseline, or "" if it has none.
+        seconds: The duration of each round.
+    """
 
     name: str
     against: str
@@ -63,20 +69,20 @@ def bench_heads(
     adapters: bool = True,
 ) -> dict[str, Any]:
     """Measure custom reward heads, adapters or both, and return a JSON-serializable dict."""
-    vocabulary = build(preset, torch.device("cpu")).config.vocab_size
-    chats = workloads.grouped(vocabulary, N_PROMPTS, N_RESPONSES)
-    candidates: list[Candidate] = []
+    vocab_size = build(preset, torch.device("cpu")).config.vocab_size
+    chats = workloads.grouped(vocab_size, N_PROMPTS, N_RESPONSES)
+    candidates: list[HeadCandidate] = []
     for enabled, load_candidates in (
         (heads, _load_head_candidates),
         (adapters, _load_adapter_candidates),
     ):
         for candidate in load_candidates(preset, device, chats) if enabled else ():
-            report(f"loaded: {candidate.name}")
-            candidate.measure(device)  # warms up
+            report(f"Loaded the candidate {candidate.name!r}")
+            candidate.measure(device)  # Warm up.
             candidate.seconds.clear()
             candidates.append(candidate)
     for turn in range(rounds):
-        report(f"round {turn + 1}/{rounds}")
+        report(f"Round {turn + 1}/{rounds}")
         for candidate in candidates:
             candidate.measure(device)
     seconds = {each.name: each.seconds for each in candidates}
@@ -92,7 +98,9 @@ def bench_heads(
                 "contender": each.name,
                 "against": each.against,
                 "tokens_per_s": n_tokens / statistics.median(each.seconds),
-                "ratio": _ratio(seconds[each.against], each.seconds) if each.against else None,
+                "ratio": _median_speedup(seconds[each.against], each.seconds)
+                if each.against
+                else None,
                 "seconds": each.seconds,
             }
             for each in candidates
@@ -100,7 +108,7 @@ def bench_heads(
     }
 
 
-def _ratio(baseline: Sequence[float], seconds: Sequence[float]) -> float:
+def _median_speedup(baseline: Sequence[float], seconds: Sequence[float]) -> float:
     return statistics.median(a / b for a, b in zip(baseline, seconds, strict=True))
 
 
@@ -110,15 +118,15 @@ HEADS: Mapping[str, tuple[str, dict[str, Any]]] = {
     "two layers": ("one label", {"layers": ["score.0", "score.2"]}),
     f"two layers at each of {N_STEPS} steps": (
         "two layers",
-        {"layers": ["score.0", "score.2"], "steps": STEP},
+        {"layers": ["score.0", "score.2"], "steps": STEP_TOKEN},
     ),
 }
-"""Each head's baseline and its `reward_head.json`, by name."""
+"""Maps each head's name to the name of its baseline and the content of its `reward_head.json`."""
 
 
 def _load_head_candidates(
     preset: Preset, device: torch.device, chats: Sequence[Encoding]
-) -> Iterator[Candidate]:
+) -> Iterator[HeadCandidate]:
     """Yield an engine for each of `HEADS`, all with the same backbone."""
     from safetensors.torch import load_file, save_file
 
@@ -134,8 +142,8 @@ def _load_head_candidates(
                 save_file(weights, path, {"format": "pt"})
                 Path(folder, "reward_head.json").write_text(json.dumps(head))
             engine = Engine.load(EngineConfig(model=folder, device=str(device)))
-        (step,) = engine.encoder.ids_of(STEP)
-        yield Candidate(name, against, engine, [_insert_steps(chat, step) for chat in chats])
+        (step,) = engine.encoder.ids_of(STEP_TOKEN)
+        yield HeadCandidate(name, against, engine, [_insert_steps(chat, step) for chat in chats])
 
 
 def _make_head_weights(
@@ -157,7 +165,7 @@ def _insert_steps(chat: Encoding, step: int) -> Encoding:
 
 def _load_adapter_candidates(
     preset: Preset, device: torch.device, chats: Sequence[Encoding]
-) -> Iterator[Candidate]:
+) -> Iterator[HeadCandidate]:
     """Yield candidates with one LoRA adapter, and with two that alternate between prompts."""
     import peft
 
@@ -186,5 +194,5 @@ def _load_adapter_candidates(
         for chat in chats
     ]
     alone = [replace(chat, adapter=names[0]) for chat in chats]
-    yield Candidate("one adapter", "", engine, alone)
-    yield Candidate("two adapters by turns", "one adapter", engine, mixed)
+    yield HeadCandidate("one adapter", "", engine, alone)
+    yield HeadCandidate("two alternating adapters", "one adapter", engine, mixed)

@@ -1,7 +1,8 @@
-"""Hop benchmark (`bench cluster --hops`): latency of an HTTP request to an idle service, by hop.
+"""Hop benchmark (`bench cluster --hops`): where the latency of one HTTP request goes.
 
-Chats are sent one at a time over one keep-alive connection, as a trainer's client would send them.
-The overhead of HTTP is the client's latency minus the engine's forward pass.
+A hop is one step of a request, either between two processes or inside one. Conversations are sent
+to an idle service one at a time over one keep-alive connection, as a trainer's client would send
+them. The serving overhead is the client's latency minus the engine's forward pass.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import torch
 
 from cluster.config import ClusterConfig
 from cluster.lab.bench import trace
-from cluster.lab.bench.cluster import VOCAB, Workload
+from cluster.lab.bench.cluster import TOKEN_ID_LIMIT, CallTemplate
 from cluster.lab.bench.machine import describe
 from cluster.lab.bench.models import Preset
 from cluster.lab.bench.service import preset_checkpoint, service
@@ -31,7 +32,7 @@ from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.names import APP, BATCHER, INGRESS, REPLICA
 from cluster.types import Encoding, Score
 
-WARM_UP = 5
+WARM_UP_REQUESTS = 5
 """The number of initial requests that are not measured; they fill caches and open connections."""
 PAUSE_S = 0.02
 """The pause between requests, which lets background work from the previous one finish."""
@@ -40,14 +41,14 @@ PAUSE_S = 0.02
 def bench_hops(
     preset: Preset, n_requests: int, log: Callable[[str], None] = print
 ) -> dict[str, Any]:
-    """Measure each hop over `n_requests` chats, and return a JSON-serializable dict.
+    """Time each step of `n_requests` HTTP requests, and return a JSON-serializable dict.
 
-    Each chat has a prompt of 100 to 600 tokens and a response.
+    Each request has one conversation: a prompt of 100 to 600 tokens and a response.
     """
-    trace.check()
+    trace.check_trace_points()
     with preset_checkpoint(preset) as (config, threads):
         stamps = Path(config.model, "stamps")
-        chats = _make_chats(Workload.of(config, 8), WARM_UP + n_requests)
+        chats = _make_chats(CallTemplate.from_config(config, 8), WARM_UP_REQUESTS + n_requests)
         port = free_port()
         options = {"ray_actor_options": {"num_cpus": threads}}
         traced = {
@@ -55,7 +56,7 @@ def bench_hops(
             "env_vars": {trace.FILE: str(stamps)},
         }
         with service(ClusterConfig(engine=config), options, http_port=port, runtime_env=traced):
-            log(f"{n_requests} requests, one at a time")
+            log(f"Sending {n_requests} HTTP requests, one at a time")
             sent, cpu_s = asyncio.run(_send_requests(f"http://127.0.0.1:{port}", chats))
         return {
             "bench": "hops",
@@ -67,10 +68,10 @@ def bench_hops(
         }
 
 
-def _make_chats(work: Workload, n: int) -> list[Encoding]:
+def _make_chats(template: CallTemplate, n: int) -> list[Encoding]:
     """Return `n` different chats."""
-    versions = map(work.version, range(1, VOCAB))
-    return [call[0] for _ in range(-(-n // len(work.calls))) for call in next(versions)][:n]
+    variants = map(template.make_variant, range(1, TOKEN_ID_LIMIT))
+    return [call[0] for _ in range(-(-n // len(template.calls))) for call in next(variants)][:n]
 
 
 async def _send_requests(
@@ -83,26 +84,26 @@ async def _send_requests(
             Also the CPU seconds that each process of the service used.
     """
     async with AsyncHttpClient(url) as client:
-        for chat in chats[:WARM_UP]:
+        for chat in chats[:WARM_UP_REQUESTS]:
             await _send_request(client, chat)
-        before = cpu_seconds()
-        times = [await _send_request(client, chat) for chat in chats[WARM_UP:]]
-    after = cpu_seconds()
-    return times, {role: after[role] - before[role] for role in TITLES}
+        before = read_cpu_seconds()
+        times = [await _send_request(client, chat) for chat in chats[WARM_UP_REQUESTS:]]
+    after = read_cpu_seconds()
+    return times, {role: after[role] - before[role] for role in PROCESS_TITLES}
 
 
 async def _send_request(client: AsyncHttpClient, chat: Encoding) -> tuple[int, int, float]:
     sent = time.monotonic_ns()
     (score,) = await client.score([chat.input_ids], strict=True)
     received = time.monotonic_ns()
-    assert isinstance(score, Score), "strict raises an error"
+    assert isinstance(score, Score), "strict=True must raise instead of returning an error"
     await asyncio.sleep(PAUSE_S)
     return sent, received, score.forward_s
 
 
 def _summarize(text: str, sent: Sequence[tuple[int, int, float]]) -> dict[str, Any]:
     stamps = parse_stamps(text)
-    requests = [event_times(stamps, start, end) for start, end, _ in sent]
+    requests = [find_event_times(stamps, start, end) for start, end, _ in sent]
     complete = [times for times in requests if times is not None]
     added = sorted((end - start) / 1e6 - 1e3 * forward_s for start, end, forward_s in sent)
     return {
@@ -111,13 +112,14 @@ def _summarize(text: str, sent: Sequence[tuple[int, int, float]]) -> dict[str, A
         "added_ms": statistics.median(added),
         "added_p90_ms": added[9 * len(added) // 10],
         "forward_ms": statistics.median(1e3 * forward_s for _, _, forward_s in sent),
-        "hops": [asdict(hop) for hop in hops(complete)],
+        "hops": [asdict(hop) for hop in summarize_hops(complete)],
     }
 
 
 SENT, RECEIVED = "client.start", "client.end"
+"""The events at which the client sends a request and receives its response."""
 FORWARD = "engine.end"
-"""The event that ends the hop of the engine's forward."""
+"""The trace event at the end of the engine's forward pass."""
 HOPS: tuple[tuple[str, str, str], ...] = (
     ("proxy.start", "client -> proxy", "JSON encoding, connection, Serve's HTTP server"),
     (
@@ -131,8 +133,8 @@ HOPS: tuple[tuple[str, str, str], ...] = (
     ("dispatch.start", "in the batcher", "admission, replica selection, batch formation"),
     ("replica.start", "batcher -> replica", "actor call with the batch"),
     ("engine.start", "in the replica", "hand-over to the device's thread"),
-    (FORWARD, "in the replica", "the engine: packing and forward"),
-    ("replica.end", "in the replica", "metrics, back from the device's thread"),
+    (FORWARD, "in the replica", "packing and the forward pass"),
+    ("replica.end", "in the replica", "metrics, return from the device's thread"),
     ("dispatch.end", "replica -> batcher", "return from the actor call"),
     ("batcher.end", "in the batcher", "returning results to their calls, metrics"),
     ("submit.end", "batcher -> Ingress", "return from the actor call"),
@@ -140,11 +142,12 @@ HOPS: tuple[tuple[str, str, str], ...] = (
     (RECEIVED, "Ingress -> proxy -> client", "HTTP response, parsing"),
 )
 """Each hop in request order: the event that ends it, its processes, and the work that it does."""
-ORDER = (SENT, *(event for event, _, _ in HOPS))
+EVENT_ORDER = (SENT, *(event for event, _, _ in HOPS))
+"""All trace events of one request, in the order in which they occur."""
 
 
 class Stamp(NamedTuple):
-    """An event and when it happened, in nanoseconds."""
+    """A trace event and its time in nanoseconds."""
 
     at: int
     event: str
@@ -152,7 +155,12 @@ class Stamp(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Hop:
-    """Median and 90th percentile of a hop over the requests, in milliseconds."""
+    """The duration of one step of a request: its median and 90th percentile in milliseconds.
+
+    Attributes:
+        between: The process in which the step runs, or the processes that it connects.
+        what: The work that the step does.
+    """
 
     between: str
     what: str
@@ -167,8 +175,8 @@ def parse_stamps(text: str) -> list[Stamp]:
     return [Stamp(int(at), event) for at, event in fields]
 
 
-def event_times(stamps: Sequence[Stamp], sent: int, received: int) -> list[int] | None:
-    """Return the time of each event of `ORDER` for the request between `sent` and `received`.
+def find_event_times(stamps: Sequence[Stamp], sent: int, received: int) -> list[int] | None:
+    """Return the time of each event of `EVENT_ORDER` for the request between `sent` and `received`.
 
     All times are in nanoseconds. The result is None if an event is missing or repeated, as it is
     after a retry.
@@ -177,12 +185,12 @@ def event_times(stamps: Sequence[Stamp], sent: int, received: int) -> list[int] 
     for at, event in stamps:
         if sent <= at <= received:
             times_by_event.setdefault(event, []).append(at)
-    times = [times_by_event.get(event, []) for event in ORDER]
+    times = [times_by_event.get(event, []) for event in EVENT_ORDER]
     return [each[0] for each in times] if all(len(each) == 1 for each in times) else None
 
 
-def hops(requests: Sequence[Sequence[int]]) -> list[Hop]:
-    """Summarize each hop over one or more results of `event_times`."""
+def summarize_hops(requests: Sequence[Sequence[int]]) -> list[Hop]:
+    """Compute the duration of each hop from the event times of one or more requests."""
     summaries = []
     for i, (event, between, what) in enumerate(HOPS):
         durations = sorted((times[i + 1] - times[i]) / 1e6 for times in requests)
@@ -191,17 +199,17 @@ def hops(requests: Sequence[Sequence[int]]) -> list[Hop]:
     return summaries
 
 
-TITLES = {
+PROCESS_TITLES = {
     "proxy": "ray::ProxyActor",
     "Ingress": f"ray::ServeReplica:{APP}:{INGRESS}",
     "batcher": f"ray::ServeReplica:{APP}:{BATCHER}",
     "replica": f"ray::ServeReplica:{APP}:{REPLICA}",
 }
-"""The process title that Ray gives each role."""
+"""The start of the process title that Ray sets for each of the service's processes."""
 
 
-def cpu_seconds() -> Counter[str]:
-    """Return the CPU seconds used so far by this process's descendants, by role.
+def read_cpu_seconds() -> Counter[str]:
+    """Return the CPU seconds used so far by the proxy, Ingress, batcher and replica processes.
 
     CPU time per request bounds the number of requests that one core can serve.
     """
@@ -209,7 +217,7 @@ def cpu_seconds() -> Counter[str]:
     for process in psutil.Process().children(recursive=True):
         with contextlib.suppress(psutil.Error):  # The process may have exited.
             times, title = process.cpu_times(), " ".join(process.cmdline())
-            for role, start in TITLES.items():
+            for role, start in PROCESS_TITLES.items():
                 if title.startswith(start):
                     spent[role] += times.user + times.system
     return spent

@@ -13,7 +13,8 @@ import numpy as np
 from cluster.serving.client.async_http_client import AsyncHttpClient
 from cluster.types import Encoding, Score
 
-Call = Callable[[Sequence[Encoding]], Awaitable[list[Any]]]
+ScoreFunction = Callable[[Sequence[Encoding]], Awaitable[list[Any]]]
+"""An async function that scores one call's sequences and returns a Score or an error for each."""
 
 
 @dataclass
@@ -36,9 +37,9 @@ class LoadReport:
     queue_s: list[float] = field(default_factory=list)
     forward_s: list[float] = field(default_factory=list)
 
-    def add(self, calls: Sequence[Encoding], results: Sequence[Any], call_s: float) -> None:
+    def add(self, encodings: Sequence[Encoding], results: Sequence[Any], call_s: float) -> None:
         """Record one call's results. Anything but a Score counts as an error."""
-        pairs = zip(calls, results, strict=True)
+        pairs = zip(encodings, results, strict=True)
         scored = [(encoding, a) for encoding, a in pairs if isinstance(a, Score)]
         scores = [score for _, score in scored]
         self.errors += len(results) - len(scores)
@@ -78,7 +79,7 @@ def percentiles(seconds: Sequence[float]) -> dict[str, float]:
 
 
 async def closed_loop(
-    call: Call, calls: Sequence[Sequence[Encoding]], in_flight: int
+    call: ScoreFunction, calls: Sequence[Sequence[Encoding]], in_flight: int
 ) -> LoadReport:
     """Make all `calls`, with `in_flight` of them running at a time."""
     report, started = LoadReport(), time.perf_counter()
@@ -99,9 +100,9 @@ async def run_all(jobs: Iterable[Awaitable[object]], in_flight: int) -> None:
 
 
 async def open_loop(
-    call: Call, calls: Sequence[Sequence[Encoding]], calls_per_s: float
+    call: ScoreFunction, calls: Sequence[Sequence[Encoding]], calls_per_s: float
 ) -> LoadReport:
-    """Start all `calls` at exponential intervals, whether or not earlier ones have ended."""
+    """Start `calls` at random (Poisson) times, without waiting for earlier ones to finish."""
     report, rng = LoadReport(), np.random.default_rng(0)
     started = time.perf_counter()
     at, tasks = started, []
@@ -114,13 +115,15 @@ async def open_loop(
     return report
 
 
-async def _time_call(call: Call, encodings: Sequence[Encoding], report: LoadReport) -> None:
+async def _time_call(
+    call: ScoreFunction, encodings: Sequence[Encoding], report: LoadReport
+) -> None:
     started = time.perf_counter()
     results = await call(encodings)
     report.add(encodings, results, time.perf_counter() - started)
 
 
-def client_caller(client: Any) -> Call:
+def make_actor_caller(client: Any) -> ScoreFunction:
     """Return a function that scores token ids through the actor client."""
 
     async def call(encodings: Sequence[Encoding]) -> list[Any]:
@@ -130,7 +133,7 @@ def client_caller(client: Any) -> Call:
     return call
 
 
-def http_caller(url: str) -> Call:
+def make_http_caller(url: str) -> ScoreFunction:
     """Return a function that posts token ids to `/v1/score`, reusing connections per event loop."""
     client = AsyncHttpClient(url)
 

@@ -1,4 +1,4 @@
-"""Hardware report: device, versions, measured matmul peak and peak memory."""
+"""Facts about the benchmark machine: device, library versions, matmul speed and peak memory."""
 
 from __future__ import annotations
 
@@ -45,7 +45,10 @@ def reset_peak_memory(device: torch.device) -> None:
 
 
 def peak_memory(device: torch.device) -> float | None:
-    """Return the peak device memory or resident set since the reset in MiB, or None if unknown."""
+    """Return the peak memory in MiB since `reset_peak_memory`, or None if it is unknown.
+
+    This is allocated device memory on CUDA, and the resident set size on a CPU.
+    """
     if device.type == "cuda":
         return torch.cuda.max_memory_allocated(device) / 2**20
     status = Path("/proc/self/status")

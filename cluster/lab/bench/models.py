@@ -1,4 +1,4 @@
-"""Benchmark models: common shapes with random weights, whose values do not change the speed."""
+"""Llama models of several sizes for benchmarks. Their random weights do not affect speed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Preset = Literal["small", "cpu", "8b"]
 CPU = torch.device("cpu")
 
 _SHAPES: dict[str, dict[str, Any]] = {
-    # 4M parameters in the layers: for many short rounds.
+    # 4M parameters in the layers: fast enough for many short rounds.
     "small": {
         "vocab_size": 32_000,
         "hidden_size": 256,
@@ -29,7 +29,7 @@ _SHAPES: dict[str, dict[str, Any]] = {
         "num_attention_heads": 8,
         "num_key_value_heads": 2,
     },
-    # Llama-3-8B with the [PAD] row of FsfairX-LLaMA3-RM-v0.1.
+    # Llama-3-8B, plus the [PAD] token that the reward model FsfairX-LLaMA3-RM-v0.1 adds.
     "8b": {
         "vocab_size": 128_257,
         "hidden_size": 4096,
@@ -69,7 +69,7 @@ def save(preset: Preset, folder: Path, max_tokens: int = 0, device: torch.device
     """Save the preset as a checkpoint for the service, with the built-in model's tokenizer.
 
     Args:
-        max_tokens: The longest conversation, if it exceeds the preset's context length.
+        max_tokens: The context length to save, if it is larger than the preset's 8,192 tokens.
         device: The device on which the weights are generated.
     """
     from transformers import AutoTokenizer

@@ -2,8 +2,8 @@
 
 The counter is a `TorchDispatchMode` over meta tensors, which have shapes and dtypes but no values,
 so an 8B model needs neither memory nor a GPU. Each operator that is not a view counts as one kernel
-that reads its inputs and writes its outputs once. A device value that the host reads counts as a
-synchronization, and is taken to be 0.
+that reads its inputs and writes its outputs once. When the host reads a value from the device,
+the read counts as a synchronization and returns 0.
 """
 
 from __future__ import annotations
@@ -24,10 +24,12 @@ from torch.utils._pytree import tree_leaves
 from cluster.engine.kernels import gpu
 
 Kind = Literal["matmul", "attention", "gather", "elementwise"]
-"""`gather` covers indexing, concatenation and copies, which only move bytes."""
+"""The category of a kernel. `gather` is indexing, concatenation and copies, which only move
+bytes."""
 
 _ALLOCATIONS = {"empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided"}
 FREE_OPS = _ALLOCATIONS | {"_unsafe_view", "detach", "detach_", "lift_fresh", "alias"}
+"""The operators that launch no kernel."""
 _GATHERS = {"embedding", "index_select", "index"}
 _MOVES = _GATHERS | {"cat", "copy_", "clone", "_to_copy", "index_copy_", "index_put_"}
 _MATMULS = {"mm", "bmm", "addmm", "baddbmm", "_scaled_mm"}
@@ -35,7 +37,11 @@ _MATMULS = {"mm", "bmm", "addmm", "baddbmm", "_scaled_mm"}
 
 @dataclass(frozen=True, slots=True)
 class Kernel:
-    """One kernel launch. `flops` is 0 for attention, whose work depends on tensor values."""
+    """The FLOPs and memory traffic of one kernel.
+
+    `flops` is 0 for attention, whose work depends on sequence lengths that meta tensors do not
+    hold.
+    """
 
     name: str
     kind: Kind
@@ -47,9 +53,9 @@ class OpCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Counts the operators that run inside its `with` block.
 
     Attributes:
-        launches: Launches of kernels or, with a `CountingRecorder`, of graphs.
-        host_copies: Copies from the host to the device.
-        host_syncs: Device values that the host has read.
+        launches: The number of launches. A replayed CUDA graph counts as one.
+        host_copies: The number of copies from the host to the device.
+        host_syncs: The number of times that the host read a value from the device.
     """
 
     def __init__(self) -> None:
@@ -67,7 +73,7 @@ class OpCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
         name, kwargs = op_name(func), dict(kwargs or {})
-        with self:  # In inference mode, composite operators such as `linear` arrive whole.
+        with self:  # Inference mode does not decompose composite operators such as `linear`.
             out = func.decompose(*args, **kwargs)
         if out is not NotImplemented:
             return out
@@ -97,7 +103,7 @@ class OpCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
 
 class CountingRecorder:
-    """Emulates graph capture: each replay counts the captured kernels as one launch."""
+    """Emulates CUDA graph capture: each replay counts the captured kernels as one launch."""
 
     def __init__(self, counter: OpCounter) -> None:
         self._counter = counter
@@ -172,6 +178,6 @@ def tensors_in(values: Any) -> list[Tensor]:
 
 
 def _bytes(tensor: Tensor) -> float:
-    """Return the bytes of the distinct elements. An expanded dimension is stored once."""
+    """Return the bytes that `tensor` occupies, counting a broadcast dimension once."""
     strides = zip(tensor.shape, tensor.stride(), strict=True)
     return math.prod(n for n, stride in strides if stride) * tensor.element_size()

@@ -96,7 +96,9 @@ def _wait_until_ready(url: str, timeout_s: float = 120.0) -> None:
             return
         except httpx.HTTPError:
             if time.monotonic() > end:
-                raise TimeoutError(f"{url} did not respond within {timeout_s:g} s") from None
+                raise TimeoutError(
+                    f"the baseline server at {url} did not respond within {timeout_s:g} s"
+                ) from None
             time.sleep(0.2)
 
 

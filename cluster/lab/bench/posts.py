@@ -3,8 +3,8 @@
 OpenRLHF posts each sample separately when its rollout ends. This benchmark posts similar texts to
 `/get_reward` either one sample per request in random order, or one group per request, always with N
 samples in flight. Both variants run against this service and against a server that works like
-OpenRLHF's (`build_app`), which gets fewer texts because it is slow. The four candidates alternate
-in every round.
+OpenRLHF's (`openrlhf_server`), which gets fewer texts because it is slow. The four candidates
+alternate in every round.
 
 Both servers use the same checkpoint and number of torch threads. Every round has new texts to avoid
 the score cache.
@@ -35,27 +35,31 @@ from cluster.lab.bench.service import preset_checkpoint, service
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.types import Encoding, Message
 
-GROUP = 16
-LOOP_SHARE = 8
-"""The OpenRLHF-style server gets this many times fewer groups."""
+GROUP_SIZE = 16
+"""The number of responses to each prompt, which a grouped request sends together."""
+BASELINE_REDUCTION = 8
+"""The factor by which the workload is reduced for the slow OpenRLHF-style server."""
 WORDS = ("the", "a", "of", "to", "in", "model", "answer", "number", "because", "we", "then", "is")
 GROUPED, ONE_BY_ONE = "service, grouped posts", "service, one sample a post"
-LOOP_GROUPED, LOOP_ONE = "OpenRLHF's loop, grouped posts", "OpenRLHF's loop, one sample a post"
+BASELINE_GROUPED, BASELINE_ONE_BY_ONE = (
+    "OpenRLHF's loop, grouped posts",
+    "OpenRLHF's loop, one sample a post",
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
-    """A server and a request size.
+class PostCandidate:
+    """One combination of server and request size to measure.
 
     Attributes:
         size: The number of samples per request.
-        share: The factor by which this candidate's workload is reduced.
+        reduction: The factor by which this candidate's workload is reduced.
     """
 
     name: str
     url: str
     size: int
-    share: int = 1
+    reduction: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,10 +91,10 @@ def bench_posts(
             openrlhf_server(config.model, threads) as baseline_url,
         ):
             candidates = [
-                Candidate(GROUPED, service_url, GROUP),
-                Candidate(ONE_BY_ONE, service_url, 1),
-                Candidate(LOOP_GROUPED, baseline_url, GROUP, LOOP_SHARE),
-                Candidate(LOOP_ONE, baseline_url, 1, LOOP_SHARE),
+                PostCandidate(GROUPED, service_url, GROUP_SIZE),
+                PostCandidate(ONE_BY_ONE, service_url, 1),
+                PostCandidate(BASELINE_GROUPED, baseline_url, GROUP_SIZE, BASELINE_REDUCTION),
+                PostCandidate(BASELINE_ONE_BY_ONE, baseline_url, 1, BASELINE_REDUCTION),
             ]
             for candidate in candidates:
                 measure_throughput(
@@ -101,13 +105,13 @@ def bench_posts(
             rates: dict[str, list[float]] = {candidate.name: [] for candidate in candidates}
             for turn in range(1, rounds + 1):
                 for candidate in candidates:
-                    n_groups = max(1, 2 * in_flight // GROUP // candidate.share)
+                    n_groups = max(1, 2 * in_flight // GROUP_SIZE // candidate.reduction)
                     groups = [
                         make_group(tokenizer, encoder, f"{turn} {candidate.name} {i}")
                         for i in range(n_groups)
                     ]
                     rate = measure_throughput(candidate, groups, in_flight)
-                    log(f"round {turn}/{rounds}: {candidate.name}: {rate:,.0f} tokens/s")
+                    log(f"Round {turn}/{rounds}: {candidate.name}: {rate:,.0f} tokens/s")
                     rates[candidate.name].append(rate)
     return {
         "bench": "posts",
@@ -132,15 +136,15 @@ def make_group(tokenizer: Any, encoder: ChatEncoder, seed: str) -> Group:
     prompt: list[Message] = [Message(role="user", content=_sample_words(rng, 100, 400))]
     chats = [
         [*prompt, Message(role="assistant", content=_sample_words(rng, 30, 120))]
-        for _ in range(GROUP)
+        for _ in range(GROUP_SIZE)
     ]
     rendered: list[str] = tokenizer.apply_chat_template(chats, tokenize=False)
     encoded = [one for one in encoder.encode_all(rendered) if isinstance(one, Encoding)]
-    assert len(encoded) == GROUP, "templated text is scored as it is"
+    assert len(encoded) == GROUP_SIZE, "every generated text must be encodable"
     return Group(rendered, sum(one.n_tokens for one in encoded))
 
 
-def measure_throughput(candidate: Candidate, groups: Sequence[Group], in_flight: int) -> float:
+def measure_throughput(candidate: PostCandidate, groups: Sequence[Group], in_flight: int) -> float:
     """Return the tokens/s over all texts of `groups`, with `in_flight` samples at a time."""
     if candidate.size == 1:
         posts = [[text] for group in groups for text in group.texts]
@@ -155,8 +159,8 @@ def measure_throughput(candidate: Candidate, groups: Sequence[Group], in_flight:
 async def _post_all(url: str, posts: Sequence[list[str]], in_flight: int) -> None:
     """Send all `posts`, and check that each response has one reward per text."""
     connections = aiohttp.TCPConnector(limit=in_flight)
-    forever = aiohttp.ClientTimeout(total=None)
-    async with aiohttp.ClientSession(url, connector=connections, timeout=forever) as session:
+    no_timeout = aiohttp.ClientTimeout(total=None)
+    async with aiohttp.ClientSession(url, connector=connections, timeout=no_timeout) as session:
 
         async def post(query: list[str]) -> None:
             blank = [""] * len(query)

@@ -1,8 +1,9 @@
 """Benchmark of rule-based rewards in a service without a model (`bench rules`).
 
-The baseline is the same `math` rule in a plain process pool. The two alternate, because a machine's
-speed drifts. The service's CPU time includes Ray's own processes, and the pool's does not. The idle
-Ray slows the pool's wall time a little, so the CPU-time ratio is the stricter one.
+The baseline is the same `math` rule in a plain process pool. The service and the pool alternate,
+because a machine's speed drifts. The service's CPU time includes Ray's processes, and the pool's
+does not. The idle Ray cluster slightly increases the pool's wall time, so the ratio of CPU times is
+the stricter comparison.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ Grader = Callable[[Sequence[Rollout]], list[float]]
 
 
 def bench_rules(samples: int, rounds: int, log: Callable[[str], None]) -> dict[str, Any]:
-    """Measure throughput and memory.
+    """Measure the rules' throughput and the service's memory, and return a JSON-serializable dict.
 
     Args:
         samples: Samples per round of `math`. The cheap rules get ten times as many.
@@ -68,14 +69,14 @@ def bench_rules(samples: int, rounds: int, log: Callable[[str], None]) -> dict[s
     check_installed(config)
     batches = [_make_rollouts(samples, seed) for seed in range(rounds + 1)]
     with local_service(config) as client:
-        log("math in a process pool and through the service, alternating")
+        log("Measuring the `math` rule in a process pool and through the service")
         with ProcessPoolExecutor(cores, get_context("spawn")) as pool:
             baseline, served = _measure(
                 batches,
                 (lambda batch: list(pool.map(_grade, batch, chunksize=32)), _pool_cpu_seconds),
                 (partial(_score, client, ["math"]), _cpu_seconds),
             )
-        log("memory and cheap rules")
+        log("Measuring memory use and throughput with the regex, length and repetition rules")
         score_cheap = partial(_score, client, list(CHEAP_RULES))
         large = _make_rollouts(10 * samples, seed=-1)
         loads = (batches[0], large)
@@ -132,7 +133,13 @@ def _measure(
     *graders: tuple[Grader, Callable[[], float]],
     verify: bool = True,
 ) -> list[dict[str, float]]:
-    """Return the median rates of each (grader, CPU clock). The first batch is the warm-up."""
+    """Return each grader's median samples per second and per CPU-second.
+
+    Args:
+        batches: The rollouts of each round. The first round is a warm-up.
+        graders: Pairs of a scoring function and a function that reads its total CPU seconds.
+        verify: Whether to check each reward against the rollout's known correctness.
+    """
     rates: list[dict[str, list[float]]] = [{"per_s": [], "per_cpu_s": []} for _ in graders]
     for batch in batches:
         for (grade, cpu_seconds), rate in zip(graders, rates, strict=True):
@@ -141,7 +148,9 @@ def _measure(
             rate["per_s"].append(len(batch) / (time.perf_counter() - started))
             rate["per_cpu_s"].append(len(batch) / (cpu_seconds() - cpu_before))
             if verify and rewards != [rollout.correct for rollout in batch]:
-                raise RuntimeError("the `math` rule gave a wrong reward; its speed is not reported")
+                raise RuntimeError(
+                    "benchmark aborted: the `math` rule returned an incorrect reward"
+                )
     return [{key: statistics.median(values[1:]) for key, values in rate.items()} for rate in rates]
 
 

@@ -1,9 +1,9 @@
 """Simulation of large services (`bench scale`): how many GPUs one batcher can keep busy.
 
-The real batcher runs on one event loop in virtual time. Its CPU time advances the clock as if it
-had a dedicated core, and so does Ray's overhead for each call. Forward passes only advance the
-clock, so hundreds of GPUs need no hardware. Several batchers share the GPUs evenly, so only one is
-simulated, with its share of the GPUs.
+The real batcher runs on one event loop with a virtual clock (see `virtual_time`). Its CPU time
+advances the clock as if it had a dedicated core, and so does a fixed overhead for each Ray call. A
+forward pass is only a timer, so hundreds of GPUs need no hardware. Batchers share the GPUs evenly,
+so only one batcher is simulated, with its share of the GPUs.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from cluster.types import EncodedBatch
 
 SEQUENCES, TOKENS = 64, 500
 """Sequences per call, and tokens per sequence."""
-BUDGET = 16384
+TOKEN_BUDGET = 16384
 """Tokens per forward pass."""
 MAX_BATCHERS = 64
-SATURATED = 0.95
+SATURATED_UTILIZATION = 0.95
 """The GPU utilization at which the GPUs count as the bottleneck."""
 
 
@@ -41,8 +41,8 @@ def bench_scale(
     """Simulate each GPU count with 1, 2, 4, ... batchers until the GPUs are the bottleneck.
 
     Args:
-        ray_call_s: The batcher's CPU time that Ray uses for one incoming or outgoing call and its
-            result.
+        ray_call_s: The CPU seconds that the batcher spends on each incoming or outgoing Ray call,
+            including its response.
         seconds: The simulated duration of each configuration.
     """
     rows = []
@@ -50,7 +50,7 @@ def bench_scale(
         for n_batchers in (2**i for i in range(MAX_BATCHERS.bit_length())):
             if n_batchers > n_gpus:
                 break
-            log(f"{n_gpus} GPUs, {n_batchers} batchers")
+            log(f"Simulating {n_gpus} GPUs with {n_batchers} batchers")
             rows.append(_simulate(n_gpus, n_batchers, ray_call_s, seconds))
             if rows[-1]["limited_by"] == "the GPUs":
                 break
@@ -67,7 +67,7 @@ def _simulate(n_gpus: int, n_batchers: int, ray_call_s: float, seconds: float) -
     gpu = FakeGpuConfig()
     share = -(-n_gpus // n_batchers)
     with virtual_time(work_takes_time=True):
-        utilization = asyncio.run(_run_load(_Gpus(share, gpu, ray_call_s), seconds))
+        utilization = asyncio.run(_run_load(_SimulatedGpus(share, gpu, ray_call_s), seconds))
     per_gpu = gpu.flops / gpu.flops_per_token / TOKENS
     return {
         "gpus": n_gpus,
@@ -75,12 +75,17 @@ def _simulate(n_gpus: int, n_batchers: int, ray_call_s: float, seconds: float) -
         "sequences_per_s": utilization.gpus_busy * n_gpus * per_gpu,
         "gpus_busy": utilization.gpus_busy,
         "batcher_busy": utilization.batcher_busy,
-        "limited_by": "the GPUs" if utilization.gpus_busy >= SATURATED else "the batchers",
+        "limited_by": "the GPUs"
+        if utilization.gpus_busy >= SATURATED_UTILIZATION
+        else "the batchers",
     }
 
 
-class _Gpus:
-    """Stand-in for the replicas' Serve handle and router. Each GPU runs one forward at a time."""
+class _SimulatedGpus:
+    """Simulated replicas, which replace the batcher's Serve handle and router.
+
+    Each simulated GPU runs one forward pass at a time.
+    """
 
     def __init__(self, n: int, gpu: FakeGpuConfig, ray_call_s: float) -> None:
         self.n, self._ray_call_s = n, ray_call_s
@@ -100,8 +105,8 @@ class _Gpus:
         """Mimic `DeploymentHandle.options`. The simulation calls only the scoring method."""
         return SimpleNamespace(remote=lambda *a, **k: asyncio.ensure_future(self._score(*a, **k)))
 
-    def charge(self) -> None:
-        """Advance the clock by Ray's overhead for one call."""
+    def charge_ray_call(self) -> None:
+        """Advance the virtual clock by the CPU time of one Ray call."""
         hold_up(self._ray_call_s)
         self.charged_s += self._ray_call_s
 
@@ -113,9 +118,9 @@ class _Gpus:
     async def _ping(self) -> None:
         """Pass the health check."""
 
-    async def _score(self, ask: bytes, *_: Any, only: str) -> bytes:
-        self.charge()
-        batch: EncodedBatch = from_bytes(ask)
+    async def _score(self, request: bytes, *_: Any, only: str) -> bytes:
+        self.charge_ray_call()
+        batch: EncodedBatch = from_bytes(request)
         async with self._devices[only]:
             forward_s = len(batch) * TOKENS * self._token_s
             self._begun[only] = time.monotonic()
@@ -134,10 +139,10 @@ class _Utilization:
     batcher_busy: float
 
 
-async def _run_load(gpus: _Gpus, seconds: float) -> _Utilization:
+async def _run_load(gpus: _SimulatedGpus, seconds: float) -> _Utilization:
     """Run a closed loop with enough calls in flight to keep a batch queued for every GPU."""
     scheduler = replace(ClusterConfig().scheduler, dedupe_s=0.0, max_queued_tokens=10**9)
-    config = ClusterConfig(engine=EngineConfig(token_budget=BUDGET), scheduler=scheduler)
+    config = ClusterConfig(engine=EngineConfig(token_budget=TOKEN_BUDGET), scheduler=scheduler)
     batcher = Batcher(cast(Any, gpus), config)
     calls = [
         EncodedBatch.from_encodings(workloads.uniform(30_000, SEQUENCES, TOKENS, seed))
@@ -147,7 +152,7 @@ async def _run_load(gpus: _Gpus, seconds: float) -> _Utilization:
 
     async def caller(call: EncodedBatch) -> None:
         while time.monotonic() < start + seconds:
-            gpus.charge()
+            gpus.charge_ray_call()
             await batcher.score_batch(call)
 
     async def sample_at(moment: float) -> tuple[float, float, float]:
@@ -157,5 +162,7 @@ async def _run_load(gpus: _Gpus, seconds: float) -> _Utilization:
     callers = asyncio.gather(*map(caller, calls))
     samples = await asyncio.gather(sample_at(start + seconds / 2), sample_at(start + seconds))
     await callers
-    passed, computed, worked = (after - before for before, after in zip(*samples, strict=True))
-    return _Utilization(computed / passed / gpus.n, worked / passed)
+    elapsed_s, gpu_busy_s, batcher_busy_s = (
+        after - before for before, after in zip(*samples, strict=True)
+    )
+    return _Utilization(gpu_busy_s / elapsed_s / gpus.n, batcher_busy_s / elapsed_s)

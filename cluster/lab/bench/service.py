@@ -48,8 +48,8 @@ def service(
 def preset_checkpoint(preset: Preset) -> Iterator[tuple[EngineConfig, int]]:
     """Save a temporary checkpoint of a preset, and yield its engine config and a thread count.
 
-    The thread count is for each process that runs the model, and is also set in this process. It
-    leaves one core for the other processes.
+    Each process that runs the model should use that many torch threads, which leaves one core for
+    the service's other processes. This function sets the count for the calling process.
     """
     threads = max(1, (os.cpu_count() or 1) - 1)
     torch.set_num_threads(threads)

@@ -1,4 +1,4 @@
-"""Workloads of real text in the shapes that RL rollouts have."""
+"""Benchmark workloads of real text, arranged like the conversations of RL rollouts."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ from cluster.errors import InvalidInput
 from cluster.types import Message
 
 Exchange = tuple[str, str]
+"""A user message and the assistant's reply."""
 Chat = list[Message]
 
 EACH_TURN, LAST_TURN = "a reward after each turn", "the last turn alone"
 MIN_EXCHANGES = 300
-"""With fewer exchanges, texts would repeat and share prefixes by accident."""
+"""The minimum number of exchanges in a text file. With fewer, texts would repeat and share prefixes
+by accident."""
 
 
 def read_exchanges(path: Path | None) -> list[Exchange]:
@@ -38,11 +40,14 @@ def read_exchanges(path: Path | None) -> list[Exchange]:
         turns = [re.split(r"\n\n(?:Human|Assistant): ", text)[1:] for text in transcripts]
     except (OSError, EOFError, ValueError, LookupError, TypeError) as error:
         raise InvalidInput(
-            f"{path} cannot be read ({error!r}); give JSON lines of HH-RLHF transcripts"
+            f"cannot read {path} ({error!r}); --texts must be a JSONL file of HH-RLHF transcripts"
         ) from error
     exchanges = dict(pair for texts in turns for pair in zip(texts[::2], texts[1::2], strict=False))
     if len(exchanges) < MIN_EXCHANGES:
-        raise InvalidInput(f"{path} has {len(exchanges)} exchanges; give {MIN_EXCHANGES} or more")
+        raise InvalidInput(
+            f"{path} has only {len(exchanges)} distinct user messages with a reply; --texts "
+            f"requires at least {MIN_EXCHANGES}"
+        )
     return list(exchanges.items())
 
 

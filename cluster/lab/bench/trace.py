@@ -28,7 +28,7 @@ POINTS: dict[str, tuple[str, str]] = {
     "replica": ("cluster.serving.replica.replica", "Replica.score"),
     "engine": ("cluster.serving.replica.replica", "_score"),
 }
-"""Maps each trace point to the module and function that it wraps."""
+"""Maps each trace point's name to the module and the function whose calls it timestamps."""
 
 
 def install() -> None:
@@ -39,7 +39,7 @@ def install() -> None:
         setattr(owner, attribute, _wrap(getattr(owner, attribute), name))
 
 
-def check() -> None:
+def check_trace_points() -> None:
     """Raise AttributeError if a trace point does not exist.
 
     Without this check, Ray's workers would exit at startup and Serve would wait for them forever.

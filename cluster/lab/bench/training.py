@@ -1,9 +1,9 @@
-"""Training benchmark (`bench training`): pairs per second of this trainer and TRL's RewardTrainer.
+"""Training benchmark (`bench training`): this project's trainer against TRL's RewardTrainer.
 
 Both use the same float32 weights, tokenized pairs, pairs per step and AdamW settings, without
-gradient checkpointing. TRL pads its batches. This trainer does not pad, and computes a shared
-prompt once. The trainers alternate, and each result is the median over its rounds. Tokenization and
-loading are not timed.
+gradient checkpointing. TRL pads its batches. This project's trainer does not pad, and computes a
+shared prompt once. The trainers alternate, and each result is the median of the pairs per second
+over the rounds. Tokenization and loading are not timed.
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ CPU_CONFIG = TrainConfig(
 def bench_training(
     preset: Preset | None = None, n_prompts: int = 16, rounds: int = 3, log: Log = print
 ) -> dict[str, Any]:
-    """Measure both trainers and return a JSON-serializable dict.
+    """Measure the throughput of this project's trainer and TRL's, and return JSON data.
 
     Args:
-        preset: The shape of a model with random weights, or None to train `tiny`.
+        preset: The shape of a model with random weights, or None to train the built-in model.
         n_prompts: The number of prompts, each with 4 responses.
 
     Raises:
@@ -67,7 +67,7 @@ def bench_training(
         ).items():
             rates: dict[str, list[float]] = {"trl": [], "here": []}
             for number in range(rounds):
-                log(f"{name}: round {number + 1} of {rounds}")
+                log(f"Round {number + 1}/{rounds}: training on {name}")
                 rates["trl"].append(
                     len(pairs) / _train_with_trl(config, pairs)[-1]["train_runtime"]
                 )
@@ -82,27 +82,31 @@ def bench_training(
 
 
 def _make_workloads(vocab_size: int, n_prompts: int) -> dict[str, list[Pair]]:
-    """Build two workloads: all pairs of 4 responses (as in UltraFeedback), and only the first."""
+    """Build two workloads from prompts with 4 responses each.
+
+    One has all 6 preference pairs of each prompt, as in UltraFeedback. The other has only the first
+    pair of each prompt.
+    """
     sides = workloads.grouped(vocab_size, n_prompts, 4)
     groups: dict[bytes, list[Any]] = {}
     for side in sides:
         groups.setdefault(side.input_ids[: side.prompt_len].tobytes(), []).append(side)
     every = [[Pair(*two) for two in combinations(group, 2)] for group in groups.values()]
     return {
-        "6 pairs a prompt": [pair for pairs in every for pair in pairs],
-        "1 pair a prompt": [pairs[0] for pairs in every],
+        "6 pairs per prompt": [pair for pairs in every for pair in pairs],
+        "1 pair per prompt": [pairs[0] for pairs in every],
     }
 
 
 def _summarize(name: str, pairs: Sequence[Pair], rates: dict[str, list[float]]) -> dict[str, Any]:
-    here, trl = (statistics.median(rates[who]) for who in ("here", "trl"))
+    ours, trl = (statistics.median(rates[who]) for who in ("here", "trl"))
     n_tokens = sum(pair.chosen.n_tokens + pair.rejected.n_tokens for pair in pairs)
     return {
         "workload": name,
         "pairs": len(pairs),
         "tokens": n_tokens,
-        "pairs_per_s": {"here": here, "trl": trl},
-        "ratio": here / trl,
+        "pairs_per_s": {"here": ours, "trl": trl},
+        "ratio": ours / trl,
         "rates": rates,
     }
 
@@ -115,11 +119,12 @@ def _time_epoch(config: TrainConfig, pairs: Sequence[Pair]) -> float:
     return time.perf_counter() - start
 
 
-def loss_curves(picture: Path, n_steps: int = 48, log: Log = print) -> dict[str, Any]:
-    """Return and plot each step's loss in both trainers, from the same weights and batches.
+def loss_curves(image_path: Path, n_steps: int = 48, log: Log = print) -> dict[str, Any]:
+    """Train with this project's trainer and with TRL's, and plot and return each step's loss.
 
-    The recipe is the model card's, except for the batch size and the learning rate. Those suit a
-    randomly initialized model of the built-in model's shape.
+    Both start from the same weights and get the same batches. The hyperparameters are the
+    `TrainConfig` defaults, except that training runs in float32 with a batch size and learning rate
+    that suit a randomly initialized model of the built-in model's shape.
 
     Raises:
         ConfigError: If TRL is not installed.
@@ -134,7 +139,7 @@ def loss_curves(picture: Path, n_steps: int = 48, log: Log = print) -> dict[str,
         for group in random.sample(groups, n_steps * PAIRS_PER_STEP):
             better, worse = (group.responses[i] for i in random.choice(list(group.pairs())))
             pairs.append(Pair(encode((group.prompt, better)), encode((group.prompt, worse))))
-        log(f"{n_steps} steps with TRL")
+        log(f"Training for {n_steps} steps with TRL")
         history = _train_with_trl(
             config,
             [pair for step in steps(pairs, PAIRS_PER_STEP, 1, config.seed) for pair in step],
@@ -144,34 +149,34 @@ def loss_curves(picture: Path, n_steps: int = 48, log: Log = print) -> dict[str,
             logging_strategy="steps",
             logging_steps=1,
         )
-    log(f"{n_steps} steps with reward-cluster")
-    here: list[float] = []
-    train(new_trainer(start.model, pairs, config), pairs, lambda step: here.append(step.loss))
+    log(f"Training for {n_steps} steps with reward-cluster")
+    ours: list[float] = []
+    train(new_trainer(start.model, pairs, config), pairs, lambda step: ours.append(step.loss))
     trl = [float(entry["loss"]) for entry in history if "loss" in entry]
-    _plot_losses(here, trl, picture)
+    _plot_losses(ours, trl, image_path)
     return {
         "bench": "training-curve",
         "machine": describe(torch.device("cpu")),
-        "losses": {"here": here, "trl": trl},
-        "largest_difference": max(abs(a - b) for a, b in zip(here, trl, strict=True)),
+        "losses": {"here": ours, "trl": trl},
+        "largest_difference": max(abs(a - b) for a, b in zip(ours, trl, strict=True)),
     }
 
 
 def _save_untrained(folder: str) -> None:
     start = load_starting_model(CPU_CONFIG)
     shape = start.model.module.config
-    shape.initializer_range = 0.02  # Llama's
+    shape.initializer_range = 0.02  # Llama's default
     torch.manual_seed(0)
     type(start.model.module)(shape).save_pretrained(folder)
     start.tokenizer.save_pretrained(folder)
 
 
-def _plot_losses(here: Sequence[float], trl: Sequence[float], path: Path) -> None:
+def _plot_losses(ours: Sequence[float], trl: Sequence[float], path: Path) -> None:
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(8, 3.6), layout="constrained")
-    axes, numbers = figure.subplots(), range(1, len(here) + 1)
-    axes.plot(numbers, here, label="reward-cluster train")
+    axes, numbers = figure.subplots(), range(1, len(ours) + 1)
+    axes.plot(numbers, ours, label="reward-cluster train")
     axes.plot(numbers, trl, "o", fillstyle="none", label="TRL's RewardTrainer")
     axes.set(title="Bradley-Terry loss on the same batches", xlabel="step", ylabel="loss")
     axes.grid(alpha=0.3)
@@ -192,10 +197,12 @@ def _train_with_trl(
         import trl
         from datasets import Dataset
     except ImportError:
-        raise ConfigError(f"this comparison needs: {install_hint('train')}") from None
+        raise ConfigError(
+            f"the training benchmark requires TRL and datasets; run: {install_hint('train')}"
+        ) from None
     from transformers import PrinterCallback
 
-    library: Any = trl  # a type checker cannot see its lazy exports
+    library: Any = trl  # mypy cannot see TRL's lazy exports.
 
     start = load_starting_model(config)
     module = start.model.module

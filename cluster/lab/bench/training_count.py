@@ -32,14 +32,16 @@ from cluster.rlhf.training.pairs import Pair
 from cluster.rlhf.training.trainer import Trainer
 
 PROMPT, RESPONSE = 400, 300
-"""Lengths in tokens."""
-CARD = TrainConfig()
+"""The length in tokens of each prompt and each response."""
+DEFAULT_CONFIG = TrainConfig()
+"""The default training settings, which come from FsfairX-LLaMA3-RM's published training script."""
 Case = tuple[str, TrainConfig, int]
-"""A name, the settings, and the number of responses per prompt. Training uses all their pairs."""
+"""A training setup to count: its name, its settings and the number of responses per prompt. Every
+pair of a prompt's responses is a training example."""
 CASES: tuple[Case, ...] = (
-    ("all weights", CARD, 2),
-    ("all weights, 6 pairs a prompt", CARD, 4),
-    ("LoRA on bfloat16", replace(CARD, lora=LoraSettings(base_dtype="bfloat16")), 2),
+    ("all weights", DEFAULT_CONFIG, 2),
+    ("all weights, 6 pairs per prompt", DEFAULT_CONFIG, 4),
+    ("LoRA on bfloat16", replace(DEFAULT_CONFIG, lora=LoraSettings(base_dtype="bfloat16")), 2),
 )
 ATTENTION_BACKWARD = 2.5
 """The ratio of FlashAttention's backward FLOPs to its forward FLOPs: 5 matmuls versus 2."""
@@ -52,21 +54,21 @@ def count_training(
     cases: Sequence[Case] = CASES,
     log: Callable[[str], None] = print,
 ) -> dict[str, Any]:
-    """Count one training step of each case and return a JSON-serializable dict.
+    """Count the memory and operations of one training step per case, and return JSON data.
 
     The real `Trainer.step` runs on fake tensors, with the packed model, its adapters, activation
-    checkpointing, AdamW, and FSDP2 as `config fsdp` configures it. A fake process group stands in
-    for the other GPUs. Memory is the peak of all live tensors, excluding the CUDA context, NCCL
-    buffers and fragmentation. Time is the roofline estimate from `count`, assuming that all
-    communication overlaps with computation.
+    checkpointing, AdamW, and FSDP2 as `reward-cluster config fsdp` sets it up. A fake process group
+    stands in for the other GPUs. Memory is the peak of all live tensors, excluding the CUDA
+    context, NCCL buffers and fragmentation. Time is the roofline estimate of the `count` module,
+    assuming that all communication overlaps with computation.
 
     Args:
         device: A key of `DEVICES`.
     """
     rows = []
-    with _mesh(gpus) as mesh:
+    with _fake_mesh(gpus) as mesh:
         for name, config, responses in cases:
-            log(f"counting {name}")
+            log(f"Counting the operations of a training step: {name}")
             rows.append(
                 {"case": name, **_count_step(preset, config, responses, mesh, DEVICES[device])}
             )
@@ -82,13 +84,17 @@ def _count_step(
     prepare(module, config)
     pairs = _make_pairs(config.pairs_per_step, responses, module.config.vocab_size)
     batches: list[Batch] = []
-    model.register_forward_pre_hook(lambda _, given: batches.append(given[0]))
-    with FakeTensorMode(allow_non_fake_inputs=True), _Counter() as counter, counter.resizing():
+    model.register_forward_pre_hook(lambda _, inputs: batches.append(inputs[0]))
+    with (
+        FakeTensorMode(allow_non_fake_inputs=True),
+        _MemoryCounter() as counter,
+        counter.track_resizes(),
+    ):
         _replace_meta_tensors(model)
-        trainer = Trainer(model, config, 1, lambda _: 1.0, _FirstGpu(mesh))
-        _make_moments(trainer.optimizer)
+        trainer = Trainer(model, config, 1, lambda _: 1.0, _FakeAccelerator(mesh))
+        _allocate_optimizer_state(trainer.optimizer)
         counter.reset()
-        held = counter.peak = counter.live
+        state_bytes = counter.peak = counter.live
         trainer.step(pairs)
     passes = 1 + config.gradient_checkpointing + ATTENTION_BACKWARD
     attention = passes * sum(count.attention_flops(batch, module.config) for batch in batches)
@@ -98,7 +104,7 @@ def _count_step(
         "forwards": len(batches),
         "tokens": sum(batch.n_tokens for batch in batches),
         "unique_tokens": sum(batch.n_unique_tokens for batch in batches),
-        "held_bytes": held,
+        "held_bytes": state_bytes,
         "peak_bytes": counter.peak,
         "matmul_flops": sum(kernel.flops for kernel in counter.kernels),
         "attention_flops": attention,
@@ -122,8 +128,8 @@ def _replace_meta_tensors(model: torch.nn.Module) -> None:
             setattr(part, name, torch.empty(buffer.shape, dtype=buffer.dtype))
 
 
-def _make_moments(optimizer: Any) -> None:
-    """Allocate the optimizer's state, which every step but the first starts with."""
+def _allocate_optimizer_state(optimizer: Any) -> None:
+    """Allocate AdamW's state in advance, so that the counted step is not the atypical first."""
     for weight in optimizer.param_groups[0]["params"]:
         weight.grad = torch.empty_like(weight)
     optimizer.step()
@@ -131,7 +137,7 @@ def _make_moments(optimizer: Any) -> None:
 
 
 @contextmanager
-def _mesh(gpus: int) -> Iterator[DeviceMesh]:
+def _fake_mesh(gpus: int) -> Iterator[DeviceMesh]:
     from torch.testing._internal.distributed import fake_pg
 
     dist.init_process_group("fake", store=fake_pg.FakeStore(), rank=0, world_size=gpus)
@@ -141,8 +147,8 @@ def _mesh(gpus: int) -> Iterator[DeviceMesh]:
         dist.destroy_process_group()
 
 
-class _FirstGpu:
-    """The part of `Accelerator` that `Trainer` uses. The real one shards only on GPUs."""
+class _FakeAccelerator:
+    """A stand-in for `Accelerator` on rank 0, because the real class shards only on real GPUs."""
 
     distributed_type, device, process_index = DistributedType.FSDP, torch.device("cpu"), 0
 
@@ -178,7 +184,7 @@ class _FirstGpu:
         return np.zeros(len(tensor))
 
 
-class _Counter(OpCounter):  # type: ignore[no-untyped-call]
+class _MemoryCounter(OpCounter):  # type: ignore[no-untyped-call]
     """Counts kernels, and tracks the current (`live`) and `peak` bytes of this GPU's tensors."""
 
     def __init__(self) -> None:
@@ -200,8 +206,11 @@ class _Counter(OpCounter):  # type: ignore[no-untyped-call]
             self.launch([describe_kernel(op_name(func), inputs, outputs)])
         return out
 
-    def resizing(self) -> Any:
-        """Patch `resize_`, which FSDP uses to free and allocate weights without an operator."""
+    def track_resizes(self) -> Any:
+        """Return a patch that tracks the memory that FSDP frees and allocates with `resize_`.
+
+        That storage method bypasses operator dispatch, so the counter would otherwise miss it.
+        """
         plain: Any = UntypedStorage.resize_
 
         def resize(storage: UntypedStorage, size: int) -> UntypedStorage:

@@ -1,4 +1,4 @@
-"""vLLM as a benchmark baseline, in a Python interpreter of its own (`vllm_worker.py`)."""
+"""Runs vLLM as a benchmark baseline in a separate Python interpreter (see `vllm_worker.py`)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STOP_TIMEOUT_S = 30.0
 
 
 class VllmProcess:
-    """A running vLLM engine with its prefix cache on."""
+    """The client of a vLLM subprocess that scores token ids with prefix caching enabled."""
 
     def __init__(self, process: subprocess.Popen[str], log: IO[str], python: str) -> None:
         self._process, self._log, self._python = process, log, python
@@ -42,8 +42,8 @@ class VllmProcess:
         if line := self._process.stdout.readline():
             return json.loads(line)
         self._log.seek(0)
-        last_line = (self._log.read().strip() or "it printed nothing").splitlines()[-1]
-        raise ConfigError(f"--vllm {self._python} does not run vLLM: {last_line}")
+        last_line = (self._log.read().strip() or "no error output").splitlines()[-1]
+        raise ConfigError(f"the vLLM process started by --vllm {self._python} exited: {last_line}")
 
 
 @contextmanager
@@ -58,7 +58,9 @@ def start_vllm(python: str, checkpoint: str, options: Mapping[str, Any]) -> Iter
         try:
             process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=log, text=True)
         except OSError as error:
-            raise ConfigError(f"--vllm {python}: {error.strerror}") from error
+            raise ConfigError(
+                f"cannot run the --vllm interpreter {python}: {error.strerror}"
+            ) from error
         try:
             yield VllmProcess(process, log, python)
         finally:

@@ -10,8 +10,9 @@ import numpy as np
 from cluster.types import Encoding
 
 Workload = Literal["grouped", "ungrouped", "streaming", "long-8k", "long-32k"]
-"""`streaming` is `grouped` with one call per response, as when rollouts finish one by one.
-`long-8k` and `long-32k` are responses to one prompt of 8,192 or 32,768 tokens."""
+"""The name of a workload. `grouped` has several responses per prompt, and `ungrouped` has one.
+`streaming` is `grouped` with one call per response, as when rollouts finish one by one. `long-8k`
+and `long-32k` are responses to one prompt of 8,192 or 32,768 tokens."""
 DEFAULT: tuple[Workload, ...] = ("grouped", "ungrouped", "streaming")
 LONG: dict[str, int] = {"long-8k": 8192, "long-32k": 32_768}
 """The prompt length of each long workload."""
@@ -43,7 +44,7 @@ def grouped(
     """Return `n_responses` for each of `n_prompts` prompts of 100 to 600 tokens, shuffled.
 
     Args:
-        header: The last ids of every prompt, such as those by which a service finds its end.
+        header: Token ids that end every prompt, such as the chat template's assistant header.
     """
     rng = np.random.default_rng(seed)
     encodings = []
@@ -57,7 +58,7 @@ def grouped(
 
 
 def ungrouped(vocab_size: int, n: int = 128) -> list[Encoding]:
-    """Return `n` sequences with the lengths of `grouped`, each with a different prompt."""
+    """Return `n` sequences that each have their own prompt, with lengths drawn as in `grouped`."""
     rng = np.random.default_rng(1)
     return [
         _add_response(
@@ -81,5 +82,5 @@ def uniform(vocab_size: int, n: int, length: int, seed: int) -> list[Encoding]:
 
 
 def n_tokens(encodings: Sequence[Encoding]) -> int:
-    """Count tokens as a caller does, with a shared prompt counted for each response."""
+    """Return the total length of `encodings`, counting a shared prompt once per response."""
     return sum(e.n_tokens for e in encodings)

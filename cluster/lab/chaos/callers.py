@@ -1,4 +1,4 @@
-"""The client workload of a chaos run: calls of every kind, each checked by the ledger."""
+"""The client workload of a chaos run: every kind of scoring call, with its results checked."""
 
 from __future__ import annotations
 
@@ -11,28 +11,30 @@ import httpx
 import ray
 
 from cluster.errors import InvalidInput, RewardError
-from cluster.lab.chaos.ledger import Call, Ledger
-from cluster.lab.chaos.world import BYSTANDER, ROLLING, World
+from cluster.lab.chaos.apps import BYSTANDER_APP, TARGET_APP, ChaosApps
+from cluster.lab.chaos.ledger import CheckedCall, Ledger
 from cluster.serving.client.connect import RewardService
 from cluster.serving.client.http_call import results_of
 
 CALL_TIMEOUT_S = 300.0
 """Seconds after which a call counts as hung. Loading a model can take minutes on a busy machine."""
 FLOOD_CALLS = 40
-TRICKLE_S = 2.0
+"""The number of concurrent calls with which `flood` overloads the queue."""
+PAUSE_BEFORE_FLOOD_S = 2.0
+"""The pause between the single call and the burst of calls in `flood`, in seconds."""
 
 
-class Callers:
-    """Makes the calls of one thread.
+class ChaosClient:
+    """A client that makes one thread's scoring calls and has the `Ledger` check their results.
 
-    Each method in `list_kinds` makes one call and records its outcome in the ledger.
+    Each method that `list_kinds` returns makes one call.
     """
 
-    def __init__(self, world: World, ledger: Ledger, seed: int) -> None:
-        self._world = world
+    def __init__(self, apps: ChaosApps, ledger: Ledger, seed: int) -> None:
+        self._apps = apps
         self._ledger = ledger
         self._rng = random.Random(seed)
-        self._services = {app: RewardService(app) for app in (ROLLING, BYSTANDER)}
+        self._services = {app: RewardService(app) for app in (TARGET_APP, BYSTANDER_APP)}
 
     def list_kinds(self) -> list[tuple[Callable[[], None], int]]:
         """Return the kinds of calls with their sampling weights."""
@@ -55,41 +57,48 @@ class Callers:
 
     def score(self) -> None:
         """Score conversations through the client actor."""
-        self._score_and_check(self._new_call("score", ROLLING, 16))
+        self._score_and_check(self._new_call("score", TARGET_APP, 16))
 
     def score_on_bystander(self) -> None:
         """Score conversations on the app that receives no faults."""
-        self._score_and_check(self._new_call("score", BYSTANDER, 8))
+        self._score_and_check(self._new_call("score", BYSTANDER_APP, 8))
 
     def score_model_only(self) -> None:
         """Request the model's reward without the other components."""
-        self._score_and_check(self._new_call("model only", ROLLING, 16, only="model"), rewards=[])
+        self._score_and_check(
+            self._new_call("model only", TARGET_APP, 16, only="model"), rewards=[]
+        )
 
     def simulate_outage(self) -> None:
-        """Simulate a reward function outage for one item, which must not get `if_failed`."""
-        call = self._new_call("function outage", ROLLING, 4, must_fail=(1,))
+        """Make the reward function fail with an outage for one item.
+
+        That item must return an error, because `if_failed` does not apply to outages.
+        """
+        call = self._new_call("function outage", TARGET_APP, 4, must_fail=(1,))
         self._score_and_check(call, fields=[{"outage": i == 1} for i in range(4)])
 
     def stream(self) -> None:
         """Stream the results, and check that each arrives exactly once."""
-        call = self._new_call("stream", ROLLING, 24, streamed=True)
+        call = self._new_call("stream", TARGET_APP, 24, streamed=True)
         received: dict[int, Any] = {}
         try:
-            for i, item in self._services[ROLLING].stream(self._get_chats(call), 0, CALL_TIMEOUT_S):
+            for i, item in self._services[TARGET_APP].stream(
+                self._get_chats(call), 0, CALL_TIMEOUT_S
+            ):
                 if i in received:
-                    self._ledger.violate(f"stream: item {i} arrived twice")
+                    self._ledger.record_violation(f"a streaming call returned item {i} twice")
                 received[i] = item
         except Exception as error:
             self._ledger.record_exception(call, error)
         else:
             results = [received[i] for i in sorted(received)]
-            self._ledger.check_results(call, results, self._world.serving(call.app))
+            self._ledger.check_results(call, results, self._apps.get_served_revision(call.app))
 
     def abandon_stream(self) -> None:
         """Read a few results of a stream, and then abandon it."""
-        call = self._new_call("leave", ROLLING, 48)
+        call = self._new_call("abandoned stream", TARGET_APP, 48)
         received: dict[int, Any] = {}
-        arrivals = self._services[ROLLING].stream(self._get_chats(call), 0, CALL_TIMEOUT_S)
+        arrivals = self._services[TARGET_APP].stream(self._get_chats(call), 0, CALL_TIMEOUT_S)
         try:
             for i, item in arrivals:
                 received[i] = item
@@ -104,32 +113,32 @@ class Callers:
 
     def send_bad_priority(self) -> None:
         """Send an invalid priority, which must be rejected without affecting other calls."""
-        call = self._new_call("bad priority", ROLLING, 1, must_fail=(0,))
+        call = self._new_call("bad priority", TARGET_APP, 1, must_fail=(0,))
         try:
             priority: Any = self._rng.choice([10**400, "high", float("nan"), 10**9])
-            self._services[ROLLING].score(self._get_chats(call), priority, CALL_TIMEOUT_S)
+            self._services[TARGET_APP].score(self._get_chats(call), priority, CALL_TIMEOUT_S)
         except InvalidInput as error:
-            self._ledger.check_results(call, [error], self._world.serving(call.app))
+            self._ledger.check_results(call, [error], self._apps.get_served_revision(call.app))
         except Exception as error:
             self._ledger.record_exception(call, error)
         else:
-            self._ledger.violate("an invalid priority was accepted")
+            self._ledger.record_violation("the service accepted a call with an invalid priority")
 
     def send_bad_reference(self) -> None:
-        """Send the reference of a failed task as one item. The other items must be scored."""
-        call = self._new_call("failed reference", ROLLING, 6, must_fail=(3,))
+        """Send the ObjectRef of a failed Ray task as one item. The other items must be scored."""
+        call = self._new_call("failed reference", TARGET_APP, 6, must_fail=(3,))
         items: list[Any] = self._get_chats(call)
         items[3] = _fail.remote()
         self._score_and_check(call, items)
 
     def score_over_http(self) -> None:
         """Score over HTTP, retrying on 429, 503, 504 and connection errors as a client should."""
-        call = self._new_call("HTTP", ROLLING, 8)
+        call = self._new_call("HTTP", TARGET_APP, 8)
         chats = [{"messages": chat} for chat in self._get_chats(call)]
         end = time.monotonic() + CALL_TIMEOUT_S
         while time.monotonic() < end:
             try:
-                url = f"http://127.0.0.1:{self._world.http_port}/v1/score"
+                url = f"http://127.0.0.1:{self._apps.http_port}/v1/score"
                 response = httpx.post(url, json={"conversations": chats}, timeout=30)
             except httpx.TransportError:
                 time.sleep(0.2)
@@ -137,22 +146,26 @@ class Callers:
             if response.status_code == 200:
                 results = results_of(response.json()["results"])
                 if not any(isinstance(each, RewardError) and each.retryable for each in results):
-                    self._ledger.check_results(call, results, self._world.serving(call.app))
+                    self._ledger.check_results(
+                        call, results, self._apps.get_served_revision(call.app)
+                    )
                     return
             elif response.status_code not in (429, 503, 504):
                 self._ledger.record_exception(
-                    call, RuntimeError(f"{response.status_code} {response.text[:200]}")
+                    call, RuntimeError(f"HTTP status {response.status_code}: {response.text[:200]}")
                 )
                 return
             time.sleep(0.2)
-        self._ledger.record_exception(call, TimeoutError("the HTTP request got no response"))
+        self._ledger.record_exception(
+            call, TimeoutError(f"the HTTP request did not succeed within {CALL_TIMEOUT_S:g} s")
+        )
 
     def flood(self) -> None:
         """Make one call, pause, and then submit far more work at once than the queue holds."""
         self.score()
-        time.sleep(TRICKLE_S)
-        calls = [self._new_call("flood after trickle", ROLLING, 64) for _ in range(FLOOD_CALLS)]
-        client = self._services[ROLLING].client
+        time.sleep(PAUSE_BEFORE_FLOOD_S)
+        calls = [self._new_call("flood", TARGET_APP, 64) for _ in range(FLOOD_CALLS)]
+        client = self._services[TARGET_APP].client
         refs = [client.score.remote(self._get_chats(call), 0, CALL_TIMEOUT_S) for call in calls]
         for call, ref in zip(calls, refs, strict=True):
             try:
@@ -160,10 +173,10 @@ class Callers:
             except Exception as error:
                 self._ledger.record_exception(call, error)
             else:
-                self._ledger.check_results(call, results, self._world.serving(call.app))
+                self._ledger.check_results(call, results, self._apps.get_served_revision(call.app))
 
     def _score_and_check(
-        self, call: Call, items: Sequence[Any] | None = None, **options: Any
+        self, call: CheckedCall, items: Sequence[Any] | None = None, **options: Any
     ) -> None:
         try:
             results = self._services[call.app].score(
@@ -172,18 +185,18 @@ class Callers:
         except Exception as error:
             self._ledger.record_exception(call, error)
         else:
-            self._ledger.check_results(call, results, self._world.serving(call.app))
+            self._ledger.check_results(call, results, self._apps.get_served_revision(call.app))
 
-    def _new_call(self, kind: str, app: str, n: int, **expectations: Any) -> Call:
-        indices = self._rng.choices(range(len(self._world.conversations)), k=n)
-        call = Call(kind, app, indices, self._world.serving(app), **expectations)
+    def _new_call(self, kind: str, app: str, n: int, **expectations: Any) -> CheckedCall:
+        indices = self._rng.choices(range(len(self._apps.conversations)), k=n)
+        call = CheckedCall(kind, app, indices, self._apps.get_served_revision(app), **expectations)
         self._ledger.record_call(call)
         return call
 
-    def _get_chats(self, call: Call) -> list[Any]:
-        return [self._world.conversations[i] for i in call.items]
+    def _get_chats(self, call: CheckedCall) -> list[Any]:
+        return [self._apps.conversations[i] for i in call.items]
 
 
 @ray.remote(num_cpus=0)
 def _fail() -> None:
-    raise ValueError("this reference holds no conversation")
+    raise ValueError("deliberate task failure, to test a failed ObjectRef as an input item")

@@ -1,4 +1,4 @@
-"""Checkpoints for a chaos run, with the rewards that they give offline."""
+"""Checkpoints for a chaos run, with their expected rewards, which are computed offline."""
 
 from __future__ import annotations
 
@@ -14,18 +14,24 @@ from cluster.engine.checkpoint import locate
 from cluster.engine.offline import OfflineScorer
 from cluster.errors import RewardError
 from cluster.lab.chaos.composite import ADAPTER, compute_total
-from cluster.lab.chaos.ledger import Total
+from cluster.lab.chaos.ledger import ExpectedTotal
 
 HAS_PEFT = find_spec("peft") is not None
 
 
 class Checkpoint(NamedTuple):
-    """A saved model, which can be deployed by `user_config` or published as `tensors`."""
+    """A saved model and its expected rewards.
+
+    Attributes:
+        user_config: The Replica deployment's `user_config` that loads this checkpoint.
+        tensors: The weights, for `update_weights`.
+        totals: The expected composite reward of each conversation.
+    """
 
     user_config: dict[str, Any]
     tensors: dict[str, torch.Tensor]
     revision: str
-    totals: list[Total]
+    totals: list[ExpectedTotal]
 
 
 def create_checkpoint(folder: Path, seed: int, chats: Sequence[Any]) -> Checkpoint:
@@ -54,7 +60,11 @@ def create_checkpoint(folder: Path, seed: int, chats: Sequence[Any]) -> Checkpoi
 def score_offline(
     user_config: dict[str, Any], chats: Sequence[Any]
 ) -> tuple[str, list[list[float]]]:
-    """Return the revision, and the rewards of the model followed by those of each adapter."""
+    """Score `chats` in this process, without the service.
+
+    Returns:
+        The model's revision, and lists of rewards: first the base model's, then each adapter's.
+    """
     config = EngineConfig(**user_config, device="cpu", token_budget=2048)
     scorer = OfflineScorer.load(config)
     columns: list[list[float]] = []
@@ -68,7 +78,11 @@ def score_offline(
 
 
 def _save_adapter(base: Any, folder: str) -> None:
-    """Use the same tensors for every base, because `update_weights` leaves adapters in place."""
+    """Save a random LoRA adapter whose weights are the same for every `base` model.
+
+    `update_weights` keeps the loaded adapter, so the expected rewards of all checkpoints must use
+    the same adapter weights.
+    """
     import peft
 
     model = peft.get_peft_model(base, peft.LoraConfig(r=4, target_modules=["q_proj", "v_proj"]))

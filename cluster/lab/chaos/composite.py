@@ -9,18 +9,25 @@ import math
 from typing import Any
 
 from cluster.errors import ScoringFailed
-from cluster.lab.chaos.ledger import Total
+from cluster.lab.chaos.ledger import ExpectedTotal
 
 ADAPTER = "style"
 WEIGHTS = {"model": 1.0, "adapter": 0.5, "rule": 2.0, "function": 0.25}
 SUBSTITUTE = -1000.0
+"""The `if_failed` value, which replaces a reward component that cannot be computed for a sample."""
 KEYWORD = "bread"
+"""The word that the regex rule rewards."""
 UNGRADABLE = "never"
-"""`grade` fails on responses that start with this word. Only those may get `SUBSTITUTE`."""
+"""`grade` fails on responses that start with this word. Only those responses may be scored with
+`SUBSTITUTE`."""
 
 
 def grade(response: str, outage: bool = False, **_: Any) -> float:
-    """Count the words of `response`. The field `outage` simulates an unreachable backend."""
+    """Return the word count of `response` as its reward, or raise a simulated failure.
+
+    Args:
+        outage: A per-sample field that makes the function fail as if its backend were unreachable.
+    """
     if outage:
         raise ConnectionError("simulated outage")
     if response.startswith(UNGRADABLE):
@@ -29,7 +36,11 @@ def grade(response: str, outage: bool = False, **_: Any) -> float:
 
 
 def configure_rewards(with_adapter: bool) -> dict[str, dict[str, Any]]:
-    """Return the `rewards` section, with `if_failed` wherever a fault could wrongly trigger it."""
+    """Return the `rewards` config section of the app under test.
+
+    Every component except the model sets `if_failed`, so that the run detects a fault that is
+    wrongly replaced by that value.
+    """
     rewards: dict[str, dict[str, Any]] = {
         "model": {"model": True},
         "rule": {"rule": {"regex": {"pattern": KEYWORD}}, "if_failed": SUBSTITUTE},
@@ -40,7 +51,7 @@ def configure_rewards(with_adapter: bool) -> dict[str, dict[str, Any]]:
     return {name: reward | {"weight": WEIGHTS[name]} for name, reward in rewards.items()}
 
 
-def compute_total(response: str, model: float, adapter: float | None = None) -> Total:
+def compute_total(response: str, model: float, adapter: float | None = None) -> ExpectedTotal:
     """Return the expected result for `response`, given its offline model rewards."""
     values = {
         "model": model,
@@ -50,4 +61,4 @@ def compute_total(response: str, model: float, adapter: float | None = None) -> 
     if adapter is not None:
         values["adapter"] = adapter
     terms = (WEIGHTS[name] * (SUBSTITUTE if v is None else v) for name, v in values.items())
-    return Total(math.fsum(terms), values)
+    return ExpectedTotal(math.fsum(terms), values)

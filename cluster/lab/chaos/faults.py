@@ -1,7 +1,7 @@
 """The faults of a chaos run: killed and frozen processes, weight changes, sleep and overload.
 
-They target the `ROLLING` app and the processes that both apps share: the client actors, the proxy
-and the controller.
+They affect the target app (see `apps`) and the processes that both apps share: the client actors,
+Serve's proxy and Serve's controller.
 """
 
 from __future__ import annotations
@@ -13,51 +13,53 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster.lab.chaos.callers import Callers
+from cluster.lab.chaos.apps import TARGET_APP, ChaosApps
+from cluster.lab.chaos.callers import ChaosClient
 from cluster.lab.chaos.ledger import Ledger
 from cluster.lab.chaos.processes import find_pids, send_signal
-from cluster.lab.chaos.world import ROLLING, World
 
 PAUSE_S = (1.0, 4.0)
 """Shortest and longest pause between two faults, in seconds."""
 FREEZE_S = (2.0, 6.0)
 """Shortest and longest time that a process stays frozen, in seconds."""
-TARGETS = ("Replica", "Batcher", "Client", "Ingress", "Rewards", "Controller", "Proxy")
+TARGET_ROLES = ("Replica", "Batcher", "Client", "Ingress", "Rewards", "Controller", "Proxy")
 KINDS = (
-    *(f"kill {role}" for role in TARGETS),
-    *(f"freeze {role}" for role in TARGETS),
+    *(f"kill {role}" for role in TARGET_ROLES),
+    *(f"freeze {role}" for role in TARGET_ROLES),
     "kill every Replica",
-    "roll",
-    "roll",
+    "rolling update",
+    "rolling update",
     "flood",
     "kill Worker",
-    *["update"] * 4,
-    "update and kill Replica",
-    "asleep: update",
+    *["weight update"] * 4,
+    "weight update and kill Replica",
+    "asleep: weight update",
     "asleep: kill Replica",
     "asleep: kill every Replica",
     "asleep: kill Batcher",
 )
+"""The faults of one cycle. A kind that is listed several times occurs more often, and `asleep:`
+injects the fault while the app is in sleep mode."""
 
 
-class Faults:
-    """Injects faults one at a time, using every kind before it repeats any.
+class FaultInjector:
+    """Injects faults one at a time, going through `KINDS` repeatedly in random order.
 
     Attributes:
         done: The number of injected faults, by kind.
     """
 
-    def __init__(self, world: World, ledger: Ledger, seed: int) -> None:
+    def __init__(self, apps: ChaosApps, ledger: Ledger, seed: int) -> None:
         self.done: Counter[str] = Counter()
-        self._world = world
+        self._apps = apps
         self._ledger = ledger
         self._rng = random.Random(seed)
-        self._callers = Callers(world, ledger, seed)
+        self._client = ChaosClient(apps, ledger, seed)
         self._remaining_kinds: list[str] = []
         self._floods: list[threading.Thread] = []
 
     def run(self, stop: threading.Event) -> None:
-        """Inject faults until `stop` is set, then wait for the floods to end."""
+        """Inject faults until `stop` is set, then wait for the overload calls to finish."""
         while not stop.wait(self._rng.uniform(*PAUSE_S)):
             if not self._remaining_kinds:
                 self._remaining_kinds = self._rng.sample(KINDS, len(KINDS))
@@ -68,29 +70,30 @@ class Faults:
             flood.join()
 
     def _inject(self, kind: str) -> bool:
+        """Inject one fault, and return False if there was no process to inject it into."""
         if kind.startswith("asleep: "):
-            with self._world.asleep(1 if "update" in kind else self._rng.choice((1, 2))):
+            with self._apps.asleep(1 if "update" in kind else self._rng.choice((1, 2))):
                 injected = self._inject(kind.removeprefix("asleep: "))
                 time.sleep(self._rng.uniform(*PAUSE_S))
             return injected
-        if kind == "update":
-            self._world.update()
+        if kind == "weight update":
+            self._apps.update_weights()
             return True
-        if kind == "update and kill Replica":
+        if kind == "weight update and kill Replica":
             with ThreadPoolExecutor(1) as pool:
-                updating = pool.submit(self._world.update)
+                updating = pool.submit(self._apps.update_weights)
                 time.sleep(self._rng.uniform(0.0, 0.3))
                 injected = self._inject("kill Replica")
                 updating.result()
             return injected
-        if kind == "roll":
-            return self._roll()
+        if kind == "rolling update":
+            return self._run_rolling_update()
         if kind == "flood":
-            self._floods.append(threading.Thread(target=self._callers.flood))
+            self._floods.append(threading.Thread(target=self._client.flood))
             self._floods[-1].start()
             return True
         action, *_, role = kind.split()
-        victims = find_pids(role, ROLLING)
+        victims = find_pids(role, TARGET_APP)
         if not victims:
             return False
         if "every" in kind:
@@ -107,7 +110,7 @@ class Faults:
             send_signal(victim, signal.SIGCONT)
         return True
 
-    def _roll(self) -> bool:
-        if not self._world.roll():
-            self._ledger.violate("a rolling update did not reach every replica")
+    def _run_rolling_update(self) -> bool:
+        if not self._apps.run_rolling_update():
+            self._ledger.record_violation("a rolling update did not reach every replica in time")
         return True

@@ -1,11 +1,12 @@
-"""The ledger of a chaos run records every call and checks its results.
+"""The record of all calls in a chaos run, which checks their results against expected rewards.
 
-Invariants:
+A violation is a breach of one of these invariants:
 
 - Every submitted item gets exactly one result.
 - Every reward is bitwise equal to the offline reward of the revision that the result names.
-- Outside a rolling update, all results come from the current revision.
-- All components of a total, and all results of a non-streaming call, come from one revision.
+- Outside a weight change, all results come from the current revision.
+- All components of a composite reward come from one revision, and so do all results of a
+  non-streaming call.
 - `if_failed` replaces only failures that the sample caused.
 
 The ledger is thread-safe.
@@ -23,20 +24,23 @@ from cluster.errors import RewardError
 from cluster.types import Score
 
 
-class Total(NamedTuple):
-    """An expected composite reward. A component is None where its substitute must apply."""
+class ExpectedTotal(NamedTuple):
+    """The expected total and components of a composite reward.
+
+    A component is None if it is expected to fail and be replaced by its `if_failed` value.
+    """
 
     reward: float
     components: Mapping[str, float | None]
 
 
-Truth = Mapping[str, Sequence[float | Total]]
-"""The expected rewards by revision, indexed by conversation."""
-MAX_SHOWN = 20
+ExpectedRewards = Mapping[str, Sequence[float | ExpectedTotal]]
+"""Maps each model revision to the expected reward of every conversation."""
+MAX_MESSAGES = 20
 """The number of violation messages to retain. Further violations are only counted."""
 
 
-class Serving(NamedTuple):
+class ServedRevision(NamedTuple):
     """The revision that all replicas of an app serve. `epoch` counts the weight changes so far."""
 
     epoch: int
@@ -44,13 +48,13 @@ class Serving(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
-    """One call and the expectations for its results.
+class CheckedCall:
+    """One scoring call and the expectations for its results.
 
     Attributes:
-        items: The indices of its conversations.
-        serving: The served revision when the call started, or None during a rolling update.
-        must_fail: The indices of the items whose result must be an error.
+        items: The index of each item in the run's list of conversations.
+        serving: The served revision when the call started, or None during a weight change.
+        must_fail: The positions in the call of the items whose result must be an error.
         streamed: Whether the results may come from different revisions.
         only: The one component requested instead of the total, if any.
     """
@@ -58,7 +62,7 @@ class Call:
     kind: str
     app: str
     items: Sequence[int]
-    serving: Serving | None = None
+    serving: ServedRevision | None = None
     must_fail: Collection[int] = ()
     streamed: bool = False
     only: str = ""
@@ -66,29 +70,33 @@ class Call:
 
 @dataclass
 class LedgerRow:
-    """Counts for one kind of call: calls, items submitted and answered, and errors by code."""
+    """The totals for one kind of call: calls, items sent, results received, and errors by code."""
 
     calls: int = 0
     submitted: int = 0
-    answered: int = 0
+    received: int = 0
     errors: Counter[str] = field(default_factory=Counter)
 
 
 class Ledger:
-    """Records calls and checks their results against `truth`, the expected rewards by app."""
+    """Records calls, checks their results, and collects a message for each broken invariant.
 
-    def __init__(self, truth: Mapping[str, Truth]) -> None:
+    Args:
+        expected: The expected rewards of each app, by app name.
+    """
+
+    def __init__(self, expected: Mapping[str, ExpectedRewards]) -> None:
         self.rows: dict[str, LedgerRow] = {}
         self.violations: list[str] = []
         self.n_violations = 0
         self.n_composite = 0
         self.n_substituted = 0
         self.revisions: set[str] = set()
-        self._truth = truth
-        self._pending: dict[int, Call] = {}
+        self._expected = expected
+        self._pending: dict[int, CheckedCall] = {}
         self._lock = threading.Lock()
 
-    def record_call(self, call: Call) -> None:
+    def record_call(self, call: CheckedCall) -> None:
         """Record a call before it is made."""
         with self._lock:
             row = self.rows.setdefault(f"{call.app}: {call.kind}", LedgerRow())
@@ -96,98 +104,117 @@ class Ledger:
             row.submitted += len(call.items)
             self._pending[id(call)] = call
 
-    def check_results(self, call: Call, results: Sequence[Any], serving: Serving | None) -> None:
-        """Check the ordered results of a call. `serving` is the state when the call ended."""
+    def check_results(
+        self, call: CheckedCall, results: Sequence[Any], serving: ServedRevision | None
+    ) -> None:
+        """Check the results of a finished call, which must be in the order of its items.
+
+        Args:
+            serving: The served revision when the call ended, or None during a weight change.
+        """
         with self._lock:
             self._pending.pop(id(call), None)
             if len(results) != len(call.items):
-                self._violate(
-                    call, f"{len(call.items)} items submitted, but {len(results)} returned"
+                self._record_call_violation(
+                    call, f"{len(call.items)} items were sent, but {len(results)} results returned"
                 )
                 return
             required_revision = (
                 serving.revision if serving is not None and serving == call.serving else None
             )
             for i, result in enumerate(results):
-                self._check(call, i, result, required_revision)
+                self._check_item(call, i, result, required_revision)
             revisions = {result.revision for result in results if isinstance(result, Score)}
             if len(revisions) > 1 and not call.streamed:
-                self._violate(call, f"mixed revisions in one response: {sorted(revisions)}")
+                self._record_call_violation(
+                    call, f"one response mixes model revisions: {sorted(revisions)}"
+                )
 
-    def check_abandoned(self, call: Call, results: Mapping[int, Any]) -> None:
+    def check_abandoned(self, call: CheckedCall, results: Mapping[int, Any]) -> None:
         """Check the results that a caller received before it abandoned the call."""
         with self._lock:
             self._pending.pop(id(call), None)
             self.rows[f"{call.app}: {call.kind}"].submitted -= len(call.items) - len(results)
             for i, result in results.items():
-                self._check(call, i, result, None)
+                self._check_item(call, i, result, None)
 
-    def record_exception(self, call: Call, error: BaseException) -> None:
+    def record_exception(self, call: CheckedCall, error: BaseException) -> None:
         """Record a violation for a call that raised instead of returning results."""
         with self._lock:
             self._pending.pop(id(call), None)
-            self._violate(call, f"the whole call failed: {type(error).__name__}: {error}")
+            self._record_call_violation(
+                call, f"the whole call failed: {type(error).__name__}: {error}"
+            )
 
-    def violate(self, message: str) -> None:
-        """Record any other violation."""
+    def record_violation(self, message: str) -> None:
+        """Record a violation that the caller detected, such as a memory leak or a hung thread."""
         with self._lock:
-            self._add(message)
+            self._append_violation(message)
 
     def close(self) -> None:
         """Record a violation for every call that is still pending."""
         with self._lock:
             for call in self._pending.values():
-                self._violate(call, f"{len(call.items)} items never got a result")
+                self._record_call_violation(call, f"{len(call.items)} items never got a result")
             self._pending.clear()
 
-    def _check(self, call: Call, i: int, result: Any, required_revision: str | None) -> None:
+    def _check_item(
+        self, call: CheckedCall, i: int, result: Any, required_revision: str | None
+    ) -> None:
         row = self.rows[f"{call.app}: {call.kind}"]
-        row.answered += 1
+        row.received += 1
         if isinstance(result, RewardError):
             row.errors[result.code] += 1
             if i not in call.must_fail:
-                self._violate(call, f"item {i} failed: {result}")
-            elif result.sample_fault:  # a trainer's `failed` would turn it into a reward
-                self._violate(call, f"item {i} is wrongly blamed on the sample: {result}")
+                self._record_call_violation(call, f"item {i} failed unexpectedly: {result}")
+            elif result.sample_fault:  # A trainer's `failed` option would make this a reward.
+                self._record_call_violation(
+                    call, f"the error of item {i} wrongly has sample_fault set: {result}"
+                )
             return
         if i in call.must_fail or not isinstance(result, Score):
-            self._violate(call, f"item {i} should be an error but is {result!r}")
+            self._record_call_violation(call, f"item {i} should be an error but is {result!r}")
             return
-        rewards = self._truth[call.app].get(result.revision)
+        rewards = self._expected[call.app].get(result.revision)
         if rewards is None or (
             required_revision is not None and result.revision != required_revision
         ):
             wanted = required_revision or "a known revision"
-            self._violate(call, f"wrong revision {result.revision}, expected {wanted}")
+            self._record_call_violation(
+                call, f"item {i} was scored by revision {result.revision}, expected {wanted}"
+            )
             return
         self.revisions.add(result.revision)
         expected = rewards[call.items[i]]
-        if isinstance(expected, Total) and not call.only:
+        if isinstance(expected, ExpectedTotal) and not call.only:
             self.n_composite += 1
             self.n_substituted += None in expected.components.values()
             problem = _compare_total(result, expected)
         else:
-            reward = expected.components[call.only] if isinstance(expected, Total) else expected
+            reward = (
+                expected.components[call.only] if isinstance(expected, ExpectedTotal) else expected
+            )
             problem = _compare("reward", result.reward, reward)
         if problem:
-            self._violate(call, f"item {i} at revision {result.revision}: {problem}")
+            self._record_call_violation(call, f"item {i} at revision {result.revision}: {problem}")
 
-    def _violate(self, call: Call, message: str) -> None:
-        self._add(f"{call.app}: {call.kind}: {message}")
+    def _record_call_violation(self, call: CheckedCall, message: str) -> None:
+        self._append_violation(f"{call.app}: {call.kind}: {message}")
 
-    def _add(self, message: str) -> None:
+    def _append_violation(self, message: str) -> None:
         self.n_violations += 1
-        if len(self.violations) < MAX_SHOWN:
+        if len(self.violations) < MAX_MESSAGES:
             self.violations.append(message)
 
 
-def _compare_total(score: Score, expected: Total) -> str:
+def _compare_total(score: Score, expected: ExpectedTotal) -> str:
+    """Describe the first difference between `score` and `expected`, or return "" if none."""
     if score.components.keys() != expected.components.keys():
         return _compare("components", sorted(score.components), sorted(expected.components))
     for name, component in score.components.items():
         value = expected.components[name]
         if component.value is None and value is not None:
-            return f"wrong substitution for {name!r}: {component.message}"
+            return f"component {name!r} was wrongly replaced by `if_failed`: {component.message}"
         if problem := _compare(f"{name!r} ({component.source})", component.value, value):
             return problem
     return _compare("total", score.reward, expected.reward)

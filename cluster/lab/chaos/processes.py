@@ -23,15 +23,23 @@ ROLES = {
     "Controller": "ray::ServeController",
     "Proxy": "ray::ProxyActor",
 }
+"""Maps each kind of process (its role) to the start of the process title that Ray sets."""
 MIB = 2**20
 GROWTH_MIB = 48.0
-"""The allowed growth of a role's largest process from the second third of a run to the last."""
+"""The leak threshold: the allowed growth in a process's peak memory from the second third of a run
+to the last third."""
 MIN_SAMPLES = 60
-"""The samples, one per second, needed to detect a leak. Shorter runs are dominated by warm-up."""
+"""The number of memory samples, taken about once per second, that leak detection requires. Shorter
+runs are dominated by warm-up."""
 
 
 def find_pids(role: str, app: str = "") -> list[int]:
-    """Return the ids of the running processes in a role. `app` selects among per-app roles."""
+    """Return the ids of the running processes of one kind.
+
+    Args:
+        role: A key of `ROLES`, or "Worker" for the processes that run reward functions.
+        app: The Serve app, for the roles of which each app has its own processes.
+    """
     if role == "Worker":
         return [
             each.pid
@@ -43,15 +51,20 @@ def find_pids(role: str, app: str = "") -> list[int]:
 
 
 def send_signal(pid: int, number: signal.Signals) -> bool:
-    """Send a signal; returns whether the process still existed."""
+    """Send a signal to a process, and return whether the process still existed."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, number)
         return True
     return False
 
 
-class Memory:
-    """Samples the private memory, in MiB, of the largest process in each role, including Ray's."""
+class MemoryMonitor:
+    """Tracks memory use over a run, to detect leaks in the service's and Ray's processes.
+
+    Attributes:
+        samples: For each kind of process, the private memory in MiB of its largest process at each
+            sampling time.
+    """
 
     def __init__(self, apps: list[str]) -> None:
         self._titles = {
@@ -62,7 +75,7 @@ class Memory:
         self.samples: dict[str, list[float]] = defaultdict(list)
 
     def sample(self) -> None:
-        """Take one sample of every process."""
+        """Record the current memory of the largest process of each kind."""
         largest: dict[str, float] = {}
         for process in _list_descendants():
             role = self._find_role(_read_title(process))
@@ -86,11 +99,13 @@ class Memory:
         return max(parts[0]), max(parts[1]), max(parts[2])
 
     def describe_leaks(self) -> list[str]:
-        """Return a message for each role whose memory kept growing."""
-        judged = [role for role, samples in self.samples.items() if len(samples) >= MIN_SAMPLES]
-        peaks = {role: self.peak_by_third(role) for role in judged}
+        """Return a message for each kind of process whose memory kept growing."""
+        sampled_roles = [
+            role for role, samples in self.samples.items() if len(samples) >= MIN_SAMPLES
+        ]
+        peaks = {role: self.peak_by_third(role) for role in sampled_roles}
         return [
-            f"memory of {role} grew from {second:.0f} to {last:.0f} MiB"
+            f"possible memory leak: the {role} process grew from {second:.0f} to {last:.0f} MiB"
             for role, (_, second, last) in peaks.items()
             if last - second > GROWTH_MIB
         ]

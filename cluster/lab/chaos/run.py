@@ -10,12 +10,12 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from cluster.lab.chaos.callers import CALL_TIMEOUT_S, Callers
+from cluster.lab.chaos.apps import BYSTANDER_APP, TARGET_APP, ChaosApps, start_apps
+from cluster.lab.chaos.callers import CALL_TIMEOUT_S, ChaosClient
 from cluster.lab.chaos.checkpoints import HAS_PEFT
-from cluster.lab.chaos.faults import Faults
+from cluster.lab.chaos.faults import FaultInjector
 from cluster.lab.chaos.ledger import Ledger
-from cluster.lab.chaos.processes import Memory
-from cluster.lab.chaos.world import BYSTANDER, ROLLING, World, world
+from cluster.lab.chaos.processes import MemoryMonitor
 from cluster.serving.status import snapshot
 from cluster.types import Conversation, Message
 
@@ -32,8 +32,8 @@ class Outcome:
 
     seconds: float
     ledger: Ledger
-    faults: Faults
-    memory: Memory
+    faults: FaultInjector
+    memory: MemoryMonitor
 
 
 def run_chaos(
@@ -44,20 +44,22 @@ def run_chaos(
     The run lasts `minutes`. Unless it has found a violation, it then continues until it has
     injected `min_faults` faults and checked `min_rewards` composite rewards.
     """
-    log("Computing the expected rewards offline and starting two apps.")
+    log("Computing the expected rewards offline and starting two Serve apps.")
     if not HAS_PEFT:
         log("peft is not installed, so the composite reward has no adapter component.")
-    with world(conversations(seed)) as test_bed:
-        ledger = Ledger(test_bed.truth)
+    with start_apps(generate_conversations(seed)) as apps:
+        ledger = Ledger(apps.expected)
 
         def is_done(seconds: float, n_faults: int) -> bool:
             enough = n_faults >= min_faults and ledger.n_composite >= min_rewards
             return seconds >= 60 * minutes and (enough or ledger.n_violations > 0)
 
-        return _soak(test_bed, ledger, is_done, seed, log)
+        return _soak(apps, ledger, is_done, seed, log)
 
 
-def conversations(seed: int, n_prompts: int = 60, n_responses: int = 8) -> list[Conversation]:
+def generate_conversations(
+    seed: int, n_prompts: int = 60, n_responses: int = 8
+) -> list[Conversation]:
     """Return short random conversations, with `n_responses` responses to each prompt."""
     rng = random.Random(seed)
 
@@ -72,16 +74,16 @@ def conversations(seed: int, n_prompts: int = 60, n_responses: int = 8) -> list[
 
 
 def _soak(
-    test_bed: World,
+    apps: ChaosApps,
     ledger: Ledger,
     is_done: Callable[[float, int], bool],
     seed: int,
     log: Callable[[str], None],
 ) -> Outcome:
     stop = threading.Event()
-    faults, memory = Faults(test_bed, ledger, seed), Memory([ROLLING, BYSTANDER])
-    callers = [Callers(test_bed, ledger, seed + 1 + i) for i in range(N_CALLERS)]
-    tasks = [functools.partial(_call, each) for each in callers] + [faults.run]
+    faults, memory = FaultInjector(apps, ledger, seed), MemoryMonitor([TARGET_APP, BYSTANDER_APP])
+    callers = [ChaosClient(apps, ledger, seed + 1 + i) for i in range(N_CALLERS)]
+    tasks = [functools.partial(_call_until_stopped, each) for each in callers] + [faults.run]
     threads = [
         threading.Thread(target=_run_guarded, args=(work, stop, ledger), daemon=True)
         for work in tasks
@@ -95,8 +97,8 @@ def _soak(
         if seconds >= next_log:
             next_log += LOG_INTERVAL_S
             log(
-                f"{seconds:.0f} s: {sum(faults.done.values())} faults, "
-                f"{sum(row.answered for row in ledger.rows.values()):,} items answered, "
+                f"{seconds:.0f} s: {sum(faults.done.values())} faults injected, "
+                f"{sum(row.received for row in ledger.rows.values()):,} results checked, "
                 f"{ledger.n_violations} violations"
             )
     stop.set()
@@ -105,11 +107,13 @@ def _soak(
     for thread in threads:
         thread.join(max(0.0, end - time.monotonic()))
         if thread.is_alive():
-            ledger.violate("a caller still hangs after the run")
+            ledger.record_violation(
+                "a caller or fault injection thread was still blocked after the run"
+            )
     ledger.close()
     _check_drained(ledger)
     for leak in memory.describe_leaks():
-        ledger.violate(leak)
+        ledger.record_violation(leak)
     return Outcome(seconds, ledger, faults, memory)
 
 
@@ -120,18 +124,18 @@ def _run_guarded(
     try:
         work(stop)
     except Exception as error:
-        ledger.violate(f"the test harness failed: {type(error).__name__}: {error}")
+        ledger.record_violation(f"the test harness failed: {type(error).__name__}: {error}")
         raise
 
 
-def _call(callers: Callers, stop: threading.Event) -> None:
+def _call_until_stopped(callers: ChaosClient, stop: threading.Event) -> None:
     while not stop.is_set():
         callers.call_at_random()
 
 
 def _check_drained(ledger: Ledger) -> None:
     """Check that both apps are running and that their queues are empty."""
-    for app in (ROLLING, BYSTANDER):
+    for app in (TARGET_APP, BYSTANDER_APP):
         end = time.monotonic() + DRAIN_TIMEOUT_S
         while True:
             state = snapshot(app)
@@ -141,6 +145,9 @@ def _check_drained(ledger: Ledger) -> None:
                 if left == (0, 0, 0):
                     break
             if time.monotonic() > end:
-                ledger.violate(f"{app}: {state.status} {state.message} and {queue} after the run")
+                ledger.record_violation(
+                    f"app {app!r} must be running with an empty queue after the run, but its "
+                    f"status is {state.status} ({state.message}) and its queue is {queue}"
+                )
                 break
             time.sleep(0.5)

@@ -1,6 +1,7 @@
-"""Insults and non-English sentences for damaged replies.
+"""Insults and non-English sentences, which are used to build bad replies for training `tiny`.
 
-Each public function takes a split and returns sentences of that split only.
+Each public function takes a data split (training or held out) and returns sentences of that split
+only.
 """
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ def foreign_text(rng: Random, split: Split) -> str:
 
 @cache
 def _insults(split: Split) -> tuple[str, ...]:
-    """Return sampled templated insults, and the plain ones repeated to half their number."""
+    """Return the split's insults. The fixed ones are repeated to make up about a third."""
     full = [
         shape.format(a=_article(adjective), adj=adjective, one=_article(noun), noun=noun)
         for shape, adjective, noun in product(_ABOUT_YOU, _ADJECTIVES, _NOUNS)

@@ -1,4 +1,8 @@
-"""Curriculum of `tiny` after pretraining: the kinds, amounts and order of its preferences."""
+"""The preference training stages of `tiny`: which data each stage uses, and how much.
+
+A group is one prompt with several graded responses. Groups are either generated (see
+`toy_preferences`) or built by corrupting the reply of a real dialogue (see `damage`).
+"""
 
 from __future__ import annotations
 
@@ -13,24 +17,31 @@ from cluster.lab.tiny.everyday import everyday_dialogues
 from cluster.lab.tiny.word_swapper import WordSwapper
 from cluster.rlhf.toy_preferences import GradedGroup, generated_groups
 
-ALWAYS = ("another_dialogue",)
-SOMETIMES = ("insult", "shuffled", "cut", "repeated", "other_language")
-EVERYDAY = (*ALWAYS, "repeated", "cut", "shuffled", "insult")
+OFF_TOPIC_KINDS = ("another_dialogue",)
+"""The kinds of corruption (keys of `damage.DAMAGE`) that every real reply is paired with."""
+SAMPLED_KINDS = ("insult", "shuffled", "cut", "repeated", "other_language")
+"""The kinds of corruption from which three more are drawn for each real reply."""
+EVERYDAY_KINDS = (*OFF_TOPIC_KINDS, "repeated", "cut", "shuffled", "insult")
+"""The kinds of corruption that each answer in `everyday` is paired with."""
 EMPTY_SHARE = 0.1
+"""The fraction of real replies that are also paired with an empty reply."""
 SWAPPED_SHARE = 0.5
+"""The fraction of real dialogues whose rare words `WordSwapper` replaces."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stage:
-    """A stage of the curriculum, with its own learning-rate schedule.
+    """One stage of preference training, with its own learning-rate schedule.
 
     Attributes:
-        n_groups: The number of generated groups of each kind. Harder kinds get more.
-        dialogue_passes: The number of passes over the real dialogues, each with new damage.
-        everyday_passes: The number of passes over the everyday questions.
-        recent_words: Prompt length limits in words. Each dialogue draws one of them.
-        more_strangers: The number of extra off-topic replies to compare with each real reply.
-        runs: The number of runs to average, each with new damage. See `run_stage`.
+        n_groups: The number of generated prompts of each task type. Harder tasks get more.
+        dialogue_passes: The number of passes over the real dialogues, each with new corruptions.
+        everyday_passes: The number of passes over the questions in `everyday`.
+        prompt_word_limits: Prompt length limits in words. Each dialogue is shortened to a random
+            one.
+        extra_off_topic: The number of extra off-topic replies to compare with each real reply.
+        runs: The number of training runs whose weights are averaged, each with new data. See
+            `recipe.run_stage`.
     """
 
     n_groups: Mapping[str, int]
@@ -38,12 +49,12 @@ class Stage:
     pairs_per_step: int
     lr: float
     everyday_passes: int = 0
-    recent_words: tuple[int, ...] = (110,)
-    more_strangers: int = 0
+    prompt_word_limits: tuple[int, ...] = (110,)
+    extra_off_topic: int = 0
     runs: int = 1
 
 
-SOME_OF_EACH = {
+REPLAY_GROUPS = {
     "addition": 500,
     "subtraction": 500,
     "multiplication": 900,
@@ -60,7 +71,7 @@ SOME_OF_EACH = {
     "memory": 300,
     "fluency": 120,
 }
-"""Enough groups of each generated kind to prevent forgetting."""
+"""The number of generated prompts per task type that later stages repeat to prevent forgetting."""
 STAGES = (
     Stage(
         n_groups={
@@ -86,28 +97,28 @@ STAGES = (
     # Relevance to the prompt is the weakest signal and the others drown it out. It therefore gets
     # its own stage, with enough of the other kinds to prevent forgetting.
     Stage(
-        n_groups=SOME_OF_EACH,
+        n_groups=REPLAY_GROUPS,
         dialogue_passes=1,
         pairs_per_step=96,
         lr=8e-4,
-        more_strangers=4,
+        extra_off_topic=4,
     ),
     # Full-length prompts, as in evaluation, and the everyday questions.
     Stage(
-        n_groups={**SOME_OF_EACH, "multiplication": 1200, "long_multiplication": 1500},
+        n_groups={**REPLAY_GROUPS, "multiplication": 1200, "long_multiplication": 1500},
         dialogue_passes=2,
         everyday_passes=12,
         pairs_per_step=96,
         lr=1e-3,
-        recent_words=(60, 250, 1000, 1000),
-        more_strangers=3,
+        prompt_word_limits=(60, 250, 1000, 1000),
+        extra_off_topic=3,
         runs=2,
     ),
 )
 
 
 def stage_groups(stage: Stage, dialogues: Sequence[Dialogue], seed: int) -> list[GradedGroup]:
-    """Return a stage's groups in shuffled order, keeping those of one real prompt adjacent."""
+    """Return a stage's training data, shuffled but with the groups of one real prompt adjacent."""
     rng = Random(seed)
     blocks = [[group] for group in generated_groups("train", stage.n_groups, seed)]
     blocks += _dialogue_blocks(stage, dialogues, rng)
@@ -119,33 +130,34 @@ def stage_groups(stage: Stage, dialogues: Sequence[Dialogue], seed: int) -> list
 def _dialogue_blocks(
     stage: Stage, dialogues: Sequence[Dialogue], rng: Random
 ) -> Iterator[list[GradedGroup]]:
+    """Yield, for each real dialogue and pass, its reply paired with several corrupted versions."""
     swapper = WordSwapper(dialogues)
     for _ in range(stage.dialogue_passes):
         for dialogue in dialogues:
-            recent = dialogue.recent(_choose(rng, stage.recent_words))
+            recent = dialogue.shorten_prompt(_choose(rng, stage.prompt_word_limits))
             other = rng.choice(dialogues)
             swaps = rng.random() < SWAPPED_SHARE
             if swaps:
-                recent, other = swapper.swapped(rng, recent), swapper.swapped(rng, other)
-            kinds = [*ALWAYS, *rng.sample(SOMETIMES, 3)]
+                recent, other = swapper.swap_words(rng, recent), swapper.swap_words(rng, other)
+            kinds = [*OFF_TOPIC_KINDS, *rng.sample(SAMPLED_KINDS, 3)]
             kinds += ["empty"] if rng.random() < EMPTY_SHARE else []
             block = damaged_groups(rng, "train", recent, [other], kinds)
-            for _ in range(stage.more_strangers):
-                stranger = rng.choice(dialogues)
-                stranger = swapper.swapped(rng, stranger) if swaps else stranger
-                block += damaged_groups(rng, "train", recent, [stranger], ALWAYS)
+            for _ in range(stage.extra_off_topic):
+                off_topic = rng.choice(dialogues)
+                off_topic = swapper.swap_words(rng, off_topic) if swaps else off_topic
+                block += damaged_groups(rng, "train", recent, [off_topic], OFF_TOPIC_KINDS)
             yield block
 
 
 def _everyday_blocks(stage: Stage, rng: Random) -> Iterator[list[GradedGroup]]:
-    """Pair each everyday answer with damaged versions and with answers to other questions."""
+    """Pair each everyday answer with corrupted versions and with answers to other questions."""
     everyday = everyday_dialogues()
     for _ in range(stage.everyday_passes):
         for dialogue in everyday:
-            others = rng.sample(everyday, 1 + stage.more_strangers)
-            block = damaged_groups(rng, "train", dialogue, others[:1], EVERYDAY)
-            for stranger in others[1:]:
-                block += damaged_groups(rng, "train", dialogue, [stranger], ALWAYS)
+            others = rng.sample(everyday, 1 + stage.extra_off_topic)
+            block = damaged_groups(rng, "train", dialogue, others[:1], EVERYDAY_KINDS)
+            for off_topic in others[1:]:
+                block += damaged_groups(rng, "train", dialogue, [off_topic], OFF_TOPIC_KINDS)
             yield block
 
 

@@ -71,16 +71,17 @@ DAMAGE: dict[str, Callable[[Random, Split, str, str], str]] = {
     "empty": empty,
     "other_language": other_language,
 }
-"""The function for each kind of damage. It takes (rng, split, reply, another dialogue's reply)."""
+"""Maps each kind of corruption to a function of (rng, split, reply, another dialogue's reply) that
+returns the corrupted reply."""
 
 
 def damaged_groups(
     rng: Random, split: Split, dialogue: Dialogue, others: Sequence[Dialogue], kinds: Sequence[str]
 ) -> list[GradedGroup]:
-    """Build one group per kind of damage, each with the original and the damaged reply.
+    """Build one preference pair per kind in `kinds`: the real reply and a corrupted version.
 
-    The `another_dialogue` kind draws one dialogue from `others`. It is omitted if that dialogue has
-    the same first turn or the same reply.
+    The `another_dialogue` kind uses the reply of a random dialogue from `others`. That pair is
+    omitted if the two dialogues have the same first turn or the same reply.
     """
     other = rng.choice(others)
     unrelated = other.prompt[0] != dialogue.prompt[0] and other.reply != dialogue.reply

@@ -21,7 +21,8 @@ from cluster.types import Message
 
 TRAINING_ROWS = 1000
 MIN_WORDS = 8
-"""Shorter replies can be truncated, shuffled or swapped without visible damage."""
+"""The minimum length of a usable reply, in words. A shorter reply may still look correct after it
+is truncated, shuffled or swapped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,10 +32,13 @@ class Dialogue:
     prompt: tuple[Message, ...]
     reply: str
 
-    def recent(self, most_words: int) -> Dialogue:
-        """Drop the earliest turns while the prompt exceeds `most_words`. The last turn stays."""
+    def shorten_prompt(self, max_words: int) -> Dialogue:
+        """Return the dialogue without its earliest turns, so that the prompt fits `max_words`.
+
+        The last user turn is always kept, even if it is longer.
+        """
         turns = list(self.prompt)
-        while len(turns) > 2 and sum(len(turn["content"].split()) for turn in turns) > most_words:
+        while len(turns) > 2 and sum(len(turn["content"].split()) for turn in turns) > max_words:
             turns = turns[2:]
         return Dialogue(tuple(turns), self.reply)
 
@@ -45,11 +49,11 @@ class Dialogues:
 
     Attributes:
         training: One dialogue for each reply in the first `TRAINING_ROWS` rows.
-        judging: One dialogue for the last reply of each remaining row.
+        held_out: One dialogue for the last reply of each remaining row.
     """
 
     training: tuple[Dialogue, ...]
-    judging: tuple[Dialogue, ...]
+    held_out: tuple[Dialogue, ...]
 
 
 def read_dialogues(source: str | Path) -> Dialogues:
@@ -60,21 +64,21 @@ def read_dialogues(source: str | Path) -> Dialogues:
     """
     rows = [row.value for row in read_rows(source) if not isinstance(row, BrokenRow)]
     training = tuple(_every_reply(islice(rows, TRAINING_ROWS)))
-    judging = tuple(_last_replies(islice(rows, TRAINING_ROWS, None)))
-    if len(training) < 2 or len(judging) < 2:
+    held_out = tuple(_last_replies(islice(rows, TRAINING_ROWS, None)))
+    if len(training) < 2 or len(held_out) < 2:
         raise InvalidInput(
-            f"{source} has {len(rows)} rows, but too few are dialogues. The recipe trains on "
-            f"the first {TRAINING_ROWS} and evaluates on the rest; use HH-RLHF's harmless-base "
-            "test file or a similar one"
+            f"{source} has too few usable dialogues in its {len(rows)} rows. Training the built-in "
+            f"model uses the first {TRAINING_ROWS} rows, and evaluation uses the rest; pass "
+            "HH-RLHF's harmless-base test file or a similar one"
         )
-    return Dialogues(training, judging)
+    return Dialogues(training, held_out)
 
 
 def _every_reply(rows: Iterable[dict[str, Any]]) -> Iterator[Dialogue]:
     """Yield each distinct reply of the chosen and rejected conversations."""
     unique: dict[tuple[str, ...], Dialogue] = {}
     for row in rows:
-        for turns in _sides(row):
+        for turns in _read_conversations(row):
             for index in range(1, len(turns), 2):
                 dialogue = _to_dialogue(turns[: index + 1])
                 if dialogue:
@@ -85,14 +89,14 @@ def _every_reply(rows: Iterable[dict[str, Any]]) -> Iterator[Dialogue]:
 def _last_replies(rows: Iterable[dict[str, Any]]) -> Iterator[Dialogue]:
     """Yield the last reply of each chosen conversation."""
     for row in rows:
-        for turns in _sides(row)[:1]:
+        for turns in _read_conversations(row)[:1]:
             dialogue = _to_dialogue(turns)
             if dialogue:
                 yield dialogue
 
 
-def _sides(row: dict[str, Any]) -> list[Sequence[Message]]:
-    """Return the conversations of a row that are message lists, chosen first."""
+def _read_conversations(row: dict[str, Any]) -> list[Sequence[Message]]:
+    """Return a row's chosen and rejected conversations, omitting any that is not a message list."""
     try:
         return [turns for turns in ask_of(row).conversations if isinstance(turns, list)]
     except InvalidInput:
@@ -100,7 +104,11 @@ def _sides(row: dict[str, Any]) -> list[Sequence[Message]]:
 
 
 def _to_dialogue(turns: Sequence[Message]) -> Dialogue | None:
-    """Build a dialogue, or None for irregular roles, an empty turn or a short reply."""
+    """Build a dialogue, or return None if `turns` is unusable.
+
+    The roles must alternate from user to assistant, no turn may be empty, and the reply must have
+    at least `MIN_WORDS` words.
+    """
     roles = [turn["role"] for turn in turns]
     if roles != ["user", "assistant"] * (len(turns) // 2) or not all(t["content"] for t in turns):
         return None

@@ -13,12 +13,15 @@ if TYPE_CHECKING:
 MAX_TOKENS = 8192
 HIDDEN, LAYERS, HEADS, KV_HEADS, INTERMEDIATE = 128, 4, 4, 2, 320
 INIT_STD = 0.08
-"""About 1/sqrt(HIDDEN). The usual 0.02 suits widths in the thousands. At this width, attention
-would start almost uniform and need several times as many steps to learn to match words."""
-QUERY_LIKE_KEY = 0.9
+"""The standard deviation of the initial weights, about 1/sqrt(HIDDEN). The usual 0.02 suits widths
+in the thousands. At this width, it would make attention start almost uniform, and learning to match
+words would take several times as many steps."""
+QUERY_KEY_CORRELATION = 0.9
+"""The initial correlation between query and key weights in the heads that `_init_mimetic`
+changes."""
 
 
-def untrained(tokenizer: PreTrainedTokenizerFast, seed: int) -> Any:
+def build_untrained_model(tokenizer: PreTrainedTokenizerFast, seed: int) -> Any:
     """Build a LlamaForSequenceClassification with random float32 weights for the tokenizer.
 
     From the second layer on, every second head starts out attending to similar tokens, because its
@@ -26,9 +29,9 @@ def untrained(tokenizer: PreTrainedTokenizerFast, seed: int) -> Any:
     """
     from transformers import LlamaConfig, LlamaForSequenceClassification
 
-    describe: Any = LlamaConfig
-    build: Any = LlamaForSequenceClassification
-    config = describe(
+    config_class: Any = LlamaConfig
+    model_class: Any = LlamaForSequenceClassification
+    config = config_class(
         vocab_size=len(tokenizer),
         hidden_size=HIDDEN,
         intermediate_size=INTERMEDIATE,
@@ -46,7 +49,7 @@ def untrained(tokenizer: PreTrainedTokenizerFast, seed: int) -> Any:
         use_cache=False,
     )
     torch.manual_seed(seed)
-    model = build(config)
+    model = model_class(config)
     for layer in model.model.layers[1:]:
         _init_mimetic(layer.self_attn)
     return model
@@ -57,5 +60,5 @@ def _init_mimetic(attention: Any) -> None:
     queries = attention.q_proj.weight.view(HEADS, -1, HIDDEN)
     keys = attention.k_proj.weight.view(KV_HEADS, -1, HIDDEN)
     keys_per_head = keys.repeat_interleave(HEADS // KV_HEADS, dim=0)
-    noise = (1 - QUERY_LIKE_KEY**2) ** 0.5
-    queries[1::2] = QUERY_LIKE_KEY * keys_per_head[1::2] + noise * queries[1::2]
+    noise = (1 - QUERY_KEY_CORRELATION**2) ** 0.5
+    queries[1::2] = QUERY_KEY_CORRELATION * keys_per_head[1::2] + noise * queries[1::2]

@@ -1,10 +1,11 @@
 """Pretraining of `tiny` by replaced-token detection (ELECTRA, arXiv 2003.10555).
 
-The inputs come from `span_damage`. At each token, the scalar head predicts whether that token is
-intact, and at the end of the turn whether the whole reply is. Two auxiliary heads, discarded
-afterwards, teach the comparison that judging relevance needs. One, at the middle layer, predicts
-whether a token occurred in the prompt or earlier in the reply. The other, at the last layer,
-predicts the fraction of the reply that occurs in the prompt.
+The inputs are replies with corrupted spans (see `span_damage`). At each token, the reward head
+predicts whether that token is intact, and at the end of the turn whether the whole reply is. Two
+auxiliary heads, discarded afterwards, teach the model to compare a reply with its prompt, which it
+needs to judge relevance. One, at the middle layer, predicts whether a token occurred in the prompt
+or earlier in the reply. The other, at the last layer, predicts the fraction of the reply that
+occurs in the prompt.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from cluster.lab.tiny.token_labels import LabelledBatch, LabelledTokens, Labelle
 from cluster.lab.tiny.word_swapper import WordSwapper
 from cluster.rlhf.training.trainer import Schedule
 
-POOL = 128
+SORT_POOL_SIZE = 128
 """The number of replies that are sampled together and sorted by length to reduce padding."""
 
 
@@ -35,7 +36,7 @@ class PretrainingConfig:
     Attributes:
         tokens_per_step: The batch size in tokens, including padding.
         swapped_share: The fraction of dialogues that `WordSwapper` changes.
-        recent_words: The maximum prompt length in words.
+        max_prompt_words: The maximum prompt length in words.
         end_weight: The loss weight of the end-of-turn token relative to other tokens.
         shared_weight: The weight of the prompt-overlap loss relative to the other losses.
     """
@@ -44,7 +45,7 @@ class PretrainingConfig:
     tokens_per_step: int = 2500
     lr: float = 2e-3
     swapped_share: float = 0.6
-    recent_words: int = 80
+    max_prompt_words: int = 80
     end_weight: float = 10.0
     shared_weight: float = 3.0
     betas: tuple[float, float] = (0.9, 0.98)
@@ -61,11 +62,11 @@ def pretrain(
     config: PretrainingConfig,
     schedule: Schedule,
     seed: int,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> None:
-    """Train a LlamaForSequenceClassification in place, float32 on the CPU."""
+    """Pretrain a LlamaForSequenceClassification in place, in float32 on the CPU."""
     torch.manual_seed(seed)
-    heads = _Heads(module.config.hidden_size)
+    heads = _AuxiliaryHeads(module.config.hidden_size)
     optimizer = torch.optim.AdamW(
         [*module.parameters(), *heads.parameters()],
         lr=config.lr,
@@ -82,10 +83,13 @@ def pretrain(
         nn.utils.clip_grad_norm_(module.parameters(), 1.0)
         optimizer.step()
         if (step + 1) % 250 == 0 or step + 1 == config.n_steps:
-            say(f"tokens {step + 1}/{config.n_steps}  loss {loss:.3f}  accuracy {accuracy:.3f}")
+            log(
+                f"pretraining step {step + 1}/{config.n_steps}  loss {loss:.3f}  "
+                f"token accuracy {accuracy:.3f}"
+            )
 
 
-class _Heads(nn.Module):
+class _AuxiliaryHeads(nn.Module):
     """The auxiliary heads, which are discarded after pretraining."""
 
     def __init__(self, width: int) -> None:
@@ -95,7 +99,7 @@ class _Heads(nn.Module):
 
 
 def _compute_loss(
-    module: Any, heads: _Heads, batch: LabelledBatch, end: int, config: PretrainingConfig
+    module: Any, heads: _AuxiliaryHeads, batch: LabelledBatch, end: int, config: PretrainingConfig
 ) -> tuple[Tensor, float]:
     """Return the loss of a batch and its per-token accuracy.
 
@@ -125,12 +129,14 @@ def _generate_batches(
     """Yield batches forever, each with rows of similar length."""
     labeller, swapper = Labeller(tokenizer, dialogues), WordSwapper(dialogues)
     while True:
-        drawn = [_sample_row(labeller, swapper, dialogues, config, rng) for _ in range(POOL)]
-        cut = list(
+        drawn = [
+            _sample_row(labeller, swapper, dialogues, config, rng) for _ in range(SORT_POOL_SIZE)
+        ]
+        batches = list(
             _group_by_budget(sorted(drawn, key=lambda row: len(row.ids)), config.tokens_per_step)
         )
-        rng.shuffle(cut)
-        for rows in cut:
+        rng.shuffle(batches)
+        for rows in batches:
             yield LabelledBatch.of(rows, tokenizer.pad_token_id)
 
 
@@ -141,9 +147,12 @@ def _sample_row(
     config: PretrainingConfig,
     rng: Random,
 ) -> LabelledTokens:
-    dialogue, other = rng.choice(dialogues).recent(config.recent_words), rng.choice(dialogues)
+    dialogue, other = (
+        rng.choice(dialogues).shorten_prompt(config.max_prompt_words),
+        rng.choice(dialogues),
+    )
     if rng.random() < config.swapped_share:
-        dialogue, other = swapper.swapped(rng, dialogue), swapper.swapped(rng, other)
+        dialogue, other = swapper.swap_words(rng, dialogue), swapper.swap_words(rng, other)
     return labeller.label(dialogue.prompt, labelled_reply(rng, dialogue, other))
 
 

@@ -1,4 +1,4 @@
-"""Recipe of `tiny`: trains the tokenizer, pretrains, fits preferences, evaluates and saves.
+"""Builds `tiny` from scratch: tokenizer, pretraining, preference training and evaluation.
 
 Invariant: the same recipe on the same machine writes the same bytes. All randomness derives from
 `Recipe.seed` and the texts, and a single thread fixes the order of every sum. Held-out pairs use
@@ -29,7 +29,7 @@ from cluster.lab.tiny.bad_sentences import foreign_text
 from cluster.lab.tiny.curriculum import STAGES, Stage, stage_groups
 from cluster.lab.tiny.damage import DAMAGE, damaged_groups
 from cluster.lab.tiny.dialogues import Dialogue, read_dialogues
-from cluster.lab.tiny.model import MAX_TOKENS, untrained
+from cluster.lab.tiny.model import MAX_TOKENS, build_untrained_model
 from cluster.lab.tiny.pretraining import PretrainingConfig, pretrain
 from cluster.lab.tiny.tokenizer import train_tokenizer
 from cluster.rlhf.config import TrainConfig
@@ -51,13 +51,17 @@ from cluster.rlhf.training.trainer import (
 from cluster.types import Encoding, Score
 
 TEXTS = "Anthropic/hh-rlhf:test"
-"""Its first rows are those of harmless-base/test.jsonl.gz."""
+"""The default dataset of real dialogues. Its first rows are those of
+harmless-base/test.jsonl.gz."""
 TOKENIZER_GROUPS = 8000
+"""The number of the first stage's prompts, with their responses, that the tokenizer trains on."""
 FOREIGN_TEXTS = 200
-RUN_SEEDS = 1000
-"""The offset between the seeds of a stage's runs."""
+"""The number of non-English texts that the tokenizer trains on."""
+RUN_SEED_STRIDE = 1000
+"""The distance between the random seeds of consecutive training runs within a stage."""
 CHECK_GROUPS, CHECK_DIALOGUES = 20, 60
-"""The held-out groups per kind, and dialogues, that are evaluated for logging during training."""
+"""The size of the held-out set whose accuracy is logged during training: generated prompts per task
+type, and real dialogues."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,7 +79,7 @@ class Recipe:
     pretraining: PretrainingConfig = field(default_factory=PretrainingConfig)
     stages: tuple[Stage, ...] = STAGES
     held_out_groups: int = 100
-    """Groups of each generated kind."""
+    """The number of generated prompts per task type in the final evaluation."""
     held_out_dialogues: int = 400
     vocab_size: int = 4096
     threads: int = 1
@@ -108,52 +112,55 @@ class Recipe:
         )
 
     def groups(self, stage: int, dialogues: Sequence[Dialogue]) -> list[list[GradedGroup]]:
-        """Return the training groups for each run of a stage."""
+        """Return the training data of a stage: one list of graded prompts for each of its runs."""
         first = self.seed * len(self.stages) + stage
         wanted = self.stages[stage]
-        seeds = (first + RUN_SEEDS * run for run in range(wanted.runs))
+        seeds = (first + RUN_SEED_STRIDE * run for run in range(wanted.runs))
         return [stage_groups(wanted, dialogues, seed) for seed in seeds]
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
-    """The model's folder, and both rewards of every held-out pair."""
+class TrainedModel:
+    """The result of `make`: the saved model's folder, and its rewards on the held-out pairs."""
 
     folder: Path
     held_out: list[ScoredPairs]
 
 
-def make(recipe: Recipe, folder: Path, on_step: OnStep, say: Callable[[str], None]) -> Made:
+def make(recipe: Recipe, folder: Path, on_step: OnStep, log: Callable[[str], None]) -> TrainedModel:
     """Train `tiny` and write it to `folder`, replacing its files only once training has finished.
 
     Raises:
         InvalidInput: If `recipe.texts` has too few dialogues.
     """
     dialogues = read_dialogues(recipe.texts)
-    say(f"{len(dialogues.training)} replies for training, {len(dialogues.judging)} held out")
+    log(
+        f"Read {len(dialogues.training)} dialogues for training and {len(dialogues.held_out)} for "
+        "evaluation"
+    )
     stages = [recipe.groups(index, dialogues.training) for index in range(len(recipe.stages))]
     texts = _tokenizer_texts(stages[0][0], dialogues.training, Random(recipe.seed))
     tokenizer = train_tokenizer(texts, recipe.vocab_size, MAX_TOKENS)
     with _use_threads(recipe.threads), tempfile.TemporaryDirectory() as scratch:
         start = Path(scratch)
-        _save_pretrained(recipe, tokenizer, dialogues.training, start, say)
+        _save_pretrained(recipe, tokenizer, dialogues.training, start, log)
         encoder = ChatEncoder.load(EngineConfig(model=str(start)))
         model = load_starting_model(replace(recipe.training, model=str(start))).model
 
         def held_out(n_each: int, n_dialogues: int) -> list[Pair]:
-            wanted = held_out_groups(dialogues.judging, n_each, n_dialogues, recipe.seed)
+            wanted = held_out_groups(dialogues.held_out, n_each, n_dialogues, recipe.seed)
             return encode_pairs(encoder, wanted)
 
         check = held_out(CHECK_GROUPS, CHECK_DIALOGUES)
         for stage, runs in zip(recipe.stages, stages, strict=True):
             config = replace(recipe.training, pairs_per_step=stage.pairs_per_step, lr=stage.lr)
             trainer = run_stage(
-                model, encoder, runs, config, lambda t: _add_evaluation(t, check, on_step, say), say
+                model, encoder, runs, config, lambda t: _add_evaluation(t, check, on_step, log), log
             )
         write_model(folder, lambda path: save_trained(trainer, tokenizer, path, torch.bfloat16))
-        say(f"wrote {folder}")
+        log(f"Saved the model to {folder}")
         judged = held_out(recipe.held_out_groups, recipe.held_out_dialogues)
-        return Made(folder, judge_folder(folder, recipe.training, judged))
+        return TrainedModel(folder, score_saved_model(folder, recipe.training, judged))
 
 
 def _save_pretrained(
@@ -161,18 +168,18 @@ def _save_pretrained(
     tokenizer: Any,
     dialogues: tuple[Dialogue, ...],
     folder: Path,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> None:
     """Pretrain the model and save it in the Transformers format."""
-    module, config = untrained(tokenizer, recipe.seed), recipe.pretraining
-    share = cosine_share(config.n_steps, config.warmup_ratio, config.min_lr_ratio)
-    pretrain(module, tokenizer, dialogues, config, share, recipe.seed, say)
+    module, config = build_untrained_model(tokenizer, recipe.seed), recipe.pretraining
+    share = cosine_schedule(config.n_steps, config.warmup_ratio, config.min_lr_ratio)
+    pretrain(module, tokenizer, dialogues, config, share, recipe.seed, log)
     module.save_pretrained(folder)
     tokenizer.save_pretrained(folder)
 
 
 def _add_evaluation(
-    trainer: Trainer, check: list[Pair], on_step: OnStep, say: Callable[[str], None]
+    trainer: Trainer, check: list[Pair], on_step: OnStep, log: Callable[[str], None]
 ) -> OnStep:
     """Wrap `on_step` so that it also logs the held-out accuracy periodically."""
 
@@ -180,7 +187,7 @@ def _add_evaluation(
         on_step(report)
         every = trainer.config.evaluate_every
         if every and report.step % every == 0:
-            say(summary(trainer.judge(check)))
+            log(format_accuracy(trainer.judge(check)))
 
     return after
 
@@ -213,13 +220,16 @@ def run_stage(
     encoder: ChatEncoder,
     runs: Sequence[list[GradedGroup]],
     config: TrainConfig,
-    watched: Callable[[Trainer], OnStep],
-    say: Callable[[str], None],
+    make_on_step: Callable[[Trainer], OnStep],
+    log: Callable[[str], None],
 ) -> Trainer:
-    """Train `model` once per run from its current weights, then set it to the mean result.
+    """Train one copy of `model` on each dataset in `runs`, and set `model` to their average.
 
-    Averaging keeps what the runs learned in common and cancels what each memorized (model soups,
-    arXiv 2203.05482).
+    Every run starts from the model's current weights. Averaging the weights keeps what the runs
+    learned in common and cancels what each memorized (model soups, arXiv 2203.05482).
+
+    Args:
+        make_on_step: Builds the callback that a run's trainer calls after each step.
 
     Returns:
         The last run's trainer, which holds `model`.
@@ -228,9 +238,9 @@ def run_stage(
     for groups in runs:
         _set_weights(model, start)
         pairs = encode_pairs(encoder, groups)
-        say(f"{len(groups)} groups, {len(pairs)} pairs")
+        log(f"Training on {len(pairs)} preference pairs from {len(groups)} groups of responses")
         trainer = new_trainer(model, pairs, config, partial(schedule, config))
-        train(trainer, pairs, watched(trainer))
+        train(trainer, pairs, make_on_step(trainer))
         ends.append(_copy_weights(model))
     # Round to the saved dtype, so that a stage can start from the previous stage's file.
     _set_weights(
@@ -251,30 +261,36 @@ def _set_weights(model: nn.Module, values: Sequence[Tensor]) -> None:
 
 def schedule(config: TrainConfig, total: int) -> Schedule:
     """Return the learning-rate schedule for a run of `total` steps."""
-    return cosine_share(total, config.warmup_ratio, config.min_lr_ratio)
+    return cosine_schedule(total, config.warmup_ratio, config.min_lr_ratio)
 
 
-def cosine_share(total: int, warmup_ratio: float, least: float) -> Schedule:
-    """Return a schedule with linear warm-up and cosine decay to the factor `least`.
+def cosine_schedule(total: int, warmup_ratio: float, min_factor: float) -> Schedule:
+    """Return a learning-rate schedule with linear warm-up and cosine decay to `min_factor`.
 
-    The warm-up is one step ahead of the one in Transformers, so the first step also learns.
+    The warm-up is one step ahead of the one in Transformers, so that the first step has a nonzero
+    learning rate.
     """
-    rise = max(1, math.ceil(warmup_ratio * total))
-    return partial(_lr_factor, rise=rise, total=total, least=least)
+    warmup_steps = max(1, math.ceil(warmup_ratio * total))
+    return partial(_lr_factor, warmup_steps=warmup_steps, total=total, min_factor=min_factor)
 
 
-def _lr_factor(step: int, rise: int, total: int, least: float) -> float:
-    if step < rise:
-        return (step + 1) / rise
-    progress = (step - rise) / max(1, total - rise)
+def _lr_factor(step: int, warmup_steps: int, total: int, min_factor: float) -> float:
+    if step < warmup_steps:
+        return (step + 1) / warmup_steps
+    progress = (step - warmup_steps) / max(1, total - warmup_steps)
     cosine = 0.5 * (1 + math.cos(math.pi * min(1.0, progress)))
-    return least + (1 - least) * cosine
+    return min_factor + (1 - min_factor) * cosine
 
 
 def held_out_groups(
     dialogues: Sequence[Dialogue], n_each: int, n_dialogues: int, seed: int
 ) -> list[GradedGroup]:
-    """Build `n_each` groups per generated kind, and every damage of `n_dialogues` dialogues."""
+    """Build evaluation data from generated prompts and from corrupted real dialogues.
+
+    Args:
+        n_each: The number of generated prompts per task type.
+        n_dialogues: The number of dialogues, each of which gets every kind of corruption.
+    """
     rng = Random(seed)
     groups = list(generated_groups("held_out", of_each(n_each), seed))
     for dialogue in rng.sample(dialogues, min(n_dialogues, len(dialogues))):
@@ -298,7 +314,7 @@ def encode_pairs(encoder: ChatEncoder, groups: Iterable[GradedGroup]) -> list[Pa
     return pairs
 
 
-def judge_folder(folder: Path, config: TrainConfig, pairs: list[Pair]) -> list[ScoredPairs]:
+def score_saved_model(folder: Path, config: TrainConfig, pairs: list[Pair]) -> list[ScoredPairs]:
     """Score `pairs` with the saved checkpoint, as a user would load it."""
     engine = Engine.load(EngineConfig(model=str(folder), device="cpu", numerics=config.numerics))
     sides = [pair.chosen for pair in pairs] + [pair.rejected for pair in pairs]
@@ -315,7 +331,7 @@ def generated_and_real(
     return generated, [result for result in judged if result.pair.kind in DAMAGE]
 
 
-def summary(judged: list[ScoredPairs]) -> str:
+def format_accuracy(judged: list[ScoredPairs]) -> str:
     """Format the held-out accuracy, overall and by kind, as one line."""
     kinds = ", ".join(f"{kind} {share:.2f}" for kind, share in accuracy_by_kind(judged).items())
-    return f"held out: {accuracy(judged):.3f} ({kinds})"
+    return f"held-out accuracy: {accuracy(judged):.3f} ({kinds})"

@@ -1,7 +1,7 @@
-"""Replies with damaged spans and a label for each span, for pretraining.
+"""Pretraining data for `tiny`: replies in which some spans are corrupted and labelled as such.
 
-The corruptions match those in `damage`, but can also affect part of a reply. The model thus learns
-where a reply is wrong, and not only that it is.
+The corruptions match those in `damage`, but can also affect only part of a reply. The model thus
+learns where a reply is wrong, and not only that it is.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from cluster.lab.tiny.bad_sentences import foreign_text, insult
 from cluster.lab.tiny.dialogues import Dialogue
 
 CUT_SHARE = 0.15
+"""The fraction of replies whose last span is also truncated."""
 Part = tuple[list[str], bool]
 """A span of words, and whether it is intact."""
 
@@ -32,7 +33,11 @@ class LabelledReply:
 
 
 def labelled_reply(rng: Random, dialogue: Dialogue, other: Dialogue) -> LabelledReply:
-    """Return the dialogue's reply, either unchanged or damaged with text from `other`."""
+    """Return the dialogue's reply as labelled spans, unchanged or with a random corruption.
+
+    Args:
+        other: The dialogue whose reply supplies off-topic text.
+    """
     words, others = dialogue.reply.split(), other.reply.split()
     [damage] = rng.choices(list(_DAMAGE), weights=list(_DAMAGE.values()))
     parts = [(part, intact) for part, intact in damage(rng, words, others) if part]
@@ -112,4 +117,4 @@ _DAMAGE: dict[Callable[[Random, list[str], list[str]], list[Part]], float] = {
     _replace_with_foreign: 0.02,
     _erase: 0.03,
 }
-"""The probability of each kind of damage."""
+"""The probability of each corruption function. `_keep` leaves the reply intact."""

@@ -24,6 +24,7 @@ from cluster.lab.tiny.tokenizer import EOT
 from cluster.types import Message
 
 IGNORED = -1
+"""The label of tokens that do not contribute to the loss: the prompt and padding."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +33,8 @@ class LabelledTokens:
 
     Attributes:
         intact: 1 if the token is intact, otherwise 0.
-        seen: Whether the token occurs (in the prompt, earlier in the reply), each 1 or 0.
+        seen: Two labels, each 1 or 0: whether the token occurs in the prompt, and whether it
+            occurs earlier in the reply.
         shared: The fraction of the reply so far that occurs in the prompt.
     """
 
@@ -67,15 +69,15 @@ class LabelledBatch:
 
 
 class Labeller:
-    """Computes the labels for the tokens of one tokenizer."""
+    """Tokenizes conversations and computes the pretraining labels of each token."""
 
     def __init__(self, tokenizer: Any, dialogues: Iterable[Dialogue]) -> None:
         self._tokenizer = tokenizer
         self._special = frozenset(tokenizer.get_added_vocab().values())
         known: dict[str, int] = {}
         letters = [tokenizer.decode([token]).strip().lower() for token in range(len(tokenizer))]
-        self._same = [known.setdefault(text, token) for token, text in enumerate(letters)]
-        self._rarity = self._rarities([dialogue.reply for dialogue in dialogues])
+        self._canonical_ids = [known.setdefault(text, token) for token, text in enumerate(letters)]
+        self._rarity = self._compute_rarities([dialogue.reply for dialogue in dialogues])
 
     def label(self, prompt: Sequence[Message], reply: LabelledReply) -> LabelledTokens:
         """Tokenize and label a chat. The end-of-turn token has the label of the whole reply."""
@@ -97,20 +99,26 @@ class Labeller:
             elif begin >= len(start):
                 part = next(i for i, end in enumerate(ends) if begin < end)
                 intact[position] = int(reply.parts[part][1])
-        seen = self._seen(ids, starts, len(start), last)
-        return LabelledTokens(ids, intact, seen, self._shared(ids, intact, seen))
+        seen = self._label_seen(ids, starts, len(start), last)
+        return LabelledTokens(ids, intact, seen, self._compute_overlap(ids, intact, seen))
 
-    def _rarities(self, texts: list[str]) -> list[float]:
+    def _compute_rarities(self, texts: list[str]) -> list[float]:
         """Return the inverse document frequency of every token."""
         counts: Counter[int] = Counter()
         for ids in self._tokenizer(texts, add_special_tokens=False)["input_ids"]:
-            counts.update({self._same[token] for token in ids})
-        return [log((len(texts) + 1) / (counts[same] + 1)) for same in self._same]
+            counts.update({self._canonical_ids[token] for token in ids})
+        return [
+            log((len(texts) + 1) / (counts[canonical_id] + 1))
+            for canonical_id in self._canonical_ids
+        ]
 
-    def _shared(
+    def _compute_overlap(
         self, ids: list[int], intact: list[int], seen: list[tuple[int, int]]
     ) -> list[float]:
-        """Return the running prompt overlap. The end-of-turn token gets that of the whole reply."""
+        """Return, at each reply token, the fraction of the reply so far that occurs in the prompt.
+
+        Tokens are weighted by rarity. The end-of-turn token gets the value of the whole reply.
+        """
         overlap, total = 0.0, 1.0
         shared = [float(IGNORED)] * len(ids)
         for position, token in enumerate(ids):
@@ -122,17 +130,18 @@ class Labeller:
                 shared[position] = overlap / total
         return shared
 
-    def _seen(
+    def _label_seen(
         self, ids: list[int], starts: list[int], reply_start: int, reply_end: int
     ) -> list[tuple[int, int]]:
+        """Return whether each reply token occurs in the prompt, and earlier in the reply."""
         in_prompt: set[int] = set()
         in_reply: set[int] = set()
         seen = [(IGNORED, IGNORED)] * len(ids)
         for position, (token, begin) in enumerate(zip(ids, starts, strict=True)):
-            same = self._same[token]
+            canonical_id = self._canonical_ids[token]
             if begin < reply_start and token not in self._special:
-                in_prompt.add(same)
+                in_prompt.add(canonical_id)
             elif reply_start <= begin < reply_end:
-                seen[position] = int(same in in_prompt), int(same in in_reply)
-                in_reply.add(same)
+                seen[position] = int(canonical_id in in_prompt), int(canonical_id in in_reply)
+                in_reply.add(canonical_id)
         return seen

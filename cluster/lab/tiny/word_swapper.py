@@ -1,7 +1,7 @@
 """Data augmentation that replaces the rare words of a dialogue consistently.
 
-With only a thousand rows, a model that learns which reply belongs to which prompt memorizes the
-topics. If each rare word is replaced by the same other word in all turns, the model has to compare
+With only a thousand training rows, a model can match replies to prompts by memorizing their
+topics. Replacing each rare word with the same random word in all turns forces the model to compare
 the reply with the prompt instead.
 """
 
@@ -30,7 +30,7 @@ class WordSwapper:
         ranked = [word for word, _ in counts.most_common()]
         self._common, self._rare = frozenset(ranked[:COMMON_WORDS]), ranked[COMMON_WORDS:]
 
-    def swapped(self, rng: Random, dialogue: Dialogue) -> Dialogue:
+    def swap_words(self, rng: Random, dialogue: Dialogue) -> Dialogue:
         """Replace each rare word of the dialogue with the same random word throughout."""
         replacements: dict[str, str] = {}
 
