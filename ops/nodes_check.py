@@ -328,11 +328,11 @@ def _list_scenarios(
     yield "Scaling from 8 replicas to 1", lambda: scale(1)
 
 
-def _format_row(
+def format_row(
     scenario: str, seconds: float, calls: Sequence[tuple[float, int]]
 ) -> tuple[str, ...]:
     times = [1000 * took for took, _ in calls]
-    p99 = quantiles(times, n=100)[-1] if len(times) > 1 else 0.0
+    p99 = quantiles(times, n=100, method="inclusive")[-1] if len(times) > 1 else 0.0
     wrong = sum(bad for _, bad in calls)
     numbers = (SEQUENCES_PER_CALL * len(calls), wrong, median(times or [0]), p99, max(times or [0]))
     return scenario, f"{seconds:.0f}", *(f"{number:,.0f}" for number in numbers)
@@ -367,7 +367,7 @@ def main(trainer_address: str | None) -> None:
                 run_scenario()
                 trainer.poll()
                 n_wrong += sum(bad for _, bad in trainer.calls)
-                rows.append(_format_row(scenario, time.monotonic() - began, trainer.calls))
+                rows.append(format_row(scenario, time.monotonic() - began, trainer.calls))
     for row in (COLUMNS, ("---", *(["---:"] * (len(COLUMNS) - 1))), *rows):
         print("|", " | ".join(row), "|")
     sys.exit(1 if n_wrong else 0)

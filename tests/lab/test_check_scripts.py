@@ -71,3 +71,10 @@ def test_gpu_check_names_existing_test_files(gpu_check):
 def test_gpu_check_reports_a_missing_gpu(gpu_check):
     result = CliRunner().invoke(gpu_check.main)
     assert (result.exit_code, result.output.count("no CUDA device found")) == (3, 1)
+
+
+def test_nodes_check_reports_a_p99_that_does_not_exceed_the_maximum(monkeypatch):
+    monkeypatch.syspath_prepend(OPS)
+    calls = [(0.1, 0)] * 20 + [(7.0, 0)]
+    *_, p99, longest = import_module("nodes_check").format_row("A partition", 8.0, calls)
+    assert float(p99.replace(",", "")) <= float(longest.replace(",", "")) == 7000
