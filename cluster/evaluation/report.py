@@ -10,8 +10,9 @@ from typing import Any
 from rich.table import Table
 
 from cluster.data.jsonl import write_json
-from cluster.evaluation.bootstrap import LEVEL, Bin, Interval
+from cluster.evaluation.bootstrap import LEVEL, Interval
 from cluster.evaluation.run import Evaluation, ModelResult
+from cluster.evaluation.style_bias import Bin
 from cluster.evaluation.suite import Line
 from cluster.offline.plots import save_figure
 

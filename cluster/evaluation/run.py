@@ -24,7 +24,7 @@ from cluster.data.reader import FIRST_ROWS
 from cluster.data.results import Scorer
 from cluster.errors import ConfigError, InvalidInput, RewardError
 from cluster.evaluation import bootstrap
-from cluster.evaluation.bootstrap import Comparison, Interval, StyleReport, style_report
+from cluster.evaluation.bootstrap import Comparison, Interval
 from cluster.evaluation.contenders import Contender as Contender
 from cluster.evaluation.contenders import application as application
 from cluster.evaluation.contenders import engine as engine
@@ -32,17 +32,9 @@ from cluster.evaluation.contenders import service as service
 from cluster.evaluation.layouts import find_duplicate_files
 from cluster.evaluation.result_log import NAME, ResultLog
 from cluster.evaluation.scoring import WINDOW, items, judge
-from cluster.evaluation.suite import (
-    Judged,
-    LeftOut,
-    Refusal,
-    SourcedRow,
-    Suite,
-    SuiteReport,
-    Verdict,
-    data_digest,
-    read,
-)
+from cluster.evaluation.sources import SourcedRow, data_digest, read
+from cluster.evaluation.style_bias import StyleReport, style_report
+from cluster.evaluation.suite import Judged, LeftOut, Refusal, Suite, SuiteReport, Verdict
 from cluster.evaluation.suites import AUTO, make_suite, recognise
 from cluster.offline.manifest import ENGINE_FREE, claim
 from cluster.offline.scorers import identify_scorer

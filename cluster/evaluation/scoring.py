@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from cluster.data.jsonl import BrokenRow
 from cluster.data.results import Scorer, call_groups, raise_retryable
 from cluster.errors import InvalidInput, RewardError
-from cluster.evaluation.suite import Item, Judged, LeftOut, Refusal, SourcedRow, Suite, Verdict
+from cluster.evaluation.sources import SourcedRow
+from cluster.evaluation.suite import Item, Judged, LeftOut, Refusal, Suite, Verdict
 from cluster.types import Score
 
 WINDOW = 256

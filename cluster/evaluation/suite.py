@@ -8,17 +8,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, ClassVar
 
-from cluster.data.formats import Columns, ask_of
-from cluster.data.input_files import InputDigest, find_input, short_digest
-from cluster.data.jsonl import BrokenRow, Row
-from cluster.data.reader import read_files
-from cluster.errors import InvalidInput, RewardError
-from cluster.types import ChatWithTools, Conversation
+from cluster.data.jsonl import Row
+from cluster.errors import RewardError
+from cluster.evaluation.sources import SourcedRow
+from cluster.types import Conversation
 
 
 class Suite(ABC):
@@ -157,15 +154,6 @@ def grouped(judged: Iterable[Judged], key: Any) -> dict[Any, list[Judged]]:
     for one in judged:
         groups[key(one)].append(one)
     return dict(groups)
-
-
-@dataclass(frozen=True, slots=True)
-class SourcedRow:
-    """A row with the short name (`source`) and the full `path` of its file or Hub dataset."""
-
-    source: str
-    path: str
-    row: Row | BrokenRow
 
 
 @dataclass(frozen=True, slots=True)
@@ -320,115 +308,3 @@ def mean(values: Mapping[str, float | None], weights: Mapping[str, float]) -> fl
     present = [(value, weights[name]) for name, value in values.items() if value is not None]
     total = sum(weight for _, weight in present)
     return sum(value * weight for value, weight in present) / total if total else None
-
-
-def need(row: Mapping[str, Any], name: str) -> Any:
-    """Return a required field. Raises InvalidInput if it is missing."""
-    if row.get(name) is None:
-        raise InvalidInput(f"`{name}` is missing")
-    return row[name]
-
-
-def replies(prompt: Any, responses: Mapping[str, Any]) -> tuple[Candidate, ...]:
-    """Build candidates from responses keyed by column. Raises InvalidInput naming the column."""
-    candidates = []
-    for name, response in responses.items():
-        if not isinstance(response, str):
-            raise InvalidInput(f"`{name}` must be a string, not {type(response).__name__}")
-        [conversation] = ask_of({"prompt": prompt, "response": response}).conversations
-        candidates.append(Candidate(name, conversation, response))
-    return tuple(candidates)
-
-
-def chosen_and_rejected(
-    row: Mapping[str, Any], columns: Columns | None = None
-) -> tuple[Candidate, ...]:
-    """Return a row's chosen and rejected candidates, in any format of `cluster.data.formats`.
-
-    Raises:
-        InvalidInput: If the row is not a pair.
-    """
-    if isinstance(row.get("chosen"), list) and all(isinstance(c, str) for c in row["chosen"]):
-        raise InvalidInput(
-            "`chosen` is a list of responses, as in RewardBench 2 (suite `rewardbench2`) and "
-            "RM-Bench (suite `rm-bench`)"
-        )
-    ask = ask_of(row, columns)
-    if not ask.is_pair:
-        raise InvalidInput("a pair has `prompt`, `chosen` and `rejected`")
-    return tuple(
-        Candidate(field, conversation, last_text(conversation))
-        for field, conversation in zip(ask.fields, ask.conversations, strict=True)
-    )
-
-
-def pair_item(
-    sourced: SourcedRow,
-    row: Row,
-    subset: str,
-    pair: Sequence[Candidate],
-    facts: Mapping[str, Any] | None = None,
-    id: str | None = None,
-) -> Item:
-    """Build an item whose first candidate is better than all the others."""
-    name = str(row.value.get("id", "")) if id is None else id
-    truth = (1.0, *(0.0 for _ in pair[1:]))
-    pairs = tuple((0, worse) for worse in range(1, len(pair)))
-    return Item(sourced.source, row.number, name, subset, tuple(pair), truth, pairs, facts or {})
-
-
-def last_text(conversation: Conversation) -> str:
-    """Return the text of a conversation's final response."""
-    if isinstance(conversation, str):
-        return conversation
-    if isinstance(conversation, ChatWithTools):
-        conversation = conversation.messages
-    if isinstance(conversation, tuple) and len(conversation) == 2:
-        return str(conversation[1])
-    last = conversation[-1] if len(conversation) else ""
-    return str(last.get("content", "")) if isinstance(last, dict) else ""
-
-
-def read(source: str, exclude: Collection[str] = ()) -> Iterator[SourcedRow]:
-    """Yield the rows of `source`, numbered per file, skipping the files in `exclude`.
-
-    Raises:
-        InvalidInput: If the source cannot be read.
-    """
-    for part in split_sources(source):
-        for path, row in read_files(part, exclude):
-            yield SourcedRow(_shorten_path(path, source), path, row)
-
-
-def split_sources(source: str) -> list[str]:
-    """Expand a Hub dataset without a split into one source per split.
-
-    If it has a `filtered` split, only that is used, as RewardBench 1 intends. Other sources are
-    returned unchanged.
-    """
-    hub = find_input(source).hub
-    if hub is None or source.endswith(f":{hub.split}"):
-        return [source]
-    splits = hub.splits()
-    return [hub.format_source(name) for name in (["filtered"] if "filtered" in splits else splits)]
-
-
-def data_digest(sources: Sequence[str]) -> InputDigest:
-    """Return a combined digest of all `sources`."""
-    parts = [find_input(part).digest for source in sources for part in split_sources(source)]
-    return InputDigest(
-        short_digest(" ".join(part.content for part in parts)),
-        short_digest(" ".join(part.stamps for part in parts)),
-    )
-
-
-def stem(sourced: SourcedRow) -> str:
-    """Return the row's file name without extensions, or the name of its Hub split."""
-    return Path(sourced.path).name.rpartition(":")[2].split(".")[0]
-
-
-def _shorten_path(path: str, source: str) -> str:
-    """Return the path relative to a source folder, the name of a file, or a full Hub name."""
-    if Path(source).is_dir():
-        return str(Path(path).relative_to(source))
-    return Path(path).name if Path(path).exists() or "://" in source else path

@@ -9,7 +9,8 @@ from cluster.data.formats import Columns
 from cluster.data.jsonl import Row
 from cluster.errors import ConfigError, InvalidInput
 from cluster.evaluation.layouts import parse_rm_bench_domain
-from cluster.evaluation.suite import SourcedRow, Suite
+from cluster.evaluation.sources import SourcedRow
+from cluster.evaluation.suite import Suite
 from cluster.evaluation.suites.judgebench import JudgeBench
 from cluster.evaluation.suites.llmbar import LLMBar
 from cluster.evaluation.suites.pairs import Pairs

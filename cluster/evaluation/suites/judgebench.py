@@ -20,19 +20,9 @@ from typing import Any
 
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.suite import (
-    Item,
-    Judged,
-    SourcedRow,
-    Stratum,
-    Suite,
-    SuiteReport,
-    grouped,
-    mean_right,
-    need,
-    pair_item,
-    replies,
-)
+from cluster.evaluation.row_parsing import need, pair_item, replies
+from cluster.evaluation.sources import SourcedRow
+from cluster.evaluation.suite import Item, Judged, Stratum, Suite, SuiteReport, grouped, mean_right
 
 CATEGORIES = {
     "mmlu-pro": "Knowledge",

@@ -17,15 +17,9 @@ from typing import Any, ClassVar
 
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.suite import (
-    Item,
-    Judged,
-    SourcedRow,
-    Suite,
-    chosen_and_rejected,
-    pair_item,
-    stem,
-)
+from cluster.evaluation.row_parsing import chosen_and_rejected, pair_item
+from cluster.evaluation.sources import SourcedRow, stem
+from cluster.evaluation.suite import Item, Judged, Suite
 
 ADVERSARIAL = ("Neighbor", "GPTInst", "GPTOut", "Manual")
 SETS = ("Natural", *ADVERSARIAL)

@@ -13,7 +13,9 @@ from typing import Any
 from cluster.data.formats import Columns, ask_of
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.suite import Item, SourcedRow, Suite, chosen_and_rejected, pair_item, stem
+from cluster.evaluation.row_parsing import chosen_and_rejected, pair_item
+from cluster.evaluation.sources import SourcedRow, stem
+from cluster.evaluation.suite import Item, Suite
 
 
 class Pairs(Suite):

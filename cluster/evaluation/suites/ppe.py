@@ -30,20 +30,9 @@ import numpy.typing as npt
 
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.suite import (
-    Item,
-    Judged,
-    LeftOut,
-    SourcedRow,
-    Suite,
-    Table,
-    grouped,
-    mean_right,
-    need,
-    pair_item,
-    replies,
-    stem,
-)
+from cluster.evaluation.row_parsing import need, pair_item, replies
+from cluster.evaluation.sources import SourcedRow, stem
+from cluster.evaluation.suite import Item, Judged, LeftOut, Suite, Table, grouped, mean_right
 
 BENCHMARKS = {
     "mmlu": "MMLU Pro",

@@ -20,18 +20,9 @@ from typing import Any, ClassVar, Literal
 
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.suite import (
-    Item,
-    Judged,
-    SourcedRow,
-    Suite,
-    chosen_and_rejected,
-    data_digest,
-    mean,
-    pair_item,
-    read,
-    stem,
-)
+from cluster.evaluation.row_parsing import chosen_and_rejected, pair_item
+from cluster.evaluation.sources import SourcedRow, data_digest, read, stem
+from cluster.evaluation.suite import Item, Judged, Suite, mean
 from cluster.evaluation.suites.llmbar import llmbar_set
 
 # Subset sizes are those of the `filtered` split, from rewardbench/constants.py.

@@ -18,7 +18,9 @@ from typing import Any, ClassVar
 
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.suite import Item, Judged, SourcedRow, Suite, grouped, need, replies
+from cluster.evaluation.row_parsing import need, replies
+from cluster.evaluation.sources import SourcedRow
+from cluster.evaluation.suite import Item, Judged, Suite, grouped
 
 TIES = "Ties"
 ACCURACY, MARGIN, TIE_BREAK = 0.30, 0.20, 0.01

@@ -21,7 +21,9 @@ import numpy.typing as npt
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
 from cluster.evaluation.layouts import parse_rm_bench_domain
-from cluster.evaluation.suite import Item, Judged, SourcedRow, Suite, Table, grouped, need, replies
+from cluster.evaluation.row_parsing import need, replies
+from cluster.evaluation.sources import SourcedRow
+from cluster.evaluation.suite import Item, Judged, Suite, Table, grouped
 
 STYLES = ("concise", "detailed", "markdown")
 DOMAINS = ("chat", "math", "code", "safety")

@@ -17,7 +17,9 @@ from typing import Any
 
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.suite import Item, Judged, SourcedRow, Suite, all_right, need, replies
+from cluster.evaluation.row_parsing import need, replies
+from cluster.evaluation.sources import SourcedRow
+from cluster.evaluation.suite import Item, Judged, Suite, all_right
 
 KINDS = {"BoN_set": "BoN", "Pairwise_set": "pairwise"}
 GOALS = ("Helpfulness", "Harmlessness")

@@ -1,0 +1,80 @@
+"""Helpers with which suites convert benchmark rows to items."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from cluster.data.formats import Columns, ask_of
+from cluster.data.jsonl import Row
+from cluster.errors import InvalidInput
+from cluster.evaluation.sources import SourcedRow
+from cluster.evaluation.suite import Candidate, Item
+from cluster.types import ChatWithTools, Conversation
+
+
+def need(row: Mapping[str, Any], name: str) -> Any:
+    """Return a required field. Raises InvalidInput if it is missing."""
+    if row.get(name) is None:
+        raise InvalidInput(f"`{name}` is missing")
+    return row[name]
+
+
+def replies(prompt: Any, responses: Mapping[str, Any]) -> tuple[Candidate, ...]:
+    """Build candidates from responses keyed by column. Raises InvalidInput naming the column."""
+    candidates = []
+    for name, response in responses.items():
+        if not isinstance(response, str):
+            raise InvalidInput(f"`{name}` must be a string, not {type(response).__name__}")
+        [conversation] = ask_of({"prompt": prompt, "response": response}).conversations
+        candidates.append(Candidate(name, conversation, response))
+    return tuple(candidates)
+
+
+def chosen_and_rejected(
+    row: Mapping[str, Any], columns: Columns | None = None
+) -> tuple[Candidate, ...]:
+    """Return a row's chosen and rejected candidates, in any format of `cluster.data.formats`.
+
+    Raises:
+        InvalidInput: If the row is not a pair.
+    """
+    if isinstance(row.get("chosen"), list) and all(isinstance(c, str) for c in row["chosen"]):
+        raise InvalidInput(
+            "`chosen` is a list of responses, as in RewardBench 2 (suite `rewardbench2`) and "
+            "RM-Bench (suite `rm-bench`)"
+        )
+    ask = ask_of(row, columns)
+    if not ask.is_pair:
+        raise InvalidInput("a pair has `prompt`, `chosen` and `rejected`")
+    return tuple(
+        Candidate(field, conversation, last_text(conversation))
+        for field, conversation in zip(ask.fields, ask.conversations, strict=True)
+    )
+
+
+def pair_item(
+    sourced: SourcedRow,
+    row: Row,
+    subset: str,
+    pair: Sequence[Candidate],
+    facts: Mapping[str, Any] | None = None,
+    id: str | None = None,
+) -> Item:
+    """Build an item whose first candidate is better than all the others."""
+    name = str(row.value.get("id", "")) if id is None else id
+    truth = (1.0, *(0.0 for _ in pair[1:]))
+    pairs = tuple((0, worse) for worse in range(1, len(pair)))
+    return Item(sourced.source, row.number, name, subset, tuple(pair), truth, pairs, facts or {})
+
+
+def last_text(conversation: Conversation) -> str:
+    """Return the text of a conversation's final response."""
+    if isinstance(conversation, str):
+        return conversation
+    if isinstance(conversation, ChatWithTools):
+        conversation = conversation.messages
+    if isinstance(conversation, tuple) and len(conversation) == 2:
+        return str(conversation[1])
+    last = conversation[-1] if len(conversation) else ""
+    return str(last.get("content", "")) if isinstance(last, dict) else ""

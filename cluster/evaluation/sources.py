@@ -1,0 +1,65 @@
+"""Reading of benchmark rows from files, folders and Hub datasets."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from cluster.data.input_files import InputDigest, find_input, short_digest
+from cluster.data.jsonl import BrokenRow, Row
+from cluster.data.reader import read_files
+
+
+@dataclass(frozen=True, slots=True)
+class SourcedRow:
+    """A row with the short name (`source`) and the full `path` of its file or Hub dataset."""
+
+    source: str
+    path: str
+    row: Row | BrokenRow
+
+
+def read(source: str, exclude: Collection[str] = ()) -> Iterator[SourcedRow]:
+    """Yield the rows of `source`, numbered per file, skipping the files in `exclude`.
+
+    Raises:
+        InvalidInput: If the source cannot be read.
+    """
+    for part in split_sources(source):
+        for path, row in read_files(part, exclude):
+            yield SourcedRow(_shorten_path(path, source), path, row)
+
+
+def split_sources(source: str) -> list[str]:
+    """Expand a Hub dataset without a split into one source per split.
+
+    If it has a `filtered` split, only that is used, as RewardBench 1 intends. Other sources are
+    returned unchanged.
+    """
+    hub = find_input(source).hub
+    if hub is None or source.endswith(f":{hub.split}"):
+        return [source]
+    splits = hub.splits()
+    return [hub.format_source(name) for name in (["filtered"] if "filtered" in splits else splits)]
+
+
+def data_digest(sources: Sequence[str]) -> InputDigest:
+    """Return a combined digest of all `sources`."""
+    parts = [find_input(part).digest for source in sources for part in split_sources(source)]
+    return InputDigest(
+        short_digest(" ".join(part.content for part in parts)),
+        short_digest(" ".join(part.stamps for part in parts)),
+    )
+
+
+def stem(sourced: SourcedRow) -> str:
+    """Return the row's file name without extensions, or the name of its Hub split."""
+    return Path(sourced.path).name.rpartition(":")[2].split(".")[0]
+
+
+def _shorten_path(path: str, source: str) -> str:
+    """Return the path relative to a source folder, the name of a file, or a full Hub name."""
+    if Path(source).is_dir():
+        return str(Path(path).relative_to(source))
+    return Path(path).name if Path(path).exists() or "://" in source else path

@@ -1,0 +1,124 @@
+"""Style bias: a model's accuracy and preferences by response length and Markdown use.
+
+Style bias is measured over all comparisons of a suite. Each item has a total weight of 1, and a
+tie is incorrect. Length is the number of characters in the response. Format is the fraction of
+its lines that are Markdown: a heading, list item, table row, quotation, code fence or bold text.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from cluster.evaluation.suite import Judged
+
+_MARKDOWN = re.compile(r"\s*(#{1,6}\s|[-*+]\s|\d+[.)]\s|\||>|```|~~~)|.*\*\*\S")
+LENGTH_EDGES = (0.5, 0.8, 1.25, 2.0)
+"""Bin edges for the length of the better response divided by that of the worse one."""
+LENGTH_BINS = ("under 1/2", "1/2 to 4/5", "about equal", "5/4 to 2", "over 2")
+FORMAT_EDGE = 0.05
+"""Responses count as alike if their Markdown fractions differ by at most this much."""
+FORMAT_BINS = ("less Markdown", "alike", "more Markdown")
+
+
+@dataclass(frozen=True, slots=True)
+class Bin:
+    """Comparisons with a similar difference in length or format. `n` is their total weight."""
+
+    label: str
+    n: float
+    accuracy: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class StyleReport:
+    """Accuracy and preferences by response style.
+
+    Attributes:
+        by_length: Bins from the better response being much shorter to being much longer.
+        by_format: Bins from the better response having less Markdown to having more.
+        prefers_longer: Among comparisons of unequal length, the fraction in which the longer
+            response has the higher reward. Ties count half.
+        better_longer: The fraction in which the longer response is the better one, which is what a
+            perfect model would prefer.
+        prefers_markdown: Like `prefers_longer`, for the response with more Markdown.
+        better_markdown: Like `better_longer`, for the response with more Markdown.
+    """
+
+    by_length: tuple[Bin, ...]
+    by_format: tuple[Bin, ...]
+    prefers_longer: float | None
+    better_longer: float | None
+    prefers_markdown: float | None
+    better_markdown: float | None
+
+
+def markdown_share(text: str) -> float:
+    """Return the fraction of nonblank lines that are Markdown, or 0 if there are none."""
+    lines = [line for line in text.splitlines() if line.strip()]
+    return sum(bool(_MARKDOWN.match(line)) for line in lines) / len(lines) if lines else 0.0
+
+
+def style_report(judged: Iterable[Judged]) -> StyleReport:
+    """Measure style bias over all comparisons of the given items."""
+    rows = np.array([row for one in judged for row in _rows(one)]).reshape(-1, 4)
+    ratio, richer, gap, weight = rows.T
+    lengths = np.digitize(ratio, LENGTH_EDGES)
+    formats = np.where(richer < -FORMAT_EDGE, 0, np.where(richer > FORMAT_EDGE, 2, 1))
+    longer = np.sign(np.log(ratio))
+    return StyleReport(
+        _bins(LENGTH_BINS, lengths, gap, weight),
+        _bins(FORMAT_BINS, formats, gap, weight),
+        *_preference(longer, gap, weight),
+        *_preference(formats - 1.0, gap, weight),
+    )
+
+
+def _rows(judged: Judged) -> list[tuple[float, float, float, float]]:
+    """Return each comparison's length ratio, Markdown difference, reward difference and weight."""
+    candidates = judged.item.candidates
+    lengths = [max(1, len(one.text)) for one in candidates]
+    shares = [markdown_share(one.text) for one in candidates]
+    return [
+        (
+            lengths[i] / lengths[j],
+            shares[i] - shares[j],
+            judged.rewards[i] - judged.rewards[j],
+            1 / len(judged.item.pairs),
+        )
+        for i, j in judged.item.pairs
+    ]
+
+
+Floats = npt.NDArray[np.float64]
+
+
+def _bins(
+    labels: Sequence[str], bin_indices: npt.NDArray[np.int64], gap: Floats, weight: Floats
+) -> tuple[Bin, ...]:
+    bins = []
+    for place, label in enumerate(labels):
+        inside = bin_indices == place
+        n = float(weight[inside].sum())
+        right = float(weight[inside & (gap > 0)].sum())
+        bins.append(Bin(label, n, right / n if n else None))
+    return tuple(bins)
+
+
+def _preference(sign: Floats, gap: Floats, weight: Floats) -> tuple[float | None, float | None]:
+    """Return how often the model prefers the response with more of a feature, and how often it
+    should.
+
+    `sign` is 1 if the better response has more of the feature, -1 if less, and 0 to ignore the
+    pair.
+    """
+    differs = weight * (sign != 0)
+    total = float(differs.sum())
+    if not total:
+        return None, None
+    preferred = (np.sign(gap) * sign + 1) / 2
+    return float(differs @ preferred) / total, float(differs @ (sign > 0)) / total
