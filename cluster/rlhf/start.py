@@ -6,18 +6,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
-from random import Random
 from typing import Any, TypeVar
-
-import torch
 
 from cluster.config import EngineConfig, split_revision
 from cluster.data.groups import Prompt, Reject, Rejects, prompt_to_answer, read_prompts
 from cluster.data.input_files import STDIN
-from cluster.data.jsonl import whole_folder
 from cluster.data.reader import usable_rows
 from cluster.data.transforms import check
-from cluster.engine.checkpoint import locate, pin, revision
+from cluster.engine.checkpoint import pin, revision
 from cluster.errors import ConfigError, RewardError, TooLong
 from cluster.offline.manifest import read_manifest
 from cluster.offline.runs import Run, Say
@@ -30,15 +26,15 @@ from cluster.offline.upgrades import (
     restore_section_values,
 )
 from cluster.rewards.plan import RewardPlan
-from cluster.rlhf.config import LoopConfig, PolicyRun, PpoConfig, SftConfig
-from cluster.rlhf.policy import Example, Policy, PolicyTokenizer, fine_tune
+from cluster.rlhf.config import LoopConfig, PolicyRun, PpoConfig
+from cluster.rlhf.policy import PolicyTokenizer
 from cluster.rlhf.sanity import warn_about_policy_run
-from cluster.rlhf.toy_preferences import Split, generated_groups, of_each
+from cluster.rlhf.toy_policy import GENERATED as GENERATED
+from cluster.rlhf.toy_policy import N_GENERATED
+from cluster.rlhf.toy_policy import prompts as prompts
+from cluster.rlhf.toy_policy import starting_policy as starting_policy
 from cluster.types import Stored
 
-GENERATED = "generated"
-N_GENERATED = 1000
-"""Number of synthetic prompts to draw from."""
 REWARD_SETTINGS = ("head", "bos", "chat_template", "label", "activation")
 """Settings that change what a reward means without changing the model's revision."""
 C = TypeVar("C", bound=PolicyRun)
@@ -174,18 +170,6 @@ class PolicyReport(Stored):
     was_finished: bool = False
 
 
-def starting_policy(policy: str, folder: Path, seed: int) -> str:
-    """Return the policy to load. For `generated`, create it once in `folder/start`."""
-    if policy != GENERATED:
-        return policy
-    path = folder / "start"
-    if not path.exists():
-        made = make_policy(seed)
-        with whole_folder(path) as temp:
-            made.save(temp)
-    return str(path)
-
-
 def check_prompts(source: str | None, least: int = 1) -> None:
     """Check a source of prompts before any model is loaded.
 
@@ -249,56 +233,3 @@ def _find_prompt_error(
     if n_tokens > policy.max_tokens:
         return TooLong(f"{n_tokens} tokens with the answer are more than {policy.max_tokens}")
     return None
-
-
-def make_policy(
-    seed: int = 0, groups_a_kind: int = 125, epochs: int = 2, lr: float = 1e-3
-) -> Policy:
-    """Create a tiny policy for trying out the training algorithms.
-
-    It imitates good and bad synthetic responses alike, so that rewards have something to select.
-    Its body is initialized from `tiny`, and its language model head is new.
-    """
-    policy = _create_untrained_policy(seed)
-    fine_tune(
-        policy, _generate_examples(groups_a_kind, seed), SftConfig(lr=lr, epochs=epochs), seed
-    )
-    return policy
-
-
-def prompts(split: Split, number: int, seed: int) -> list[Prompt]:
-    """Generate `number` synthetic prompts, evenly spread over all kinds."""
-    each = -(-number // len(of_each(1)))
-    groups = generated_groups(split, of_each(each), seed)
-    result = [Prompt(i, group.prompt) for i, group in enumerate(groups, 1)]
-    Random(seed).shuffle(result)
-    return result[:number]
-
-
-def _generate_examples(groups_a_kind: int, seed: int) -> list[Example]:
-    random = Random(seed)
-    return [
-        (group.prompt, random.choice(group.responses))
-        for group in generated_groups("train", of_each(groups_a_kind), seed)
-    ]
-
-
-def _create_untrained_policy(seed: int) -> Policy:
-    from transformers import (
-        AutoModelForSequenceClassification,
-        AutoTokenizer,
-        LlamaConfig,
-        LlamaForCausalLM,
-    )
-
-    folder = Path(locate("tiny"))
-    reward_model: Any = AutoModelForSequenceClassification.from_pretrained(
-        folder, dtype=torch.float32
-    )
-    config: Any = LlamaConfig.from_pretrained(folder)
-    config.architectures, config.dtype, config.use_cache = None, torch.float32, True
-    with torch.random.fork_rng():
-        torch.manual_seed(seed)
-        module: Any = LlamaForCausalLM(config)
-    module.model.load_state_dict(reward_model.model.state_dict())
-    return Policy(module, AutoTokenizer.from_pretrained(folder))

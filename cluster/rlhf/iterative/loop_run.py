@@ -35,17 +35,17 @@ from cluster.offline.scorers import (
 from cluster.rewards.plan import RewardPlan
 from cluster.rlhf.config import LoopConfig, LoopRun
 from cluster.rlhf.iterative.generation import generator
-from cluster.rlhf.iterative.loop import Learner, Loop, Stage
+from cluster.rlhf.iterative.loop import Learner, Loop
 from cluster.rlhf.iterative.stage_training import check_trainer
+from cluster.rlhf.iterative.stages import Stage
 from cluster.rlhf.start import (
-    GENERATED,
     PolicyReport,
     begin,
     by_seed,
     check_prompts,
-    prompts,
     restore_settings,
 )
+from cluster.rlhf.toy_policy import GENERATED, prompts
 
 OnStage = Callable[[str, Stage], object]
 CONTROL = "control"

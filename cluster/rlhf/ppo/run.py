@@ -54,8 +54,8 @@ from cluster.rlhf.start import (
     by_seed,
     check_prompts,
     restore_settings,
-    starting_policy,
 )
+from cluster.rlhf.toy_policy import starting_policy
 from cluster.serving.client.connect import connect
 from cluster.serving.deployment.local_cluster import local_service
 from cluster.serving.ray_session import join_service

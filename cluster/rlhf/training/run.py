@@ -26,11 +26,11 @@ from cluster.offline.upgrades import build_version_record, is_legacy, restore_co
 from cluster.rlhf.config import TrainConfig
 from cluster.rlhf.sanity import warn_about_training
 from cluster.rlhf.training.dataset import PreferenceData, check_pairs, open_data, write_data
+from cluster.rlhf.training.export import save_model
 from cluster.rlhf.training.model import (
     StartingModel,
     checkpoint_of,
     load_starting_model,
-    save_model,
 )
 from cluster.rlhf.training.pairs import n_steps
 from cluster.rlhf.training.trainer import (

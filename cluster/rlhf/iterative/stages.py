@@ -1,0 +1,148 @@
+"""What a RAFT or iterative DPO stage stores: its scored samples, its metrics and its folder."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from cluster.data.groups import Response, ResponseGroup
+from cluster.data.jsonl import to_json_line, whole_folder, write_rows
+from cluster.offline.manifest import claim
+from cluster.offline.provenance import write_provenance
+from cluster.offline.scorers import plan_free
+from cluster.rlhf.config import LoopConfig
+from cluster.types import Component, Message, Stored
+
+
+@dataclass(frozen=True, slots=True)
+class Sampled:
+    """A prompt and its sampled responses.
+
+    Attributes:
+        finished: Whether each response ended without truncation.
+        rewards: The reward of each response, or None if it was truncated or could not be scored.
+        components: The reward components of each response, as records.
+    """
+
+    prompt: list[Message]
+    texts: list[str]
+    finished: list[bool]
+    rewards: list[float | None]
+    components: list[dict[str, Any]]
+    scoring_version: int = 1
+
+    @property
+    def n_failed(self) -> int:
+        """Number of finished responses without a reward."""
+        return sum(
+            done and reward is None
+            for done, reward in zip(self.finished, self.rewards, strict=True)
+        )
+
+    def group(self, number: int) -> ResponseGroup:
+        """Return the responses that have a reward, each with its original index."""
+        drawn = enumerate(zip(self.texts, self.rewards, self.components, strict=True))
+        responses = (
+            Response(
+                index,
+                (Message(role="assistant", content=text),),
+                reward,
+                {name: Component(**record) for name, record in records.items()},
+            )
+            for index, (text, reward, records) in drawn
+            if reward is not None
+        )
+        return ResponseGroup(number, tuple(self.prompt), tuple(responses))
+
+
+@dataclass(frozen=True, slots=True)
+class Stage(Stored):
+    """The metrics of one stage. Stage 0 only evaluates the initial policy.
+
+    The training samples come from the policy before the stage. LMFlow logs `first` and `kept`.
+
+    Attributes:
+        evaluation: Mean raw reward on the evaluation prompts after the stage.
+        n_evaluated: Number of responses in that mean.
+        first: Mean raw reward of each prompt's first candidate.
+        mean: Mean raw reward of all candidates.
+        kept: Mean raw reward of the selected responses.
+        rejected: Mean raw reward of the rejected sides of pairs, or None without pairs.
+        loss: Mean training loss over the stage's steps.
+        n_kept: Number of responses or pairs that were trained on.
+        n_unfinished: Number of truncated responses.
+        n_failed: Number of responses that could not be scored.
+        components: Mean of each reward component over all candidates.
+    """
+
+    stage: int = 0
+    evaluation: float = 0.0
+    n_evaluated: int = 0
+    first: float | None = None
+    mean: float | None = None
+    kept: float | None = None
+    rejected: float | None = None
+    loss: float | None = None
+    n_kept: int = 0
+    n_unfinished: int = 0
+    n_failed: int = 0
+    components: Mapping[str, float] = field(default_factory=dict)
+    scoring_version: int = 1
+
+
+class Stages:
+    """The stage folders of one run.
+
+    A stage is built in `unfinished-00i` and renamed into place once all its files are written.
+
+    Raises:
+        ConfigError: If the folder holds a run with different inputs.
+    """
+
+    def __init__(self, folder: Path, made_from: Mapping[str, Any], config: LoopConfig) -> None:
+        self._folder, self._made_by = folder, made_from.get("reward", {})
+        claim(folder, made_from, settings=config, free=("stages", *plan_free(made_from)))
+        for number in range(config.stages + 1):
+            if self.path(number).exists():  # The run may have been killed during cleanup.
+                shutil.rmtree(self._unfinished(number), ignore_errors=True)
+
+    def path(self, number: int) -> Path:
+        return self._folder / f"stage-{number:03}"
+
+    def read(self, number: int) -> Stage | None:
+        """Return a finished stage, or None if it is missing."""
+        report = self.path(number) / "stage.json"
+        return Stage(**json.loads(report.read_text())) if report.exists() else None
+
+    def begin(self, start: Stage) -> Stage:
+        """Write stage 0, which evaluates the initial policy."""
+        with whole_folder(self.path(0)) as temp:
+            _write_report(temp, start)
+        return start
+
+    def unfinished(self, number: int) -> Path:
+        """Create and return the folder of a stage in progress."""
+        folder = self._unfinished(number)
+        folder.mkdir(exist_ok=True)
+        return folder
+
+    def finish(self, stage: Stage, rows: Iterable[Mapping[str, Any]]) -> None:
+        """Move the stage's policy into place, along with its samples and stage.json."""
+        unfinished = self._unfinished(stage.stage)
+        samples = unfinished / "policy" / "samples.jsonl"
+        write_rows(samples, rows)
+        write_provenance(samples, self._made_by, stage.scoring_version)
+        _write_report(unfinished / "policy", stage)
+        (unfinished / "policy").rename(self.path(stage.stage))
+        shutil.rmtree(unfinished)
+
+    def _unfinished(self, number: int) -> Path:
+        return self._folder / f"unfinished-{number:03}"
+
+
+def _write_report(folder: Path, stage: Stage) -> None:
+    (folder / "stage.json").write_text(to_json_line(asdict(stage)))

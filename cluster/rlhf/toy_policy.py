@@ -1,0 +1,85 @@
+"""The tiny policy and the synthetic prompts that the setting `generated` selects."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import torch
+
+from cluster.data.groups import Prompt
+from cluster.data.jsonl import whole_folder
+from cluster.engine.checkpoint import locate
+from cluster.rlhf.config import SftConfig
+from cluster.rlhf.policy import Example, Policy, fine_tune
+from cluster.rlhf.toy_preferences import Split, generated_groups, of_each
+
+GENERATED = "generated"
+N_GENERATED = 1000
+"""Number of synthetic prompts to draw from."""
+
+
+def starting_policy(policy: str, folder: Path, seed: int) -> str:
+    """Return the policy to load. For `generated`, create it once in `folder/start`."""
+    if policy != GENERATED:
+        return policy
+    path = folder / "start"
+    if not path.exists():
+        made = make_policy(seed)
+        with whole_folder(path) as temp:
+            made.save(temp)
+    return str(path)
+
+
+def make_policy(
+    seed: int = 0, groups_a_kind: int = 125, epochs: int = 2, lr: float = 1e-3
+) -> Policy:
+    """Create a tiny policy for trying out the training algorithms.
+
+    It imitates good and bad synthetic responses alike, so that rewards have something to select.
+    Its body is initialized from `tiny`, and its language model head is new.
+    """
+    policy = _create_untrained_policy(seed)
+    fine_tune(
+        policy, _generate_examples(groups_a_kind, seed), SftConfig(lr=lr, epochs=epochs), seed
+    )
+    return policy
+
+
+def prompts(split: Split, number: int, seed: int) -> list[Prompt]:
+    """Generate `number` synthetic prompts, evenly spread over all kinds."""
+    each = -(-number // len(of_each(1)))
+    groups = generated_groups(split, of_each(each), seed)
+    result = [Prompt(i, group.prompt) for i, group in enumerate(groups, 1)]
+    Random(seed).shuffle(result)
+    return result[:number]
+
+
+def _generate_examples(groups_a_kind: int, seed: int) -> list[Example]:
+    random = Random(seed)
+    return [
+        (group.prompt, random.choice(group.responses))
+        for group in generated_groups("train", of_each(groups_a_kind), seed)
+    ]
+
+
+def _create_untrained_policy(seed: int) -> Policy:
+    from transformers import (
+        AutoModelForSequenceClassification,
+        AutoTokenizer,
+        LlamaConfig,
+        LlamaForCausalLM,
+    )
+
+    folder = Path(locate("tiny"))
+    reward_model: Any = AutoModelForSequenceClassification.from_pretrained(
+        folder, dtype=torch.float32
+    )
+    config: Any = LlamaConfig.from_pretrained(folder)
+    config.architectures, config.dtype, config.use_cache = None, torch.float32, True
+    with torch.random.fork_rng():
+        torch.manual_seed(seed)
+        module: Any = LlamaForCausalLM(config)
+    module.model.load_state_dict(reward_model.model.state_dict())
+    return Policy(module, AutoTokenizer.from_pretrained(folder))

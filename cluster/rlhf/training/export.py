@@ -1,0 +1,175 @@
+"""Export of a trained reward model, with its LoRA adapters merged.
+
+A saved model gives the engine the same rewards as the trainer's evaluation. Its files have the
+layout of the initial checkpoint: the same tensor names, class, code and separate head file.
+"""
+
+from __future__ import annotations
+
+import copy
+import shutil
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import save_file
+from torch import Tensor
+from torch.nn.functional import pad
+
+from cluster.config import EngineConfig
+from cluster.data.jsonl import write_json
+from cluster.engine import internlm2
+from cluster.engine.checkpoint import (
+    BOS_KEY,
+    VALUE_HEAD,
+    config_json,
+    described_head,
+    folder_of,
+    head_of,
+    is_internlm2,
+    shapes,
+    value_head_file,
+    weight_files,
+    wrapper_of,
+)
+from cluster.engine.head_layers import RewardHead
+from cluster.engine.heads import FILE, LANGUAGE_HEADS, Head, is_part
+from cluster.engine.loading import saved_tensors
+from cluster.rlhf.config import LoraSettings
+from cluster.rlhf.training.model import NORMALISED, SCORE
+
+State = dict[str, Tensor]
+_WRAPPER = "module."
+_LORA_A, _LORA_B, _BASE = ".lora_A.default.weight", ".lora_B.default.weight", ".base_layer."
+
+
+def save_model(
+    folder: Path,
+    module: Any,
+    tokenizer: Any,
+    state: State,
+    dtype: torch.dtype,
+    lora: LoraSettings | None = None,
+    start: EngineConfig | None = None,
+) -> None:
+    """Save the full model in one dtype, with adapters merged, for Transformers, TRL and the engine.
+
+    `state` holds the gathered weights of a `PackedRewardModel` around `module`. A custom head keeps
+    the layout of the initial checkpoint `start`.
+    """
+    weights = {key.removeprefix(_WRAPPER): value for key, value in state.items()}
+    if lora is not None:
+        weights = merged(weights, lora.alpha / lora.rank)
+    tokenizer.save_pretrained(folder)
+    if isinstance(module.score, RewardHead) and start is not None:
+        save_with_head(folder, module, weights, dtype, start)
+        return
+    weights = {key: value.to(dtype).contiguous() for key, value in weights.items()}
+    name = "score" if start is None else head_of(start)
+    wrapped = start is not None and is_wrapped(start)
+    if wrapped:  # Otherwise, Transformers restores the head's original name.
+        weights[f"{name}.weight"] = weights.pop("score.weight")
+    module.save_pretrained(folder, state_dict=weights, save_original_format=not wrapped)
+    config = copy.deepcopy(module.config)
+    config.dtype = dtype
+    if start is not None and name != "score":  # The original class expects this head name.
+        config.architectures = config_json(start).get("architectures")
+    config.save_pretrained(folder)
+
+
+def merged(state: State, scale: float) -> State:
+    """Merge LoRA adapters into their weights: W + scale * B A (arXiv 2106.09685)."""
+    weights: State = {}
+    for key, value in state.items():
+        if ".lora_" in key:
+            continue
+        name = key.replace(_BASE, ".")
+        layer = key.removesuffix(f"{_BASE}weight")
+        if layer != key:
+            value = value + scale * (state[layer + _LORA_B] @ state[layer + _LORA_A])
+        weights[name] = value
+    return weights
+
+
+def save_with_head(
+    folder: Path, module: Any, weights: State, dtype: torch.dtype, start: EngineConfig
+) -> None:
+    """Save `weights`, which are named as in `module`, in the layout of the checkpoint `start`."""
+    score: RewardHead = module.score
+    exact = torch.float32 if score.head.dtype == "float32" else dtype
+    head = {
+        saved: weights.pop(f"score.{key}").to(exact) for key, saved in score.saved_names.items()
+    }
+    body = {key: value.to(dtype) for key, value in weights.items()}
+    if is_internlm2(start):
+        body = internlm2.fuse_attention(module.config, body)
+    own_class = score.head.layers != (SCORE,)
+    head_file = value_head_file(start) if own_class else None
+    if head_file and head.keys() <= shapes(head_file).keys():
+        save_file(_contiguous(head), folder / VALUE_HEAD, {"format": "pt"})
+    else:
+        body |= head
+    if own_class:
+        body |= _load_untrained_tensors(score.head, module, start, head)
+    module.save_pretrained(
+        folder, state_dict=_contiguous(body), save_original_format=not is_wrapped(start)
+    )
+    _write_config(folder, module, dtype, start if own_class else None)
+    if described_head(EngineConfig(model=str(folder))) != score.head:
+        defaults = asdict(Head())
+        given = {key: value for key, value in asdict(score.head).items() if value != defaults[key]}
+        write_json(folder / FILE, given)
+
+
+def is_wrapped(checkpoint: EngineConfig) -> bool:
+    """Return whether the checkpoint's tensor names start with the prefix of a wrapper module.
+
+    Transformers cannot restore such a prefix when it saves the model.
+    """
+    return any(wrapper_of(shapes(path)) for path in weight_files(checkpoint))
+
+
+def _load_untrained_tensors(head: Head, module: Any, start: EngineConfig, trained: State) -> State:
+    """Return the tensors of `start` that training does not update.
+
+    These are the language model head, padded with a row for each new token, and reward statistics.
+    """
+    tensors = saved_tensors(
+        start,
+        lambda name: name not in trained and (_is_language_head(name) or is_part(head, name)),
+    )
+    n_tokens = module.config.get_text_config().vocab_size
+    for name, each in tensors.items():
+        if _is_language_head(name):
+            tensors[name] = pad(each, (0, 0) * (each.dim() - 1) + (0, max(0, n_tokens - len(each))))
+    return tensors
+
+
+def _is_language_head(name: str) -> bool:
+    return name.partition(".")[0] in LANGUAGE_HEADS
+
+
+def _write_config(
+    folder: Path, module: Any, dtype: torch.dtype, start: EngineConfig | None
+) -> None:
+    """Save the config of `module` or, if `start` is given, its updated config and its code."""
+    config = copy.deepcopy(module.config)
+    config.dtype = dtype
+    config.save_pretrained(folder)
+    if start is None:
+        return
+    original = config_json(start)
+    original.get("text_config", original)["vocab_size"] = config.get_text_config().vocab_size
+    original["pad_token_id"] = config.pad_token_id
+    original["torch_dtype" if "torch_dtype" in original else "dtype"] = str(dtype).partition(".")[2]
+    original |= {key: False for key in NORMALISED if key in original}
+    if hasattr(config, BOS_KEY):
+        original[BOS_KEY] = getattr(config, BOS_KEY)
+    write_json(folder / "config.json", original)
+    for code in folder_of(start).glob("*.py"):
+        shutil.copy(code, folder)
+
+
+def _contiguous(weights: State) -> State:
+    return {name: each.contiguous() for name, each in weights.items()}
