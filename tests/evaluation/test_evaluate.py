@@ -320,6 +320,24 @@ def test_llmbar_gives_a_judge_of_length_its_published_figure(shared_data):
     assert (round(done.report.columns["Neighbor"], 3), done.report.complete) == (0.119, True)
 
 
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"scores": [1, None]},
+        {"scores": [1, "wrong"]},
+        {"scores": [1, "nan"]},
+        {"sampled_conflict_pairs": 5},
+    ],
+    ids=str,
+)
+def test_ppe_correctness_rejects_only_the_row_with_an_invalid_ground_truth(fields):
+    valid = checked([2, 1], [1, 0], [0, 1])
+    done = judge([valid, valid | fields])
+    [failure] = done.refused
+    assert (failure.number, done.models[0].report.n) == (2, 1)
+    assert f"`{next(iter(fields))}` must" in str(failure)
+
+
 FOCUS = several([4], [3, 1], subset="Focus")
 BROKEN = [
     ("auto", {"text": "x", "label": 1}, "a.jsonl: no suite has these columns (text, label)"),

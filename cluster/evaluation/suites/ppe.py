@@ -19,9 +19,10 @@ response_n, scores (ground truth per response), sampled_conflict_pairs.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import count
-from math import comb
+from math import comb, isfinite
 from pathlib import Path
 from typing import Any
 
@@ -57,11 +58,13 @@ class PPECorrectness(Suite):
     def item(self, sourced: SourcedRow, row: Row) -> Item | LeftOut:
         value = row.value
         named = {name: value[name] for name in _responses(value)}
-        truth = need(value, "scores")
-        if not isinstance(truth, list) or len(truth) != len(named):
-            raise InvalidInput(f"`scores` must be a list of {len(named)}, one for each response")
-        labels = tuple(float(one) for one in truth)
-        pairs = tuple(_order_pair(pair, labels) for pair in need(value, "sampled_conflict_pairs"))
+        labels = _parse_scores(need(value, "scores"), len(named))
+        conflicts = need(value, "sampled_conflict_pairs")
+        if not isinstance(conflicts, Iterable):
+            raise InvalidInput(
+                f"`sampled_conflict_pairs` must be a list of index pairs, got {conflicts!r:.40}"
+            )
+        pairs = tuple(_order_pair(pair, labels) for pair in conflicts)
         if not pairs:
             return LeftOut(sourced.source, row.number, "it lists no conflict pair")
         return Item(
@@ -139,6 +142,19 @@ def _responses(row: Mapping[str, Any]) -> list[str]:
     if len(names) < 2:
         raise InvalidInput("`response_1` and `response_2` are missing")
     return names
+
+
+def _parse_scores(scores: Any, n_responses: int) -> tuple[float, ...]:
+    """Return the ground truth of each response. Raises InvalidInput if `scores` is malformed."""
+    if isinstance(scores, list) and len(scores) == n_responses:
+        with suppress(TypeError, ValueError, OverflowError):
+            labels = tuple(map(float, scores))
+            if all(map(isfinite, labels)):
+                return labels
+    raise InvalidInput(
+        f"`scores` must be a list of {n_responses} finite numbers or booleans, one per response, "
+        f"got {scores!r:.40}"
+    )
 
 
 def _order_pair(pair: Any, truth: Sequence[float]) -> tuple[int, int]:
