@@ -251,6 +251,8 @@ def _run(
             if keep_finished and (
                 stored := log.replay_all(items(suite.rows(_rows(sources)), suite))
             ):
+                if strict:
+                    _raise_first_failure(stored)
                 note = (
                     f"these finished results have scoring version {stored_version}; give another "
                     f"output folder to evaluate with version {version}"
@@ -261,17 +263,26 @@ def _run(
             free = (*ENGINE_FREE, "scoring_version")
             claim(folder, manifest | {"scoring_version": version}, free=free)
         verdicts += log.replay(pending)
+        if strict:
+            _raise_first_failure(verdicts)
         on_window(one.name, len(verdicts))
     n_known = len(verdicts)
     for window_verdicts in judge(pending, _pin_version(score, version), window):
         if log is not None:
             log.append(window_verdicts, suite)
-        if strict and (bad := [v for v in window_verdicts if isinstance(v, Refusal)]):
-            raise InvalidInput(f"{bad[0]}; stopped because of --strict")
+        if strict:
+            _raise_first_failure(window_verdicts)
         verdicts += window_verdicts
         on_window(one.name, len(window_verdicts))
     note = "" if log is None else log.describe_rescoring()
     return _Outcome(identity, verdicts, n_known == len(verdicts), version, note)
+
+
+def _raise_first_failure(verdicts: Sequence[Verdict]) -> None:
+    """Raise InvalidInput for the first row that could not be evaluated, if there is one."""
+    for verdict in verdicts:
+        if isinstance(verdict, Refusal):
+            raise InvalidInput(f"{verdict}; stopped because of --strict")
 
 
 def _read_version(folder: Path, key: str) -> int | None:

@@ -396,6 +396,12 @@ def test_what_cannot_be_evaluated_ends_the_run(rows, options, error, cause):
         judge(rows, **options)
 
 
+def test_a_strict_run_stops_at_the_same_row_when_it_is_resumed():
+    for _ in range(2):
+        with pytest.raises(InvalidInput, match=r"line 2: not JSON.*strict"):
+            judge([ROWS[0], "{oops", *ROWS], strict=True, out=Path("out"), window=4)
+
+
 def test_pairs_are_reported_by_file_or_by_a_column():
     assert subsets(report(ROWS)) == [("a", 5 / 8)]
     lines = report(ROWS, with_options("pairs", by="subset")).lines
