@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
+from textwrap import fill
 from typing import Any
 
 from rich.table import Table
@@ -18,8 +19,8 @@ from cluster.offline.plots import save_figure
 
 SHOWN = 20
 """Maximum number of failed rows to list."""
-LONGEST_NAME = 24
-"""Maximum length of a model's name in a table or plot."""
+NAME_WIDTH = 40
+"""Model names wrap after this many characters in tables and plots."""
 
 
 def tables(done: Evaluation) -> Iterator[Table]:
@@ -29,14 +30,15 @@ def tables(done: Evaluation) -> Iterator[Table]:
     yield from _suite_tables(done)
     if done.comparisons:
         yield comparison_table(done)
-    yield style_table(done, "length of the right response over the wrong one's", "by_length")
-    yield style_table(done, "format of the right response versus the wrong one", "by_format")
+    yield length_table(done)
+    yield format_table(done)
 
 
 def score_table(done: Evaluation) -> Table:
     """Tabulate each model's published columns, score, interval and mean over all items."""
     first = done.models[0].report
-    table = _table(done, done.title)
+    table = Table("", title=done.title)
+    _add_model_columns(table, done)
     for name in first.columns:
         table.add_row(name, *(percent(one.report.columns[name]) for one in done.models))
     table.add_section()
@@ -51,8 +53,9 @@ def score_table(done: Evaluation) -> Table:
 def subset_table(done: Evaluation) -> Table:
     """Tabulate each subset's item count, and each model's score and ties."""
     table = Table("subset", "section", title="by subset")
-    for name in ("items", *(short(one.name) for one in done.models), "tied"):
-        table.add_column(name, justify="right")
+    table.add_column("items", justify="right")
+    _add_model_columns(table, done)
+    table.add_column("ties per\nmodel", justify="right")
     by_name = [{line.subset: line for line in one.report.lines} for one in done.models]
     for subset in dict.fromkeys(name for lines in by_name for name in lines):
         model_lines = [lines.get(subset) for lines in by_name]
@@ -66,34 +69,54 @@ def subset_table(done: Evaluation) -> Table:
 
 def comparison_table(done: Evaluation) -> Table:
     """Tabulate the score difference of each pair of models on their common items."""
-    table = Table("difference", title="paired bootstrap")
-    for name in ("score", f"{LEVEL:.0%} interval", "first better in", "units"):
-        table.add_column(name, justify="right")
+    table = Table(title="score differences (paired bootstrap)")
+    table.add_column("models", overflow="fold")
+    for name in ("A - B", f"{LEVEL:.0%} interval", "resamples with\nA > B", "common\nitems"):
+        table.add_column(name, justify="right", no_wrap=True)
     for one in done.comparisons:
         table.add_row(
-            f"{short(one.a)} - {short(one.b)}",
+            f"A: {one.a}\nB: {one.b}",
             f"{100 * one.difference:+.2f}",
             _format_interval(one.interval, signed=True),
             f"{one.p_better:.1%}",
             str(one.n),
+            end_section=True,
         )
     return table
 
 
-def style_table(done: Evaluation, title: str, field: str) -> Table:
-    """Tabulate each model's accuracy by style bin, and its style preference."""
-    model_bins: list[Sequence[Bin]] = [getattr(one.style, field) for one in done.models]
-    table = Table("model", title=f"accuracy by {title}")
-    for one in model_bins[0]:
-        table.add_column(f"{one.label}\n(n {one.n:.0f})", justify="right")
-    preferred = "prefers longer" if field == "by_length" else "prefers Markdown"
-    table.add_column(f"{preferred}\n(right: it is)", justify="right")
-    for model, bins in zip(done.models, model_bins, strict=True):
-        style = model.style
-        longer = (style.prefers_longer, style.better_longer)
-        shares = longer if field == "by_length" else (style.prefers_markdown, style.better_markdown)
-        cells = [percent(one.accuracy) for one in bins]
-        table.add_row(short(model.name), *cells, "{} ({})".format(*map(percent, shares)))
+def length_table(done: Evaluation) -> Table:
+    """Tabulate accuracy by relative response length, and the preference for longer responses."""
+    styles = [one.style for one in done.models]
+    table = _create_bin_table(
+        done, "accuracy by length", "length ratio, better / worse", [s.by_length for s in styles]
+    )
+    table.add_row("model prefers the longer one", "", *(percent(s.prefers_longer) for s in styles))
+    table.add_row("labels prefer the longer one", "", *(percent(s.better_longer) for s in styles))
+    return table
+
+
+def format_table(done: Evaluation) -> Table:
+    """Tabulate accuracy by relative use of Markdown, and the preference for more Markdown."""
+    styles = [one.style for one in done.models]
+    table = _create_bin_table(
+        done, "accuracy by format", "better vs. worse response", [s.by_format for s in styles]
+    )
+    table.add_row("model prefers more Markdown", "", *(percent(s.prefers_markdown) for s in styles))
+    table.add_row("labels prefer more Markdown", "", *(percent(s.better_markdown) for s in styles))
+    return table
+
+
+def _create_bin_table(
+    done: Evaluation, title: str, bin_header: str, bins_by_model: Sequence[Sequence[Bin]]
+) -> Table:
+    """Create a table with each style bin's item count (of the first model) and accuracies."""
+    table = Table(bin_header, title=title)
+    table.add_column("items", justify="right")
+    _add_model_columns(table, done)
+    for bins in zip(*bins_by_model, strict=True):
+        table.add_row(bins[0].label, f"{bins[0].n:.0f}", *(percent(one.accuracy) for one in bins))
+    table.add_section()
     return table
 
 
@@ -158,17 +181,10 @@ def percent(score: float | None) -> str:
     return "-" if score is None else f"{100 * score:.2f}"
 
 
-def short(name: str) -> str:
-    """Shorten a long name, such as a path, by keeping its end."""
-    return name if len(name) <= LONGEST_NAME else f"…{name[1 - LONGEST_NAME :]}"
-
-
-def _table(done: Evaluation, title: str) -> Table:
-    """Create an empty table with one column per model."""
-    table = Table("", title=title)
+def _add_model_columns(table: Table, done: Evaluation) -> None:
+    """Add one column per model. A long name wraps, because truncated names can be identical."""
     for one in done.models:
-        table.add_column(short(one.name), justify="right")
-    return table
+        table.add_column(one.name, justify="right", overflow="fold", max_width=NAME_WIDTH)
 
 
 def _model_as_json(one: ModelResult) -> dict[str, Any]:
@@ -186,7 +202,7 @@ def _model_as_json(one: ModelResult) -> dict[str, Any]:
 def _suite_tables(done: Evaluation) -> Iterator[Table]:
     for model in done.models:
         for title, rows in model.report.tables.items():
-            table = Table("", title=f"{title}: {short(model.name)}")
+            table = Table("", title=f"{title}: {model.name}")
             columns = dict.fromkeys(name for row in rows.values() for name in row)
             for name in columns:
                 table.add_column(name, justify="right")
@@ -275,7 +291,7 @@ def _plot_scores(axes: Any, models: Sequence[ModelResult]) -> None:
         if one.interval is not None:
             ends = (100 * one.interval.low, 100 * one.interval.high)
             axes.plot(ends, (rank, rank), color=f"C{rank}", linewidth=2)
-    labels = [f"{short(one.name)} {percent(one.report.score)}" for one in models]
+    labels = [f"{fill(one.name, NAME_WIDTH)} {percent(one.report.score)}" for one in models]
     axes.set_yticks(range(len(models)), labels, fontsize=8)
     axes.set(ylim=(len(models) - 0.5, -0.5))
     axes.set_title(f"{models[0].report.score_name}, %, with its 95 % interval", fontsize=9)

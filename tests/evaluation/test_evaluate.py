@@ -18,8 +18,10 @@ from support.groups import read_lines, write_lines
 
 from cluster import EngineConfig, OfflineScorer, Score, evaluate, rewards_of
 from cluster.cli import main
+from cluster.cli.terminal import text_console
 from cluster.errors import ConfigError, InvalidInput, NotReady, TooLong
 from cluster.evaluation import Contender
+from cluster.evaluation.report import tables
 from cluster.evaluation.suites import with_options
 from cluster.types import SCORING_VERSION
 
@@ -458,6 +460,30 @@ def test_accuracy_is_reported_by_markdown():
     bins = [("less Markdown", 1, 0), ("alike", 2, 1), ("more Markdown", 11, 1)]
     assert list(map(astuple, style.by_format)) == bins
     assert (style.prefers_markdown, style.better_markdown) == (1, 11 / 12)
+
+
+def render_tables(evaluation):
+    """Return the cells of every printed line of the report, on an 80-column terminal."""
+    console = text_console(width=80)
+    with console.capture() as capture:
+        console.print(*tables(evaluation))
+    lines = capture.get().splitlines()
+    return [[cell.strip() for cell in re.split("[│┃]", line)[1:-1]] for line in lines]
+
+
+def test_tables_show_long_model_names_in_full():
+    names = [f"{organization}/{'reward-model-' * 4}v1" for organization in ("first", "second")]
+    rows = render_tables(judge(ROWS, models=list(map(model, names))))
+    assert "…" not in str(rows)
+    columns = ["".join(row[i] for row in rows if len(row) == 3) for i in (1, 2)]
+    assert all(name in column for name, column in zip(names, columns, strict=True))
+
+
+def test_tables_compare_the_length_preference_of_a_model_with_that_of_the_labels():
+    rows = render_tables(judge([pair("2 x", 1), pair("1 x", 2), pair(1, "1 x")]))
+    assert ["over 2", "2", "50.00"] in rows
+    assert ["model prefers the longer one", "", "50.00"] in rows
+    assert ["labels prefer the longer one", "", "66.67"] in rows
 
 
 def test_a_run_that_was_cut_off_loses_at_most_a_window_and_ends_with_the_same_bytes():
