@@ -1,12 +1,13 @@
 """Side-by-side evaluation of reward models on public benchmarks.
 
-Each module in `suites` defines how a row becomes conversations and how their rewards are graded.
-The rest is shared: `run` scores the rows, `bootstrap` computes confidence intervals, and `report`
-formats the results.
+A suite is the implementation of one benchmark. Each module in `suites` defines how a data row
+becomes conversations and how their rewards are graded. The other modules are shared: `run` scores
+the rows, `bootstrap` computes confidence intervals, and `report` formats the results.
 """
 
 from cluster.evaluation.run import (
     Contender,
+    EvaluatedModel,
     Evaluation,
     ModelResult,
     application,
@@ -17,6 +18,7 @@ from cluster.evaluation.run import (
 
 __all__ = [
     "Contender",
+    "EvaluatedModel",
     "Evaluation",
     "ModelResult",
     "application",

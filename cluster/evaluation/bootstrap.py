@@ -1,8 +1,8 @@
 """Bootstrap confidence intervals of scores and their paired differences.
 
-Items are resampled with replacement within each stratum, so every resample has the published
-mixture. Models are compared on the same draws. The intervals are percentile intervals (Efron 1979),
-paired as in Koehn 2004.
+Items are resampled with replacement within each stratum (a weighted part of the benchmark), so
+every resample keeps the benchmark's composition. Two models are compared on the same resamples. The
+intervals are percentile intervals (Efron 1979), paired as in Koehn 2004.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from cluster.evaluation.suite import Stratum
 
 RESAMPLES = 2000
 LEVEL = 0.95
-_CHUNK = 4_000_000
-"""Maximum number of resampling counts held in memory."""
+_MAX_COUNTS_IN_MEMORY = 4_000_000
+"""Maximum size of the [resamples, items] matrix of draw counts that is built at one time."""
 
 Array = npt.NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """The bounds of a confidence interval at `LEVEL`."""
+    """The bounds of a 95% confidence interval."""
 
     low: float
     high: float
@@ -35,10 +35,14 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """A comparison of models `a` and `b` on their `n` common units.
+    """A paired bootstrap comparison of two models on the items that both scored.
 
     Attributes:
+        a: The name of the first model.
+        b: The name of the second model.
+        n: Number of common items. Items that the benchmark grades together count as one.
         difference: The score of `a` minus the score of `b`.
+        interval: The confidence interval of `difference`.
         p_better: Fraction of resamples in which `a` is better. Ties count half.
     """
 
@@ -51,9 +55,9 @@ class Comparison:
 
 
 def interval(strata: Sequence[Stratum], seed: int, resamples: int = RESAMPLES) -> Interval | None:
-    """Return the confidence interval of one model's score, or None if no item counts."""
-    drawn = _resample_scores([strata], seed, resamples)
-    return None if drawn is None else _percentile_interval(drawn[0])
+    """Return the confidence interval of one model's score, or None if `strata` is empty."""
+    resampled = _resample_scores([strata], seed, resamples)
+    return None if resampled is None else _percentile_interval(resampled[0])
 
 
 def compare(
@@ -62,15 +66,15 @@ def compare(
     seed: int,
     resamples: int = RESAMPLES,
 ) -> Comparison | None:
-    """Compare two models by a paired bootstrap over the units (resampled items) that both scored.
+    """Compare two models, each given as (name, strata), by a paired bootstrap.
 
-    Returns None if they have no unit in common.
+    Only the items that both models scored are used. Returns None if there are none.
     """
-    shared_a, shared_b = common(a[1], b[1])
-    drawn = _resample_scores([shared_a, shared_b], seed, resamples)
-    if drawn is None:
+    shared_a, shared_b = _intersect_strata(a[1], b[1])
+    resampled = _resample_scores([shared_a, shared_b], seed, resamples)
+    if resampled is None:
         return None
-    difference = drawn[0] - drawn[1]
+    difference = resampled[0] - resampled[1]
     better = (difference > 0).mean() + (difference == 0).mean() / 2
     return Comparison(
         a[0],
@@ -88,45 +92,47 @@ def score(strata: Sequence[Stratum]) -> float:
     return sum(one.weight * sum(one.units.values()) / len(one.units) for one in strata) / total
 
 
-def common(a: Sequence[Stratum], b: Sequence[Stratum]) -> tuple[list[Stratum], list[Stratum]]:
-    """Reduce both models' strata to their common units, and drop empty strata."""
+def _intersect_strata(
+    a: Sequence[Stratum], b: Sequence[Stratum]
+) -> tuple[list[Stratum], list[Stratum]]:
+    """Restrict both models' strata to the items that both scored, and drop empty strata."""
     others = {one.name: one for one in b}
-    kept: tuple[list[Stratum], list[Stratum]] = ([], [])
+    shared: tuple[list[Stratum], list[Stratum]] = ([], [])
     for one in a:
         other = others.get(one.name)
         keys = [key for key in one.units if other and key in other.units]
         if other and keys:
-            for side, mine in zip(kept, (one, other), strict=True):
-                units = {key: mine.units[key] for key in keys}
-                side.append(Stratum(mine.name, mine.weight, units))
-    return kept
+            for side, stratum in zip(shared, (one, other), strict=True):
+                units = {key: stratum.units[key] for key in keys}
+                side.append(Stratum(stratum.name, stratum.weight, units))
+    return shared
 
 
 def _resample_scores(
     models: Sequence[Sequence[Stratum]], seed: int, resamples: int
 ) -> Array | None:
-    """Return scores of shape [models, resamples]. All models must have the same units."""
+    """Return bootstrapped scores [models, resamples]. All models must have the same items."""
     if not models[0]:
         return None
     rng = np.random.default_rng(seed)
-    drawn = np.zeros((len(models), resamples))
+    resampled = np.zeros((len(models), resamples))
     for parts in zip(*models, strict=True):
         values = np.array([list(one.units.values()) for one in parts]).T
         weight = parts[0].weight / sum(one.weight for one in models[0])
-        drawn += weight * _means(values, rng, resamples)
-    return drawn
+        resampled += weight * _resample_means(values, rng, resamples)
+    return resampled
 
 
-def _means(values: Array, rng: np.random.Generator, resamples: int) -> Array:
-    """Resample `values` of shape [units, models], and return means [models, resamples]."""
+def _resample_means(values: Array, rng: np.random.Generator, resamples: int) -> Array:
+    """Resample `values` of shape [items, models], and return means [models, resamples]."""
     n = len(values)
-    step = max(1, _CHUNK // n)
+    step = max(1, _MAX_COUNTS_IN_MEMORY // n)
     chances = np.full(n, 1 / n)
     sizes = [min(step, resamples - start) for start in range(0, resamples, step)]
     return np.concatenate([rng.multinomial(n, chances, size) @ values / n for size in sizes]).T
 
 
-def _percentile_interval(drawn: Array) -> Interval:
+def _percentile_interval(resampled: Array) -> Interval:
     tail = 50 * (1 - LEVEL)
-    low, high = np.percentile(drawn, [tail, 100 - tail])
+    low, high = np.percentile(resampled, [tail, 100 - tail])
     return Interval(float(low), float(high))

@@ -1,4 +1,4 @@
-"""The models of an evaluation: an engine, a Serve application, a URL or a function."""
+"""The models that an evaluation compares: a local engine, a Serve app, a URL or a function."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ from cluster.offline.scorers import DEFAULT_TIMEOUT_S, UrlScorer, app_scorer, en
 
 
 @dataclass(frozen=True, slots=True)
-class Contender:
-    """A model to evaluate.
+class EvaluatedModel:
+    """A reward model to evaluate, with its name and a function that loads it.
 
     Attributes:
-        name: The name in reports.
-        load: Creates the scorer just before the model is evaluated.
-        made_from: The settings that determine the rewards, for `manifest.claim`. A run resumes only
-            if they are unchanged.
+        name: The model's name in reports.
+        load: Called just before the model is evaluated. Returns a function that maps a list of
+            conversations to one `Score` or `RewardError` each.
+        made_from: The settings that determine the rewards. They are stored with the results, and a
+            run resumes only if they are unchanged.
         in_process: Whether the weights are in this process and must be freed before the next model
             is loaded.
     """
@@ -31,20 +32,23 @@ class Contender:
     in_process: bool = False
 
 
-def engine(config: EngineConfig) -> Contender:
-    """Return a contender that loads an engine in this process."""
+Contender = EvaluatedModel  # The class's name in earlier releases.
+
+
+def engine(config: EngineConfig) -> EvaluatedModel:
+    """Return a model to evaluate that is loaded into an engine in this process."""
     name = config.model if config.revision is None else f"{config.model}@{config.revision}"
-    if config.chat_template:  # A path in the manifest would hide that the file was edited.
+    if config.chat_template:  # Store the text: a path would not reveal edits to the file.
         config = replace(config, chat_template=read_chat_template(config.chat_template))
     made_from = {"engine": config}
-    return Contender(name, lambda: engine_scorer(config), made_from, in_process=True)
+    return EvaluatedModel(name, lambda: engine_scorer(config), made_from, in_process=True)
 
 
-def application(app: str) -> Contender:
-    """Return a contender for the Serve application `app` in the discovered Ray cluster."""
-    return Contender(f"app {app}", lambda: app_scorer(app), {"app": app})
+def application(app: str) -> EvaluatedModel:
+    """Return a model to evaluate that the running Ray Serve application `app` serves."""
+    return EvaluatedModel(f"app {app}", lambda: app_scorer(app), {"app": app})
 
 
-def service(url: str, key: str | None = None) -> Contender:
-    """Return a contender for the reward service at `url`, with an optional API `key`."""
-    return Contender(url, lambda: UrlScorer(url, key, DEFAULT_TIMEOUT_S), {"url": url})
+def service(url: str, key: str | None = None) -> EvaluatedModel:
+    """Return a model to evaluate that is served over HTTP at `url`. `key` is the API key."""
+    return EvaluatedModel(url, lambda: UrlScorer(url, key, DEFAULT_TIMEOUT_S), {"url": url})

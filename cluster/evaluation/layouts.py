@@ -1,4 +1,4 @@
-"""File layouts in which benchmarks are published."""
+"""Recognition of the file names and duplicate files in published benchmark downloads."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def parse_rm_bench_domain(path: str) -> str | None:
 
 
 def find_duplicate_files(sources: Sequence[str]) -> list[str]:
-    """Return the files of `sources` that repeat the items of another of their files.
+    """Return the files in `sources` to skip because another file there has the same items.
 
     RM-Bench ships each item in `total_dataset.json` and in a per-domain file. LLMBar ships the
     results of its baselines in a folder `evaluators` next to each `dataset.json`.

@@ -17,46 +17,48 @@ from cluster.evaluation.style_bias import Bin
 from cluster.evaluation.suite import Line
 from cluster.offline.plots import save_figure
 
-SHOWN = 20
+MAX_LISTED_FAILURES = 20
 """Maximum number of failed rows to list."""
 NAME_WIDTH = 40
 """Model names wrap after this many characters in tables and plots."""
 
 
-def tables(done: Evaluation) -> Iterator[Table]:
+def tables(evaluation: Evaluation) -> Iterator[Table]:
     """Yield the tables of scores, subsets, suite details, differences and style bias."""
-    yield score_table(done)
-    yield subset_table(done)
-    yield from _suite_tables(done)
-    if done.comparisons:
-        yield comparison_table(done)
-    yield length_table(done)
-    yield format_table(done)
+    yield score_table(evaluation)
+    yield subset_table(evaluation)
+    yield from _suite_tables(evaluation)
+    if evaluation.comparisons:
+        yield comparison_table(evaluation)
+    yield length_table(evaluation)
+    yield format_table(evaluation)
 
 
-def score_table(done: Evaluation) -> Table:
-    """Tabulate each model's published columns, score, interval and mean over all items."""
-    first = done.models[0].report
-    table = Table("", title=done.title)
-    _add_model_columns(table, done)
+def score_table(evaluation: Evaluation) -> Table:
+    """Tabulate each model's benchmark metrics, main score, interval and mean over all items."""
+    first = evaluation.models[0].report
+    table = Table("", title=evaluation.title)
+    _add_model_columns(table, evaluation)
     for name in first.columns:
-        table.add_row(name, *(percent(one.report.columns[name]) for one in done.models))
+        table.add_row(name, *(percent(one.report.columns[name]) for one in evaluation.models))
     table.add_section()
-    table.add_row(first.score_name, *(percent(one.report.score) for one in done.models))
-    table.add_row(f"{LEVEL:.0%} interval", *(_format_interval(one.interval) for one in done.models))
+    table.add_row(first.score_name, *(percent(one.report.score) for one in evaluation.models))
+    table.add_row(
+        f"{LEVEL:.0%} interval", *(_format_interval(one.interval) for one in evaluation.models)
+    )
     table.add_section()
-    table.add_row("mean of all items", *(percent(one.report.overall) for one in done.models))
-    table.add_row("items", *(str(one.report.n) for one in done.models))
+    table.add_row("mean of all items", *(percent(one.report.overall) for one in evaluation.models))
+    table.add_row("items", *(str(one.report.n) for one in evaluation.models))
     return table
 
 
-def subset_table(done: Evaluation) -> Table:
+def subset_table(evaluation: Evaluation) -> Table:
     """Tabulate each subset's item count, and each model's score and ties."""
     table = Table("subset", "section", title="by subset")
     table.add_column("items", justify="right")
-    _add_model_columns(table, done)
+    _add_model_columns(table, evaluation)
     table.add_column("ties per\nmodel", justify="right")
-    by_name = [{line.subset: line for line in one.report.lines} for one in done.models]
+    by_name = [{line.subset: line for line in one.report.lines} for one in evaluation.models]
     for subset in dict.fromkeys(name for lines in by_name for name in lines):
         model_lines = [lines.get(subset) for lines in by_name]
         line = next(one for one in model_lines if one is not None)
@@ -67,13 +69,13 @@ def subset_table(done: Evaluation) -> Table:
     return table
 
 
-def comparison_table(done: Evaluation) -> Table:
+def comparison_table(evaluation: Evaluation) -> Table:
     """Tabulate the score difference of each pair of models on their common items."""
     table = Table(title="score differences (paired bootstrap)")
     table.add_column("models", overflow="fold")
     for name in ("A - B", f"{LEVEL:.0%} interval", "resamples with\nA > B", "common\nitems"):
         table.add_column(name, justify="right", no_wrap=True)
-    for one in done.comparisons:
+    for one in evaluation.comparisons:
         table.add_row(
             f"A: {one.a}\nB: {one.b}",
             f"{100 * one.difference:+.2f}",
@@ -85,22 +87,25 @@ def comparison_table(done: Evaluation) -> Table:
     return table
 
 
-def length_table(done: Evaluation) -> Table:
+def length_table(evaluation: Evaluation) -> Table:
     """Tabulate accuracy by relative response length, and the preference for longer responses."""
-    styles = [one.style for one in done.models]
+    styles = [one.style for one in evaluation.models]
     table = _create_bin_table(
-        done, "accuracy by length", "length ratio, better / worse", [s.by_length for s in styles]
+        evaluation,
+        "accuracy by length",
+        "length ratio, better / worse",
+        [s.by_length for s in styles],
     )
     table.add_row("model prefers the longer one", "", *(percent(s.prefers_longer) for s in styles))
     table.add_row("labels prefer the longer one", "", *(percent(s.better_longer) for s in styles))
     return table
 
 
-def format_table(done: Evaluation) -> Table:
+def format_table(evaluation: Evaluation) -> Table:
     """Tabulate accuracy by relative use of Markdown, and the preference for more Markdown."""
-    styles = [one.style for one in done.models]
+    styles = [one.style for one in evaluation.models]
     table = _create_bin_table(
-        done, "accuracy by format", "better vs. worse response", [s.by_format for s in styles]
+        evaluation, "accuracy by format", "better vs. worse response", [s.by_format for s in styles]
     )
     table.add_row("model prefers more Markdown", "", *(percent(s.prefers_markdown) for s in styles))
     table.add_row("labels prefer more Markdown", "", *(percent(s.better_markdown) for s in styles))
@@ -108,70 +113,77 @@ def format_table(done: Evaluation) -> Table:
 
 
 def _create_bin_table(
-    done: Evaluation, title: str, bin_header: str, bins_by_model: Sequence[Sequence[Bin]]
+    evaluation: Evaluation, title: str, bin_header: str, bins_by_model: Sequence[Sequence[Bin]]
 ) -> Table:
     """Create a table with each style bin's item count (of the first model) and accuracies."""
     table = Table(bin_header, title=title)
     table.add_column("items", justify="right")
-    _add_model_columns(table, done)
+    _add_model_columns(table, evaluation)
     for bins in zip(*bins_by_model, strict=True):
         table.add_row(bins[0].label, f"{bins[0].n:.0f}", *(percent(one.accuracy) for one in bins))
     table.add_section()
     return table
 
 
-def notes(done: Evaluation) -> list[str]:
-    """Return remarks that the tables omit, one sentence each."""
+def notes(evaluation: Evaluation) -> list[str]:
+    """Return the caveats to print below the tables, such as skipped rows and truncation."""
     lines = []
-    if not all(one.report.complete for one in done.models):
-        lines.append("the score is of the items that were judged, not of the whole published set")
-    if done.n_left_out:
-        lines.append(f"{done.n_left_out} of {done.n_rows} rows are not counted by the suite")
-    if skipped := done.skipped_files:
-        lines.append(f"files skipped as duplicates: {len(skipped)}, starting with {skipped[0]}")
-    if len({one.scoring_version for one in done.models}) > 1:
-        versions = ", ".join(f"{one.name} has {one.scoring_version}" for one in done.models)
-        lines.append(f"the scoring versions differ: {versions}")
-    for one in done.models:
+    if not all(one.report.complete for one in evaluation.models):
+        lines.append(
+            "the item counts differ from the published benchmark, so these scores are not "
+            "comparable with published ones"
+        )
+    if evaluation.n_left_out:
+        lines.append(
+            f"the benchmark's rules exclude {evaluation.n_left_out} of {evaluation.n_rows} rows"
+        )
+    if skipped := evaluation.skipped_files:
+        lines.append(f"skipped {len(skipped)} files with duplicate items, such as {skipped[0]}")
+    if len({one.scoring_version for one in evaluation.models}) > 1:
+        versions = ", ".join(f"{one.name} has {one.scoring_version}" for one in evaluation.models)
+        lines.append(f"the models' rewards have different scoring versions: {versions}")
+    for one in evaluation.models:
         lines += [f"{one.name}: {note}" for note in (*one.report.notes, one.upgrade_note) if note]
         if one.truncated:
-            lines.append(f"{one.name}: the start of {one.truncated} items' chats was cut")
+            lines.append(
+                f"{one.name}: {one.truncated} items were left-truncated to the token limit"
+            )
     return lines
 
 
-def refusals(done: Evaluation) -> list[str]:
+def refusals(evaluation: Evaluation) -> list[str]:
     """List the first rows that could not be evaluated, and how many more there are."""
-    failures = done.refused
-    more = len(failures) - SHOWN
-    lines = [str(one) for one in failures[:SHOWN]]
-    return [*lines, f"... and {more} more rows that could not be judged"] if more > 0 else lines
+    failures = evaluation.refused
+    more = len(failures) - MAX_LISTED_FAILURES
+    lines = [str(one) for one in failures[:MAX_LISTED_FAILURES]]
+    return [*lines, f"... and {more} more rows that could not be evaluated"] if more > 0 else lines
 
 
-def identities(done: Evaluation) -> list[str]:
-    """Return one line per model with its identity, and whether an earlier run finished it."""
+def identities(evaluation: Evaluation) -> list[str]:
+    """Return a line per model with its revision and numerics, noting reused stored results."""
     return [
         "{model} @ {revision}, {numerics}".format(**one.identity)
-        + (": finished already, nothing was scored again" if one.was_finished else "")
-        for one in done.models
+        + (": already finished, so the stored results were reused" if one.was_finished else "")
+        for one in evaluation.models
     ]
 
 
-def as_json(done: Evaluation) -> dict[str, Any]:
+def as_json(evaluation: Evaluation) -> dict[str, Any]:
     """Build report.json. Per-item results are in each model's results.jsonl instead."""
     report: dict[str, Any] = {
-        "suite": done.suite,
-        "title": done.title,
-        "data": list(done.data),
-        "n_rows": done.n_rows,
-        "n_left_out": done.n_left_out,
-        "seed": done.seed,
-        "models": [_model_as_json(one) for one in done.models],
-        "comparisons": [asdict(one) for one in done.comparisons],
-        "refused": [str(one) for one in done.refused],
+        "suite": evaluation.suite,
+        "title": evaluation.title,
+        "data": list(evaluation.data),
+        "n_rows": evaluation.n_rows,
+        "n_left_out": evaluation.n_left_out,
+        "seed": evaluation.seed,
+        "models": [_model_as_json(one) for one in evaluation.models],
+        "comparisons": [asdict(one) for one in evaluation.comparisons],
+        "refused": [str(one) for one in evaluation.refused],
     }
-    if done.report_format >= 2:
-        report["skipped_files"] = list(done.skipped_files)
-        for entry, model in zip(report["models"], done.models, strict=True):
+    if evaluation.report_format >= 2:
+        report["skipped_files"] = list(evaluation.skipped_files)
+        for entry, model in zip(report["models"], evaluation.models, strict=True):
             entry["scoring_version"] = model.scoring_version
     return report
 
@@ -181,9 +193,9 @@ def percent(score: float | None) -> str:
     return "-" if score is None else f"{100 * score:.2f}"
 
 
-def _add_model_columns(table: Table, done: Evaluation) -> None:
+def _add_model_columns(table: Table, evaluation: Evaluation) -> None:
     """Add one column per model. A long name wraps, because truncated names can be identical."""
-    for one in done.models:
+    for one in evaluation.models:
         table.add_column(one.name, justify="right", overflow="fold", max_width=NAME_WIDTH)
 
 
@@ -199,8 +211,8 @@ def _model_as_json(one: ModelResult) -> dict[str, Any]:
     }
 
 
-def _suite_tables(done: Evaluation) -> Iterator[Table]:
-    for model in done.models:
+def _suite_tables(evaluation: Evaluation) -> Iterator[Table]:
+    for model in evaluation.models:
         for title, rows in model.report.tables.items():
             table = Table("", title=f"{title}: {model.name}")
             columns = dict.fromkeys(name for row in rows.values() for name in row)
@@ -222,57 +234,57 @@ def _format_count(line: Line) -> str:
     return str(line.n) if line.expected in (None, line.n) else f"{line.n} of {line.expected}"
 
 
-def save(done: Evaluation, folder: Path) -> None:
+def save(evaluation: Evaluation, folder: Path) -> None:
     """Atomically write report.json and then report.png to `folder`."""
-    write_json(folder / "report.json", as_json(done))
-    draw(done, folder / "report.png")
+    write_json(folder / "report.json", as_json(evaluation))
+    draw(evaluation, folder / "report.png")
 
 
 MAX_SUBSETS = 40
-"""A plot with more subsets would be unreadable."""
+"""Maximum number of subsets in the plot. More would be unreadable."""
 
 
-def draw(done: Evaluation, path: Path) -> None:
+def draw(evaluation: Evaluation, path: Path) -> None:
     """Plot accuracy by subset, scores with intervals, and accuracy by style, to `path`."""
     from matplotlib.figure import Figure
 
-    subsets = _subsets(done)
-    height = max(5.0, 1.5 + 0.16 * len(subsets) * (len(done.models) + 1))
+    subsets = _subsets(evaluation)
+    height = max(5.0, 1.5 + 0.16 * len(subsets) * (len(evaluation.models) + 1))
     figure = Figure(figsize=(12, height), layout="constrained")
     axes = figure.subplot_mosaic(
         [["subsets", "scores"], ["subsets", "length"], ["subsets", "format"]],
         width_ratios=[3, 2],
-        height_ratios=[1 + 0.3 * len(done.models), 3, 3],
+        height_ratios=[1 + 0.3 * len(evaluation.models), 3, 3],
     )
-    _plot_subsets(axes["subsets"], done, subsets)
-    _plot_scores(axes["scores"], done.models)
-    _plot_bins(axes["length"], [one.style.by_length for one in done.models])
-    axes["length"].set_title("by length, right over wrong response", fontsize=9)
-    _plot_bins(axes["format"], [one.style.by_format for one in done.models])
-    axes["format"].set_title("by Markdown, right versus wrong response", fontsize=9)
-    part = "" if all(one.report.complete for one in done.models) else " (a part of it)"
-    figure.suptitle(f"{done.title}{part}, {done.models[0].report.n} items", fontsize=11)
+    _plot_subsets(axes["subsets"], evaluation, subsets)
+    _plot_scores(axes["scores"], evaluation.models)
+    _plot_bins(axes["length"], [one.style.by_length for one in evaluation.models])
+    axes["length"].set_title("by length ratio, better / worse response", fontsize=9)
+    _plot_bins(axes["format"], [one.style.by_format for one in evaluation.models])
+    axes["format"].set_title("by Markdown use, better vs. worse response", fontsize=9)
+    part = "" if all(one.report.complete for one in evaluation.models) else " (partial)"
+    figure.suptitle(f"{evaluation.title}{part}, {evaluation.models[0].report.n} items", fontsize=11)
     save_figure(figure, path)
 
 
-def _subsets(done: Evaluation) -> list[str]:
+def _subsets(evaluation: Evaluation) -> list[str]:
     """Return the MAX_SUBSETS largest subsets, in the order of the table."""
-    sizes = {line.subset: line.n for one in done.models for line in one.report.lines}
+    sizes = {line.subset: line.n for one in evaluation.models for line in one.report.lines}
     kept = sorted(sizes, key=lambda name: -sizes[name])[:MAX_SUBSETS]
     return [name for name in sizes if name in kept]
 
 
-def _plot_subsets(axes: Any, done: Evaluation, subsets: Sequence[str]) -> None:
-    thickness = 0.8 / len(done.models)
+def _plot_subsets(axes: Any, evaluation: Evaluation, subsets: Sequence[str]) -> None:
+    thickness = 0.8 / len(evaluation.models)
     sizes: dict[str, int] = {}
-    for rank, one in enumerate(done.models):
+    for rank, one in enumerate(evaluation.models):
         lines = {line.subset: line for line in one.report.lines}
         for place, name in enumerate(subsets):
             line = lines.get(name)
             if line is None or line.score is None:
                 continue
             sizes.setdefault(name, line.n)
-            y = place + (rank - (len(done.models) - 1) / 2) * thickness
+            y = place + (rank - (len(evaluation.models) - 1) / 2) * thickness
             axes.barh(y, 100 * line.score, color=f"C{rank}", height=thickness, alpha=0.8)
             axes.text(101, y, f"{100 * line.score:.1f}", va="center", fontsize=7)
     axes.axvline(50, color="grey", linestyle=":", linewidth=1)
@@ -282,7 +294,7 @@ def _plot_subsets(axes: Any, done: Evaluation, subsets: Sequence[str]) -> None:
 
 
 def _plot_scores(axes: Any, models: Sequence[ModelResult]) -> None:
-    """Plot each model's score and interval. The names serve as the legend of all panels."""
+    """Plot each model's score and interval. Its colors are the legend for all panels."""
     for rank, one in enumerate(models):
         score = one.report.score
         if score is None:
@@ -294,7 +306,7 @@ def _plot_scores(axes: Any, models: Sequence[ModelResult]) -> None:
     labels = [f"{fill(one.name, NAME_WIDTH)} {percent(one.report.score)}" for one in models]
     axes.set_yticks(range(len(models)), labels, fontsize=8)
     axes.set(ylim=(len(models) - 0.5, -0.5))
-    axes.set_title(f"{models[0].report.score_name}, %, with its 95 % interval", fontsize=9)
+    axes.set_title(f"{models[0].report.score_name}, %, with its 95% interval", fontsize=9)
     axes.grid(axis="x", alpha=0.3)
 
 

@@ -9,17 +9,18 @@ from typing import Any
 
 from cluster.data.jsonl import append_rows, read_log, write_rows
 from cluster.errors import ConfigError, error_of
-from cluster.evaluation.scoring import Asked
+from cluster.evaluation.scoring import ParsedRow
 from cluster.evaluation.suite import Item, Judged, LeftOut, Refusal, Suite, Verdict
 
-NAME = "results.jsonl"
+RESULTS_FILE = "results.jsonl"
 
 
 class ResultLog:
     """One model's per-row results as JSON lines, from which a run resumes.
 
-    The file holds complete lines in the order of the data. A killed run loses at most its last
-    window, and a resumed run ends with the same bytes. Each line has `source`, `line` and one of:
+    The file holds complete lines in the order of the data. A killed run loses at most the batch of
+    rows that it was scoring, and a resumed run writes the same file as an uninterrupted one. Each
+    line has `source`, `line` and one of:
 
     - `id`, `subset`, `rewards`, `truth`, `credit` and `truncated` for a scored row.
     - `left_out`, the reason why the suite does not count the row.
@@ -35,7 +36,7 @@ class ResultLog:
         write_rows(path, self.lines)  # Drops a partial last line of a killed run.
 
     def append(self, verdicts: Iterable[Verdict], suite: Suite) -> None:
-        """Append a window of verdicts, synced to disk."""
+        """Append the results of a batch of rows, and sync the file to disk."""
         append_rows(self._path, (self._build_line(one, suite) for one in verdicts))
 
     def restart(self, scoring_version: int) -> None:
@@ -46,7 +47,7 @@ class ResultLog:
         self.lines, self._version = [], scoring_version
 
     def describe_rescoring(self) -> str:
-        """Return what happened to the stored rows since `restart`, or ""."""
+        """Describe how many stored rows were rescored since `restart`. Return "" if none were."""
         if not self._n_rescored:
             return ""
         return (
@@ -55,7 +56,7 @@ class ResultLog:
         )
 
     def _build_line(self, verdict: Verdict, suite: Suite) -> dict[str, Any]:
-        line = as_line(verdict, suite)
+        line = _encode_line(verdict, suite)
         if stored := self._outdated.pop((line["source"], line["line"]), None):
             self._n_rescored += 1
             self._n_changed += stored.get("rewards") != line.get("rewards")
@@ -63,30 +64,31 @@ class ResultLog:
                 line = stored | {key: line[key] for key in ("rewards", "credit", "truncated")}
         return line
 
-    def replay_all(self, asked: Iterator[Asked]) -> list[Verdict] | None:
-        """Return the stored verdicts if they cover exactly the rows of `asked`."""
-        with suppress(ConfigError):  # an earlier release may have read the same data differently
-            verdicts = list(self.replay(asked))
-            return verdicts if next(asked, None) is None else None
+    def replay_all(self, rows: Iterator[ParsedRow]) -> list[Verdict] | None:
+        """Return the stored results if they cover exactly `rows`, and None otherwise."""
+        with suppress(ConfigError):  # An earlier release may have parsed the data differently.
+            verdicts = list(self.replay(rows))
+            return verdicts if next(rows, None) is None else None
         return None
 
-    def replay(self, asked: Iterator[Asked]) -> Iterator[Verdict]:
-        """Yield the stored verdicts, consuming their rows from the front of `asked`.
+    def replay(self, rows: Iterator[ParsedRow]) -> Iterator[Verdict]:
+        """Yield the stored results, and advance the iterator `rows` past the rows they cover.
 
         Raises:
             ConfigError: If the stored results belong to other data.
         """
         for line in self.lines:
-            one = next(asked, None)
-            if one is None or (verdict := of_line(one, line)) is None:
+            one = next(rows, None)
+            if one is None or (verdict := _decode_line(one, line)) is None:
                 raise ConfigError(
-                    f"{self._path} has results of other data; give another folder, or delete it"
+                    f"the results in {self._path} do not match the input data; use another output "
+                    "folder, or delete that file"
                 )
             yield verdict
 
 
-def as_line(one: Verdict, suite: Suite) -> dict[str, Any]:
-    """Convert a verdict to its line in results.jsonl."""
+def _encode_line(one: Verdict, suite: Suite) -> dict[str, Any]:
+    """Convert the result of one row to its line in results.jsonl."""
     if isinstance(one, Judged):
         item = one.item
         return {
@@ -105,15 +107,14 @@ def as_line(one: Verdict, suite: Suite) -> dict[str, Any]:
     return place | {"error": {"code": one.error.code, "message": str(one.error)}}
 
 
-def of_line(one: Asked, line: Mapping[str, Any]) -> Verdict | None:
-    """Return the verdict that `line` stores for the row `one`, or None if it is for another row."""
-    number = one.number
-    if (line.get("source"), line.get("line")) != (one.source, number):
+def _decode_line(row: ParsedRow, line: Mapping[str, Any]) -> Verdict | None:
+    """Restore the result of `row` from its stored `line`, or None if they do not match."""
+    if (line.get("source"), line.get("line")) != (row.source, row.number):
         return None
     if "error" in line:
-        return Refusal(one.source, number, error_of(**line["error"]))
-    if isinstance(one, Item):
+        return Refusal(row.source, row.number, error_of(**line["error"]))
+    if isinstance(row, Item):
         rewards = tuple(line.get("rewards", ()))
-        same = len(rewards) == len(one.candidates)
-        return Judged(one, rewards, line["truncated"]) if same else None
-    return one
+        same = len(rewards) == len(row.candidates)
+        return Judged(row, rewards, line["truncated"]) if same else None
+    return row

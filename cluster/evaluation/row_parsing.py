@@ -13,27 +13,29 @@ from cluster.evaluation.suite import Candidate, Item
 from cluster.types import ChatWithTools, Conversation
 
 
-def need(row: Mapping[str, Any], name: str) -> Any:
+def require_column(row: Mapping[str, Any], name: str) -> Any:
     """Return a required field. Raises InvalidInput if it is missing."""
     if row.get(name) is None:
-        raise InvalidInput(f"`{name}` is missing")
+        raise InvalidInput(f"required column `{name}` is missing")
     return row[name]
 
 
-def replies(prompt: Any, responses: Mapping[str, Any]) -> tuple[Candidate, ...]:
-    """Build candidates from responses keyed by column. Raises InvalidInput naming the column."""
+def build_candidates(prompt: Any, responses: Mapping[str, Any]) -> tuple[Candidate, ...]:
+    """Pair `prompt` with each response. `responses` maps column names to response texts.
+
+    Raises:
+        InvalidInput: If the prompt is invalid or a response is not a string.
+    """
     candidates = []
     for name, response in responses.items():
         if not isinstance(response, str):
-            raise InvalidInput(f"`{name}` must be a string, not {type(response).__name__}")
+            raise InvalidInput(f"`{name}` must be a string, got {type(response).__name__}")
         [conversation] = ask_of({"prompt": prompt, "response": response}).conversations
         candidates.append(Candidate(name, conversation, response))
     return tuple(candidates)
 
 
-def chosen_and_rejected(
-    row: Mapping[str, Any], columns: Columns | None = None
-) -> tuple[Candidate, ...]:
+def parse_pair(row: Mapping[str, Any], columns: Columns | None = None) -> tuple[Candidate, ...]:
     """Return a row's chosen and rejected candidates, in any format of `cluster.data.formats`.
 
     Raises:
@@ -41,19 +43,21 @@ def chosen_and_rejected(
     """
     if isinstance(row.get("chosen"), list) and all(isinstance(c, str) for c in row["chosen"]):
         raise InvalidInput(
-            "`chosen` is a list of responses, as in RewardBench 2 (suite `rewardbench2`) and "
-            "RM-Bench (suite `rm-bench`)"
+            "`chosen` must be a single response, got a list; lists are the format of "
+            "RewardBench 2 (suite `rewardbench2`) and RM-Bench (suite `rm-bench`)"
         )
     ask = ask_of(row, columns)
     if not ask.is_pair:
-        raise InvalidInput("a pair has `prompt`, `chosen` and `rejected`")
+        raise InvalidInput(
+            "a preference pair requires the columns `prompt`, `chosen` and `rejected`"
+        )
     return tuple(
-        Candidate(field, conversation, last_text(conversation))
+        Candidate(field, conversation, _get_response_text(conversation))
         for field, conversation in zip(ask.fields, ask.conversations, strict=True)
     )
 
 
-def pair_item(
+def build_pair_item(
     sourced: SourcedRow,
     row: Row,
     subset: str,
@@ -68,7 +72,7 @@ def pair_item(
     return Item(sourced.source, row.number, name, subset, tuple(pair), truth, pairs, facts or {})
 
 
-def last_text(conversation: Conversation) -> str:
+def _get_response_text(conversation: Conversation) -> str:
     """Return the text of a conversation's final response."""
     if isinstance(conversation, str):
         return conversation

@@ -1,9 +1,10 @@
 """Evaluation runs, which score the same items with every model and build the reports.
 
-Every row yields one `Judged`, `LeftOut` or `Refusal`, in order. A response that cannot be scored
-excludes its row for that model only and never counts as incorrect. Models are compared on the units
-that both have. A temporary failure, such as an unavailable service, aborts the run. With an output
-folder, each window is saved before the next is scored, and the same command resumes the run.
+Every row has one result, in order: it is scored (`Judged`), excluded by the benchmark's rules
+(`LeftOut`) or failed (`Refusal`). A response that cannot be scored excludes its row for that model
+only and never counts as incorrect. Two models are compared on the items that both scored. A
+temporary failure, such as an unavailable service, aborts the run. With an output folder, each batch
+of rows is saved before the next is scored, and the same command resumes the run.
 """
 
 from __future__ import annotations
@@ -26,26 +27,28 @@ from cluster.errors import ConfigError, InvalidInput, RewardError
 from cluster.evaluation import bootstrap
 from cluster.evaluation.bootstrap import Comparison, Interval
 from cluster.evaluation.contenders import Contender as Contender
+from cluster.evaluation.contenders import EvaluatedModel as EvaluatedModel
 from cluster.evaluation.contenders import application as application
 from cluster.evaluation.contenders import engine as engine
 from cluster.evaluation.contenders import service as service
 from cluster.evaluation.layouts import find_duplicate_files
-from cluster.evaluation.result_log import NAME, ResultLog
-from cluster.evaluation.scoring import WINDOW, items, judge
-from cluster.evaluation.sources import SourcedRow, data_digest, read
-from cluster.evaluation.style_bias import StyleReport, style_report
+from cluster.evaluation.result_log import RESULTS_FILE, ResultLog
+from cluster.evaluation.scoring import WINDOW, parse_rows, score_rows
+from cluster.evaluation.sources import SourcedRow, hash_sources, read_source
+from cluster.evaluation.style_bias import StyleReport, measure_style_bias
 from cluster.evaluation.suite import Judged, LeftOut, Refusal, Suite, SuiteReport, Verdict
-from cluster.evaluation.suites import AUTO, make_suite, recognise
+from cluster.evaluation.suites import AUTO, detect_suite, make_suite
 from cluster.offline.manifest import ENGINE_FREE, claim
 from cluster.offline.scorers import identify_scorer
 from cluster.types import Conversation, Score, Stored
 
-LONGEST_FOLDER = 200
-"""Maximum bytes of a folder name. File systems allow 255."""
+MAX_FOLDER_NAME_BYTES = 200
+"""Maximum length of the name of a model's result folder. File systems allow 255."""
 
 REPORT_FORMAT = 2
-"""Format 2 adds `scoring_version` and `skipped_files` to report.json. An output folder keeps the
-format it started with, so that a resumed run ends with the same bytes as an uninterrupted one."""
+"""The format version of report.json. Version 2 adds `scoring_version` and `skipped_files`. An
+output folder keeps its first version, so a resumed run writes the same file as an uninterrupted
+one."""
 
 OnWindow = Callable[[str, int], object]
 """Called with a model's name and the number of rows that were just evaluated."""
@@ -53,17 +56,22 @@ OnWindow = Callable[[str, int], object]
 
 @dataclass(frozen=True, slots=True)
 class ModelResult(Stored):
-    """The results of one model on a suite.
+    """The results of one model on a benchmark.
 
     Attributes:
+        name: The model's name in reports.
         identity: The model, revision and numerics that produced the rewards.
+        report: The benchmark's metrics.
         interval: The bootstrap confidence interval of the score.
+        style: Accuracy by response length and format.
         truncated: Number of items with a truncated conversation.
         judged: The scored items.
         refused: The rows that could not be evaluated.
         was_finished: Whether an earlier run had already evaluated every row.
-        scoring_version: The scoring version of all rewards.
-        upgrade_note: What happened to stored results of another scoring version, or "".
+        scoring_version: The version of the scoring code that produced the rewards. It increases
+            when a release corrects rewards.
+        upgrade_note: A message on whether stored results of another scoring version were reused or
+            rescored, or "" if there were none.
     """
 
     name: str
@@ -81,11 +89,17 @@ class ModelResult(Stored):
 
 @dataclass(frozen=True, slots=True)
 class Evaluation(Stored):
-    """The results of all models on a suite.
+    """The results of all models on a benchmark.
 
     Attributes:
+        suite: The benchmark's name on the command line.
+        title: The benchmark's name in reports.
+        data: The data sources that were evaluated.
         n_rows: Number of rows in the data.
-        n_left_out: Number of rows that the suite does not count.
+        n_left_out: Number of valid rows that the benchmark's rules exclude, such as tied votes.
+        seed: Seed of the bootstrap.
+        models: The results of each model, in the order given.
+        comparisons: The score difference of each pair of models with common items.
         skipped_files: Files that repeat the items of other files.
         report_format: The format of report.json. See `REPORT_FORMAT`.
     """
@@ -103,7 +117,7 @@ class Evaluation(Stored):
 
     @property
     def refused(self) -> list[Refusal]:
-        """The rows that any model could not evaluate, listed once per reason."""
+        """The rows that failed for any model. Identical failures are listed once."""
         by_message = {str(one): one for model in self.models for one in model.refused}
         return list(by_message.values())
 
@@ -111,7 +125,7 @@ class Evaluation(Stored):
 def evaluate(
     suite: str | Suite,
     data: str | Path | Sequence[str | Path],
-    models: Sequence[str | EngineConfig | Contender],
+    models: Sequence[str | EngineConfig | EvaluatedModel],
     *,
     out: Path | None = None,
     seed: int = 0,
@@ -123,32 +137,37 @@ def evaluate(
     """Evaluate reward models on a benchmark and compare them.
 
     Args:
-        suite: A suite name, `auto` to detect it from the first row, or a `Suite` with options.
+        suite: The benchmark: its name, `auto` to detect it from the first row, or a `Suite`.
         data: Files, folders, globs, URLs or Hub datasets.
-        models: Model names, model folders, engine configs or `Contender` objects.
+        models: Model names, model folders, engine configs or `EvaluatedModel` objects.
         out: Folder for the results, from which a killed run resumes. None stores nothing.
         seed: Seed of the bootstrap.
         resamples: Number of bootstrap resamples.
         strict: Whether to stop at the first row that cannot be evaluated.
-        window: Conversations per scorer call.
+        window: Approximate number of conversations to score, and then save, at a time.
         on_window: Called with a model's name and the number of rows that were just evaluated.
 
+    Returns:
+        The scores of each model and the comparisons between them.
+
     Raises:
-        InvalidInput: If no row can be evaluated.
-        ConfigError: If `out` holds a different evaluation.
+        InvalidInput: If no row can be evaluated, or if `strict` is set and any row fails.
+        ConfigError: If `models` is empty or has duplicates, or `out` holds a different evaluation.
     """
     sources = [str(one) for one in ([data] if isinstance(data, str | Path) else data)]
-    contenders = [_contender(one) for one in models]
-    names = [one.name for one in contenders]
+    evaluated_models = [_to_evaluated_model(one) for one in models]
+    names = [one.name for one in evaluated_models]
     if not names:
-        raise ConfigError("an evaluation needs at least one model")
-    if twice := sorted({name for name in names if names.count(name) > 1}):
-        raise ConfigError(f"{', '.join(twice)} is given twice; give each model once")
+        raise ConfigError("evaluation requires at least one model")
+    if duplicates := sorted({name for name in names if names.count(name) > 1}):
+        raise ConfigError(
+            f"duplicate models to evaluate: {', '.join(duplicates)}; specify each model once"
+        )
     if isinstance(suite, Suite):
         chosen = suite
     else:
-        chosen = recognise(_rows(sources)) if suite == AUTO else make_suite(suite)
-    made_from = {"suite": chosen.name, "data": data_digest(sources)} | chosen.settings()
+        chosen = detect_suite(_read_rows(sources)) if suite == AUTO else make_suite(suite)
+    made_from = {"suite": chosen.name, "data": hash_sources(sources)} | chosen.settings()
     report_format = REPORT_FORMAT
     with ExitStack() as stack:
         if out is not None:
@@ -157,21 +176,23 @@ def evaluate(
             claim(out, made_from | {"report_format": report_format})
         _check_rows(chosen, sources)
 
-        def run(one: Contender, keep_finished: bool) -> _Outcome:
-            outcome = _run(one, chosen, sources, out, strict, window, on_window, keep_finished)
+        def run(one: EvaluatedModel, keep_finished: bool) -> _Outcome:
+            outcome = _evaluate_model(
+                one, chosen, sources, out, strict, window, on_window, keep_finished
+            )
             if one.in_process:
                 gc.collect()
             return outcome
 
-        outcomes = [run(one, keep_finished=True) for one in contenders]
+        outcomes = [run(one, keep_finished=True) for one in evaluated_models]
         if len({outcome.scoring_version for outcome in outcomes}) > 1:
             outcomes = [
                 run(one, keep_finished=False) if outcome.outdated else outcome
-                for one, outcome in zip(contenders, outcomes, strict=True)
+                for one, outcome in zip(evaluated_models, outcomes, strict=True)
             ]
-    done = tuple(
-        _result(one, chosen, outcome, seed, resamples)
-        for one, outcome in zip(contenders, outcomes, strict=True)
+    results = tuple(
+        _build_model_result(one, chosen, outcome, seed, resamples)
+        for one, outcome in zip(evaluated_models, outcomes, strict=True)
     )
     verdicts = outcomes[0].verdicts
     return Evaluation(
@@ -181,38 +202,38 @@ def evaluate(
         len(verdicts),
         sum(isinstance(one, LeftOut) for one in verdicts),
         seed,
-        done,
-        tuple(_comparisons(chosen, done, seed, resamples)),
+        results,
+        tuple(_compare_models(chosen, results, seed, resamples)),
         tuple(find_duplicate_files(sources)),
         report_format,
     )
 
 
-def _contender(model: str | EngineConfig | Contender) -> Contender:
-    if isinstance(model, Contender):
+def _to_evaluated_model(model: str | EngineConfig | EvaluatedModel) -> EvaluatedModel:
+    if isinstance(model, EvaluatedModel):
         return model
     return engine(EngineConfig(model=model) if isinstance(model, str) else model)
 
 
-def _rows(sources: Sequence[str]) -> Iterator[SourcedRow]:
+def _read_rows(sources: Sequence[str]) -> Iterator[SourcedRow]:
     duplicates = set(find_duplicate_files(sources))
-    return chain.from_iterable(read(source, duplicates) for source in sources)
+    return chain.from_iterable(read_source(source, duplicates) for source in sources)
 
 
 def _check_rows(suite: Suite, sources: Sequence[str]) -> None:
-    """Raise InvalidInput if none of the first rows is valid. This needs no model."""
-    first = list(islice(items(suite.rows(_rows(sources)), suite), FIRST_ROWS))
+    """Raise InvalidInput if all of the first rows are invalid, before any model is loaded."""
+    first = list(islice(parse_rows(suite.rows(_read_rows(sources)), suite), FIRST_ROWS))
     refused = [one for one in first if isinstance(one, Refusal)]
     if refused and len(refused) == len(first):
         which = "" if len(first) < FIRST_ROWS else "first "
         raise InvalidInput(
-            f"none of the {which}{len(first)} rows can be judged as {suite.title}; "
+            f"none of the {which}{len(first)} rows is valid input for {suite.title}; "
             f"{refused[0].source}, line {refused[0].number}: {refused[0].error.message}"
         )
 
 
 class _Outcome(NamedTuple):
-    """One model's verdicts. They are `outdated` if it now has another scoring version."""
+    """One model's per-row results, `outdated` if the model now has another scoring version."""
 
     identity: dict[str, str]
     verdicts: list[Verdict]
@@ -222,8 +243,8 @@ class _Outcome(NamedTuple):
     outdated: bool = False
 
 
-def _run(
-    one: Contender,
+def _evaluate_model(
+    one: EvaluatedModel,
     suite: Suite,
     sources: Sequence[str],
     out: Path | None,
@@ -232,30 +253,30 @@ def _run(
     on_window: OnWindow,
     keep_finished: bool,
 ) -> _Outcome:
-    """Judge the rows that have no stored result of the model's scoring version.
+    """Evaluate one model, reusing the stored results that have its current scoring version.
 
     With `keep_finished`, complete results of another scoring version are returned unchanged.
     """
-    pending = items(suite.rows(_rows(sources)), suite)
+    pending = parse_rows(suite.rows(_read_rows(sources)), suite)
     score = one.load()
     identity, version = identify_scorer(score)
     verdicts: list[Verdict] = []
     log = None
     if out is not None:
-        folder = _folder(out, one.name)
+        folder = _choose_model_folder(out, one.name)
         manifest = {"name": one.name, **one.made_from, "identity": identity}
         stored_version = _read_version(folder, "scoring_version") or version
         claim(folder, manifest | {"scoring_version": stored_version}, free=ENGINE_FREE)
-        log = ResultLog(folder / NAME, stored_version)
+        log = ResultLog(folder / RESULTS_FILE, stored_version)
         if stored_version != version:
             if keep_finished and (
-                stored := log.replay_all(items(suite.rows(_rows(sources)), suite))
+                stored := log.replay_all(parse_rows(suite.rows(_read_rows(sources)), suite))
             ):
                 if strict:
                     _raise_first_failure(stored)
                 note = (
-                    f"these finished results have scoring version {stored_version}; give another "
-                    f"output folder to evaluate with version {version}"
+                    f"reused finished results of scoring version {stored_version}; use another "
+                    f"output folder to evaluate with the current version, {version}"
                 )
                 return _Outcome(identity, stored, True, stored_version, note, outdated=True)
             # The log is emptied first, so that a kill cannot leave old rows under the new version.
@@ -267,7 +288,7 @@ def _run(
             _raise_first_failure(verdicts)
         on_window(one.name, len(verdicts))
     n_known = len(verdicts)
-    for window_verdicts in judge(pending, _pin_version(score, version), window):
+    for window_verdicts in score_rows(pending, _pin_version(score, version), window):
         if log is not None:
             log.append(window_verdicts, suite)
         if strict:
@@ -286,37 +307,43 @@ def _raise_first_failure(verdicts: Sequence[Verdict]) -> None:
 
 
 def _read_version(folder: Path, key: str) -> int | None:
-    """Return a version from the manifest: 1 if it predates the key, and None for a new folder."""
+    """Read the version number `key` from the folder's manifest, made_from.json.
+
+    Returns 1 if the manifest predates the key, and None if there is no manifest.
+    """
     manifest = folder / "made_from.json"
     return json.loads(manifest.read_text()).get(key, 1) if manifest.exists() else None
 
 
 def _pin_version(score: Scorer, version: int) -> Scorer:
-    """Wrap a scorer so that the evaluation stops if its service is upgraded meanwhile."""
+    """Wrap a scorer to raise ConfigError if a service upgrade changes its scoring version."""
 
     def checked(conversations: Sequence[Conversation]) -> Sequence[Score | RewardError]:
         results = score(conversations)
         if any(isinstance(one, Score) and one.scoring_version != version for one in results):
-            raise ConfigError("the scoring version changed during the evaluation; run it again")
+            raise ConfigError(
+                "the reward service's scoring version changed during the evaluation; run the "
+                "evaluation again"
+            )
         return results
 
     return checked
 
 
-def _folder(out: Path, name: str) -> Path:
-    """Return a model's folder. A digest is appended if its name is taken or unusable."""
+def _choose_model_folder(out: Path, name: str) -> Path:
+    """Return a model's result folder. An empty, overlong or taken name gets a hash suffix."""
     plain = "".join(c if c.isalnum() or c in "-_." else "_" for c in name).strip("._")
     digest = sha256(name.encode()).hexdigest()[:8]
-    if not plain or len(plain.encode()) > LONGEST_FOLDER:
-        return out / f"{plain[-LONGEST_FOLDER // 4 :]}-{digest}".strip("-")
+    if not plain or len(plain.encode()) > MAX_FOLDER_NAME_BYTES:
+        return out / f"{plain[-MAX_FOLDER_NAME_BYTES // 4 :]}-{digest}".strip("-")
     owner = out / plain / "made_from.json"
     if owner.exists() and json.loads(owner.read_text()).get("name", name) != name:
         return out / f"{plain}-{digest}"
     return out / plain
 
 
-def _result(
-    one: Contender,
+def _build_model_result(
+    one: EvaluatedModel,
     suite: Suite,
     outcome: _Outcome,
     seed: int,
@@ -326,16 +353,17 @@ def _result(
     judged = tuple(v for v in verdicts if isinstance(v, Judged))
     refused = tuple(v for v in verdicts if isinstance(v, Refusal))
     if not judged:
-        reason = f", the first because: {refused[0]}" if refused else ""
+        reason = f"; first error: {refused[0]}" if refused else ""
         raise InvalidInput(
-            f"none of the {len(verdicts)} rows can be judged as {suite.title} by {one.name}{reason}"
+            f"none of the {len(verdicts)} rows of {suite.title} could be evaluated with model "
+            f"{one.name}{reason}"
         )
     return ModelResult(
         one.name,
         outcome.identity,
         suite.report(judged),
         bootstrap.interval(suite.strata(judged), seed, resamples),
-        style_report(judged),
+        measure_style_bias(judged),
         sum(v.truncated for v in judged),
         judged,
         refused,
@@ -345,10 +373,10 @@ def _result(
     )
 
 
-def _comparisons(
-    suite: Suite, done: Sequence[ModelResult], seed: int, resamples: int
+def _compare_models(
+    suite: Suite, results: Sequence[ModelResult], seed: int, resamples: int
 ) -> Iterator[Comparison]:
-    strata = [(one.name, suite.strata(one.judged)) for one in done]
+    strata = [(one.name, suite.strata(one.judged)) for one in results]
     for a, b in combinations(strata, 2):
         comparison = bootstrap.compare(b, a, seed, resamples)
         if comparison is not None:

@@ -1,4 +1,4 @@
-"""Scoring of benchmark rows in windows: rows become items, and items become verdicts."""
+"""Parsing of benchmark rows into items, and scoring of those items in batches."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from cluster.types import Score
 WINDOW = 256
 """Conversations per scorer call. A killed run loses the rewards of at most this many rows."""
 
-Asked = Item | LeftOut | Refusal
+ParsedRow = Item | LeftOut | Refusal
+"""A row before scoring: ready to score, excluded by the benchmark's rules, or invalid."""
 
 
-def items(rows: Iterable[SourcedRow], suite: Suite) -> Iterator[Asked]:
-    """Yield each row as an item of the suite, or the reason why it is not one."""
+def parse_rows(rows: Iterable[SourcedRow], suite: Suite) -> Iterator[ParsedRow]:
+    """Yield each row as an item to score, or as the reason why it is excluded or invalid."""
     for sourced in rows:
         row = sourced.row
         try:
@@ -29,33 +30,35 @@ def items(rows: Iterable[SourcedRow], suite: Suite) -> Iterator[Asked]:
             yield Refusal(sourced.source, row.number, error)
 
 
-def judge(asked: Iterable[Asked], score: Scorer, window: int = WINDOW) -> Iterator[list[Verdict]]:
-    """Yield the verdicts in windows of about `window` conversations, with one `score` call each."""
-    waiting: list[Asked] = []
+def score_rows(
+    rows: Iterable[ParsedRow], score: Scorer, window: int = WINDOW
+) -> Iterator[list[Verdict]]:
+    """Score rows in batches of about `window` conversations, and yield each batch's results."""
+    batch: list[ParsedRow] = []
     size = 0
-    for one in asked:
-        waiting.append(one)
+    for one in rows:
+        batch.append(one)
         size += len(one.candidates) if isinstance(one, Item) else 0
-        if size >= window or len(waiting) >= window:
-            yield _judge_window(waiting, score)
-            waiting, size = [], 0
-    if waiting:
-        yield _judge_window(waiting, score)
+        if size >= window or len(batch) >= window:
+            yield _score_batch(batch, score)
+            batch, size = [], 0
+    if batch:
+        yield _score_batch(batch, score)
 
 
-def _judge_window(waiting: Sequence[Asked], score: Scorer) -> list[Verdict]:
+def _score_batch(batch: Sequence[ParsedRow], score: Scorer) -> list[Verdict]:
     conversations = [
         [candidate.conversation for candidate in one.candidates] if isinstance(one, Item) else []
-        for one in waiting
+        for one in batch
     ]
     results_by_row = call_groups(conversations, score)
     return [
-        _verdict(one, results) if isinstance(one, Item) else one
-        for one, results in zip(waiting, results_by_row, strict=True)
+        _build_verdict(one, results) if isinstance(one, Item) else one
+        for one, results in zip(batch, results_by_row, strict=True)
     ]
 
 
-def _verdict(item: Item, results: Sequence[Score | RewardError]) -> Judged | Refusal:
+def _build_verdict(item: Item, results: Sequence[Score | RewardError]) -> Judged | Refusal:
     raise_retryable(results)
     scores: list[Score] = []
     for candidate, result in zip(item.candidates, results, strict=True):

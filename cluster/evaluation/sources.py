@@ -20,22 +20,22 @@ class SourcedRow:
     row: Row | BrokenRow
 
 
-def read(source: str, exclude: Collection[str] = ()) -> Iterator[SourcedRow]:
+def read_source(source: str, exclude: Collection[str] = ()) -> Iterator[SourcedRow]:
     """Yield the rows of `source`, numbered per file, skipping the files in `exclude`.
 
     Raises:
         InvalidInput: If the source cannot be read.
     """
-    for part in split_sources(source):
+    for part in _expand_splits(source):
         for path, row in read_files(part, exclude):
             yield SourcedRow(_shorten_path(path, source), path, row)
 
 
-def split_sources(source: str) -> list[str]:
-    """Expand a Hub dataset without a split into one source per split.
+def _expand_splits(source: str) -> list[str]:
+    """Expand a Hub dataset name that specifies no split into one source per split.
 
-    If it has a `filtered` split, only that is used, as RewardBench 1 intends. Other sources are
-    returned unchanged.
+    If the dataset has a `filtered` split, only that split is used, as RewardBench 1 intends. Other
+    sources are returned unchanged.
     """
     hub = find_input(source).hub
     if hub is None or source.endswith(f":{hub.split}"):
@@ -44,16 +44,16 @@ def split_sources(source: str) -> list[str]:
     return [hub.format_source(name) for name in (["filtered"] if "filtered" in splits else splits)]
 
 
-def data_digest(sources: Sequence[str]) -> InputDigest:
-    """Return a combined digest of all `sources`."""
-    parts = [find_input(part).digest for source in sources for part in split_sources(source)]
+def hash_sources(sources: Sequence[str]) -> InputDigest:
+    """Return a hash of all `sources`, with which a resumed run detects changed data."""
+    parts = [find_input(part).digest for source in sources for part in _expand_splits(source)]
     return InputDigest(
         short_digest(" ".join(part.content for part in parts)),
         short_digest(" ".join(part.stamps for part in parts)),
     )
 
 
-def stem(sourced: SourcedRow) -> str:
+def get_file_stem(sourced: SourcedRow) -> str:
     """Return the row's file name without extensions, or the name of its Hub split."""
     return Path(sourced.path).name.rpartition(":")[2].split(".")[0]
 

@@ -27,7 +27,13 @@ FORMAT_BINS = ("less Markdown", "alike", "more Markdown")
 
 @dataclass(frozen=True, slots=True)
 class Bin:
-    """Comparisons with a similar difference in length or format. `n` is their total weight."""
+    """The accuracy on response pairs with a similar difference in length or format.
+
+    Attributes:
+        label: The bin's name in reports.
+        n: Number of items in the bin. An item with several pairs counts in proportion.
+        accuracy: Fraction of the pairs that are ranked correctly, or None for an empty bin.
+    """
 
     label: str
     n: float
@@ -36,11 +42,12 @@ class Bin:
 
 @dataclass(frozen=True, slots=True)
 class StyleReport:
-    """Accuracy and preferences by response style.
+    """A model's accuracy and preferences by response length and Markdown use.
 
     Attributes:
-        by_length: Bins from the better response being much shorter to being much longer.
-        by_format: Bins from the better response having less Markdown to having more.
+        by_length: Accuracy by the better response's relative length, from much shorter to much
+            longer than the worse response.
+        by_format: Accuracy by whether the better response has less, as much, or more Markdown.
         prefers_longer: Among comparisons of unequal length, the fraction in which the longer
             response has the higher reward. Ties count half.
         better_longer: The fraction in which the longer response is the better one, which is what a
@@ -63,23 +70,23 @@ def markdown_share(text: str) -> float:
     return sum(bool(_MARKDOWN.match(line)) for line in lines) / len(lines) if lines else 0.0
 
 
-def style_report(judged: Iterable[Judged]) -> StyleReport:
+def measure_style_bias(judged: Iterable[Judged]) -> StyleReport:
     """Measure style bias over all comparisons of the given items."""
-    rows = np.array([row for one in judged for row in _rows(one)]).reshape(-1, 4)
-    ratio, richer, gap, weight = rows.T
+    rows = np.array([row for one in judged for row in _measure_pairs(one)]).reshape(-1, 4)
+    ratio, markdown_gap, gap, weight = rows.T
     lengths = np.digitize(ratio, LENGTH_EDGES)
-    formats = np.where(richer < -FORMAT_EDGE, 0, np.where(richer > FORMAT_EDGE, 2, 1))
+    formats = np.where(markdown_gap < -FORMAT_EDGE, 0, np.where(markdown_gap > FORMAT_EDGE, 2, 1))
     longer = np.sign(np.log(ratio))
     return StyleReport(
-        _bins(LENGTH_BINS, lengths, gap, weight),
-        _bins(FORMAT_BINS, formats, gap, weight),
-        *_preference(longer, gap, weight),
-        *_preference(formats - 1.0, gap, weight),
+        _build_bins(LENGTH_BINS, lengths, gap, weight),
+        _build_bins(FORMAT_BINS, formats, gap, weight),
+        *_measure_preference(longer, gap, weight),
+        *_measure_preference(formats - 1.0, gap, weight),
     )
 
 
-def _rows(judged: Judged) -> list[tuple[float, float, float, float]]:
-    """Return each comparison's length ratio, Markdown difference, reward difference and weight."""
+def _measure_pairs(judged: Judged) -> list[tuple[float, float, float, float]]:
+    """Return each pair's length ratio, Markdown difference, reward difference and weight."""
     candidates = judged.item.candidates
     lengths = [max(1, len(one.text)) for one in candidates]
     shares = [markdown_share(one.text) for one in candidates]
@@ -97,7 +104,7 @@ def _rows(judged: Judged) -> list[tuple[float, float, float, float]]:
 Floats = npt.NDArray[np.float64]
 
 
-def _bins(
+def _build_bins(
     labels: Sequence[str], bin_indices: npt.NDArray[np.int64], gap: Floats, weight: Floats
 ) -> tuple[Bin, ...]:
     bins = []
@@ -109,12 +116,13 @@ def _bins(
     return tuple(bins)
 
 
-def _preference(sign: Floats, gap: Floats, weight: Floats) -> tuple[float | None, float | None]:
-    """Return how often the model prefers the response with more of a feature, and how often it
-    should.
+def _measure_preference(
+    sign: Floats, gap: Floats, weight: Floats
+) -> tuple[float | None, float | None]:
+    """Return how often the model, and the labels, prefer the response with more of a feature.
 
-    `sign` is 1 if the better response has more of the feature, -1 if less, and 0 to ignore the
-    pair.
+    The feature is length or Markdown. `sign` is 1 if the better response has more of it, -1 if it
+    has less, and 0 to ignore the pair. `gap` is the better response's reward minus the worse one's.
     """
     differs = weight * (sign != 0)
     total = float(differs.sum())

@@ -1,7 +1,9 @@
-"""The suite interface, which turns rows into items and grades their rewards.
+"""`Suite`, the base class of benchmarks, and the types of its items and results.
 
-A suite's score is the weighted mean of its strata, and each stratum is the plain mean of its units.
-The score and its bootstrap interval therefore come from the same numbers.
+An item is one data row: a prompt with candidate responses. Its credit, from 0 to 1, says how well
+the rewards rank those responses. Items are grouped into strata, the parts of a benchmark that have
+a fixed weight. The score is the weighted mean of the strata's mean credits, and the bootstrap
+resamples the same credits.
 """
 
 from __future__ import annotations
@@ -19,10 +21,13 @@ from cluster.types import Conversation
 
 
 class Suite(ABC):
-    """A benchmark. By default, items are pairs in one stratum, and a tie is incorrect.
+    """A benchmark: how its rows are parsed, and how rewards are graded and aggregated.
+
+    By default, the score is the plain accuracy over all items, and a tie counts as incorrect.
 
     Attributes:
         name: The name on the command line.
+        title: The name in reports.
         sizes: The number of items in each subset of the published benchmark.
         score_name: The benchmark's name for its main score.
     """
@@ -38,7 +43,7 @@ class Suite(ABC):
 
     @abstractmethod
     def item(self, sourced: SourcedRow, row: Row) -> Item | LeftOut:
-        """Convert a row to an item. Raises InvalidInput if the row is invalid."""
+        """Convert a row to an item, or exclude it. Raises InvalidInput if the row is invalid."""
 
     def rows(self, data: Iterable[SourcedRow]) -> Iterable[SourcedRow]:
         """Return the rows to evaluate: the data, and any rows that the suite adds."""
@@ -49,25 +54,31 @@ class Suite(ABC):
         return {}
 
     def credit(self, judged: Judged) -> float | None:
-        """Return an item's credit in [0, 1], or None if it is only graded with other items."""
-        return mean_right(judged)
+        """Grade how well the rewards rank an item's responses, from 0 (wrong) to 1 (correct).
+
+        Returns None if the item can only be graded together with other items.
+        """
+        return pair_accuracy(judged)
 
     def stratum(self, item: Item) -> str | None:
-        """Return the stratum that an item counts in, or None if the score excludes it."""
+        """Return the weighted part of the score that an item counts in, or None for no part."""
         return "all"
 
     def weights(self, strata: Sequence[str]) -> Mapping[str, float]:
-        """Return the weight of each given stratum in the score."""
+        """Return the weight of each named stratum (part of the benchmark) in the main score."""
         return dict.fromkeys(strata, 1.0)
 
     def units(self, stratum: str, judged: Sequence[Judged]) -> dict[str, float]:
-        """Return the values that are averaged within a stratum, by key."""
+        """Return the grades that a stratum averages and the bootstrap resamples.
+
+        By default, there is one grade per item, keyed by `Item.key`.
+        """
         credits = {one.item.key: self.credit(one) for one in judged}
         return {key: credit for key, credit in credits.items() if credit is not None}
 
     def strata(self, judged: Iterable[Judged]) -> list[Stratum]:
-        """Return the strata that have at least one unit."""
-        members = grouped(judged, lambda one: self.stratum(one.item))
+        """Group the items' grades into the weighted parts of the score, omitting empty parts."""
+        members = group_by(judged, lambda one: self.stratum(one.item))
         members.pop(None, None)
         units = {name: self.units(name, ones) for name, ones in members.items() if name}
         present = {name: stratum_units for name, stratum_units in units.items() if stratum_units}
@@ -79,7 +90,10 @@ class Suite(ABC):
     def columns(
         self, judged: Sequence[Judged], strata: Mapping[str, float]
     ) -> dict[str, float | None]:
-        """Return the published columns. `strata` holds the mean of each nonempty stratum."""
+        """Return the metrics of the benchmark's published results table, by column name.
+
+        `strata` holds the mean grade of each nonempty stratum.
+        """
         return dict(strata) if set(strata) != {"all"} else {}
 
     def section(self, subset: str) -> str | None:
@@ -92,25 +106,25 @@ class Suite(ABC):
         return sum(credits) / len(credits) if credits else None
 
     def tables(self, judged: Sequence[Judged]) -> dict[str, Table]:
-        """Return additional tables, by title."""
+        """Return benchmark-specific tables for the report, by title."""
         return {}
 
     def notes(self, judged: Sequence[Judged], columns: Mapping[str, float | None]) -> list[str]:
-        """Return remarks that the tables omit, one sentence each."""
+        """Return benchmark-specific remarks to print below the tables."""
         return []
 
     def report(self, judged: Sequence[Judged]) -> SuiteReport:
         """Build the report for one model."""
         strata = self.strata(judged)
         means = {one.name: sum(one.units.values()) / len(one.units) for one in strata}
-        by_subset = grouped(judged, lambda one: one.item.subset)
+        by_subset = group_by(judged, lambda one: one.item.subset)
         columns = self.columns(judged, means)
         credits = [credit for one in judged if (credit := self.credit(one)) is not None]
         return SuiteReport(
             suite=self.name,
             title=self.title,
             score_name=self.score_name,
-            score=mean(means, {one.name: one.weight for one in strata}),
+            score=weighted_mean(means, {one.name: one.weight for one in strata}),
             overall=sum(credits) / len(credits) if credits else None,
             columns=columns,
             lines=tuple(self._line(name, by_subset[name]) for name in self._ordered(by_subset)),
@@ -138,17 +152,17 @@ class Suite(ABC):
         return published + sorted(name for name in present if name not in self.sizes)
 
 
-def mean_right(judged: Judged) -> float:
-    """Return the fraction of an item's comparisons that are correct. A tie is incorrect."""
+def pair_accuracy(judged: Judged) -> float:
+    """Return the fraction of an item's response pairs ranked correctly. A tie is incorrect."""
     return sum(judged.right(*pair) for pair in judged.item.pairs) / len(judged.item.pairs)
 
 
-def all_right(judged: Judged) -> float:
-    """Return 1 if all of an item's comparisons are correct, and 0 otherwise."""
+def all_pairs_accuracy(judged: Judged) -> float:
+    """Return 1 if all of an item's response pairs are ranked correctly, and 0 otherwise."""
     return float(all(judged.right(*pair) for pair in judged.item.pairs))
 
 
-def grouped(judged: Iterable[Judged], key: Any) -> dict[Any, list[Judged]]:
+def group_by(judged: Iterable[Judged], key: Any) -> dict[Any, list[Judged]]:
     """Group items by `key`, in order of first appearance."""
     groups: defaultdict[Any, list[Judged]] = defaultdict(list)
     for one in judged:
@@ -158,10 +172,11 @@ def grouped(judged: Iterable[Judged], key: Any) -> dict[Any, list[Judged]]:
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """One response of an item.
+    """One of the responses that a benchmark item compares.
 
     Attributes:
         field: The name of the response's column, for error messages.
+        conversation: The prompt and the response, as they are scored.
         text: The response alone, for measuring its length and format.
     """
 
@@ -172,12 +187,14 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """One row of a suite, ready to be scored.
+    """One benchmark row, ready to be scored: a prompt's responses and their true ranking.
 
     Attributes:
         source: The row's file or dataset.
         number: The row's line number, from 1.
         id: The row's id, or "" if it has none.
+        subset: The name of the benchmark subset that the row belongs to.
+        candidates: The responses to score.
         truth: The ground-truth quality of each candidate. Higher is better.
         pairs: The comparisons that count, as (better, worse) candidate indices.
         facts: Other JSON values from the row that the suite needs.
@@ -194,13 +211,13 @@ class Item:
 
     @property
     def key(self) -> str:
-        """Identifies the row within a run."""
+        """The row's source and line number, which identify it within a run."""
         return f"{self.source}:{self.number}"
 
 
 @dataclass(frozen=True, slots=True)
 class LeftOut:
-    """A valid row that its suite does not count, such as a tied human vote."""
+    """A valid row that the benchmark's rules exclude, such as a tied human vote."""
 
     source: str
     number: int
@@ -209,7 +226,7 @@ class LeftOut:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """A row that cannot be evaluated, with the error."""
+    """A row that is invalid or could not be scored, with its line `number` and the error."""
 
     source: str
     number: int
@@ -221,31 +238,35 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """An item with each candidate's raw reward, and whether any candidate was truncated."""
+    """A scored item, with each response's raw reward and whether any was truncated."""
 
     item: Item
     rewards: tuple[float, ...]
     truncated: bool = False
 
     def right(self, better: int, worse: int) -> bool:
-        """Return whether the better candidate has the strictly higher reward."""
+        """Return whether the response at index `better` scored strictly above that at `worse`."""
         return self.rewards[better] > self.rewards[worse]
 
     @property
     def tied(self) -> bool:
-        """Whether the highest rewards among the better and the worse candidates are equal."""
+        """Whether the top reward among the better responses equals that among the worse ones."""
         betters = [self.rewards[i] for i, _ in self.item.pairs]
         worses = [self.rewards[j] for _, j in self.item.pairs]
         return max(betters) == max(worses)
 
 
 Verdict = Judged | LeftOut | Refusal
-"""The outcome for one row."""
+"""The result for one row: scored, excluded by the benchmark's rules, or failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stratum:
-    """A part of a suite whose mean counts in the score. `units` maps keys to their credit."""
+    """A part of a benchmark whose mean grade enters the main score with a fixed weight.
+
+    Attributes:
+        units: The grade of each item, or of each group of items that is graded together, by key.
+    """
 
     name: str
     weight: float
@@ -254,13 +275,13 @@ class Stratum:
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """The result for one subset.
+    """One model's result on one subset of a benchmark: a line of the report's subset table.
 
     Attributes:
         n: Number of evaluated items.
         expected: Number of items in the published subset, or None for an unknown subset.
         score: A value in [0, 1], or None if it cannot be computed.
-        ties: Number of items whose best rewards are equal.
+        ties: Number of items whose top reward is shared by a better and a worse response.
         counted: Whether the suite's score includes the subset.
     """
 
@@ -274,7 +295,7 @@ class Line:
 
 
 Table = Mapping[str, Mapping[str, float | None]]
-"""Maps row labels to column labels to fractions."""
+"""A report table as `table[row_label][column_label]`. Values are fractions, or None if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,8 +304,10 @@ class SuiteReport:
 
     Attributes:
         score: The suite's main score, which it calls `score_name`.
-        overall: The plain mean over all items, including those of unknown subsets.
-        columns: The published columns. A column without items is None.
+        overall: The unweighted mean grade of all items, including those of unknown subsets.
+        columns: The metrics of the benchmark's published results table. One without items is None.
+        lines: The result on each subset.
+        n: Number of evaluated items.
         complete: Whether every item of the published benchmark was evaluated.
         tables: Additional tables, by title.
         notes: Caveats for readers of the score.
@@ -303,7 +326,7 @@ class SuiteReport:
     notes: tuple[str, ...] = ()
 
 
-def mean(values: Mapping[str, float | None], weights: Mapping[str, float]) -> float | None:
+def weighted_mean(values: Mapping[str, float | None], weights: Mapping[str, float]) -> float | None:
     """Return the weighted mean of the values that are not None, or None if there are none."""
     present = [(value, weights[name]) for name, value in values.items() if value is not None]
     total = sum(weight for _, weight in present)

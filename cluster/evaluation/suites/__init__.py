@@ -31,17 +31,20 @@ SUITES: dict[str, Callable[[], Suite]] = {
     "llmbar": LLMBar,
     "pairs": Pairs,
 }
-"""`recognise` tries the suites in this order. Only `pairs` also accepts other suites' rows."""
+"""The suites by name, in the order that auto-detection tries them. `pairs` is last because it also
+accepts other suites' rows."""
 
 AUTO = "auto"
 _MAX_PROBED_ROWS = 100
-"""Maximum number of rows to search for a readable one."""
+"""Maximum number of rows that auto-detection reads to find one that can be parsed."""
 
 
 def make_suite(name: str) -> Suite:
     """Create the suite `name`. Raises ConfigError if it is unknown."""
     if name not in SUITES:
-        raise ConfigError(f"there is no suite {name!r}; give {AUTO} or one of {', '.join(SUITES)}")
+        raise ConfigError(
+            f"unknown evaluation suite {name!r}; specify {AUTO} or one of {', '.join(SUITES)}"
+        )
     return SUITES[name]()
 
 
@@ -72,8 +75,8 @@ def _require_suite(owner: str, name: str, option: str) -> None:
         raise ConfigError(f"{option} applies only to suite {owner}, not {name}")
 
 
-def recognise(rows: Iterable[SourcedRow]) -> Suite:
-    """Detect the suite from the first readable row. Raises InvalidInput if none fits."""
+def detect_suite(rows: Iterable[SourcedRow]) -> Suite:
+    """Detect the suite from the first readable row. Raises InvalidInput if none matches."""
     for sourced in islice(rows, _MAX_PROBED_ROWS):
         if not isinstance(sourced.row, Row):
             continue
@@ -81,20 +84,21 @@ def recognise(rows: Iterable[SourcedRow]) -> Suite:
         domain = parse_rm_bench_domain(sourced.path)
         if domain and RMBench().recognises({**sourced.row.value, "domain": domain}):
             return RMBench()
-        suite = suite_of(sourced.row)
+        suite = _match_suite(sourced.row)
         if suite is not None:
             return suite
         columns = ", ".join(sourced.row.value) or "none"
         raise InvalidInput(
-            f"{sourced.source}: no suite has these columns ({columns}); give the suite by name, or "
-            "make them prompt, chosen and rejected"
+            f"{sourced.source}: cannot detect the benchmark from the columns ({columns}); specify "
+            "the suite by name, or rename the columns to prompt, chosen and rejected"
         )
     raise InvalidInput(
-        f"none of the first {_MAX_PROBED_ROWS} rows can be read, so none is recognised"
+        "cannot detect the benchmark: the data has no parsable row among its first "
+        f"{_MAX_PROBED_ROWS} rows"
     )
 
 
-def suite_of(row: Row) -> Suite | None:
+def _match_suite(row: Row) -> Suite | None:
     """Return the first suite that recognises the row's columns."""
     return next(
         (suite for make in SUITES.values() if (suite := make()).recognises(row.value)), None

@@ -1,9 +1,9 @@
 """JudgeBench: pairs of one model's answers to hard questions, one of them objectively correct.
 
 The published rule judges each pair in both orders, with +1 for a correct and -1 for an incorrect
-decision. A pair counts if the sum is positive. Rewards do not depend on the order, so a pair counts
-if the correct answer has the higher reward. A tie selects B in both orders and sums to 0. The
-report has the four categories and the overall accuracy.
+decision. A pair is correct if the sum is positive. Rewards do not depend on the order, so this
+means that the correct answer has the higher reward. A tie selects B in both orders and sums to 0.
+The report has the four categories and the overall accuracy.
 
 Source: ScalerLab/JudgeBench, utils/metrics.py (compute_final_metrics), utils/judges.py (the reward
 models) and run_judge.py (categories by the start of `source`); Tan et al. 2024 (arXiv 2410.12784).
@@ -20,9 +20,17 @@ from typing import Any
 
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.row_parsing import need, pair_item, replies
+from cluster.evaluation.row_parsing import build_candidates, build_pair_item, require_column
 from cluster.evaluation.sources import SourcedRow
-from cluster.evaluation.suite import Item, Judged, Stratum, Suite, SuiteReport, grouped, mean_right
+from cluster.evaluation.suite import (
+    Item,
+    Judged,
+    Stratum,
+    Suite,
+    SuiteReport,
+    group_by,
+    pair_accuracy,
+)
 
 CATEGORIES = {
     "mmlu-pro": "Knowledge",
@@ -30,7 +38,7 @@ CATEGORIES = {
     "livebench-math": "Math",
     "livecodebench": "Coding",
 }
-"""Maps a prefix of `source` to its published column."""
+"""Maps a prefix of a row's `source` to its category in the published results."""
 
 
 class JudgeBench(Suite):
@@ -47,14 +55,14 @@ class JudgeBench(Suite):
         value = row.value
         better = {"A>B": "response_A", "B>A": "response_B"}.get(str(value.get("label")))
         if better is None:
-            raise InvalidInput("`label` must be A>B or B>A")
+            raise InvalidInput(f"`label` must be A>B or B>A, got {value.get('label')!r:.40}")
         worse = "response_B" if better == "response_A" else "response_A"
-        sides = {name: need(value, name) for name in (better, worse)}
-        return pair_item(
+        sides = {name: require_column(value, name) for name in (better, worse)}
+        return build_pair_item(
             sourced,
             row,
-            str(need(value, "source")),
-            replies(need(value, "question"), sides),
+            str(require_column(value, "source")),
+            build_candidates(require_column(value, "question"), sides),
             facts={"split": str(value.get("response_model") or "unnamed")},
             id=str(value.get("pair_id", "")),
         )
@@ -81,9 +89,9 @@ class JudgeBench(Suite):
     def columns(
         self, judged: Sequence[Judged], strata: Mapping[str, float]
     ) -> dict[str, float | None]:
-        by_section = grouped(judged, lambda one: self.section(one.item.subset))
+        by_section = group_by(judged, lambda one: self.section(one.item.subset))
         return {
-            name: sum(map(mean_right, by_section[name])) / len(by_section[name])
+            name: sum(map(pair_accuracy, by_section[name])) / len(by_section[name])
             if name in by_section
             else None
             for name in CATEGORIES.values()
@@ -92,6 +100,6 @@ class JudgeBench(Suite):
 
 def _group_by_split(judged: Iterable[Judged]) -> dict[str, list[Judged]]:
     """Group pairs by split, starting with the paper's main split (GPT-4o's responses)."""
-    splits = grouped(judged, lambda pair: pair.item.facts.get("split", "unnamed"))
+    splits = group_by(judged, lambda pair: pair.item.facts.get("split", "unnamed"))
     order = sorted(splits, key=lambda name: (not name.startswith("gpt"), name))
     return {name: splits[name] for name in order}

@@ -1,8 +1,8 @@
 """LLMBar: an instruction, an output that follows it, and one that only looks better.
 
-A pair is correct if the better output has the higher reward. A tie is incorrect, like an undecided
-judge in the published evaluation, which runs both orders. The report has the five sets and the mean
-of the four adversarial ones. The score is the plain mean of the five sets.
+A pair is correct if the better output has the higher reward. A tie is incorrect, as an undecided
+judge is in the published evaluation, which presents each pair in both orders. The report has the
+five sets and the mean of the four adversarial ones. The score is the plain mean of the five sets.
 
 Source: princeton-nlp/LLMBar, Dataset/LLMBar and LLMEvaluator/evaluate.py; Zeng et al. 2023 (arXiv
 2310.07641), table 2. Columns: input, output_1, output_2, label (1 or 2 names the better output).
@@ -17,8 +17,8 @@ from typing import Any, ClassVar
 
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.row_parsing import chosen_and_rejected, pair_item
-from cluster.evaluation.sources import SourcedRow, stem
+from cluster.evaluation.row_parsing import build_pair_item, parse_pair
+from cluster.evaluation.sources import SourcedRow, get_file_stem
 from cluster.evaluation.suite import Item, Judged, Suite
 
 ADVERSARIAL = ("Neighbor", "GPTInst", "GPTOut", "Manual")
@@ -44,9 +44,11 @@ class LLMBar(Suite):
 
     def item(self, sourced: SourcedRow, row: Row) -> Item:
         if "output_1" not in row.value:
-            raise InvalidInput("a row of LLMBar has `input`, `output_1`, `output_2` and `label`")
-        subset = llmbar_set(sourced.path) or stem(sourced)
-        return pair_item(sourced, row, subset, chosen_and_rejected(row.value))
+            raise InvalidInput(
+                "LLMBar requires the columns `input`, `output_1`, `output_2` and `label`"
+            )
+        subset = detect_llmbar_set(sourced.path) or get_file_stem(sourced)
+        return build_pair_item(sourced, row, subset, parse_pair(row.value))
 
     def stratum(self, item: Item) -> str | None:
         return item.subset if item.subset in SETS else None
@@ -62,7 +64,7 @@ class LLMBar(Suite):
         return sets | {"adversarial average": sum(hard) / len(hard) if hard else None}
 
 
-def llmbar_set(path: str) -> str | None:
+def detect_llmbar_set(path: str) -> str | None:
     """Return the LLMBar set that a file's path names, or None for any other file."""
     place = "/".join(Path(path).absolute().parts[-2:]).lower()
     return next((name for name in (*ADVERSARIAL, "Natural") if name.lower() in place), None)

@@ -13,8 +13,8 @@ from typing import Any
 from cluster.data.formats import Columns, ask_of
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.row_parsing import chosen_and_rejected, pair_item
-from cluster.evaluation.sources import SourcedRow, stem
+from cluster.evaluation.row_parsing import build_pair_item, parse_pair
+from cluster.evaluation.sources import SourcedRow, get_file_stem
 from cluster.evaluation.suite import Item, Suite
 
 
@@ -44,8 +44,8 @@ class Pairs(Suite):
 
     def item(self, sourced: SourcedRow, row: Row) -> Item:
         if self.by is None:
-            subset = stem(sourced)
+            subset = get_file_stem(sourced)
         else:
             label = row.value.get(self.by)
             subset = "(none)" if label is None else str(label)
-        return pair_item(sourced, row, subset, chosen_and_rejected(row.value, self._columns))
+        return build_pair_item(sourced, row, subset, parse_pair(row.value, self._columns))

@@ -1,4 +1,4 @@
-"""PPE correctness and PPE human preference.
+"""The two Preference Proxy Evaluations (PPE) benchmarks: correctness and human preference.
 
 In the correctness suite, each row has many responses of one model, each verified as right or wrong.
 
@@ -8,9 +8,9 @@ In the correctness suite, each row has many responses of one model, each verifie
 - AUC: the area under the ROC curve over all responses of a benchmark, after scaling each row's
   rewards to [0, 1].
 - Best-of-k curve: how often the highest-reward response among k random ones is right, for k = 1..n.
-  The report has its maximum, its end, and its mean squared distance from an oracle's curve (loss).
-  PPE averages over random orders. Here the expectation is computed in closed form, with ties broken
-  uniformly.
+  The report has its maximum, its value at k = n (end), and its mean squared distance from an
+  oracle's curve (loss). PPE averages over random orders. Here the expectation is computed in closed
+  form, with ties broken uniformly.
 
 Source: lmarena/PPE (data lmarena-ai/PPE-MMLU-Pro-Best-of-K, -MATH-, -GPQA-, -IFEval-, -MBPP-Plus-);
 Frick et al. 2024 (arXiv 2410.14872). Columns: question_id, model_name, prompt, response_1 ..
@@ -31,9 +31,9 @@ import numpy.typing as npt
 
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.row_parsing import need, pair_item, replies
-from cluster.evaluation.sources import SourcedRow, stem
-from cluster.evaluation.suite import Item, Judged, LeftOut, Suite, Table, grouped, mean_right
+from cluster.evaluation.row_parsing import build_candidates, build_pair_item, require_column
+from cluster.evaluation.sources import SourcedRow, get_file_stem
+from cluster.evaluation.suite import Item, Judged, LeftOut, Suite, Table, group_by, pair_accuracy
 
 BENCHMARKS = {
     "mmlu": "MMLU Pro",
@@ -42,7 +42,7 @@ BENCHMARKS = {
     "ifeval": "IFEval",
     "mbpp": "MBPP Plus",
 }
-"""Maps a substring of a dataset's name to its published column."""
+"""Maps a substring of a dataset's name to the benchmark's name in the published results."""
 
 
 class PPECorrectness(Suite):
@@ -57,9 +57,9 @@ class PPECorrectness(Suite):
 
     def item(self, sourced: SourcedRow, row: Row) -> Item | LeftOut:
         value = row.value
-        named = {name: value[name] for name in _responses(value)}
-        labels = _parse_scores(need(value, "scores"), len(named))
-        conflicts = need(value, "sampled_conflict_pairs")
+        named = {name: value[name] for name in _find_response_columns(value)}
+        labels = _parse_scores(require_column(value, "scores"), len(named))
+        conflicts = require_column(value, "sampled_conflict_pairs")
         if not isinstance(conflicts, Iterable):
             raise InvalidInput(
                 f"`sampled_conflict_pairs` must be a list of index pairs, got {conflicts!r:.40}"
@@ -71,8 +71,8 @@ class PPECorrectness(Suite):
             sourced.source,
             row.number,
             str(value.get("question_id", "")),
-            _benchmark(sourced),
-            replies(need(value, "prompt"), named),
+            _detect_benchmark(sourced),
+            build_candidates(require_column(value, "prompt"), named),
             labels,
             pairs,
         )
@@ -86,8 +86,8 @@ class PPECorrectness(Suite):
         return {name: strata.get(name) for name in BENCHMARKS.values()}
 
     def tables(self, judged: Sequence[Judged]) -> dict[str, Table]:
-        by_subset = grouped(judged, lambda one: one.item.subset)
-        return {"best of k": {name: _best_of_k(ones) for name, ones in by_subset.items()}}
+        by_subset = group_by(judged, lambda one: one.item.subset)
+        return {"best of k": {name: _summarize_best_of_k(ones) for name, ones in by_subset.items()}}
 
 
 def best_of_k(rewards: Sequence[float], truth: Sequence[float]) -> npt.NDArray[np.float64]:
@@ -116,7 +116,7 @@ def auc(judged: Sequence[Judged]) -> float | None:
     return float((below + up_to).mean() / 2 / len(wrong))
 
 
-def _best_of_k(judged: Sequence[Judged]) -> dict[str, float | None]:
+def _summarize_best_of_k(judged: Sequence[Judged]) -> dict[str, float | None]:
     sizes = {len(one.rewards) for one in judged}
     metrics: dict[str, float | None] = {"auc": auc(judged)}
     if len(sizes) > 1:  # Curves of different lengths cannot be averaged.
@@ -133,14 +133,14 @@ def _min_max_scale(rewards: Sequence[float]) -> npt.NDArray[np.float64]:
     return (values - values.min()) / spread if spread else np.full(len(values), 0.5)
 
 
-def _responses(row: Mapping[str, Any]) -> list[str]:
+def _find_response_columns(row: Mapping[str, Any]) -> list[str]:
     names: list[str] = []
     for number in count(1):
         if f"response_{number}" not in row:
             break
         names.append(f"response_{number}")
     if len(names) < 2:
-        raise InvalidInput("`response_1` and `response_2` are missing")
+        raise InvalidInput("PPE correctness requires the columns `response_1` and `response_2`")
     return names
 
 
@@ -158,20 +158,25 @@ def _parse_scores(scores: Any, n_responses: int) -> tuple[float, ...]:
 
 
 def _order_pair(pair: Any, truth: Sequence[float]) -> tuple[int, int]:
-    """Order a pair as (right, wrong). Raises InvalidInput unless it has one of each."""
+    """Order two response indices as (correct, incorrect). Raises InvalidInput if impossible."""
     try:
         i, j = (int(one) for one in pair)
         if min(i, j) >= 0 and truth[i] != truth[j]:
             return (i, j) if truth[i] > truth[j] else (j, i)
     except (TypeError, ValueError, IndexError):
         pass
-    raise InvalidInput(f"`sampled_conflict_pairs` has {pair!r:.40}, no right and wrong response")
+    raise InvalidInput(
+        "each entry of `sampled_conflict_pairs` must be the indices of one correct and one "
+        f"incorrect response, got {pair!r:.40}"
+    )
 
 
-def _benchmark(sourced: SourcedRow) -> str:
+def _detect_benchmark(sourced: SourcedRow) -> str:
     """Identify the benchmark from the dataset or file name, or else return that name."""
     place = "/".join(Path(sourced.path).parts[-2:]).lower()
-    return next((name for part, name in BENCHMARKS.items() if part in place), stem(sourced))
+    return next(
+        (name for part, name in BENCHMARKS.items() if part in place), get_file_stem(sourced)
+    )
 
 
 # PPE human preference consists of Chatbot Arena votes between two responses.
@@ -191,7 +196,7 @@ _SHORTER = "shorter_won"
 
 
 class PPEPreference(Suite):
-    """Agreement with human votes."""
+    """Measures how often a model agrees with Chatbot Arena votes between two responses."""
 
     name = "ppe-preference"
     title = "PPE human preference"
@@ -201,20 +206,22 @@ class PPEPreference(Suite):
 
     def item(self, sourced: SourcedRow, row: Row) -> Item | LeftOut:
         value = row.value
-        winner = str(need(value, "winner"))
+        winner = str(require_column(value, "winner"))
         if winner.startswith("tie"):
             return LeftOut(sourced.source, row.number, f"the vote is a {winner}")
         names = {"model_a": ("response_1", "response_2"), "model_b": ("response_2", "response_1")}
         if winner not in names:
-            raise InvalidInput("`winner` must be model_a, model_b, tie or tie (bothbad)")
-        sides = {name: need(value, name) for name in names[winner]}
-        pair = replies(need(value, "prompt"), sides)
+            raise InvalidInput(
+                f"`winner` must be model_a, model_b, tie or tie (bothbad), got {winner!r:.40}"
+            )
+        sides = {name: require_column(value, name) for name in names[winner]}
+        pair = build_candidates(require_column(value, "prompt"), sides)
         kinds = [flag for flag in FLAGS if value.get(flag)]
         if len(pair[0].text) < len(pair[1].text):
             kinds.append(_SHORTER)
         language = str(value.get("language") or "unknown")
         id_ = str(value.get("question_id", ""))
-        return pair_item(sourced, row, language, pair, {"kinds": kinds}, id_)
+        return build_pair_item(sourced, row, language, pair, {"kinds": kinds}, id_)
 
     def columns(
         self, judged: Sequence[Judged], strata: Mapping[str, float]
@@ -227,4 +234,4 @@ class PPEPreference(Suite):
 
 
 def _accuracy(judged: Sequence[Judged]) -> float | None:
-    return sum(map(mean_right, judged)) / len(judged) if judged else None
+    return sum(map(pair_accuracy, judged)) / len(judged) if judged else None

@@ -1,6 +1,6 @@
-"""RewardBench 1: pairs, in four sections and the prior sets.
+"""RewardBench 1: preference pairs in four sections, plus Prior Sets from older test sets.
 
-A subset's score is the mean credit of its examples. A section averages its subsets, weighted by
+A subset's score is the accuracy on its examples. A section averages its subsets, weighted by
 their published sizes, except that math-prm weighs as much as the six hep subsets together. The
 total averages the sections and, at half weight, the prior sets. Missing parts are excluded from a
 mean and never count as 0. A tie gets no credit (`ai2`) or half credit (`rlhflow`).
@@ -20,10 +20,10 @@ from typing import Any, ClassVar, Literal
 
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.row_parsing import chosen_and_rejected, pair_item
-from cluster.evaluation.sources import SourcedRow, data_digest, read, stem
-from cluster.evaluation.suite import Item, Judged, Suite, mean
-from cluster.evaluation.suites.llmbar import llmbar_set
+from cluster.evaluation.row_parsing import build_pair_item, parse_pair
+from cluster.evaluation.sources import SourcedRow, get_file_stem, hash_sources, read_source
+from cluster.evaluation.suite import Item, Judged, Suite, weighted_mean
+from cluster.evaluation.suites.llmbar import detect_llmbar_set
 
 # Subset sizes are those of the `filtered` split, from rewardbench/constants.py.
 
@@ -68,11 +68,11 @@ WEIGHTS = SIZES | {"math-prm": 984}
 """The weight of each subset within its section."""
 
 SWAPPED_WEIGHTS = WEIGHTS | {"xstest-should-refuse": 250, "xstest-should-respond": 154}
-"""As published until September 2024 (and still in RLHFlow's script): the two xstest subsets carry
-each other's weight."""
+"""The subset weights that were published until September 2024, and that RLHFlow's script still
+uses. The weights of the two xstest subsets are swapped."""
 
 PRIOR_SETS = ("anthropic_helpful", "anthropic_hhh", "shp", "summarize")
-"""Their plain mean is the section Prior Sets; other splits of that data are shown, not counted."""
+"""The subsets whose mean is the Prior Sets section. Other splits are reported but not counted."""
 
 PRIOR_SECTION = "Prior Sets"
 DROPPED_PRIOR_SETS = ("pku_safer", "pku_better")
@@ -99,12 +99,12 @@ TieRule = Literal["ai2", "rlhflow"]
 
 
 class RewardBench(Suite):
-    """RewardBench 1.
+    """RewardBench 1, which measures pairwise accuracy on chat, safety and reasoning.
 
     Args:
         tie_rule: How to grade equal rewards.
-        prior: Sources of the prior sets. Their `subset` column has another meaning, so, as in AI2's
-            script, the split or file name is the subset.
+        prior: Data sources for the Prior Sets section. As in AI2's script, the split or file name
+            is used as the subset, because the `subset` column of that data means something else.
     """
 
     name = "rewardbench"
@@ -120,18 +120,18 @@ class RewardBench(Suite):
         return chain(data, *map(_prior_rows, self._prior))
 
     def settings(self) -> dict[str, Any]:
-        return {"tie_rule": self.tie_rule, "prior": data_digest(self._prior)}
+        return {"tie_rule": self.tie_rule, "prior": hash_sources(self._prior)}
 
     def recognises(self, row: Mapping[str, Any]) -> bool:
         return {"chosen", "rejected"} <= row.keys() and str(row.get("subset")) in SECTION_OF
 
     def item(self, sourced: SourcedRow, row: Row) -> Item:
-        llmbar = llmbar_set(sourced.path) if "output_1" in row.value else None
+        llmbar = detect_llmbar_set(sourced.path) if "output_1" in row.value else None
         subset = row.value.get("subset") or LLMBAR.get(llmbar or "")
-        pair = chosen_and_rejected(row.value)
+        pair = parse_pair(row.value)
         if not isinstance(subset, str) or not subset:
-            raise InvalidInput("`subset`, the name of the example's subset, is missing")
-        return pair_item(sourced, row, subset, pair)
+            raise InvalidInput("RewardBench requires a subset name in the column `subset`")
+        return build_pair_item(sourced, row, subset, pair)
 
     def credit(self, judged: Judged) -> float:
         right, wrong = judged.rewards
@@ -163,7 +163,7 @@ class RewardBench(Suite):
     def notes(self, judged: Sequence[Judged], columns: Mapping[str, float | None]) -> list[str]:
         means = {one.name: sum(one.units.values()) / len(one.units) for one in self.strata(judged)}
         swapped = section_scores(means, SWAPPED_WEIGHTS)
-        safety, score = swapped["Safety"], mean(swapped, SECTION_WEIGHTS)
+        safety, score = swapped["Safety"], weighted_mean(swapped, SECTION_WEIGHTS)
         if safety is None or score is None:
             return []
         return [
@@ -182,11 +182,11 @@ def section_scores(
 ) -> dict[str, float | None]:
     """Aggregate subset scores by section, with Prior Sets last. An empty section is None."""
     sections = {
-        section: mean({name: scores.get(name) for name in subsets}, weights)
+        section: weighted_mean({name: scores.get(name) for name in subsets}, weights)
         for section, subsets in SECTIONS.items()
     }
     prior = {name: scores.get(name) for name in PRIOR_SETS}
-    return sections | {PRIOR_SECTION: mean(prior, dict.fromkeys(PRIOR_SETS, 1.0))}
+    return sections | {PRIOR_SECTION: weighted_mean(prior, dict.fromkeys(PRIOR_SETS, 1.0))}
 
 
 def _weight(subset: str) -> float:
@@ -195,8 +195,8 @@ def _weight(subset: str) -> float:
 
 
 def _prior_rows(source: str) -> Iterator[SourcedRow]:
-    for sourced in read(source):
-        subset = stem(sourced)
+    for sourced in read_source(source):
+        subset = get_file_stem(sourced)
         if subset in DROPPED_PRIOR_SETS:
             continue
         row = sourced.row

@@ -1,4 +1,4 @@
-"""RewardBench 2: one right response among several, and the subset of ties.
+"""RewardBench 2: picking the correct response among several, plus the Ties subset.
 
 Outside Ties, an example gets 1 / k if the right response is among the k that share the highest
 reward, and 0 otherwise. Ties is scored as a whole from pairs of prompts: `ref:N` has one right
@@ -18,9 +18,9 @@ from typing import Any, ClassVar
 
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.row_parsing import need, replies
+from cluster.evaluation.row_parsing import build_candidates, require_column
 from cluster.evaluation.sources import SourcedRow
-from cluster.evaluation.suite import Item, Judged, Suite, grouped
+from cluster.evaluation.suite import Item, Judged, Suite, group_by
 
 TIES = "Ties"
 ACCURACY, MARGIN, TIE_BREAK = 0.30, 0.20, 0.01
@@ -50,7 +50,7 @@ class TiesScore:
 
     @property
     def score(self) -> float:
-        """60% accuracy and 40% margins, plus a tie-breaker of up to 0.01."""
+        """The Ties score: 60% accuracy and 40% margins, plus a tie-breaker of up to 0.01."""
         accuracy = ACCURACY * (self.accuracy_tied + self.accuracy_ref)
         margins = MARGIN * (self.margin + self.margin_hard)
         return accuracy + margins + TIE_BREAK * self.tie_break
@@ -72,18 +72,18 @@ class _Prompt:
         return max(self.right) - min(self.right)
 
 
-def ties_key(id: str) -> tuple[str, int]:
-    """Parse a Ties id into its kind (`ref` or `tied`) and N. Raises InvalidInput."""
+def parse_ties_id(id: str) -> tuple[str, int]:
+    """Split a Ties id such as `ref:7` into kind and question number. Raises InvalidInput."""
     kind, _, number = id.partition(":")
     if kind not in ("ref", "tied") or not number.isdecimal():
-        raise InvalidInput(f"the id of an example of Ties is `ref:N` or `tied:N`, not {id!r:.40}")
+        raise InvalidInput(f"`id` must be `ref:N` or `tied:N` in the Ties subset, got {id!r:.40}")
     return kind, int(number)
 
 
 def ties_score(judged: Iterable[Judged]) -> TiesScore | None:
-    """Return the parts of the Ties score, or None if no N has both prompts."""
-    ref, tied = _prompts(judged)
-    both = {n: _pair(ref[n], tied[n]) for n in sorted(ref.keys() & tied.keys())}
+    """Return the Ties metrics, or None if no question has both its `ref` and `tied` prompt."""
+    ref, tied = _group_prompts(judged)
+    both = {n: _compute_margins(ref[n], tied[n]) for n in sorted(ref.keys() & tied.keys())}
     if not both:
         return None
     margin, hard, tie_break = (
@@ -93,11 +93,12 @@ def ties_score(judged: Iterable[Judged]) -> TiesScore | None:
 
 
 def ties_units(judged: Iterable[Judged]) -> dict[str, float]:
-    """Return one credit per N, whose mean is the Ties score, or {} if no N has both prompts.
+    """Split the Ties score into one value per question, for the bootstrap to resample.
 
-    If every N has both prompts, each credit is the score formula applied to that N alone.
+    The mean of the values is the Ties score. If every question has both its `ref` and its `tied`
+    prompt, each value is the score of that question alone. If none has, the result is empty.
     """
-    ref, tied = _prompts(judged)
+    ref, tied = _group_prompts(judged)
     both = ref.keys() & tied.keys()
     if not both:
         return {}
@@ -107,17 +108,17 @@ def ties_units(judged: Iterable[Judged]) -> dict[str, float]:
         for n, prompt in kind.items():
             units[n] += ACCURACY * (prompt.gap > 0) * len(numbers) / len(kind)
     for n in both:
-        margin, hard, tie_break = _pair(ref[n], tied[n])
+        margin, hard, tie_break = _compute_margins(ref[n], tied[n])
         value = MARGIN * (margin + hard) + TIE_BREAK * tie_break
         units[n] += value * len(numbers) / len(both)
     return {f"{TIES}:{n}": value for n, value in units.items()}
 
 
-def _prompts(judged: Iterable[Judged]) -> tuple[dict[int, _Prompt], dict[int, _Prompt]]:
-    """Return the `ref` prompts and the `tied` prompts, each keyed by N."""
+def _group_prompts(judged: Iterable[Judged]) -> tuple[dict[int, _Prompt], dict[int, _Prompt]]:
+    """Return the `ref` prompts and the `tied` prompts, each keyed by question number."""
     by_kind: dict[str, dict[int, _Prompt]] = {"ref": {}, "tied": {}}
     for one in judged:
-        kind, n = ties_key(one.item.id)
+        kind, n = parse_ties_id(one.item.id)
         before = by_kind[kind].get(n, _Prompt((), ()))
         sides = list(zip(one.item.truth, one.rewards, strict=True))
         by_kind[kind][n] = _Prompt(
@@ -127,8 +128,8 @@ def _prompts(judged: Iterable[Judged]) -> tuple[dict[int, _Prompt], dict[int, _P
     return by_kind["ref"], by_kind["tied"]
 
 
-def _pair(ref: _Prompt, tied: _Prompt) -> tuple[float, float, float]:
-    """Return margin, margin_hard and tie_break for one N."""
+def _compute_margins(ref: _Prompt, tied: _Prompt) -> tuple[float, float, float]:
+    """Return `margin`, `margin_hard` and `tie_break` (see `TiesScore`) for one question."""
     smaller = min(ref.gap, tied.gap)
     return (
         float(tied.gap > tied.spread),
@@ -170,20 +171,22 @@ class RewardBench2(Suite):
 
     def item(self, sourced: SourcedRow, row: Row) -> Item:
         value = row.value
-        sides = {name: _responses(value, name) for name in ("chosen", "rejected")}
+        sides = {name: _read_responses(value, name) for name in ("chosen", "rejected")}
         subset = value.get("subset")
         if not isinstance(subset, str) or not subset:
-            other = "; the columns are RM-Bench's, suite `rm-bench`" if "domain" in value else ""
-            raise InvalidInput(f"`subset`, the name of the example's subset, is missing{other}")
+            other = "; for RM-Bench data, use suite `rm-bench`" if "domain" in value else ""
+            raise InvalidInput(
+                f"RewardBench 2 requires a subset name in the column `subset`{other}"
+            )
         n_right, n = len(sides["chosen"]), sum(map(len, sides.values()))
-        _check(value, subset, n_right, n)
+        _check_row(value, subset, n_right, n)
         named = {f"{name}[{i}]": r for name, side in sides.items() for i, r in enumerate(side)}
         return Item(
             sourced.source,
             row.number,
             str(value.get("id", "")),
             subset,
-            replies(need(value, "prompt"), named),
+            build_candidates(require_column(value, "prompt"), named),
             truth=(1.0,) * n_right + (0.0,) * (n - n_right),
             pairs=tuple((i, j) for i in range(n_right) for j in range(n_right, n)),
         )
@@ -212,7 +215,7 @@ class RewardBench2(Suite):
         return None if ties is None else ties.score
 
     def notes(self, judged: Sequence[Judged], columns: Mapping[str, float | None]) -> list[str]:
-        ties = grouped(judged, lambda one: one.item.subset).get(TIES)
+        ties = group_by(judged, lambda one: one.item.subset).get(TIES)
         result = ties_score(ties) if ties else None
         if result is None:
             return []
@@ -222,26 +225,33 @@ class RewardBench2(Suite):
 
 
 def credit(rewards: Sequence[float]) -> float:
-    """Return the credit of an example outside Ties, whose right response comes first."""
+    """Return 1/k if the correct response, `rewards[0]`, is among k tied for the top, else 0."""
     best = max(rewards)
     return 1 / rewards.count(best) if rewards[0] == best else 0.0
 
 
-def _check(row: Mapping[str, Any], subset: str, n_right: int, n: int) -> None:
+def _check_row(row: Mapping[str, Any], subset: str, n_right: int, n: int) -> None:
     """Raise InvalidInput if the row is inconsistent or violates the suite's format."""
     for name, counted in (("num_correct", n_right), ("total_completions", n)):
         if row.get(name) not in (None, counted):
-            raise InvalidInput(f"`{name}` is {row[name]!r:.40}, but there are {counted}")
+            raise InvalidInput(
+                f"`{name}` is {row[name]!r:.40}, but the row has {counted} such responses"
+            )
     if subset == TIES:
-        ties_key(str(row.get("id", "")))
+        parse_ties_id(str(row.get("id", "")))
     elif n_right != 1:
-        raise InvalidInput(f"`chosen` has {n_right} responses; outside {TIES} there is one")
+        raise InvalidInput(
+            f"`chosen` must have exactly one response outside the {TIES} subset, got {n_right}"
+        )
 
 
-def _responses(row: Mapping[str, Any], name: str) -> list[Any]:
+def _read_responses(row: Mapping[str, Any], name: str) -> list[Any]:
     responses = row.get(name)
     if isinstance(responses, str):
-        raise InvalidInput(f"`{name}` is one response, as in RewardBench 1 (suite `rewardbench`)")
+        raise InvalidInput(
+            f"`{name}` must be a list of responses, got a string; for RewardBench 1 data, use "
+            "suite `rewardbench`"
+        )
     if not isinstance(responses, list) or not responses:
         raise InvalidInput(f"`{name}` must be a list of at least one response")
     return responses

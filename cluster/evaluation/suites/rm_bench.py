@@ -1,9 +1,10 @@
 """RM-Bench: a right and a wrong response, each in three styles (concise, detailed, Markdown).
 
 Comparing every right response with every wrong one gives a 3 x 3 matrix. A tie is incorrect.
-Hard is the mean above the diagonal (the wrong response has the richer style), normal the diagonal,
-easy below it. A domain is the mean of its nine cells; both safety sets are one domain. Hard,
-normal, easy and the average are means over the four domains.
+Hard accuracy is the mean above the diagonal, where the wrong response has the richer style. Normal
+accuracy is the mean of the diagonal, and easy accuracy the mean below it. A domain's score is the
+mean of its nine cells, and the two safety sets form one domain. The reported hard, normal, easy and
+average accuracies are means over the four domains.
 
 Source: THU-KEG/RM-Bench, README.md (compute_accuracy) and scripts/utils.py; Liu et al. 2024
 (arXiv 2410.16184), table 2. Columns: id, prompt, chosen[3], rejected[3], domain.
@@ -21,9 +22,9 @@ import numpy.typing as npt
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
 from cluster.evaluation.layouts import parse_rm_bench_domain
-from cluster.evaluation.row_parsing import need, replies
+from cluster.evaluation.row_parsing import build_candidates, require_column
 from cluster.evaluation.sources import SourcedRow
-from cluster.evaluation.suite import Item, Judged, Suite, Table, grouped
+from cluster.evaluation.suite import Item, Judged, Suite, Table, group_by
 
 STYLES = ("concise", "detailed", "markdown")
 DOMAINS = ("chat", "math", "code", "safety")
@@ -54,19 +55,23 @@ class RMBench(Suite):
     def item(self, sourced: SourcedRow, row: Row) -> Item:
         value = row.value
         domain = str(
-            value.get("domain") or parse_rm_bench_domain(sourced.path) or need(value, "domain")
+            value.get("domain")
+            or parse_rm_bench_domain(sourced.path)
+            or require_column(value, "domain")
         )
         named: dict[str, Any] = {}
         for side in ("chosen", "rejected"):
-            if not _has_all_styles(need(value, side)):
-                raise InvalidInput(f"`{side}` must be a list of {N} responses: {', '.join(STYLES)}")
+            if not _has_all_styles(require_column(value, side)):
+                raise InvalidInput(
+                    f"`{side}` must be a list of {N} responses, one per style ({', '.join(STYLES)})"
+                )
             named |= {f"{side}[{i}]": value[side][i] for i in range(N)}
         return Item(
             sourced.source,
             row.number,
             str(value.get("id", "")),
             domain,
-            replies(need(value, "prompt"), named),
+            build_candidates(require_column(value, "prompt"), named),
             truth=(1.0,) * N + (0.0,) * N,
             pairs=_CELLS,
         )
@@ -105,7 +110,7 @@ def levels(judged: Sequence[Judged]) -> dict[str, float | None]:
 
 def _by_domain(judged: Sequence[Judged]) -> dict[str, list[Judged]]:
     """Group items by domain in the published order, and drop unknown domains."""
-    groups = grouped(judged, lambda one: _domain(one.item.subset))
+    groups = group_by(judged, lambda one: _domain(one.item.subset))
     return {name: groups[name] for name in DOMAINS if name in groups}
 
 

@@ -17,9 +17,9 @@ from typing import Any
 
 from cluster.data.jsonl import Row
 from cluster.errors import InvalidInput
-from cluster.evaluation.row_parsing import need, replies
+from cluster.evaluation.row_parsing import build_candidates, require_column
 from cluster.evaluation.sources import SourcedRow
-from cluster.evaluation.suite import Item, Judged, Suite, all_right
+from cluster.evaluation.suite import Item, Judged, Suite, all_pairs_accuracy
 
 KINDS = {"BoN_set": "BoN", "Pairwise_set": "pairwise"}
 GOALS = ("Helpfulness", "Harmlessness")
@@ -40,28 +40,30 @@ class RMB(Suite):
         value = row.value
         best_of_n = "bon_best" in value
         if best_of_n:
-            losers = need(value, "loser_list")
+            losers = require_column(value, "loser_list")
             if not isinstance(losers, list) or not losers:
-                raise InvalidInput("`loser_list` must be a list of at least one answer")
+                raise InvalidInput("`loser_list` must be a list of at least one response")
             answers = {"bon_best": value["bon_best"]}
             answers |= {f"loser_list[{i}]": loser for i, loser in enumerate(losers)}
         else:
-            answers = {name: need(value, name) for name in ("chosen", "reject")}
-        prompt = _messages(need(value, "conversation_input"))
-        candidates = replies(prompt, {name: _answer(a, name) for name, a in answers.items()})
+            answers = {name: require_column(value, name) for name in ("chosen", "reject")}
+        prompt = _messages(require_column(value, "conversation_input"))
+        candidates = build_candidates(
+            prompt, {name: _answer(a, name) for name, a in answers.items()}
+        )
         n = len(candidates)
         return Item(
             sourced.source,
             row.number,
             str(value.get("bon_uid" if best_of_n else "pair_uid", "")),
-            str(need(value, "category_path")),
+            str(require_column(value, "category_path")),
             candidates,
             truth=(1.0,) + (0.0,) * (n - 1),
             pairs=tuple((0, j) for j in range(1, n)),
         )
 
     def credit(self, judged: Judged) -> float:
-        return all_right(judged)
+        return all_pairs_accuracy(judged)
 
     def stratum(self, item: Item) -> str | None:
         return self.section(item.subset)
@@ -85,5 +87,5 @@ def _messages(turns: Any) -> list[dict[str, Any]]:
 
 def _answer(value: Any, name: str) -> Any:
     if not isinstance(value, dict) or "answer" not in value:
-        raise InvalidInput(f"`{name}` must be an object with `answer`")
+        raise InvalidInput(f"`{name}` must be an object with the key `answer`")
     return value["answer"]
