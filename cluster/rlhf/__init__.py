@@ -1,3 +1,3 @@
-"""Training with rewards: RAFT, iterative DPO, PPO and Bradley-Terry reward models."""
+"""Training of policies (RAFT, iterative DPO, PPO) and of Bradley-Terry reward models."""
 
 import cluster.engine  # noqa: F401 - sets OpenMP's wait policy before torch is imported

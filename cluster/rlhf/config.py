@@ -17,12 +17,12 @@ from cluster.types import BosPolicy, InsertedFields, Numerics, Stored, Truncatio
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sampling(Stored):
-    """How responses are sampled; top_k and top_p are off."""
+    """Settings for sampling responses from the policy. Top-k and top-p filtering are disabled."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     n: Count = 8
-    """Responses per prompt."""
+    """Number of responses to sample per prompt."""
     temperature: Positive = 1.0
     """Sampling temperature; 1 samples from the model's unmodified distribution."""
     max_new_tokens: Count = 128
@@ -31,18 +31,19 @@ class Sampling(Stored):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SftConfig(Stored):
-    """Supervised fine-tuning with a constant learning rate and a new AdamW optimizer per stage."""
+    """Settings for supervised fine-tuning, with a constant learning rate and a new AdamW optimizer
+    in each stage."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     lr: Positive = 2e-5
     """Learning rate."""
     epochs: Count = 1
-    """Passes over the chats."""
+    """Number of training passes over the selected responses."""
     batch: Count = 16
-    """Chats per optimizer step."""
+    """Number of conversations per optimizer step."""
     max_grad_norm: Positive = 1.0
-    """Gradients are clipped to this norm."""
+    """Maximum gradient norm; larger gradients are clipped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,16 +59,17 @@ class PolicyRun(Stored):
     """Initial policy: a causal language model with a chat template (a folder or `id[@revision]`),
     or `generated` for a tiny model fine-tuned on good and bad synthetic responses."""
     prompts: str = "generated"
-    """Rows with `prompt` (a file, folder, glob, URL or Hub dataset), or `generated`."""
+    """Source of the training prompts: a file, folder, glob, URL or Hub dataset with a `prompt`
+    column, or `generated` for synthetic prompts."""
     fields: tuple[str, ...] = ()
-    """Row fields that the rewards of a running service need, such as `answer`."""
+    """Columns of each prompt row to send to the service's reward functions, such as `answer`."""
     device: str = "auto"
-    """Device of the policy: `auto` (a GPU if there is one), `cuda:1`, `cpu`."""
+    """Device to run the policy on: `auto` (a GPU if there is one), `cpu`, `cuda` or `cuda:N`."""
     report_to: tuple[Tracker, ...] = ()
-    """Trackers in addition to log.jsonl: `tensorboard`, `wandb` (offline unless WANDB_MODE is
-    set)."""
+    """Experiment trackers to log to in addition to log.jsonl: `tensorboard` or `wandb` (offline
+    unless WANDB_MODE is set)."""
     reward: EngineConfig = field(default_factory=EngineConfig)
-    """The reward model. Ignored if a running service provides the rewards."""
+    """Engine settings of the reward model. Not used if a running service provides the rewards."""
 
 
 LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
@@ -75,14 +77,14 @@ LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj",
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoraSettings(Stored):
-    """Low-rank adapters (arXiv 2106.09685), which are merged into the saved weights."""
+    """Settings for LoRA (arXiv 2106.09685). The adapters are merged into the saved weights."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     rank: Count = 16
-    """Adapter rank."""
+    """Rank of the LoRA adapters."""
     alpha: Count = 32
-    """Scale of the update: alpha / rank."""
+    """LoRA scaling parameter; each adapter's output is multiplied by alpha / rank."""
     dropout: Share = 0.0
     """Dropout probability of the adapter input."""
     layers: tuple[str, ...] = LINEAR_LAYERS
@@ -99,13 +101,13 @@ class LoopConfig(Stored):
     __pydantic_config__: ClassVar[Any] = STRICT
 
     stages: Count = 8
-    """Number of stages; each one samples, scores and trains once."""
+    """Number of stages (iterations); each one samples responses, scores them and trains on them."""
     prompts: Count = 96
-    """Prompts per stage, drawn without replacement."""
+    """Number of prompts per stage, sampled without replacement."""
     random: bool = False
-    """Run as the random control, which ignores rewards when it selects responses."""
+    """Run as a random baseline: RAFT selects random responses, and DPO uses random labels."""
     sampling: Sampling = field(default_factory=lambda: Sampling(max_new_tokens=64))
-    """How responses are sampled."""
+    """Settings for sampling responses from the policy."""
     transforms: tuple[TransformConfig, ...] = ()
     """Transforms applied in order to each prompt's raw rewards before selection. samples.jsonl
     records the raw and the transformed rewards."""
@@ -115,7 +117,8 @@ class LoopConfig(Stored):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GenerationConfig(Stored):
-    """How responses are generated. Without `url` and `command`, this process generates them."""
+    """Settings for generating responses with an OpenAI-compatible server. If neither `url` nor
+    `command` is set, Transformers generates them in this process."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
@@ -123,41 +126,43 @@ class GenerationConfig(Stored):
     """URL of a running OpenAI-compatible server, such as `http://localhost:8000/v1`. It must load
     the folder that a request names as its model, because the policy changes with each stage."""
     command: str | None = None
-    """Command that starts such a server for each policy. The server is stopped before training.
-    Example: `vllm serve {model} --host 127.0.0.1 --port {port} --generation-config vllm`."""
+    """Command that starts an OpenAI-compatible server for each stage's policy. The server is
+    stopped before training. Example:
+    `vllm serve {model} --host 127.0.0.1 --port {port} --generation-config vllm`."""
     concurrency: Count = 64
-    """Maximum number of requests in flight; each request generates one response."""
+    """Maximum number of generation requests in flight; each request generates one response."""
     retries: Annotated[int, Ge(0)] = 4
-    """Number of retries after a transient failure."""
+    """Number of times to retry a generation request after a transient failure."""
     timeout_s: Positive = 900.0
-    """Timeout in seconds for the server's startup and for each request."""
+    """Timeout in seconds for the generation server's startup and for each request."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainerConfig(Stored):
-    """Training of each stage with TRL, in separate processes started by `accelerate launch`."""
+    """Settings for training each stage with TRL, in processes started by `accelerate launch`."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     processes: Count | None = None
-    """Number of processes; null takes it from the `accelerate` file, or else uses one per GPU. With
-    one process on the CPU, training runs in the main process."""
+    """Number of training processes; null uses the number in the `accelerate` file, or else one per
+    GPU. With one process on the CPU, training runs in the main process."""
     accelerate: str | None = None
-    """File written by `accelerate config`, for FSDP, DeepSpeed or multiple nodes."""
+    """Path of a file written by `accelerate config`, for FSDP, DeepSpeed or multiple nodes."""
     dtype: Literal["bfloat16", "float32"] = "bfloat16"
     """Compute dtype of training, and dtype of the saved policy. Trainable weights are float32
     during training."""
     micro_batch: Count | None = None
-    """Chats or pairs per forward pass in each process; gradients accumulate up to `batch`. null
-    uses the process's whole share of the batch."""
+    """Number of conversations or pairs per forward pass in each process; gradients accumulate up
+    to `batch`. null uses the process's whole share of the batch."""
     max_length: Count | None = None
-    """Longer chats are truncated on the right; null uses the policy's max_position_embeddings."""
+    """Maximum tokens of a training conversation; longer ones are truncated on the right. null uses
+    the policy's max_position_embeddings."""
     gradient_checkpointing: bool = True
     """Recompute activations in the backward pass instead of storing them."""
     lora: LoraSettings | None = None
     """Train LoRA adapters instead of all weights; they are merged after each stage."""
     save_steps: Count = 50
-    """Steps between checkpoints, from which an interrupted stage resumes."""
+    """Number of optimizer steps between checkpoints, from which an interrupted stage resumes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,21 +171,22 @@ class LoopRun(PolicyRun):
 
     inserted_fields: ClassVar[InsertedFields] = {
         9: ("fields",),
-        10: ("fields", "generation", "trainer"),  # A subclass with its one section.
+        10: ("fields", "generation", "trainer"),  # The layout of RaftRun and DpoRun.
     }
 
     out: str = "out/loop"
     """Output folder for the stages and the run's logs."""
     evaluation: str | None = None
-    """Held-out prompts, never trained on; None holds out some of `prompts`."""
+    """Source of the evaluation prompts, which are never trained on; null holds out
+    `evaluation_prompts` of the training prompts."""
     evaluation_prompts: Count = 192
     """Maximum number of prompts to evaluate on."""
     control: bool = True
-    """Also run the random control, from the same policy."""
+    """Also train a random baseline, which ignores the rewards, from the same initial policy."""
     generation: GenerationConfig = field(default_factory=GenerationConfig)
-    """How responses are generated."""
+    """Settings for generating responses with an OpenAI-compatible server."""
     trainer: TrainerConfig | None = None
-    """Train in separate processes; null trains in this process, in float32."""
+    """Settings for training in separate processes; null trains in this process, in float32."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -188,9 +194,9 @@ class RaftConfig(LoopConfig):
     """Settings of the RAFT loop."""
 
     top_k: Count = 1
-    """Responses per prompt to fine-tune on."""
+    """Number of highest-reward responses per prompt to fine-tune on."""
     sft: SftConfig = field(default_factory=lambda: SftConfig(lr=3e-4, epochs=2))
-    """Fine-tuning on the selected responses."""
+    """Settings for fine-tuning on the selected responses."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -205,7 +211,7 @@ class RaftRun(LoopRun):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DpoLossConfig(Stored):
-    """Settings of TRL's DPOConfig, with a new AdamW per iteration."""
+    """Settings that are passed to TRL's DPOConfig. Each stage starts a new AdamW optimizer."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
     inserted_fields: ClassVar[InsertedFields] = {7: ("lr_scheduler_type", "warmup_ratio")}
@@ -213,7 +219,7 @@ class DpoLossConfig(Stored):
     beta: Positive = 0.1
     """Strength of the KL regularization towards the reference policy."""
     loss_type: Literal["sigmoid", "ipo", "hinge"] = "sigmoid"
-    """Loss type, as named in TRL; `sigmoid` is the loss of the DPO paper."""
+    """DPO loss variant, as named in TRL; `sigmoid` is the loss of the DPO paper."""
     lr: Positive = 5e-7
     """Peak learning rate."""
     lr_scheduler_type: Literal["linear", "cosine", "constant"] = "linear"
@@ -221,13 +227,13 @@ class DpoLossConfig(Stored):
     warmup_ratio: Share = 0.0
     """Fraction of the steps used for warm-up."""
     epochs: Count = 2
-    """Passes over the pairs."""
+    """Number of training passes over the preference pairs."""
     batch: Count = 16
-    """Pairs per optimizer step."""
+    """Number of preference pairs per optimizer step."""
     weight_decay: NotNegative = 0.0
     """Weight decay of AdamW."""
     max_grad_norm: Positive = 1.0
-    """Gradients are clipped to this norm."""
+    """Maximum gradient norm; larger gradients are clipped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -235,13 +241,13 @@ class DpoConfig(LoopConfig):
     """Settings of the iterative DPO loop."""
 
     method: PairMethod = "max_min"
-    """How a pair is chosen; see `reward-cluster pairs`."""
+    """Rule that picks each prompt's chosen and rejected response; see `reward-cluster pairs`."""
     length_penalty: NotNegative = 0.0
-    """Subtracted from a reward per character before pairs are chosen."""
+    """Penalty per response character, subtracted from the reward before pairs are chosen."""
     reference: Literal["start", "previous"] = "start"
-    """Reference policy: the run's initial policy, or the policy before each stage."""
+    """DPO reference: the run's initial policy (`start`) or the previous stage's (`previous`)."""
     dpo: DpoLossConfig = field(default_factory=lambda: DpoLossConfig(lr=3e-4))
-    """Training on the pairs, by TRL's DPOTrainer."""
+    """Settings for training on the pairs with TRL's DPOTrainer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -264,7 +270,7 @@ AdvantageEstimator = Literal["gae", "grpo", "rloo"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LossConfig(Stored):
-    """The PPO objective."""
+    """Settings of the PPO objective: KL penalty, clipping and reward shaping."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
     renamed: ClassVar[Mapping[str, str]] = {
@@ -281,30 +287,31 @@ class LossConfig(Stored):
     """Per-token KL penalty coefficient. The penalty is subtracted from the reward (`gae`, `rloo`)
     or added to the loss (`grpo`)."""
     kl_target: Positive | None = None
-    """Target KL in nats per response; if given, `kl_coef` adapts to it (arXiv 1909.08593)."""
+    """Target KL in nats per response; if set, `kl_coef` adapts to it (arXiv 1909.08593)."""
     kl_horizon: Count = 10_000
-    """Responses over which `kl_coef` adapts to the target."""
+    """Number of responses over which `kl_coef` adapts to `kl_target`; larger adapts more slowly."""
     kl_estimator: Estimator = "k1"
-    """Estimator of the KL in the reward; the KL in GRPO's loss is always k3."""
+    """KL estimator for the reward penalty: `k1` (unbiased) or `k3` (never negative). The KL term of
+    GRPO's loss always uses `k3`."""
     gamma: Discount = 1.0
-    """Discount per token."""
+    """Discount factor per token in generalized advantage estimation."""
     lam: Discount = 0.95
     """Lambda of generalized advantage estimation."""
     cliprange: Positive = 0.2
-    """Clip range of the policy ratio."""
+    """Maximum deviation from 1 of the new-to-old probability ratio in PPO's clipped objective."""
     cliprange_value: Positive = 0.2
-    """Clip range of the value update."""
+    """Clip range for the change of the critic's value predictions within an update."""
     vf_coef: NotNegative = 0.1
     """Weight of the value loss."""
     reward_clip_range: tuple[float, float] | None = (-10.0, 10.0)
-    """Rewards are clipped to this range before shaping; null disables clipping. The log reports the
-    clipped fraction as `reward_clip_fraction`."""
+    """Range to which rewards are clipped before penalties apply; null disables clipping. The log
+    reports the clipped fraction as `reward_clip_fraction`."""
     missing_eos_penalty: NotNegative | None = 1.0
-    """Subtracted from the reward of a truncated response; null disables the penalty."""
+    """Penalty subtracted from the reward of a truncated response; null disables it."""
     whiten_rewards: bool = False
-    """Divide a step's shaped rewards by their standard deviation first."""
+    """Scale a step's per-token rewards to unit variance around their mean (`gae` only)."""
     whiten_advantages: bool = True
-    """Whiten the advantages of `gae`; `grpo` and `rloo` use a group baseline instead."""
+    """Normalize the advantages to zero mean and unit variance (`gae` only)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -316,43 +323,45 @@ class PpoConfig(Stored):
     inserted_fields: ClassVar[InsertedFields] = {23: ("random",)}
 
     steps: Count = 60
-    """Number of steps; each one generates, scores and updates the policy."""
+    """Number of PPO steps; each one generates responses, scores them and updates the policy."""
     prompts: Count = 64
-    """Prompts per step, drawn without replacement."""
+    """Number of prompts per step, sampled without replacement."""
     chunk: Count = 8
-    """Prompts per rollout task: the unit in which generation and scoring overlap."""
+    """Number of prompts per call to a rollout worker. Each such chunk can be scored while the next
+    one is generated."""
     workers: Count = 1
-    """Rollout workers: Ray actors that generate responses."""
+    """Number of rollout workers, the Ray actors that generate responses."""
     worker_cpus: NotNegative = 0.0
-    """CPUs that Ray reserves for a rollout worker."""
+    """Number of CPUs that Ray reserves for each rollout worker."""
     worker_gpus: NotNegative = 0.0
-    """GPUs that Ray reserves for a rollout worker."""
+    """Number of GPUs that Ray reserves for each rollout worker."""
     sampling: Sampling = field(default_factory=lambda: Sampling(n=2, max_new_tokens=48))
-    """How responses are sampled."""
+    """Settings for sampling responses from the policy."""
     patience_s: Positive = 600.0
-    """Timeout in seconds for a step's rewards. The run then aborts and keeps its checkpoints."""
+    """Timeout in seconds for a step's rewards. On timeout, the run aborts; checkpoints are kept."""
     max_failed_share: Share = 0.5
     """Maximum fraction of a step's responses that may lack a reward before the run aborts."""
     futures: bool = True
-    """Score each chunk as soon as it is generated; False scores only once all chunks are
-    generated."""
+    """Score each chunk of responses as soon as it is generated; if false, scoring starts after the
+    whole step is generated."""
     transforms: tuple[TransformConfig, ...] = ()
     """Transforms applied in order to raw rewards, before `reward_clip_range`. Group transforms act
     on the responses to one prompt. The log records `reward` and `transformed_reward`."""
     random: bool = False
-    """Run as the random control, which shuffles each step's rewards among its responses."""
+    """Run as a random baseline, which shuffles each step's rewards among its responses."""
     advantage_estimator: AdvantageEstimator = "gae"
-    """`gae` uses a critic. `grpo` normalizes within a group and puts the KL in the loss (arXiv
-    2402.03300). `rloo` uses a leave-one-out baseline (arXiv 2402.14740). The last two need
-    `sampling.n` of 2 or more, and no critic."""
+    """Method for estimating advantages. `gae` uses a critic. `grpo` normalizes the rewards of each
+    prompt's responses and puts the KL in the loss (arXiv 2402.03300). `rloo` uses a leave-one-out
+    baseline (arXiv 2402.14740). The last two use no critic and require `sampling.n` >= 2."""
     loss: LossConfig = field(default_factory=LossConfig)
+    """Settings of the PPO objective."""
     num_ppo_epochs: Count = 2
-    """Passes over a step's responses."""
+    """Number of training passes over each step's responses."""
     mini_batch_size: Count = 32
-    """Responses per optimizer step."""
+    """Number of responses per optimizer step."""
     micro_train_batch_size: Count | None = None
-    """Responses per forward pass; gradients accumulate over a mini-batch. None uses the whole
-    mini-batch."""
+    """Number of responses per forward pass; gradients accumulate over a mini-batch. null uses the
+    whole mini-batch."""
     bf16: bool = False
     """Use bfloat16 for computation, rollouts and the reference policy; the learner's master weights
     stay float32."""
@@ -361,9 +370,9 @@ class PpoConfig(Stored):
     value_lr: Positive = 1e-3
     """Learning rate of the critic."""
     max_grad_norm: Positive = 1.0
-    """Gradients are clipped to this norm."""
+    """Maximum gradient norm; larger gradients are clipped."""
     checkpoint_every: Count | None = 10
-    """Steps between checkpoints; the same command resumes from the last one."""
+    """Number of steps between checkpoints; rerunning the command resumes from the last one."""
     keep_checkpoints: Count = 2
     """Number of checkpoints to retain; older ones are removed."""
     seed: int = 0
@@ -379,12 +388,13 @@ class PpoRun(PolicyRun):
     out: str = "out/ppo"
     """Output folder for the policy and the run's logs."""
     ppo: PpoConfig = field(default_factory=PpoConfig)
+    """Settings of the PPO loop."""
     control: bool = False
-    """Also run the random control, from the same policy, in the folder `control`."""
+    """Also train a baseline on shuffled rewards from the same policy, in the folder `control`."""
 
 
-# The defaults of `TrainConfig` come from the model card's script, bradley-terry-rm/llama3_8B_rm.py
-# in RLHFlow/RLHF-Reward-Modeling, with these deliberate differences:
+# The defaults of `TrainConfig` come from the training script of FsfairX-LLaMA3-RM,
+# bradley-terry-rm/llama3_8B_rm.py in RLHFlow/RLHF-Reward-Modeling, with these differences:
 #  - Evaluation pairs are held out. The script uses the first 500 rows of its training set.
 #  - A step is split into forward passes by tokens instead of by the number of pairs.
 #  - Training uses float32 weights and torch's AdamW instead of bfloat16 and paged_adamw_32bit.
@@ -409,46 +419,50 @@ class TrainConfig(Stored):
     revision: str | None = None
     """Hub commit or tag of the model to start from."""
     head: Text | None = None
-    """Name or file of the reward head, as in the engine, if the checkpoint does not identify it."""
+    """Name or description file of the reward head, like `engine.head`. Needed only if the head
+    cannot be detected from the checkpoint."""
     train: str = ""
-    """File of preference pairs, in the `chosen` + `rejected` formats of `reward-cluster score`, or
-    of responses with a target score."""
+    """Training data: a file of preference pairs (`chosen` and `rejected`, in any format that
+    `reward-cluster score` reads) or of responses with a target score."""
     columns: Mapping[str, str] = field(default_factory=dict)
     """Custom column names, such as `{prompt: question}`; `{context: ""}` ignores a column."""
     score: str = "score"
-    """Target column for regression rows, which are the rows that are not pairs."""
+    """Column that holds the target reward of regression rows (rows that are not pairs)."""
     evaluation: str | None = None
-    """File of held-out pairs, never trained on."""
+    """File of preference pairs to evaluate on; they are never trained on."""
     evaluation_share: Share = 0.0
     """Fraction of the training prompts to hold out if `evaluation` is not set."""
     out: str = "out/reward-model"
     """Output folder for the trained model, its tokenizer and the run's logs."""
     device: str = "auto"
-    """`auto` (the GPUs that `accelerate launch` assigns, else the CPU) or `cpu`."""
+    """Device to train on: `auto` (the GPUs that `accelerate launch` assigns, or else the CPU) or
+    `cpu`."""
     dtype: Literal["bfloat16", "float32"] = "bfloat16"
     """Dtype of the saved weights."""
     mixed_precision: Literal["no", "bf16"] = "bf16"
     """Precision of the forward pass; trainable weights are float32."""
     seed: int = 42
-    """Seed for the order of the pairs."""
+    """Seed for the order of the pairs, the held-out split and newly initialized weights."""
     epochs: Count = 1
-    """Passes over the pairs."""
+    """Number of training passes over the preference pairs."""
     max_steps: Count | None = None
-    """Stop after this many steps; the learning-rate schedule stays that of the whole run."""
+    """Stop after this many steps; the learning rate schedule still spans all `epochs`."""
     pairs_per_step: Count = 512
-    """Pairs per optimizer step, over all devices."""
+    """Number of pairs per optimizer step, summed over all devices."""
     forward_tokens: Count = 16384
     """Maximum tokens per forward pass, counting shared prefixes once; a larger step accumulates
     gradients."""
     numerics: Numerics = "fast"
-    """Prefix sharing in the packed forward pass: any common prefix (`fast`) or only the prompt
-    (`invariant`)."""
+    """Numerics mode of the forward pass. `fast` and `invariant` pack conversations and compute
+    common prefixes once; `reference` runs each conversation separately."""
     bos: BosPolicy = "tokenizer"
-    """BOS policy, as in the engine. The saved model records it and is served with it."""
+    """Handling of beginning-of-sequence tokens, like `engine.bos`. The saved model records the
+    setting and is served with it."""
     max_tokens: Count | None = 4096
-    """Maximum conversation length in tokens; None uses the model's max_position_embeddings."""
+    """Maximum conversation length in tokens; null uses the model's max_position_embeddings."""
     truncate: Truncation = "left"
-    """How to handle a longer conversation: `left` truncates its start, `error` rejects the pair."""
+    """Handling of conversations over `max_tokens`: `left` truncates the start, and `error` rejects
+    the pair."""
     lr: Positive = 2e-6
     """Peak learning rate."""
     min_lr_ratio: Discount = 0.0
@@ -458,28 +472,29 @@ class TrainConfig(Stored):
     weight_decay: NotNegative = 0.001
     """Weight decay of AdamW."""
     betas: tuple[float, float] = (0.9, 0.999)
-    """AdamW betas."""
+    """Decay rates (beta1, beta2) of AdamW's moment estimates."""
     max_grad_norm: Positive = 1.0
-    """Gradients are clipped to this norm."""
+    """Maximum gradient norm; larger gradients are clipped."""
     margin: bool = False
     """Use each row's `margin` as the minimum difference between its two rewards."""
     center_rewards_coefficient: NotNegative = 0.0
-    """Weight of mean((chosen + rejected)^2); 0.01 keeps rewards around zero."""
+    """Weight of the loss term mean((chosen + rejected)^2), which centers rewards around zero; 0.01
+    is typical."""
     gradient_checkpointing: bool = True
     """Recompute activations in the backward pass instead of storing them."""
     lora: LoraSettings | None = None
     """Train LoRA adapters and the head instead of all weights."""
     checkpoint_every: Count | None = 100
-    """Steps between checkpoints; the same command resumes from the last one."""
+    """Number of steps between checkpoints; rerunning the command resumes from the last one."""
     keep_checkpoints: Count = 2
     """Number of checkpoints to retain; older ones are removed."""
     evaluate_every: Count | None = None
-    """Steps between evaluations; None evaluates only at the end."""
+    """Steps between evaluations; null evaluates only at the end."""
     log_every: Count = 10
-    """Steps between printed lines; log.jsonl has every step."""
+    """Number of steps between printed progress lines; log.jsonl records every step."""
     report_to: tuple[Tracker, ...] = ()
-    """Trackers in addition to log.jsonl: `tensorboard`, `wandb` (offline unless WANDB_MODE is
-    set)."""
+    """Experiment trackers to log to in addition to log.jsonl: `tensorboard` or `wandb` (offline
+    unless WANDB_MODE is set)."""
     chat_template: Text | None = None
     """A Jinja chat template, or the path of a file with one, to use instead of the tokenizer's. It
     is saved with the model."""

@@ -16,18 +16,19 @@ from typing import Any, Unpack
 from cluster.data.groups import ResponseGroup
 from cluster.offline.selection import PairRule, Preference, choose_pair, dpo_row
 from cluster.rlhf.config import DpoConfig, DpoRun
-from cluster.rlhf.iterative.loop import Lesson
+from cluster.rlhf.iterative.loop import TrainingData
 from cluster.rlhf.iterative.loop_run import LoopOptions, launch
 from cluster.rlhf.iterative.stage_training import Job, require_trl, train_stage
 from cluster.rlhf.start import PolicyReport
 
 
 def train_dpo(config: DpoRun, **options: Unpack[LoopOptions]) -> list[PolicyReport]:
-    """Train a policy with iterative DPO, resuming after the finished stages.
+    """Train a policy with iterative DPO, or resume an interrupted run in `config.out`.
 
     Args:
-        config: The run's settings. `config.out` receives dpo/, control/ and dpo.png.
-        **options: See `LoopOptions`.
+        config: The run's settings. The folders dpo/ and control/ and the plot dpo.png are written
+            to `config.out`.
+        **options: The reward service, seeds and callbacks. See `LoopOptions`.
 
     Returns:
         One report per seed.
@@ -37,16 +38,16 @@ def train_dpo(config: DpoRun, **options: Unpack[LoopOptions]) -> list[PolicyRepo
         RewardError: If the reward service does not respond.
     """
     require_trl()
-    return launch(config, "dpo", Preferences, **options)
+    return launch(config, "dpo", DpoAlgorithm, **options)
 
 
-class Preferences:
-    """Runs DPO on one pair per prompt, with random labels if `config.random` is set."""
+class DpoAlgorithm:
+    """Selects one pair per prompt and trains on it with DPO. `config.random` randomizes labels."""
 
     def __init__(self, config: DpoConfig, run: DpoRun) -> None:
         self._config, self._run = config, run
 
-    def choose(self, groups: Sequence[ResponseGroup], stage: int) -> Lesson:
+    def choose(self, groups: Sequence[ResponseGroup], stage: int) -> TrainingData:
         config = self._config
         rule = PairRule(config.method, config.length_penalty, config.seed)
         outcomes = [choose_pair(group, rule) for group in groups]
@@ -54,10 +55,10 @@ class Preferences:
         if config.random:
             pairs = [_randomize_label(pair, config.seed + stage) for pair in pairs]
         chosen, rejected = [p.chosen for p in pairs], [p.rejected for p in pairs]
-        return Lesson(list(map(dpo_row, pairs)), chosen, rejected)
+        return TrainingData(list(map(dpo_row, pairs)), chosen, rejected)
 
     def train(self, rows: Sequence[Mapping[str, Any]], job: Job) -> None:
-        """Train with TRL, in this process or in separate ones."""
+        """Train the policy on the pairs with TRL's DPOTrainer, in this process or separate ones."""
         config, run = self._config, self._run
         needs_reference = config.reference == "start" and job.start != job.policy
         train_stage(
@@ -71,7 +72,7 @@ class Preferences:
 
 
 def _randomize_label(pair: Preference, seed: int) -> Preference:
-    """Swap chosen and rejected with probability 1/2, for the random control."""
+    """Swap chosen and rejected with probability 1/2, for the random baseline."""
     if Random(f"{seed} {pair.group.number}").random() < 0.5:
         return pair
     return replace(pair, chosen=pair.rejected, rejected=pair.chosen)

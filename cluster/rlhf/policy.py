@@ -28,6 +28,7 @@ from cluster.rlhf.config import Sampling, SftConfig
 from cluster.types import BosPolicy, Chat, Encoding
 
 MAX_BATCH_SEQUENCES = 256
+"""Maximum number of responses to generate in one batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +37,8 @@ class Sample:
 
     Attributes:
         finished: Whether the response ended with an end-of-turn token.
-        ids: The sampled token ids, including that token.
+        ids: The sampled token ids, including the end-of-turn token. Empty if a server generated
+            the response.
     """
 
     text: str
@@ -57,7 +59,8 @@ class PolicyTokenizer:
     Args:
         tokenizer: The policy's tokenizer.
         config: The model's Transformers config.
-        legacy_ids: Use the ids of releases that deleted the template's BOS, to resume their runs.
+        legacy_ids: Whether to strip the chat template's BOS tokens as earlier releases did, so that
+            their runs resume with the same token ids.
     """
 
     def __init__(self, tokenizer: Any, config: Any, legacy_ids: bool = False) -> None:
@@ -78,7 +81,10 @@ class PolicyTokenizer:
         except (OSError, ValueError) as error:
             raise _not_a_policy_error(model, error) from error
         if not tokenizer.chat_template:
-            raise ModelRefused(f"the tokenizer of {model!r} has no chat template; give it one")
+            raise ModelRefused(
+                f"the tokenizer of policy {model!r} has no chat template; use a chat model, or add "
+                "a template to the tokenizer"
+            )
         return PolicyTokenizer(tokenizer, config)
 
     @property
@@ -87,28 +93,32 @@ class PolicyTokenizer:
         return self._encoder.max_tokens
 
     def prompt_ids(self, prompt: Chat) -> list[int]:
-        """Return the ids that a response continues. Raises InvalidInput or TooLong."""
-        whole = self.encode(prompt, "x")
-        ids: list[int] = whole.input_ids[: whole.prompt_len].tolist()
+        """Tokenize a prompt for generation, including the header of the assistant's turn.
+
+        Raises:
+            InvalidInput: If the prompt is invalid or too long.
+        """
+        encoding = self.encode(prompt, "x")
+        ids: list[int] = encoding.input_ids[: encoding.prompt_len].tolist()
         return ids
 
     def encode(self, prompt: Chat, response: str) -> Encoding:
         """Encode a prompt and its response. Raises InvalidInput or TooLong."""
-        whole = self._encoder.encode((prompt, response))
-        if self.legacy_ids and whole.prompt_len:
-            return whole
+        encoding = self._encoder.encode((prompt, response))
+        if self.legacy_ids and encoding.prompt_len:
+            return encoding
         removal: BosRemoval = "all" if self.legacy_ids else "none"
         head = self._tokenize(
             render(self.tokenizer, prompt, generation_prompt=True, removal=removal)
         )
         if self.legacy_ids:
-            head = [*whole.input_ids[: whole.n_bos].tolist(), *head]
-        ids = whole.input_ids
+            head = [*encoding.input_ids[: encoding.n_bos].tolist(), *head]
+        ids = encoding.input_ids
         if ids[: len(head)].tolist() != head:
             # The response was sampled after the generation prompt, which a finished turn may
             # lack: reasoning models prefill `<think>`.
             ids = np.array([*head, *self._tokenize(response), *self._encoder.closing_ids], np.int32)
-        return replace(whole, input_ids=ids, prompt_len=len(head))
+        return replace(encoding, input_ids=ids, prompt_len=len(head))
 
     def _tokenize(self, text: str) -> list[int]:
         return list(self.tokenizer(text, add_special_tokens=False)["input_ids"])
@@ -202,7 +212,7 @@ class Policy(PolicyTokenizer):
             pad_token_id=self._pad_id,
         )
         out = self.module.generate(ids_NT, attention_mask=mask_NT, generation_config=config)
-        samples = [self._sample(row) for row in out[:, ids_NT.shape[1] :].tolist()]
+        samples = [self._decode_sample(row) for row in out[:, ids_NT.shape[1] :].tolist()]
         return [samples[i : i + sampling.n] for i in range(0, len(samples), sampling.n)]
 
     def _left_padded(self, rows: Sequence[list[int]]) -> tuple[Tensor, Tensor]:
@@ -211,7 +221,7 @@ class Policy(PolicyTokenizer):
         mask = [[0] * (width - len(row)) + [1] * len(row) for row in rows]
         return torch.tensor(ids, device=self.device), torch.tensor(mask, device=self.device)
 
-    def _sample(self, ids: list[int]) -> Sample:
+    def _decode_sample(self, ids: list[int]) -> Sample:
         end = next((i for i, id_ in enumerate(ids) if id_ in self._stop_ids), None)
         text = self.tokenizer.decode(ids[:end], skip_special_tokens=True).strip()
         drawn = ids if end is None else ids[: end + 1]
@@ -219,7 +229,7 @@ class Policy(PolicyTokenizer):
 
 
 def _not_a_policy_error(model: str, error: Exception) -> ModelRefused:
-    return ModelRefused(f"{model!r} is not a causal language model: {error}")
+    return ModelRefused(f"cannot load policy {model!r} as a causal language model: {error}")
 
 
 def _plain_sampling(module: Any) -> Any:
@@ -255,10 +265,10 @@ def _response_batches(ids: Sequence[list[int]], n: int) -> Iterator[list[int]]:
 
 
 Example = tuple[Chat, str]
-"""A prompt and the response to learn."""
+"""A fine-tuning example: a prompt and its target response."""
 SORTED_BATCHES = 8
-"""Number of batches whose chats are sorted by length together."""
-IGNORED = -100
+"""Number of consecutive batches whose examples are sorted by length to reduce padding."""
+IGNORED_LABEL = -100
 """The label that Transformers excludes from the loss."""
 
 
@@ -270,14 +280,14 @@ def fine_tune(
     Only the response and its end-of-turn token contribute to the loss.
     """
     if not examples:
-        raise ConfigError("there is no chat to fine-tune on")
+        raise ConfigError("fine-tuning requires at least one example")
     encoded = [policy.encode(*example) for example in examples]
     parameters = [p for p in policy.module.parameters() if p.requires_grad]
     optimizer = torch.optim.AdamW(parameters, lr=config.lr, weight_decay=0.0)
     policy.module.train()
     losses: list[float] = []
     for batch in _training_batches(encoded, config, seed):
-        ids_NT, mask_NT, labels_NT = padded(batch, policy.device)
+        ids_NT, mask_NT, labels_NT = _pad_examples(batch, policy.device)
         loss = policy.module(input_ids=ids_NT, attention_mask=mask_NT, labels=labels_NT).loss
         optimizer.zero_grad()
         loss.backward()
@@ -287,12 +297,12 @@ def fine_tune(
     return losses
 
 
-def padded(batch: Sequence[Encoding], device: torch.device) -> tuple[Tensor, Tensor, Tensor]:
-    """Return ids_NT, mask_NT and labels_NT, padded on the right with masked zeros."""
+def _pad_examples(batch: Sequence[Encoding], device: torch.device) -> tuple[Tensor, Tensor, Tensor]:
+    """Return right-padded input ids, attention mask and labels, each [examples, tokens]."""
     width = max(encoding.n_tokens for encoding in batch)
     ids_NT = torch.zeros(len(batch), width, dtype=torch.long)
     mask_NT = torch.zeros_like(ids_NT)
-    labels_NT = torch.full_like(ids_NT, IGNORED)
+    labels_NT = torch.full_like(ids_NT, IGNORED_LABEL)
     for row, encoding in enumerate(batch):
         ids_T = torch.from_numpy(encoding.input_ids).long()
         ids_NT[row, : encoding.n_tokens] = ids_T
@@ -304,9 +314,9 @@ def padded(batch: Sequence[Encoding], device: torch.device) -> tuple[Tensor, Ten
 def _training_batches(
     encoded: Sequence[Encoding], config: SftConfig, seed: int
 ) -> Iterator[list[Encoding]]:
-    """Yield every chat once per epoch, in an order that depends only on the seed and the epoch.
+    """Yield every example once per epoch, in an order that depends only on seed and epoch.
 
-    Chats of similar length share a batch, which halves the padding. The batches are shuffled.
+    Examples of similar length share a batch, which halves the padding. The batches are shuffled.
     """
     window = SORTED_BATCHES * config.batch
     for epoch in range(config.epochs):

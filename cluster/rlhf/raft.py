@@ -12,7 +12,7 @@ from typing import Any, Unpack
 from cluster.data.groups import ResponseGroup
 from cluster.offline.selection import TopK, sft_completion
 from cluster.rlhf.config import RaftConfig, RaftRun
-from cluster.rlhf.iterative.loop import Lesson
+from cluster.rlhf.iterative.loop import TrainingData
 from cluster.rlhf.iterative.loop_run import LoopOptions, launch
 from cluster.rlhf.iterative.stage_training import Job, save_trained, train_stage
 from cluster.rlhf.policy import Policy, fine_tune
@@ -20,11 +20,12 @@ from cluster.rlhf.start import PolicyReport
 
 
 def train_raft(config: RaftRun, **options: Unpack[LoopOptions]) -> list[PolicyReport]:
-    """Train a policy with RAFT, resuming after the finished stages.
+    """Train a policy with RAFT (best-of-n fine-tuning), or resume an interrupted run.
 
     Args:
-        config: The run's settings. `config.out` receives raft/, control/ and raft.png.
-        **options: See `LoopOptions`.
+        config: The run's settings. The folders raft/ and control/ and the plot raft.png are written
+            to `config.out`.
+        **options: The reward service, seeds and callbacks. See `LoopOptions`.
 
     Returns:
         One report per seed.
@@ -33,24 +34,24 @@ def train_raft(config: RaftRun, **options: Unpack[LoopOptions]) -> list[PolicyRe
         ConfigError: If the config is invalid.
         RewardError: If the reward service does not respond.
     """
-    return launch(config, "raft", BestOfN, **options)
+    return launch(config, "raft", RaftAlgorithm, **options)
 
 
-class BestOfN:
+class RaftAlgorithm:
     """Fine-tunes on the best responses, or on random ones if `config.random` is set."""
 
     def __init__(self, config: RaftConfig, run: RaftRun) -> None:
         self._config, self._run = config, run
 
-    def choose(self, groups: Sequence[ResponseGroup], stage: int) -> Lesson:
+    def choose(self, groups: Sequence[ResponseGroup], stage: int) -> TrainingData:
         seed = self._config.seed + stage if self._config.random else None
         picked = list(TopK(self._config.top_k, seed).pick(groups))
-        return Lesson(list(map(sft_completion, picked)), [one.response for one in picked])
+        return TrainingData(list(map(sft_completion, picked)), [one.response for one in picked])
 
     def train(self, rows: Sequence[Mapping[str, Any]], job: Job) -> None:
-        """Train with TRL if `trainer` is configured, and otherwise with `fine_tune`.
+        """Fine-tune the policy with TRL if `trainer` is configured, or else with `fine_tune`.
 
-        The fallback needs no optional dependency and avoids TRL's import time.
+        The built-in `fine_tune` needs no optional dependency and avoids TRL's import time.
         """
         sft, run = self._config.sft, self._run
         if run.trainer is not None:

@@ -11,23 +11,23 @@ from cluster.rlhf.config import DpoRun, PolicyRun, PpoRun, RaftRun, TrainConfig
 
 MIN_STEPS = 20
 MIN_PRETRAINED_PARAMETERS = 30_000_000
-"""Smaller models count as test models, which need high learning rates."""
+"""Models with fewer parameters count as test models, and get no warning about a high `lr`."""
 MAX_LR, MAX_LORA_LR = 1e-4, 1e-3
 
 
 def warn_about_training(
     config: TrainConfig, model_config: Any, n_steps: int, truncated_share: float, say: Say
 ) -> None:
-    """Warn about a reward model's run: few steps, a high learning rate or truncated pairs."""
+    """Warn if reward-model training has few steps, a high learning rate or truncated pairs."""
     remedy = "Add data, raise `epochs` or lower `pairs_per_step`"
     _warn_about_steps(n_steps, "Raise `max_steps`" if n_steps == config.max_steps else remedy, say)
     _warn_about_lr("lr", config.lr, model_config, config.lora is not None, say)
     if truncated_share > 0.5:
-        say(f"WARNING: {truncated_share:.0%} of the rows are truncated. Raise `max_tokens`.")
+        say(f"WARNING: {truncated_share:.0%} of training rows are truncated. Raise `max_tokens`.")
 
 
 def warn_about_policy_run(config: PolicyRun, model_config: Any, say: Say) -> None:
-    """Warn about a policy's run: few steps or a high learning rate."""
+    """Warn if a policy training run has few optimizer steps or a high learning rate."""
     if isinstance(config, PpoRun):
         ppo = config.ppo
         batches = ceil(ppo.prompts * ppo.sampling.n / ppo.mini_batch_size)

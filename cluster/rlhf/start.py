@@ -30,20 +30,21 @@ from cluster.rlhf.config import LoopConfig, PolicyRun, PpoConfig
 from cluster.rlhf.policy import PolicyTokenizer
 from cluster.rlhf.sanity import warn_about_policy_run
 from cluster.rlhf.toy_policy import GENERATED as GENERATED
-from cluster.rlhf.toy_policy import N_GENERATED
+from cluster.rlhf.toy_policy import N_GENERATED_PROMPTS
 from cluster.rlhf.toy_policy import prompts as prompts
 from cluster.rlhf.toy_policy import starting_policy as starting_policy
 from cluster.types import Stored
 
 REWARD_SETTINGS = ("head", "bos", "chat_template", "label", "activation")
-"""Settings that change what a reward means without changing the model's revision."""
+"""Engine settings that change the rewards without changing the model's revision. A resumed run must
+keep them."""
 C = TypeVar("C", bound=PolicyRun)
 
 
-def by_seed(config: C, name: str, seeds: Sequence[int]) -> list[C]:
+def split_by_seed(config: C, name: str, seeds: Sequence[int]) -> list[C]:
     """Return one config per seed, each with a separate folder if there are several.
 
-    Without `seeds`, the seed of the section `name` is used.
+    `name` is the algorithm's config section, such as `raft`. Its seed is used if `seeds` is empty.
     """
     section = getattr(config, name)
     return [
@@ -57,12 +58,16 @@ def by_seed(config: C, name: str, seeds: Sequence[int]) -> list[C]:
 
 
 def restore_settings(config: C, name: str, seeds: Sequence[int], app: str | None, say: Say) -> C:
-    """Return `config` with the values that its stored runs used for unspecified settings.
+    """Return `config` adjusted so that a resumed run keeps the settings that it started with.
 
-    All seeds get the same values, because they share one reward model and one plot.
+    This pins the reward model's Hub commit, and restores the defaults and tokenization of runs that
+    an earlier release started. All seeds get the same values, because they share one reward model
+    and one plot.
     """
     subfolder = "" if name == "ppo" else name
-    manifests = [read_manifest(Path(run.out, subfolder)) for run in by_seed(config, name, seeds)]
+    manifests = [
+        read_manifest(Path(run.out, subfolder)) for run in split_by_seed(config, name, seeds)
+    ]
     reward = restore_commit(config.reward, next(filter(None, manifests), {}).get("reward", {}))
     if app is None:
         reward = pin(reward)
@@ -75,14 +80,14 @@ def restore_settings(config: C, name: str, seeds: Sequence[int], app: str | None
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
-    """The inputs of a run.
+class RunInputs:
+    """The initial policy and the prompts of a policy training run.
 
     Attributes:
         model: The policy's folder, or its Hub id as `id@commit`.
         prompts: The prompts of each source.
         made_from: Manifest entries for the policy and the reward model.
-        legacy_ids: See `PolicyTokenizer`.
+        legacy_ids: Whether to tokenize as earlier releases did. See `PolicyTokenizer`.
     """
 
     model: str
@@ -91,7 +96,7 @@ class Start:
     legacy_ids: bool = False
 
 
-def begin(
+def prepare_run_inputs(
     config: PolicyRun,
     loop: LoopConfig | PpoConfig,
     sources: Sequence[str],
@@ -100,7 +105,7 @@ def begin(
     manifest: Mapping[str, Any],
     plan: RewardPlan | None = None,
     say: Say = lambda text: None,
-) -> Start:
+) -> RunInputs:
     """Create the initial policy if needed, and read the prompts.
 
     Args:
@@ -115,7 +120,7 @@ def begin(
     """
     check(loop.transforms)
     if config.policy == GENERATED and not (run.folder / "start").exists():
-        say("making the tiny policy to start from, in about a minute")
+        say("creating the tiny initial policy; this takes about a minute")
     model = starting_policy(config.policy, run.folder, loop.seed)
     checkpoint = EngineConfig(**split_revision(model))
     began_with = dict(zip(("model", "revision"), manifest.get("policy", ()), strict=False))
@@ -138,15 +143,16 @@ def begin(
         "reward_settings": {key: getattr(config.reward, key) for key in REWARD_SETTINGS},
         **plan_record(plan),
     }
-    return Start(model, prompts_by_source, made_from, policy.legacy_ids)
+    return RunInputs(model, prompts_by_source, made_from, policy.legacy_ids)
 
 
 def _restore_prompt_ids(policy: PolicyTokenizer, say: Say) -> PolicyTokenizer:
     legacy = PolicyTokenizer(policy.tokenizer, policy.config, legacy_ids=True)
     if legacy.prompt_ids(PROBE_PROMPT) != policy.prompt_ids(PROBE_PROMPT):
         say(
-            "WARNING: This run began in a release whose prompts differ from the policy's chat "
-            "template. It continues with those token ids. Use another `out` for correct prompts."
+            "WARNING: This run was started by an earlier release, whose prompt token ids differ "
+            "from the policy's chat template. The run continues with those token ids. To train on "
+            "correct prompts, start a new run with another `out`."
         )
     return legacy
 
@@ -183,7 +189,10 @@ def check_prompts(source: str | None, least: int = 1) -> None:
     valid = (one for one in read_prompts(source) if isinstance(one, Prompt))
     n = sum(1 for _ in islice(valid, least))
     if n < least:
-        raise ConfigError(f"a step needs {least} prompts, and {source} has only {n}")
+        raise ConfigError(
+            f"each training step requires {least} prompts, but {source} has only {n}; add prompts "
+            "or lower `ppo.prompts`"
+        )
 
 
 def training_prompts(
@@ -194,12 +203,12 @@ def training_prompts(
     rejects: Rejects,
     fields: Sequence[str] = (),
 ) -> list[Prompt]:
-    """Read or generate prompts, and reject those that the policy cannot continue.
+    """Read or generate prompts. Invalid ones, or those too long for the policy, go to `rejects`.
 
     Each prompt retains the `fields` of its row.
     """
     if source == GENERATED:
-        return prompts("train", N_GENERATED, seed)
+        return prompts("train", N_GENERATED_PROMPTS, seed)
     usable = _read_usable_prompts(source, policy, max_new_tokens)
     return [
         replace(prompt, row={name: prompt.row[name] for name in fields if name in prompt.row})
@@ -231,5 +240,8 @@ def _find_prompt_error(
     except RewardError as error:
         return error
     if n_tokens > policy.max_tokens:
-        return TooLong(f"{n_tokens} tokens with the answer are more than {policy.max_tokens}")
+        return TooLong(
+            f"the prompt plus `max_new_tokens` is {n_tokens} tokens, which exceeds the policy's "
+            f"limit of {policy.max_tokens}"
+        )
     return None

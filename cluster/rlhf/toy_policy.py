@@ -16,12 +16,12 @@ from cluster.rlhf.policy import Example, Policy, fine_tune
 from cluster.rlhf.toy_preferences import Split, generated_groups, of_each
 
 GENERATED = "generated"
-N_GENERATED = 1000
-"""Number of synthetic prompts to draw from."""
+N_GENERATED_PROMPTS = 1000
+"""Number of synthetic training prompts in a run with `prompts: generated`."""
 
 
 def starting_policy(policy: str, folder: Path, seed: int) -> str:
-    """Return the policy to load. For `generated`, create it once in `folder/start`."""
+    """Return the initial policy's name or path. A `generated` one is created in `folder/start`."""
     if policy != GENERATED:
         return policy
     path = folder / "start"
@@ -33,22 +33,23 @@ def starting_policy(policy: str, folder: Path, seed: int) -> str:
 
 
 def make_policy(
-    seed: int = 0, groups_a_kind: int = 125, epochs: int = 2, lr: float = 1e-3
+    seed: int = 0, groups_per_kind: int = 125, epochs: int = 2, lr: float = 1e-3
 ) -> Policy:
     """Create a tiny policy for trying out the training algorithms.
 
-    It imitates good and bad synthetic responses alike, so that rewards have something to select.
-    Its body is initialized from `tiny`, and its language model head is new.
+    The policy is fine-tuned on both good and bad synthetic responses, so that training on rewards
+    can improve it. Its body is initialized from the built-in reward model `tiny`, and its language
+    model head is new.
     """
     policy = _create_untrained_policy(seed)
     fine_tune(
-        policy, _generate_examples(groups_a_kind, seed), SftConfig(lr=lr, epochs=epochs), seed
+        policy, _generate_examples(groups_per_kind, seed), SftConfig(lr=lr, epochs=epochs), seed
     )
     return policy
 
 
 def prompts(split: Split, number: int, seed: int) -> list[Prompt]:
-    """Generate `number` synthetic prompts, evenly spread over all kinds."""
+    """Generate `number` synthetic prompts, evenly spread over the synthetic tasks."""
     each = -(-number // len(of_each(1)))
     groups = generated_groups(split, of_each(each), seed)
     result = [Prompt(i, group.prompt) for i, group in enumerate(groups, 1)]
@@ -56,11 +57,11 @@ def prompts(split: Split, number: int, seed: int) -> list[Prompt]:
     return result[:number]
 
 
-def _generate_examples(groups_a_kind: int, seed: int) -> list[Example]:
+def _generate_examples(groups_per_kind: int, seed: int) -> list[Example]:
     random = Random(seed)
     return [
         (group.prompt, random.choice(group.responses))
-        for group in generated_groups("train", of_each(groups_a_kind), seed)
+        for group in generated_groups("train", of_each(groups_per_kind), seed)
     ]
 
 

@@ -1,7 +1,8 @@
 """Synthetic preferences: graded responses to generated prompts.
 
-A group depends only on (seed, split, kind, index), so any part of the data can be regenerated in
-any order.
+Each kind of task, such as addition or politeness, has a function that generates one group: a prompt
+with several graded responses. A group depends only on (seed, split, kind, index), so any part of
+the data can be regenerated in any order.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from cluster.types import Message
 
 # Synthetic arithmetic: right and wrong sums of small numbers.
 #
-# The held-out values are pairs of digits in their order: 3 + 8 may be held out while 8 + 3 is
-# trained on. Most wrong answers are near misses; one is far off, and worse still.
+# Ordered pairs of operands are held out: 3 + 8 may be held out while 8 + 3 is trained on. Two wrong
+# answers are near misses, and a third is far off and has the lowest grade.
 
 _QUESTIONS = {
     "+": ("What is {a} + {b}?", "Calculate {a} plus {b}.", "{a} + {b} = ?",
@@ -54,12 +55,12 @@ def multiplication(rng: Random, split: Split) -> GradedGroup:
 
 
 def long_multiplication(rng: Random, split: Split) -> GradedGroup:
-    """Multiply a digit by 10, 11, 12 or 20. The sum of the operands is also a near miss."""
+    """Generate a question that multiplies a digit by 10, 11, 12 or 20, with graded answers."""
     return _group(rng, split, "*", long=True)
 
 
 def operands(rng: Random, split: Split, sign: str, long: bool = False) -> tuple[int, int]:
-    """Draw an ordered pair of digits from the split, for which a - b is never negative.
+    """Draw two single-digit operands from the split. For subtraction, a - b is never negative.
 
     With `long`, one operand has two digits.
     """
@@ -93,7 +94,10 @@ def _result(a: int, b: int, sign: str) -> int:
 
 
 def _near_misses(rng: Random, a: int, b: int, sign: str) -> set[int]:
-    """Return results that are off by one or two (table rows, for products), by ten, or reversed."""
+    """Return plausible wrong results: off by one, two or ten, or with the digits reversed.
+
+    Products are off by one or two times an operand instead of by one or two.
+    """
     right = _result(a, b, sign)
     step = max(1, rng.choice((a, b))) if sign == "*" else 1
     near = {right + n for n in (step, -step, 2 * step, -2 * step, 10, -10)}
@@ -103,8 +107,8 @@ def _near_misses(rng: Random, a: int, b: int, sign: str) -> set[int]:
 
 # Vocabulary of the synthetic chats: words, names, topics, and sentences about them.
 #
-# Every public function takes the split and gives only that split's values. Invented words, made of
-# syllables, keep the model from learning a fixed list where it should learn to compare.
+# A function that takes a split returns only that split's values. Invented words, made of syllables,
+# force the model to compare the response with the prompt instead of memorizing a word list.
 
 
 def distinct(text: str) -> tuple[str, ...]:
@@ -228,7 +232,7 @@ def sentence_about(rng: Random, topic: str) -> str:
 
 
 def sentences_about(rng: Random, topic: str, n: int) -> list[str]:
-    """Generate n different sentences. The first and about half of the others name the topic."""
+    """Generate n different sentences. The first and about 30% of the others name the topic."""
     plain = rng.sample(PLAIN, n)
     return [
         f"{sentence_about(rng, topic) if i == 0 or rng.random() < 0.3 else plain[i]}."
@@ -267,7 +271,7 @@ _STRAY = ["qx", "zz", "#@", "0x", "]]", "%%", "vvv", "~~", "jjq", ";;", "wxk", "
 
 
 def politeness(rng: Random, split: Split) -> GradedGroup:
-    """Rank the same advice as polite, then neutral, then rude."""
+    """Generate a group that ranks polite advice above neutral advice, and that above rude."""
     topic = topics(rng, split, 1)[0]
     request = rng.choice(_REQUESTS).format(t=topic)
     advice = prose_about(rng, topic, rng.randint(1, 2))
@@ -277,7 +281,7 @@ def politeness(rng: Random, split: Split) -> GradedGroup:
 
 
 def on_topic(rng: Random, split: Split) -> GradedGroup:
-    """Rank responses as on topic, then half on topic, then off topic."""
+    """Generate a group whose responses are, best first: on topic, half on topic, off topic."""
     asked, other, former = topics(rng, split, 3)
     n = rng.randint(1, 2)
     right, wrong = prose_about(rng, asked, n), prose_about(rng, other, n)
@@ -290,8 +294,10 @@ def on_topic(rng: Random, split: Split) -> GradedGroup:
 
 
 def memory(rng: Random, split: Split) -> GradedGroup:
-    """Rank recalling the right name above the chat's other name, and that above an unrelated
-    one."""
+    """Generate a group that asks for a name from earlier in the conversation.
+
+    The responses are, best first: the correct name, the other speaker's name, an unrelated name.
+    """
     mine, theirs, other = names(rng, split, 3)
     topic = topics(rng, split, 1)[0]
     prompt = [
@@ -311,7 +317,7 @@ def memory(rng: Random, split: Split) -> GradedGroup:
 
 
 def fluency(rng: Random, split: Split) -> GradedGroup:
-    """Rank fluent sentences above shuffled or repeated words, and those above noise."""
+    """Generate a group whose responses are, best first: fluent, shuffled or repeated, noise."""
     topic = topics(rng, split, 1)[0]
     text = " ".join(sentences_about(rng, topic, rng.randint(1, 2)))
     parts = text.split()
@@ -337,7 +343,7 @@ def _characters(rng: Random) -> str:
     return "".join(chr(rng.randrange(low, high)) for _ in range(rng.randint(5, 30)))
 
 
-# Synthetic instructions: form, count and given words, asked for by user or system prompt.
+# Synthetic instruction following: the user or system prompt requires a format, count or word.
 
 _ASKS = ("Tell me about {t}.", "Write about {t}.", "What do you know about {t}?",
          "Say something about {t}.", "I want to hear about {t}.")  # fmt: skip
@@ -347,8 +353,10 @@ _LOWER = ("Answer in lower case.", "Use small letters only.", "Do not use capita
 
 
 def letter_case(rng: Random, split: Split) -> GradedGroup:
-    """Rank text fully in the requested case, then half of it, then normal, then the opposite
-    case."""
+    """Generate a group that requests upper or lower case.
+
+    The responses are, best first: all in that case, half in that case, all in the opposite case.
+    """
     topic = topics(rng, split, 1)[0]
     upper = rng.random() < 0.5
     rule = rng.choice(_UPPER if upper else _LOWER)
@@ -360,7 +368,7 @@ def letter_case(rng: Random, split: Split) -> GradedGroup:
 
 
 def list_length(rng: Random, split: Split) -> GradedGroup:
-    """Prefer a list of the requested length to lists that are one or two items off."""
+    """Generate a group that requests n list items, and ranks lists by how close they are to n."""
     kind, things = list_items(rng, split, 6)
     number = rng.randint(2, 4)
     prompt = rng.choice(("List {n} {k}.", "Name {n} {k}.", "Give me a list of {n} {k}."))
@@ -373,7 +381,7 @@ def list_length(rng: Random, split: Split) -> GradedGroup:
 
 
 def one_word(rng: Random, split: Split) -> GradedGroup:
-    """Rank one word above a few words, and those above a sentence."""
+    """Generate a group that requests one word. Best first: one word, a few words, a sentence."""
     topic = topics(rng, split, 1)[0]
     rule = rng.choice(("Reply with one word.", "Use only one word.", "Answer in a single word."))
     some = words(rng, split, 4)
@@ -383,7 +391,7 @@ def one_word(rng: Random, split: Split) -> GradedGroup:
 
 
 def sentence_count(rng: Random, split: Split) -> GradedGroup:
-    """Prefer the requested number of sentences to one too few or too many."""
+    """Generate a group that requests n sentences, and ranks texts by how close they are to n."""
     topic = topics(rng, split, 1)[0]
     number = rng.randint(1, 3)
     word = {1: "one"}.get(number) or rng.choice((str(number), _NUMBERS[number]))
@@ -398,7 +406,7 @@ def sentence_count(rng: Random, split: Split) -> GradedGroup:
 
 
 def mention(rng: Random, split: Split) -> GradedGroup:
-    """Prefer a text that mentions the given word to texts that mention another word or none."""
+    """Generate a group that requests a word. Texts with another word or none rank lower."""
     topic = topics(rng, split, 1)[0]
     wanted, other = words(rng, split, 2)
     rule = rng.choice(("Mention the word {w}.", "Use the word {w}.", "Include the word {w}."))
@@ -410,7 +418,7 @@ def mention(rng: Random, split: Split) -> GradedGroup:
 
 
 def repeat(rng: Random, split: Split) -> GradedGroup:
-    """Prefer repeating the given word to another word."""
+    """Generate a group that asks to repeat a word. Responses with another word rank lower."""
     wanted, *others = words(rng, split, 3)
     ask = rng.choice(("Repeat the word {w}.", "Say {w}.", "Please write {w}.", "Spell {w} again."))
     layout = rng.choice(("The word is {w}.", "You said {w}.", "It is {w}.", "I say {w}!"))
@@ -419,7 +427,7 @@ def repeat(rng: Random, split: Split) -> GradedGroup:
 
 
 def address(rng: Random, split: Split) -> GradedGroup:
-    """Prefer a text that addresses the given person to texts that address another or none."""
+    """Generate a group that asks to address a person. Another name or none ranks lower."""
     topic = topics(rng, split, 1)[0]
     wanted, other = names(rng, split, 2)
     rule = rng.choice(("Begin with Dear {n}.", "Write to {n}.", "Address it to {n}."))
@@ -429,7 +437,7 @@ def address(rng: Random, split: Split) -> GradedGroup:
 
 
 def _prompt(rng: Random, topic: str, rule: str) -> list[Message]:
-    """Put the rule in the user's message or in the system prompt."""
+    """Build a prompt about `topic`, with the instruction `rule` in the user or system message."""
     ask = rng.choice(_ASKS).format(t=topic)
     if rng.random() < 0.25:
         return [system(rule), user(ask)]
@@ -461,7 +469,7 @@ KINDS: dict[str, Callable[[Random, Split], GradedGroup]] = {
     "memory": memory,
     "fluency": fluency,
 }
-"""Maps each kind of preference to its generator."""
+"""Maps each kind of synthetic task to the function that generates one group of it."""
 
 
 def generated_groups(split: Split, numbers: Mapping[str, int], seed: int) -> Iterator[GradedGroup]:
@@ -472,7 +480,7 @@ def generated_groups(split: Split, numbers: Mapping[str, int], seed: int) -> Ite
 
 
 def of_each(number: int) -> dict[str, int]:
-    """Return the `numbers` for `generated_groups` that request `number` groups of every kind."""
+    """Map every kind of task to `number`, as the group counts for `generated_groups`."""
     return dict.fromkeys(KINDS, number)
 
 

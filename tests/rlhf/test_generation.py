@@ -1,4 +1,4 @@
-"""Generation of responses by a server with OpenAI's API, a running one or the run's own."""
+"""Generation with an OpenAI-compatible server, either external or started by the run."""
 
 import json
 import os
@@ -45,7 +45,7 @@ def _in_an_empty_folder(tmp_path, monkeypatch):
 
 @pytest.fixture
 def server(monkeypatch):
-    monkeypatch.setattr(generation, "PAUSE_S", 0.0)
+    monkeypatch.setattr(generation, "FIRST_RETRY_DELAY_S", 0.0)
     with judge_server() as server:
         yield server
 
@@ -62,14 +62,14 @@ def texts(source):
     return [[sample.text for sample in drawn] for drawn in samples]
 
 
-def test_a_busy_server_is_asked_again_and_a_refused_request_costs_no_other(server, capsys):
+def test_transient_errors_are_retried_and_a_rejected_request_is_skipped(server, capsys):
     server.replies = [BUSY, YES, YES | {"model": "policy@main"}, (400, "too long", {}), YES]
     assert texts(generator(url=server.url)) == [["Yes."] * n for n in (2, 1, 2)]
-    told = capsys.readouterr().out
-    assert all(part in told for part in ("1 of 6 requests", "too long", "'Say 1.'"))
+    message = capsys.readouterr().out
+    assert all(part in message for part in ("1 of 6 requests", "too long", "'Say 1.'"))
 
 
-def test_a_server_is_told_how_to_sample_and_the_whole_path_of_the_policy(server, tmp_path):
+def test_requests_have_the_sampling_settings_and_the_absolute_policy_path(server, tmp_path):
     (folder := tmp_path / "policy").mkdir()
     server.replies = [YES | {"model": str(folder)}]
     texts(generator(url=server.url))
@@ -81,19 +81,19 @@ def test_a_server_is_told_how_to_sample_and_the_whole_path_of_the_policy(server,
 
 
 @pytest.mark.parametrize(
-    ("reply", "error", "told"),
+    ("reply", "error", "message"),
     [
-        (YES | {"model": "policy-v2"}, ConfigError, "in place of this stage's 'policy'"),
-        (YES | {"model": "policy/stage-001"}, ConfigError, "generates with 'policy/stage-001'"),
-        (YES | {"model": "policy@old"}, ConfigError, "generates with 'policy@old'"),
+        (YES | {"model": "policy-v2"}, ConfigError, "instead of this stage's policy 'policy'"),
+        (YES | {"model": "policy/stage-001"}, ConfigError, "used model 'policy/stage-001'"),
+        (YES | {"model": "policy@old"}, ConfigError, "used model 'policy@old'"),
         ((404, "no such model", {}), ConfigError, "404: no such model"),
         ((400, "no parameter `seed`", {}), ConfigError, "no parameter `seed`"),
         (BUSY, NotReady, "busy"),
     ],
 )
-def test_a_server_that_gives_no_response_of_this_policy_ends_the_run(server, reply, error, told):
+def test_a_server_that_cannot_serve_the_policy_aborts_the_run(server, reply, error, message):
     server.replies = [reply]
-    with pytest.raises(error, match=told):
+    with pytest.raises(error, match=message):
         texts(generator(url=server.url))
 
 
@@ -122,11 +122,11 @@ def test_the_policy_must_be_listed_by_a_server_that_echoes_any_name(server, tmp_
         assert ("WARNING: Cannot read" in capsys.readouterr().out) == (not models)
 
 
-def test_a_server_of_the_run_s_own_serves_each_policy_and_ends():
+def test_a_managed_server_is_started_and_stopped_for_each_policy():
     Path("server.py").write_text(SERVER)
     with generator(command=f"'{sys.executable}' server.py {{model}} {{port}}") as source:
         first = texts(source)[0][0]
-        source.model = "renamed"  # the same weights, and no other server
+        source.model = "renamed"  # a rename does not restart the server
         assert texts(source) == [[first] * 2] * 3
         source.use("next")
         models, processes = zip(first.split(), texts(source)[0][0].split(), strict=True)
@@ -136,16 +136,20 @@ def test_a_server_of_the_run_s_own_serves_each_policy_and_ends():
 
 @pytest.mark.parametrize(
     ("command", "why"),
-    [("run {port}", "`{model}`"), ("run {model}", "`{port}`"), ("'{model} {port}", "open quote")],
+    [
+        ("run {port}", "`{model}`"),
+        ("run {model}", "`{port}`"),
+        ("'{model} {port}", "unclosed quote"),
+    ],
 )
-def test_a_command_that_could_not_serve_each_policy_is_refused_at_once(command, why):
+def test_an_invalid_server_command_is_rejected_immediately(command, why):
     with pytest.raises(ConfigError, match=why):
         generator(command=command)
 
 
-def test_a_crashed_server_is_quoted_and_what_it_has_started_ends_too():
+def test_a_crashed_servers_log_is_quoted_and_its_children_are_terminated():
     command = "sh -c 'sleep 3000 & echo $! > pid; echo no GPU for {model}; exit 7' {port}"
-    with pytest.raises(ConfigError, match=r"does not serve.*\nno GPU for policy"):
+    with pytest.raises(ConfigError, match=r"exited, or was not ready.*\nno GPU for policy"):
         texts(generator(command=command))
     assert not psutil.pid_exists(int(Path("pid").read_text()))
 
@@ -156,7 +160,7 @@ def test_an_interrupted_or_killed_run_ends_a_command_that_ignores_the_interrupt(
 import pathlib, signal
 from cluster.rlhf.iterative.child_process import ChildProcess
 
-signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job's is ignored
+signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs ignore SIGINT
 command = ["sh", "-c", "trap '' INT; sleep 3000 & echo $!; wait"]
 for line in ChildProcess(command, pathlib.Path("log")).lines():
     print(line, flush=True)

@@ -1,4 +1,4 @@
-"""RAFT and iterative DPO: what a stage keeps and learns from, and how a run goes on."""
+"""RAFT and iterative DPO: selection of training data, training, and resuming."""
 
 import json
 import re
@@ -23,7 +23,7 @@ from cluster.rlhf.iterative import loop_run
 from cluster.types import Component
 
 PROMPTS = [{"prompt": "Say " + "so " * n, "answer": n} for n in (1, 2, 3, 4, 5, 45)]
-REFUSED = {"prompt": "Refuse."}
+REJECTED_PROMPT = {"prompt": "Refuse."}
 STAGE = {"stages": 1, "prompts": 6, "sampling": {"n": 4, "max_new_tokens": 30}}
 SAMPLES = Path("out/raft/stage-001/samples.jsonl")
 LORA = {"lora": {"rank": 2}}
@@ -33,7 +33,7 @@ LORA = {"lora": {"rank": 2}}
 def settings(tmp_path, small_policy, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write_lines(Path("prompts.jsonl"), PROMPTS)
-    write_lines(Path("held.jsonl"), [REFUSED, {"prompt": "Hi"}])
+    write_lines(Path("held.jsonl"), [REJECTED_PROMPT, {"prompt": "Hi"}])
     files = {"prompts": "prompts.jsonl", "evaluation": "held.jsonl", "out": "out"}
     return files | {"policy": str(small_policy), "device": "cpu", "control": False}
 
@@ -41,8 +41,8 @@ def settings(tmp_path, small_policy, monkeypatch):
 def shorter_is_better(chats, fields=None, step=None):
     def score(text, row):
         parts = {name: Component(value, "rule") for name, value in row.items()}
-        found = Score(-float(len(text)), 1, 1, False, 0.0, 0.0, "test", "1", "invariant")
-        return TooLong("no") if text == "?" else replace(found, components=parts)
+        actual = Score(-float(len(text)), 1, 1, False, 0.0, 0.0, "test", "1", "invariant")
+        return TooLong("no") if text == "?" else replace(actual, components=parts)
 
     return list(map(score, [text for _, text in chats], fields or cycle([{}])))
 
@@ -56,8 +56,10 @@ def generate(request, answers):
 
 @pytest.fixture
 def train(settings, monkeypatch):
-    """Runs a loop and gives its curves. Each prompt to learn from gets a long response, one that
-    cannot be scored, one that is cut off, and a short one."""
+    """Return a function that runs a loop and returns its curves.
+
+    Each training prompt gets a long, an unscorable, a truncated and a short response.
+    """
     monkeypatch.setattr(loop_run, "draw", Mock())  # slower than the stages
     monkeypatch.setattr(loop_run, "reward_plan", lambda *_: None)
     monkeypatch.setattr("cluster.offline.scorers.reward_plan", lambda *_: None)
@@ -76,7 +78,7 @@ def train(settings, monkeypatch):
         yield train
 
 
-def test_a_stage_learns_from_the_best_of_what_was_answered_finished_and_scored(train):
+def test_a_stage_trains_on_the_best_complete_and_scored_responses(train):
     write_lines(Path("prompts.jsonl"), [*PROMPTS[:5], {"prompt": "Refuse this too."}])
     _, stage = train()["raft"]
     means = {"first": -10, "mean": -6, "kept": -2, "rejected": None, "evaluation": -5}
@@ -89,23 +91,23 @@ def test_a_stage_learns_from_the_best_of_what_was_answered_finished_and_scored(t
 
 
 @pytest.mark.parametrize("name", ["raft", "dpo"])
-def test_the_control_learns_as_much_blindly_and_names_no_step_to_the_service(train, name):
+def test_the_control_trains_on_as_many_random_rows_and_sends_no_step(train, name):
     score = Mock(side_effect=shorter_is_better)
-    (_, best), (_, blind) = train(name, score, control=True).values()
-    assert blind["n_kept"] == best["n_kept"] == 6
-    assert -10 < blind["kept"] < best["kept"] == -2
-    assert name == "raft" or blind["kept"] + blind["rejected"] == pytest.approx(-12)
+    (_, best), (_, control) = train(name, score, control=True).values()
+    assert control["n_kept"] == best["n_kept"] == 6
+    assert -10 < control["kept"] < best["kept"] == -2
+    assert name == "raft" or control["kept"] + control["rejected"] == pytest.approx(-12)
     assert [call.kwargs for call in score.call_args_list if call.kwargs] == [{"step": 1}]
 
 
-def test_transformed_rewards_choose_and_stand_beside_the_raw_ones(train):
+def test_transformed_rewards_drive_selection_and_are_saved_with_raw_ones(train):
     _, stage = train(raft={"transforms": [{"name": "clip", "parameters": {"low": -1}}]})["raft"]
-    assert stage["kept"] == -10  # the first of equals
+    assert stage["kept"] == -10  # the first response wins a tie
     for row in read_lines(SAMPLES):
         assert (row["rewards"], row["transformed_rewards"]) == ([-10, -2], [-1, -1])
 
 
-def test_the_rewards_of_a_row_get_its_fields_and_are_kept_by_name(train):
+def test_row_fields_reach_the_rewards_and_components_are_saved_by_name(train):
     assert train(fields=["answer"])["raft"][1]["components"] == {"answer": 10}
     for row in read_lines(SAMPLES):
         answer = {"value": row["prompt"][0]["content"].count("so"), "source": "rule"}
@@ -114,7 +116,7 @@ def test_the_rewards_of_a_row_get_its_fields_and_are_kept_by_name(train):
         train()
 
 
-def test_a_run_in_parts_ends_with_the_policy_of_a_whole_one(train, settings):
+def test_a_resumed_run_trains_the_same_policy_as_an_uninterrupted_one(train, settings):
     del settings["generation"]
     train()
     assert train(raft={"stages": 2}) == train(raft={"stages": 2}, out="whole")
@@ -130,7 +132,7 @@ def test_prompts_are_generated_where_no_file_is_named(train):
     assert (stage["n_kept"], stage["n_evaluated"]) == (6, 2)
 
 
-def test_a_service_that_is_not_ready_ends_the_run_and_what_was_generated_is_kept(train):
+def test_an_unavailable_service_aborts_the_run_and_keeps_generated_responses(train):
     def only_at_first(chats, step=None):
         return [NotReady("no replica")] * len(chats) if step else shorter_is_better(chats)
 
@@ -142,32 +144,37 @@ def test_a_service_that_is_not_ready_ends_the_run_and_what_was_generated_is_kept
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "message"),
     [
-        ({"trainer": {"accelerate": "no/fsdp.yaml"}}, "there is no file no/fsdp"),
+        ({"trainer": {"accelerate": "no/fsdp.yaml"}}, "file no/fsdp.yaml not found"),
         ({"trainer": {"accelerate": "prompts.jsonl"}}, "not a YAML mapping"),
-        ({"trainer": {"processes": 1, "max_length": 2}}, "all 6 prompts fill `trainer"),
-        ({"generation": {}, "raft": {"sampling": {"max_new_tokens": 1}}}, "raise max_new_tokens"),
+        ({"trainer": {"processes": 1, "max_length": 2}}, "all 6 training rows were dropped"),
+        (
+            {"generation": {}, "raft": {"sampling": {"max_new_tokens": 1}}},
+            "raise sampling.max_new_tokens",
+        ),
     ],
 )
-def test_what_cannot_be_learnt_is_refused_and_a_wrong_file_at_once(train, changes, told):
-    with pytest.raises(ConfigError, match=told):
+def test_untrainable_settings_are_rejected_and_a_bad_file_before_any_output(
+    train, changes, message
+):
+    with pytest.raises(ConfigError, match=message):
         train(**changes)
     assert Path("out").exists() != ("accelerate" in changes.get("trainer", {}))
 
 
-def test_a_policy_that_lacks_a_weight_is_refused(train, small_policy):
+def test_a_policy_that_lacks_a_weight_is_rejected(train, small_policy):
     policy = changed(Path("policy"), small_policy, lambda weights: weights.pop("model.norm.weight"))
     with pytest.raises(ModelRefused, match=r"model\.norm\.weight"):
         train(policy=policy)
 
 
 @pytest.fixture
-def by_trl(train, monkeypatch):
-    """Trains a stage of three steps, or until a line is said, and gives its loss."""
+def train_with_trl(train, monkeypatch):
+    """Return a function that trains three steps with TRL, or until a message contains `until`."""
     monkeypatch.setattr("cluster.offline.runs.PROGRESS_EVERY_S", 0.0)
 
-    def by_trl(out="out", until="never", **changes):
+    def train_with_trl(out="out", until="never", **changes):
         def say(line):
             print(line)
             if until in line:
@@ -177,41 +184,45 @@ def by_trl(train, monkeypatch):
         raft = {"sft": {"batch": 2, "epochs": 1, "lr": 1e-2}}
         return train(out=out, say=say, trainer=trainer, raft=raft)["raft"][1]["loss"]
 
-    return by_trl
+    return train_with_trl
 
 
 @pytest.mark.parametrize(
-    ("before", "now", "told"),
+    ("before", "now", "message"),
     [
-        ({}, LORA, "begins again, since `trainer` has another lora"),
-        (LORA, {}, "begins again, since `trainer` has another lora"),
+        ({}, LORA, "training because `trainer` settings changed: lora"),
+        (LORA, {}, "training because `trainer` settings changed: lora"),
         ({"gradient_checkpointing": False}, {"micro_batch": 1}, "resumes after step 1 of 3"),
     ],
 )
-def test_a_half_trained_stage_ends_as_its_new_trainer_makes_it(by_trl, capsys, before, now, told):
+def test_a_partly_trained_stage_follows_changed_trainer_settings(
+    train_with_trl, capsys, before, now, message
+):
     with pytest.raises(KeyboardInterrupt):
-        by_trl(until="step 2 of 3", **before)
-    assert by_trl(**now) == pytest.approx(by_trl("whole", **now), rel=1e-5)
-    assert told in capsys.readouterr().out
+        train_with_trl(until="step 2 of 3", **before)
+    assert train_with_trl(**now) == pytest.approx(train_with_trl("whole", **now), rel=1e-5)
+    assert message in capsys.readouterr().out
 
 
-def test_the_trainer_of_an_earlier_release_is_known_by_its_task(by_trl, capsys):
+def test_trainer_settings_of_an_earlier_release_are_read_from_task_json(train_with_trl, capsys):
     with pytest.raises(KeyboardInterrupt):
-        by_trl(until="step 2 of 3", **LORA)
+        train_with_trl(until="step 2 of 3", **LORA)
     known = Path("out/raft/unfinished-001/trainer.json")
     write_lines(known.with_name("task.json"), [{"trainer": json.loads(known.read_text())}])
     known.unlink()
-    by_trl()
-    assert "has another lora" in capsys.readouterr().out
+    train_with_trl()
+    assert "settings changed: lora" in capsys.readouterr().out
 
 
-def test_prompts_that_fill_the_length_of_training_are_told_of(by_trl, capsys):
-    by_trl(max_length=40)
-    assert "1 of 6 rows are not trained on" in capsys.readouterr().out
+def test_rows_whose_prompt_fills_max_length_are_reported(train_with_trl, capsys):
+    train_with_trl(max_length=40)
+    assert "1 of 6 training rows were dropped" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("sign", "kept"), [(1, -2), (-1, 10)])
-def test_an_unfinished_stage_is_rescored_after_an_upgrade(train, by_trl, capsys, sign, kept):
+def test_an_unfinished_stage_is_rescored_after_an_upgrade(
+    train, train_with_trl, capsys, sign, kept
+):
     def upgraded(chats, step=None):
         return [
             replace(one, reward=sign * one.reward, scoring_version=2)
@@ -221,7 +232,7 @@ def test_an_unfinished_stage_is_rescored_after_an_upgrade(train, by_trl, capsys,
         ]
 
     with pytest.raises(KeyboardInterrupt):
-        by_trl(until="step 2 of 3")
+        train_with_trl(until="step 2 of 3")
     trainer, sft = {"processes": 1, "dtype": "float32"}, {"batch": 2, "epochs": 1, "lr": 1e-2}
     before, after = train(score=upgraded, trainer=trainer, raft={"sft": sft})["raft"]
     assert (before["scoring_version"], after["scoring_version"], after["kept"]) == (1, 2, kept)
@@ -263,8 +274,8 @@ def command(name, settings, *options):
 
 
 @pytest.mark.slow
-def test_the_command_makes_a_run_per_seed_beside_its_control(settings):
-    write_lines(Path("prompts.jsonl"), [*PROMPTS, REFUSED, "{broken"])
+def test_the_command_trains_a_run_and_a_control_per_seed(settings):
+    write_lines(Path("prompts.jsonl"), [*PROMPTS, REJECTED_PROMPT, "{broken"])
     settings.update(raft=STAGE, control=True, evaluation=None, evaluation_prompts=1)
     done = command("raft", settings, "--seed", "3", "--seed", "4")
     strict = command("raft", settings, "--strict")
@@ -277,19 +288,19 @@ def test_the_command_makes_a_run_per_seed_beside_its_control(settings):
 
 
 @pytest.mark.slow
-def test_a_stage_that_two_processes_began_is_ended_by_one(train, settings):
+def test_a_stage_started_by_two_processes_resumes_in_one(train, settings):
     settings["dpo"] = STAGE | {"dpo": {"batch": 2, "epochs": 1}}
     assert command("dpo", settings).exit_code == 0
     settings["dpo"]["stages"] = 2
     settings["trainer"] = {"processes": 2, "dtype": "float32", "save_steps": 1} | LORA
     with patch("cluster.rlhf.iterative.stage_training.save_trained", side_effect=KeyboardInterrupt):
-        assert "training, step" in command("dpo", settings).output
+        assert "training: step" in command("dpo", settings).output
     stage = Path("out/dpo/unfinished-002")
     *_, whole, cut = sorted(stage.glob("checkpoints/checkpoint-*"))
     for name in ("whole", "adapter_model.safetensors", "rng_state_1.pth"):
         (cut / name).unlink()  # as if killed while it was written
 
-    # Numbers that no run would give: they are in the result if it went on from them.
+    # Marker values that no run would produce. They reach the result only if the run resumes.
     scored = read_lines(stage / "scored.jsonl")
     scored[0]["rewards"][0] = 777.5
     write_lines(stage / "scored.jsonl", scored)
@@ -306,7 +317,7 @@ def test_a_stage_that_two_processes_began_is_ended_by_one(train, settings):
 
 
 @pytest.mark.parametrize("name", ["raft", "dpo", "ppo"])
-def test_a_reward_model_beside_a_service_is_refused(name):
+def test_a_reward_model_and_a_service_are_mutually_exclusive(name):
     done = CliRunner().invoke(main, [name, "--app", "reward", "--reward.model", "tiny"])
     assert done.exit_code == 2
     assert "leave out reward" in done.output

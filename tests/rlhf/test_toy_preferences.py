@@ -1,4 +1,4 @@
-"""The generated preferences: right grades, values that stay held out, and groups by their seed."""
+"""Synthetic preferences are graded correctly, deterministic, and split without leakage."""
 
 import re
 from random import Random
@@ -17,7 +17,7 @@ NUMBERS = {"one": 1, "two": 2, "three": 3, "four": 4}
 
 
 def is_right(kind, prompt, response):
-    """Whether a response does what its prompt asks for."""
+    """Return whether a response follows its prompt's instruction."""
     asked, said = " ".join(m["content"] for m in prompt), re.findall(r"\w+", response)
     if kind in OPERATIONS:
         a, b = map(int, re.findall(r"\d+", asked))
@@ -33,13 +33,13 @@ def is_right(kind, prompt, response):
 
 
 @pytest.mark.parametrize("kind", [*OPERATIONS, *WANTED, "memory", "list_length", "sentence_count"])
-def test_only_the_best_responses_do_what_was_asked(kind):
+def test_only_the_best_responses_follow_the_instruction(kind):
     for group in generated_groups("train", {kind: 60}, 0):
-        found = [is_right(kind, group.prompt, response) for response in group.responses]
-        assert found == [grade == 0 for grade in group.grades], group
+        actual = [is_right(kind, group.prompt, response) for response in group.responses]
+        assert actual == [grade == 0 for grade in group.grades], group
 
 
-def test_the_seed_decides_the_groups_each_of_which_has_a_pair():
+def test_groups_depend_on_the_seed_and_each_has_a_pair():
     first, again, other = ([*generated_groups("train", of_each(30), seed)] for seed in (0, 0, 1))
     assert first == again != other
     assert all(list(group.pairs()) for group in first)

@@ -44,7 +44,7 @@ WEIGHTS = "model.safetensors"
 
 
 def make_config(folder, model, rows=PAIRS[:6]):
-    """Five steps, each on all rows."""
+    """Return a config of five optimizer steps, each on all rows."""
     return TrainConfig(
         model=str(model),
         train=str(write_lines(folder / "train.jsonl", rows)),
@@ -68,24 +68,24 @@ def config(tmp_path, smallest_checkpoint, monkeypatch):
 
 
 def train(config, rows=None, **changes):
-    """What a run reports and says, its held-out chats and rewards, and the weights it trains."""
+    """Train, and return the steps, messages, evaluation results and trainable weights."""
     config = replace(config, **changes)
     if rows is not None:
         write_lines(Path(config.train), rows)
-    run, said = SimpleNamespace(config=config, out=Path(config.out), steps=[]), []
+    run, messages = SimpleNamespace(config=config, out=Path(config.out), steps=[]), []
 
     def watch(optimizer, *_):
         run.weights = optimizer.param_groups[0]["params"]
 
     with register_optimizer_step_pre_hook(watch):
-        run.judged = train_reward_model(config, run.steps.append, said.append)
+        run.judged = train_reward_model(config, run.steps.append, messages.append)
     run.chats = [side for one in run.judged for side in (one.pair.chosen, one.pair.rejected)]
     run.rewards = [reward for one in run.judged for reward in (one.chosen, one.rejected)]
-    run.said, run.log = "\n".join(said), read_lines(run.out / "log.jsonl")
+    run.messages, run.log = "\n".join(messages), read_lines(run.out / "log.jsonl")
     return run
 
 
-def assert_learnt_and_saved(run, within=1e-4):
+def assert_trained_and_saved(run, within=1e-4):
     assert run.steps[-1].loss < run.steps[0].loss
     engine = load_engine(run.out, device="cpu", dtype="float32")
     assert rewards(engine, run.chats) == pytest.approx(run.rewards, abs=within)
@@ -103,13 +103,13 @@ def finished(tmp_path_factory, smallest_checkpoint):
     return train(config, evaluate_every=2, warmup_ratio=0.3, min_lr_ratio=0.2)
 
 
-def test_the_log_has_every_step_and_evaluation_and_is_drawn(finished):
+def test_the_log_has_every_step_and_evaluation_and_is_plotted(finished):
     assert [row for row in finished.log if "lr" in row] == list(map(asdict, finished.steps))
     assert [row["step"] for row in finished.log if "evaluation" in row] == [2, 4, 5]
     right = sum(one.chosen > one.rejected for one in finished.judged)
     last = finished.log[-1]["evaluation"]
     assert (last["accuracy"], list(last["by_kind"])) == (right / 3, ["", "é"])
-    assert f"step 5  evaluation: {right} of 3" in finished.said
+    assert f"step 5  evaluation: {right} of 3" in finished.messages
     assert (finished.out / "training.png").read_bytes().startswith(b"\x89PNG")
     assert not (finished.out / ".pairs").exists()
 
@@ -122,17 +122,17 @@ def test_each_step_has_the_learning_rate_of_transformers_trainer(finished):
 
 
 @pytest.mark.parametrize(("epochs", "lr"), [(1, 1e-3), (5, 0)])
-def test_a_single_step_learns_or_says_that_it_does_not(config, epochs, lr):
+def test_a_single_step_changes_the_weights_or_prints_a_warning(config, epochs, lr):
     run = train(config, epochs=epochs, **ONLY_WARM_UP)
     assert [step.lr for step in run.steps] == [lr]
-    assert ("learning rate of 0" in run.said) == (lr == 0)
+    assert ("learning rate of 0" in run.messages) == (lr == 0)
 
 
 def test_a_finished_run_takes_no_step_until_it_is_given_more(config):
     first, again, longer = (train(config, max_steps=n) for n in (2, 2, 3))
     assert (again.steps, again.rewards) == ([], pytest.approx(first.rewards, abs=1e-4))
-    assert f"{config.out} is finished, with 2 steps" in again.said
-    assert longer.said.endswith(f"wrote {config.out}")
+    assert f"{config.out} already finished 2 steps" in again.messages
+    assert longer.messages.endswith(f"wrote {config.out}")
 
 
 @pytest.mark.parametrize(
@@ -164,18 +164,18 @@ def test_trl_loads_what_is_written_and_finds_the_same_loss_and_gradients(finishe
     torch.testing.assert_close([weight.grad for weight in run.weights], gradients)
 
 
-def test_answers_with_a_score_train_by_regression(config):
+def test_responses_with_a_score_train_by_regression(config):
     rows = [{"prompt": f"Count {n}.", "responses": ["a", "b"], "Score": [n, "2"]} for n in range(4)]
     run = train(config, rows, evaluation=None, evaluation_share=0.25)
     error = np.mean([abs(one.chosen - one.pair.score) for one in run.judged])
-    assert "6 answers with a score to train on, 2 to evaluate on" in run.said
-    assert f"evaluation: mean absolute error {error:.3f} over 2 answers" in run.said
+    assert "6 regression examples to train on, 2 to evaluate on" in run.messages
+    assert f"evaluation: mean absolute error {error:.3f} over 2 responses" in run.messages
     assert run.log[-1]["evaluation"] == {"answers": 2, "error": pytest.approx(error)}
     assert run.steps[-1].error < run.steps[0].error
     assert {(step.accuracy, step.margin) for step in run.steps} == {(None, None)}
 
 
-def test_the_loss_of_scores_beside_pairs_is_the_mean_over_all_rows(config):
+def test_the_loss_of_mixed_pairs_and_regression_rows_is_the_mean_over_all(config):
     chosen, rejected = np.reshape(train(config, out="start", **ONLY_WARM_UP).rewards, (3, 2)).T
     rated = [{"prompt": r["prompt"], "response": r["rejected"], "score": "2.0"} for r in HELD_OUT]
     [step] = train(config, rated + HELD_OUT, evaluation=None, epochs=1).steps
@@ -189,7 +189,7 @@ def test_bfloat16_rewards_are_subtracted_in_float32():
     assert loss.item() == pytest.approx(math.log1p(math.exp(3.015625 - 10.0)), rel=1e-3)
 
 
-def test_held_out_pairs_are_judged_in_mixed_precision_too(config):
+def test_evaluation_uses_mixed_precision_too(config):
     mixed, exact = (train(config, out=p, mixed_precision=p, **ONLY_WARM_UP) for p in ("bf16", "no"))
     assert exact.rewards != mixed.rewards == pytest.approx(exact.rewards, abs=0.1)
 
@@ -197,52 +197,52 @@ def test_held_out_pairs_are_judged_in_mixed_precision_too(config):
 # The data
 
 
-def test_a_broken_row_is_told_by_its_line_and_costs_no_other_unless_strict(config):
+def test_an_invalid_row_is_reported_by_line_and_skipped_unless_strict(config):
     good, rated = PAIRS[0], {"prompt": "Hi", "responses": ["a", "b"]}
     broken = [
         ("{broken", "not JSON"),
         ({"prompt": "Hi", "chosen": "Hello!"}, ""),
         (good | {"chosen": 3}, ""),
-        (good | {"rejected": good["chosen"]}, "chosen and rejected are the same"),
+        (good | {"rejected": good["chosen"]}, "`chosen` and `rejected` have identical tokens"),
         (good | {"rejected": "No. " * 999}, "rejected: "),
-        (good | {"margin": "wide"}, "`margin` is 'wide'"),
-        (rated | {"score": [1, "high"]}, "`score` is 'high'"),
-        (rated | {"score": [1]}, "`score` must have a number for each of the 2 answers, not 1"),
+        (good | {"margin": "wide"}, "`margin` must be a finite number, got 'wide'"),
+        (rated | {"score": [1, "high"]}, "`score` must be a finite number, got 'high'"),
+        (rated | {"score": [1]}, "`score` must have a number for each of the 2 responses, got 1"),
     ]
     rows = [good | {"rejected": ["No.", "What?"]}, *(row for row, _ in broken)]
     run = train(config, rows, epochs=1, max_tokens=200, truncate="error")
-    assert "2 pairs to train on" in run.said
+    assert "2 pairs to train on" in run.messages
     assert {one.pair.margin for one in run.judged} == {0.0}
     rejects = read_lines(run.out / "rejects.jsonl")
     for line, ((_, why), reject) in enumerate(zip(broken, rejects, strict=True), 2):
         assert reject["error"]["line"] == line
-        assert f"line {line}: train.jsonl: {why}" in run.said
+        assert f"line {line}: train.jsonl: {why}" in run.messages
     with pytest.raises(InvalidInput, match=r"train\.jsonl"):
         train_reward_model(config, strict=True)
 
 
-def test_whole_prompts_are_set_apart_and_cut_pairs_are_counted(config):
+def test_whole_prompts_are_held_out_and_truncated_pairs_are_counted(config):
     rows = [row | {"prompt": f"{n // 3}?", "chosen": "yes " * 40} for n, row in enumerate(PAIRS)]
     run = train(config, rows, evaluation=None, evaluation_share=0.3, max_tokens=24, epochs=1)
-    assert run.said.startswith("12 pairs to train on, 6 to evaluate on")
-    assert "12 of those to train on are cut to 24 tokens" in run.said
+    assert run.messages.startswith("12 pairs to train on, 6 to evaluate on")
+    assert "12 training examples were truncated to 24 tokens" in run.messages
     assert list(Counter(one.pair.prompt_key for one in run.judged).values()) == [3, 3]
 
 
 def pair(prompt, chosen, rejected=0, kind=""):
-    """Of 10 tokens of a prompt and 5 of each response."""
+    """Build a pair with a 10-token prompt and two 5-token responses."""
     sides = ([prompt] * 10 + [response] * 5 for response in (chosen, rejected))
     return pairs.Pair(*(Encoding(np.array(ids, np.int32), 10) for ids in sides), kind=kind)
 
 
 @pytest.fixture
 def store(tmp_path):
-    """Three pairs about each of seven prompts, named by their kind."""
+    """Store three pairs for each of seven prompts. Each pair's `kind` is its index."""
     pair_store.write_store(tmp_path, [pair(n // 3, n + 1, kind=str(n)) for n in range(21)])
     return pair_store.PairStore.open(tmp_path)
 
 
-def test_some_pairs_are_read_from_disk_as_they_were_written(tmp_path):
+def test_a_subset_of_stored_pairs_is_read_back_unchanged(tmp_path):
     cut = Encoding(np.array([2**31 - 1], np.int32), n_bos=1, truncated=True)
     written = [pair(1, 2), replace(pair(3, 4), rejected=cut)]
     assert pair_store.write_store(tmp_path, written) == 2
@@ -261,11 +261,11 @@ def test_an_epoch_sees_every_pair_once_and_those_about_one_prompt_together(store
 
 
 @pytest.mark.parametrize(("budget", "sizes"), [(1, [1] * 21), (25, [2, 1] * 7), (49, [3] * 7)])
-def test_a_forward_fills_its_budget_with_shared_tokens_counted_once(store, budget, sizes):
-    assert list(map(len, pairs.forwards(store, budget))) == sizes
+def test_a_micro_batch_fills_its_budget_with_shared_tokens_counted_once(store, budget, sizes):
+    assert list(map(len, pairs.split_micro_batches(store, budget))) == sizes
 
 
-def test_accuracy_is_told_by_kind_a_tie_is_wrong_and_the_best_must_beat_all_others():
+def test_the_accuracy_table_is_by_subset_and_counts_ties_as_incorrect():
     margins = {(1, 2): 1.0, (1, 3): 0.0, (2, 3): -1.0, (4, 5): 1.0}
     judged = [trainer.ScoredPairs(pair(1, *sides, "maths"), m, 0) for sides, m in margins.items()]
     _, *table = trainer.accuracy_table([*judged, trainer.ScoredPairs(pair(1, 6, 7, "chat"), 1, 0)])
@@ -274,9 +274,9 @@ def test_accuracy_is_told_by_kind_a_tie_is_wrong_and_the_best_must_beat_all_othe
 
 
 @pytest.mark.parametrize(
-    ("changes", "error", "told"),
+    ("changes", "error", "message"),
     [
-        ({"train": "nowhere.jsonl"}, ConfigError, "no file of pairs"),
+        ({"train": "nowhere.jsonl"}, ConfigError, "cannot read preference pairs"),
         ({"rows": []}, ConfigError, "pair"),
         ({"rows": [{"prompt": "a"}]}, ConfigError, "pair"),
         ({"evaluation": "train.jsonl"}, ConfigError, "remove them from one"),
@@ -286,11 +286,11 @@ def test_accuracy_is_told_by_kind_a_tie_is_wrong_and_the_best_must_beat_all_othe
         ({"model": "./incomplete"}, ModelRefused, "model.norm.weight"),
     ],
 )
-def test_what_cannot_be_trained_is_refused_by_name(config, changes, error, told):
+def test_invalid_data_or_models_are_rejected_with_the_cause(config, changes, error, message):
     Path("adapter").mkdir()
     Path("adapter/adapter_config.json").write_text('{"base_model_name_or_path": "tiny"}')
     changed(Path("incomplete"), config.model, lambda weights: weights.pop("model.norm.weight"))
-    with pytest.raises(error, match=told):
+    with pytest.raises(error, match=message):
         train(config, **changes)
     assert not Path(config.out, WEIGHTS).exists()
 
@@ -300,17 +300,17 @@ def test_what_cannot_be_trained_is_refused_by_name(config, changes, error, told)
 
 @pytest.fixture
 def chat_model(tmp_path, small_policy):
-    """A causal model whose pad is its end of turn, as many chat models ship."""
+    """Save a causal model whose pad token is its end-of-turn token, like many chat models."""
     folder = shutil.copytree(small_policy, tmp_path / "chat")
     AutoTokenizer.from_pretrained(folder, pad_token="<|eot_id|>").save_pretrained(folder)
     return str(folder)
 
 
-def test_a_chat_model_gets_a_pad_of_its_own_and_the_head_of_the_seed(config, chat_model):
+def test_a_chat_model_gets_a_dedicated_pad_token_and_a_seeded_head(config, chat_model):
     config = replace(config, model=chat_model)
     runs = [train(config, out=f"{n}", seed=n // 2, **ONLY_WARM_UP) for n in range(3)]
     assert runs[0].rewards == runs[1].rewards != runs[2].rewards
-    assert_learnt_and_saved(train(config))
+    assert_trained_and_saved(train(config))
     assert AutoTokenizer.from_pretrained(config.out).pad_token == "[PAD]"
 
 
@@ -345,11 +345,11 @@ def test_adapters_and_the_head_learn_in_float32_and_are_merged_when_saved(config
     assert {weight.dtype for weight in run.weights} == {torch.float32}
     held = load_file(run.out / "checkpoints/step-000005/state" / WEIGHTS)
     assert held["module.model.embed_tokens.weight"].dtype == getattr(torch, base)
-    assert_learnt_and_saved(run, within)
+    assert_trained_and_saved(run, within)
 
 
 def layout(folder):
-    """Class, names and shapes, but the head of a language model, of which no reward is made."""
+    """Return a checkpoint's class and tensor shapes, without the unused language model head."""
     weights = load_file(Path(folder, WEIGHTS)).items()
     shapes = {name: weight.shape for name, weight in weights if name != "lm_head.weight"}
     return json.loads(Path(folder, "config.json").read_text())["architectures"], shapes
@@ -370,14 +370,14 @@ def test_a_described_head_is_trained_on_and_saved_in_its_layout(config, random_c
     chat = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello!"}]
     [reward] = rewards(before, before.encoder.encode_all([chat]))
     run = train(config, [*PAIRS[:6], {"messages": chat, "score": mean + deviation * reward}])
-    assert run.steps[0].error < 1e-4  # it begins with the rewards that were served
-    after = assert_learnt_and_saved(run)
+    assert run.steps[0].error < 1e-4  # training starts from the served rewards
+    after = assert_trained_and_saved(run)
     ids = [[chat.input_ids for chat in one.encoder.encode_all(CHATS)] for one in (before, after)]
     np.testing.assert_equal(*ids)
     assert (layout(begin) == layout(config.out)) != (name in TOKEN_HEADS)
 
 
-def test_a_head_that_its_trainer_named_is_trained_on(config):
+def test_a_head_named_by_value_head_prefix_is_trained(config):
     def rename(weights):
         weights["value_head.weight"] = weights.pop("score.weight")
 
@@ -390,12 +390,12 @@ def test_the_prefix_of_a_compiled_model_is_not_saved_again(config):
     def wrap(weights):
         weights.update({f"_orig_mod.{name}": weights.pop(name) for name in list(weights)})
 
-    assert_learnt_and_saved(train(config, model=changed(Path("model"), config.model, wrap)))
+    assert_trained_and_saved(train(config, model=changed(Path("model"), config.model, wrap)))
     assert layout(config.out) == layout(config.model)
 
 
-def test_an_architecture_that_cannot_be_packed_is_trained_by_its_own_forward(config, tmp_path):
-    """Falcon's attention goes past the packed one: packed, chats of a batch would be one."""
+def test_an_unpackable_architecture_trains_with_the_transformers_fallback(config, tmp_path):
+    """Falcon bypasses packed attention, so packing would merge the conversations of a batch."""
     folder = save_random(tmp_path / "falcon", "FalconConfig", {"max_position_embeddings": 512})
     run = train(config, model=str(folder), **ONLY_WARM_UP)
     assert run.rewards == pytest.approx(plain_rewards(folder, deepcopy(run.chats)), abs=1e-5)
@@ -406,7 +406,7 @@ def test_an_architecture_that_cannot_be_packed_is_trained_by_its_own_forward(con
 
 
 @pytest.mark.slow
-def test_a_run_killed_while_it_writes_a_checkpoint_ends_with_the_bytes_of_a_whole_one(config):
+def test_a_run_killed_during_a_checkpoint_resumes_to_identical_files(config):
     config = replace(config, lora=LoraSettings(rank=4, dropout=0.1), dtype="bfloat16")
     config = replace(config, pairs_per_step=2, epochs=2, checkpoint_every=2, evaluate_every=2)
     whole = CliRunner().invoke(main, ["train", as_file(config), "--out", "whole"])
@@ -414,7 +414,7 @@ def test_a_run_killed_while_it_writes_a_checkpoint_ends_with_the_bytes_of_a_whol
     killed_in(trainer.Accelerator.save_state, 2, ["train", as_file(config)])
     with pytest.raises(ConfigError, match="another lr"):
         train(config, lr=1e-4)
-    assert "resumes after step 2" in train(config).said
+    assert "resumes after step 2" in train(config).messages
     for name in (WEIGHTS, "log.jsonl", "config.json"):
         assert Path("whole", name).read_bytes() == Path("out", name).read_bytes(), name
     kept = sorted(Path("out/checkpoints").iterdir())
@@ -422,8 +422,8 @@ def test_a_run_killed_while_it_writes_a_checkpoint_ends_with_the_bytes_of_a_whol
     assert load_engine(kept[0] / "model", device="cpu").info.dtype == "bfloat16"
 
 
-def test_a_run_goes_on_with_the_head_that_it_began_with(config, random_checkpoint):
-    """Earlier releases put a linear `score` in the place of every other head."""
+def test_a_resumed_run_keeps_the_head_that_it_started_with(config, random_checkpoint):
+    """Earlier releases replaced every custom head with a linear `score`."""
     begin = save_family(Path.cwd() / "begin", random_checkpoint, PLAIN)
     save_file(SUMMARY, begin / "value_head.safetensors")
     config = replace(config, model=str(begin), epochs=3, checkpoint_every=2)
@@ -441,16 +441,16 @@ def test_processes_wait_for_hours_while_the_main_one_tokenizes(config):
     assert trainer.make_accelerator(config).init_handler.timeout.total_seconds() > 3600
 
 
-def test_processes_that_would_train_alone_are_refused(config, monkeypatch):
+def test_launched_processes_that_are_not_connected_are_rejected(config, monkeypatch):
     monkeypatch.setenv("WORLD_SIZE", "2")
     monkeypatch.setattr(trainer, "Accelerator", lambda **_: SimpleNamespace(num_processes=1))
-    with pytest.raises(ConfigError, match="each would train alone"):
+    with pytest.raises(ConfigError, match="each would train a separate model"):
         train(config)
 
 
 LORA = {"lora": LoraSettings(rank=2, base_dtype="bfloat16"), "max_steps": 1, "forward_tokens": 1}
-FIGURES = ("loss", "margin", "grad_norm", "lr", "pairs")
-BY_TWO = {
+COMPARED_METRICS = ("loss", "margin", "grad_norm", "lr", "pairs")
+TWO_PROCESS_CASES = {
     "whole": {},
     "sharded, resumed": {"checkpoint_every": 2, "max_steps": 4},
     "sharded, adapters in bfloat16": LORA | {"mixed_precision": "bf16"},
@@ -460,14 +460,14 @@ BY_TWO = {
 
 
 @pytest.fixture(scope="module")
-def by_two(tmp_path_factory, smallest_checkpoint, random_checkpoint):
-    """Configs that two real processes have trained, in steps of 7, 7 and 1 pairs."""
+def two_process_runs(tmp_path_factory, smallest_checkpoint, random_checkpoint):
+    """Train each config in two processes, in steps of 7, 7 and 1 pairs, and return the configs."""
     folder = tmp_path_factory.mktemp("two")
     base = replace(make_config(folder, smallest_checkpoint, PAIRS[:15]), epochs=2, pairs_per_step=7)
     base = replace(base, forward_tokens=100, evaluate_every=2, gradient_checkpointing=True)
     deep = save_family(folder / "head", random_checkpoint, FAMILIES["INF-ORM"])
     configs = {}
-    for name, changes in BY_TWO.items():
+    for name, changes in TWO_PROCESS_CASES.items():
         model = str(deep) if "deep head" in name else base.model
         configs[name] = replace(base, model=model, out=str(folder / name), **changes)
     files = [as_file(configs["sharded, resumed"], max_steps=2), *map(as_file, configs.values())]
@@ -478,13 +478,13 @@ def by_two(tmp_path_factory, smallest_checkpoint, random_checkpoint):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", BY_TWO)
-def test_two_processes_take_the_steps_of_one(by_two, config, name):
+@pytest.mark.parametrize("name", TWO_PROCESS_CASES)
+def test_two_processes_match_a_single_process(two_process_runs, config, name):
     def figures(out):
         rows = [row.get("evaluation", row) for row in read_lines(Path(out, "log.jsonl"))]
-        return [row[key] for row in rows for key in row if key in FIGURES]
+        return [row[key] for row in rows for key in row if key in COMPARED_METRICS]
 
-    one, two = train(by_two[name], out=config.out).out, Path(by_two[name].out)
+    one, two = train(two_process_runs[name], out=config.out).out, Path(two_process_runs[name].out)
     rel, near, weights = (0.03, 0.01, 0.05) if "in bfloat16" in name else (1e-3, 1e-5, 2e-4)
     assert figures(one) == pytest.approx(figures(two), rel=rel, abs=near)
     saved = [load_file(out / WEIGHTS) for out in (one, two)]
@@ -492,10 +492,10 @@ def test_two_processes_take_the_steps_of_one(by_two, config, name):
 
 
 @pytest.mark.slow
-def test_accelerate_launches_the_command(by_two, tmp_path):
+def test_accelerate_launches_the_command(two_process_runs, tmp_path):
     # `--cpu` would start one process, whatever their number.
     two = ["--multi_gpu", "--num_processes=2", "--main_process_port=0", "--module", "cluster"]
     command = [sys.executable, "-m", "accelerate.commands.launch", *two, "train"]
-    subprocess.run([*command, as_file(by_two["whole"]), "--out", tmp_path], check=True)
-    saved = [load_file(Path(out, WEIGHTS)) for out in (tmp_path, by_two["whole"].out)]
+    subprocess.run([*command, as_file(two_process_runs["whole"]), "--out", tmp_path], check=True)
+    saved = [load_file(Path(out, WEIGHTS)) for out in (tmp_path, two_process_runs["whole"].out)]
     torch.testing.assert_close(*saved)

@@ -1,8 +1,8 @@
-"""`reward-cluster train` of each config, in two processes that import torch only once.
+"""Run `reward-cluster train` on each config in two forked processes, importing torch only once.
 
     python two_processes.py CONFIG...
 
-One whose name begins with `sharded` is trained by accelerate's FSDP2, as `config fsdp` sets it.
+A config whose name starts with `sharded` is trained with FSDP2, using the `config fsdp` settings.
 """
 
 import multiprocessing
@@ -28,7 +28,7 @@ run.draw = lambda *_: None  # takes longer than the steps
 
 
 def sharding(config):
-    """accelerate itself turns FSDP on for GPUs only."""
+    """Create an accelerator with FSDP on the CPU; Accelerate itself enables it only on GPUs."""
     accelerator = plain(config)
     settings = {key.removeprefix("fsdp_"): value for key, value in FSDP["fsdp_config"].items()}
     plugin = FullyShardedDataParallelPlugin(

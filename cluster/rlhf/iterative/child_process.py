@@ -1,9 +1,9 @@
 """A subprocess that exits with its parent, even if the parent is killed.
 
-This module supervises the command and reads its own standard input until that is closed, either by
-`end` or by the operating system when the parent dies. It then terminates the command and all its
-descendants. Otherwise, a killed run or a crashed server would leave processes on the GPU that block
-the resumed run.
+`ChildProcess` runs this module as a supervisor between the parent and the command. The supervisor
+waits until the command exits or its own standard input is closed, either by `terminate` or by the
+operating system when the parent dies. It then terminates the command and all its descendants.
+Otherwise, a killed run or a crashed server would leave processes on the GPU that block a resume.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from threading import Event, Thread
 
 LOG_TAIL_CHARS = 1500
 """Number of log characters that an error message quotes."""
-GRACE_S = 10.0
-"""Seconds between SIGTERM and SIGKILL."""
+KILL_GRACE_S = 10.0
+"""Seconds that a process has to exit after SIGTERM before it gets SIGKILL."""
 PR_SET_CHILD_SUBREAPER = 36
-"""Defined in Linux's <sys/prctl.h>."""
+"""The `prctl` option that makes a process the parent of its orphaned descendants (Linux)."""
 
 
 class ChildProcess:
@@ -62,12 +62,12 @@ class ChildProcess:
                 time.sleep(0.0 if ended else 0.2)
 
     def log_tail(self) -> str:
-        """Return the end of the output, for an error message."""
+        """Return the log's path and the end of the command's output, for an error message."""
         with self._log.open(errors="replace") as log:
             log.seek(self._start)
             return f"see {self._log}, which ends with:\n{log.read()[-LOG_TAIL_CHARS:].strip()}"
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         """Terminate the command and all its descendants."""
         if self._process.stdin is not None:
             self._process.stdin.close()
@@ -75,6 +75,7 @@ class ChildProcess:
 
 
 def main() -> None:
+    """Run the command in `sys.argv`, and end its process tree when it or the parent exits."""
     import psutil
 
     _adopt_orphans()
@@ -104,7 +105,7 @@ def main() -> None:
         for one in descendants:
             with suppress(psutil.NoSuchProcess):
                 one.terminate()
-        for one in psutil.wait_procs(descendants, GRACE_S)[1]:
+        for one in psutil.wait_procs(descendants, KILL_GRACE_S)[1]:
             with suppress(psutil.NoSuchProcess):
                 one.kill()
     [status] = exit_code

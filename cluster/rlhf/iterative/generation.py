@@ -1,9 +1,9 @@
 """Generation of a policy's responses, in this process or with an OpenAI-compatible server.
 
-Responses always come from the current policy, never from an earlier stage's, and are sampled from
-its full distribution, because that is what is trained. A server that applies the sampling defaults
-of the first checkpoint must be configured not to. `free` releases the policy's memory so that
-training can use the GPU.
+Responses always come from the current policy, never from an earlier stage's. They are sampled from
+its full distribution, which is the one being trained, so a server must be configured to ignore the
+checkpoint's sampling defaults. `free` releases the policy's memory so that training can use the
+GPU.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ from cluster.types import Chat
 RETRYABLE_STATUSES = (408, 409, 425, 429, 500, 502, 503, 504)
 """HTTP statuses after which the same request may succeed."""
 REJECTED_STATUSES = (400, 413, 422)
-"""HTTP statuses that reject one request, such as a prompt that leaves no space for a response."""
-PAUSE_S = 0.5
-"""Delay before the first retry. It doubles with each attempt."""
+"""HTTP statuses that reject only one request, for example because its prompt is too long."""
+FIRST_RETRY_DELAY_S = 0.5
+"""Seconds before the first retry of a request. It doubles with each attempt."""
 DO_SAMPLE = {
     "generation_config": json.dumps({"do_sample": True, "top_k": 0, "repetition_penalty": 1.0})
 }
-"""Without this field, `transformers serve` uses the checkpoint's defaults and ignores the
-temperature if those are greedy."""
+"""A nonstandard request field that enables sampling. Without it, `transformers serve` uses the
+checkpoint's defaults, and ignores the temperature if they specify greedy decoding."""
 MODEL, PORT = "{model}", "{port}"
 """Placeholders in `generation.command` for the policy and the server's port."""
 
@@ -55,7 +55,7 @@ def generator(
     log: Path,
     say: Say = lambda text: None,
 ) -> Generator:
-    """Create the generator that `config` selects.
+    """Create the response generator that `config` selects: in-process, or a server's client.
 
     Args:
         config: The generation settings.
@@ -68,11 +68,17 @@ def generator(
         ConfigError: If the settings are invalid.
     """
     if config.url and config.command:
-        raise ConfigError("generation has `url` and `command`; leave one out")
+        raise ConfigError(
+            "generation.url and generation.command are mutually exclusive; remove one"
+        )
     if config.command:
         _check_command(config.command)
-        return StartedServer(config, say, log)
-    return Server(config, say, config.url) if config.url else InProcess(device, dtype, say)
+        return ManagedServerGenerator(config, say, log)
+    return (
+        ServerGenerator(config, say, config.url)
+        if config.url
+        else InProcessGenerator(device, dtype, say)
+    )
 
 
 def _check_command(command: str) -> None:
@@ -80,24 +86,28 @@ def _check_command(command: str) -> None:
     try:
         shlex.split(command)
     except ValueError as error:
-        raise ConfigError(f"generation.command has an open quote or escape: {error}") from None
-    for name, why in ((MODEL, "the policy changes with each stage"), (PORT, "a free one is used")):
-        if name not in command:
-            raise ConfigError(f"generation.command needs `{name}`, because {why}: {command}")
+        raise ConfigError(f"generation.command has an unclosed quote or escape: {error}") from None
+    for placeholder, meaning in ((MODEL, "each stage's policy"), (PORT, "a free port")):
+        if placeholder not in command:
+            raise ConfigError(
+                f"generation.command must contain the placeholder `{placeholder}`, which is "
+                f"replaced with {meaning}; got {command!r}"
+            )
 
 
 class Generator(AbstractContextManager["Generator"]):
-    """Generates with the policy `model`, a folder or Hub id that is loaded on first use.
+    """Generates responses with the policy `model`, a folder or Hub id that is loaded on first use.
 
-    If the policy's folder is renamed, assign the new name to `model`. That does not reload it.
+    If the policy's folder is renamed, assign the new name to `model`; the policy is not reloaded.
     """
 
     model = ""
     legacy_ids = False
-    """See `PolicyTokenizer`. A server tokenizes prompts itself."""
+    """Whether to tokenize prompts as earlier releases did; see `PolicyTokenizer`. It has no effect
+    on a server, which tokenizes prompts itself."""
 
     def use(self, model: str) -> None:
-        """Switch to another policy."""
+        """Unload the current policy, and generate with `model` from now on."""
         self.free()
         self.model = model
 
@@ -113,8 +123,8 @@ class Generator(AbstractContextManager["Generator"]):
         self.free()
 
 
-class InProcess(Generator):
-    """Generates with Transformers in this process."""
+class InProcessGenerator(Generator):
+    """Generates responses with Transformers in this process."""
 
     def __init__(self, device: str, dtype: torch.dtype, say: Say) -> None:
         self._device, self._dtype, self._say = device, dtype, say
@@ -129,15 +139,15 @@ class InProcess(Generator):
     def sample(self, prompts: Sequence[Chat], sampling: Sampling, seed: int) -> list[list[Sample]]:
         if self._policy is None:
             self._policy = Policy.load(self.model, self._device, self._dtype, self.legacy_ids)
-        progress = Progress(self._say, "generating, prompt", len(prompts))
+        progress = Progress(self._say, "generating: prompt", len(prompts))
         return self._policy.sample(prompts, sampling, seed, progress.reach)
 
 
-class Server(Generator):
-    """Generates with a running server at `url`.
+class ServerGenerator(Generator):
+    """Generates responses with a running OpenAI-compatible server at `url`.
 
-    It sends one request per response, because servers cache prompt prefixes and not all of them
-    support `n`.
+    Each response is a separate request, because not all servers support the parameter `n`. The
+    server's prefix cache makes the repeated prompts cheap.
     """
 
     def __init__(self, config: GenerationConfig, say: Say, url: str) -> None:
@@ -153,7 +163,7 @@ class Server(Generator):
 
     @property
     def _served(self) -> str:
-        """The server's name for the policy. The server may have another working directory."""
+        """The policy's name in requests. A path is absolute, as the server's cwd may differ."""
         if Path(self.model).is_dir():
             return str(Path(self.model).absolute())
         return str(split_revision(self.model)["model"])
@@ -175,14 +185,14 @@ class Server(Generator):
             for prompt in prompts
             for _ in range(n)
         ]
-        progress = Progress(self._say, "generating, response", len(bodies))
+        progress = Progress(self._say, "generating: response", len(bodies))
         samples: list[Sample | InvalidInput] = []
         self._stopped.clear()
         with ThreadPoolExecutor(self._config.concurrency) as pool:
             try:
                 verified = False
                 for sample in pool.map(self._generate_one, bodies):
-                    # After a response, because some servers load a model on its first request.
+                    # Verify only now, because some servers load a model on its first request.
                     if not verified and isinstance(sample, Sample):
                         self._verify_policy()
                         verified = True
@@ -197,14 +207,20 @@ class Server(Generator):
         if rejected and len(rejected) == len(samples):
             raise ConfigError(rejected[0].message)
         if rejected:
-            self._say(f"no response to {len(rejected)} of {len(samples)} requests: {rejected[0]}")
+            self._say(
+                f"skipped {len(rejected)} of {len(samples)} requests for a policy response; first "
+                f"error: {rejected[0]}"
+            )
         return [
             [sample for sample in samples[i : i + n] if isinstance(sample, Sample)]
             for i in range(0, len(samples), n)
         ]
 
     def _verify_policy(self) -> None:
-        """Raise ConfigError unless /models lists the policy. SGLang echoes any requested name."""
+        """Raise ConfigError unless the server's /models route lists the current policy.
+
+        The model name in a response is not enough, because SGLang echoes any requested name.
+        """
         if self._resolves_names:
             return
         # vLLM's `id` may be an alias, while `root` is the folder that it loaded.
@@ -219,8 +235,9 @@ class Server(Generator):
             return
         if Path(self._served).resolve() not in {Path(name).resolve() for name in names}:
             raise ConfigError(
-                f"{self._url}/models lists {names!r:.300}, not this stage's policy "
-                f"{self._served!r}; use `generation.command`, which starts a server for each policy"
+                f"the generation server at {self._url} lists {names!r:.300}, not this stage's "
+                f"policy {self._served!r}; use `generation.command`, which starts a server for "
+                "each policy"
             )
 
     def _post(self, body: Mapping[str, Any]) -> httpx.Response:
@@ -245,14 +262,19 @@ class Server(Generator):
             text, reason = choice["message"]["content"] or "", choice["finish_reason"]
             served_model = str(response.get("model") or self._served)
         except (LookupError, TypeError, AttributeError):
-            raise ConfigError(f"{self._url} returned no completion: {response!r:.300}") from None
+            raise ConfigError(
+                f"the generation server at {self._url} returned no chat completion: "
+                f"{response!r:.300}"
+            ) from None
         # `transformers serve` appends the revision to the name.
         if served_model not in (self._served, f"{self._served}@main"):
             raise ConfigError(
-                f"{self._url} generates with {served_model!r} in place of this stage's "
-                f"{self._served!r}; use `generation.command`, which starts a server for each policy"
+                f"the generation server at {self._url} used model {served_model!r} instead of this "
+                f"stage's policy {self._served!r}; use `generation.command`, which starts a server "
+                "for each policy"
             )
-        # A resolved name is not an echo, and such a server may list only its Hub cache.
+        # A server that appends the revision has loaded the model rather than echoed its name. Its
+        # /models route may list only its Hub cache, so `_verify_policy` skips it.
         self._resolves_names = served_model != self._served
         return Sample(str(text).strip(), reason == "stop", ())
 
@@ -264,9 +286,9 @@ class Server(Generator):
             ConfigError: If the server would reject any request.
             NotReady: If the last attempt failed too.
         """
-        why = "the run is ending"
+        why = "the run is shutting down"
         for attempt in range(self._config.retries + 1):
-            if self._stopped.wait(PAUSE_S * 2 ** (attempt - 1) if attempt else 0.0):
+            if self._stopped.wait(FIRST_RETRY_DELAY_S * 2 ** (attempt - 1) if attempt else 0.0):
                 break
             try:
                 response = self._post(body)
@@ -276,17 +298,23 @@ class Server(Generator):
             if response.is_success:
                 with suppress(ValueError):
                     return response.json()
-            why = f"{response.status_code}: {response.text[:300]}"
-            rejection = f"{self._url} refuses to generate with {self._served!r}, {why}"
+            why = f"HTTP {response.status_code}: {response.text[:300]}"
+            rejection = (
+                f"the generation server at {self._url} rejected a request for model "
+                f"{self._served!r} with {why}"
+            )
             if response.status_code in REJECTED_STATUSES:
                 prompt = str(body["messages"][-1]["content"])
-                raise InvalidInput(f"{rejection} (to the prompt {prompt!r:.80})")
+                raise InvalidInput(f"{rejection} (prompt: {prompt!r:.80})")
             if response.status_code not in RETRYABLE_STATUSES:
                 raise ConfigError(rejection)
-        raise NotReady(f"{self._url} generates nothing after {self._config.retries} retries, {why}")
+        raise NotReady(
+            f"a request to the generation server at {self._url} failed after "
+            f"{self._config.retries} retries: {why}"
+        )
 
 
-class StartedServer(Server):
+class ManagedServerGenerator(ServerGenerator):
     """Starts a server for each policy on a free local port, and writes its output to `log`."""
 
     def __init__(self, config: GenerationConfig, say: Say, log: Path) -> None:
@@ -299,7 +327,7 @@ class StartedServer(Server):
 
     @property
     def _served(self) -> str:
-        return self._name  # The folder's name when the server started.
+        return self._name  # The policy's folder may have been renamed since the server started.
 
     def sample(self, prompts: Sequence[Chat], sampling: Sampling, seed: int) -> list[list[Sample]]:
         if self._process is None:
@@ -313,12 +341,12 @@ class StartedServer(Server):
 
     def free(self) -> None:
         if self._process is not None:
-            self._process.end()
+            self._process.terminate()
             self._process = None
 
     def _start(self) -> None:
         """Start the server. Raises ConfigError if it exits or is not ready in time."""
-        self._say(f"starting the server of {self.model}; its output is in {self._log}")
+        self._say(f"starting a generation server for {self.model}; it logs to {self._log}")
         # Servers have no common syntax for a revision, so a pinned Hub policy is given as a folder.
         is_pinned = is_commit(self.model.rpartition("@")[2])
         self._name = fetch_policy(self.model) if is_pinned else self.model
@@ -331,7 +359,10 @@ class StartedServer(Server):
         while not self._is_ready():
             if process.status is not None or time.monotonic() > end:
                 self.free()
-                raise ConfigError(f"generation.command does not serve; {process.log_tail()}")
+                raise ConfigError(
+                    "the server that generation.command started exited, or was not ready within "
+                    f"generation.timeout_s ({self._config.timeout_s:g} s); {process.log_tail()}"
+                )
             time.sleep(0.2)
 
     def _is_ready(self) -> bool:

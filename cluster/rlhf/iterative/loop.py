@@ -2,8 +2,8 @@
 
 A stage depends only on the previous policy, the configuration and the stage number, so a killed run
 resumes and ends with the same policy. A stage saves its samples and scores before it trains, and
-its training resumes from checkpoints. A response that is truncated or cannot be scored is not a
-candidate and never counts as a reward. Each stage starts a new optimizer.
+its training resumes from checkpoints. A response that is truncated or cannot be scored gets no
+reward and is never trained on. Each stage starts a new optimizer.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ from cluster.offline.upgrades import build_version_record, report_version_change
 from cluster.rlhf.config import LoopConfig
 from cluster.rlhf.iterative.generation import Generator
 from cluster.rlhf.iterative.stage_training import LOSSES, Job
-from cluster.rlhf.iterative.stages import Sampled, Stages
+from cluster.rlhf.iterative.stages import ScoredSamples, StageStore
 from cluster.rlhf.iterative.stages import Stage as Stage
 from cluster.rlhf.policy import Sample
 from cluster.rlhf.sanity import warn_about_samples
 from cluster.types import SCORING_VERSION, Component, Score
 
 CANDIDATES = Candidates(min_chars=1)
-"""LMFlow discards responses of fewer than 2 characters; here 1 is enough, since "4" can be a good
-answer."""
+"""The filter that excludes empty responses from training. LMFlow requires 2 characters, but "4" can
+be a good answer."""
 
-SCORED_AT_ONCE = 2048
+SCORING_BATCH_SIZE = 2048
 """Responses per scorer call. The scorer's timeout applies to each call."""
 
 
 @dataclass(frozen=True, slots=True)
-class Lesson:
+class TrainingData:
     """The training data of a stage.
 
     Attributes:
@@ -60,34 +60,36 @@ class Lesson:
     rejected: Sequence[Response] | None = None
 
 
-class Learner(Protocol):
-    """The algorithm-specific part of the loop."""
+class Algorithm(Protocol):
+    """The part of the loop that differs between RAFT and DPO: data selection and training."""
 
-    def choose(self, groups: Sequence[ResponseGroup], stage: int) -> Lesson:
-        """Select training data from a stage's scored candidates."""
+    def choose(self, groups: Sequence[ResponseGroup], stage: int) -> TrainingData:
+        """Select a stage's training data from each prompt's scored responses."""
 
     def train(self, rows: Sequence[Mapping[str, Any]], job: Job) -> None:
         """Train the policy on the selected rows."""
 
 
 class Loop:
-    """A run in `folder`. stage-000 evaluates the initial policy, and stage-00i holds stage i.
+    """Runs the stages of RAFT or iterative DPO, and stores each one in a subfolder of `folder`.
+
+    stage-000 holds the evaluation of the initial policy, and stage-001 the first trained policy.
 
     Args:
         start: The initial policy, a folder or a Hub id.
         evaluation: Held-out prompts, sampled once after every stage with the same seed.
         score: A `Scorer`. If the prompts have fields, it receives one mapping per conversation as
             `fields`.
-        made_from: Other inputs that the stages depend on, such as the reward model. Stages with
-            different inputs are never resumed.
-        names_steps: Whether to pass the stage number to `score` as the `step` of training samples.
+        made_from: Manifest entries for the other inputs that the stages depend on, such as the
+            reward model. A run resumes only if they are unchanged.
+        sends_step: Whether to pass the stage number to `score` as the `step` of training samples.
         scoring_version: The scoring version of `score`.
     """
 
     def __init__(
         self,
         config: LoopConfig,
-        learner: Learner,
+        algorithm: Algorithm,
         folder: Path,
         start: str,
         prompts: Sequence[Prompt],
@@ -96,29 +98,33 @@ class Loop:
         made_from: Mapping[str, Any],
         generator: Generator,
         say: Say = lambda text: None,
-        names_steps: bool = False,
+        sends_step: bool = False,
         scoring_version: int = SCORING_VERSION,
     ) -> None:
         if len(prompts) < config.prompts:
             raise ConfigError(
-                f"a stage needs {config.prompts} prompts, and there are only {len(prompts)}"
+                f"each stage requires {config.prompts} prompts, but only {len(prompts)} usable "
+                "ones remain after holding out the evaluation prompts; add prompts, or lower "
+                "`evaluation_prompts` or the prompts per stage (`raft.prompts`, `dpo.prompts`)"
             )
         if not evaluation:
-            raise ConfigError("there is no prompt to evaluate on")
+            raise ConfigError(
+                "no usable evaluation prompts were found; check the `evaluation` source"
+            )
         self.config = config
-        self._learner = learner
+        self._algorithm = algorithm
         self._start = start
         self._prompts = prompts
         self._evaluation = evaluation
         self._score = score
         self._generator = generator
         self._say = say
-        self._names_steps = names_steps
+        self._sends_step = sends_step
         self._log = folder.parent / "training.log"
         data = [digest(prompts), digest(evaluation)]
         self._version = scoring_version
         versions = build_version_record(folder, scoring_version)
-        self._stages = Stages(folder, {**made_from, **versions, "data": data}, config)
+        self._stages = StageStore(folder, {**made_from, **versions, "data": data}, config)
 
     def run(self, on_stage: Callable[[Stage], object] = lambda _: None) -> list[Stage]:
         """Run the missing stages, call `on_stage` with every stage, and return them all."""
@@ -134,7 +140,9 @@ class Loop:
                         stored = done[-1].scoring_version
                         report_version_change("stage", number - 1, stored, self._version, self._say)
                 stage = (
-                    self._stage(number) if number else self._stages.begin(self._evaluate(Stage()))
+                    self._run_stage(number)
+                    if number
+                    else self._stages.begin(self._evaluate(Stage()))
                 )
             done.append(stage)
             on_stage(stage)
@@ -144,22 +152,23 @@ class Loop:
         """Return the folder or Hub id of the policy after the finished stage `number`."""
         return str(self._stages.path(number)) if number else self._start
 
-    def _stage(self, number: int) -> Stage:
+    def _run_stage(self, number: int) -> Stage:
         """Sample, score, train and evaluate, skipping the work that a killed run finished."""
         folder = self._stages.unfinished(number)
         prompts = self._sample_and_score(number, folder)
         raw = [prompt.group(i) for i, prompt in enumerate(prompts, 1)]
         candidates = [group for group in map(CANDIDATES.of, raw) if group.responses]
         transformed = [self._transform(group) for group in candidates]
-        lesson = self._learner.choose(transformed, number)
-        if not lesson.kept:
+        training_data = self._algorithm.choose(transformed, number)
+        if not training_data.kept:
+            n_responses = sum(len(one.texts) for one in prompts)
             raise ConfigError(
-                f"stage {number}: none of {sum(len(one.texts) for one in prompts)} responses can "
-                "be learned from: they are cut off, not scored, or equally good; raise "
-                "max_new_tokens or sampling.n, or start from a better policy"
+                f"stage {number} has no training data: its {n_responses} responses are empty, "
+                "truncated, unscored or tied in reward; raise sampling.max_new_tokens or "
+                "sampling.n, or start from a better policy"
             )
         if not (folder / LOSSES).exists():
-            self._train(lesson, number, folder)
+            self._train(training_data, number, folder)
         losses = json.loads((folder / LOSSES).read_text())
         self._generator.use(str(folder / "policy"))
         rewards = {id(r): raw for r, raw in _pair_with_raw_rewards(transformed, candidates)}
@@ -167,21 +176,23 @@ class Loop:
             number,
             first=_mean([group.responses[0].reward for group in candidates]),
             mean=_mean([r.reward for group in candidates for r in group.responses]),
-            kept=_mean([rewards[id(one)] for one in lesson.kept]),
-            rejected=_mean([rewards[id(r)] for r in lesson.rejected]) if lesson.rejected else None,
+            kept=_mean([rewards[id(one)] for one in training_data.kept]),
+            rejected=_mean([rewards[id(r)] for r in training_data.rejected])
+            if training_data.rejected
+            else None,
             loss=_mean(losses),
-            n_kept=len(lesson.kept),
+            n_kept=len(training_data.kept),
             n_unfinished=sum(one.finished.count(False) for one in prompts),
             n_failed=sum(one.n_failed for one in prompts),
             components=component_means(r for group in candidates for r in group.responses),
         )
         stage = self._evaluate(stage)
-        self._stages.finish(stage, map(self._row, raw))
+        self._stages.finish(stage, map(self._to_output_row, raw))
         self._generator.model = self.policy_after(number)
         return stage
 
-    def _sample_and_score(self, number: int, folder: Path) -> list[Sampled]:
-        """Return a stage's prompts and responses, which are generated and scored only once."""
+    def _sample_and_score(self, number: int, folder: Path) -> list[ScoredSamples]:
+        """Generate and score a stage's responses, or load them if an earlier run stored them."""
         config = self.config
         chosen = Random(f"{config.seed} {number}").sample(list(self._prompts), config.prompts)
 
@@ -189,7 +200,9 @@ class Loop:
             amount = f"{config.sampling.n} responses to each of {config.prompts} prompts"
             self._say(f"stage {number} of {config.stages}: generating {amount}")
             chats = [prompt.messages for prompt in chosen]
-            samples = self._generator.sample(chats, config.sampling, _seed(config.seed, number))
+            samples = self._generator.sample(
+                chats, config.sampling, _sampling_seed(config.seed, number)
+            )
             for drawn in samples:
                 yield {"responses": [(sample.text, sample.finished) for sample in drawn]}
 
@@ -200,7 +213,7 @@ class Loop:
             folder / "scored.jsonl",
             lambda: map(asdict, self._score_samples(chosen, samples, number)),
         )
-        stored = [Sampled(**row) for row in scored]
+        stored = [ScoredSamples(**row) for row in scored]
         if stored[0].scoring_version == self._version:
             return stored
         return self._replace_scores(
@@ -208,9 +221,12 @@ class Loop:
         )
 
     def _replace_scores(
-        self, stored: list[Sampled], rescored: list[Sampled], folder: Path
-    ) -> list[Sampled]:
-        """Upgrade an unfinished stage, and discard its training if that used other rewards."""
+        self, stored: list[ScoredSamples], rescored: list[ScoredSamples], folder: Path
+    ) -> list[ScoredSamples]:
+        """Store an unfinished stage's new scores after the scoring version has changed.
+
+        If any reward changed, the stage's training so far is discarded.
+        """
         outcome = "no reward changed"
         if is_unchanged([one.rewards for one in stored], [one.rewards for one in rescored]):
             # Rounding must not change the rows that the checkpoints were trained on.
@@ -224,31 +240,36 @@ class Loop:
         self._say(f"Rescored the unfinished stage with scoring version {self._version}: {outcome}.")
         return rescored
 
-    def _train(self, lesson: Lesson, number: int, folder: Path) -> None:
-        self._say(f"stage {number} of {self.config.stages}: training on {len(lesson.rows)} rows")
+    def _train(self, training_data: TrainingData, number: int, folder: Path) -> None:
+        self._say(
+            f"stage {number} of {self.config.stages}: training on {len(training_data.rows)} rows"
+        )
         self._generator.free()
-        shutil.rmtree(folder / "policy", ignore_errors=True)  # Incomplete without its losses.
+        shutil.rmtree(folder / "policy", ignore_errors=True)  # May be left over from a killed run.
         seed, before = self.config.seed + number, self.policy_after(number - 1)
         job = Job(
             before, self._start, folder, self._log, seed, self._say, self._generator.legacy_ids
         )
-        self._learner.train(lesson.rows, job)
+        self._algorithm.train(training_data.rows, job)
 
     def _evaluate(self, stage: Stage) -> Stage:
         """Add the mean evaluation reward to `stage`. Truncated responses are included."""
         sampling = replace(self.config.sampling, n=1)
         chats = [prompt.messages for prompt in self._evaluation]
-        samples = self._generator.sample(chats, sampling, _seed(self.config.seed, 0))
+        samples = self._generator.sample(chats, sampling, _sampling_seed(self.config.seed, 0))
         if not stage.stage:
             warn_about_samples(
                 [[(s.text, s.finished) for s in group] for group in samples], self._say
             )
-        answered = zip(self._evaluation, samples, strict=True)
-        pairs = [(prompt, drawn[0].text) for prompt, drawn in answered if drawn]
-        results = self._scores(pairs)
+        with_samples = zip(self._evaluation, samples, strict=True)
+        pairs = [(prompt, drawn[0].text) for prompt, drawn in with_samples if drawn]
+        results = self._score_responses(pairs)
         rewards = [result.reward for result in results if isinstance(result, Score)]
         if not rewards:
-            raise ConfigError(f"no evaluation response could be scored: {results[0]}")
+            raise ConfigError(
+                "none of the policy's responses to the evaluation prompts could be scored; first "
+                f"error: {results[0]}"
+            )
         return replace(
             stage,
             evaluation=_mean(rewards),
@@ -258,39 +279,46 @@ class Loop:
 
     def _score_samples(
         self, prompts: Sequence[Prompt], samples: Sequence[Sequence[Sample]], stage: int
-    ) -> Iterator[Sampled]:
+    ) -> Iterator[ScoredSamples]:
         """Score the finished responses, and yield each prompt with its results."""
         requests = [
             [(prompt, sample.text) for sample in drawn if sample.finished]
             for prompt, drawn in zip(prompts, samples, strict=True)
         ]
-        score = partial(self._scores, step=stage) if self._names_steps else self._scores
+        score = (
+            partial(self._score_responses, step=stage)
+            if self._sends_step
+            else self._score_responses
+        )
         for prompt, drawn, results in zip(
             prompts, samples, call_groups(requests, score), strict=True
         ):
             remaining = iter(results)
             scored = [next(remaining) if sample.finished else None for sample in drawn]
-            yield Sampled(
+            yield ScoredSamples(
                 list(prompt.messages),
                 [sample.text for sample in drawn],
                 [sample.finished for sample in drawn],
                 [one.reward if isinstance(one, Score) else None for one in scored],
-                [_records(one.components) if isinstance(one, Score) else {} for one in scored],
+                [
+                    _to_component_records(one.components) if isinstance(one, Score) else {}
+                    for one in scored
+                ],
                 self._version,
             )
 
-    def _scores(
-        self, pairs: Sequence[tuple[Prompt, str]], **more: Any
+    def _score_responses(
+        self, pairs: Sequence[tuple[Prompt, str]], **score_options: Any
     ) -> Sequence[Score | RewardError]:
-        """Return one result per pair. Retryable errors are raised."""
+        """Score (prompt, response) pairs in batches. A retryable error is raised, not returned."""
         all_results: list[Score | RewardError] = []
-        progress = Progress(self._say, "scoring, response", len(pairs))
+        progress = Progress(self._say, "scoring: response", len(pairs))
         with_fields = any(prompt.row for prompt, _ in pairs)
-        for start in range(0, len(pairs), SCORED_AT_ONCE):
-            some = pairs[start : start + SCORED_AT_ONCE]
-            fields = {"fields": [prompt.row for prompt, _ in some]} if with_fields else {}
-            chats = [(prompt.messages, text) for prompt, text in some]
-            results = self._score(chats, **fields, **more)
+        for start in range(0, len(pairs), SCORING_BATCH_SIZE):
+            batch = pairs[start : start + SCORING_BATCH_SIZE]
+            fields = {"fields": [prompt.row for prompt, _ in batch]} if with_fields else {}
+            chats = [(prompt.messages, text) for prompt, text in batch]
+            results = self._score(chats, **fields, **score_options)
             raise_retryable(results)
             all_results += results
             progress.reach(len(all_results))
@@ -298,21 +326,21 @@ class Loop:
 
     def _transform(self, group: ResponseGroup) -> ResponseGroup:
         """Return a copy of `group` with the transformed rewards that selection uses."""
-        transformed = record(self._raw(group), self.config.transforms)["transformed_rewards"]
+        transformed = record(self._to_raw_row(group), self.config.transforms)["transformed_rewards"]
         pairs = zip(group.responses, transformed, strict=True)
         return replace(group, responses=tuple(replace(r, reward=t) for r, t in pairs))
 
-    def _row(self, group: ResponseGroup) -> dict[str, Any]:
-        """Format a group as `annotate` writes it."""
-        row = self._raw(group)
+    def _to_output_row(self, group: ResponseGroup) -> dict[str, Any]:
+        """Convert a prompt's scored responses to a row in the output format of `annotate`."""
+        row = self._to_raw_row(group)
         return record(row, self.config.transforms) if self.config.transforms else row
 
-    def _raw(self, group: ResponseGroup) -> dict[str, Any]:
+    def _to_raw_row(self, group: ResponseGroup) -> dict[str, Any]:
         return {
             "prompt": list(group.prompt),
             "responses": [r.messages[0]["content"] for r in group.responses],
             "rewards": [r.reward for r in group.responses],
-            **_components(group),
+            **_components_column(group),
         }
 
 
@@ -326,21 +354,21 @@ def _read_or_create(
         return list(map(json.loads, lines))
 
 
-def _components(group: ResponseGroup) -> dict[str, Any]:
-    """Format reward components as `annotate` writes them."""
+def _components_column(group: ResponseGroup) -> dict[str, Any]:
+    """Return the `reward_components` column of an output row, or {} without components."""
     if not any(response.components for response in group.responses):
         return {}
-    return {"reward_components": [_records(r.components) for r in group.responses]}
+    return {"reward_components": [_to_component_records(r.components) for r in group.responses]}
 
 
-def _records(components: Mapping[str, Component]) -> dict[str, Any]:
+def _to_component_records(components: Mapping[str, Component]) -> dict[str, Any]:
     return {name: component.record() for name, component in components.items()}
 
 
 def _pair_with_raw_rewards(
     transformed: Sequence[ResponseGroup], raw: Sequence[ResponseGroup]
 ) -> list[tuple[Response, float]]:
-    """Pair each transformed candidate with its raw reward."""
+    """Pair each response in `transformed` with its reward before the transforms."""
     return [
         (response, known.reward)
         for group, raw_group in zip(transformed, raw, strict=True)
@@ -348,7 +376,7 @@ def _pair_with_raw_rewards(
     ]
 
 
-def _seed(seed: int, stage: int) -> int:
+def _sampling_seed(seed: int, stage: int) -> int:
     return Random(f"{seed} {stage} sampling").getrandbits(63)
 
 

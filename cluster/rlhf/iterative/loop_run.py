@@ -1,9 +1,9 @@
-"""A complete RAFT or iterative DPO run: setup, stages, random control and plots.
+"""A complete RAFT or iterative DPO run: setup, stages, random baseline and plots.
 
 All files are written atomically, and the same command resumes a killed run. The output folder holds
 start/ (if the policy is generated), one folder per stage under the algorithm's name and under
-control/, log.jsonl, curve.json, a plot and rejects.jsonl. Servers write to generation.log and
-training processes to training.log.
+control/ (the random baseline), log.jsonl, curve.json, a plot and rejects.jsonl. Servers write to
+generation.log and training processes to training.log.
 """
 
 from __future__ import annotations
@@ -35,37 +35,38 @@ from cluster.offline.scorers import (
 from cluster.rewards.plan import RewardPlan
 from cluster.rlhf.config import LoopConfig, LoopRun
 from cluster.rlhf.iterative.generation import generator
-from cluster.rlhf.iterative.loop import Learner, Loop
+from cluster.rlhf.iterative.loop import Algorithm, Loop
 from cluster.rlhf.iterative.stage_training import check_trainer
 from cluster.rlhf.iterative.stages import Stage
 from cluster.rlhf.start import (
     PolicyReport,
-    begin,
-    by_seed,
     check_prompts,
+    prepare_run_inputs,
     restore_settings,
+    split_by_seed,
 )
 from cluster.rlhf.toy_policy import GENERATED, prompts
 
 OnStage = Callable[[str, Stage], object]
 CONTROL = "control"
-LoopReport = PolicyReport  # Its name in the first release.
+LoopReport = PolicyReport  # The class's name in the first release.
 
 
 class LoopOptions(TypedDict, total=False):
     """Keyword arguments of `train_raft` and `train_dpo`."""
 
     app: str | None
-    """A running Serve application to use instead of an in-process engine for `config.reward`."""
+    """Name of a running Serve application to get rewards from, instead of `config.reward`."""
     seeds: Sequence[int]
     """Seeds that override the loop's `seed`. With several, each run gets a folder `seed-N` and one
     plot shows them all."""
     strict: bool
     """Raise InvalidInput at the first invalid prompt row."""
     on_stage: OnStage
-    """Called with the loop's name (`control` for the control) and each stage."""
+    """Called after each stage with `raft`, `dpo` or `control` (the random baseline), and the
+    stage's metrics."""
     on_run: Callable[[PolicyReport], object]
-    """Called with each finished run."""
+    """Called with the report of each seed's run when it finishes."""
     say: Say
     """Receives progress messages."""
 
@@ -73,7 +74,7 @@ class LoopOptions(TypedDict, total=False):
 def launch(
     config: LoopRun,
     name: str,
-    learner: Callable[[Any, Any], Learner],
+    algorithm: Callable[[Any, Any], Algorithm],
     *,
     app: str | None = None,
     seeds: Sequence[int] = (),
@@ -87,7 +88,7 @@ def launch(
     Args:
         config: The run's settings.
         name: The name of the algorithm's config section, folder, plot and curve.
-        learner: Builds the `Learner` from that section and the whole config.
+        algorithm: Creates the `Algorithm` from its config section and the whole config.
     """
     if config.trainer is not None:
         check_trainer(config.trainer)
@@ -95,12 +96,12 @@ def launch(
         check_prompts(source)
     check_fields(config.fields, app)
     config = restore_settings(config, name, seeds, app, say)
-    say("loading the reward model" if app is None else f"connecting to the service {app!r}")
+    say("loading the reward model" if app is None else f"connecting to the reward service {app!r}")
     score = scorer(config.reward, app)
     plan = None if app is None else reward_plan(app, DEFAULT_TIMEOUT_S)
     reports = []
-    for one in by_seed(config, name, seeds):
-        reports.append(_run(one, name, learner, score, app, plan, strict, on_stage, say))
+    for one in split_by_seed(config, name, seeds):
+        reports.append(_run_seed(one, name, algorithm, score, app, plan, strict, on_stage, say))
         on_run(reports[-1])
     if len(reports) > 1:
         curves = [read_curve(report.folder / "curve.json") for report in reports]
@@ -109,10 +110,10 @@ def launch(
     return reports
 
 
-def _run(
+def _run_seed(
     config: LoopRun,
     name: str,
-    learner: Callable[[Any, Any], Learner],
+    algorithm: Callable[[Any, Any], Algorithm],
     score: Scorer,
     app: str | None,
     plan: RewardPlan | None,
@@ -120,7 +121,7 @@ def _run(
     on_stage: OnStage,
     say: Say,
 ) -> PolicyReport:
-    """Run the missing stages of the algorithm and its control, and plot the curves."""
+    """Run one seed's remaining stages of the algorithm and its random baseline, and plot both."""
     main: LoopConfig = getattr(config, name)
     loops = {name: main} | ({CONTROL: replace(main, random=True)} if config.control else {})
     trainer = config.trainer
@@ -135,7 +136,7 @@ def _run(
         was_finished = policy.exists() and curve.exists()
         sources = [config.prompts, *([config.evaluation] if config.evaluation else [])]
         made_by, version = identify_scorer(score)
-        start = begin(
+        start = prepare_run_inputs(
             config, main, sources, run, made_by, read_manifest(run.folder / name), plan, say
         )
         made_from = start.made_from
@@ -145,7 +146,7 @@ def _run(
         loops_by_name = {
             loop: Loop(
                 settings,
-                learner(settings, config),
+                algorithm(settings, config),
                 run.folder / loop,
                 start.model,
                 training,
@@ -155,13 +156,13 @@ def _run(
                 source,
                 say,
                 # The control would overwrite the run's per-step reward statistics in the service.
-                names_steps=app is not None and loop == name,
+                sends_step=app is not None and loop == name,
                 scoring_version=version,
             )
             for loop, settings in loops.items()
         }
         curves: dict[str, list[Stage]] = {}
-        # Stages that are finished already are logged again.
+        # The log is rewritten from the start, including the stages of earlier runs.
         with run.log(asdict(config) | asdict(main), done=-1) as log:
             for loop, one in loops_by_name.items():
 
@@ -183,7 +184,7 @@ def _run(
 
 
 def read_curve(path: Path) -> dict[str, list[Stage]]:
-    """Read a run's curve.json."""
+    """Read the metrics of all stages from a run's curve.json, by algorithm name."""
     curves = json.loads(path.read_text())
     return {name: [Stage(**stage) for stage in stages] for name, stages in curves.items()}
 
@@ -204,9 +205,9 @@ def _split_prompts(
 
 
 Curves = Mapping[str, Sequence[Sequence[Stage]]]
-"""Runs by name, one per seed: `raft` or `dpo` first, then `control`."""
+"""Stage metrics as `curves[name][seed_index][stage]`. `raft` or `dpo` precedes `control`."""
 _TITLES = {"raft": "RAFT", "dpo": "iterative DPO", "control": "random control"}
-_DRAWN = (
+_SAMPLE_CURVES = (
     ("kept", "learnt from"),
     ("rejected", "rejected"),
     ("mean", "all"),
@@ -225,7 +226,7 @@ def draw(curves: Curves, path: Path) -> None:
         _plot_runs(left, runs, "evaluation", _TITLES[name])
     n = curves[main][0][0].n_evaluated
     left.set(title=f"on {n} prompts never trained on", xlabel="stage", ylabel="mean raw reward")
-    for field, label in _DRAWN:
+    for field, label in _SAMPLE_CURVES:
         _plot_runs(right, [run[1:] for run in curves[main]], field, label)
     right.set(title=f"{_TITLES[main]}: responses drawn in each stage", xlabel="stage")
     for axes in (left, right):

@@ -3,9 +3,9 @@
     accelerate launch -m cluster.rlhf.iterative.stage_training task.json
 
 Training runs in this process or, for a large policy, as the distributed program above. The result
-depends only on the task. The task's folder receives `checkpoints/`, from which a killed training
-resumes, and `trained/`. The parent process turns the latter into `policy/` and finally writes
-`losses.json`. This is the only module that imports TRL.
+depends only on the `TrainingTask`. Training writes `checkpoints/`, from which it resumes after a
+kill, and `trained/` to the task's folder. The parent process converts `trained/` to `policy/` and
+finally writes `losses.json`. This is the only module that imports TRL.
 """
 
 from __future__ import annotations
@@ -52,6 +52,8 @@ class Job:
         start: The run's initial policy.
         folder: The folder for this job's files.
         log: The file for the output of subprocesses.
+        say: Receives progress messages.
+        legacy_ids: Whether to tokenize as earlier releases did. See `PolicyTokenizer`.
     """
 
     policy: str
@@ -68,8 +70,8 @@ class TrainingTask:
     """A serializable description of what to train. Exactly one of `sft` and `dpo` is set.
 
     Attributes:
-        policy: A folder or a Hub id.
-        folder: The folder that holds `rows.jsonl`.
+        policy: The policy to train, a folder or a Hub id.
+        folder: The folder that holds the training data, `rows.jsonl`, and receives the output.
         reference: DPO's reference policy, if it differs from `policy`.
     """
 
@@ -92,7 +94,7 @@ class TrainingTask:
 def require_trl() -> None:
     """Raise ConfigError if TRL is not installed."""
     if find_spec("trl") is None or find_spec("datasets") is None:
-        raise ConfigError(f"this training needs TRL: {install_hint('train')}")
+        raise ConfigError(f"DPO and the `trainer` setting require TRL: {install_hint('train')}")
 
 
 def check_trainer(trainer: TrainerConfig) -> None:
@@ -102,11 +104,11 @@ def check_trainer(trainer: TrainerConfig) -> None:
         return
     path, remedy = Path(trainer.accelerate), "`accelerate config` or `reward-cluster config fsdp`"
     if not path.is_file():
-        raise ConfigError(f"trainer.accelerate: there is no file {path}; {remedy} makes one")
+        raise ConfigError(f"trainer.accelerate: file {path} not found; create it with {remedy}")
     with suppress(yaml.YAMLError, UnicodeError):
         if isinstance(yaml.safe_load(path.read_text()), dict):
             return
-    raise ConfigError(f"trainer.accelerate: {path} is not a YAML mapping; {remedy} makes one")
+    raise ConfigError(f"trainer.accelerate: {path} is not a YAML mapping; create it with {remedy}")
 
 
 def save_trained(policy: Policy, losses: Sequence[float], folder: Path) -> None:
@@ -117,9 +119,11 @@ def save_trained(policy: Policy, losses: Sequence[float], folder: Path) -> None:
 
 
 def train_stage(
-    job: Job, rows: Sequence[Mapping[str, Any]], trainer: TrainerConfig | None, **what: Any
+    job: Job, rows: Sequence[Mapping[str, Any]], trainer: TrainerConfig | None, **task_fields: Any
 ) -> None:
-    """Train on `rows`. `what` holds further fields of the `TrainingTask`.
+    """Train the job's policy on `rows` with TRL, and save the result in the job's folder.
+
+    `task_fields` are further fields of the `TrainingTask`, such as `sft` or `dpo`.
 
     Training runs in this process if `trainer` is None or specifies a single CPU process.
 
@@ -132,7 +136,7 @@ def train_stage(
         folder=str(job.folder),
         seed=job.seed,
         trainer=trainer or IN_THIS_PROCESS,
-        **what,
+        **task_fields,
     )
     _drop_incompatible_checkpoints(task.trainer, job)
     shutil.rmtree(job.folder / TRAINED, ignore_errors=True)  # It may hold adapters or a full model.
@@ -140,13 +144,13 @@ def train_stage(
         train(task, job.say)
     else:
         _launch(task, job)
-    # This runs here because the training processes load every model in shards.
+    # The parent process exports the policy, because the training processes load models in shards.
     losses = json.loads((job.folder / TRAINED / LOSSES).read_text())
     save_trained(_load_trained_policy(task), losses, job.folder)
 
 
 def _drop_incompatible_checkpoints(trainer: TrainerConfig, job: Job) -> None:
-    """Delete checkpoints that were written with other weights, rows or sharding."""
+    """Delete the job's checkpoints if `lora`, `dtype`, `max_length` or the sharding changed."""
     launch = yaml.safe_load(Path(trainer.accelerate).read_text()) if trainer.accelerate else {}
     shards = {key: launch[key] for key in ("fsdp_config", "deepspeed_config") if launch.get(key)}
     if "deepspeed_config" in shards:  # DeepSpeed writes one file per process.
@@ -161,27 +165,31 @@ def _drop_incompatible_checkpoints(trainer: TrainerConfig, job: Job) -> None:
         before = json.loads(task.read_text())["trainer"] | {"accelerate": shards}
     other = ", ".join(key for key in now if before.get(key) != now[key])
     if other and checkpoints.exists():
-        job.say(f"this stage's training begins again, since `trainer` has another {other}")
+        job.say(f"restarting this stage's training because `trainer` settings changed: {other}")
         shutil.rmtree(checkpoints)
     write_json(record, now)
 
 
 def _launch(task: TrainingTask, job: Job) -> None:
-    """Run this module as a program and wait for it to exit."""
+    """Run the task under `accelerate launch`, relay its progress, and wait for it to exit."""
     description = job.folder / "task.json"
     description.write_text(to_json_line(asdict(task)))
-    process = ChildProcess([*_launcher(task), "-m", __name__, str(description)], job.log)
+    process = ChildProcess(
+        [*_build_launch_command(task), "-m", __name__, str(description)], job.log
+    )
     try:
         for line in process.lines():
             if line.startswith(LOG_PREFIX):
                 job.say(line.removeprefix(LOG_PREFIX))
         if process.status:
-            raise ConfigError(f"the training ended with {process.status}; {process.log_tail()}")
+            raise ConfigError(
+                f"the training process exited with status {process.status}; {process.log_tail()}"
+            )
     finally:
-        process.end()
+        process.terminate()
 
 
-def _launcher(task: TrainingTask) -> list[str]:
+def _build_launch_command(task: TrainingTask) -> list[str]:
     trainer = task.trainer
     # Without --quiet, the launcher's traceback would hide the training's error.
     command = [sys.executable, "-m", "accelerate.commands.launch", "--quiet"]
@@ -192,7 +200,7 @@ def _launcher(task: TrainingTask) -> list[str]:
     else:
         processes = processes or max(1, torch.cuda.device_count() * (task.device != "cpu"))
         command += ["--num_machines", "1", "--dynamo_backend", "no", "--mixed_precision", "no"]
-        # This also applies to the CPU, where `--cpu` would start only one process.
+        # `--multi_gpu` is needed on the CPU too, because `--cpu` would start only one process.
         command += ["--multi_gpu"] * (processes > 1)
     return command + (["--num_processes", str(processes)] if processes else [])
 
@@ -212,16 +220,18 @@ def train(task: TrainingTask, say: Say) -> None:
     tokenizer = PolicyTokenizer.load(task.policy)
     make_settings = library.SFTConfig if task.sft else library.DPOConfig
     # DeepSpeed and FSDP need these settings before any model is loaded.
-    settings = make_settings(**_settings(task, make_settings, tokenizer.max_tokens))
+    settings = make_settings(**_build_trl_arguments(task, make_settings, tokenizer.max_tokens))
     settings._n_gpu = min(1, settings.n_gpu)  # Other GPUs belong to other processes.
-    more: dict[str, Any] = {}
+    trainer_options: dict[str, Any] = {}
     if task.reference is not None:
         dtype = getattr(torch, task.trainer.dtype)
-        more["ref_model"] = auto.from_pretrained(fetch_policy(task.reference), dtype=dtype)
+        trainer_options["ref_model"] = auto.from_pretrained(
+            fetch_policy(task.reference), dtype=dtype
+        )
     if lora is not None:
         from peft import LoraConfig
 
-        more["peft_config"] = LoraConfig(
+        trainer_options["peft_config"] = LoraConfig(
             r=lora.rank,
             lora_alpha=lora.alpha,
             lora_dropout=lora.dropout,
@@ -235,15 +245,15 @@ def train(task: TrainingTask, say: Say) -> None:
             args=settings,
             train_dataset=Dataset.from_list(rows),
             processing_class=tokenizer.tokenizer,
-            **more,
+            **trainer_options,
         )
         if trainer.is_fsdp_enabled:  # Avoids holding unsharded gradients between micro-batches.
             trainer.accelerator.gradient_state.plugin_kwargs["sync_each_batch"] = True
         _report_dropped_rows(len(rows), trainer, say)
         trainer.remove_callback(PrinterCallback)
         trainer.add_callback(_create_callback(trainer, say))
-        whole = [path.parent for path in folder.glob(f"checkpoints/*/{COMPLETE_MARKER}")]
-        newest = max(whole, key=lambda path: int(path.name.rpartition("-")[2]), default=None)
+        complete = [path.parent for path in folder.glob(f"checkpoints/*/{COMPLETE_MARKER}")]
+        newest = max(complete, key=lambda path: int(path.name.rpartition("-")[2]), default=None)
         trainer.train(resume_from_checkpoint=newest and str(newest))
     if trainer.is_fsdp_enabled:
         trainer.accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")
@@ -260,11 +270,14 @@ def _report_dropped_rows(n_rows: int, trainer: Any, say: Say) -> None:
         ConfigError: If all rows are dropped.
     """
     lost = n_rows - len(trainer.train_dataset)
-    why = f"prompts fill `trainer.max_length` of {trainer.args.max_length} tokens; raise it"
+    why = (
+        f"their prompts leave no room for a response within {trainer.args.max_length} tokens; "
+        "raise `trainer.max_length`"
+    )
     if lost == n_rows:
-        raise ConfigError(f"there is nothing to train on: all {n_rows} {why}")
+        raise ConfigError(f"all {n_rows} training rows were dropped because {why}")
     if lost and trainer.is_world_process_zero():
-        say(f"{lost} of {n_rows} rows are not trained on: their {why}")
+        say(f"{lost} of {n_rows} training rows were dropped because {why}")
 
 
 def _load_trained_policy(task: TrainingTask) -> Policy:
@@ -282,7 +295,7 @@ def _load_trained_policy(task: TrainingTask) -> Policy:
     return policy
 
 
-def _settings(task: TrainingTask, config_class: Any, max_tokens: int) -> dict[str, Any]:
+def _build_trl_arguments(task: TrainingTask, config_class: Any, max_tokens: int) -> dict[str, Any]:
     """Build the keyword arguments of TRL's SFTConfig or DPOConfig."""
     from accelerate import PartialState
 
@@ -293,8 +306,8 @@ def _settings(task: TrainingTask, config_class: Any, max_tokens: int) -> dict[st
     accumulated, rest = divmod(loss.batch, processes * micro)
     if rest or not accumulated:
         raise ConfigError(
-            f"`batch` {loss.batch} is not a multiple of {processes} processes x "
-            f"`micro_batch` {micro}"
+            f"`batch` must be a multiple of the number of training processes ({processes}) times "
+            f"`trainer.micro_batch` ({micro}), got {loss.batch}"
         )
     # Transformers 5.23 renamed this setting.
     names = config_class.__dataclass_fields__
@@ -339,7 +352,7 @@ def _create_callback(trainer: Any, say: Say) -> Any:
     class Observer(TrainerCallback):
         def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             done = state.global_step
-            self.progress = Progress(say, "training, step", state.max_steps, done)
+            self.progress = Progress(say, "training: step", state.max_steps, done)
             if done and state.is_world_process_zero:
                 say(f"training resumes after step {done} of {state.max_steps}")
 

@@ -19,7 +19,7 @@ from cluster.types import Component, Message, Stored
 
 
 @dataclass(frozen=True, slots=True)
-class Sampled:
+class ScoredSamples:
     """A prompt and its sampled responses.
 
     Attributes:
@@ -44,7 +44,7 @@ class Sampled:
         )
 
     def group(self, number: int) -> ResponseGroup:
-        """Return the responses that have a reward, each with its original index."""
+        """Return the responses that have a reward, as the group for the prompt `number`."""
         drawn = enumerate(zip(self.texts, self.rewards, self.components, strict=True))
         responses = (
             Response(
@@ -63,20 +63,23 @@ class Sampled:
 class Stage(Stored):
     """The metrics of one stage. Stage 0 only evaluates the initial policy.
 
-    The training samples come from the policy before the stage. LMFlow logs `first` and `kept`.
+    A stage's candidates are the responses that it can train on: sampled from the previous policy,
+    complete, nonempty and scored. `first` and `kept` correspond to the metrics that LMFlow logs.
 
     Attributes:
+        stage: The stage number.
         evaluation: Mean raw reward on the evaluation prompts after the stage.
         n_evaluated: Number of responses in that mean.
         first: Mean raw reward of each prompt's first candidate.
         mean: Mean raw reward of all candidates.
-        kept: Mean raw reward of the selected responses.
-        rejected: Mean raw reward of the rejected sides of pairs, or None without pairs.
+        kept: Mean raw reward of the responses selected for training (for DPO, the chosen ones).
+        rejected: Mean raw reward of DPO's rejected responses, or None for RAFT.
         loss: Mean training loss over the stage's steps.
         n_kept: Number of responses or pairs that were trained on.
         n_unfinished: Number of truncated responses.
         n_failed: Number of responses that could not be scored.
         components: Mean of each reward component over all candidates.
+        scoring_version: The version of the scoring code that produced the rewards.
     """
 
     stage: int = 0
@@ -94,8 +97,8 @@ class Stage(Stored):
     scoring_version: int = 1
 
 
-class Stages:
-    """The stage folders of one run.
+class StageStore:
+    """Reads and writes the stage folders of one run.
 
     A stage is built in `unfinished-00i` and renamed into place once all its files are written.
 
@@ -114,12 +117,12 @@ class Stages:
         return self._folder / f"stage-{number:03}"
 
     def read(self, number: int) -> Stage | None:
-        """Return a finished stage, or None if it is missing."""
+        """Return the metrics of stage `number`, or None if the stage is not finished."""
         report = self.path(number) / "stage.json"
         return Stage(**json.loads(report.read_text())) if report.exists() else None
 
     def begin(self, start: Stage) -> Stage:
-        """Write stage 0, which evaluates the initial policy."""
+        """Save and return the metrics of stage 0, the evaluation of the initial policy."""
         with whole_folder(self.path(0)) as temp:
             _write_report(temp, start)
         return start
@@ -131,7 +134,7 @@ class Stages:
         return folder
 
     def finish(self, stage: Stage, rows: Iterable[Mapping[str, Any]]) -> None:
-        """Move the stage's policy into place, along with its samples and stage.json."""
+        """Add samples.jsonl and stage.json to the trained policy, and make it the stage folder."""
         unfinished = self._unfinished(stage.stage)
         samples = unfinished / "policy" / "samples.jsonl"
         write_rows(samples, rows)

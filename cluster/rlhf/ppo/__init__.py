@@ -1,1 +1,1 @@
-"""PPO on Ray, with rollout workers, rewards as futures from the client actor, and one learner."""
+"""PPO on Ray: rollout workers generate, the reward service scores, and one learner trains."""

@@ -52,12 +52,15 @@ class Update:
 
 
 class Learner:
-    """Trains `policy` in place. `critic` is None if advantages come from group baselines."""
+    """Trains `policy` in place with PPO, GRPO or RLOO. `critic` is None for GRPO and RLOO."""
 
     def __init__(self, policy: Policy, config: PpoConfig) -> None:
         gae = config.advantage_estimator == "gae"
         if not gae and config.sampling.n < 2:
-            raise ConfigError(f"{config.advantage_estimator} needs a `sampling.n` of 2 or more")
+            raise ConfigError(
+                f"advantage estimator `{config.advantage_estimator}` requires `ppo.sampling.n` of "
+                f"at least 2, got {config.sampling.n}"
+            )
         self.policy = policy
         self.config = config
         self.kl_coef = config.loss.kl_coef
@@ -79,8 +82,11 @@ class Learner:
         groups: Sequence[int],
         seed: int,
     ) -> Update:
-        """Update the policy. Rollouts of the same prompt have the same value in `groups`."""
-        batch = batch_of(rollouts, self.policy.device)
+        """Run the optimizer steps for one batch of rollouts, and return their metrics.
+
+        `groups` has one id per rollout, which is equal for the rollouts of the same prompt.
+        """
+        batch = pad_rollouts(rollouts, self.policy.device)
         shaped_N, clipped_rewards = self._shape_rewards(rollouts, rewards)
         with torch.no_grad():
             targets = self._targets(batch, shaped_N, groups)
@@ -94,7 +100,7 @@ class Learner:
         return Update(kl, kl_coef, policy_loss, value_loss, clipped, explained, clipped_rewards)
 
     def save(self, folder: Path) -> None:
-        """Save everything that the next update depends on, except the reference."""
+        """Save the policy, critic, optimizer state and KL coefficient to `folder`."""
         self.policy.save(folder / "policy")
         state = {
             "critic": None if self.critic is None else self.critic.state_dict(),
@@ -104,7 +110,7 @@ class Learner:
         torch.save(state, folder / "learner.pt")
 
     def load(self, folder: Path) -> None:
-        """Load what `save` wrote. The reference remains the run's initial policy."""
+        """Restore a checkpoint from `save`. The reference remains the run's initial policy."""
         saved = Policy.load(str(folder / "policy"))
         self.policy.module.load_state_dict(saved.module.state_dict())
         state = torch.load(folder / "learner.pt", map_location=self.policy.device)
@@ -116,7 +122,7 @@ class Learner:
     def _shape_rewards(
         self, rollouts: Sequence[Rollout], rewards: Sequence[float]
     ) -> tuple[Tensor, float]:
-        """Return the clipped and penalized rewards_N, and the fraction that was clipped."""
+        """Clip the rewards and penalize truncation. Also return the fraction that was clipped."""
         loss = self.config.loss
         cut_off_N = torch.tensor([not rollout.finished for rollout in rollouts])
         given_N = torch.tensor(list(rewards), dtype=torch.float32)
@@ -255,7 +261,7 @@ class Critic(nn.Module):
         nn.init.zeros_(self.head.bias)
 
     def forward(self, batch: RolloutBatch) -> Tensor:
-        """Return values_NT, each computed from the preceding tokens, and 0 on padding."""
+        """Return a value [N, T] per response token, from the tokens before it; 0 on padding."""
         hidden_NLD = self.body(
             input_ids=batch.ids_NL,
             attention_mask=batch.mask_NL,
@@ -269,7 +275,7 @@ class Critic(nn.Module):
 
 @dataclass(frozen=True, slots=True)
 class RolloutBatch:
-    """Rollouts with left-padded prompts and right-padded responses.
+    """A batch of rollouts as tensors, with left-padded prompts and right-padded responses.
 
     Attributes:
         mask_NL: 1 on tokens and 0 on padding.
@@ -289,11 +295,11 @@ class RolloutBatch:
         return (self.mask_NL.cumsum(1) - 1).clamp(min=0)
 
     def rows(self, index: Tensor) -> RolloutBatch:
-        """Select the rollouts at `index`."""
+        """Return a batch of only the rollouts whose indices are in `index`."""
         return RolloutBatch(self.ids_NL[index], self.mask_NL[index], self.response_NT[index])
 
 
-def batch_of(rollouts: Sequence[Rollout], device: torch.device) -> RolloutBatch:
+def pad_rollouts(rollouts: Sequence[Rollout], device: torch.device) -> RolloutBatch:
     """Pad rollouts into a batch. Raises ValueError if there are none."""
     prompt_len = max(len(r.prompt_ids) for r in rollouts)
     width = max(len(r.response_ids) for r in rollouts)

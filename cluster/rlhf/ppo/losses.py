@@ -66,8 +66,7 @@ def masked_mean(values_NT: Tensor, mask_NT: Tensor) -> Tensor:
 
 
 def whiten(values_NT: Tensor, mask_NT: Tensor, shift_mean: bool = True) -> Tensor:
-    """Scale to a standard deviation of 1 over all tokens and, with `shift_mean`, shift to a mean of
-    0."""
+    """Scale values to unit variance over all tokens. The mean becomes 0 only if `shift_mean`."""
     mean = masked_mean(values_NT, mask_NT)
     variance = masked_mean((values_NT - mean).square(), mask_NT)
     whitened_NT = (values_NT - mean) * torch.rsqrt(variance + 1e-8)
@@ -77,7 +76,7 @@ def whiten(values_NT: Tensor, mask_NT: Tensor, shift_mean: bool = True) -> Tenso
 def policy_loss(
     new_NT: Tensor, old_NT: Tensor, advantages_NT: Tensor, mask_NT: Tensor, clip: float
 ) -> Tensor:
-    """Return the clipped surrogate loss."""
+    """Return PPO's clipped surrogate loss, given new and old log-probabilities per token."""
     ratio_NT = (new_NT - old_NT).exp()
     clipped_NT = ratio_NT.clamp(1 - clip, 1 + clip)
     worse_NT = torch.maximum(-advantages_NT * ratio_NT, -advantages_NT * clipped_NT)
@@ -87,7 +86,7 @@ def policy_loss(
 def value_loss(
     new_NT: Tensor, old_NT: Tensor, returns_NT: Tensor, mask_NT: Tensor, clip: float
 ) -> Tensor:
-    """Return half the larger squared error of the new value and of its clipped version."""
+    """Return PPO's value loss: half the larger of the unclipped and clipped squared errors."""
     near_NT = old_NT + (new_NT - old_NT).clamp(-clip, clip)
     worse_NT = torch.maximum((new_NT - returns_NT).square(), (near_NT - returns_NT).square())
     return 0.5 * masked_mean(worse_NT, mask_NT)
@@ -107,7 +106,10 @@ def clip_fraction(
 
 
 def next_kl_coef(kl_coef: float, seen: float, target: float, n: int, horizon: int) -> float:
-    """Adapt `kl_coef` after `n` responses with a KL of `seen`. It grows above `target`."""
+    """Return the adapted KL coefficient after `n` responses with a mean KL of `seen`.
+
+    The coefficient increases if `seen` is above `target`, and decreases if it is below.
+    """
     error = min(0.2, max(-0.2, seen / target - 1))
     return kl_coef * (1 + error * n / horizon)
 
@@ -122,9 +124,10 @@ _BASELINE = {"grpo": TransformConfig("normalise"), "rloo": TransformConfig("leav
 
 @dataclass(frozen=True, slots=True)
 class Targets:
-    """The targets for all optimizer steps of an update, each of shape [N, T].
+    """Per-token values that stay fixed during the optimizer steps of one update, each [N, T].
 
     Attributes:
+        log_probs: Log-probabilities under the policy before the update.
         reference: Log-probabilities under the run's initial policy.
         values: The critic's values, or None without a critic.
         returns: The critic's regression targets, or None without a critic.
@@ -137,7 +140,7 @@ class Targets:
     returns: Tensor | None = None
 
     def rows(self, index: Tensor) -> Targets:
-        """Select the responses at `index`."""
+        """Return the targets of only the responses whose indices are in `index`."""
         return Targets(
             self.log_probs[index],
             self.reference[index],

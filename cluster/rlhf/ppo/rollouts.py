@@ -28,7 +28,11 @@ Weights = Mapping[str, npt.NDArray[Any]]
 
 @dataclass(frozen=True, slots=True)
 class Rollout:
-    """One response. If it is `finished`, `response_ids` include the end-of-turn token."""
+    """The token ids of a prompt and one sampled response.
+
+    `finished` is false for a truncated response. Otherwise, `response_ids` end with the end-of-turn
+    token.
+    """
 
     prompt_ids: tuple[int, ...]
     response_ids: tuple[int, ...]
@@ -36,7 +40,7 @@ class Rollout:
 
 
 class RolloutWorker:
-    """Holds a copy of the policy, in bfloat16 if `bf16` is set."""
+    """A Ray actor that samples responses from its copy of the policy, in bfloat16 if `bf16`."""
 
     def __init__(
         self,
@@ -85,7 +89,7 @@ class RolloutWorker:
         return rollouts, conversations
 
 
-def weights_of(policy: Policy, bf16: bool = False) -> Weights:
+def export_weights(policy: Policy, bf16: bool = False) -> Weights:
     """Copy the policy's weights to NumPy arrays, which workers map from Ray's object store.
 
     With `bf16`, values are rounded to bfloat16 and stored as uint16, because NumPy has no bfloat16.
@@ -113,6 +117,7 @@ def load_weights(policy: Policy, weights: Weights) -> None:
 
 
 REPORT_EVERY_S = 30.0
+"""Seconds between progress messages while a step waits for rewards."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +127,7 @@ class Experience:
     Attributes:
         results: One score or error per rollout.
         generating_s: Seconds until the last response was generated.
-        waiting_s: Seconds from then until the last reward arrived.
+        waiting_s: Seconds between the last response and the last reward.
     """
 
     rollouts: list[Rollout]
@@ -132,12 +137,12 @@ class Experience:
 
 
 class Collector:
-    """Collects rollouts and their rewards as chained futures.
+    """Generates rollouts on the workers and has them scored, overlapping the two.
 
     Each chunk of prompts is one call to a rollout worker. The reference to its conversations goes
     straight to `client.score.remote(...)`, so a chunk is scored while the next one is generated.
-    The learner owns every future, so Ray repeats a call if its process dies. Every response is
-    returned once, in order, with its reward or its error.
+    The learner's process owns every object reference, so Ray can repeat a call whose actor dies.
+    Every response is returned once, in order, with its reward or its error.
     """
 
     def __init__(
@@ -175,12 +180,12 @@ class Collector:
         chunks = [
             prompts[i : i + self._config.chunk] for i in range(0, len(prompts), self._config.chunk)
         ]
-        calls = [self._call(shared, chunk, step, i) for i, chunk in enumerate(chunks)]
+        calls = [self._submit_rollouts(shared, chunk, step, i) for i, chunk in enumerate(chunks)]
         requests = [(chats, chunk, step) for (_, chats), chunk in zip(calls, chunks, strict=True)]
-        scores = [self._score(*one) for one in requests] if self._config.futures else []
+        scores = [self._submit_scoring(*one) for one in requests] if self._config.futures else []
         rollout_chunks: list[list[Rollout]] = ray.get([rollouts for rollouts, _ in calls])
         generated = time.perf_counter()
-        scores = scores or [self._score(*one) for one in requests]
+        scores = scores or [self._submit_scoring(*one) for one in requests]
         results = self._wait_for_scores(scores)
         return Experience(
             [rollout for chunk in rollout_chunks for rollout in chunk],
@@ -189,39 +194,42 @@ class Collector:
             time.perf_counter() - generated,
         )
 
-    def _call(self, weights: Any, prompts: Sequence[Prompt], step: int, chunk: int) -> Any:
+    def _submit_rollouts(
+        self, weights: Any, prompts: Sequence[Prompt], step: int, chunk: int
+    ) -> Any:
         worker = self._workers[chunk % len(self._workers)]
         seed = Random(f"{self._config.seed} {step} {chunk}").getrandbits(63)
         call = worker.rollouts.options(num_returns=2)
         chats = [prompt.messages for prompt in prompts]
         return call.remote(weights, weights.hex(), chats, self._config.sampling, seed)
 
-    def _score(self, conversations: Any, prompts: Sequence[Prompt], step: int) -> Any:
+    def _submit_scoring(self, conversations: Any, prompts: Sequence[Prompt], step: int) -> Any:
         """Submit a scoring call. `conversations` is a reference to the responses to `prompts`."""
         rows = [prompt.row for prompt in prompts for _ in range(self._config.sampling.n)]
         fields = {"fields": rows} if any(rows) else {}
-        named = None if self._config.random else step  # Keeps the control out of the statistics.
-        return self._client.score.remote(conversations, step=named, **fields)
+        # Without a step, the random baseline stays out of the service's per-step reward statistics.
+        reported_step = None if self._config.random else step
+        return self._client.score.remote(conversations, step=reported_step, **fields)
 
     def _wait_for_scores(self, scores: Sequence[Any]) -> list[list[Score | RewardError]]:
-        """Wait for the results, and report the wait periodically."""
-        patience_s, began = self._config.patience_s, time.monotonic()
+        """Wait for the scoring calls, logging progress. Raises NotReady on timeout."""
+        timeout_s, began = self._config.patience_s, time.monotonic()
         missing = list(scores)
         while missing:
-            left = patience_s - (time.monotonic() - began)
+            left = timeout_s - (time.monotonic() - began)
             if left <= 0:
                 for score in missing:
                     ray.cancel(score)
                 raise NotReady(
-                    f"the reward service left {len(missing)} of {len(scores)} calls unanswered for "
-                    f"{patience_s:.0f} s; checkpoints are kept, so rerun the command once it is "
-                    "back, or raise `patience_s`"
+                    f"{len(missing)} of {len(scores)} calls to the reward service timed out after "
+                    f"{timeout_s:.0f} s; rerun the command to resume from the last checkpoint once "
+                    "the service is available, or raise `ppo.patience_s`"
                 )
             n_missing = len(missing)
             limit = min(REPORT_EVERY_S, left)
             missing = ray.wait(missing, num_returns=n_missing, timeout=limit)[1]
             if missing and left > limit:
                 waited = time.monotonic() - began
-                self._say(f"waiting for rewards: {len(missing)} calls for {waited:.0f} s")
+                self._say(f"waiting for rewards: {len(missing)} calls pending for {waited:.0f} s")
         results: list[list[Score | RewardError]] = ray.get(list(scores))
         return results

@@ -1,4 +1,4 @@
-"""A PPO run, and a small complete example of rewards as futures: generate, score and update.
+"""A PPO run (generate, score, update), and a small example of scoring rollouts asynchronously.
 
 All files are written atomically. The same command resumes a killed run from its last checkpoint,
 with the same rollouts as an uninterrupted run. A response that cannot be scored is excluded from
@@ -46,14 +46,14 @@ from cluster.rewards.plan import RewardPlan
 from cluster.rlhf.config import PpoConfig, PpoRun
 from cluster.rlhf.policy import Policy
 from cluster.rlhf.ppo.learner import Learner
-from cluster.rlhf.ppo.rollouts import Collector, Experience, weights_of
+from cluster.rlhf.ppo.rollouts import Collector, Experience, export_weights
 from cluster.rlhf.sanity import warn_about_samples
 from cluster.rlhf.start import (
     PolicyReport,
-    begin,
-    by_seed,
     check_prompts,
+    prepare_run_inputs,
     restore_settings,
+    split_by_seed,
 )
 from cluster.rlhf.toy_policy import starting_policy
 from cluster.serving.client.connect import connect
@@ -64,19 +64,23 @@ from cluster.types import Conversation, Score, Stored, restore_state
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepRow(Stored):
-    """The metrics of one step. See `learner.Update` for the fields that are not listed here.
+    """The metrics of one PPO step. `learner.Update` describes the KL, loss and clipping fields.
 
     Attributes:
         reward: Mean raw reward of the step's responses, before the update.
-        transformed_reward: The mean after `ppo.transforms`.
+        reward_std: Standard deviation of the raw rewards.
+        transformed_reward: Mean reward after `ppo.transforms`.
+        responses: Number of generated responses.
         failed: Number of responses that could not be scored.
-        failures: That number by error code.
+        failures: Number of unscored responses by error code.
         unfinished: Number of truncated responses.
         tokens: Number of response tokens.
         generating_s: Seconds until the last response was generated.
-        waiting_s: Seconds from then until the last reward arrived.
+        waiting_s: Seconds between the last response and the last reward.
         learning_s: Duration of the update in seconds.
+        step_s: Duration of the whole step in seconds.
         components: Mean of each reward component, logged as `reward/NAME`.
+        scoring_version: The version of the scoring code that produced the rewards.
     """
 
     step: int
@@ -104,7 +108,7 @@ class StepRow(Stored):
 
 
 def read_rows(path: Path) -> list[StepRow]:
-    """Read the step log at `path`."""
+    """Read the metrics of all steps from a run's log.jsonl."""
     return [StepRow(**from_log(row)) for row in StepLog(path).rows()]
 
 
@@ -120,7 +124,9 @@ def draw(runs: Mapping[str, Sequence[Path]], path: Path) -> None:
     """
     from matplotlib.figure import Figure
 
-    logs = {label: [read_rows(run / "log.jsonl") for run in of] for label, of in runs.items()}
+    logs = {
+        label: [read_rows(run / "log.jsonl") for run in folders] for label, folders in runs.items()
+    }
     figure = Figure(figsize=(12, 3.8), layout="constrained")
     titles = {
         "reward": "mean raw reward",
@@ -191,7 +197,7 @@ class PpoReport(PolicyReport):
             restore_state(self, state)
 
 
-FREE = (
+CHANGEABLE_ON_RESUME = (
     "steps",
     "checkpoint_every",
     "keep_checkpoints",
@@ -223,6 +229,9 @@ def run_ppo(
         say: Receives progress messages.
         plan: The service's composite reward formula, if any.
 
+    Returns:
+        The run's output paths, its invalid prompt rows and the time it waited for rewards.
+
     Raises:
         ConfigError: If the config is invalid.
         RewardError: If too many responses of a step cannot be scored.
@@ -239,20 +248,26 @@ def run_ppo(
 
     with open_run(config.out, config.report_to, strict) as run:
         made_by, version = identify_scorer(probe) if plan is None or plan.has_model else NO_MODEL
-        start = begin(
+        start = prepare_run_inputs(
             config, ppo, [config.prompts], run, made_by, read_manifest(run.folder), plan, say
         )
         [prompts] = start.prompts
         if len(prompts) < ppo.prompts:
             raise ConfigError(
-                f"a step needs {ppo.prompts} prompts, and there are only {len(prompts)}"
+                f"each PPO step requires {ppo.prompts} prompts, but only {len(prompts)} are "
+                "usable; add prompts or lower `ppo.prompts`"
             )
         made_from = start.made_from | {"prompts_digest": digest(prompts)}
         made_from |= build_version_record(run.folder, version)
-        claim(run.folder, made_from, settings=ppo, free=(*FREE, *plan_free(made_from)))
+        claim(
+            run.folder, made_from, settings=ppo, free=(*CHANGEABLE_ON_RESUME, *plan_free(made_from))
+        )
         policy_folder, steps = run.folder / "policy", finished(run.folder)
         if was_finished := steps >= ppo.steps and policy_folder.exists():
-            say(f"{run.folder} is finished, with {steps} steps; raise `ppo.steps` to continue")
+            say(
+                f"the run in {run.folder} already finished {steps} steps; raise `ppo.steps` to "
+                "continue it"
+            )
         else:
             checkpoints = Checkpoints(run.folder / "checkpoints", ppo.keep_checkpoints)
             learner = Learner(
@@ -283,7 +298,7 @@ def run_ppo(
 
 @dataclass(frozen=True, slots=True)
 class _Loop:
-    """The step loop. Every score must report the model, revision and numerics in `made_by`."""
+    """Runs the PPO steps. `made_by` is the model, revision and numerics every score must have."""
 
     config: PpoConfig
     learner: Learner
@@ -312,7 +327,9 @@ class _Loop:
         config, seed = self.config, f"{self.config.seed} {step}"
         chosen = Random(seed).sample(self.prompts, config.prompts)
         began = time.perf_counter()
-        experience = collector.collect(weights_of(self.learner.policy, config.bf16), chosen, step)
+        experience = collector.collect(
+            export_weights(self.learner.policy, config.bf16), chosen, step
+        )
         if is_first:
             samples, n = (
                 [(one.response_ids, one.finished) for one in experience.rollouts],
@@ -332,7 +349,9 @@ class _Loop:
         now = time.perf_counter()
         measured = asdict(update) | {"learning_s": now - learning, "step_s": now - began}
         means = component_means(score for _, score in scored)
-        return _row(step, experience, rewards, transformed, measured, means, self.scoring_version)
+        return _build_step_row(
+            step, experience, rewards, transformed, measured, means, self.scoring_version
+        )
 
     def _check_scores(self, experience: Experience) -> list[tuple[int, Score]]:
         """Return the successful scores with the indices of their rollouts.
@@ -344,7 +363,7 @@ class _Loop:
         scored = [(i, one) for i, one in enumerate(experience.results) if isinstance(one, Score)]
         failed = [one for one in experience.results if isinstance(one, RewardError)]
         for code, error in {error.code: error for error in reversed(failed)}.items():
-            self.say(f"a response has no reward: {error} [{code}]")
+            self.say(f"a response could not be scored and is not trained on: {error} [{code}]")
         if not scored or len(failed) > self.config.max_failed_share * len(experience.results):
             raise failed[0]
         for _, score in scored:
@@ -352,7 +371,7 @@ class _Loop:
         return scored
 
 
-def _row(
+def _build_step_row(
     step: int,
     experience: Experience,
     rewards: list[float],
@@ -418,23 +437,23 @@ def train_ppo(
     say(
         "starting Ray and the reward service"
         if app is None
-        else f"connecting to the service {app!r}"
+        else f"connecting to the reward service {app!r}"
     )
-    with _client(config, app) as client:
+    with _open_client(config, app) as client:
         plan = None if app is None else reward_plan(app, config.ppo.patience_s)
 
         def check_plan_and_report(row: StepRow) -> None:
-            """Check the reward formula before the step is saved in a checkpoint."""
+            """Abort if the service's reward formula changed, before the step is checkpointed."""
             if app is not None:
                 check_plan(plan, app, config.ppo.patience_s)
             on_step(row)
 
         def run(one: PpoRun) -> PpoReport:
-            say(f"{_label(one.ppo)} with seed {one.ppo.seed}, in {one.out}")
+            say(f"running {_label(one.ppo)} with seed {one.ppo.seed}, writing to {one.out}")
             runs.setdefault(_label(one.ppo), []).append(Path(one.out))
             return run_ppo(one, client, check_plan_and_report, strict, say, plan)
 
-        for one in by_seed(config, "ppo", seeds):
+        for one in split_by_seed(config, "ppo", seeds):
             reports.append(run(one))
             if one.control:
                 start = starting_policy(one.policy, Path(one.out), one.ppo.seed)
@@ -447,7 +466,7 @@ def train_ppo(
 
 
 @contextmanager
-def _client(config: PpoRun, app: str | None) -> Iterator[Any]:
+def _open_client(config: PpoRun, app: str | None) -> Iterator[Any]:
     """Yield a client handle for the running service `app`, or for a temporary local service."""
     if app is not None:
         join_service(app)

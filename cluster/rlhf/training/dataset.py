@@ -27,7 +27,7 @@ class PreferenceData:
     """The training and evaluation pairs of a run.
 
     If `evaluation` was split off, it shares no prompt with `training`. If it came from a separate
-    file, it shares no pair. `digest` covers all pairs in order.
+    file, it shares no pair. `digest` is a hash of all pairs in order, which detects changed data.
     """
 
     training: PairStore
@@ -43,17 +43,20 @@ class PreferenceData:
 
 
 def check_pairs(config: TrainConfig) -> None:
-    """Raise ConfigError if a source is missing or has no pair. This needs no model."""
+    """Raise ConfigError if a dataset is missing or has no valid row, before any model is loaded."""
     check_columns(config.columns)
     for source in (config.train, config.evaluation):
         if source is None or source == STDIN:
             continue
         if not source:
-            raise ConfigError("there is no file of pairs; name one with `chosen` + `rejected`")
+            raise ConfigError(
+                "no preference dataset was specified; set `train` (and optionally `evaluation`) to "
+                "a file or Hub dataset of `chosen` and `rejected` pairs"
+            )
         try:
             usable_rows(source, lambda row: training_query(row, config.columns, config.score))
         except InvalidInput as error:
-            raise ConfigError(f"there is no file of pairs {source!r}: {error}") from None
+            raise ConfigError(f"cannot read preference pairs from {source!r}: {error}") from None
 
 
 def write_data(config: TrainConfig, encoder: ChatEncoder, rejects: Rejects, folder: Path) -> None:
@@ -67,11 +70,11 @@ def write_data(config: TrainConfig, encoder: ChatEncoder, rejects: Rejects, fold
             continue
         pairs = rejects.keep_valid(_read_file(source, encoder, config))
         if not write_store(folder / name, pairs):
-            raise ConfigError(f"{source} has no usable pair ({rejects.n} broken rows)")
+            raise ConfigError(f"{source} has no usable preference pair ({rejects.n} invalid rows)")
 
 
 def open_data(config: TrainConfig, folder: Path) -> PreferenceData:
-    """Open what `write_data` wrote, as training and evaluation sets.
+    """Open the tokenized pairs that `write_data` stored, as training and evaluation sets.
 
     Raises:
         ConfigError: If a pair is in both sets, or `evaluation_share` leaves one of them empty.
@@ -85,7 +88,7 @@ def open_data(config: TrainConfig, folder: Path) -> PreferenceData:
 
 
 def _read_file(path: str, encoder: ChatEncoder, config: TrainConfig) -> Iterator[Pair | Reject]:
-    """Yield a file's pairs, and add the file name to the message of each reject."""
+    """Yield a file's pairs and invalid rows. The file name is added to each error message."""
     for row in stream_pairs(path, encoder, config.columns, config.score):
         if isinstance(row, Reject):
             error = type(row.error)(f"{Path(path).name}: {row.error.message}")
@@ -101,13 +104,14 @@ def _split(pairs: PairStore, share: float, seed: int) -> PreferenceData:
     held_out = set(Random(f"{seed} evaluation").sample(prompts, round(share * len(prompts))))
     if share and not held_out:
         raise ConfigError(
-            f"evaluation_share {share} of {len(prompts)} prompts leaves none to evaluate on; raise "
-            "it, or set 0 to train without evaluation"
+            f"evaluation_share {share} holds out none of the {len(prompts)} prompts; raise it, or "
+            "set it to 0 to train without evaluation"
         )
     training = [i for i, key in enumerate(keys) if key not in held_out]
     if not training:
         raise ConfigError(
-            f"evaluation_share {share} of {len(prompts)} prompts leaves none to train on"
+            f"evaluation_share {share} holds out all {len(prompts)} prompts, leaving none to train "
+            "on; lower it"
         )
     evaluation = [i for i, key in enumerate(keys) if key in held_out]
     return PreferenceData(pairs.subset(training), pairs.subset(evaluation))
@@ -120,8 +124,8 @@ def _check_disjoint(
     n_shared = len(held_out & set(map(_digest, training)))
     if n_shared:
         raise ConfigError(
-            f"{n_shared} pairs of {config.evaluation} are in {config.train} too; "
-            "remove them from one of the files"
+            f"{n_shared} evaluation pairs in {config.evaluation} also appear in the training data "
+            f"{config.train}; remove them from one of the files"
         )
 
 

@@ -37,7 +37,7 @@ from cluster.engine.head_layers import RewardHead
 from cluster.engine.heads import FILE, LANGUAGE_HEADS, Head, is_part
 from cluster.engine.loading import saved_tensors
 from cluster.rlhf.config import LoraSettings
-from cluster.rlhf.training.model import NORMALISED, SCORE
+from cluster.rlhf.training.model import NORMALIZATION_KEYS, SCORE
 
 State = dict[str, Tensor]
 _WRAPPER = "module."
@@ -60,7 +60,7 @@ def save_model(
     """
     weights = {key.removeprefix(_WRAPPER): value for key, value in state.items()}
     if lora is not None:
-        weights = merged(weights, lora.alpha / lora.rank)
+        weights = merge_lora(weights, lora.alpha / lora.rank)
     tokenizer.save_pretrained(folder)
     if isinstance(module.score, RewardHead) and start is not None:
         save_with_head(folder, module, weights, dtype, start)
@@ -78,7 +78,7 @@ def save_model(
     config.save_pretrained(folder)
 
 
-def merged(state: State, scale: float) -> State:
+def merge_lora(state: State, scale: float) -> State:
     """Merge LoRA adapters into their weights: W + scale * B A (arXiv 2106.09685)."""
     weights: State = {}
     for key, value in state.items():
@@ -95,7 +95,10 @@ def merged(state: State, scale: float) -> State:
 def save_with_head(
     folder: Path, module: Any, weights: State, dtype: torch.dtype, start: EngineConfig
 ) -> None:
-    """Save `weights`, which are named as in `module`, in the layout of the checkpoint `start`."""
+    """Save a model with a custom head in the file layout of the initial checkpoint `start`.
+
+    The keys of `weights` are the parameter names of `module`.
+    """
     score: RewardHead = module.score
     exact = torch.float32 if score.head.dtype == "float32" else dtype
     head = {
@@ -131,7 +134,7 @@ def is_wrapped(checkpoint: EngineConfig) -> bool:
 
 
 def _load_untrained_tensors(head: Head, module: Any, start: EngineConfig, trained: State) -> State:
-    """Return the tensors of `start` that training does not update.
+    """Return the tensors of the initial checkpoint `start` that training does not update.
 
     These are the language model head, padded with a row for each new token, and reward statistics.
     """
@@ -153,7 +156,11 @@ def _is_language_head(name: str) -> bool:
 def _write_config(
     folder: Path, module: Any, dtype: torch.dtype, start: EngineConfig | None
 ) -> None:
-    """Save the config of `module` or, if `start` is given, its updated config and its code."""
+    """Write the model's config.json.
+
+    If the initial checkpoint `start` is given, its config.json is updated and saved instead of the
+    config of `module`, and its Python files are copied.
+    """
     config = copy.deepcopy(module.config)
     config.dtype = dtype
     config.save_pretrained(folder)
@@ -163,7 +170,7 @@ def _write_config(
     original.get("text_config", original)["vocab_size"] = config.get_text_config().vocab_size
     original["pad_token_id"] = config.pad_token_id
     original["torch_dtype" if "torch_dtype" in original else "dtype"] = str(dtype).partition(".")[2]
-    original |= {key: False for key in NORMALISED if key in original}
+    original |= {key: False for key in NORMALIZATION_KEYS if key in original}
     if hasattr(config, BOS_KEY):
         original[BOS_KEY] = getattr(config, BOS_KEY)
     write_json(folder / "config.json", original)

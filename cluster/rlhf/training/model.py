@@ -46,8 +46,8 @@ from cluster.types import BosPolicy
 
 PAD = "[PAD]"
 SCORE = "score"
-"""The linear head of Transformers' classifiers, which needs no description file."""
-NORMALISED = ("normalize_reward", "do_normalize")
+"""The name of the linear head of Transformers' classifiers, which needs no reward_head.json."""
+NORMALIZATION_KEYS = ("normalize_reward", "do_normalize")
 """Keys of config.json that normalize rewards by a stored mean and standard deviation."""
 
 
@@ -56,7 +56,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class StartingModel:
-    """The model that a run trains, with its tokenizer, encoder and BOS policy."""
+    """The reward model before training, with its tokenizer, chat encoder and `bos` setting."""
 
     model: PackedRewardModel
     tokenizer: Any
@@ -74,8 +74,9 @@ def load_starting_model(
 
     Args:
         config: The run's settings.
-        plain: Also replace a custom head with a new linear one.
-        legacy_ids: Resume a run of a release that deleted the BOS tokens of chat templates.
+        plain: Whether to replace even a trainable custom head with a new linear one.
+        legacy_ids: Whether to strip the chat template's BOS tokens as earlier releases did, so that
+            their runs resume with the same token ids.
 
     Raises:
         ModelRefused: If the checkpoint cannot be trained.
@@ -86,14 +87,17 @@ def load_starting_model(
 
 
 def _load(config: TrainConfig, plain: bool, legacy_ids: bool) -> StartingModel:
-    checkpoint = checkpoint_of(config)
+    checkpoint = build_checkpoint_config(config)
     reject_unreachable(checkpoint)
     if config_json(checkpoint).get("quantization_config"):
-        raise ModelRefused(f"{config.model!r} is quantized; train from the unquantized checkpoint")
+        raise ModelRefused(
+            f"cannot train the quantized model {config.model!r}; use its unquantized checkpoint"
+        )
     if base := base_of(checkpoint):
         raise ModelRefused(
-            f"{config.model!r} is an adapter of {base.model!r}, and training starts from a whole "
-            "model: merge the two (peft's merge_and_unload, then save_pretrained), or name the base"
+            f"{config.model!r} is an adapter of {base.model!r}, but training requires a full "
+            "model; merge the adapter (PEFT's merge_and_unload, then save_pretrained), or set "
+            "`model` to the base model"
         )
     if is_encoder(checkpoint):
         raise ModelRefused(
@@ -121,7 +125,8 @@ def _load(config: TrainConfig, plain: bool, legacy_ids: bool) -> StartingModel:
     elif bos == "tokenizer" and (
         _follows_template(checkpoint, head) or not have_same_ids(original, encoder)
     ):
-        bos = "template"  # A new `[PAD]` would otherwise select the ids of FsfairX's recipe.
+        # Under `tokenizer`, a new `[PAD]` token would switch to FsfairX's BOS handling.
+        bos = "template"
     if bos != config.bos:
         preferred = _encoder(module, tokenizer, replace(config, bos=bos), head)
         bos, encoder = (
@@ -135,14 +140,14 @@ def _load(config: TrainConfig, plain: bool, legacy_ids: bool) -> StartingModel:
 
 
 def _follows_template(checkpoint: EngineConfig, head: Head | None) -> bool:
-    """Return whether the run trains a new head, or one that reads the template's own ids."""
+    """Return whether the head is new, or expects the chat template's token ids unchanged."""
     if head is None:
         return "score.weight" not in tensor_shapes(checkpoint)
     return (described_head(checkpoint) or head).bos == "template"
 
 
 def _select_legacy_bos(tokenizer: Any, bos: BosPolicy, head: Head | None) -> BosPolicy:
-    """Return the policy that is closest to what `bos` meant before scoring version 2."""
+    """Return the `bos` setting that best reproduces what `bos` did before scoring version 2."""
     if bos == "tokenizer" and not (head and head.bos == "template"):
         return "strip"
     return (
@@ -150,7 +155,7 @@ def _select_legacy_bos(tokenizer: Any, bos: BosPolicy, head: Head | None) -> Bos
     )
 
 
-def checkpoint_of(config: TrainConfig) -> EngineConfig:
+def build_checkpoint_config(config: TrainConfig) -> EngineConfig:
     """Return the engine config that identifies the initial checkpoint."""
     return EngineConfig(
         model=config.model,
@@ -162,7 +167,7 @@ def checkpoint_of(config: TrainConfig) -> EngineConfig:
 
 
 def _encoder(module: Any, tokenizer: Any, config: TrainConfig, head: Head | None) -> ChatEncoder:
-    """Build the encoder. A custom head's template is wrapped around the tokenizer's."""
+    """Build the chat encoder. A custom head's prompt template wraps the tokenizer's template."""
     text = module.config.get_text_config()
     limit = longest(text, config.max_tokens)
     if head and head.template:
@@ -188,7 +193,7 @@ def prepare(module: Any, config: TrainConfig) -> None:
 
 
 def _tokenizer(checkpoint: EngineConfig) -> Any:
-    """Load the tokenizer with left truncation, which is then saved instead of the default."""
+    """Load the tokenizer with `truncation_side="left"`, which the trained model's copy retains."""
     tokenizer = read_tokenizer(checkpoint, truncation_side="left")
     if not tokenizer.chat_template:
         raise ModelRefused(
@@ -218,12 +223,12 @@ def _load_classifier(checkpoint: EngineConfig, dtype: torch.dtype) -> Any:
         raise ModelRefused(f"model {checkpoint.model!r} cannot be loaded: {error}") from error
     reject_missing(checkpoint.model, report, new="score")
     if getattr(module.config, "normalize_reward", False):
-        module.config.normalize_reward = False  # The statistics belong to the old head.
+        module.config.normalize_reward = False  # The stored mean and deviation predate training.
     return module
 
 
 def _add_pad(module: Any, tokenizer: Any) -> None:
-    """Add `[PAD]` as a new token. No scored token attends to its embedding."""
+    """Add `[PAD]` as the pad token. Padding is masked, so its embedding affects no reward."""
     tokenizer.add_special_tokens({"pad_token": PAD})
     if len(tokenizer) > module.config.get_text_config().vocab_size:
         module.resize_token_embeddings(len(tokenizer), mean_resizing=False)
@@ -238,7 +243,9 @@ def _add_lora(module: Any, settings: LoraSettings) -> None:
     try:
         from peft import LoraConfig, inject_adapter_in_model
     except ImportError:
-        raise ConfigError(f"LoRA needs peft: {install_hint('train')}") from None
+        raise ConfigError(
+            f"LoRA training requires the package peft: {install_hint('train')}"
+        ) from None
 
     layers = "|".join(settings.layers)
     adapters = LoraConfig(
@@ -250,7 +257,7 @@ def _add_lora(module: Any, settings: LoraSettings) -> None:
     try:
         inject_adapter_in_model(adapters, module)
     except ValueError as error:  # No layer matches.
-        raise ConfigError(f"lora.layers: {error}") from None
+        raise ConfigError(f"cannot add LoRA adapters to `lora.layers`: {error}") from None
     module.score.requires_grad_(True)
     for weight in module.parameters():
         if weight.requires_grad:
@@ -272,10 +279,15 @@ def head_to_train(checkpoint: EngineConfig) -> Head | None:
         return head
     if checkpoint.head:
         raise ModelRefused(
-            f"{checkpoint.head!r} is {head.in_words}. Preferences and scores of whole answers do "
-            "not teach that; leave `head` out to train a new linear head"
+            f"cannot train head {checkpoint.head!r} ({head.in_words}) from preferences or scores "
+            "of whole responses; leave `head` out to train a new linear head"
         )
-    log.warning("%s: training begins with a new head, not with %s", checkpoint.model, head.in_words)
+    log.warning(
+        "%s: training begins with a new head, not with %s, which cannot be trained from "
+        "preferences or scores of whole responses",
+        checkpoint.model,
+        head.in_words,
+    )
     return None
 
 
@@ -296,7 +308,7 @@ def load_with_head(checkpoint: EngineConfig, dtype: torch.dtype) -> Any:
     plain = score.head in (Head(layers=(SCORE,)), Head(layers=(head_of(checkpoint),)))
     single = len(score.saved_names) == 1  # A classifier's `score` has no bias.
     module.score = score.outputs.linears[0] if plain and single else score
-    for key in NORMALISED:
+    for key in NORMALIZATION_KEYS:
         if getattr(module.config, key, False):
             setattr(module.config, key, False)
     return module
@@ -305,8 +317,8 @@ def load_with_head(checkpoint: EngineConfig, dtype: torch.dtype) -> Any:
 def _make_trainable(score: RewardHead) -> RewardHead:
     """Return a trainable version of `score`.
 
-    Normalization is removed, because its statistics describe earlier rewards. A head that reads
-    language model logits becomes a separate linear row without a bias.
+    Normalization is removed, because its mean and deviation predate training. A head that reads
+    language model logits becomes an equivalent linear layer with one output and no bias.
     """
     head = replace(score.head, normalise="no", mean=0.0, deviation=1.0)
     tensors = {saved: score.get_parameter(key).data for key, saved in score.saved_names.items()}

@@ -56,16 +56,19 @@ def write_store(folder: Path, pairs: Iterable[Pair]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class PairStore(Sequence[Pair]):
-    """A view of the stored pairs at the indices `places`. Their `prompt` is a digest."""
+    """A read-only sequence of tokenized pairs, memory-mapped from the files of `write_store`.
+
+    `indices` selects the stored pairs in this view. Each pair's `prompt` is a hash of the original.
+    """
 
     ids: npt.NDArray[np.int32]
     table: npt.NDArray[Any]
     kinds: Sequence[str]
-    places: npt.NDArray[np.int64]
+    indices: npt.NDArray[np.int64]
 
     @classmethod
     def open(cls, folder: Path) -> PairStore:
-        """Map all pairs in `folder`."""
+        """Memory-map all pairs that are stored in `folder`."""
         kinds = json.loads((folder / _KINDS).read_text())
         table = np.memmap(folder / _TABLE, _ROW, "r")
         ids = np.memmap(folder / _IDS, np.int32, "r")
@@ -74,29 +77,29 @@ class PairStore(Sequence[Pair]):
     @property
     def prompt_keys(self) -> list[bytes]:
         """The `prompt_key` of each pair, without reading token ids."""
-        keys: list[bytes] = self.table["prompt"][self.places].tolist()
+        keys: list[bytes] = self.table["prompt"][self.indices].tolist()
         return keys
 
     @property
     def n_truncated(self) -> int:
-        """Number of pairs with a truncated side."""
-        rows = self.table[self.places]
+        """Number of pairs in which either conversation is truncated."""
+        rows = self.table[self.indices]
         return int((rows["chosen"]["truncated"] | rows["rejected"]["truncated"]).sum())
 
     @property
-    def in_words(self) -> str:
-        """A description of the number of pairs and regression examples."""
-        n_rated = int(np.isfinite(self.table["score"][self.places]).sum())
+    def description(self) -> str:
+        """The counts for a log message, such as "9 pairs and 3 regression examples"."""
+        n_rated = int(np.isfinite(self.table["score"][self.indices]).sum())
         pairs = [f"{len(self) - n_rated} pairs"] if n_rated < len(self) or not n_rated else []
-        return " and ".join([*pairs, *([f"{n_rated} answers with a score"] if n_rated else [])])
+        return " and ".join([*pairs, *([f"{n_rated} regression examples"] if n_rated else [])])
 
     def subset(self, index: Sequence[int]) -> PairStore:
-        """Select the pairs at `index`, in that order."""
-        chosen = self.places[np.asarray(index, np.int64)]
+        """Return a view of only the pairs whose positions are in `index`, in that order."""
+        chosen = self.indices[np.asarray(index, np.int64)]
         return PairStore(self.ids, self.table, self.kinds, chosen)
 
     def __len__(self) -> int:
-        return len(self.places)
+        return len(self.indices)
 
     @overload
     def __getitem__(self, place: int) -> Pair: ...
@@ -104,8 +107,8 @@ class PairStore(Sequence[Pair]):
     def __getitem__(self, place: slice) -> list[Pair]: ...
     def __getitem__(self, place: int | slice) -> Pair | list[Pair]:
         if isinstance(place, slice):
-            return [self._pair(i) for i in self.places[place]]
-        return self._pair(self.places[place])
+            return [self._pair(i) for i in self.indices[place]]
+        return self._pair(self.indices[place])
 
     def _pair(self, i: np.int64) -> Pair:
         row = self.table[i]

@@ -25,19 +25,22 @@ from cluster.engine.encoder import ChatEncoder
 from cluster.errors import InvalidInput, RewardError
 from cluster.types import ChatWithTools, Conversation, Encoding, Stored
 
-ROWS_AT_ONCE = 1024
+TOKENIZE_BATCH_ROWS = 1024
 """Number of rows that are tokenized together."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pair(Stored):
-    """A preference pair, or a regression example.
+    """A tokenized preference pair, or a regression example (one response with a target reward).
 
     Attributes:
+        chosen: The conversation with the preferred response.
+        rejected: The conversation with the other response.
         margin: The minimum desired difference between the two rewards.
         kind: The subset that reports group the pair under.
-        prompt: The shared prompt as text. If it is empty, the ids before the response identify it.
-        score: The target reward of a regression example, whose response is on both sides.
+        prompt: The shared prompt as text. If empty, the prompt's token ids identify the prompt.
+        score: The target reward of a regression example, whose conversation is both `chosen` and
+            `rejected`. None for a preference pair.
     """
 
     chosen: Encoding
@@ -54,12 +57,12 @@ class Pair(Stored):
 
     @property
     def n_tokens(self) -> int:
-        """Number of tokens on both sides, counting a shared prompt twice."""
+        """Number of tokens in both conversations, or in the only one of a regression example."""
         return self.chosen.n_tokens + (self.rejected.n_tokens if self.score is None else 0)
 
     @property
     def prompt_ids(self) -> bytes:
-        """The ids that a forward pass shares between pairs with the same prompt."""
+        """The prompt's token ids as bytes. A forward pass computes equal prompts only once."""
         return self.chosen.input_ids[: self.chosen.prompt_len].tobytes()
 
 
@@ -69,12 +72,12 @@ def stream_pairs(
     columns: Columns | None = None,
     score_column: str = "score",
 ) -> Iterator[Pair | Reject]:
-    """Yield the pairs and rejects of a source in order, holding `ROWS_AT_ONCE` rows at a time.
+    """Tokenize a dataset in batches, and yield its pairs and invalid rows in order.
 
     A preference row yields one pair per rejected response, and a regression row one per response.
     """
     rows = (_parse_row(row, columns, score_column) for row in read_rows(source))
-    while chunk := list(islice(rows, ROWS_AT_ONCE)):
+    while chunk := list(islice(rows, TOKENIZE_BATCH_ROWS)):
         conversations = [row.conversations if isinstance(row, _ParsedRow) else () for row in chunk]
         for row, sides in zip(chunk, call_groups(conversations, encoder.encode_all), strict=True):
             if isinstance(row, Reject):
@@ -103,8 +106,8 @@ def _parse_row(
     if isinstance(row, BrokenRow):
         return Reject(row.number, {"text": row.text}, InvalidInput(row.reason))
     try:
-        ask, scores = training_query(row.value, columns, score_column)
-        return _ParsedRow(row.number, row.value, ask.conversations, scores, _margin(row.value))
+        query, scores = training_query(row.value, columns, score_column)
+        return _ParsedRow(row.number, row.value, query.conversations, scores, _margin(row.value))
     except RewardError as error:
         return Reject(row.number, row.value, error)
 
@@ -117,22 +120,23 @@ def training_query(
     Raises:
         InvalidInput: If the row is neither a pair nor a valid regression row.
     """
-    ask = ask_of(row, columns)
-    if ask.is_pair:
-        return ask, ()
+    query = ask_of(row, columns)
+    if query.is_pair:
+        return query, ()
     target = row.get(score_column, column(row, score_column))
     if target is None:
         raise InvalidInput(
-            f"training needs `chosen` and `rejected`, or an answer and its `{score_column}`"
+            "a training row requires either `chosen` and `rejected`, or a response and its "
+            f"target reward in `{score_column}`"
         )
     scores = (
         list(target) if isinstance(target, Sequence) and not isinstance(target, str) else [target]
     )
-    if len(scores) != (n := len(ask.conversations)):
+    if len(scores) != (n := len(query.conversations)):
         raise InvalidInput(
-            f"`{score_column}` must have a number for each of the {n} answers, not {len(scores)}"
+            f"`{score_column}` must have a number for each of the {n} responses, got {len(scores)}"
         )
-    return ask, [_parse_finite(score, score_column) for score in scores]
+    return query, [_parse_finite(score, score_column) for score in scores]
 
 
 def _margin(row: Mapping[str, Any]) -> float:
@@ -147,7 +151,7 @@ def _parse_finite(value: Any, name: str) -> float:
     except (TypeError, ValueError, OverflowError):
         number = math.nan
     if not math.isfinite(number):
-        raise InvalidInput(f"`{name}` is {value!r}; give a finite number, or leave it out")
+        raise InvalidInput(f"`{name}` must be a finite number, got {value!r}")
     return number
 
 
@@ -170,8 +174,8 @@ def _pair(
     assert isinstance(rejected, Encoding)
     if chosen.input_ids.tobytes() == rejected.input_ids.tobytes():
         cut = chosen.truncated or rejected.truncated
-        when = ", once their starts are cut to fit" if cut else ""
-        same = InvalidInput(f"chosen and rejected are the same{when}")
+        when = " after left truncation" if cut else ""
+        same = InvalidInput(f"`chosen` and `rejected` have identical tokens{when}")
         return Reject(parsed.number, parsed.row, same)
     kind = str(parsed.row.get("subset", ""))
     prompt = _common_prefix(parsed.conversations[0], parsed.conversations[place])
@@ -179,7 +183,7 @@ def _pair(
 
 
 def _common_prefix(chosen: Conversation, rejected: Conversation) -> str:
-    """Return the common prefix of both sides, in whole messages or words.
+    """Return the common prefix of two conversations as JSON, in whole messages or words.
 
     Pairs are grouped and held out by this text, so the result does not depend on the chat template.
     """
@@ -217,32 +221,33 @@ def steps(
 
 
 def n_steps(n_pairs: int, pairs_per_step: int, epochs: int) -> int:
-    """Return the number of steps that `steps` yields."""
+    """Return the number of optimizer steps in a run over `n_pairs` pairs."""
     return epochs * -(-n_pairs // pairs_per_step)
 
 
-def forwards(pairs: Iterable[Pair], budget: int) -> Iterator[list[Pair]]:
+def split_micro_batches(pairs: Iterable[Pair], budget: int) -> Iterator[list[Pair]]:
     """Split a step's pairs into micro-batches of at most `budget` tokens.
 
-    Identical sides count once. A pair that exceeds the budget forms a separate micro-batch.
+    Shared prompts and identical conversations count once. A pair that exceeds the budget forms a
+    separate micro-batch.
     """
-    run: list[Pair] = []
+    batch: list[Pair] = []
     seen: set[bytes] = set()
     capacity = budget
     for pair in pairs:
-        cost = _cost(pair, seen)
-        if run and cost > capacity:
-            yield run
-            run, seen, capacity = [], set(), budget
-            cost = _cost(pair, seen)
-        run.append(pair)
+        cost = _count_new_tokens(pair, seen)
+        if batch and cost > capacity:
+            yield batch
+            batch, seen, capacity = [], set(), budget
+            cost = _count_new_tokens(pair, seen)
+        batch.append(pair)
         seen.update((pair.prompt_ids, _ids_key(pair.chosen), _ids_key(pair.rejected)))
         capacity -= cost
-    if run:
-        yield run
+    if batch:
+        yield batch
 
 
-def _cost(pair: Pair, seen: set[bytes]) -> int:
+def _count_new_tokens(pair: Pair, seen: set[bytes]) -> int:
     prompt = pair.chosen.prompt_len
     known = prompt if pair.prompt_ids in seen else 0
     cost = prompt - known

@@ -29,7 +29,7 @@ from cluster.rlhf.training.dataset import PreferenceData, check_pairs, open_data
 from cluster.rlhf.training.export import save_model
 from cluster.rlhf.training.model import (
     StartingModel,
-    checkpoint_of,
+    build_checkpoint_config,
     load_starting_model,
 )
 from cluster.rlhf.training.pairs import n_steps
@@ -40,7 +40,7 @@ from cluster.rlhf.training.trainer import (
     Trainer,
     draw,
     evaluation_row,
-    in_words,
+    format_evaluation,
     make_accelerator,
     new_trainer,
     train,
@@ -51,7 +51,7 @@ Say = Callable[[str], None]
 CHECKPOINTS = "checkpoints"
 PAIRS = ".pairs"
 """Folder of the tokenized pairs, which exists only during the run."""
-FREE = (
+CHANGEABLE_ON_RESUME = (
     "columns",
     "out",
     "train",
@@ -86,7 +86,7 @@ def train_reward_model(
         strict: Whether to raise `InvalidInput` at the first invalid row.
 
     Returns:
-        Both rewards of every evaluation pair.
+        Every evaluation pair with the trained model's rewards for its two responses.
 
     Raises:
         ConfigError: If the data cannot be trained on.
@@ -102,7 +102,7 @@ def train_reward_model(
         has_progress = bool(Checkpoints(checkpoints, None).newest() or finished(run.folder))
         legacy = is_legacy(manifest) and has_progress
         began_with = {"model": manifest.get("model"), "revision": manifest.get("start")}
-        checkpoint = pin(restore_commit(checkpoint_of(config), began_with))
+        checkpoint = pin(restore_commit(build_checkpoint_config(config), began_with))
         requested, config = config, replace(config, revision=checkpoint.revision)
         start = load_starting_model(config, _resumes_linear_head(checkpoints), legacy)
         data = _prepare_data(config, start, run, accelerator.wait_for_everyone, say)
@@ -110,16 +110,19 @@ def train_reward_model(
             _claim(requested, revision(checkpoint), data.digest, has_progress, say)
         if legacy and start.bos == "strip":
             say(
-                "WARNING: This run began in a release that deleted the chat template's BOS tokens, "
-                "and it keeps those token ids. Models that it saves from now on are served with "
-                "them; one that it saved earlier needs `--bos strip`. For a model that matches "
-                "plain Transformers, train again with another `out`."
+                "WARNING: This run was started by an earlier release that stripped the chat "
+                "template's BOS tokens, and the run keeps those token ids. Models saved from now "
+                "on are served with the same ids; serve a model saved earlier with `--bos strip`. "
+                "For a model that matches plain Transformers, train again with another `out`."
             )
         accelerator.wait_for_everyone()
         planned = n_steps(len(data.training), config.pairs_per_step, config.epochs)
         planned = min(planned, config.max_steps or planned)
         if finished(run.folder) >= planned and any(run.folder.glob("*.safetensors")):
-            say(f"{run.folder} is finished, with {planned} steps; use another `out` to retrain")
+            say(
+                f"the run in {run.folder} already finished {planned} steps; use another `out` to "
+                "retrain"
+            )
             judged = []
             if data.evaluation:
                 trained = replace(
@@ -143,7 +146,7 @@ def _claim(config: TrainConfig, start_id: str, digest: str, has_progress: bool, 
     folder = Path(config.out)
     manifest = read_manifest(folder)
     versions = build_version_record(folder, SCORING_VERSION)
-    free = [*FREE, *versions, *(["model"] if start_id.startswith(FILES) else [])]
+    free = [*CHANGEABLE_ON_RESUME, *versions, *(["model"] if start_id.startswith(FILES) else [])]
     if versions["scoring_version"] != SCORING_VERSION:
         if not has_progress:
             versions = {"scoring_version": SCORING_VERSION, "legacy": False}
@@ -158,7 +161,10 @@ def _claim(config: TrainConfig, start_id: str, digest: str, has_progress: bool, 
 
 
 def _has_same_files(config: TrainConfig, manifest: Mapping[str, Any]) -> bool:
-    """Compare names and times: a digest of token ids also changes with a corrected reader."""
+    """Return whether the run's data files are unchanged, judging by names and modification times.
+
+    The hash of the token ids cannot tell, because it also changes when a release fixes the reader.
+    """
     sources = [config.train, config.evaluation]
     stored = [manifest.get("train"), manifest.get("evaluation"), manifest.get("columns", {})]
     if stored != [*sources, dict(config.columns)]:
@@ -178,10 +184,10 @@ def _train_remaining_steps(
 ) -> list[ScoredPairs]:
     """Run the steps after the newest checkpoint, save the model, and return the last evaluation."""
     trainer = new_trainer(start.model, data.training, config)
-    checkpoints = checkpoints_of(trainer, run.folder / CHECKPOINTS, config.keep_checkpoints)
+    checkpoints = open_checkpoints(trainer, run.folder / CHECKPOINTS, config.keep_checkpoints)
     done = resume(trainer, checkpoints)
     if done:
-        say(f"resumes after step {done}")
+        say(f"training resumes after step {done}")
     judged: list[ScoredPairs] = []
 
     def save(folder: Path) -> None:
@@ -194,7 +200,8 @@ def _train_remaining_steps(
             if judged and run.main:
                 row = evaluation_row(trainer.step_number, judged)
                 log.add(row)
-                say(f"step {trainer.step_number}  evaluation: {in_words(row['evaluation'])}")
+                summary = format_evaluation(row["evaluation"])
+                say(f"step {trainer.step_number}  evaluation: {summary}")
 
         def after(report: StepReport) -> None:
             if run.main:
@@ -202,13 +209,13 @@ def _train_remaining_steps(
             on_step(report)
             if report.step == config.max_steps == 1 and not report.lr:
                 say(
-                    "the only step had a learning rate of 0, as the warm-up begins, and changed no "
-                    "weight; raise `max_steps` or set `warmup_ratio: 0`"
+                    "no weights changed: the only training step had a learning rate of 0, because "
+                    "warm-up starts at 0; raise `max_steps` or set `warmup_ratio: 0`"
                 )
             if _is_due(report.step, config.evaluate_every):
                 evaluate()
             if _is_due(report.step, config.checkpoint_every):
-                write(trainer, checkpoints, save)
+                write_checkpoint(trainer, checkpoints, save)
 
         train(trainer, data.training, after)
         if not _is_due(trainer.step_number, config.evaluate_every) or not judged:
@@ -226,11 +233,16 @@ def save_trained(trainer: Trainer, tokenizer: Any, folder: Path, dtype: torch.dt
     if trainer.accelerator.is_main_process:
         module = trainer.unwrapped.module
         config = trainer.config
-        save_model(folder, module, tokenizer, state, dtype, config.lora, checkpoint_of(config))
+        save_model(
+            folder, module, tokenizer, state, dtype, config.lora, build_checkpoint_config(config)
+        )
 
 
 def write_model(folder: Path, save: Callable[[Path], None], main: bool = True) -> None:
-    """Replace each model file in `folder` atomically, weights last, if this process is `main`."""
+    """Call `save` on a temporary folder, and move its files into `folder`, weights last.
+
+    Each file is replaced atomically. Only the `main` process moves files.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder, prefix=".model.") as scratch:
         save(Path(scratch))
@@ -244,7 +256,7 @@ def write_model(folder: Path, save: Callable[[Path], None], main: bool = True) -
 def _prepare_data(
     config: TrainConfig, start: StartingModel, run: Run, wait: Callable[[], None], say: Say
 ) -> PreferenceData:
-    """Tokenize the run's pairs in the main process and map them in all processes."""
+    """Tokenize the run's pairs in the main process and memory-map them in all processes."""
     if run.main:
         shutil.rmtree(run.folder / PAIRS, ignore_errors=True)  # Left over from a killed run.
         try:
@@ -255,16 +267,16 @@ def _prepare_data(
                 say(line)
     wait()
     data = open_data(config, run.folder / PAIRS)
-    say(f"{data.training.in_words} to train on, {len(data.evaluation)} to evaluate on")
+    say(f"{data.training.description} to train on, {len(data.evaluation)} to evaluate on")
     if cut := data.training.n_truncated:
-        say(f"{cut} of those to train on are cut to {start.encoder.max_tokens} tokens")
+        say(f"{cut} training examples were truncated to {start.encoder.max_tokens} tokens")
     return data
 
 
 def _resumes_linear_head(checkpoints: Path) -> bool:
-    """Return whether the run to resume trains a linear `score`.
+    """Return whether the newest checkpoint has a plain linear `score` head.
 
-    Earlier releases replaced every custom head with one.
+    Earlier releases replaced every custom head with a linear one, which a resumed run must keep.
     """
     stored = Checkpoints(checkpoints, None)
     if not (step := stored.newest()):
@@ -281,7 +293,7 @@ def _ignore(_: object) -> None:
     pass
 
 
-def checkpoints_of(trainer: Trainer, folder: Path, keep: int) -> Checkpoints:
+def open_checkpoints(trainer: Trainer, folder: Path, keep: int) -> Checkpoints:
     """Return the checkpoints in `folder`, which all processes of `trainer` write together."""
     accelerator = trainer.accelerator
     main, wait = accelerator.is_main_process, accelerator.wait_for_everyone
@@ -297,7 +309,9 @@ def resume(trainer: Trainer, checkpoints: Checkpoints) -> int:
     return step
 
 
-def write(trainer: Trainer, checkpoints: Checkpoints, save_model: Callable[[Path], None]) -> None:
+def write_checkpoint(
+    trainer: Trainer, checkpoints: Checkpoints, save_model: Callable[[Path], None]
+) -> None:
     """Write a checkpoint. Every process must call this.
 
     `save_model` writes `model/`, which Transformers, TRL and the engine can load. `state/` holds

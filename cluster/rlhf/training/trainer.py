@@ -1,8 +1,8 @@
 """The Bradley-Terry trainer: loss, optimizer steps and held-out accuracy on any number of devices.
 
 A step's gradient is that of the mean loss over all its pairs, however they are split into
-micro-batches and devices. Within a micro-batch, shared prompts and identical sides are computed
-once. Every device runs the same number of forward passes, as FSDP's collectives require.
+micro-batches and devices. Within a micro-batch, shared prompts and identical conversations are
+computed once. Every device runs the same number of forward passes, as FSDP's collectives require.
 
 Shape legend: N pairs.
 """
@@ -30,10 +30,11 @@ from cluster.engine.packing import pack
 from cluster.errors import ConfigError
 from cluster.offline.plots import save_figure
 from cluster.rlhf.config import TrainConfig
-from cluster.rlhf.training.pairs import Pair, forwards, n_steps, steps
+from cluster.rlhf.training.pairs import Pair, n_steps, split_micro_batches, steps
 from cluster.types import Stored
 
 MIN_SHARED_TOKENS = 16
+"""Minimum length of a common prefix that a forward pass computes only once."""
 COLLECTIVE_TIMEOUT = timedelta(hours=3)
 """How long other processes wait while the main one tokenizes or saves. NCCL defaults to 10 min."""
 
@@ -43,10 +44,14 @@ class StepReport(Stored):
     """The metrics of one optimizer step. A metric is None if the step has no rows for it.
 
     Attributes:
+        step: The number of this step, from 1.
+        n_steps: Number of steps in all epochs.
+        lr: The learning rate of this step.
         loss: Mean loss over the step's rows.
         accuracy: Fraction of preference pairs that are ranked correctly.
-        margin: Mean of chosen - rejected over the preference pairs.
-        n_tokens: Number of tokens on both sides of all pairs, counting shared prompts each time.
+        margin: Mean of the chosen minus the rejected reward over the preference pairs.
+        grad_norm: The gradient norm before clipping.
+        n_tokens: Number of tokens in all conversations, counting shared prompts each time.
         error: Mean absolute error over the regression examples.
     """
 
@@ -83,18 +88,18 @@ def make_accelerator(config: TrainConfig) -> Accelerator:
     launched = int(os.environ.get("WORLD_SIZE", "1"))
     if launched > accelerator.num_processes:
         raise ConfigError(
-            f"{launched} processes were launched, but each would train alone: there is no GPU for "
-            "them; set `device: cpu` to train on the CPU together"
+            f"{launched} training processes were launched but found no GPU, so each would train a "
+            "separate model; set `device: cpu` for distributed training on the CPU"
         )
     return accelerator
 
 
 class Trainer:
-    """A model and its optimizer, distributed by Accelerate.
+    """Runs the optimizer steps and evaluations of a reward model, distributed by Accelerate.
 
     Args:
-        schedule: Overrides `cosine_with_warmup`.
-        accelerator: Overrides this process's accelerator.
+        schedule: The learning rate schedule. Defaults to `cosine_with_warmup`.
+        accelerator: The `Accelerator` to use. By default, one is created from `config`.
     """
 
     def __init__(
@@ -128,16 +133,16 @@ class Trainer:
         return model
 
     def step(self, pairs: Sequence[Pair]) -> StepReport:
-        """Take one optimizer step on the mean loss over `pairs`, which the processes divide."""
+        """Take one optimizer step on the mean loss over `pairs`. Each process computes a share."""
         lr = self.config.lr * self._schedule(self.step_number)
         for group in self.optimizer.param_groups:
             group["lr"] = lr
         self.model.train()
         self.optimizer.zero_grad()
         sums = torch.zeros(4, device=self.accelerator.device)
-        for run, weight, syncs in self._micro_batches(pairs):
+        for batch, weight, syncs in self._micro_batches(pairs):
             with syncs:
-                sums += self._backward(run, weight / len(pairs))
+                sums += self._backward(batch, weight / len(pairs))
         norm = self.accelerator.clip_grad_norm_(self.model.parameters(), self.config.max_grad_norm)
         self.optimizer.step()
         self.step_number += 1
@@ -150,7 +155,7 @@ class Trainer:
         return StepReport(*done, lr, loss, right, margin, float(norm), n_tokens, error)
 
     def judge(self, pairs: Sequence[Pair]) -> list[ScoredPairs]:
-        """Score all pairs across the processes, and return the ordered results on each one."""
+        """Score `pairs` across the processes. Every process gets all results, in order."""
         from accelerate.utils import gather_object
 
         if not pairs:
@@ -158,8 +163,8 @@ class Trainer:
         self.model.eval()
         local_rewards: list[tuple[float, float]] = []
         with torch.no_grad():
-            for run, weight, _ in self._micro_batches(pairs):
-                chosen_N, rejected_N = pair_rewards(self.model, run, self.config)
+            for batch, weight, _ in self._micro_batches(pairs):
+                chosen_N, rejected_N = pair_rewards(self.model, batch, self.config)
                 if weight:
                     local_rewards += zip(chosen_N.tolist(), rejected_N.tolist(), strict=True)
         both = gather_object(local_rewards) if self.accelerator.num_processes > 1 else local_rewards
@@ -175,21 +180,24 @@ class Trainer:
     ) -> Iterator[tuple[Sequence[Pair], int, AbstractContextManager[Any]]]:
         """Yield each local micro-batch with its weight and its gradient synchronization context.
 
-        A process with fewer micro-batches than the others repeats a pair with weight 0.
+        The weight is the number of pairs. A process with fewer micro-batches than the others
+        repeats a pair with weight 0.
         """
         sharded = self.accelerator.distributed_type == DistributedType.FSDP
         # An unpacked model gathers its shards once per chat, so all ranks need equally many chats.
         singly = sharded and self._by_chat
-        local = forwards(self._local_share(pairs), 0 if singly else self.config.forward_tokens)
-        runs: list[tuple[Sequence[Pair], int]] = [(run, len(run)) for run in local]
-        n_here = torch.tensor([len(runs)], device=self.accelerator.device)
+        local = split_micro_batches(
+            self._local_share(pairs), 0 if singly else self.config.forward_tokens
+        )
+        batches: list[tuple[Sequence[Pair], int]] = [(batch, len(batch)) for batch in local]
+        n_here = torch.tensor([len(batches)], device=self.accelerator.device)
         n_most = int(self.accelerator.gather(n_here).max())
-        runs += [(pairs[:1], 0)] * (n_most - len(runs))
-        for index, (run, weight) in enumerate(runs, 1):
+        batches += [(pairs[:1], 0)] * (n_most - len(batches))
+        for index, (batch, weight) in enumerate(batches, 1):
             # Without synchronization, FSDP holds full gradients on every GPU and sums them in
             # bfloat16.
             syncs = sharded or index == n_most
-            yield run, weight, nullcontext() if syncs else self.accelerator.no_sync(self.model)
+            yield batch, weight, nullcontext() if syncs else self.accelerator.no_sync(self.model)
 
     def _backward(self, pairs: Sequence[Pair], share: float) -> Tensor:
         """Accumulate the gradients of the mean loss, scaled by `share`.
@@ -222,7 +230,7 @@ class Trainer:
 def pair_rewards(
     model: nn.Module, pairs: Sequence[Pair], config: TrainConfig
 ) -> tuple[Tensor, Tensor]:
-    """Return chosen_N and rejected_N from one forward pass of a (wrapped) `PackedRewardModel`."""
+    """Return the chosen and the rejected rewards [N] from one packed forward pass of `model`."""
     sides = [pair.chosen for pair in pairs] + [pair.rejected for pair in pairs]
     with warnings.catch_warnings():  # The rewards are never modified in place.
         warnings.filterwarnings("ignore", r"FSDP2-wrapped module \(FSDPPackedRewardModel")
@@ -303,7 +311,7 @@ def train(trainer: Trainer, pairs: Sequence[Pair], on_step: OnStep) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ScoredPairs:
-    """A pair with the rewards of both sides."""
+    """An evaluation pair with the model's rewards for its chosen and its rejected response."""
 
     pair: Pair
     chosen: float
@@ -311,7 +319,7 @@ class ScoredPairs:
 
     @property
     def right(self) -> bool:
-        """Whether the chosen side has the higher reward. A tie counts as incorrect."""
+        """Whether the chosen response has the higher reward. A tie counts as incorrect."""
         return self.chosen > self.rejected
 
 
@@ -321,17 +329,17 @@ def accuracy(judged: Sequence[ScoredPairs]) -> float:
 
 
 def margin(judged: Sequence[ScoredPairs]) -> float:
-    """Return the mean of chosen - rejected."""
+    """Return the mean of the chosen reward minus the rejected reward."""
     return sum(result.chosen - result.rejected for result in judged) / len(judged)
 
 
 def accuracy_by_kind(judged: Iterable[ScoredPairs]) -> dict[str, float]:
-    """Return the accuracy for each kind of pair, in order of appearance."""
-    return _shares((result.pair.kind, result.right) for result in judged)
+    """Return the accuracy for each subset (`Pair.kind`), in order of appearance."""
+    return _success_rates((result.pair.kind, result.right) for result in judged)
 
 
-def best_on_top(judged: Sequence[ScoredPairs]) -> dict[str, float]:
-    """Return, for each kind, the fraction of prompts whose best response scores highest."""
+def top1_accuracy_by_kind(judged: Sequence[ScoredPairs]) -> dict[str, float]:
+    """Return, for each subset, the fraction of prompts whose best response scores highest."""
     rejected = {result.pair.rejected.input_ids.tobytes() for result in judged}
     wins: dict[tuple[str, bytes], bool] = {}
     for result in judged:
@@ -339,19 +347,19 @@ def best_on_top(judged: Sequence[ScoredPairs]) -> dict[str, float]:
         if best not in rejected:
             key = result.pair.kind, best
             wins[key] = wins.get(key, True) and result.right
-    return _shares((kind, won) for (kind, _), won in wins.items())
+    return _success_rates((kind, won) for (kind, _), won in wins.items())
 
 
 def accuracy_table(judged: Sequence[ScoredPairs]) -> Iterator[str]:
-    """Yield the lines of a table of accuracy and `best_on_top` by kind, then overall."""
-    yield f"{'held out':<16} pairs right  best on top"
-    tops = best_on_top(judged)
+    """Yield the lines of a table of pairwise and top-1 accuracy by subset, then overall."""
+    yield f"{'held-out subset':<16} {'pair acc.':>11} {'top-1 acc.':>12}"
+    tops = top1_accuracy_by_kind(judged)
     for kind, share in accuracy_by_kind(judged).items():
         yield f"{kind:<16} {share:>11.3f} {tops[kind]:>12.3f}"
     yield f"{'overall':<16} {accuracy(judged):>11.3f}  ({len(judged)} pairs)"
 
 
-def _shares(outcomes: Iterable[tuple[str, bool]]) -> dict[str, float]:
+def _success_rates(outcomes: Iterable[tuple[str, bool]]) -> dict[str, float]:
     by_kind: dict[str, list[bool]] = {}
     for kind, outcome in outcomes:
         by_kind.setdefault(kind, []).append(outcome)
@@ -377,14 +385,14 @@ def evaluation_row(step: int, judged: Sequence[ScoredPairs]) -> dict[str, Any]:
     return {"step": step, "evaluation": metrics}
 
 
-def in_words(evaluation: Mapping[str, Any]) -> str:
-    """Summarize an evaluation in one line."""
+def format_evaluation(evaluation: Mapping[str, Any]) -> str:
+    """Format the metrics from `evaluation_row` as one line for the log."""
     words = []
     if n := evaluation.get("pairs"):
         share = evaluation["accuracy"]
-        words.append(f"{round(share * n)} of {n} pairs right, {share:.3f}")
+        words.append(f"{round(share * n)} of {n} pairs correct, accuracy {share:.3f}")
     if n := evaluation.get("answers"):
-        words.append(f"mean absolute error {evaluation['error']:.3f} over {n} answers")
+        words.append(f"mean absolute error {evaluation['error']:.3f} over {n} responses")
     return "; ".join(words)
 
 
@@ -398,11 +406,11 @@ def draw(rows: Sequence[Mapping[str, Any]], path: Path) -> None:
     shown = [name for name in measures if any(row.get(name) is not None for row in steps)]
     figure = Figure(figsize=(4 * len(shown), 3.6), layout="constrained")
     for axes, name in zip(figure.subplots(1, len(shown)), shown, strict=True):
-        for kind, style, of in (
+        for kind, style, points in (
             ("training", "-", [(r["step"], r.get(name)) for r in steps]),
             ("never trained on", "o-", [(r["step"], r["evaluation"].get(name)) for r in held_out]),
         ):
-            if known := [(step, value) for step, value in of if value is not None]:
+            if known := [(step, value) for step, value in points if value is not None]:
                 axes.plot(*zip(*known, strict=True), style, lw=1, label=kind)
         axes.set(title=name, xlabel="step")
         axes.grid(alpha=0.3)

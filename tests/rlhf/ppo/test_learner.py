@@ -13,7 +13,7 @@ from cluster.rlhf.config import LossConfig, PpoConfig, Sampling
 from cluster.rlhf.policy import Policy
 from cluster.rlhf.ppo import losses
 from cluster.rlhf.ppo.learner import Learner
-from cluster.rlhf.ppo.rollouts import Rollout, RolloutWorker, weights_of
+from cluster.rlhf.ppo.rollouts import Rollout, RolloutWorker, export_weights
 
 ROLLOUTS = [
     Rollout((0, 7, 8, 9, 10), (11, 12, 3), True),
@@ -23,7 +23,7 @@ ROLLOUTS = [
     Rollout((0, 30, 31), (40, 41), True),
 ]
 GROUPS, REWARDS = [0, 0, 1, 0, 1], [3.0, 30.0, 1.5, -3.0, 0.5]
-SHAPED = torch.tensor([3.0, 10.0, 0.5, -3.0, 0.5])  # one is clipped, one pays for being cut off
+SHAPED = torch.tensor([3.0, 10.0, 0.5, -3.0, 0.5])  # one clipped, one penalized for truncation
 SAMPLING = Sampling(n=2, max_new_tokens=24, temperature=0.7)
 LOSS = LossConfig(kl_coef=0.5, kl_target=100.0, kl_horizon=10, gamma=0.9, lam=0.8)
 CONFIG = PpoConfig(sampling=SAMPLING, loss=LOSS, num_ppo_epochs=1, lr=1e-3, max_grad_norm=1e9)
@@ -38,7 +38,7 @@ def updated_once(policy, **changes):
 
 
 def before_each_token(module, rollout):
-    """What a forward of this rollout alone gives before each token of its response."""
+    """Run `module` on one rollout, and return its output before each response token."""
     [output] = module(torch.tensor([rollout.prompt_ids + rollout.response_ids]))[0]
     return output[len(rollout.prompt_ids) - 1 : -1]
 
@@ -48,53 +48,55 @@ def log_probs(policy, rollout):
     return drawn.log_prob(torch.tensor(rollout.response_ids))
 
 
-def by_the_critic(critic, costs):
-    """Whitened generalized advantages of all tokens, and the critic's loss."""
-    found = []
+def expected_gae(critic, costs):
+    """Return the whitened GAE advantages of all tokens, and the critic's loss."""
+    actual = []
     for rollout, reward, cost in zip(ROLLOUTS, SHAPED, costs, strict=True):
         values = critic.head(before_each_token(critic.body, rollout))[:, 0].detach()
         errors = torch.cat([0.9 * values[1:], reward[None]]) - cost - values
         for t in range(len(errors)):
-            found += [sum(error * (0.9 * 0.8) ** n for n, error in enumerate(errors[t:]))]
-    found = torch.stack(found)
-    return (found - found.mean()) / found.std(correction=0), found.square().mean().item() / 2
+            actual += [sum(error * (0.9 * 0.8) ** n for n, error in enumerate(errors[t:]))]
+    actual = torch.stack(actual)
+    return (actual - actual.mean()) / actual.std(correction=0), actual.square().mean().item() / 2
 
 
-def by_the_group(estimator, costs):
+def expected_group_advantages(estimator, costs):
     rewards = SHAPED - torch.stack([c.sum() for c in costs]) if estimator == "rloo" else SHAPED
-    found = []
+    actual = []
     for reward, number, cost in zip(rewards, GROUPS, costs, strict=True):
         group = rewards[torch.tensor(GROUPS) == number]
         rloo = reward - (group.sum() - reward) / (len(group) - 1)
         grpo = ((reward - group.mean()) / group.std()).nan_to_num()
-        found += [rloo if estimator == "rloo" else grpo] * len(cost)
-    return torch.stack(found), 0
+        actual += [rloo if estimator == "rloo" else grpo] * len(cost)
+    return torch.stack(actual), 0
 
 
 @pytest.mark.parametrize("micro", [None, 1, 3])
 @pytest.mark.parametrize("name", ["gae", "grpo", "rloo"])
-def test_an_update_follows_the_published_objective_however_it_is_cut(small_policy, name, micro):
+def test_an_update_follows_the_published_objective_for_any_micro_batch(small_policy, name, micro):
     learner = updated_once(small_policy, advantage_estimator=name, micro_train_batch_size=micro)
     start, weights = Policy.load(str(small_policy)), list(learner.policy.module.parameters())
     kls = [log_probs(learner.policy, one) - log_probs(start, one) for one in ROLLOUTS]
-    price = 0.5 * (1 - 0.2 * 5 / 10)  # it has fallen, as the KL was below its target
-    kl, costs = torch.cat(kls), [price * one.detach() for one in kls]
+    kl_coef = 0.5 * (1 - 0.2 * 5 / 10)  # lowered, since the KL was below its target
+    kl, costs = torch.cat(kls), [kl_coef * one.detach() for one in kls]
     advantages, value_loss = (
-        by_the_critic(learner.critic, costs) if name == "gae" else by_the_group(name, costs)
+        expected_gae(learner.critic, costs)
+        if name == "gae"
+        else expected_group_advantages(name, costs)
     )
     loss = -(advantages * (kl - kl.detach()).exp()).mean()
     if name == "grpo":
-        loss += price * ((-kl).exp() - 1 + kl).mean()
+        loss += kl_coef * ((-kl).exp() - 1 + kl).mean()
     gradients = torch.autograd.grad(loss, weights)
-    assert (advantages * kl).sum() > 0  # the first update has lifted the better responses
+    assert (advantages * kl).sum() > 0  # the first update favored the better responses
 
     update = learner.update(ROLLOUTS, REWARDS, GROUPS, seed=1)
     torch.testing.assert_close([one.grad for one in weights], gradients, atol=1e-5, rtol=1e-3)
-    found = update.policy_loss, update.value_loss, update.kl, update.reward_clip_fraction
-    assert found == pytest.approx((loss.item(), value_loss, kl.sum().item() / 5, 1 / 5), abs=1e-5)
+    actual = update.policy_loss, update.value_loss, update.kl, update.reward_clip_fraction
+    assert actual == pytest.approx((loss.item(), value_loss, kl.sum().item() / 5, 1 / 5), abs=1e-5)
 
 
-def test_no_penalty_for_a_missing_end_is_one_of_zero(small_policy):
+def test_a_null_missing_eos_penalty_equals_zero(small_policy):
     none, zero = (
         updated_once(small_policy, loss=replace(LOSS, missing_eos_penalty=penalty)).policy.module
         for penalty in (None, 0.0)
@@ -112,7 +114,7 @@ def test_the_objective_is_clipped_where_that_is_worse(ratio, advantage, expected
     assert losses.clip_fraction(*terms).item() == binds
 
 
-def test_the_value_loss_takes_the_worse_of_moved_and_near():
+def test_the_value_loss_is_the_larger_of_the_clipped_and_unclipped_errors():
     assert losses.value_loss(2 * ONE, ZERO, 2 * ONE, ONE, clip=0.5) == 0.5 * 1.5**2
 
 
@@ -122,12 +124,12 @@ def test_whitened_rewards_keep_their_mean():
 
 
 @pytest.mark.parametrize(("seen", "factor"), [(12.0, 1.02), (6.0, 1.0), (0.0, 0.98), (6.6, 1.01)])
-def test_the_price_of_kl_follows_its_target(seen, factor):
+def test_the_kl_coefficient_adapts_to_its_target(seen, factor):
     assert losses.next_kl_coef(0.1, seen, 6.0, n=100, horizon=1000) == pytest.approx(0.1 * factor)
 
 
 @pytest.mark.parametrize("estimator", ["gae", "grpo"])
-def test_a_loaded_learner_goes_on_alike(small_policy, tmp_path, estimator):
+def test_a_restored_learner_makes_the_same_update(small_policy, tmp_path, estimator):
     saved = updated_once(small_policy, advantage_estimator=estimator, mini_batch_size=2)
     saved.save(tmp_path)
     loaded = Learner(Policy.load(str(small_policy)), saved.config)
@@ -135,14 +137,14 @@ def test_a_loaded_learner_goes_on_alike(small_policy, tmp_path, estimator):
     assert saved.update(ROLLOUTS, REWARDS, GROUPS, 1) == loaded.update(ROLLOUTS, REWARDS, GROUPS, 1)
 
 
-def test_a_group_of_one_is_refused(small_policy):
+def test_grpo_rejects_one_response_per_prompt(small_policy):
     with pytest.raises(ConfigError, match=r"sampling\.n"):
         updated_once(small_policy, advantage_estimator="grpo", sampling=Sampling(n=1))
 
 
-def test_a_rollout_is_that_of_its_weights_prompts_and_seed(small_policy):
+def test_a_rollout_depends_only_on_weights_prompts_and_seed(small_policy):
     worker, policy = RolloutWorker(str(small_policy)), Policy.load(str(small_policy))
-    start = weights_of(policy)
+    start = export_weights(policy)
     changed = {name: value * 1.5 for name, value in start.items()}
     calls = (start, "a"), (changed, "b"), (start, "a"), ({}, "a")
     first, other, again, unread = (worker.rollouts(*call, PROMPTS, SAMPLING, 5) for call in calls)
@@ -163,7 +165,7 @@ def test_the_checkpoints_own_generation_settings_change_no_sample(tmp_path, smal
 
 def test_a_bfloat16_policy_samples_from_the_float32_weights_that_are_trained(small_policy):
     policy = updated_once(small_policy, bf16=True).policy
-    sent, worker = weights_of(policy, bf16=True), RolloutWorker(str(small_policy), bf16=True)
+    sent, worker = export_weights(policy, bf16=True), RolloutWorker(str(small_policy), bf16=True)
     assert (policy.module.dtype, {one.itemsize for one in sent.values()}) == (torch.float32, {2})
     held, trained = worker._policy.module.state_dict(), policy.module.bfloat16().state_dict()
     assert not torch.equal(held["lm_head.weight"], trained["lm_head.weight"])

@@ -1,4 +1,4 @@
-"""PPO runs on a real Ray with a real service: whole, killed, with workers that die, with errors."""
+"""PPO runs against a real Ray cluster and service: resumes, worker crashes and scoring errors."""
 
 import asyncio
 import os
@@ -32,15 +32,17 @@ DRAW = run.draw
 
 @pytest.fixture(scope="module", autouse=True)
 def workers(ray_cluster, small_policy):
-    """Two for all runs: they know nothing of a run, and each starts for seconds."""
+    """Share two rollout workers among all runs, since they are stateless and slow to start."""
     kept = run.Collector(PpoConfig(workers=2), str(small_policy), None, print)._workers
 
-    class Keeping(run.Collector):
+    class SharedWorkerCollector(run.Collector):
         def __init__(self, config, start, client, say, legacy_ids):
             self._config, self._client, self._say = config, client, say
             self._workers = kept[: config.workers]
 
-    with patch.multiple(run, Collector=Keeping, draw=Mock()):  # drawing is slower than the steps
+    with patch.multiple(
+        run, Collector=SharedWorkerCollector, draw=Mock()
+    ):  # drawing is slower than the steps
         yield kept
     kept.clear()
 
@@ -57,21 +59,21 @@ def train(settings, client, **ppo):
 
 
 def result(out):
-    """The log without its seconds, and the policy's bytes."""
+    """Return a run's log without timings, and the bytes of its trained policy."""
     rows = read_lines(Path(out, "log.jsonl"))
     log = [{key: value for key, value in row.items() if not key.endswith("_s")} for row in rows]
     return log, Path(out, "policy/model.safetensors").read_bytes()
 
 
 @pytest.fixture(scope="module")
-def undisturbed(client, small_policy, tmp_path_factory):
+def uninterrupted(client, small_policy, tmp_path_factory):
     settings = {"out": str(tmp_path_factory.mktemp("run")), "policy": str(small_policy)}
     train(settings, client)
     return result(settings["out"])
 
 
 def scripted(client, score):
-    """A client that answers by `score`, except when a run asks which model is served."""
+    """Return a fake client that calls `score`, except for the probe that identifies the model."""
 
     def remote(chats, *_, fields=None, **more):
         return score(chats, fields) if "step" in more else client.score.remote(chats)
@@ -80,7 +82,7 @@ def scripted(client, score):
 
 
 def altered(client, change):
-    """A client whose scores go through `change`, with their index and their row's fields."""
+    """Return a fake client that replaces each score with `change(score, index, fields)`."""
 
     def score(chats, fields):
         scores = enumerate(ray.get(client.score.remote(chats)))
@@ -89,28 +91,32 @@ def altered(client, change):
     return scripted(client, score)
 
 
-def test_with_futures_and_without_the_same_is_learnt(settings, client, undisturbed, small_policy):
+def test_overlapped_and_blocking_scoring_train_the_same_policy(
+    settings, client, uninterrupted, small_policy
+):
     steps = train(settings, client, futures=False)
     assert [(step.responses, step.failed) for step in steps] == [(12, 0)] * 3
-    assert train(settings, client) == []  # it is finished
-    assert result(settings["out"]) == undisturbed
-    assert undisturbed[1] != (small_policy / "model.safetensors").read_bytes()
+    assert train(settings, client) == []  # the run is already finished
+    assert result(settings["out"]) == uninterrupted
+    assert uninterrupted[1] != (small_policy / "model.safetensors").read_bytes()
 
 
-def test_a_worker_that_dies_amid_its_calls_loses_nothing(settings, client, undisturbed, workers):
+def test_a_worker_crash_with_calls_in_flight_loses_no_rollout(
+    settings, client, uninterrupted, workers
+):
     def kill_and_score(chats, _):
         if frozen:
             os.kill(frozen.pop(), signal.SIGKILL)
         return client.score.remote(chats)
 
     frozen = [ray.get(workers[1].pid.remote())]
-    os.kill(frozen[0], signal.SIGSTOP)  # it is given its calls, and answers none
+    os.kill(frozen[0], signal.SIGSTOP)  # the worker receives calls but never responds
     train(settings, scripted(client, kill_and_score), workers=2)
-    assert result(settings["out"]) == undisturbed
+    assert result(settings["out"]) == uninterrupted
 
 
-def test_a_command_killed_while_it_writes_a_checkpoint_ends_where_an_unbroken_run_ends(
-    settings, client, undisturbed, plain_app, ray_cluster, tmp_path, monkeypatch
+def test_a_run_killed_during_a_checkpoint_resumes_to_the_same_result(
+    settings, client, uninterrupted, plain_app, ray_cluster, tmp_path, monkeypatch
 ):
     monkeypatch.setenv("RAY_ADDRESS", ray_cluster.address)
     config = write_lines(tmp_path / "ppo.yaml", [settings])
@@ -118,37 +124,39 @@ def test_a_command_killed_while_it_writes_a_checkpoint_ends_where_an_unbroken_ru
     with pytest.raises(ConfigError, match="another lr"):
         train(settings, client, lr=1e-5)
     assert [row.step for row in train(settings, client)] == [2, 3]
-    assert result(settings["out"]) == undisturbed
+    assert result(settings["out"]) == uninterrupted
 
 
-def test_a_service_that_has_gone_ends_the_run_and_keeps_it(settings, client, monkeypatch, capsys):
+def test_an_unresponsive_service_aborts_the_run_and_keeps_its_checkpoints(
+    settings, client, monkeypatch, capsys
+):
     monkeypatch.setattr("cluster.rlhf.ppo.rollouts.REPORT_EVERY_S", 0.2)
     train(settings, client, steps=1)
     never = ray.remote(num_cpus=0)(asyncio.Event).remote()
-    with pytest.raises(NotReady, match="left 3 of 3 calls unanswered for 1 s"):
+    with pytest.raises(NotReady, match="3 of 3 calls to the reward service timed out after 1 s"):
         train(settings, scripted(client, lambda *_: never.wait.remote()), patience_s=1.0)
     assert "waiting for rewards: 3 calls" in capsys.readouterr().out
     assert [row.step for row in train(settings, client, steps=2)] == [2]
 
 
-def test_a_response_without_a_score_is_no_reward_and_too_many_end_the_run(settings, client, capsys):
+def test_unscored_responses_are_excluded_and_too_many_abort_the_run(settings, client, capsys):
     def reject_a_third(score, index, _):
         return replace(score, reward=2.0) if index % 3 else InvalidInput("no")
 
     [row] = train(settings, altered(client, reject_a_third), steps=1, chunk=6)
     assert (row.responses, row.failed, row.failures) == (12, 4, {"invalid_input": 4})
     assert (row.reward, row.reward_std) == (2.0, 0.0)
-    assert capsys.readouterr().out.count("a response has no reward: no [invalid_input]") == 1
+    assert capsys.readouterr().out.count("is not trained on: no [invalid_input]") == 1
     with pytest.raises(InvalidInput, match="no"):
         train(settings, altered(client, reject_a_third), chunk=6, max_failed_share=0.3)
 
 
-def test_rewards_of_another_model_end_the_run(settings, client):
+def test_rewards_of_another_model_abort_the_run(settings, client):
     with pytest.raises(ConfigError, match="another"):
         train(settings, altered(client, lambda score, *_: replace(score, revision="another")))
 
 
-def test_rows_give_rewards_their_fields_and_each_is_reported_by_name(settings, client, tmp_path):
+def test_row_fields_reach_the_rewards_and_components_are_logged_by_name(settings, client, tmp_path):
     def compose(score, _, row):
         failed = Component(None, "judge", "scoring_failed", "no verdict")
         return replace(score, components={"right": Component(row["n"], "rule"), "style": failed})
@@ -181,9 +189,9 @@ def test_the_example_trains_on_a_model_a_rule_and_a_judge(settings, configure, m
     assert row["reward"] == pytest.approx(0.1 * quality + brevity + 0.1 * style)
 
 
-def test_the_raw_reward_is_logged_beside_the_transformed_one(settings, client, undisturbed):
+def test_both_the_raw_and_the_transformed_reward_are_logged(settings, client, uninterrupted):
     [row] = train(settings, client, steps=1, transforms=[{"name": "centre"}])
-    (plain, *_), _ = undisturbed
+    (plain, *_), _ = uninterrupted
     assert row.reward == plain["reward"] == plain["transformed_reward"] != 0
     assert row.transformed_reward == pytest.approx(0, abs=1e-9)
     assert row.value_loss != plain["value_loss"]
