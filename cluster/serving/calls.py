@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from cluster.data.transforms import Transforms
     from cluster.rewards.plan import Asked
 
-JOB_NAME = r"^[ -~]{0,128}$"
+JOB_NAME_PATTERN = r"^[ -~]{0,128}$"
 
 ScoreResult = Score | RewardError
 Fields = Sequence[Mapping[str, Any]] | None
@@ -115,7 +115,7 @@ def check_adapter(adapter: Any) -> str:
 
 def check_job_name(name: Any) -> str:
     """Return the name of a training job, or "" for None. Raises InvalidInput."""
-    if name is not None and not (isinstance(name, str) and re.fullmatch(JOB_NAME, name)):
+    if name is not None and not (isinstance(name, str) and re.fullmatch(JOB_NAME_PATTERN, name)):
         raise InvalidInput("job must be a name of at most 128 printable ASCII characters")
     return name or ""
 
@@ -159,7 +159,7 @@ def raise_first_error(results: Sequence[ScoreResult]) -> None:
             raise result
 
 
-def deadline_error(index: int) -> DeadlineExceeded:
+def make_deadline_error(index: int) -> DeadlineExceeded:
     """Return the result of an item that is still unscored at its deadline."""
     return DeadlineExceeded("the deadline passed before the item was scored", index)
 
@@ -172,7 +172,7 @@ class CallTokens:
     """
 
     def __init__(self, limit: int | None) -> None:
-        self.too_many = too_many_tokens(limit or 0)
+        self.too_many = make_token_limit_error(limit or 0)
         self._limit = limit
         self._n_tokens = 0
 
@@ -183,7 +183,7 @@ class CallTokens:
             raise self.too_many
 
 
-def too_many_tokens(limit: int) -> TooLong:
+def make_token_limit_error(limit: int) -> TooLong:
     """Return the error for a request that exceeds the token limit."""
     return TooLong(
         f"the request has more than {limit} tokens, counting a shared prompt once per response; "

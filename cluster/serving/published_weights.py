@@ -70,7 +70,7 @@ class Published:
         """Return whether this version applies to that checkpoint, and not to an earlier one."""
         return (model, unquantized(checkpoint)) == (self.model, unquantized(self.checkpoint))
 
-    def fingerprint(self) -> str:
+    def compute_fingerprint(self) -> str:
         """Return a digest of the resulting weights, however they were split into updates."""
         tensors: dict[str, str] = {}
         for part in self.parts:
@@ -142,7 +142,10 @@ class Owner:
         parts = (*(each for each in older if not each.names <= names), part)
         published = Published(version, base.model, base.checkpoint, self._name, parts)
         self._reserve_version(published)
-        is_retry = previous is not None and previous.fingerprint() == published.fingerprint()
+        is_retry = (
+            previous is not None
+            and previous.compute_fingerprint() == published.compute_fingerprint()
+        )
         if previous and is_retry and previous.version == version and self._has_chunks_of(previous):
             return previous
         self._refs[part.id] = [ray.put(ray.get(ref)) for ref in refs]
@@ -162,23 +165,23 @@ class Owner:
     def _has_chunks_of(self, published: Published) -> bool:
         return all(part.id in self._refs for part in published.parts)
 
-    def _reserve_version(self, new: Published) -> None:
+    def _reserve_version(self, published: Published) -> None:
         """Bind the version name to these weights, in the GCS so that it outlives this actor."""
-        record = AppRecord(self._app, f"version/{new.model}@{unquantized(new.version)}")
-        if record.get() not in (None, new.fingerprint()):
+        record = AppRecord(self._app, f"version/{published.model}@{unquantized(published.version)}")
+        if record.get() not in (None, published.compute_fingerprint()):
             raise InvalidInput(
-                f"{new.version!r} already names different weights; choose a new version"
+                f"{published.version!r} already names different weights; choose a new version"
             )
-        record.put(new.fingerprint())
+        record.put(published.compute_fingerprint())
 
     def _exit_with_app(self, actor: Any) -> None:
         while True:
             time.sleep(APP_POLL_S)
             try:
-                gone = serve_controller() is None or found_since(self._app) != self._since
+                is_app_deleted = serve_controller() is None or found_since(self._app) != self._since
             except NotReady:  # Serve's controller may be restarting
                 continue
-            if gone:
+            if is_app_deleted:
                 ray.kill(actor, no_restart=True)
 
 
@@ -237,10 +240,12 @@ async def publish(
     since = await asyncio.to_thread(AppRecord(app, "weights").deployed_since)
     owner = _get_or_create_owner(app, since)
     try:
-        new: Published = await owner.publish.remote(version, base, frozenset(shapes), list(refs))
+        published: Published = await owner.publish.remote(
+            version, base, frozenset(shapes), list(refs)
+        )
     except RewardError as error:
         raise unwrap_ray_error(error) from None
-    await _wait_for_replicas(replicas, new, deadline)
+    await _wait_for_replicas(replicas, published, deadline)
     # Sleeping replicas announce the new weights only when they wake up.
     batchers: Any = unchecked_handle(BATCHER, app)
     await every_answer(batchers, "clear_cached_results", timeout_s=ASK_S)
@@ -283,10 +288,10 @@ async def _validate_on_replicas(
     return loaded[0]
 
 
-async def _wait_for_replicas(replicas: Any, new: Published, deadline: float | None) -> None:
+async def _wait_for_replicas(replicas: Any, published: Published, deadline: float | None) -> None:
     for attempt in itertools.count():
         responses = await every_answer(replicas, "follow", timeout_s=ASK_S)
-        done = [each and (each.level or each.part == new.parts[-1].id) for each in responses]
+        done = [each and (each.level or each.part == published.parts[-1].id) for each in responses]
         if all(done):
             return
         outdated = [

@@ -14,10 +14,14 @@ from cluster.types import Packed
 
 CHUNK_BYTES = 256 * 2**20
 """The size limit of a chunk. A larger tensor forms a chunk by itself."""
-FLOATS = ("float64", "float32", "float16", "bfloat16")
-LARGEST = {"float16": 65504.0, "bfloat16": 3.3895313892515355e38, "float32": 3.4028234663852886e38}
+FLOAT_DTYPES = ("float64", "float32", "float16", "bfloat16")
+MAX_FINITE_VALUES = {
+    "float16": 65504.0,
+    "bfloat16": 3.3895313892515355e38,
+    "float32": 3.4028234663852886e38,
+}
 """The largest finite value of each dtype that a model can be served in."""
-SCAN_VALUES = 2**18
+SCAN_BLOCK_SIZE = 2**18
 """Values scanned at a time, so that temporaries fit in the CPU's cache."""
 
 Chunk = dict[str, Packed]
@@ -31,11 +35,11 @@ def chunks_of(tensors: Mapping[str, Any] | Iterable[tuple[str, Any]]) -> Iterato
     Raises:
         InvalidInput: A name is repeated, or a value is not a dense floating-point tensor.
     """
-    pairs = tensors.items() if isinstance(tensors, Mapping) else tensors
+    named_tensors = tensors.items() if isinstance(tensors, Mapping) else tensors
     chunk: Chunk = {}
     n_bytes = 0
     names: set[str] = set()
-    for name, tensor in pairs:
+    for name, tensor in named_tensors:
         if name in names:
             raise InvalidInput(f"the tensor {name!r} is given twice; pass each whole tensor once")
         names.add(name)
@@ -52,8 +56,8 @@ def chunks_of(tensors: Mapping[str, Any] | Iterable[tuple[str, Any]]) -> Iterato
 def _pack(name: str, tensor: Any) -> Packed:
     shape = tuple(map(int, getattr(tensor, "shape", ())))
     dtype = str(getattr(tensor, "dtype", type(tensor).__name__)).removeprefix("torch.")
-    if dtype not in FLOATS:
-        raise InvalidInput(f"the tensor {name!r} is {dtype}; use one of {', '.join(FLOATS)}")
+    if dtype not in FLOAT_DTYPES:
+        raise InvalidInput(f"the tensor {name!r} is {dtype}; use one of {', '.join(FLOAT_DTYPES)}")
     if isinstance(tensor, np.ndarray | np.generic):
         return Packed(dtype, shape, np.array(tensor, order="C").reshape(-1).view(np.uint8))
     try:
@@ -79,7 +83,7 @@ def require_finite(chunk: Chunk, served_dtype: str) -> None:
     """Raise InvalidInput if a value is NaN, infinite or too large for `served_dtype`."""
     for name, packed in chunk.items():
         magnitude = _find_max_magnitude(packed)
-        if not magnitude <= LARGEST[served_dtype]:
+        if not magnitude <= MAX_FINITE_VALUES[served_dtype]:
             raise InvalidInput(
                 f"the tensor {name!r} contains {magnitude:g}, which is not finite in "
                 f"{served_dtype}; check whether training has diverged. No replica has changed"
@@ -91,7 +95,9 @@ def _find_max_magnitude(packed: Packed) -> float:
     width = 2 if packed.dtype == "bfloat16" else np.dtype(packed.dtype).itemsize
     bits = packed.raw.view(f"u{width}")
     mask = bits.dtype.type(2 ** (8 * width - 1) - 1)
-    blocks = (bits[start : start + SCAN_VALUES] for start in range(0, len(bits), SCAN_VALUES))
+    blocks = (
+        bits[start : start + SCAN_BLOCK_SIZE] for start in range(0, len(bits), SCAN_BLOCK_SIZE)
+    )
     largest = max((int((block & mask).max()) for block in blocks), default=0)
     if packed.dtype == "bfloat16":
         return float(np.array(largest << 16, np.uint32).view(np.float32))

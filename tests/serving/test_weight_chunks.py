@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from cluster.errors import InvalidInput
-from cluster.serving.weight_chunks import FLOATS, SCAN_VALUES, chunks_of, require_finite
+from cluster.serving.weight_chunks import FLOAT_DTYPES, SCAN_BLOCK_SIZE, chunks_of, require_finite
 
 
 @pytest.mark.parametrize("buffer", [torch.zeros(2), np.zeros(2, np.float32)])
@@ -31,11 +31,11 @@ def test_repeated_and_unreadable_tensors_are_rejected_by_name(tensors):
         list(chunks_of(("w", tensor) for tensor in tensors))
 
 
-@pytest.mark.parametrize("given", FLOATS)
+@pytest.mark.parametrize("given", FLOAT_DTYPES)
 @pytest.mark.parametrize("served", ["float16", "bfloat16", "float32"])
 def test_values_are_rejected_if_torch_rounds_them_to_nan_or_infinity(given, served):
     for value in (0.0, -6e4, 65504.0, -7e4, 3e38, 1e39, -torch.inf, torch.nan):
-        tensor = torch.ones(SCAN_VALUES + 1, dtype=torch.float64)
+        tensor = torch.ones(SCAN_BLOCK_SIZE + 1, dtype=torch.float64)
         tensor[-1] = value
         tensor = tensor.to(getattr(torch, given))
         [chunk] = chunks_of({"w": tensor})

@@ -27,7 +27,7 @@ from cluster.data.turns import PerTurn
 from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.serving import wire
 from cluster.serving.calls import CallOptions, Fields, ScoreResult, raise_first_error
-from cluster.serving.client.named_actors import CONTROL
+from cluster.serving.client.named_actors import CONTROL_GROUP
 from cluster.serving.client.named_actors import find_actor as find_actor
 from cluster.serving.client.object_refs import resolve_refs
 from cluster.serving.client.roles import rename_sharegpt_roles
@@ -117,9 +117,11 @@ class RewardClient:
         )
         with self._track_call():
             if self._is_shut:
-                results: list[ScoreResult] = [_shutdown_error(i) for i in range(n)]
+                results: list[ScoreResult] = [_make_shutdown_error(i) for i in range(n)]
             else:
-                results = await self._scorer.score(n, _resolve(conversations, options), options)
+                results = await self._scorer.score(
+                    n, _resolve_items(conversations, options), options
+                )
         if strict:
             raise_first_error(results)
         return results
@@ -193,10 +195,10 @@ class RewardClient:
         with self._track_call():
             if self._is_shut:
                 for i in range(n):
-                    yield i, _shutdown_error(i)
+                    yield i, _make_shutdown_error(i)
                 return
             async for i, result in self._scorer.stream(
-                n, _resolve(conversations, options), options
+                n, _resolve_items(conversations, options), options
             ):
                 yield i, result
 
@@ -238,11 +240,11 @@ class RewardClient:
         Raises:
             DeadlineExceeded: The service was not ready in time.
         """
-        end = self._to_deadline(deadline_s, deadline)
-        plan = await self._batcher.reward_plan(end)
+        wait_until = self._to_deadline(deadline_s, deadline)
+        plan = await self._batcher.reward_plan(wait_until)
         if plan is None or plan.has_model:
-            await self._scorer.encoder.get(end)
-        return (await self._batcher.model_info(end)).revision
+            await self._scorer.encoder.get(wait_until)
+        return (await self._batcher.model_info(wait_until)).revision
 
     async def model(self, deadline_s: float | None = None) -> ModelInfo:
         """Return a description of the served model. Raises DeadlineExceeded."""
@@ -309,7 +311,7 @@ class RewardClient:
         except RewardError as error:
             yield wire.make_response(error)
 
-    @ray.method(concurrency_group=CONTROL)
+    @ray.method(concurrency_group=CONTROL_GROUP)
     async def shut(self) -> int:
         """Reject new calls before a shutdown, and return the number of calls in flight."""
         self._is_shut = True
@@ -390,7 +392,7 @@ _WIRE_METHODS = {"status": "_read_status"} | {
 """The method of `RewardClient` that runs each request."""
 
 
-async def _resolve(
+async def _resolve_items(
     conversations: Sequence[Any], options: CallOptions
 ) -> AsyncIterator[Mapping[int, Any]]:
     async for resolved in resolve_refs(conversations):
@@ -401,7 +403,7 @@ async def _resolve(
             yield items
 
 
-def _shutdown_error(index: int) -> NotReady:
+def _make_shutdown_error(index: int) -> NotReady:
     return NotReady("the service is shutting down and accepts no new calls", index)
 
 

@@ -11,21 +11,21 @@ from ray.exceptions import ActorDiedError
 
 from cluster.errors import InvalidInput, NotReady
 from cluster.serving import wire
-from cluster.serving.calls import CallOptions, ScoreResult, deadline_error
+from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
 from cluster.serving.deadline import is_past, limit_to
 from cluster.serving.ray_session import current_job
 from cluster.serving.retry import pause_s
 from cluster.types import Conversation, Score
 
-GRACE_S = 5.0
+RESPONSE_GRACE_S = 5.0
 """Seconds after a deadline in which the actor's response may still arrive."""
-MAX_DEATHS = 5
+MAX_ACTOR_DEATHS = 5
 """If more consecutive calls than this find the actor dead, Ray is not restarting it."""
 
 
-def response_timeout_s(deadline: float | None) -> float | None:
+def compute_response_timeout_s(deadline: float | None) -> float | None:
     """Return how long to wait for the actor, which itself responds at the deadline."""
-    return None if deadline is None else max(0.0, deadline - time.monotonic()) + GRACE_S
+    return None if deadline is None else max(0.0, deadline - time.monotonic()) + RESPONSE_GRACE_S
 
 
 class ActorCall:
@@ -40,18 +40,18 @@ class ActorCall:
 
     def __init__(self, actor: Any, method: str, arguments: Mapping[str, Any]) -> None:
         self._method, self._uses_wire = method, hasattr(actor, "package_version")
-        streams, arguments = method == "score_stream", dict(arguments)
+        is_stream, arguments = method == "score_stream", dict(arguments)
         if self._uses_wire:
             if "conversations" in arguments:
                 record = wire.conversations_to_record(arguments["conversations"])
                 arguments["conversations"] = record
             arguments = {"request": wire.make_request(method, arguments)}
-            method = "handle_stream" if streams else "handle"
+            method = "handle_stream" if is_stream else "handle"
         elif method == "model" or "per_turn" in arguments:
             feature = "model()" if method == "model" else "per_turn"
             raise InvalidInput(f"the service does not support {feature}; {wire.UPGRADE_SERVICE}")
         remote = getattr(actor, method)
-        if streams:
+        if is_stream:
             remote = remote.options(num_returns="streaming", max_task_retries=0)
         self.ref: Any = remote.remote(**arguments)
 
@@ -70,7 +70,9 @@ class ActorCall:
         return value
 
 
-def score_arguments(conversations: Sequence[Conversation], options: CallOptions) -> wire.Record:
+def make_score_arguments(
+    conversations: Sequence[Conversation], options: CallOptions
+) -> wire.Record:
     """Return the arguments of `score` or `score_stream` for a call from this Ray job."""
     arguments = wire.options_to_arguments(replace(options, job=current_job()))
     return {"conversations": conversations, **arguments}
@@ -87,13 +89,13 @@ class StreamState:
         self.missing = dict(enumerate(conversations))
         self._options = options
         self._requested: list[int] = []
-        self._n_deaths = self._n_fruitless = 0
+        self._n_deaths = self._n_stalled_attempts = 0
 
     def begin_attempt(self) -> wire.Record:
         """Return the arguments of a `score_stream` call for the missing items."""
         self._requested, fields = list(self.missing), self._options.fields
         options = replace(self._options, fields=fields and [fields[i] for i in self._requested])
-        return score_arguments(list(self.missing.values()), options)
+        return make_score_arguments(list(self.missing.values()), options)
 
     def record(self, position: int, result: ScoreResult) -> tuple[int, ScoreResult]:
         """Record a result of the current attempt, and return it with its index in the stream."""
@@ -106,13 +108,13 @@ class StreamState:
         if not is_past(self._options.deadline):
             return []
         indices, self.missing = list(self.missing), {}
-        return [(i, deadline_error(i)) for i in indices]
+        return [(i, make_deadline_error(i)) for i in indices]
 
     def end_attempt(self, error: BaseException | None) -> tuple[float, bool]:
         """Return the seconds until the next attempt, and whether it needs a new actor."""
         progressed = len(self.missing) < len(self._requested)
         died = not progressed and isinstance(error, ActorDiedError)
         self._n_deaths = self._n_deaths + 1 if died else 0
-        self._n_fruitless = 0 if progressed else self._n_fruitless + 1
-        seconds = pause_s(error or NotReady("the stream ended early"), self._n_fruitless)
-        return limit_to(self._options.deadline, seconds), self._n_deaths > MAX_DEATHS
+        self._n_stalled_attempts = 0 if progressed else self._n_stalled_attempts + 1
+        seconds = pause_s(error or NotReady("the stream ended early"), self._n_stalled_attempts)
+        return limit_to(self._options.deadline, seconds), self._n_deaths > MAX_ACTOR_DEATHS

@@ -23,7 +23,7 @@ else:
                 name="httpx",
             ) from None
 
-PORTS = {"http": 80, "https": 443}
+DEFAULT_PORTS = {"http": 80, "https": 443}
 """The default port of each supported scheme."""
 
 
@@ -62,8 +62,8 @@ def _parse_url(text: str) -> httpx.URL:
     try:
         url = httpx.URL(text if "://" in text else f"http://{text}")
         url.raw_host.decode().encode("idna")  # every resolver would fail on this too
-        port = PORTS.get(url.scheme, 0) if url.port is None else url.port
-        is_valid = url.scheme in PORTS and url.host and 0 < port < 2**16
+        port = DEFAULT_PORTS.get(url.scheme, 0) if url.port is None else url.port
+        is_valid = url.scheme in DEFAULT_PORTS and url.host and 0 < port < 2**16
         is_valid = is_valid and "%" not in url.host and not {"?", "#"} & set(text)
     except (httpx.InvalidURL, UnicodeError):
         is_valid = False
@@ -85,7 +85,9 @@ def _make_headers(key: str | None) -> dict[str, str]:
 
 
 def _find_proxy(url: httpx.URL) -> httpx.URL | None:
-    if proxy_bypass(url.host) or proxy_bypass(f"{url.host}:{url.port or PORTS[url.scheme]}"):
+    if proxy_bypass(url.host) or proxy_bypass(
+        f"{url.host}:{url.port or DEFAULT_PORTS[url.scheme]}"
+    ):
         return None
     proxies = getproxies()
     text = proxies.get(url.scheme) or proxies.get("all")
@@ -95,7 +97,7 @@ def _find_proxy(url: httpx.URL) -> httpx.URL | None:
         proxy = httpx.URL(text if "://" in text else f"http://{text}")
     except httpx.InvalidURL:
         proxy = None
-    if proxy is None or proxy.scheme not in PORTS:
+    if proxy is None or proxy.scheme not in DEFAULT_PORTS:
         raise ConfigError(
             f"the {url.scheme} proxy in the environment is not an HTTP proxy; set one, or bypass "
             f"it with NO_PROXY={url.host}"

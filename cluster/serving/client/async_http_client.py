@@ -28,17 +28,17 @@ from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient
 from cluster.serving.client.http_call import (
     CONNECT_TIMEOUT_S,
     DEFAULT_TIMEOUT_S,
-    HEADERS,
-    IS_SLEEPING,
-    MODEL,
-    PATH,
-    READY,
-    REWARD_PLAN,
-    SLEEP,
-    STREAM_ITEMS,
+    IS_SLEEPING_ROUTE,
+    JSON_HEADERS,
+    MODEL_ROUTE,
+    READY_ROUTE,
+    REWARD_PLAN_ROUTE,
+    SCORE_PATH,
+    SLEEP_ROUTE,
+    STREAM_REQUEST_ITEMS,
     TIMEOUT_MESSAGES,
     URL,
-    WAKE,
+    WAKE_ROUTE,
     ScoreCall,
     to_request_timeout,
 )
@@ -81,29 +81,34 @@ class AsyncHttpClient(AsyncClient):
 
     async def ready(self) -> bool:
         try:
-            await self._request(READY, PROBE_TIMEOUT_S)
+            await self._send_control_request(READY_ROUTE, PROBE_TIMEOUT_S)
         except RewardError:
             return False
         return True
 
     async def model(self) -> ModelInfo:
-        return parse_model(self.url, await self._request(MODEL, PROBE_TIMEOUT_S))
+        return parse_model(self.url, await self._send_control_request(MODEL_ROUTE, PROBE_TIMEOUT_S))
 
     async def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
         from cluster.serving.client.plan_json import plan_from_json  # a trainer may lack pydantic
 
         return plan_from_json(
-            self.url, await self._request(REWARD_PLAN, to_request_timeout(deadline_s))
+            self.url,
+            await self._send_control_request(REWARD_PLAN_ROUTE, to_request_timeout(deadline_s)),
         )
 
     async def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
-        await self._request(SLEEP, deadline_s, level=level)
+        await self._send_control_request(SLEEP_ROUTE, deadline_s, level=level)
 
     async def wake(self, deadline_s: float | None = None) -> None:
-        await self._request(WAKE, deadline_s)
+        await self._send_control_request(WAKE_ROUTE, deadline_s)
 
     async def is_sleeping(self) -> bool:
-        return bool((await self._request(IS_SLEEPING, PROBE_TIMEOUT_S)).get("is_sleeping"))
+        return bool(
+            (await self._send_control_request(IS_SLEEPING_ROUTE, PROBE_TIMEOUT_S)).get(
+                "is_sleeping"
+            )
+        )
 
     async def close(self) -> None:
         """Close the client permanently. Calls in flight fail with `RuntimeError`."""
@@ -124,35 +129,35 @@ class AsyncHttpClient(AsyncClient):
 
     async def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
         call = ScoreCall(self.url, items, options, self._retry_timeout_s)
-        while (body := call.next_body()) is not None:
-            await self._send(call, body)
-        return call.results()
+        while (body := call.build_next_body()) is not None:
+            await self._send_score_request(call, body)
+        return call.collect_results()
 
     async def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
-        call = ScoreCall(self.url, items, options, self._retry_timeout_s, STREAM_ITEMS)
-        while (body := call.next_body()) is not None:
-            await self._send(call, body)
+        call = ScoreCall(self.url, items, options, self._retry_timeout_s, STREAM_REQUEST_ITEMS)
+        while (body := call.build_next_body()) is not None:
+            await self._send_score_request(call, body)
             for result in call.pop_results():
                 yield result
         for result in call.pop_results():
             yield result
 
-    async def _send(self, call: ScoreCall, body: bytes) -> None:
+    async def _send_score_request(self, call: ScoreCall, body: bytes) -> None:
         data = body if len(body) < STREAMED_BODY_BYTES else io.BytesIO(body)
         try:
-            response = await self._fetch(("POST", PATH), call.timeout_s, data=data)
+            response = await self._fetch(("POST", SCORE_PATH), call.timeout_s, data=data)
         except aiohttp.InvalidURL as error:
             raise ConfigError(f"aiohttp does not accept the URL {self.url}") from error
         except (aiohttp.ClientError, TimeoutError) as error:
-            call.on_failure(error)
+            call.handle_failure(error)
         else:
-            call.on_response(response)
+            call.handle_response(response)
         if call.pause_s:
             await self._pause(call.pause_s)
 
-    async def _request(
+    async def _send_control_request(
         self, route: tuple[str, str], timeout_s: float | None, **params: int
     ) -> Mapping[str, Any]:
         """Send one request to a control route, without retries."""
@@ -247,7 +252,7 @@ def _make_request_options(address: Address) -> dict[str, Any]:
     The key is not set on the session, which would also send it to the proxy. Redirects are disabled
     because they would forward the key.
     """
-    headers = HEADERS | address.headers
+    headers = JSON_HEADERS | address.headers
     options: dict[str, Any] = {"headers": headers, "allow_redirects": False}
     if proxy := address.proxy:
         options["proxy"] = str(proxy.copy_with(userinfo=b""))

@@ -42,12 +42,12 @@ class Coalescer:
         self._waiting.append((conversations, future))
         # A finished worker stays in the set until its callback runs, one loop iteration later.
         if sum(not worker.done() for worker in self._workers) < self._max_in_flight:
-            worker = asyncio.create_task(self._work())
+            worker = asyncio.create_task(self._send_waiting_calls())
             self._workers.add(worker)
             worker.add_done_callback(self._workers.discard)
         return await future
 
-    async def _work(self) -> None:
+    async def _send_waiting_calls(self) -> None:
         while calls := self._take_calls():
             await self._send(calls)
 
@@ -66,7 +66,7 @@ class Coalescer:
     async def _send(self, calls: Sequence[tuple[Sequence[Any], asyncio.Future[Results]]]) -> None:
         try:
             results = await self._score(
-                [one for conversations, _ in calls for one in conversations]
+                [item for conversations, _ in calls for item in conversations]
             )
         except RewardError as error:
             if len(calls) > 1:  # a single call may be the cause
@@ -86,9 +86,12 @@ class Coalescer:
             raise
         start = 0
         for conversations, future in calls:
-            part = results[start : start + len(conversations)]
+            call_results = results[start : start + len(conversations)]
             start += len(conversations)
             if not future.done():
                 future.set_result(
-                    [one if isinstance(one, Score) else one.at(i) for i, one in enumerate(part)]
+                    [
+                        item if isinstance(item, Score) else item.at(i)
+                        for i, item in enumerate(call_results)
+                    ]
                 )

@@ -18,13 +18,13 @@ import ray
 from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
 
 from cluster.errors import DeadlineExceeded, NotReady, RewardError
-from cluster.serving.calls import CallOptions, ScoreResult, deadline_error
+from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
 from cluster.serving.client.actor import RewardClient
 from cluster.serving.client.actor_call import (
     ActorCall,
     StreamState,
-    response_timeout_s,
-    score_arguments,
+    compute_response_timeout_s,
+    make_score_arguments,
 )
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient, Client
 from cluster.serving.client.named_actors import create_actor, find_actor, wait_until_replaced
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 CREATE_TIMEOUT_S = 30.0
 """Seconds to wait for the service to create a client actor, before this process creates it."""
-EXIT_NOTICE_S = 5.0
+ACTOR_EXIT_TIMEOUT_S = 5.0
 """Upper bound on the time until a process learns that an actor has exited."""
 
 
@@ -105,7 +105,7 @@ def disconnect(app: str = APP, *, name: str | None = None, per_node: bool = Fals
     if actor is None:
         return False
     ray.kill(actor, no_restart=True)
-    wait_until_replaced(full_name, actor._actor_id.hex(), EXIT_NOTICE_S)
+    wait_until_replaced(full_name, actor._actor_id.hex(), ACTOR_EXIT_TIMEOUT_S)
     return True
 
 
@@ -225,17 +225,19 @@ class RewardService(Client):
             raise NotReady("the client actor has exited; call connect() again") from error
         if isinstance(error, ActorDiedError) and error.actor_id:
             name = _make_actor_name(self._app, None, False)
-            wait_until_replaced(name, error.actor_id, limit_to(receive(deadline), EXIT_NOTICE_S))
+            wait_until_replaced(
+                name, error.actor_id, limit_to(receive(deadline), ACTOR_EXIT_TIMEOUT_S)
+            )
         self.client = connect(self._app)
 
     def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
-        arguments = score_arguments(items, options)
+        arguments = make_score_arguments(items, options)
         try:
             results: list[ScoreResult] = self._call_with_reconnect(
                 "score", arguments, options.deadline
             )
         except GetTimeoutError:
-            return [deadline_error(i) for i in range(len(items))]
+            return [make_deadline_error(i) for i in range(len(items))]
         return results
 
     def _stream(
@@ -282,7 +284,7 @@ class RewardService(Client):
     def _call(self, method: str, arguments: Mapping[str, Any], deadline: float | None) -> Any:
         call = ActorCall(self.client, method, arguments)
         try:
-            response = ray.get(call.ref, timeout=response_timeout_s(deadline))
+            response = ray.get(call.ref, timeout=compute_response_timeout_s(deadline))
         except RewardError as error:
             raise unwrap_ray_error(error) from None
         except BaseException:
@@ -294,7 +296,10 @@ class RewardService(Client):
 
 def _wait_for_next(refs: Any, deadline: float | None) -> Any:
     """Return the next reference of a stream, or None at its end or after the deadline."""
-    if deadline is not None and not ray.wait([refs], timeout=response_timeout_s(deadline))[0]:
+    if (
+        deadline is not None
+        and not ray.wait([refs], timeout=compute_response_timeout_s(deadline))[0]
+    ):
         return None
     return next(refs, None)
 
@@ -349,14 +354,16 @@ class AsyncRewardService(AsyncClient):
     async def _score_once(
         self, items: list[Conversation], options: CallOptions
     ) -> list[ScoreResult]:
-        call = ActorCall(self._service.client, "score", score_arguments(items, options))
+        call = ActorCall(self._service.client, "score", make_score_arguments(items, options))
         try:
-            response = await asyncio.wait_for(call.ref, response_timeout_s(options.deadline))
+            response = await asyncio.wait_for(
+                call.ref, compute_response_timeout_s(options.deadline)
+            )
         except RewardError as error:
             raise unwrap_ray_error(error) from None
         except TimeoutError:
             ray.cancel(call.ref)
-            return [deadline_error(i) for i in range(len(items))]
+            return [make_deadline_error(i) for i in range(len(items))]
         except BaseException:
             ray.cancel(call.ref)
             raise
@@ -372,7 +379,7 @@ class AsyncRewardService(AsyncClient):
             failure: BaseException | None = None
             try:
                 while True:
-                    async with asyncio.timeout(response_timeout_s(options.deadline)):
+                    async with asyncio.timeout(compute_response_timeout_s(options.deadline)):
                         response = await (await anext(call.ref))
                     yield state.record(*call.parse(response))
             except (StopAsyncIteration, TimeoutError):

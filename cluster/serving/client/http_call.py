@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.errors import DeadlineExceeded, NotReady, RewardError, TooLong, Unauthorized
 from cluster.serving import wire
-from cluster.serving.calls import CallOptions, ScoreResult, deadline_error
+from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
 from cluster.serving.client.http_request import make_body, serialize_items, split_into_requests
 from cluster.serving.client.http_response import (
     DEFAULT_RETRY_AFTER_S,
     REWARD_PLAN_PATH,
     HttpResponse,
-    missing_path_error,
+    make_missing_path_error,
 )
 from cluster.serving.client.http_response import results_of as results_of
 from cluster.serving.client.roles import rename_sharegpt_roles
@@ -35,15 +35,19 @@ URL = "http://127.0.0.1:8000"
 """The default address of `reward-cluster serve`."""
 DEFAULT_TIMEOUT_S = 600.0
 """The default of `patience_s`: seconds for which a busy or unresponsive service is retried."""
-PATH = "/v1/score"
-SLEEP, WAKE, IS_SLEEPING = ("POST", "/sleep"), ("POST", "/wake_up"), ("GET", "/is_sleeping")
-READY, MODEL = ("GET", "/readyz"), ("GET", "/v1/model")
-REWARD_PLAN = ("GET", REWARD_PLAN_PATH)
-HEADERS = {"Content-Type": "application/json"}
+SCORE_PATH = "/v1/score"
+SLEEP_ROUTE, WAKE_ROUTE, IS_SLEEPING_ROUTE = (
+    ("POST", "/sleep"),
+    ("POST", "/wake_up"),
+    ("GET", "/is_sleeping"),
+)
+READY_ROUTE, MODEL_ROUTE = ("GET", "/readyz"), ("GET", "/v1/model")
+REWARD_PLAN_ROUTE = ("GET", REWARD_PLAN_PATH)
+JSON_HEADERS = {"Content-Type": "application/json"}
 TIMEOUT_MESSAGES = {
-    SLEEP: "timed out waiting for the replicas to sleep; they continue in the background",
-    WAKE: "timed out waiting for the replicas to wake; they continue in the background",
-    REWARD_PLAN: "timed out waiting for the service's reward plan; check `reward-cluster status`",
+    SLEEP_ROUTE: "timed out waiting for the replicas to sleep; they continue in the background",
+    WAKE_ROUTE: "timed out waiting for the replicas to wake; they continue in the background",
+    REWARD_PLAN_ROUTE: "timed out waiting for the reward plan; check `reward-cluster status`",
 }
 """The message of the `DeadlineExceeded` for each route that accepts a caller's `deadline_s`."""
 CONNECT_TIMEOUT_S = 10.0
@@ -51,15 +55,16 @@ MIN_TIMEOUT_S = 1.0
 """Every request gets this long, however short the retry timeout or the deadline is."""
 SMALL_BODY_BYTES = 2**20
 """Up to this size, a response arrives even if the service sends it before reading the body."""
-STREAM_ITEMS = 128
+STREAM_REQUEST_ITEMS = 128
 """Conversations per request in a stream. HTTP returns a request's results all at once."""
 
 
 class ScoreCall:
     """The state of one scoring call.
 
-    The client loops: send `next_body()`, pass the outcome to `on_response` or `on_failure`, and
-    sleep for `pause_s`. When `next_body()` returns None, `results()` is complete.
+    The client loops: send `build_next_body()`, pass the outcome to `handle_response` or
+    `handle_failure`, and sleep for `pause_s`. When `build_next_body()` returns None,
+    `collect_results()` returns every result.
 
     Args:
         url: The service's address, for error messages.
@@ -97,7 +102,7 @@ class ScoreCall:
         self._deadline = options.deadline
         self.pause_s = 0.0
 
-    def next_body(self) -> bytes | None:
+    def build_next_body(self) -> bytes | None:
         """Return the next request body, or None when every item has a result."""
         left_s = None if self._deadline is None else self._deadline - self._clock()
         if left_s is not None and left_s <= 0:
@@ -113,7 +118,7 @@ class ScoreCall:
             return max(self._retry_timeout_s, MIN_TIMEOUT_S)
         return max(self._deadline - self._clock() + GRACE_S, MIN_TIMEOUT_S)
 
-    def on_response(self, response: HttpResponse) -> None:
+    def handle_response(self, response: HttpResponse) -> None:
         """Process the response to the last request.
 
         Raises:
@@ -129,7 +134,7 @@ class ScoreCall:
         entries = body.get("results")
         results = results_of(entries) if isinstance(entries, list) else []
         if len(results) != len(indices):
-            self._on_rejection(response, error)
+            self._handle_rejection(response, error)
         elif any(isinstance(result, RewardError) and result.retryable for result in results):
             self._schedule_retry("some conversations must be retried", response)
         else:
@@ -138,7 +143,7 @@ class ScoreCall:
             self._requests.pop()
             self._reset_retries()
 
-    def on_failure(self, error: Exception) -> None:
+    def handle_failure(self, error: Exception) -> None:
         """Process a request that got no response. Raises NotReady after the retry timeout.
 
         The connection breaks if the service rejects a large body before reading it, so a large
@@ -149,7 +154,7 @@ class ScoreCall:
         if len(indices) > 1 and sum(len(self._items[i]) for i in indices) > SMALL_BODY_BYTES:
             self._split_request()
 
-    def results(self) -> list[ScoreResult]:
+    def collect_results(self) -> list[ScoreResult]:
         """Return the result of each conversation, in order, with the transforms applied."""
         results = [self._results[i] for i in range(len(self._conversations))]
         if not self._transforms:
@@ -159,13 +164,13 @@ class ScoreCall:
         return with_transformed(self._conversations, results, self._transforms)
 
     def pop_results(self) -> list[tuple[int, ScoreResult]]:
-        """Remove and return the results that are available. Streams use this, not `results`."""
+        """Remove and return the `(index, result)` pairs that have arrived so far, for a stream."""
         results, self._results = self._results, {}
         return list(results.items())
 
-    def _on_rejection(self, response: HttpResponse, record: Mapping[str, Any]) -> None:
+    def _handle_rejection(self, response: HttpResponse, record: Mapping[str, Any]) -> None:
         if response.status == 404:
-            raise missing_path_error(self._url, PATH, record)
+            raise make_missing_path_error(self._url, SCORE_PATH, record)
         if "code" not in record:
             raise NotReady(f"{self._url} returned {response.status} and is not a reward service")
         error = wire.error_from_record(record)
@@ -204,7 +209,7 @@ class ScoreCall:
         self._retry_until = self._clock() + self._retry_timeout_s
 
     def _expire(self) -> None:
-        self._results |= {i: deadline_error(i) for indices in self._requests for i in indices}
+        self._results |= {i: make_deadline_error(i) for indices in self._requests for i in indices}
         self._requests.clear()
 
 

@@ -16,17 +16,17 @@ from cluster.serving.client.contract import PROBE_TIMEOUT_S, Client
 from cluster.serving.client.http_call import (
     CONNECT_TIMEOUT_S,
     DEFAULT_TIMEOUT_S,
-    HEADERS,
-    IS_SLEEPING,
-    MODEL,
-    PATH,
-    READY,
-    REWARD_PLAN,
-    SLEEP,
-    STREAM_ITEMS,
+    IS_SLEEPING_ROUTE,
+    JSON_HEADERS,
+    MODEL_ROUTE,
+    READY_ROUTE,
+    REWARD_PLAN_ROUTE,
+    SCORE_PATH,
+    SLEEP_ROUTE,
+    STREAM_REQUEST_ITEMS,
     TIMEOUT_MESSAGES,
     URL,
-    WAKE,
+    WAKE_ROUTE,
     ScoreCall,
     to_request_timeout,
 )
@@ -70,61 +70,65 @@ class HttpClient(Client):
 
     def ready(self) -> bool:
         try:
-            self._request(READY, PROBE_TIMEOUT_S)
+            self._send_control_request(READY_ROUTE, PROBE_TIMEOUT_S)
         except RewardError:
             return False
         return True
 
     def model(self) -> ModelInfo:
-        return parse_model(self.url, self._request(MODEL, PROBE_TIMEOUT_S))
+        return parse_model(self.url, self._send_control_request(MODEL_ROUTE, PROBE_TIMEOUT_S))
 
     def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
         from cluster.serving.client.plan_json import plan_from_json  # a trainer may lack pydantic
 
-        return plan_from_json(self.url, self._request(REWARD_PLAN, to_request_timeout(deadline_s)))
+        return plan_from_json(
+            self.url, self._send_control_request(REWARD_PLAN_ROUTE, to_request_timeout(deadline_s))
+        )
 
     def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
-        self._request(SLEEP, deadline_s, level=level)
+        self._send_control_request(SLEEP_ROUTE, deadline_s, level=level)
 
     def wake(self, deadline_s: float | None = None) -> None:
-        self._request(WAKE, deadline_s)
+        self._send_control_request(WAKE_ROUTE, deadline_s)
 
     def is_sleeping(self) -> bool:
-        return bool(self._request(IS_SLEEPING, PROBE_TIMEOUT_S).get("is_sleeping"))
+        return bool(
+            self._send_control_request(IS_SLEEPING_ROUTE, PROBE_TIMEOUT_S).get("is_sleeping")
+        )
 
     def close(self) -> None:
         self._client.close()
 
     def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
         call = ScoreCall(self.url, items, options, self._retry_timeout_s)
-        while (body := call.next_body()) is not None:
-            self._send(call, body)
-        return call.results()
+        while (body := call.build_next_body()) is not None:
+            self._send_score_request(call, body)
+        return call.collect_results()
 
     def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> Generator[tuple[int, ScoreResult], None, None]:
-        call = ScoreCall(self.url, items, options, self._retry_timeout_s, STREAM_ITEMS)
-        while (body := call.next_body()) is not None:
-            self._send(call, body)
+        call = ScoreCall(self.url, items, options, self._retry_timeout_s, STREAM_REQUEST_ITEMS)
+        while (body := call.build_next_body()) is not None:
+            self._send_score_request(call, body)
             yield from call.pop_results()
         yield from call.pop_results()
 
-    def _send(self, call: ScoreCall, body: bytes) -> None:
-        options: dict[str, Any] = {"headers": HEADERS}
+    def _send_score_request(self, call: ScoreCall, body: bytes) -> None:
+        options: dict[str, Any] = {"headers": JSON_HEADERS}
         if not self._has_custom_timeouts:
             options["timeout"] = _make_timeout(call.timeout_s)
         try:
-            response = self._client.post(PATH, content=body, **options)
+            response = self._client.post(SCORE_PATH, content=body, **options)
         except httpx.HTTPError as error:
-            call.on_failure(error)
+            call.handle_failure(error)
         else:
             retry_after = response.headers.get("Retry-After")
-            call.on_response(HttpResponse(response.status_code, response.content, retry_after))
+            call.handle_response(HttpResponse(response.status_code, response.content, retry_after))
         if call.pause_s:
             self._pause(call.pause_s)
 
-    def _request(
+    def _send_control_request(
         self, route: tuple[str, str], timeout_s: float | None, **params: int
     ) -> Mapping[str, Any]:
         """Send one request to a control route, without retries."""

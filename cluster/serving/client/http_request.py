@@ -25,11 +25,11 @@ def serialize_items(
     conversations: Sequence[Conversation], fields: Sequence[Mapping[str, Any]] = ()
 ) -> list[bytes | RewardError]:
     """Return the JSON of each conversation with its `fields`, or the reason why it is invalid."""
-    read = Reader(vocab_size=None)  # the service checks the range of token ids
+    validate = Reader(vocab_size=None)  # the service checks the range of token ids
     items: list[bytes | RewardError] = []
     for index, conversation in enumerate(conversations):
         try:
-            checked = read(conversation)
+            checked = validate(conversation)
             extra = {"fields": _convert_fields(fields[index])} if fields else {}
             if isinstance(conversation, tuple) and isinstance(conversation[0], str):
                 prompt, response = conversation  # the service detects a templated prompt
@@ -43,20 +43,20 @@ def serialize_items(
 
 def make_body(items: Iterable[bytes], options: CallOptions, deadline_s: float | None) -> bytes:
     """Join serialized items and the options. Without `deadline_s`, the service's limit applies."""
-    keys: dict[str, Any] = {"priority": options.priority}
+    option_fields: dict[str, Any] = {"priority": options.priority}
     if options.rewards is not None:
-        keys["rewards"] = options.rewards
+        option_fields["rewards"] = options.rewards
     if options.adapter:
-        keys["adapter"] = options.adapter
+        option_fields["adapter"] = options.adapter
     if options.step is not None:
-        keys["step"] = options.step
+        option_fields["step"] = options.step
     if options.per_turn:
-        keys["per_turn"] = True
+        option_fields["per_turn"] = True
     if job := os.environ.get(JOB_VARIABLE):
-        keys["job"] = job
+        option_fields["job"] = job
     if deadline_s is not None:
-        keys["deadline_s"] = deadline_s
-    return b'{"conversations":[%b],%b' % (b",".join(items), _to_json(keys)[1:])
+        option_fields["deadline_s"] = deadline_s
+    return b'{"conversations":[%b],%b' % (b",".join(items), _to_json(option_fields)[1:])
 
 
 def split_into_requests(items: Mapping[int, bytes], max_items: int | None) -> list[list[int]]:

@@ -56,7 +56,7 @@ def parse_control_response(url: str, path: str, response: HttpResponse) -> Mappi
         reason = f": {error['message']}" if "message" in error else ""
         raise Unauthorized(f"{url} rejected the API key{reason}")
     if response.status == 404:
-        raise missing_path_error(url, path, error)
+        raise make_missing_path_error(url, path, error)
     if response.status != 200:
         summary = f"{url}{path} returned {response.status}"
         if not error:
@@ -81,7 +81,7 @@ def results_of(entries: Sequence[Any]) -> list[ScoreResult]:
         return []
 
 
-def missing_path_error(url: str, path: str, error: Mapping[str, Any]) -> NotReady:
+def make_missing_path_error(url: str, path: str, error: Mapping[str, Any]) -> NotReady:
     """Explain a 404 response, using the service's `error` object if it sent one."""
     reason = error.get("message", "the address must end with the application's route_prefix")
     if path == REWARD_PLAN_PATH:

@@ -16,9 +16,9 @@ from cluster.serving.names import NAMESPACE
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
-CONTROL = "control"
+CONTROL_GROUP = "control"
 """The concurrency group of methods that must respond however many calls are in flight."""
-MAX_CALLS = 5000
+MAX_PENDING_CALLS = 5000
 """Maximum pending calls per handle. Beyond it, `.remote()` raises PendingCallsLimitExceeded. A
 pending call takes about 55 KiB of the actor's memory, nearly all of it in Ray."""
 
@@ -50,8 +50,8 @@ def create_actor(
         num_cpus=0,
         max_restarts=-1,
         max_task_retries=-1,
-        max_concurrency=MAX_CALLS,
-        max_pending_calls=MAX_CALLS,
+        max_concurrency=MAX_PENDING_CALLS,
+        max_pending_calls=MAX_PENDING_CALLS,
         **options,
     )
     return cast("ActorHandle[Any]", actor.remote(*args))
@@ -60,8 +60,8 @@ def create_actor(
 @cache
 def _make_actor_class(cls: type[Any]) -> Any:
     # Ray's type stubs lack concurrency groups.
-    decorator: Any = ray.remote(concurrency_groups={CONTROL: 1})  # type: ignore[call-overload]
-    return decorator(make_facade(cls, CONTROL))
+    decorator: Any = ray.remote(concurrency_groups={CONTROL_GROUP: 1})  # type: ignore[call-overload]
+    return decorator(make_facade(cls, CONTROL_GROUP))
 
 
 def find_actor(name: str) -> ActorHandle[Any] | None:

@@ -18,11 +18,11 @@ async def resolve_refs(conversations: Sequence[Any]) -> AsyncIterator[dict[int, 
 
     A reference whose task failed becomes an InvalidInput for that item only.
     """
-    plain = {i: c for i, c in enumerate(conversations) if not isinstance(c, ray.ObjectRef)}
-    if plain:
-        yield plain
+    plain_values = {i: c for i, c in enumerate(conversations) if not isinstance(c, ray.ObjectRef)}
+    if plain_values:
+        yield plain_values
     pending = {
-        asyncio.create_task(_resolve(c)): i
+        asyncio.create_task(_fetch_conversation(c)): i
         for i, c in enumerate(conversations)
         if isinstance(c, ray.ObjectRef)
     }
@@ -35,7 +35,7 @@ async def resolve_refs(conversations: Sequence[Any]) -> AsyncIterator[dict[int, 
             task.cancel()
 
 
-async def _resolve(ref: Any) -> Any:
+async def _fetch_conversation(ref: Any) -> Any:
     try:
         value = await ref
     except Exception as error:  # the caller's task can raise anything

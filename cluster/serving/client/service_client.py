@@ -21,15 +21,15 @@ from typing import Any
 import ray
 
 from cluster.serving.client.actor import RewardClient
-from cluster.serving.client.named_actors import CONTROL, create_actor
+from cluster.serving.client.named_actors import CONTROL_GROUP, create_actor
 from cluster.serving.names import APP
 
 logger = logging.getLogger(__name__)
 
-HEARTBEAT_S = 5.0
+HEARTBEAT_INTERVAL_S = 5.0
 IDLE_TIMEOUT_S, BUSY_TIMEOUT_S = 60.0, 600.0
 """Seconds without a heartbeat after which the actor exits: when idle, and in any case."""
-PACKAGES = ("reward-cluster", "transformers", "tokenizers")
+TOKENIZER_PACKAGES = ("reward-cluster", "transformers", "tokenizers")
 
 
 class ServiceClient(RewardClient):
@@ -39,15 +39,17 @@ class ServiceClient(RewardClient):
         super().__init__(app)
         self._environment, self._is_outdated = describe_environment(), False
         self._last_heartbeat = time.monotonic()
-        me: Any = ray.get_runtime_context().current_actor
-        threading.Thread(target=self._watch, args=(me,), name="service-watch", daemon=True).start()
+        own_handle: Any = ray.get_runtime_context().current_actor
+        threading.Thread(
+            target=self._watch, args=(own_handle,), name="service-watch", daemon=True
+        ).start()
 
     async def create_client(self, name: str, job: str, ends_with_job: bool, node: str) -> None:
         """Create a job's client actor in this environment. See `create_actor`."""
         args = RewardClient, name, self._app, job, ends_with_job
         await asyncio.to_thread(create_actor, *args, node=node)  # it blocks on Ray
 
-    @ray.method(concurrency_group=CONTROL)
+    @ray.method(concurrency_group=CONTROL_GROUP)
     async def keep(self, environment: str) -> None:
         """Receive a heartbeat from an ingress replica.
 
@@ -60,27 +62,27 @@ class ServiceClient(RewardClient):
     def _prepare(self) -> None:
         """Defer the imports to the first call, which most trainers never make."""
 
-    def _watch(self, me: Any) -> None:
+    def _watch(self, own_handle: Any) -> None:
         while True:
             time.sleep(1.0)
             age_s = time.monotonic() - self._last_heartbeat
             is_unused = self._n_calls == 0 and (self._is_outdated or age_s > IDLE_TIMEOUT_S)
             if is_unused or age_s > BUSY_TIMEOUT_S:
                 logger.info("stopping the client actor of application %r", self._app)
-                ray.kill(me, no_restart=True)
+                ray.kill(own_handle, no_restart=True)
 
 
-def keep_service_client(app: str) -> None:
+def start_heartbeats(app: str) -> None:
     """Send heartbeats to the service's client actor for as long as this process runs."""
     environment = describe_environment()
     _send_heartbeat(app, environment)
 
-    def repeat() -> None:
+    def send_periodically() -> None:
         while True:
-            time.sleep(HEARTBEAT_S)
+            time.sleep(HEARTBEAT_INTERVAL_S)
             _send_heartbeat(app, environment)
 
-    threading.Thread(target=repeat, name="service-client", daemon=True).start()
+    threading.Thread(target=send_periodically, name="service-client", daemon=True).start()
 
 
 def _send_heartbeat(app: str, environment: str) -> None:
@@ -94,7 +96,7 @@ def _send_heartbeat(app: str, environment: str) -> None:
 def describe_environment() -> str:
     """Return this process's interpreter and the package versions that affect token ids."""
     parts = [sys.executable]
-    for package in PACKAGES:
+    for package in TOKENIZER_PACKAGES:
         try:
             parts.append(f"{package} {version(package)}")
         except PackageNotFoundError:

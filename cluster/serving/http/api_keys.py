@@ -46,10 +46,10 @@ class KeyDigest:
     digest: bytes
 
     @classmethod
-    def of(cls, key: bytes) -> KeyDigest:
+    def from_key(cls, key: bytes) -> KeyDigest:
         """Hash `key` with a new random salt."""
         salt = secrets.token_bytes(16)
-        return cls(salt, _digest(salt, key))
+        return cls(salt, _compute_digest(salt, key))
 
     @classmethod
     def parse(cls, text: object, setting: str = SETTING) -> KeyDigest:
@@ -65,7 +65,7 @@ class KeyDigest:
 
     def matches(self, key: bytes) -> bool:
         """Compare `key` with this digest in constant time."""
-        return hmac.compare_digest(self.digest, _digest(self.salt, key))
+        return hmac.compare_digest(self.digest, _compute_digest(self.salt, key))
 
     def __str__(self) -> str:
         return f"{self.salt.hex()}:{self.digest.hex()}"
@@ -83,7 +83,7 @@ class KeyRing:
     @classmethod
     def of(cls, keys: Iterable[bytes]) -> KeyRing:
         """Build a key ring from plain scoring keys, storing only their digests."""
-        return cls(map(KeyDigest.of, keys))
+        return cls(map(KeyDigest.from_key, keys))
 
     @classmethod
     def load(cls, config: HttpConfig) -> KeyRing:
@@ -105,17 +105,17 @@ class KeyRing:
             ConfigError: A digest is malformed, or a key source is unreadable or empty.
         """
 
-        def digests(setting: str, option: str, variable: str) -> list[KeyDigest]:
+        def load_digests(setting: str, option: str, variable: str) -> list[KeyDigest]:
             texts = values.get(setting)
             if texts is None:
-                return [KeyDigest.of(key) for key in _read_keys(config, option, variable)]
+                return [KeyDigest.from_key(key) for key in _read_keys(config, option, variable)]
             if not isinstance(texts, Sequence) or isinstance(texts, str):
                 raise ConfigError(f"Ingress.user_config.{setting} must be a list")
             return [KeyDigest.parse(text, setting) for text in texts]
 
         return cls(
-            digests(SETTING, "keys_file", VARIABLE),
-            digests(ADMIN_SETTING, "admin_keys_file", ADMIN_VARIABLE),
+            load_digests(SETTING, "keys_file", VARIABLE),
+            load_digests(ADMIN_SETTING, "admin_keys_file", ADMIN_VARIABLE),
         )
 
     @property
@@ -126,13 +126,13 @@ class KeyRing:
         """Replace the keys of a running service with those of `other`."""
         self._keys, self._admin_keys = list(other._keys), list(other._admin_keys)
 
-    def opens(self, given: bytes) -> bool:
-        """Return whether `given` is a scoring or admin key, or scoring requires no key."""
-        return _matches_any([*self._keys, *self._admin_keys], given) or not self._keys
+    def accepts(self, key: bytes) -> bool:
+        """Return whether `key` is a scoring or admin key, or scoring requires no key."""
+        return _matches_any([*self._keys, *self._admin_keys], key) or not self._keys
 
-    def opens_admin(self, given: bytes) -> bool:
-        """Return whether `given` is an admin key, or there are no admin keys."""
-        return _matches_any(self._admin_keys, given) or not self._admin_keys
+    def accepts_admin(self, key: bytes) -> bool:
+        """Return whether `key` is an admin key, or there are no admin keys."""
+        return _matches_any(self._admin_keys, key) or not self._admin_keys
 
     def user_config(self) -> dict[str, list[str]]:
         """Return the digests in the form that `from_user_config` reads."""
@@ -146,9 +146,9 @@ class KeyRing:
 
     def __str__(self) -> str:
         if not self._admin_keys:
-            return _count(self._keys, "key") if self._keys else "open, no keys"
-        scoring = _count(self._keys, "key") if self._keys else "scoring without a key"
-        return f"{scoring}, {_count(self._admin_keys, 'admin key')}"
+            return _format_count(self._keys, "key") if self._keys else "open, no keys"
+        scoring = _format_count(self._keys, "key") if self._keys else "scoring without a key"
+        return f"{scoring}, {_format_count(self._admin_keys, 'admin key')}"
 
 
 def admin_key_warning(config: ClusterConfig, keys: KeyRing) -> str | None:
@@ -175,7 +175,7 @@ def require_key(keys: KeyRing, open_to_network: bool) -> Callable[..., Awaitable
     """
 
     async def check(request: Request, credentials: Credentials) -> None:
-        if not keys.opens(_bearer_key(credentials)):
+        if not keys.accepts(_get_bearer_key(credentials)):
             raise Unauthorized("send one of the service's keys: `Authorization: Bearer <key>`")
         if keys:
             return
@@ -197,7 +197,7 @@ def require_admin_key(keys: KeyRing) -> Callable[..., Awaitable[None]]:
     """Return a dependency that requires an admin key, if any exist, for all methods but GET."""
 
     async def check(request: Request, credentials: Credentials) -> None:
-        if request.method != "GET" and not keys.opens_admin(_bearer_key(credentials)):
+        if request.method != "GET" and not keys.accepts_admin(_get_bearer_key(credentials)):
             raise Unauthorized(
                 "this request affects every client and requires an admin key; send one from "
                 f"{ADMIN_VARIABLE} or http.admin_keys_file as `Authorization: Bearer <key>`"
@@ -214,15 +214,15 @@ def _read_keys(config: HttpConfig, option: str, variable: str) -> list[bytes]:
             texts = Path(path).expanduser().read_text().splitlines()
         except (OSError, ValueError) as error:
             raise ConfigError(f"http.{option} {path!r} cannot be read: {error}") from None
-        if_empty = f"http.{option} {path!r} contains no key; put one on each line"
+        empty_message = f"http.{option} {path!r} contains no key; put one on each line"
     elif variable in os.environ:
         texts = os.environ[variable].split(",")
-        if_empty = f"{variable} is set but has no key; add one, or unset it"
+        empty_message = f"{variable} is set but has no key; add one, or unset it"
     else:
         return []
     keys = [text.strip().encode() for text in texts if text.strip()]
     if not keys:
-        raise ConfigError(if_empty)
+        raise ConfigError(empty_message)
     return keys
 
 
@@ -231,15 +231,15 @@ def _matches_any(digests: Sequence[KeyDigest], key: bytes) -> bool:
     return sum(digest.matches(key) for digest in digests) > 0
 
 
-def _digest(salt: bytes, key: bytes) -> bytes:
+def _compute_digest(salt: bytes, key: bytes) -> bytes:
     return hmac.new(salt, key, hashlib.sha256).digest()
 
 
-def _count(digests: Sequence[KeyDigest], noun: str) -> str:
+def _format_count(digests: Sequence[KeyDigest], noun: str) -> str:
     return f"{len(digests)} {noun}{'s' if len(digests) > 1 else ''}"
 
 
-def _bearer_key(credentials: HTTPAuthorizationCredentials | None) -> bytes:
+def _get_bearer_key(credentials: HTTPAuthorizationCredentials | None) -> bytes:
     return credentials.credentials.encode() if credentials else b""
 
 

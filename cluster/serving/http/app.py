@@ -12,17 +12,25 @@ from cluster.config import HttpConfig
 from cluster.errors import RewardError
 from cluster.serving.http.api_keys import KeyRing, require_admin_key
 from cluster.serving.http.console import add_console
-from cluster.serving.http.dialects.routes import description_routes, dialect_routes, probe_routes
-from cluster.serving.http.dialects.table import error_forms
+from cluster.serving.http.dialects.routes import (
+    build_description_routes,
+    build_dialect_routes,
+    build_probe_routes,
+)
+from cluster.serving.http.dialects.table import map_error_formatters
 from cluster.serving.http.errors import (
-    error_response,
-    request_id_of,
-    router_error,
+    get_request_id,
+    make_error_response,
+    make_routing_error_response,
 )
 from cluster.serving.http.limits import BodyReader, RequestLimit
 from cluster.serving.http.middleware import RequestMiddleware
-from cluster.serving.http.routes import inspection_routes, native_routes, sleep_routes
-from cluster.serving.http.schemas import request_schemas
+from cluster.serving.http.routes import (
+    build_inspection_routes,
+    build_native_routes,
+    build_sleep_routes,
+)
+from cluster.serving.http.schemas import build_request_schemas
 from cluster.serving.http.service import Inspector, Scorer, Service, Sleeper
 from cluster.serving.metrics import ServingMetrics
 
@@ -39,12 +47,12 @@ Rewards for chats from a reward model.
 """
 
 
-_latest: list[FastAPI] = []
+_latest_app: list[FastAPI] = []
 
 
-def latest_http_app() -> FastAPI:
+def get_latest_http_app() -> FastAPI:
     """Return the most recently built app. Serve calls this after constructing an Ingress."""
-    return _latest[0]
+    return _latest_app[0]
 
 
 def build_http_app(
@@ -88,46 +96,51 @@ def build_http_app(
         redirect_slashes=False,
     )
     service = Service(scorer, config, metrics, keys, limit, BodyReader(config), activated)
-    app.include_router(native_routes(service))
-    app.include_router(dialect_routes(service))
-    app.include_router(description_routes(service))
-    app.include_router(probe_routes(service))
+    app.include_router(build_native_routes(service))
+    app.include_router(build_dialect_routes(service))
+    app.include_router(build_description_routes(service))
+    app.include_router(build_probe_routes(service))
     if inspector is not None:
-        app.include_router(inspection_routes(service, inspector))
+        app.include_router(build_inspection_routes(service, inspector))
     if sleeper is not None:
         admin = Depends(require_admin_key(keys))
-        app.include_router(sleep_routes(service, sleeper), dependencies=[admin])
+        app.include_router(build_sleep_routes(service, sleeper), dependencies=[admin])
     add_console(app)
-    forms = error_forms(config.dialects)
-    app.add_middleware(RequestMiddleware, metrics=metrics, echo_id=echo_request_id, forms=forms)
-    _handle_errors(app, metrics)
-    _document_bodies(app)
-    _latest[:] = [app]
+    error_formatters = map_error_formatters(config.dialects)
+    app.add_middleware(
+        RequestMiddleware,
+        metrics=metrics,
+        echo_id=echo_request_id,
+        error_formatters=error_formatters,
+    )
+    _add_error_handlers(app, metrics)
+    _add_request_schemas(app)
+    _latest_app[:] = [app]
     return app
 
 
-def _handle_errors(app: FastAPI, metrics: ServingMetrics) -> None:
+def _add_error_handlers(app: FastAPI, metrics: ServingMetrics) -> None:
     @app.exception_handler(RewardError)
     async def handle_reward_error(request: Request, error: RewardError) -> Response:
         if error.item is None:  # Per-item errors are counted where they are raised.
             metrics.error(error.code)
-        return error_response(error, request.scope)
+        return make_error_response(error, request.scope)
 
     @app.exception_handler(HTTPException)
     async def handle_router_error(request: Request, error: HTTPException) -> Response:
         if error.status_code == 404:
             paths = f"{request.scope.get('root_path', '')}/openapi.json"
             error.detail = f"nothing is at {request.scope['path']!a:.200}; {paths} lists the paths"
-        return router_error(error, request_id_of(request))
+        return make_routing_error_response(error, get_request_id(request))
 
 
-def _document_bodies(app: FastAPI) -> None:
+def _add_request_schemas(app: FastAPI) -> None:
     """Add request schemas to OpenAPI. FastAPI cannot infer them, as routes parse raw bodies."""
     generate = app.openapi
 
     def openapi() -> dict[str, Any]:
         if app.openapi_schema is None:
-            generate()["components"]["schemas"] |= request_schemas()
+            generate()["components"]["schemas"] |= build_request_schemas()
         assert app.openapi_schema is not None
         return app.openapi_schema
 

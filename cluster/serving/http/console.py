@@ -12,7 +12,7 @@ from fastapi import FastAPI, Request, Response
 from fastapi.responses import FileResponse, RedirectResponse
 from starlette.staticfiles import StaticFiles
 
-HEADERS = {
+SECURITY_HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
         "img-src 'self' data:; form-action 'none'; base-uri 'none'; frame-ancestors 'none'"
@@ -29,10 +29,10 @@ def add_console(app: FastAPI) -> None:
     folder = Path(str(files("cluster").joinpath("assets/console")))
 
     @app.get("/", include_in_schema=False)
-    async def console(request: Request) -> Response:
+    async def serve_console(request: Request) -> Response:
         path = request.url.path
         if not path.endswith("/"):  # the page's own links are relative to it
             return RedirectResponse(f"{path}/")
-        return FileResponse(folder / "index.html", headers=HEADERS)
+        return FileResponse(folder / "index.html", headers=SECURITY_HEADERS)
 
     app.mount("/console", StaticFiles(directory=folder), name="console")

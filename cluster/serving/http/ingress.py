@@ -23,15 +23,15 @@ from cluster.errors import ConfigError, InvalidInput, NotReady, RevisionChanged,
 from cluster.rewards.plan import Asked, RewardPlan, check_asked, needs_model
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, check_adapter, check_call_options, check_fields
-from cluster.serving.client.service_client import keep_service_client
+from cluster.serving.client.service_client import start_heartbeats
 from cluster.serving.component_fetcher import ComponentFetcher
 from cluster.serving.composite import ComposedScorer
 from cluster.serving.config_checks import open_problem
 from cluster.serving.http.api_keys import KeyDigest, KeyRing, admin_key_warning
-from cluster.serving.http.app import build_http_app, latest_http_app
+from cluster.serving.http.app import build_http_app, get_latest_http_app
+from cluster.serving.http.item_parser import parse_single_conversation
 from cluster.serving.http.limits import RequestLimit
 from cluster.serving.http.middleware import BodyInScope
-from cluster.serving.http.request_parser import one_conversation
 from cluster.serving.http.service import TokenizedChat, tokenized
 from cluster.serving.logs import logger
 from cluster.serving.metrics import ServingMetrics, event
@@ -45,7 +45,7 @@ from cluster.serving.sleeping import fall_asleep, is_asleep, wake_up
 from cluster.serving.status import Snapshot, read_status
 from cluster.types import Conversation, ModelInfo, Score
 
-LOCKED = KeyDigest(b"", b"")
+UNMATCHABLE_KEY = KeyDigest(b"", b"")
 """A digest that matches no key. An Ingress rejects requests until it receives its keys."""
 
 
@@ -85,7 +85,7 @@ class ServiceScorer:
             job_name=job_name,
         )
         results = await self._scorer.score(
-            len(conversations), _single_chunk(conversations), options
+            len(conversations), _yield_all_at_once(conversations), options
         )
         for result in results:
             if isinstance(result, InvalidInput | RevisionChanged):  # the batcher counts its own
@@ -105,7 +105,7 @@ class ServiceScorer:
             return False
         return self._scorer.encoder.ready()
 
-    def inspector(self) -> ServiceInspector:
+    def make_inspector(self) -> ServiceInspector:
         """Return an inspector that shares this scorer's application and encoder."""
         return ServiceInspector(self._app, self._scorer.encoder, self._max_tokens)
 
@@ -152,7 +152,7 @@ class ServiceInspector:
         """Create an inspector that accepts up to `max_tokens` tokens per request."""
         self._encoder = encoder
         self._max_tokens = max_tokens
-        self._state = CachedCall(functools.partial(read_status, app), FRESH_S)
+        self._status = CachedCall(functools.partial(read_status, app), FRESH_S)
         self._batcher = BatcherClient(app)
 
     async def tokenize(
@@ -162,17 +162,19 @@ class ServiceInspector:
         return await asyncio.to_thread(tokenized, encoder, conversations, self._max_tokens)
 
     async def status(self) -> Snapshot:
-        return await self._state.get()
+        return await self._status.get()
 
     async def reward_plan(self, *, deadline_s: float) -> RewardPlan | None:
         return await self._batcher.reward_plan(time.monotonic() + deadline_s)
 
 
-async def _single_chunk(conversations: Sequence[Conversation]) -> AsyncIterator[Mapping[int, Any]]:
+async def _yield_all_at_once(
+    conversations: Sequence[Conversation],
+) -> AsyncIterator[Mapping[int, Any]]:
     yield dict(enumerate(conversations))
 
 
-@serve.ingress(latest_http_app)
+@serve.ingress(get_latest_http_app)
 @on_one_loop
 class Ingress:
     """One HTTP server process. It is stateless, so several replicas can share the load."""
@@ -190,16 +192,16 @@ class Ingress:
         scorer = ServiceScorer(*args) if needs_model(config) else ModelFreeScorer(*args, rewards)
         self._config = config
         self._scorer = scorer
-        self._preparing: asyncio.Task[bool] | None = None
-        keep_service_client(batcher.app_name)
-        self._keys = KeyRing([LOCKED])
+        self._warmup: asyncio.Task[bool] | None = None
+        start_heartbeats(batcher.app_name)
+        self._keys = KeyRing([UNMATCHABLE_KEY])
         self._limit = RequestLimit(config.http)
         self._rows = RowScorer(batcher.app_name, metrics)
         app = build_http_app(
             scorer,
             config.http,
             metrics,
-            inspector=scorer.inspector(),
+            inspector=scorer.make_inspector(),
             sleeper=ServiceSleeper(batcher.app_name),
             keys=self._keys,
             limit=self._limit,
@@ -217,9 +219,9 @@ class Ingress:
             ConfigError: The keys are unusable, or the service would be exposed without keys.
         """
         keys = KeyRing.from_user_config(user_config, self._config.http)
-        running = http_host_and_port()
-        assert running is not None, "an Ingress is a replica of Serve"
-        host, _ = running
+        address = http_host_and_port()
+        assert address is not None, "an Ingress is a replica of Serve"
+        host, _ = address
         if problem := open_problem(self._config, host, len(keys)):
             raise ConfigError(problem)
         self._keys.replace(keys)
@@ -230,8 +232,8 @@ class Ingress:
 
     async def check_health(self) -> None:
         """Start loading the tokenizer early. Serve calls this periodically; it never fails."""
-        if self._preparing is None or (self._preparing.done() and not self._preparing.result()):
-            self._preparing = asyncio.create_task(self._scorer.ready())
+        if self._warmup is None or (self._warmup.done() and not self._warmup.result()):
+            self._warmup = asyncio.create_task(self._scorer.ready())
 
     async def is_ready(self) -> bool:
         """Return whether a replica is serving and its tokenizer is loaded in this process."""
@@ -259,7 +261,7 @@ class Ingress:
         yield await self._rows.score(row)
 
 
-PROCESSOR_KEYS = ("request_id", "idx_in_batch")
+RAY_DATA_KEYS = ("request_id", "idx_in_batch")
 """Keys that Ray Data adds to every row's request."""
 
 
@@ -290,22 +292,22 @@ class RowScorer:
 
     async def _score_row(self, row: Mapping[str, Any]) -> dict[str, Any]:
         names = ("priority", "deadline_s", "fields", "rewards", "adapter")
-        given = {name: row.get(name) for name in names}
-        item = {k: v for k, v in row.items() if k not in given and k not in PROCESSOR_KEYS}
-        check_call_options(given["priority"] or 0, given["deadline_s"])
-        conversation = one_conversation(_to_python(item))
-        deadline = given["deadline_s"] and time.monotonic() + given["deadline_s"]
-        fields = given["fields"]
+        row_options = {name: row.get(name) for name in names}
+        item = {k: v for k, v in row.items() if k not in row_options and k not in RAY_DATA_KEYS}
+        check_call_options(row_options["priority"] or 0, row_options["deadline_s"])
+        conversation = parse_single_conversation(_to_python(item))
+        deadline = row_options["deadline_s"] and time.monotonic() + row_options["deadline_s"]
+        fields = row_options["fields"]
         self.n_inside += 1
         try:
             options = CallOptions(
-                given["priority"] or 0,
+                row_options["priority"] or 0,
                 deadline,
                 fields=check_fields(None if fields is None else [_to_python(fields)], 1),
-                rewards=check_asked(_to_python(given["rewards"])),
-                adapter=check_adapter(given["adapter"]),
+                rewards=check_asked(_to_python(row_options["rewards"])),
+                adapter=check_adapter(row_options["adapter"]),
             )
-            [result] = await self._scorer.score(1, _single_chunk([conversation]), options)
+            [result] = await self._scorer.score(1, _yield_all_at_once([conversation]), options)
         finally:
             self.n_inside -= 1
         if isinstance(result, RewardError):

@@ -16,24 +16,26 @@ from cluster.errors import InvalidInput
 from cluster.serving.client.roles import rename_sharegpt_roles
 from cluster.serving.http import schemas
 from cluster.serving.http.json_body import (
+    describe_json_type,
     describe_keys,
-    kind,
-    token_ids,
+    parse_token_ids,
 )
 from cluster.types import Conversation
 
 
-def _list_keys(form: type[schemas.Body], required: bool) -> list[str]:
-    return [key for key, field in form.model_fields.items() if field.is_required() == required]
+def _list_keys(schema: type[schemas.StrictBody], required: bool) -> list[str]:
+    return [key for key, field in schema.model_fields.items() if field.is_required() == required]
 
 
-*_FIRST, _LAST = ("{" + ", ".join(_list_keys(form, True)) + "}" for form in get_args(schemas.Item))
-FORMS = f"{', '.join(_FIRST)} or {_LAST}"
-FORM_BY_KEYS = {
-    frozenset((*_list_keys(form, True), *optional)): form
-    for form in get_args(schemas.Item)
-    for n in range(len(form.model_fields))
-    for optional in combinations(_list_keys(form, False), n)
+*_FIRST, _LAST = (
+    "{" + ", ".join(_list_keys(schema, True)) + "}" for schema in get_args(schemas.RequestItem)
+)
+ITEM_FORMS_TEXT = f"{', '.join(_FIRST)} or {_LAST}"
+SCHEMA_BY_KEYS = {
+    frozenset((*_list_keys(schema, True), *optional)): schema
+    for schema in get_args(schemas.RequestItem)
+    for n in range(len(schema.model_fields))
+    for optional in combinations(_list_keys(schema, False), n)
 }
 
 
@@ -54,24 +56,26 @@ class QueryItem:
     fields: Mapping[str, Any] | None = None
 
 
-def query_items(index: int, item: Any) -> Iterator[QueryItem]:
+def parse_item(index: int, item: Any) -> Iterator[QueryItem]:
     """Yield a `QueryItem` for each reward that the item requests, or one with its error."""
     try:
         if not isinstance(item, dict):
-            raise InvalidInput(f"an item must be an object, {FORMS}, not {kind(item)}")
-        form, fields = FORM_BY_KEYS.get(frozenset(item)), parse_fields(item)
-        if form is schemas.Group:
-            for response, conversation in enumerate(group_conversations(item)):
+            raise InvalidInput(
+                f"an item must be an object, {ITEM_FORMS_TEXT}, not {describe_json_type(item)}"
+            )
+        schema, fields = SCHEMA_BY_KEYS.get(frozenset(item)), parse_fields(item)
+        if schema is schemas.Group:
+            for response, conversation in enumerate(parse_group(item)):
                 yield QueryItem(index, response, conversation, fields)
         else:
-            yield QueryItem(index, None, _parse_conversation(form, item), fields)
+            yield QueryItem(index, None, _parse_conversation(schema, item), fields)
     except InvalidInput as error:
         yield QueryItem(index, None, error)
 
 
-def one_conversation(item: Any) -> Conversation:
+def parse_single_conversation(item: Any) -> Conversation:
     """Return the conversation of an item that is not a group. Raises InvalidInput."""
-    parsed = list(query_items(0, item))
+    parsed = list(parse_item(0, item))
     if len(parsed) != 1:
         raise InvalidInput("this route returns one reward per row: use `response`, not `responses`")
     conversation = parsed[0].conversation
@@ -80,7 +84,7 @@ def one_conversation(item: Any) -> Conversation:
     return conversation
 
 
-def group_conversations(item: Mapping[str, Any]) -> Iterator[Conversation | InvalidInput]:
+def parse_group(item: Mapping[str, Any]) -> Iterator[Conversation | InvalidInput]:
     """Lazily build a conversation per response of a group. Raises InvalidInput."""
     prompt, responses = _parse_prompt(item), item.get("responses")
     if not isinstance(responses, list) or not responses:
@@ -88,7 +92,7 @@ def group_conversations(item: Mapping[str, Any]) -> Iterator[Conversation | Inva
     return (
         _with_template_options(item, (prompt, response))
         if isinstance(response, str)
-        else InvalidInput(f"a response must be a string, not {kind(response)}")
+        else InvalidInput(f"a response must be a string, not {describe_json_type(response)}")
         for response in responses
     )
 
@@ -97,20 +101,22 @@ def parse_fields(item: Mapping[str, Any]) -> Mapping[str, Any] | None:
     """Return the item's `fields`. Raises InvalidInput."""
     fields = item.get("fields")
     if fields is not None and not isinstance(fields, dict):
-        raise InvalidInput(f"`fields` must be an object, not {kind(fields)}")
+        raise InvalidInput(f"`fields` must be an object, not {describe_json_type(fields)}")
     return fields
 
 
-def _parse_conversation(form: type[schemas.Body] | None, item: Mapping[str, Any]) -> Conversation:
-    if form is schemas.Templated:
+def _parse_conversation(
+    schema: type[schemas.StrictBody] | None, item: Mapping[str, Any]
+) -> Conversation:
+    if schema is schemas.Templated:
         return _parse_text(item, "text")
-    if form is schemas.Ids:
-        return token_ids(item["ids"], "ids")
-    if form is schemas.Chat:
+    if schema is schemas.Ids:
+        return parse_token_ids(item["ids"], "ids")
+    if schema is schemas.Chat:
         return _with_template_options(item, _parse_messages(item["messages"], "`messages` must be"))
-    if form is schemas.Pair:
+    if schema is schemas.Pair:
         return _with_template_options(item, (_parse_prompt(item), _parse_text(item, "response")))
-    raise InvalidInput(f"an item must be {FORMS}; found {describe_keys(item)}")
+    raise InvalidInput(f"an item must be {ITEM_FORMS_TEXT}; found {describe_keys(item)}")
 
 
 def _with_template_options(item: Mapping[str, Any], conversation: Conversation) -> Conversation:
@@ -124,10 +130,10 @@ def _parse_prompt(item: Mapping[str, Any]) -> Any:
     return _parse_messages(prompt, "`prompt` must be a string or")
 
 
-def _parse_messages(value: Any, must_be: str) -> Any:
+def _parse_messages(value: Any, error_prefix: str) -> Any:
     """Return a list that the encoder cannot mistake for token ids."""
     if not isinstance(value, list):
-        raise InvalidInput(f"{must_be} a list of messages, not {kind(value)}")
+        raise InvalidInput(f"{error_prefix} a list of messages, not {describe_json_type(value)}")
     if not value or type(value[0]) is not dict:
         return check_messages(value)
     return rename_sharegpt_roles(value)
@@ -136,5 +142,5 @@ def _parse_messages(value: Any, must_be: str) -> Any:
 def _parse_text(item: Mapping[str, Any], name: str) -> str:
     text = item[name]
     if not isinstance(text, str):
-        raise InvalidInput(f"`{name}` must be a string, not {kind(text)}")
+        raise InvalidInput(f"`{name}` must be a string, not {describe_json_type(text)}")
     return text

@@ -12,12 +12,12 @@ import numpy as np
 from cluster.errors import InvalidInput, TooLong
 from cluster.types import TokenIds
 
-CHEAP_BYTES = 2**17
+FAST_PARSE_BYTES = 2**17
 """A body up to this size parses in milliseconds, whatever it contains."""
 MIN_BYTES_PER_VALUE = 16
 """The minimum average size of the objects and lists in a larger body. The shortest message has 29
 bytes. Millions of empty values would block the process for seconds."""
-STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
+JSON_STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 
 
 def parse_object(body: bytes) -> dict[str, Any]:
@@ -31,9 +31,9 @@ def parse_object(body: bytes) -> dict[str, Any]:
         TooLong: The body consists of too many tiny values.
     """
     if (
-        len(body) > CHEAP_BYTES
+        len(body) > FAST_PARSE_BYTES
         and _has_too_many_values(body)
-        and _has_too_many_values(STRING.sub(b"", body), len(body))
+        and _has_too_many_values(JSON_STRING.sub(b"", body), len(body))
     ):
         raise TooLong(
             f"the body has more than one object or list for each {MIN_BYTES_PER_VALUE} bytes; "
@@ -41,11 +41,11 @@ def parse_object(body: bytes) -> dict[str, Any]:
         )
     value = _parse(body)
     if not isinstance(value, dict):
-        raise InvalidInput(f"the body must be a JSON object, not {kind(value)}")
+        raise InvalidInput(f"the body must be a JSON object, not {describe_json_type(value)}")
     return value
 
 
-def kind(value: object) -> str:
+def describe_json_type(value: object) -> str:
     """Return the JSON name of the value's type, with its article."""
     names = {dict: "an object", list: "a list", str: "a string", bool: "a boolean"}
     return "null" if value is None else names.get(type(value), "a number")
@@ -73,18 +73,18 @@ def to_integer(value: Any) -> int | None:
     return value if type(value) is int else None
 
 
-def token_ids(value: Any, name: str) -> TokenIds:
+def parse_token_ids(value: Any, name: str) -> TokenIds:
     """Convert a list of integers to an array. The encoder checks their range.
 
     Other values raise InvalidInput, since numpy would turn them into text or huge arrays.
     """
     if not isinstance(value, list) or not value:
-        actual = "an empty list" if value == [] else kind(value)
+        actual = "an empty list" if value == [] else describe_json_type(value)
         raise InvalidInput(f"`{name}` must be a list of at least one integer, not {actual}")
     ids = value if set(map(type, value)) == {int} else [to_integer(each) for each in value]
     if None in ids:
         position = ids.index(None)
-        actual = kind(value[position])
+        actual = describe_json_type(value[position])
         raise InvalidInput(f"`{name}` must be integers, but position {position} is {actual}")
     try:
         return np.array(ids, np.int64)

@@ -11,9 +11,9 @@ from fastapi import Request
 from cluster.config import HttpConfig
 from cluster.errors import InvalidInput, NotReady, Overloaded, TooLong, TooSlow
 
-QUICK_S = 1.0
+SLOW_UPLOAD_S = 1.0
 """Seconds after which an upload counts as slow."""
-UNREAD_BODIES = 32
+MAX_BUFFERED_BODIES = 32
 """Limit on the total size of unfinished uploads, as a multiple of `max_body_bytes`."""
 
 
@@ -25,11 +25,11 @@ class BodyReader:
     send, however many others are slow and however busy the machine is.
     """
 
-    def __init__(self, config: HttpConfig, quick_s: float = QUICK_S) -> None:
+    def __init__(self, config: HttpConfig, slow_upload_s: float = SLOW_UPLOAD_S) -> None:
         self._config = config
-        self._quick_s = quick_s
-        self._slow: dict[asyncio.Timeout, None] = {}
-        self._held_bytes = 0
+        self._slow_upload_s = slow_upload_s
+        self._slow_uploads: dict[asyncio.Timeout, None] = {}
+        self._buffered_bytes = 0
 
     async def read(self, request: Request) -> bytes:
         """Read the request body.
@@ -48,15 +48,15 @@ class BodyReader:
             )
         declared = request.headers.get("content-length", "")
         if declared.isdecimal() and int(declared[:20]) > max_bytes:
-            raise _too_long(max_bytes)
+            raise _make_body_size_error(max_bytes)
         body = bytearray()
         try:
-            with self._timed() as limit:
-                async with limit:
+            with self._track_upload() as timeout:
+                async with timeout:
                     async for chunk in request.stream():
                         if len(body) + len(chunk) > max_bytes:
-                            raise _too_long(max_bytes)
-                        self._hold(len(chunk))
+                            raise _make_body_size_error(max_bytes)
+                        self._reserve_buffer(len(chunk))
                         body += chunk
         except TimeoutError:
             seconds = self._config.body_timeout_s
@@ -65,38 +65,38 @@ class BodyReader:
                 "later uploads were also slow; send the body without pauses"
             ) from None
         finally:
-            self._held_bytes -= len(body)
+            self._buffered_bytes -= len(body)
         return bytes(body)
 
-    def _hold(self, n_bytes: int) -> None:
-        self._held_bytes += n_bytes
-        if self._held_bytes > UNREAD_BODIES * self._config.max_body_bytes:
-            self._held_bytes -= n_bytes
+    def _reserve_buffer(self, n_bytes: int) -> None:
+        self._buffered_bytes += n_bytes
+        if self._buffered_bytes > MAX_BUFFERED_BODIES * self._config.max_body_bytes:
+            self._buffered_bytes -= n_bytes
             raise Overloaded("too many request bodies are arriving at once", retry_after_s=1.0)
 
     @contextmanager
-    def _timed(self) -> Iterator[asyncio.Timeout]:
+    def _track_upload(self) -> Iterator[asyncio.Timeout]:
         """Yield a timeout that expires early if a newer slow upload needs the slot."""
         loop = asyncio.get_running_loop()
-        limit = asyncio.timeout(self._config.body_timeout_s)
+        timeout = asyncio.timeout(self._config.body_timeout_s)
 
         def mark_slow() -> None:
-            if len(self._slow) >= self._config.max_slow_bodies:
-                oldest = next(iter(self._slow))
-                del self._slow[oldest]
+            if len(self._slow_uploads) >= self._config.max_slow_bodies:
+                oldest = next(iter(self._slow_uploads))
+                del self._slow_uploads[oldest]
                 if not oldest.expired():
                     oldest.reschedule(loop.time())
-            self._slow[limit] = None
+            self._slow_uploads[timeout] = None
 
-        timer = loop.call_later(self._quick_s, mark_slow)
+        timer = loop.call_later(self._slow_upload_s, mark_slow)
         try:
-            yield limit
+            yield timeout
         finally:
             timer.cancel()
-            self._slow.pop(limit, None)
+            self._slow_uploads.pop(timeout, None)
 
 
-def _too_long(max_bytes: int) -> TooLong:
+def _make_body_size_error(max_bytes: int) -> TooLong:
     return TooLong(
         f"the body has more than {max_bytes} bytes; send fewer conversations per request, "
         "or raise http.max_body_bytes"
@@ -121,8 +121,8 @@ class RequestLimit:
         self._tokens = 0
 
     @contextmanager
-    def admit(self, least_tokens: int) -> Iterator[None]:
-        """Count a request of at least `least_tokens` tokens as in flight while the block runs.
+    def admit(self, min_tokens: int) -> Iterator[None]:
+        """Count a request of at least `min_tokens` tokens as in flight while the block runs.
 
         Measured by that lower bound, all requests together may hold as many tokens as a single
         request may. The true count is a few times larger: English has 4 to 5 characters per token,
@@ -139,14 +139,14 @@ class RequestLimit:
                 f"{self.n_inside} requests are being scored, see http.max_requests",
                 retry_after_s=1.0,
             )
-        if self.n_inside and self._tokens + least_tokens > self._max_tokens:
+        if self.n_inside and self._tokens + min_tokens > self._max_tokens:
             raise Overloaded(
                 "too much data is in flight in other requests; retry", retry_after_s=1.0
             )
         self.n_inside += 1
-        self._tokens += least_tokens
+        self._tokens += min_tokens
         try:
             yield
         finally:
             self.n_inside -= 1
-            self._tokens -= least_tokens
+            self._tokens -= min_tokens

@@ -14,12 +14,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from cluster.errors import RewardError
 from cluster.serving.http.errors import (
-    HEADER,
-    ErrorForm,
-    error_response,
-    unexpected,
-    use_form,
-    valid_request_id,
+    REQUEST_ID_HEADER,
+    ErrorFormatter,
+    make_error_response,
+    make_internal_error,
+    read_or_create_request_id,
+    set_error_formatter,
 )
 from cluster.serving.metrics import LOGGER, ServingMetrics, event
 
@@ -31,8 +31,8 @@ class RequestMiddleware:
         app: The wrapped application.
         metrics: Counts unexpected errors.
         echo_id: Add the id header to responses. Serve's proxy already adds it.
-        forms: The error format of each path, used until the body has been read. Other paths use the
-            native format.
+        error_formatters: The function that formats errors at each path, until the body has been
+            read. Other paths use the native format.
     """
 
     def __init__(
@@ -40,21 +40,23 @@ class RequestMiddleware:
         app: ASGIApp,
         metrics: ServingMetrics,
         echo_id: bool,
-        forms: Mapping[str, ErrorForm],
+        error_formatters: Mapping[str, ErrorFormatter],
     ) -> None:
         self._app = app
         self._metrics = metrics
         self._echo_id = echo_id
-        self._forms = forms
+        self._error_formatters = error_formatters
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        request_id = valid_request_id(Headers(scope=scope))
+        request_id = read_or_create_request_id(Headers(scope=scope))
         scope.setdefault("state", {})["request_id"] = request_id
         path: str = scope["path"]
-        use_form(scope, self._forms.get(path.removeprefix(scope.get("root_path", ""))))
+        set_error_formatter(
+            scope, self._error_formatters.get(path.removeprefix(scope.get("root_path", "")))
+        )
         started, status = time.perf_counter(), 0
 
         async def send_response(message: Message) -> None:
@@ -62,7 +64,7 @@ class RequestMiddleware:
             if message["type"] == "http.response.start":
                 status = message["status"]
                 if self._echo_id:
-                    MutableHeaders(scope=message)[HEADER] = request_id
+                    MutableHeaders(scope=message)[REQUEST_ID_HEADER] = request_id
             await send(message)
 
         try:
@@ -72,7 +74,9 @@ class RequestMiddleware:
             logging.getLogger(LOGGER).exception("request %s failed", request_id)
             if status:  # The response has started, so the server must close the connection.
                 raise
-            await error_response(unexpected(request_id), scope)(scope, receive, send_response)
+            await make_error_response(make_internal_error(request_id), scope)(
+                scope, receive, send_response
+            )
         finally:
             event(
                 "http_request",

@@ -23,30 +23,33 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from cluster.errors import NotReady
-from cluster.serving.http.dialects.table import by_path, error_forms
+from cluster.serving.http.dialects.table import by_path, map_error_formatters
 from cluster.serving.http.errors import (
-    ErrorForm,
-    error_response,
-    router_error,
-    use_form,
-    valid_request_id,
-    with_id,
+    ErrorFormatter,
+    make_error_response,
+    make_routing_error_response,
+    read_or_create_request_id,
+    replace_request_id,
+    set_error_formatter,
 )
 from cluster.types import Dialect
 
-VARIABLE = "RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH"
-MIDDLEWARES = "cluster.serving.http.proxy_errors:middlewares"
+CALLBACK_VARIABLE = "RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH"
+CALLBACK_IMPORT_PATH = "cluster.serving.http.proxy_errors:middlewares"
 PROXY_STATUSES = (408, 503)
 """Statuses that Serve's proxy generates itself, as plain text."""
-NATIVE = (
+NATIVE_PATHS = (
     *("/v1/score", "/v1/rank", "/v1/model", "/v1/tokenize", "/v1/status", "/v1/reward_plan"),
     *("/healthz", "/readyz"),
 )
-FORMS = error_forms(get_args(Dialect))
-SCORING = (*NATIVE, *(path for path in by_path(get_args(Dialect)) if path not in NATIVE))
+ERROR_FORMATTERS = map_error_formatters(get_args(Dialect))
+SERVICE_PATHS = (
+    *NATIVE_PATHS,
+    *(path for path in by_path(get_args(Dialect)) if path not in NATIVE_PATHS),
+)
 """Path suffixes of this service. Generic paths such as `/info` are excluded, because they may
 belong to another application."""
-ROUTES = "/-/routes"
+ROUTE_TABLE_PATH = "/-/routes"
 """The path at which a proxy lists its route prefixes."""
 
 
@@ -62,8 +65,8 @@ class ProxyErrors:
             return
         started = replaced = False
         status = 0
-        request_id = valid_request_id(Headers(scope=scope))
-        scope = {**scope, "headers": with_id(scope["headers"], request_id)}
+        request_id = read_or_create_request_id(Headers(scope=scope))
+        scope = {**scope, "headers": replace_request_id(scope["headers"], request_id)}
 
         async def send_response(message: Message) -> None:
             nonlocal started, replaced, status
@@ -76,14 +79,14 @@ class ProxyErrors:
         await self._app(scope, receive, send_response)
         if not (replaced or not started):
             return
-        prefixes = await self._prefixes(scope) if status == 404 else []
+        prefixes = await self._fetch_route_prefixes(scope) if status == 404 else []
         if prefixes:
-            response = _no_such_path(scope, request_id, prefixes)
+            response = _make_not_found_response(scope, request_id, prefixes)
         else:
-            response = _unavailable(scope, request_id)
+            response = _make_unavailable_response(scope, request_id)
         await response(scope, receive, send)
 
-    async def _prefixes(self, scope: Scope) -> list[str]:
+    async def _fetch_route_prefixes(self, scope: Scope) -> list[str]:
         """Return the proxy's route prefixes, or [] while it is waiting for its routes."""
         parts: list[bytes] = []
 
@@ -93,7 +96,7 @@ class ProxyErrors:
         async def collect(message: Message) -> None:
             parts.append(message.get("body", b""))
 
-        path = scope.get("root_path", "") + ROUTES
+        path = scope.get("root_path", "") + ROUTE_TABLE_PATH
         await self._app({**scope, "method": "GET", "path": path}, disconnect, collect)
         try:
             return sorted(json.loads(b"".join(parts)))
@@ -108,32 +111,36 @@ def middlewares() -> list[Middleware]:
 
 def set_proxy_errors() -> None:
     """Enable the middleware for a Ray cluster about to start, unless the user set another."""
-    os.environ.setdefault(VARIABLE, MIDDLEWARES)
+    os.environ.setdefault(CALLBACK_VARIABLE, CALLBACK_IMPORT_PATH)
 
 
 def _is_proxy_error(start: Message, path: str) -> bool:
-    kind = Headers(raw=list(start.get("headers", ()))).get("content-type", "")
+    content_type = Headers(raw=list(start.get("headers", ()))).get("content-type", "")
     status = start["status"]
-    matches = status in PROXY_STATUSES or (status == 404 and path.endswith(SCORING))
-    return matches and not kind.startswith("application/json")
+    matches = status in PROXY_STATUSES or (status == 404 and path.endswith(SERVICE_PATHS))
+    return matches and not content_type.startswith("application/json")
 
 
-def _form(path: str) -> ErrorForm | None:
+def _find_error_formatter(path: str) -> ErrorFormatter | None:
     """Return the error format of the longest known suffix, since an app can have any prefix."""
-    ending = max((each for each in (*NATIVE, *FORMS) if path.endswith(each)), key=len, default="")
-    return FORMS.get(ending)
+    suffix = max(
+        (each for each in (*NATIVE_PATHS, *ERROR_FORMATTERS) if path.endswith(each)),
+        key=len,
+        default="",
+    )
+    return ERROR_FORMATTERS.get(suffix)
 
 
-def _no_such_path(scope: Scope, request_id: str, prefixes: list[str]) -> Response:
+def _make_not_found_response(scope: Scope, request_id: str, prefixes: list[str]) -> Response:
     message = (
         f"no application serves {scope['path']!a:.200}; put the prefix of one before it: "
         f"{', '.join(prefixes)}"
     )
-    return router_error(HTTPException(404, message), request_id)
+    return make_routing_error_response(HTTPException(404, message), request_id)
 
 
-def _unavailable(scope: Scope, request_id: str) -> Response:
+def _make_unavailable_response(scope: Scope, request_id: str) -> Response:
     error = NotReady("the process for this request has ended or is still starting; try again")
     scope = {**scope, "state": {"request_id": request_id}}
-    use_form(scope, _form(scope["path"]))
-    return error_response(error, scope)
+    set_error_formatter(scope, _find_error_formatter(scope["path"]))
+    return make_error_response(error, scope)

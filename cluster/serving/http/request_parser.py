@@ -25,24 +25,11 @@ from cluster.serving.calls import (
     check_job_name,
     check_per_turn,
     check_step,
-    too_many_tokens,
+    make_token_limit_error,
 )
 from cluster.serving.http import schemas
-from cluster.serving.http.item_parser import (
-    QueryItem,
-    group_conversations,
-    parse_fields,
-    query_items,
-)
-from cluster.serving.http.item_parser import one_conversation as one_conversation
-from cluster.serving.http.json_body import CHEAP_BYTES as CHEAP_BYTES
-from cluster.serving.http.json_body import kind as kind
-from cluster.serving.http.json_body import parse_object as parse_object
-from cluster.serving.http.json_body import (
-    reject_unknown_keys,
-    to_integer,
-)
-from cluster.serving.http.json_body import token_ids as token_ids
+from cluster.serving.http.item_parser import QueryItem, parse_fields, parse_group, parse_item
+from cluster.serving.http.json_body import describe_json_type, reject_unknown_keys, to_integer
 from cluster.types import ChatWithTools, Conversation
 
 CHARS_PER_TOKEN = 16
@@ -56,14 +43,14 @@ class ScoreQuery:
     """A parsed request. `Client.score` documents the options that are not listed here.
 
     Attributes:
-        wanted: The requested rewards, in order.
-        least_tokens: A lower bound on the request's tokens, for admission control.
+        items: The requested rewards, in order.
+        min_tokens: A lower bound on the request's tokens, for admission control.
         deadline_s: The timeout, in seconds from now.
         model: The `model` field of a compatible API, which may name an adapter.
     """
 
-    wanted: list[QueryItem]
-    least_tokens: int
+    items: list[QueryItem]
+    min_tokens: int
     priority: int
     deadline_s: float
     transforms: tuple[TransformConfig, ...] = ()
@@ -75,49 +62,49 @@ class ScoreQuery:
     per_turn: bool = False
 
 
-def score_query(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQuery:
+def parse_score_request(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQuery:
     """Parse a body of /v1/score. Raises InvalidInput or TooLong."""
     reject_unknown_keys(body, set(schemas.ScoreRequest.model_fields))
-    items = body.get("conversations")
-    if not isinstance(items, list):
-        actual = kind(items) if "conversations" in body else "missing"
+    raw_items = body.get("conversations")
+    if not isinstance(raw_items, list):
+        actual = describe_json_type(raw_items) if "conversations" in body else "missing"
         raise InvalidInput(f"`conversations` must be a list, not {actual}")
-    wanted: list[QueryItem] = []
-    for index, item in enumerate(items):
-        wanted.extend(islice(query_items(index, item), limits.max_items + 1))
-        if len(wanted) > limits.max_items:
-            raise _too_many_items(limits.max_items)
-    return _make_query(body, wanted, limits)
+    items: list[QueryItem] = []
+    for index, item in enumerate(raw_items):
+        items.extend(islice(parse_item(index, item), limits.max_items + 1))
+        if len(items) > limits.max_items:
+            raise _make_item_limit_error(limits.max_items)
+    return _make_query(body, items, limits)
 
 
-def flat_query(
+def build_dialect_query(
     conversations: Sequence[Conversation | InvalidInput], priority: int, limits: HttpConfig
 ) -> ScoreQuery:
     """Build the query for a request to a compatible API. Raises TooLong."""
     if len(conversations) > limits.max_items:
-        raise _too_many_items(limits.max_items)
-    wanted = [QueryItem(i, None, each) for i, each in enumerate(conversations)]
+        raise _make_item_limit_error(limits.max_items)
+    items = [QueryItem(i, None, each) for i, each in enumerate(conversations)]
     options = {"priority": min(priority, limits.max_priority), "transforms": []}
-    return _make_query(options, wanted, limits)
+    return _make_query(options, items, limits)
 
 
-def rank_query(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQuery:
+def parse_rank_request(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQuery:
     """Parse a body of /v1/rank, which is one group. Raises InvalidInput or TooLong."""
     reject_unknown_keys(body, set(schemas.RankRequest.model_fields))
-    conversations = islice(group_conversations(body), limits.max_items + 1)
+    conversations = islice(parse_group(body), limits.max_items + 1)
     fields = parse_fields(body)
     group = [QueryItem(0, i, each, fields) for i, each in enumerate(conversations)]
     if len(group) > limits.max_items:
-        raise _too_many_items(limits.max_items)
+        raise _make_item_limit_error(limits.max_items)
     return _make_query(body, group, limits)
 
 
-def _make_query(body: Mapping[str, Any], wanted: list[QueryItem], limits: HttpConfig) -> ScoreQuery:
-    min_tokens = least_tokens(wanted)
+def _make_query(body: Mapping[str, Any], items: list[QueryItem], limits: HttpConfig) -> ScoreQuery:
+    min_tokens = _estimate_min_tokens(items)
     if min_tokens > limits.max_tokens_per_request:
-        raise too_many_tokens(limits.max_tokens_per_request)
+        raise make_token_limit_error(limits.max_tokens_per_request)
     if per_turn := check_per_turn(body.get("per_turn")):
-        min_tokens = max(min_tokens, _count_expansion(wanted, limits.max_tokens_per_request))
+        min_tokens = max(min_tokens, _count_expansion(items, limits.max_tokens_per_request))
     raw_priority, deadline_s, transforms, step = map(
         body.get, ("priority", "deadline_s", "transforms", "step")
     )
@@ -135,7 +122,7 @@ def _make_query(body: Mapping[str, Any], wanted: list[QueryItem], limits: HttpCo
     if not deadline_s > 0:
         raise InvalidInput("deadline_s must be a number of seconds above 0")
     return ScoreQuery(
-        wanted,
+        items,
         min_tokens,
         priority,
         float(min(deadline_s, limits.deadline_s)),
@@ -162,7 +149,7 @@ def _count_expansion(items: Sequence[QueryItem], max_tokens: int) -> int:
     return n_chars // EXPANDED_CHARS_PER_TOKEN
 
 
-def least_tokens(wanted: Sequence[QueryItem]) -> int:
+def _estimate_min_tokens(items: Sequence[QueryItem]) -> int:
     """Return a lower bound on the request's tokens, without tokenizing.
 
     A small body can expand to millions of tokens, since each response of a group repeats the
@@ -170,20 +157,20 @@ def least_tokens(wanted: Sequence[QueryItem]) -> int:
     """
     prompt_tokens: dict[int, int] = {}  # by identity: the responses of a group share one prompt
     total = 0
-    for each in wanted:
-        conversation = each.conversation
+    for item in items:
+        conversation = item.conversation
         if isinstance(conversation, InvalidInput):
             continue
         if isinstance(conversation, tuple):
             if id(conversation[0]) not in prompt_tokens:
-                prompt_tokens[id(conversation[0])] = _min_tokens(conversation[0])
-            total += prompt_tokens[id(conversation[0])] + _min_tokens(conversation[1])
+                prompt_tokens[id(conversation[0])] = _estimate_part_tokens(conversation[0])
+            total += prompt_tokens[id(conversation[0])] + _estimate_part_tokens(conversation[1])
         else:
-            total += _min_tokens(conversation)
+            total += _estimate_part_tokens(conversation)
     return total
 
 
-def _min_tokens(part: Any) -> int:
+def _estimate_part_tokens(part: Any) -> int:
     if isinstance(part, ChatWithTools):
         part = part.messages
     if isinstance(part, np.ndarray):
@@ -202,7 +189,7 @@ def _count_chars(content: Any) -> int:
     return len(content) if isinstance(content, str) else 0
 
 
-def _too_many_items(max_items: int) -> TooLong:
+def _make_item_limit_error(max_items: int) -> TooLong:
     return TooLong(
         f"more than {max_items} conversations; split the request, or raise http.max_items"
     )

@@ -14,11 +14,11 @@ from cluster.data.transforms import as_json
 from cluster.errors import Overloaded, RewardError
 from cluster.serving.calls import ScoreResult
 from cluster.serving.http.errors import (
-    detail,
-    native_error,
-    representative_error,
-    retry_after,
-    sendable,
+    escape_invalid_utf8,
+    make_native_error_response,
+    make_retry_after_header,
+    pick_representative_error,
+    render_error,
 )
 from cluster.serving.http.item_parser import QueryItem
 from cluster.serving.http.request_parser import ScoreQuery
@@ -28,37 +28,39 @@ from cluster.types import Component, Score
 OMITTED_IF_EMPTY = ("retemplated", "objectives", "steps", "components", "unrouted", "turn_rewards")
 
 
-def score_response(
+def render_score_response(
     query: ScoreQuery, results_N: Sequence[ScoreResult], request_id: str
 ) -> Response:
     """Render the results in request order."""
-    entries = [_render_entry(w, r) for w, r in zip(query.wanted, results_N, strict=True)]
-    return _render("results", entries, query, results_N, request_id)
+    entries = [_render_entry(item, r) for item, r in zip(query.items, results_N, strict=True)]
+    return _render_scores("results", entries, query, results_N, request_id)
 
 
-def rank_response(query: ScoreQuery, results_N: Sequence[ScoreResult], request_id: str) -> Response:
+def render_rank_response(
+    query: ScoreQuery, results_N: Sequence[ScoreResult], request_id: str
+) -> Response:
     """Render the results by descending raw reward, with ties in request order and errors last."""
 
-    def key(index: int) -> float:
+    def get_sort_key(index: int) -> float:
         result = results_N[index]
         return -result.reward if isinstance(result, Score) else math.inf
 
-    order = sorted(range(len(results_N)), key=key)
-    entries = [_render_entry(query.wanted[i], results_N[i]) for i in order]
-    return _render("ranking", entries, query, results_N, request_id)
+    order = sorted(range(len(results_N)), key=get_sort_key)
+    entries = [_render_entry(query.items[i], results_N[i]) for i in order]
+    return _render_scores("ranking", entries, query, results_N, request_id)
 
 
-def tokenize_response(
+def render_tokenize_response(
     query: ScoreQuery, results_N: Sequence[TokenizedChat | RewardError], request_id: str
 ) -> Response:
     """Render the tokens of each conversation in request order."""
-    entries = [_render_entry(w, r) for w, r in zip(query.wanted, results_N, strict=True)]
+    entries = [_render_entry(item, r) for item, r in zip(query.items, results_N, strict=True)]
     if failed := _render_total_failure(query, results_N, entries, request_id):
         return failed
     return Response(to_json({"results": entries}), media_type="application/json")
 
 
-def _render(
+def _render_scores(
     name: str,
     entries: list[dict[str, Any]],
     query: ScoreQuery,
@@ -68,11 +70,11 @@ def _render(
     if failed := _render_total_failure(query, results_N, entries, request_id):
         return failed
     overloaded = next((result for result in results_N if isinstance(result, Overloaded)), None)
-    headers = None if overloaded is None else retry_after(overloaded)
+    headers = None if overloaded is None else make_retry_after_header(overloaded)
     scores = [result for result in results_N if isinstance(result, Score)]
     body: dict[str, Any] = {
-        "model": _common_value([score.model for score in scores]),
-        "revision": _common_value([score.revision for score in scores]),
+        "model": _find_common_value([score.model for score in scores]),
+        "revision": _find_common_value([score.revision for score in scores]),
         name: entries,
     }
     if query.transforms:
@@ -85,22 +87,22 @@ def _render_total_failure(
 ) -> Response | None:
     """Return an error response if every requested item failed, and otherwise None."""
     errors = [
-        result.at(wanted.item)
-        for wanted, result in zip(query.wanted, results_N, strict=True)
+        result.at(item.item)
+        for item, result in zip(query.items, results_N, strict=True)
         if isinstance(result, RewardError)
     ]
     if errors and len(errors) == len(results_N):
-        return native_error(representative_error(errors), request_id, entries)
+        return make_native_error_response(pick_representative_error(errors), request_id, entries)
     return None
 
 
-def _render_entry(wanted: QueryItem, result: ScoreResult | TokenizedChat) -> dict[str, Any]:
-    entry: dict[str, Any] = {"item": wanted.item}
-    if wanted.response is not None:
-        entry["response"] = wanted.response
+def _render_entry(item: QueryItem, result: ScoreResult | TokenizedChat) -> dict[str, Any]:
+    entry: dict[str, Any] = {"item": item.item}
+    if item.response is not None:
+        entry["response"] = item.response
     if isinstance(result, RewardError):
-        entry["error"] = detail(result.at(wanted.item))
-        return entry | _composite_fields(result)
+        entry["error"] = render_error(result.at(item.item))
+        return entry | _render_composite_fields(result)
     for name in result.__slots__:
         entry[name] = getattr(result, name)
     if entry.get("transformed_reward", 0) is None:
@@ -108,10 +110,10 @@ def _render_entry(wanted: QueryItem, result: ScoreResult | TokenizedChat) -> dic
     for name in OMITTED_IF_EMPTY:
         if not entry.get(name, True):
             del entry[name]
-    return entry | _composite_fields(result) if isinstance(result, Score) else entry
+    return entry | _render_composite_fields(result) if isinstance(result, Score) else entry
 
 
-def _composite_fields(result: ScoreResult) -> dict[str, Any]:
+def _render_composite_fields(result: ScoreResult) -> dict[str, Any]:
     # `failures` is separate because released clients reject unknown keys inside a component.
     fields = {
         "components": {name: _render_component(one) for name, one in result.components.items()},
@@ -127,10 +129,10 @@ def _composite_fields(result: ScoreResult) -> dict[str, Any]:
 
 def _render_component(component: Component) -> dict[str, Any]:
     if component.message:
-        component = replace(component, message=sendable(component.message))
+        component = replace(component, message=escape_invalid_utf8(component.message))
     return component.record()
 
 
-def _common_value(values: Sequence[str]) -> str | None:
+def _find_common_value(values: Sequence[str]) -> str | None:
     """Return the value that all results share, or None if they differ or there are none."""
     return values[0] if values and all(value == values[0] for value in values) else None

@@ -2,7 +2,7 @@
 
 A route parses the request, calls the scorer and renders the results. The status is 200 if at least
 one item has a reward, or if there are no items. If every item fails, the response has the status of
-`errors.representative_error`, and each item's error is in `results`.
+the error that `errors.pick_representative_error` selects, and each item's error is in `results`.
 """
 
 from __future__ import annotations
@@ -15,74 +15,76 @@ from cluster.errors import NotReady
 from cluster.serving.client.plan_json import plan_to_json
 from cluster.serving.http import schemas
 from cluster.serving.http.api_keys import require_key
-from cluster.serving.http.dialects.routes import answer
-from cluster.serving.http.dialects.table import NATIVE, by_path, taking
+from cluster.serving.http.dialects.routes import handle_dialect_request
+from cluster.serving.http.dialects.table import NATIVE_SCORE_PATH, by_path, taking
 from cluster.serving.http.errors import (
-    MEANING,
-    error_response,
-    error_statuses,
-    request_id_of,
-    use_form,
+    STATUS_DESCRIPTIONS,
+    get_request_id,
+    group_codes_by_status,
+    make_error_response,
+    set_error_formatter,
 )
-from cluster.serving.http.request_parser import rank_query, score_query
+from cluster.serving.http.request_parser import parse_rank_request, parse_score_request
 from cluster.serving.http.responses import (
-    rank_response,
-    score_response,
-    tokenize_response,
+    render_rank_response,
+    render_score_response,
+    render_tokenize_response,
 )
 from cluster.serving.http.service import Inspector, Service, Sleeper
 from cluster.serving.status import as_record
 from cluster.types import ModelInfo
 
 
-def native_routes(service: Service) -> APIRouter:
+def build_native_routes(service: Service) -> APIRouter:
     """Return the routes under /v1, which require a key, and the probes, which do not."""
     routes = APIRouter()
-    routes.include_router(_scoring_routes(service))
-    routes.include_router(_health_routes(service))
+    routes.include_router(_build_scoring_routes(service))
+    routes.include_router(_build_health_routes(service))
     return routes
 
 
-def guarded_routes(service: Service, tag: str, prefix: str = "/v1") -> APIRouter:
+def _make_authenticated_router(service: Service, tag: str, prefix: str = "/v1") -> APIRouter:
     """Return an empty router whose routes require a key."""
     key = Depends(require_key(service.keys, service.config.open_to_network))
-    return APIRouter(prefix=prefix, dependencies=[key], tags=[tag], responses=_failures())
+    return APIRouter(
+        prefix=prefix, dependencies=[key], tags=[tag], responses=_describe_error_responses()
+    )
 
 
-def _scoring_routes(service: Service) -> APIRouter:
+def _build_scoring_routes(service: Service) -> APIRouter:
     config = service.config
-    routes = guarded_routes(service, "rewards")
-    others = by_path(config.dialects).get(NATIVE, ())
+    routes = _make_authenticated_router(service, "rewards")
+    dialect_endpoints = by_path(config.dialects).get(NATIVE_SCORE_PATH, ())
 
     @routes.post(
         "/score",
         summary="Score conversations",
         response_model=schemas.ScoreResponse,
-        openapi_extra=schemas.request_body(schemas.ScoreRequest, schemas.SCORE_EXAMPLE),
+        openapi_extra=schemas.describe_request_body(schemas.ScoreRequest, schemas.SCORE_EXAMPLE),
     )
     async def score(request: Request) -> Response:
         """Return a reward for each conversation, in order. An item that cannot be scored gets an
         error and does not affect the others. If every item fails, the response has an error status
         (429, 503 and 504 take precedence) and lists each item's error."""
-        body = await service.body(request)
-        if other := taking(others, body):
-            use_form(request.scope, other.error)
-            return await answer(service, other, body, request_id_of(request))
-        query = score_query(body, config)
-        results = await service.results(query)
-        return score_response(query, results, request_id_of(request))
+        body = await service.read_body(request)
+        if endpoint := taking(dialect_endpoints, body):
+            set_error_formatter(request.scope, endpoint.format_error)
+            return await handle_dialect_request(service, endpoint, body, get_request_id(request))
+        query = parse_score_request(body, config)
+        results = await service.score(query)
+        return render_score_response(query, results, get_request_id(request))
 
     @routes.post(
         "/rank",
         summary="Rank responses to one prompt",
         response_model=schemas.RankResponse,
-        openapi_extra=schemas.request_body(schemas.RankRequest, schemas.RANK_EXAMPLE),
+        openapi_extra=schemas.describe_request_body(schemas.RankRequest, schemas.RANK_EXAMPLE),
     )
     async def rank(request: Request) -> Response:
         """Sort the responses by descending raw reward, with ties in order and errors last."""
-        query = rank_query(await service.body(request), config)
-        results = await service.results(query)
-        return rank_response(query, results, request_id_of(request))
+        query = parse_rank_request(await service.read_body(request), config)
+        results = await service.score(query)
+        return render_rank_response(query, results, get_request_id(request))
 
     @routes.get("/model", summary="Describe the served model")
     async def model() -> ModelInfo:
@@ -92,7 +94,7 @@ def _scoring_routes(service: Service) -> APIRouter:
     return routes
 
 
-def _health_routes(service: Service) -> APIRouter:
+def _build_health_routes(service: Service) -> APIRouter:
     routes = APIRouter(tags=["health"])
 
     @routes.head("/healthz", include_in_schema=False, response_model=None)
@@ -106,53 +108,53 @@ def _health_routes(service: Service) -> APIRouter:
         "/readyz",
         summary="Readiness probe",
         response_model=schemas.Health,
-        responses=_failures(503),
+        responses=_describe_error_responses(503),
     )
     async def readyz(request: Request) -> Response | schemas.Health:
         """Return 200 if a replica can score or the service is asleep. Return 503 during startup and
         shutdown, and while no replica is available."""
-        if await service.ready():
+        if await service.is_ready():
             return schemas.Health(status="ready")
         # Returned instead of raised, so that readiness probes are not counted as errors.
         error = NotReady(
             "no replica is ready yet, or its tokenizer is still loading; wait, or see the log"
         )
-        return error_response(error, request.scope)
+        return make_error_response(error, request.scope)
 
     return routes
 
 
-def _failures(*only: int) -> dict[int | str, dict[str, Any]]:
+def _describe_error_responses(*statuses: int) -> dict[int | str, dict[str, Any]]:
     """Generate the OpenAPI error responses from the error classes."""
     return {
         status: {
             "model": schemas.ErrorResponse,
-            "description": f"{MEANING[status]} Codes: {', '.join(f'`{c}`' for c in codes)}.",
+            "description": f"{STATUS_DESCRIPTIONS[status]} Codes: `{'`, `'.join(codes)}`.",
         }
-        for status, codes in error_statuses().items()
-        if not only or status in only
+        for status, codes in group_codes_by_status().items()
+        if not statuses or status in statuses
     }
 
 
-def inspection_routes(service: Service, inspector: Inspector) -> APIRouter:
+def build_inspection_routes(service: Service, inspector: Inspector) -> APIRouter:
     """Return /v1/tokenize, /v1/status and /v1/reward_plan, which require a key."""
-    routes = guarded_routes(service, "inspection")
+    routes = _make_authenticated_router(service, "inspection")
 
     @routes.post(
         "/tokenize",
         summary="Tokenize conversations",
         response_model=schemas.TokenizeResponse,
-        openapi_extra=schemas.request_body(schemas.ScoreRequest, schemas.SCORE_EXAMPLE),
+        openapi_extra=schemas.describe_request_body(schemas.ScoreRequest, schemas.SCORE_EXAMPLE),
     )
     async def tokenize(request: Request) -> Response:
         """Return the token ids that the model would score for each conversation, and the text of
         each token. The body is the same as for /v1/score."""
-        query = score_query(await service.body(request), service.config)
-        with service.limit.admit(query.least_tokens):
-            results = await service.each_valid(
+        query = parse_score_request(await service.read_body(request), service.config)
+        with service.limit.admit(query.min_tokens):
+            results = await service.process_valid_items(
                 query, lambda valid: inspector.tokenize(valid, deadline_s=query.deadline_s)
             )
-        return tokenize_response(query, results, request_id_of(request))
+        return render_tokenize_response(query, results, get_request_id(request))
 
     @routes.get("/status", summary="Get the service's status", response_model=None)
     async def status() -> dict[str, Any]:
@@ -173,9 +175,9 @@ def inspection_routes(service: Service, inspector: Inspector) -> APIRouter:
     return routes
 
 
-def sleep_routes(service: Service, sleeper: Sleeper) -> APIRouter:
+def build_sleep_routes(service: Service, sleeper: Sleeper) -> APIRouter:
     """Return /sleep, /wake_up and /is_sleeping, which respond as in vLLM's development mode."""
-    routes = guarded_routes(service, "sleep", prefix="")
+    routes = _make_authenticated_router(service, "sleep", prefix="")
     deadline_s = service.config.deadline_s
 
     @routes.post("/sleep", summary="Sleep and release GPU memory", response_model=None)

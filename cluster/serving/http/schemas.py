@@ -12,13 +12,13 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, ConfigDict, Field, StrictBool, StrictInt, StrictStr
 from pydantic.json_schema import models_json_schema
 
-from cluster.serving.calls import JOB_NAME
+from cluster.serving.calls import JOB_NAME_PATTERN
 from cluster.types import MAX_PRIORITY, MAX_STEP, Numerics, TransformName
 
-REFERENCE = "#/components/schemas/{model}"
+REF_TEMPLATE = "#/components/schemas/{model}"
 
 
-class Body(BaseModel):
+class StrictBody(BaseModel):
     """A request object. Unknown keys are rejected, so that a typo cannot select a default."""
 
     model_config = ConfigDict(extra="forbid")
@@ -31,7 +31,7 @@ class TextPart(BaseModel):
     text: StrictStr
 
 
-Content = Annotated[
+MessageContent = Annotated[
     StrictStr | Annotated[list[TextPart], Field(min_length=1)],
     Field(description="A text, or text parts, which are joined by a newline."),
 ]
@@ -42,7 +42,7 @@ class ChatMessage(BaseModel):
     (which allows a null `content`), `tool_call_id` and `name`. Other keys are ignored."""
 
     role: Annotated[StrictStr, Field(pattern=r"\S", examples=["user"])]
-    content: Annotated[Content, Field(examples=["What is 2 + 2?"])]
+    content: Annotated[MessageContent, Field(examples=["What is 2 + 2?"])]
 
 
 Messages = Annotated[list[ChatMessage], Field(min_length=1)]
@@ -51,7 +51,7 @@ Prompt = Annotated[
 ]
 
 
-class WithFields(Body):
+class ItemWithFields(StrictBody):
     """An item with per-sample metadata."""
 
     fields: Annotated[
@@ -60,7 +60,7 @@ class WithFields(Body):
     ] = None
 
 
-class TemplateOptions(WithFields):
+class TemplateOptions(ItemWithFields):
     """Additional inputs of the model's chat template."""
 
     tools: Annotated[
@@ -93,29 +93,29 @@ class Group(TemplateOptions):
     responses: Annotated[list[StrictStr], Field(min_length=1)]
 
 
-class Templated(WithFields):
+class Templated(ItemWithFields):
     """Text to which the chat template was already applied. The model's BOS policy applies."""
 
     text: Annotated[StrictStr, Field(min_length=1)]
 
 
-class Ids(WithFields):
+class Ids(ItemWithFields):
     """Token ids of this model's tokenizer, scored exactly as they are."""
 
     ids: Annotated[list[Annotated[StrictInt, Field(ge=0)]], Field(min_length=1)]
 
 
-Item = Chat | Pair | Group | Templated | Ids
+RequestItem = Chat | Pair | Group | Templated | Ids
 
 
-class Transform(Body):
+class Transform(StrictBody):
     """One reward transform, as in the setting `http.transforms`."""
 
     name: TransformName
     parameters: dict[str, Any] = {}
 
 
-class CallOptions(Body):
+class RequestOptions(StrictBody):
     """The options of a scoring request."""
 
     priority: Annotated[
@@ -150,7 +150,10 @@ class CallOptions(Body):
     ] = None
     job: Annotated[
         StrictStr | None,
-        Field(pattern=JOB_NAME, description="The training job, used to group reward statistics."),
+        Field(
+            pattern=JOB_NAME_PATTERN,
+            description="The training job, used to group reward statistics.",
+        ),
     ] = None
     per_turn: Annotated[
         StrictBool | None,
@@ -158,20 +161,20 @@ class CallOptions(Body):
     ] = None
 
 
-class ScoreRequest(CallOptions):
+class ScoreRequest(RequestOptions):
     """Conversations to score, in any mix of the forms."""
 
-    conversations: list[Item]
+    conversations: list[RequestItem]
 
 
-class RankRequest(CallOptions, TemplateOptions):
+class RankRequest(RequestOptions, TemplateOptions):
     """Responses to one prompt, to be ranked."""
 
     prompt: Prompt
     responses: Annotated[list[StrictStr], Field(min_length=1)]
 
 
-class Place(BaseModel):
+class ResultPosition(BaseModel):
     """The position of a result in the request."""
 
     item: Annotated[int, Field(description="Index into `conversations`.")]
@@ -230,7 +233,7 @@ Unrouted = Annotated[
 ]
 
 
-class Scored(Place):
+class Scored(ResultPosition):
     """A reward, and how it was computed."""
 
     reward: Annotated[
@@ -280,7 +283,7 @@ class ErrorDetail(BaseModel):
     sample_fault: SampleFault = None
 
 
-class Failed(Place):
+class Failed(ResultPosition):
     """An item without a reward."""
 
     error: ErrorDetail
@@ -289,7 +292,7 @@ class Failed(Place):
     unrouted: Unrouted = None
 
 
-Transforms = Annotated[
+AppliedTransforms = Annotated[
     list[Transform] | None,
     Field(description="The transforms that were applied, in order; absent without any."),
 ]
@@ -305,10 +308,10 @@ class ScoreResponse(BaseModel):
     model: str | None
     revision: str | None
     results: list[Scored | Failed]
-    transforms: Transforms = None
+    transforms: AppliedTransforms = None
 
 
-class Tokenized(Place):
+class Tokenized(ResultPosition):
     """A tokenized conversation."""
 
     ids: Annotated[list[int], Field(description="Token ids, special tokens included.")]
@@ -330,7 +333,7 @@ class RankResponse(BaseModel):
     model: str | None
     revision: str | None
     ranking: list[Scored | Failed]
-    transforms: Transforms = None
+    transforms: AppliedTransforms = None
 
 
 class ErrorResponse(BaseModel):
@@ -382,16 +385,16 @@ SCORE_EXAMPLE: dict[str, Any] = {
 RANK_EXAMPLE: dict[str, Any] = {"prompt": "Name a prime.", "responses": ["8", "7"]}
 
 
-def request_body(model: type[BaseModel], example: dict[str, Any]) -> dict[str, Any]:
-    """Return the OpenAPI `requestBody` that refers to one of `request_schemas`."""
-    content = {"schema": {"$ref": REFERENCE.format(model=model.__name__)}, "example": example}
+def describe_request_body(model: type[BaseModel], example: dict[str, Any]) -> dict[str, Any]:
+    """Return the OpenAPI `requestBody` that refers to one of `build_request_schemas`."""
+    content = {"schema": {"$ref": REF_TEMPLATE.format(model=model.__name__)}, "example": example}
     return {"requestBody": {"required": True, "content": {"application/json": content}}}
 
 
-def request_schemas() -> dict[str, Any]:
+def build_request_schemas() -> dict[str, Any]:
     """Return the JSON schemas of the request bodies, for the OpenAPI components."""
     _, definitions = models_json_schema(
-        [(ScoreRequest, "validation"), (RankRequest, "validation")], ref_template=REFERENCE
+        [(ScoreRequest, "validation"), (RankRequest, "validation")], ref_template=REF_TEMPLATE
     )
     schemas: dict[str, Any] = definitions["$defs"]
     return schemas

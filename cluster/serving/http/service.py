@@ -32,7 +32,7 @@ from cluster.types import Conversation, Encoding, ModelInfo, Score
 T = TypeVar("T")
 
 
-class AdapterNames:
+class AdapterResolver:
     """Resolves the `model` field of a compatible API to an adapter.
 
     Without adapters, every name means the base model. Once an adapter has been seen, any other name
@@ -44,7 +44,7 @@ class AdapterNames:
         self._seen: set[str] = set()
         self._model = ""
 
-    async def named(self, model: str, scorer: Scorer, deadline_s: float) -> str:
+    async def resolve(self, model: str, scorer: Scorer, deadline_s: float) -> str:
         """Return the adapter that `model` or `base:adapter` names, or "" for the base model.
 
         Raises:
@@ -88,39 +88,39 @@ class Service:
     metrics: ServingMetrics
     keys: KeyRing
     limit: RequestLimit
-    bodies: BodyReader
+    body_reader: BodyReader
     activated: bool = False
-    adapters: AdapterNames = field(default_factory=AdapterNames)
+    adapters: AdapterResolver = field(default_factory=AdapterResolver)
     breaker: CircuitBreaker = field(default_factory=CircuitBreaker)
 
-    async def body(self, request: Request) -> dict[str, Any]:
+    async def read_body(self, request: Request) -> dict[str, Any]:
         """Read and parse the request's JSON object, within the size limits."""
-        return parse_object(await self.bodies.read(request))
+        return parse_object(await self.body_reader.read(request))
 
-    async def ready(self) -> bool:
+    async def is_ready(self) -> bool:
         """Return whether a replica is serving and new requests are accepted."""
         return not self.limit.draining and await self.scorer.ready()
 
-    async def results(self, query: ScoreQuery) -> list[Score | RewardError]:
+    async def score(self, query: ScoreQuery) -> list[Score | RewardError]:
         """Score a query, and return a result for each item in order.
 
         Raises:
             NotReady: The service is shutting down.
             Overloaded: Too many requests or tokens are in flight.
         """
-        valid = [w for w in query.wanted if not isinstance(w.conversation, RewardError)]
-        fields = [w.fields or {} for w in valid] if any(w.fields for w in valid) else ()
+        valid = [item for item in query.items if not isinstance(item.conversation, RewardError)]
+        fields = [item.fields or {} for item in valid] if any(item.fields for item in valid) else ()
         labels: dict[str, Any] = {} if query.step is None else {"step": query.step}
         if query.job_name:
             labels["job_name"] = query.job_name
-        with self.limit.admit(query.least_tokens):
-            adapter = query.adapter or await self.adapters.named(
+        with self.limit.admit(query.min_tokens):
+            adapter = query.adapter or await self.adapters.resolve(
                 query.model, self.scorer, query.deadline_s
             )
-            scored = await self.each_valid(
+            scored = await self.process_valid_items(
                 query,
                 lambda valid: self.scorer.score(
-                    [PerTurn(one) for one in valid] if query.per_turn else valid,
+                    [PerTurn(conversation) for conversation in valid] if query.per_turn else valid,
                     priority=query.priority,
                     deadline_s=query.deadline_s,
                     fields=fields,
@@ -129,18 +129,22 @@ class Service:
                     **labels,
                 ),
             )
-        return with_transformed([w.conversation for w in query.wanted], scored, query.transforms)
+        return with_transformed(
+            [item.conversation for item in query.items], scored, query.transforms
+        )
 
-    async def each_valid(
+    async def process_valid_items(
         self,
         query: ScoreQuery,
         process: Callable[[list[Conversation]], Awaitable[Sequence[T | RewardError]]],
     ) -> list[T | RewardError]:
         """Run `process` on the valid items, and keep the errors of the others in place."""
-        conversations: list[Conversation | InvalidInput] = [w.conversation for w in query.wanted]
-        for one in conversations:
-            if isinstance(one, RewardError):
-                self.metrics.error(one.code)
+        conversations: list[Conversation | InvalidInput] = [
+            item.conversation for item in query.items
+        ]
+        for conversation in conversations:
+            if isinstance(conversation, RewardError):
+                self.metrics.error(conversation.code)
         valid: list[Conversation] = valid_items(conversations)
         return with_errors(conversations, await process(valid) if valid else ())
 
@@ -214,7 +218,7 @@ class Sleeper(Protocol):
         """Return whether the replicas are asleep or are going to sleep."""
 
 
-ENCODED_AT_ONCE = 64
+ENCODE_BATCH_SIZE = 64
 """The number of conversations that are encoded between checks of the token limit."""
 
 
@@ -224,8 +228,8 @@ def tokenized(
     """Tokenize conversations. Raises TooLong if their total exceeds `max_tokens`."""
     tokens = CallTokens(max_tokens)
     results: list[TokenizedChat | RewardError] = []
-    for start in range(0, len(conversations), ENCODED_AT_ONCE):
-        for encoding in encoder.encode_all(conversations[start : start + ENCODED_AT_ONCE]):
+    for start in range(0, len(conversations), ENCODE_BATCH_SIZE):
+        for encoding in encoder.encode_all(conversations[start : start + ENCODE_BATCH_SIZE]):
             if isinstance(encoding, RewardError):
                 results.append(encoding.at(len(results)))
             else:

@@ -129,7 +129,7 @@ def test_a_cancelled_future_ends_and_the_service_goes_on(client, gate):
 
 
 def test_a_caller_that_never_waits_is_stopped_in_time(plain_app, never, monkeypatch):
-    monkeypatch.setattr(named_actors, "MAX_CALLS", 3)
+    monkeypatch.setattr(named_actors, "MAX_PENDING_CALLS", 3)
     named_actors.create_actor(RewardClient, f"{plain_app}/bounded", plain_app)
     bounded = connect(plain_app, name="bounded")
     with pytest.raises(PendingCallsLimitExceeded):

@@ -291,7 +291,7 @@ def test_an_answer_that_breaks_off_is_asked_for_again(connect):
 @pytest.mark.parametrize("retry_after", ["nan", "inf", "soon", None])
 def test_a_wait_that_is_no_number_of_seconds_is_one_second(retry_after):
     call = ScoreCall("http://x", [CHAT], CallOptions(), 600.0)
-    call.on_response(HttpResponse(429, b'{"error": {"code": "overloaded"}}', retry_after))
+    call.handle_response(HttpResponse(429, b'{"error": {"code": "overloaded"}}', retry_after))
     assert call.pause_s == 1.0
 
 
@@ -300,11 +300,13 @@ def test_a_call_of_many_bytes_goes_out_in_parts_and_in_smaller_ones_where_it_bre
     call = ScoreCall("http://x", ["x" * 1_000_000] * 10, CallOptions(), 600.0, clock=lambda: now)
     for size, breaks_off in ((7, False), (3, True), (1, True), (1, False)):
         now += 250.0  # each part that is answered renews the patience
-        assert len(json.loads(call.next_body())["conversations"]) == size
+        assert len(json.loads(call.build_next_body())["conversations"]) == size
         if breaks_off:
-            call.on_failure(ConnectionResetError())
+            call.handle_failure(ConnectionResetError())
         else:
-            call.on_response(HttpResponse(200, json.dumps({"results": [SCORE] * size}).encode()))
+            call.handle_response(
+                HttpResponse(200, json.dumps({"results": [SCORE] * size}).encode())
+            )
 
 
 def test_a_small_call_is_repeated_whole_until_its_deadline_leaves_an_error_for_each_item():
@@ -313,11 +315,11 @@ def test_a_small_call_is_repeated_whole_until_its_deadline_leaves_an_error_for_e
         "http://x", [CHAT, "a"], CallOptions(deadline=now + 3.0), 600.0, clock=lambda: now
     )
     for _ in range(3):
-        assert len(json.loads(call.next_body())["conversations"]) == 2
-        call.on_failure(ConnectionRefusedError())
+        assert len(json.loads(call.build_next_body())["conversations"]) == 2
+        call.handle_failure(ConnectionRefusedError())
         now += call.pause_s
-    assert call.next_body() is None
-    assert kinds(call.results()) == [(DeadlineExceeded, 0), (DeadlineExceeded, 1)]
+    assert call.build_next_body() is None
+    assert kinds(call.collect_results()) == [(DeadlineExceeded, 0), (DeadlineExceeded, 1)]
 
 
 # The way to a service: addresses, keys, proxies, certificates.

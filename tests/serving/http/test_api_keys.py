@@ -64,7 +64,7 @@ def test_keys_reach_ray_as_salted_digests():
     assert "first" not in str(carried)
     assert carried != KeyRing.of(keys).user_config()
     ring = KeyRing.from_user_config(carried, HttpConfig(keys_file="/nowhere"))
-    assert [key for key in (*keys, b"third", b"") if ring.opens(key)] == keys
+    assert [key for key in (*keys, b"third", b"") if ring.accepts(key)] == keys
     assert str(ring) == "2 keys"
     for broken in ("", "ab", "ab:cd", ":", "xy:zz", 3, "00:" + "0" * 63):
         with pytest.raises(ConfigError, match="key_digests"):

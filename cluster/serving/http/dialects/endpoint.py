@@ -12,8 +12,8 @@ from typing import Any
 
 from cluster.config import HttpConfig
 from cluster.errors import InvalidInput, RewardError
-from cluster.serving.http.errors import ErrorForm, detail
-from cluster.serving.http.request_parser import parse_object
+from cluster.serving.http.errors import ErrorFormatter, render_error
+from cluster.serving.http.json_body import parse_object
 from cluster.types import Conversation, ModelInfo, Score
 
 Body = Mapping[str, Any]
@@ -27,14 +27,14 @@ class Parsed:
 
     Attributes:
         conversations_N: The conversations to score.
-        form: Request options that `render` needs.
+        options: Request options that `render` needs.
         priority: Scheduling priority; higher values run first.
         model: The model named in the request, which may be an adapter.
         adapter: The adapter, if the request names one explicitly.
     """
 
     conversations_N: Conversations
-    form: Any = None
+    options: Any = None
     priority: int = 0
     model: str = ""
     adapter: str = ""
@@ -57,7 +57,7 @@ class Rewarded:
     created: int
     activated: bool = False
 
-    def values(self, as_probability: bool) -> list[float]:
+    def get_values(self, as_probability: bool) -> list[float]:
         """Return the rewards, through the sigmoid if that is requested and not yet applied."""
         if as_probability and not self.activated:
             return [sigmoid(reward) for reward in self.rewards_N]
@@ -77,7 +77,7 @@ class Content:
     headers: Mapping[str, str] = field(default_factory=dict)
 
 
-def json_body(content: bytes, headers: Mapping[str, str]) -> Body:
+def decode_json_body(content: bytes, headers: Mapping[str, str]) -> Body:
     """Parse a request body as a JSON object, or raise InvalidInput."""
     return parse_object(content)
 
@@ -90,7 +90,7 @@ class Endpoint:
         keys: A request belongs to this endpoint if its body has any of these keys.
         parse: Parses the body. Raises InvalidInput if the request as a whole is invalid.
         render: Returns the response as a JSON value or as Content.
-        error: Returns the status and JSON value that this API's clients expect for an error.
+        format_error: Returns the status and JSON value that this API's clients expect for an error.
         decode: Decodes the raw body, given the headers. Endpoints that share a path must use the
             same function.
     """
@@ -99,11 +99,11 @@ class Endpoint:
     keys: frozenset[str]
     parse: Callable[[Body], Parsed]
     render: Callable[[Parsed, Rewarded], Any]
-    error: ErrorForm
+    format_error: ErrorFormatter
     methods: tuple[str, ...] = ("POST",)
-    decode: Callable[[bytes, Mapping[str, str]], Body] = json_body
+    decode: Callable[[bytes, Mapping[str, str]], Body] = decode_json_body
 
-    def takes(self, body: Body) -> bool:
+    def accepts(self, body: Body) -> bool:
         return not self.keys.isdisjoint(body)
 
 
@@ -112,15 +112,15 @@ class Probe:
     """A health or metadata endpoint that needs no API key.
 
     Attributes:
-        answer: Returns the JSON response, or None for an empty body.
+        render: Returns the JSON response, or None for an empty body.
         when_ready: Whether to return 503 until a replica is serving.
         status: The HTTP status of the response.
     """
 
     paths: tuple[str, ...]
-    answer: Callable[[HttpConfig], Any]
-    error: ErrorForm
-    when_ready: bool = False
+    render: Callable[[HttpConfig], Any]
+    format_error: ErrorFormatter
+    requires_ready: bool = False
     status: int = 200
     methods: tuple[str, ...] = ("GET", "HEAD")
 
@@ -130,17 +130,17 @@ class Description:
     """A model information endpoint, which needs the API key.
 
     Attributes:
-        answer: Builds the JSON response from the served model, the HTTP limits and the Unix time.
+        render: Builds the JSON response from the served model, the HTTP limits and the Unix time.
     """
 
     paths: tuple[str, ...]
-    answer: Callable[[ModelInfo, HttpConfig, int], Any]
-    error: ErrorForm
+    render: Callable[[ModelInfo, HttpConfig, int], Any]
+    format_error: ErrorFormatter
 
 
-def plain_error(error: RewardError) -> tuple[int, Any]:
+def format_native_error(error: RewardError) -> tuple[int, Any]:
     """Format an error as the native API does, for protocols that define no error format."""
-    return error.http_status, {"error": detail(error)}
+    return error.http_status, {"error": render_error(error)}
 
 
 def sigmoid(reward: float) -> float:

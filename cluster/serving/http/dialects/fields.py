@@ -14,13 +14,13 @@ from typing import Any
 from cluster.data.results import or_error
 from cluster.errors import EmptyInput, InvalidInput
 from cluster.serving.http.dialects.endpoint import Body, Conversations
-from cluster.serving.http.request_parser import kind, token_ids
+from cluster.serving.http.json_body import describe_json_type, parse_token_ids
 from cluster.types import MAX_PRIORITY, Conversation
 
 TRUNCATION_HINT = "to truncate text on the left, set `engine.truncate: left` on the service"
 
 
-def required(body: Body, *names: str) -> Any:
+def get_required(body: Body, *names: str) -> Any:
     """Return the value of the first of `names` that is present and not null."""
     for name in names:
         if body.get(name) is not None:
@@ -28,55 +28,59 @@ def required(body: Body, *names: str) -> Any:
     raise InvalidInput(f"`{names[0]}` is required")
 
 
-def model_of(body: Body) -> str:
+def get_model_name(body: Body) -> str:
     """Return the `model` field, or "" if it is not a string."""
     model = body.get("model")
     return model if isinstance(model, str) else ""
 
 
-def flag(body: Body, *names: str, default: bool) -> bool:
+def parse_flag(body: Body, *names: str, default: bool) -> bool:
     """Return the first of the boolean fields `names` that is not null, or `default`."""
     for name in names:
         value = body.get(name)
         if value is not None:
             if not isinstance(value, bool):
-                raise InvalidInput(f"`{name}` must be true, false or null, not {kind(value)}")
+                raise InvalidInput(
+                    f"`{name}` must be true, false or null, not {describe_json_type(value)}"
+                )
             return value
     return default
 
 
-def text(value: Any, name: str) -> str:
+def check_text_field(value: Any, name: str) -> str:
     """Validate a non-empty string."""
     if not isinstance(value, str):
-        raise InvalidInput(f"`{name}` must be a string, not {kind(value)}")
+        raise InvalidInput(f"`{name}` must be a string, not {describe_json_type(value)}")
     if not value.strip():
         raise EmptyInput(f"`{name}` is empty; send the text to score")
     return value
 
 
-def texts(value: Any, name: str) -> Conversations:
+def parse_texts(value: Any, name: str) -> Conversations:
     """Validate a list of strings. An invalid item yields an error at its position."""
-    return (or_error(text, each, name) for each in _require_list(value, name))
+    return (or_error(check_text_field, each, name) for each in _require_list(value, name))
 
 
-def texts_or_ids(value: Any, name: str) -> tuple[Conversations, bool]:
+def parse_texts_or_ids(value: Any, name: str) -> tuple[Conversations, bool]:
     """Parse a string, a list of strings, a list of token ids or a list of such lists.
 
     Returns:
         The conversations, and whether the value was a single conversation.
     """
     if isinstance(value, str):
-        return [text(value, name)], True
+        return [check_text_field(value, name)], True
     items = _require_list(value, name)
     if not items:
         raise EmptyInput(f"`{name}` is empty; send at least one text")
     if isinstance(items[0], int | float):
-        return [token_ids(items, name)], True
-    parse: Callable[[Any, str], Conversation] = token_ids if isinstance(items[0], list) else text
+        return [parse_token_ids(items, name)], True
+    parse: Callable[[Any, str], Conversation] = (
+        parse_token_ids if isinstance(items[0], list) else check_text_field
+    )
     return (or_error(parse, each, name) for each in items), False
 
 
-def messages(value: Any, name: str = "messages") -> Conversation:
+def check_messages_field(value: Any, name: str = "messages") -> Conversation:
     """Validate a non-empty list of objects. The encoder validates each message."""
     items = _require_list(value, name)
     if not items or not all(isinstance(each, dict) for each in items):
@@ -84,7 +88,7 @@ def messages(value: Any, name: str = "messages") -> Conversation:
     return items
 
 
-def pairs(first: Any, second: Any, names: tuple[str, str]) -> Conversations:
+def parse_pairs(first: Any, second: Any, names: tuple[str, str]) -> Conversations:
     """Build (prompt, response) pairs from two strings or two lists of equal length.
 
     A single prompt is paired with every response.
@@ -102,7 +106,7 @@ def pairs(first: Any, second: Any, names: tuple[str, str]) -> Conversations:
     return (or_error(_parse_pair, p, r, names) for p, r in zip(prompts, responses, strict=True))
 
 
-def wants_base64(body: Body) -> bool:
+def is_base64_requested(body: Body) -> bool:
     """Return whether `encoding_format` is base64."""
     encoding = body.get("encoding_format") or "float"
     if encoding not in ("float", "base64"):
@@ -115,20 +119,20 @@ def encode_vector(value: float, as_base64: bool) -> str | list[float]:
     return base64.b64encode(struct.pack("<f", value)).decode() if as_base64 else [value]
 
 
-def priority(body: Body) -> int:
+def parse_priority(body: Body) -> int:
     """Return the `priority` field, clamped to the supported range."""
     value = body.get("priority")
     if value is None:
         return 0
     if type(value) is not int:
-        raise InvalidInput(f"`priority` must be an integer, not {kind(value)}")
+        raise InvalidInput(f"`priority` must be an integer, not {describe_json_type(value)}")
     return max(-MAX_PRIORITY, min(MAX_PRIORITY, value))
 
 
 def _parse_pair(prompt: Any, response: Any, names: tuple[str, str]) -> Conversation:
-    checked_prompt = text(prompt, names[0])
+    checked_prompt = check_text_field(prompt, names[0])
     try:
-        return checked_prompt, text(response, names[1])
+        return checked_prompt, check_text_field(response, names[1])
     except EmptyInput as error:
         raise error.blame_sample() from None
 
@@ -139,5 +143,5 @@ def _as_list(value: Any) -> list[Any]:
 
 def _require_list(value: Any, name: str) -> list[Any]:
     if not isinstance(value, list):
-        raise InvalidInput(f"`{name}` must be a list, not {kind(value)}")
+        raise InvalidInput(f"`{name}` must be a list, not {describe_json_type(value)}")
     return value

@@ -11,20 +11,27 @@ from typing import Any
 
 from cluster.errors import RewardError, Unauthorized
 from cluster.serving.http.dialects.endpoint import Body, Endpoint, Parsed, Probe, Rewarded
-from cluster.serving.http.dialects.fields import flag, model_of, required, texts
-from cluster.serving.http.dialects.tei import classes
-from cluster.serving.http.errors import sendable
+from cluster.serving.http.dialects.fields import (
+    get_model_name,
+    get_required,
+    parse_flag,
+    parse_texts,
+)
+from cluster.serving.http.dialects.tei import render_classes
+from cluster.serving.http.errors import escape_invalid_utf8
 
 
 def _parse(body: Body) -> Parsed:
-    raw = flag(body, "raw_scores", default=False)
-    return Parsed(texts(required(body, "input"), "input"), raw, model=model_of(body))
+    raw = parse_flag(body, "raw_scores", default=False)
+    return Parsed(
+        parse_texts(get_required(body, "input"), "input"), raw, model=get_model_name(body)
+    )
 
 
 def _render(parsed: Parsed, rewarded: Rewarded) -> Any:
     return {
         "object": "classify",
-        "data": [classes(score) for score in rewarded.values(not parsed.form)],
+        "data": [render_classes(score) for score in rewarded.get_values(not parsed.options)],
         "model": rewarded.model,
         "usage": {"prompt_tokens": rewarded.n_tokens, "total_tokens": rewarded.n_tokens},
         "id": f"infinity-{rewarded.request_id}",
@@ -36,7 +43,7 @@ def _format_error(error: RewardError) -> tuple[int, Any]:
     status = error.http_status
     if isinstance(error, Unauthorized):
         return status, {"detail": "Unauthorized"}
-    message = sendable(str(error))
+    message = escape_invalid_utf8(str(error))
     phrase = HTTPStatus(status).phrase if status in set(HTTPStatus) else "Client closed request"
     return status, {"error": {"message": message, "type": phrase, "param": None, "code": status}}
 
@@ -45,4 +52,4 @@ ENDPOINTS = (
     Endpoint(("/classify",), frozenset({"raw_scores"}), _parse, _render, _format_error),
     Endpoint(("/infinity/classify",), frozenset({"input"}), _parse, _render, _format_error),
 )
-PROBES = (Probe(("/health",), lambda config: None, _format_error, when_ready=True),)
+PROBES = (Probe(("/health",), lambda config: None, _format_error, requires_ready=True),)

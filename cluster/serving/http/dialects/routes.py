@@ -32,62 +32,63 @@ from cluster.serving.http.dialects.endpoint import (
     Rewarded,
 )
 from cluster.serving.http.dialects.table import (
-    NATIVE,
+    NATIVE_SCORE_PATH,
     by_path,
-    descriptions,
-    probes,
+    map_descriptions,
+    map_probes,
     taking,
 )
 from cluster.serving.http.errors import (
-    error_response,
-    representative_error,
-    request_id_of,
-    use_form,
+    get_request_id,
+    make_error_response,
+    pick_representative_error,
+    set_error_formatter,
 )
-from cluster.serving.http.request_parser import CHEAP_BYTES, flat_query
+from cluster.serving.http.json_body import FAST_PARSE_BYTES
+from cluster.serving.http.request_parser import build_dialect_query
 from cluster.serving.http.service import Service
 from cluster.types import Conversation, ForeignTemplate, Score
 
-FAILED_ITEMS = "X-Failed-Items"
+FAILED_ITEMS_HEADER = "X-Failed-Items"
 """Header with the comma-separated indices of the items that got `http.reward_for_failed`."""
-RETEMPLATED = "X-Retemplated"
+RETEMPLATED_HEADER = "X-Retemplated"
 """Header with the names of the other models' chat templates that were parsed into messages."""
 
 
-def dialect_routes(service: Service) -> APIRouter:
+def build_dialect_routes(service: Service) -> APIRouter:
     """Build the scoring routes of `http.dialects`, which require the API key."""
     routes = APIRouter(include_in_schema=False)
     for path, endpoints in by_path(service.config.dialects).items():
-        if path != NATIVE:
+        if path != NATIVE_SCORE_PATH:
             methods = sorted({method for each in endpoints for method in each.methods})
             routes.add_api_route(path, _make_scoring_handler(service, endpoints), methods=methods)
     return routes
 
 
-def description_routes(service: Service) -> APIRouter:
+def build_description_routes(service: Service) -> APIRouter:
     """Build the model information routes of `http.dialects`, which require the API key."""
     key = Depends(require_key(service.keys, service.config.open_to_network))
     routes = APIRouter(include_in_schema=False, dependencies=[key])
-    for path, description in descriptions(service.config.dialects).items():
+    for path, description in map_descriptions(service.config.dialects).items():
         routes.add_api_route(path, _make_description_handler(service, description), methods=["GET"])
     return routes
 
 
-def probe_routes(service: Service) -> APIRouter:
+def build_probe_routes(service: Service) -> APIRouter:
     """Build the probe routes of `http.dialects`, which need no API key."""
     routes = APIRouter(include_in_schema=False)
-    for path, probe in probes(service.config.dialects).items():
+    for path, probe in map_probes(service.config.dialects).items():
         routes.add_api_route(path, _make_probe_handler(service, probe), methods=list(probe.methods))
     return routes
 
 
 def _make_probe_handler(service: Service, probe: Probe) -> Any:
     async def handle(request: Request) -> Response:
-        use_form(request.scope, probe.error)  # the path may be a pattern
-        if probe.when_ready and not await service.ready():
+        set_error_formatter(request.scope, probe.format_error)  # the path may be a pattern
+        if probe.requires_ready and not await service.is_ready():
             # Return the error instead of raising it, so that probes are not counted as errors.
-            return error_response(NotReady("no replica is serving yet"), request.scope)
-        status, body = probe.status, probe.answer(service.config)
+            return make_error_response(NotReady("no replica is serving yet"), request.scope)
+        status, body = probe.status, probe.render(service.config)
         content = b"" if body is None else to_json(body)
         return Response(content, status, media_type=None if body is None else "application/json")
 
@@ -97,8 +98,8 @@ def _make_probe_handler(service: Service, probe: Probe) -> Any:
 def _make_description_handler(service: Service, description: Description) -> Any:
     async def handle() -> Response:
         info = await service.scorer.info()
-        answer = description.answer(info, service.config, int(time.time()))
-        return Response(to_json(answer), media_type="application/json")
+        body = description.render(info, service.config, int(time.time()))
+        return Response(to_json(body), media_type="application/json")
 
     return handle
 
@@ -108,19 +109,21 @@ def _make_scoring_handler(service: Service, endpoints: Sequence[Endpoint]) -> An
 
     async def handle(request: Request, credentials: Credentials) -> Response:
         await check_key(request, credentials)
-        content = await service.bodies.read(request)
+        content = await service.body_reader.read(request)
         body = endpoints[0].decode(content, request.headers)
         endpoint = taking(endpoints, body)
         if endpoint is None:
             keys = sorted({f"`{key}`" for each in endpoints for key in each.keys})
             raise InvalidInput(f"the body must have one of {', '.join(keys)}")
-        use_form(request.scope, endpoint.error)
-        return await answer(service, endpoint, body, request_id_of(request), len(content))
+        set_error_formatter(request.scope, endpoint.format_error)
+        return await handle_dialect_request(
+            service, endpoint, body, get_request_id(request), len(content)
+        )
 
     return handle
 
 
-async def answer(
+async def handle_dialect_request(
     service: Service, endpoint: Endpoint, body: Body, request_id: str, n_bytes: int = 0
 ) -> Response:
     """Score a request and render the response in the endpoint's format.
@@ -136,11 +139,11 @@ async def answer(
     limited = islice(parsed.conversations_N, service.config.max_items + 1)
     converted = (_parse_templated(each, service.config.retemplate) for each in limited)
     conversations = (
-        await asyncio.to_thread(list, converted) if n_bytes > CHEAP_BYTES else list(converted)
+        await asyncio.to_thread(list, converted) if n_bytes > FAST_PARSE_BYTES else list(converted)
     )
-    query = flat_query(conversations, parsed.priority, service.config)
+    query = build_dialect_query(conversations, parsed.priority, service.config)
     query = replace(query, adapter=parsed.adapter, model=parsed.model)
-    results = await service.results(query)
+    results = await service.score(query)
     rewards = _extract_rewards(results, service.config.reward_for_failed, service.breaker)
     if n_failed := sum(isinstance(result, RewardError) for result in results):
         service.metrics.record_substitutions("reward", n_failed)
@@ -153,7 +156,7 @@ def _extract_rewards(
     """Return a reward for each result, or raise the most representative error."""
     errors = [r.at(i) for i, r in enumerate(results_N) if isinstance(r, RewardError)]
     if fatal := [error for error in errors if substitute is None or not error.sample_fault]:
-        raise representative_error(fatal)
+        raise pick_representative_error(fatal)
     return rewards_of(results_N, "raise" if substitute is None else substitute, breaker=breaker)
 
 
@@ -169,9 +172,9 @@ def _render_response(
     failed = [str(i) for i, score in enumerate(scores) if score is None]
     model = next((score.model for score in scores if score is not None), "")
     rewarded = Rewarded(rewards, scores, model, request_id, int(time.time()), activated)
-    headers = {FAILED_ITEMS: ",".join(failed)} if failed else {}
+    headers = {FAILED_ITEMS_HEADER: ",".join(failed)} if failed else {}
     if names := {score.retemplated for score in scores if score is not None} - {""}:
-        headers[RETEMPLATED] = ",".join(sorted(names))
+        headers[RETEMPLATED_HEADER] = ",".join(sorted(names))
     content = endpoint.render(parsed, rewarded)
     if not isinstance(content, Content):
         content = Content(to_json(content), "application/json")

@@ -22,15 +22,14 @@ from cluster.serving.http.dialects.endpoint import (
 )
 from cluster.serving.http.dialects.fields import (
     encode_vector,
-    model_of,
-    priority,
-    required,
-    texts_or_ids,
-    wants_base64,
+    get_model_name,
+    get_required,
+    is_base64_requested,
+    parse_priority,
+    parse_texts_or_ids,
 )
-from cluster.serving.http.dialects.vllm import error as openai_error
-from cluster.serving.http.dialects.vllm import models
-from cluster.serving.http.errors import sendable
+from cluster.serving.http.dialects.vllm import format_vllm_error, render_models
+from cluster.serving.http.errors import escape_invalid_utf8
 from cluster.types import ModelInfo
 
 
@@ -47,10 +46,12 @@ def _parse(body: Body) -> Parsed:
     for media in ("image_data", "video_data", "audio_data"):
         if body.get(media):
             raise InvalidInput(f"`{media}` is not supported; send text only")
-    conversations, single = texts_or_ids(required(body, name), name)
+    conversations, single = parse_texts_or_ids(get_required(body, name), name)
     n_items = 1 if single else len(body[name])
-    form = _Options(single, _parse_request_ids(body.get("rid"), n_items))
-    return Parsed(conversations, form, priority(body), model_of(body), _parse_adapter(body))
+    options = _Options(single, _parse_request_ids(body.get("rid"), n_items))
+    return Parsed(
+        conversations, options, parse_priority(body), get_model_name(body), _parse_adapter(body)
+    )
 
 
 def _parse_adapter(body: Body) -> str:
@@ -78,25 +79,29 @@ def _parse_request_ids(rid: Any, n_items: int) -> list[str] | None:
 
 def _render(parsed: Parsed, rewarded: Rewarded) -> Any:
     entries = [
-        {"embedding": [reward], "meta_info": _render_meta_info(i, parsed.form, rewarded)}
+        {"embedding": [reward], "meta_info": _render_meta_info(i, parsed.options, rewarded)}
         for i, reward in enumerate(rewarded.rewards_N)
     ]
-    return entries[0] if parsed.form.single else entries
+    return entries[0] if parsed.options.single else entries
 
 
-def _render_meta_info(index: int, form: _Options, rewarded: Rewarded) -> dict[str, Any]:
+def _render_meta_info(index: int, options: _Options, rewarded: Rewarded) -> dict[str, Any]:
     score = rewarded.scores_N[index]
     return {
-        "id": form.ids[index] if form.ids else f"{rewarded.request_id}-{index}",
+        "id": options.ids[index] if options.ids else f"{rewarded.request_id}-{index}",
         "prompt_tokens": score.n_tokens if score else 0,
         "e2e_latency": score.queue_s + score.forward_s if score else 0.0,
     }
 
 
 def _parse_embeddings(body: Body) -> Parsed:
-    conversations, _ = texts_or_ids(required(body, "input"), "input")
+    conversations, _ = parse_texts_or_ids(get_required(body, "input"), "input")
     return Parsed(
-        conversations, wants_base64(body), priority(body), model_of(body), _parse_adapter(body)
+        conversations,
+        is_base64_requested(body),
+        parse_priority(body),
+        get_model_name(body),
+        _parse_adapter(body),
     )
 
 
@@ -105,7 +110,7 @@ def _render_embeddings(parsed: Parsed, rewarded: Rewarded) -> Any:
         "object": "list",
         "model": rewarded.model,
         "data": [
-            {"index": i, "object": "embedding", "embedding": encode_vector(reward, parsed.form)}
+            {"index": i, "object": "embedding", "embedding": encode_vector(reward, parsed.options)}
             for i, reward in enumerate(rewarded.rewards_N)
         ],
         "usage": {"prompt_tokens": rewarded.n_tokens, "total_tokens": rewarded.n_tokens},
@@ -124,13 +129,13 @@ def _render_model_info(info: ModelInfo, config: HttpConfig, created: int) -> Any
 
 def _format_error(error: RewardError) -> tuple[int, Any]:
     status = 400 if isinstance(error, InvalidInput) else error.http_status
-    message = sendable(str(error))
+    message = escape_invalid_utf8(str(error))
     return status, {"error": {"message": message}}
 
 
 def _format_openai_error(error: RewardError) -> tuple[int, Any]:
     """Format an error as SGLang's OpenAI routes do: vLLM's fields, without the nesting."""
-    status, body = openai_error(error)
+    status, body = format_vllm_error(error)
     return status, {"object": "error", **body["error"]}
 
 
@@ -152,9 +157,9 @@ ENDPOINTS = (
     ),
 )
 PROBES = (
-    Probe(("/health", "/health_generate"), lambda config: None, _format_error, when_ready=True),
+    Probe(("/health", "/health_generate"), lambda config: None, _format_error, requires_ready=True),
 )
 DESCRIPTIONS = (
     Description(("/model_info", "/get_model_info"), _render_model_info, _format_error),
-    Description(("/v1/models",), models, _format_openai_error),
+    Description(("/v1/models",), render_models, _format_openai_error),
 )

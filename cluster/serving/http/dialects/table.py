@@ -17,10 +17,10 @@ from cluster.serving.http.dialects import (
     vllm,
 )
 from cluster.serving.http.dialects.endpoint import Body, Description, Endpoint, Probe
-from cluster.serving.http.errors import ErrorForm
+from cluster.serving.http.errors import ErrorFormatter
 from cluster.types import Dialect
 
-TABLE: dict[Dialect, tuple[Endpoint, ...]] = {
+ENDPOINTS: dict[Dialect, tuple[Endpoint, ...]] = {
     "openrlhf": trainers.OPENRLHF,
     "slime": trainers.SLIME,
     "llamafactory": trainers.LLAMAFACTORY,
@@ -43,10 +43,10 @@ DESCRIPTIONS: dict[Dialect, tuple[Description, ...]] = {
     "tei": tei.DESCRIPTIONS,
 }
 
-NATIVE = "/v1/score"
+NATIVE_SCORE_PATH = "/v1/score"
 """The only path shared with the native API, whose handler calls `taking` first."""
 
-BEFORE_READING: dict[str, Dialect] = {"/classify": "vllm"}
+UNREAD_BODY_DIALECTS: dict[str, Dialect] = {"/classify": "vllm"}
 """For a shared path, the API whose error format applies before the body is read, if that is not the
 first API. vLLM's format has the fields that the other APIs' clients read."""
 
@@ -55,35 +55,41 @@ def by_path(dialects: Sequence[Dialect]) -> dict[str, tuple[Endpoint, ...]]:
     """Map each path to its endpoints, in order of precedence."""
     endpoints: dict[str, tuple[Endpoint, ...]] = {}
     for dialect in dialects:
-        for endpoint in TABLE[dialect]:
+        for endpoint in ENDPOINTS[dialect]:
             for path in endpoint.paths:
                 endpoints[path] = (*endpoints.get(path, ()), endpoint)
     return endpoints
 
 
-def probes(dialects: Sequence[Dialect]) -> dict[str, Probe]:
+def map_probes(dialects: Sequence[Dialect]) -> dict[str, Probe]:
     """Map each path to its probe."""
     enabled = (each for dialect in reversed(dialects) for each in PROBES.get(dialect, ()))
     return {path: probe for probe in enabled for path in probe.paths}
 
 
-def descriptions(dialects: Sequence[Dialect]) -> dict[str, Description]:
+def map_descriptions(dialects: Sequence[Dialect]) -> dict[str, Description]:
     """Map each path to its model information endpoint."""
     enabled = (each for dialect in reversed(dialects) for each in DESCRIPTIONS.get(dialect, ()))
     return {path: description for description in enabled for path in description.paths}
 
 
-def error_forms(dialects: Sequence[Dialect]) -> dict[str, ErrorForm]:
+def map_error_formatters(dialects: Sequence[Dialect]) -> dict[str, ErrorFormatter]:
     """Map each path to the error format that applies before the request body is read."""
-    info_routes = probes(dialects) | descriptions(dialects)
-    forms = {path: route.error for path, route in info_routes.items()}
-    forms |= {path: ends[0].error for path, ends in by_path(dialects).items() if path != NATIVE}
-    for path, dialect in BEFORE_READING.items():
+    info_routes = map_probes(dialects) | map_descriptions(dialects)
+    error_formatters = {path: route.format_error for path, route in info_routes.items()}
+    error_formatters |= {
+        path: endpoints[0].format_error
+        for path, endpoints in by_path(dialects).items()
+        if path != NATIVE_SCORE_PATH
+    }
+    for path, dialect in UNREAD_BODY_DIALECTS.items():
         if dialect in dialects:
-            forms[path] = next(each.error for each in TABLE[dialect] if path in each.paths)
-    return forms
+            error_formatters[path] = next(
+                each.format_error for each in ENDPOINTS[dialect] if path in each.paths
+            )
+    return error_formatters
 
 
 def taking(endpoints: Sequence[Endpoint], body: Body) -> Endpoint | None:
     """Return the first endpoint that accepts `body`, or None."""
-    return next((each for each in endpoints if each.takes(body)), None)
+    return next((each for each in endpoints if each.accepts(body)), None)

@@ -20,21 +20,21 @@ from cluster.serving.http.dialects.endpoint import (
     Probe,
     Rewarded,
 )
-from cluster.serving.http.dialects.fields import TRUNCATION_HINT, flag, text
-from cluster.serving.http.errors import sendable
+from cluster.serving.http.dialects.fields import TRUNCATION_HINT, check_text_field, parse_flag
+from cluster.serving.http.errors import escape_invalid_utf8
 from cluster.types import Conversation, ModelInfo
 
-STATUSES = {400: 422, 500: 424}
+STATUS_BY_NATIVE_STATUS = {400: 422, 500: 424}
 """The protocol's statuses for malformed input and model failures, by native status."""
 LABEL = "LABEL_0"
-TYPES = {413: "Validation", 422: "Validation", 429: "Overloaded", 503: "Unhealthy"}
+ERROR_TYPES = {413: "Validation", 422: "Validation", 429: "Overloaded", 503: "Unhealthy"}
 """`error_type` by status. The default is Backend."""
 
 
 def _parse(body: Body) -> Parsed:
-    if flag(body, "truncate", default=False):
+    if parse_flag(body, "truncate", default=False):
         raise InvalidInput(f"`truncate` must be false or null; {TRUNCATION_HINT}")
-    raw, inputs = flag(body, "raw_scores", default=False), body["inputs"]
+    raw, inputs = parse_flag(body, "raw_scores", default=False), body["inputs"]
     if isinstance(inputs, list) and any(isinstance(each, list) for each in inputs):
         return Parsed((or_error(_parse_item, each) for each in inputs), (raw, True))
     return Parsed([_parse_item(inputs)], (raw, False))
@@ -47,17 +47,17 @@ def _parse_item(value: Any) -> Conversation:
         raise InvalidInput(
             f"`inputs` must be a text or a pair of texts, not a list of {len(parts)}"
         )
-    texts = [text(each, "inputs") for each in parts]
+    texts = [check_text_field(each, "inputs") for each in parts]
     return texts[0] if len(texts) == 1 else (texts[0], texts[1])
 
 
 def _render(parsed: Parsed, rewarded: Rewarded) -> Any:
-    raw, batch = parsed.form
-    predictions = [classes(score) for score in rewarded.values(not raw)]
+    raw, batch = parsed.options
+    predictions = [render_classes(score) for score in rewarded.get_values(not raw)]
     return predictions if batch else predictions[0]
 
 
-def classes(score: float) -> list[dict[str, Any]]:
+def render_classes(score: float) -> list[dict[str, Any]]:
     """Build the list of predicted classes, which has one entry for a reward model."""
     return [{"score": score, "label": LABEL}]
 
@@ -77,13 +77,13 @@ def _render_info(info: ModelInfo, config: HttpConfig, created: int) -> Any:
 
 
 def _format_error(error: RewardError) -> tuple[int, Any]:
-    message = sendable(str(error))
+    message = escape_invalid_utf8(str(error))
     if isinstance(error, EmptyInput):
         return error.http_status, {"error": message, "error_type": "Empty"}
-    status = STATUSES.get(error.http_status, error.http_status)
-    return status, {"error": message, "error_type": TYPES.get(status, "Backend")}
+    status = STATUS_BY_NATIVE_STATUS.get(error.http_status, error.http_status)
+    return status, {"error": message, "error_type": ERROR_TYPES.get(status, "Backend")}
 
 
 ENDPOINTS = (Endpoint(("/predict",), frozenset({"inputs"}), _parse, _render, _format_error),)
-PROBES = (Probe(("/health",), lambda config: None, _format_error, when_ready=True),)
+PROBES = (Probe(("/health",), lambda config: None, _format_error, requires_ready=True),)
 DESCRIPTIONS = (Description(("/info",), _render_info, _format_error),)

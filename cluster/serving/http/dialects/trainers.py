@@ -8,9 +8,20 @@ from typing import Any
 from cluster.data.results import or_error
 from cluster.data.templated_text import parse_query
 from cluster.errors import InvalidInput
-from cluster.serving.http.dialects.endpoint import Body, Endpoint, Parsed, Rewarded, plain_error
-from cluster.serving.http.dialects.fields import TRUNCATION_HINT, messages, required, texts
-from cluster.serving.http.request_parser import kind
+from cluster.serving.http.dialects.endpoint import (
+    Body,
+    Endpoint,
+    Parsed,
+    Rewarded,
+    format_native_error,
+)
+from cluster.serving.http.dialects.fields import (
+    TRUNCATION_HINT,
+    check_messages_field,
+    get_required,
+    parse_texts,
+)
+from cluster.serving.http.json_body import describe_json_type
 
 
 def _parse_openrlhf(body: Body) -> Parsed:
@@ -23,9 +34,11 @@ def _parse_openrlhf(body: Body) -> Parsed:
     """
     query, prompts = body["query"], body.get("prompts")
     if isinstance(query, str):
-        return Parsed(map(_parse_sample, texts([query], "query"), [prompts]), form="scalar")
+        return Parsed(
+            map(_parse_sample, parse_texts([query], "query"), [prompts]), options="scalar"
+        )
     padded_prompts = chain(prompts if isinstance(prompts, list) else (), repeat(None))
-    return Parsed(map(_parse_sample, texts(query, "query"), padded_prompts))
+    return Parsed(map(_parse_sample, parse_texts(query, "query"), padded_prompts))
 
 
 def _parse_sample(query: Any, prompt: Any) -> Any:
@@ -36,14 +49,18 @@ def _parse_sample(query: Any, prompt: Any) -> Any:
 
 def _render_openrlhf(parsed: Parsed, rewarded: Rewarded) -> Any:
     rewards: Any = list(rewarded.rewards_N)
-    if parsed.form == "scalar":
+    if parsed.options == "scalar":
         (rewards,) = rewards
     return {"rewards": rewards, "scores": rewards, "extra_logs": {"rm_raw": rewards}}
 
 
 OPENRLHF = (
     Endpoint(
-        ("/get_reward",), frozenset({"query"}), _parse_openrlhf, _render_openrlhf, plain_error
+        ("/get_reward",),
+        frozenset({"query"}),
+        _parse_openrlhf,
+        _render_openrlhf,
+        format_native_error,
     ),
 )
 
@@ -53,12 +70,12 @@ def _parse_slime(body: Body) -> Parsed:
 
     `prompt` is text or messages, and `response` is the completion. `label` is ignored.
     """
-    prompt, response = required(body, "prompt"), body["response"]
+    prompt, response = get_required(body, "prompt"), body["response"]
     if not isinstance(response, str):
-        raise InvalidInput(f"`response` must be a string, not {kind(response)}")
+        raise InvalidInput(f"`response` must be a string, not {describe_json_type(response)}")
     if isinstance(prompt, str):
         return Parsed([(prompt, response)])
-    chat: Any = messages(prompt, "prompt")
+    chat: Any = check_messages_field(prompt, "prompt")
     return Parsed([(chat, response)])
 
 
@@ -68,7 +85,9 @@ def _render_slime(parsed: Parsed, rewarded: Rewarded) -> Any:
 
 
 SLIME = (
-    Endpoint(("/get_reward",), frozenset({"response"}), _parse_slime, _render_slime, plain_error),
+    Endpoint(
+        ("/get_reward",), frozenset({"response"}), _parse_slime, _render_slime, format_native_error
+    ),
 )
 
 
@@ -76,7 +95,7 @@ def _parse_llamafactory(body: Body) -> Parsed:
     """Parse LLaMA-Factory's `reward_model_type: api` request: templated texts in `messages`."""
     if body.get("max_length") is not None:
         raise InvalidInput(f"`max_length` must be null; {TRUNCATION_HINT}")
-    return Parsed(texts(body["messages"], "messages"))
+    return Parsed(parse_texts(body["messages"], "messages"))
 
 
 def _render_llamafactory(parsed: Parsed, rewarded: Rewarded) -> Any:
@@ -94,6 +113,6 @@ LLAMAFACTORY = (
         frozenset({"messages"}),
         _parse_llamafactory,
         _render_llamafactory,
-        plain_error,
+        format_native_error,
     ),
 )

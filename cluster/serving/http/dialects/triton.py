@@ -25,24 +25,34 @@ from cluster.serving.http.dialects.endpoint import (
     Probe,
     Rewarded,
 )
-from cluster.serving.http.dialects.fields import flag, text
-from cluster.serving.http.dialects.triton_tensors import Tensor, binary_response, decode, tensors
-from cluster.serving.http.errors import sendable
-from cluster.serving.http.request_parser import token_ids
+from cluster.serving.http.dialects.fields import check_text_field, parse_flag
+from cluster.serving.http.dialects.triton_tensors import (
+    Tensor,
+    decode_infer_body,
+    make_binary_response,
+    parse_tensors,
+)
+from cluster.serving.http.errors import escape_invalid_utf8
+from cluster.serving.http.json_body import parse_token_ids
 from cluster.types import Conversation
 
-NAME, VERSION = "reward_model", "1"
-PATHS = (f"/v2/models/{NAME}", f"/v2/models/{NAME}/versions/{VERSION}")
-INPUTS = {"sentences": "BYTES", "tokens": "INT64", "sequence_lengths": "INT64", "add_EOS": "BOOL"}
+MODEL_NAME, MODEL_VERSION = "reward_model", "1"
+MODEL_PATHS = (f"/v2/models/{MODEL_NAME}", f"/v2/models/{MODEL_NAME}/versions/{MODEL_VERSION}")
+INPUT_DATATYPES = {
+    "sentences": "BYTES",
+    "tokens": "INT64",
+    "sequence_lengths": "INT64",
+    "add_EOS": "BOOL",
+}
 """The datatype of each input, in the order of a client's positional arguments."""
-OUTPUT = "rewards"
-WIDTHS = {"tokens": -1}
+OUTPUT_NAME = "rewards"
+INPUT_WIDTHS = {"tokens": -1}
 """Elements per sample, for inputs that do not have exactly one."""
 
 
-def kserve_error(error: RewardError) -> tuple[int, Any]:
+def _format_error(error: RewardError) -> tuple[int, Any]:
     """Format an error as KServe v2 does: `{"error": text}`."""
-    return error.http_status, {"error": sendable(str(error))}
+    return error.http_status, {"error": escape_invalid_utf8(str(error))}
 
 
 def _render_server_metadata(config: HttpConfig) -> Any:
@@ -52,15 +62,15 @@ def _render_server_metadata(config: HttpConfig) -> Any:
 
 def _render_model_metadata(config: HttpConfig) -> Any:
     inputs = [
-        {"name": name, "datatype": datatype, "shape": [-1, WIDTHS.get(name, 1)]}
-        for name, datatype in INPUTS.items()
+        {"name": name, "datatype": datatype, "shape": [-1, INPUT_WIDTHS.get(name, 1)]}
+        for name, datatype in INPUT_DATATYPES.items()
     ]
     return {
-        "name": NAME,
-        "versions": [VERSION],
+        "name": MODEL_NAME,
+        "versions": [MODEL_VERSION],
         "platform": "reward-cluster",
         "inputs": inputs,
-        "outputs": [{"name": OUTPUT, "datatype": "FP32", "shape": [-1, 1]}],
+        "outputs": [{"name": OUTPUT_NAME, "datatype": "FP32", "shape": [-1, 1]}],
     }
 
 
@@ -69,39 +79,39 @@ def _render_model_config(config: HttpConfig) -> Any:
         {
             "name": name,
             "data_type": f"TYPE_{datatype.replace('BYTES', 'STRING')}",
-            "dims": [WIDTHS.get(name, 1)],
+            "dims": [INPUT_WIDTHS.get(name, 1)],
             "optional": True,
         }
-        for name, datatype in INPUTS.items()
+        for name, datatype in INPUT_DATATYPES.items()
     ]
     return {
-        "name": NAME,
+        "name": MODEL_NAME,
         "platform": "reward-cluster",
         "max_batch_size": config.max_items,
         "input": inputs,
-        "output": [{"name": OUTPUT, "data_type": "TYPE_FP32", "dims": [1]}],
+        "output": [{"name": OUTPUT_NAME, "data_type": "TYPE_FP32", "dims": [1]}],
     }
 
 
 def _render_unknown_model(config: HttpConfig) -> Any:
-    return {"error": f"unknown model; the only model is {NAME}, version {VERSION}"}
+    return {"error": f"unknown model; the only model is {MODEL_NAME}, version {MODEL_VERSION}"}
 
 
 PROBES = (
-    Probe(("/v2/health/live",), lambda config: None, kserve_error),
+    Probe(("/v2/health/live",), lambda config: None, _format_error),
     Probe(
-        ("/v2/health/ready", *(f"{path}/ready" for path in PATHS)),
+        ("/v2/health/ready", *(f"{path}/ready" for path in MODEL_PATHS)),
         lambda config: None,
-        kserve_error,
-        when_ready=True,
+        _format_error,
+        requires_ready=True,
     ),
-    Probe(("/v2",), _render_server_metadata, kserve_error),
-    Probe(PATHS, _render_model_metadata, kserve_error),
-    Probe(tuple(f"{path}/config" for path in PATHS), _render_model_config, kserve_error),
+    Probe(("/v2",), _render_server_metadata, _format_error),
+    Probe(MODEL_PATHS, _render_model_metadata, _format_error),
+    Probe(tuple(f"{path}/config" for path in MODEL_PATHS), _render_model_config, _format_error),
     Probe(
         ("/v2/models/{other:path}",),
         _render_unknown_model,
-        kserve_error,
+        _format_error,
         status=404,
         methods=("GET", "HEAD", "POST"),
     ),
@@ -115,31 +125,31 @@ class _Options:
 
 
 def _parse(body: Body) -> Parsed:
-    inputs = tensors(body["inputs"], INPUTS)
+    inputs = parse_tensors(body["inputs"], INPUT_DATATYPES)
     identifier = body.get("id") if isinstance(body.get("id"), str) else None
-    form = _Options(identifier, _wants_binary(body))
+    options = _Options(identifier, _is_binary_requested(body))
     if "add_EOS" in inputs and any(inputs["add_EOS"].data):
         raise InvalidInput("`add_EOS` must be false: sentences are scored unchanged")
     names = inputs.keys() - {"add_EOS"}
     if names == {"sentences"}:
-        return Parsed(_parse_sentences(inputs["sentences"]), form)
+        return Parsed(_parse_sentences(inputs["sentences"]), options)
     if names == {"tokens", "sequence_lengths"}:
-        return Parsed(_parse_sequences(inputs["tokens"], inputs["sequence_lengths"]), form)
+        return Parsed(_parse_sequences(inputs["tokens"], inputs["sequence_lengths"]), options)
     raise InvalidInput("send the input `sentences`, or `tokens` with `sequence_lengths`")
 
 
-def _wants_binary(body: Body) -> bool:
+def _is_binary_requested(body: Body) -> bool:
     """Return whether the client requested the rewards as binary data."""
-    all_binary = flag(_get_parameters(body), "binary_data_output", default=False)
-    outputs = body.get("outputs") or [{"name": OUTPUT}]
+    all_binary = parse_flag(_get_parameters(body), "binary_data_output", default=False)
+    outputs = body.get("outputs") or [{"name": OUTPUT_NAME}]
     if not isinstance(outputs, list) or not all(isinstance(each, dict) for each in outputs):
         raise InvalidInput("`outputs` must be a list of {name, parameters}")
-    if [each.get("name") for each in outputs] != [OUTPUT]:
-        raise InvalidInput(f"`outputs` may only name {OUTPUT}, the model's only output")
+    if [each.get("name") for each in outputs] != [OUTPUT_NAME]:
+        raise InvalidInput(f"`outputs` may only name {OUTPUT_NAME}, the model's only output")
     parameters = _get_parameters(outputs[0])
     if parameters.keys() & {"classification", "shared_memory_region"}:
         raise InvalidInput("`outputs`: `classification` and shared memory are not supported")
-    return flag(parameters, "binary_data", default=all_binary)
+    return parse_flag(parameters, "binary_data", default=all_binary)
 
 
 def _get_parameters(parent: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -163,7 +173,7 @@ def _parse_sentence(value: Any) -> Conversation:
             raise InvalidInput(
                 f"`sentences` must be UTF-8: {error.reason} at byte {error.start}"
             ) from None
-    return text(value, "sentences")
+    return check_text_field(value, "sentences")
 
 
 def _parse_sequences(tokens: Tensor, lengths: Tensor) -> Conversations:
@@ -180,30 +190,30 @@ def _parse_sequence(ids: Any, length: Any) -> Conversation:
     if type(length) is not int or not 0 < length <= len(ids):
         raise InvalidInput(f"`sequence_lengths` must be from 1 to {len(ids)}")
     unpadded = ids[:length]
-    return unpadded if isinstance(unpadded, np.ndarray) else token_ids(unpadded, "tokens")
+    return unpadded if isinstance(unpadded, np.ndarray) else parse_token_ids(unpadded, "tokens")
 
 
 def _render(parsed: Parsed, rewarded: Rewarded) -> Any:
-    form: _Options = parsed.form
+    options: _Options = parsed.options
     rewards = list(rewarded.rewards_N)
     head = {
-        "id": form.identifier or rewarded.request_id,
-        "model_name": NAME,
-        "model_version": VERSION,
+        "id": options.identifier or rewarded.request_id,
+        "model_name": MODEL_NAME,
+        "model_version": MODEL_VERSION,
     }
-    output = {"name": OUTPUT, "datatype": "FP32", "shape": [len(rewards), 1]}
-    if form.binary:
-        return binary_response(head, output, np.array(rewards, "<f4").tobytes())
+    output = {"name": OUTPUT_NAME, "datatype": "FP32", "shape": [len(rewards), 1]}
+    if options.binary:
+        return make_binary_response(head, output, np.array(rewards, "<f4").tobytes())
     return {**head, "outputs": [{**output, "data": rewards}]}
 
 
 ENDPOINTS = (
     Endpoint(
-        tuple(f"{path}/infer" for path in PATHS),
+        tuple(f"{path}/infer" for path in MODEL_PATHS),
         frozenset({"inputs"}),
         _parse,
         _render,
-        kserve_error,
-        decode=decode,
+        _format_error,
+        decode=decode_infer_body,
     ),
 )

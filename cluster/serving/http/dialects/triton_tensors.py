@@ -22,10 +22,10 @@ from cluster.serving.http.dialects.endpoint import (
     Body,
     Content,
 )
-from cluster.serving.http.request_parser import parse_object
+from cluster.serving.http.json_body import parse_object
 
 HEADER_LENGTH = "Inference-Header-Content-Length"
-_NUMPY = {"INT64": "<i8", "BOOL": "?"}
+_NUMPY_DTYPES = {"INT64": "<i8", "BOOL": "?"}
 """The NumPy dtype of each input datatype other than BYTES."""
 
 
@@ -38,7 +38,7 @@ class Tensor:
     data: Sequence[Any] | np.ndarray[Any, Any]
 
 
-def decode(content: bytes, headers: Mapping[str, str]) -> Body:
+def decode_infer_body(content: bytes, headers: Mapping[str, str]) -> Body:
     """Parse a request body and attach each input's binary data as `data`.
 
     Raises:
@@ -75,7 +75,7 @@ def _attach_binary_data(inputs: Any, content: bytes, start: int) -> Any:
     return filled
 
 
-def tensors(value: Any, datatypes: Mapping[str, str]) -> dict[str, Tensor]:
+def parse_tensors(value: Any, datatypes: Mapping[str, str]) -> dict[str, Tensor]:
     """Parse the input tensors by name. `datatypes` lists the allowed inputs.
 
     Raises:
@@ -143,13 +143,15 @@ def _decode_strings(name: str, data: bytes) -> list[bytes]:
 
 
 def _decode_numbers(name: str, data: bytes, datatype: str) -> np.ndarray[Any, Any]:
-    dtype = np.dtype(_NUMPY[datatype])
+    dtype = np.dtype(_NUMPY_DTYPES[datatype])
     if len(data) % dtype.itemsize:
         raise InvalidInput(f"the binary data of the input {name} ends within an element")
     return np.frombuffer(data, dtype)
 
 
-def binary_response(head: Mapping[str, Any], output: Mapping[str, Any], data: bytes) -> Content:
+def make_binary_response(
+    head: Mapping[str, Any], output: Mapping[str, Any], data: bytes
+) -> Content:
     """Build a response with one output, whose binary data follows the JSON header."""
     described = {**output, "parameters": {"binary_data_size": len(data)}}
     json = to_json({**head, "outputs": [described]})

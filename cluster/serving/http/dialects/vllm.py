@@ -30,21 +30,21 @@ from cluster.serving.http.dialects.endpoint import (
 )
 from cluster.serving.http.dialects.fields import (
     TRUNCATION_HINT,
-    flag,
-    messages,
-    model_of,
-    pairs,
-    priority,
-    required,
-    text,
-    texts_or_ids,
-    wants_base64,
+    check_messages_field,
+    check_text_field,
+    get_model_name,
+    get_required,
+    is_base64_requested,
+    parse_flag,
+    parse_pairs,
+    parse_priority,
+    parse_texts_or_ids,
 )
-from cluster.serving.http.errors import sendable
-from cluster.serving.http.request_parser import kind
+from cluster.serving.http.errors import escape_invalid_utf8
+from cluster.serving.http.json_body import describe_json_type
 from cluster.types import ModelInfo, Score
 
-TYPES = {
+ERROR_TYPES = {
     400: "BadRequestError",
     401: "AuthenticationError",
     429: "RateLimitError",
@@ -99,7 +99,7 @@ class _VectorEncoding:
         order = body.get("endianness") or "native"
         if order not in ("native", "little", "big"):
             raise InvalidInput("`endianness` must be native, little or big")
-        return cls(dtype if wants_base64(body) else None, ">" if order == "big" else "<")
+        return cls(dtype if is_base64_requested(body) else None, ">" if order == "big" else "<")
 
     def pack(self, values: Sequence[float] | Sequence[Sequence[float]]) -> str | list[Any]:
         if self.dtype is None:
@@ -113,11 +113,11 @@ class _VectorEncoding:
         return base64.b64encode(packed.tobytes()).decode()
 
 
-def error(failed: RewardError) -> tuple[int, Any]:
+def format_vllm_error(error: RewardError) -> tuple[int, Any]:
     """Format an error as vLLM does. All invalid input gets status 400, even if it is too long."""
-    status = 400 if isinstance(failed, InvalidInput) else failed.http_status
-    message = sendable(str(failed))
-    error_type = TYPES.get(status, "InternalServerError")
+    status = 400 if isinstance(error, InvalidInput) else error.http_status
+    message = escape_invalid_utf8(str(error))
+    error_type = ERROR_TYPES.get(status, "InternalServerError")
     body = {"message": message, "type": error_type, "param": None, "code": status}
     return status, {"error": body}
 
@@ -126,38 +126,48 @@ def _parse_input(body: Body) -> Parsed:
     """Parse a `/classify` or `/pooling` request."""
     if body.get("task") not in (None, "classify"):
         raise InvalidInput("`task` must be classify: a reward model returns one score per text")
-    form = _Options(
-        _wants_activation(body),
-        _wants_activation(body, several=True),
+    options = _Options(
+        _is_activation_requested(body),
+        _is_activation_requested(body, has_many_labels=True),
         _VectorEncoding.from_request(body),
     )
-    return Parsed(_parse_conversations(body), form, _parse_priority(body), model_of(body))
+    return Parsed(
+        _parse_conversations(body), options, _parse_vllm_priority(body), get_model_name(body)
+    )
 
 
 def _parse_conversations(body: Body) -> Conversations:
-    flag(body, "add_special_tokens", default=True)  # Validated only: `engine.bos` decides.
+    parse_flag(body, "add_special_tokens", default=True)  # Validated only: `engine.bos` decides.
     if body.get("messages") is None:
-        conversations, _ = texts_or_ids(required(body, "input"), "input")
+        conversations, _ = parse_texts_or_ids(get_required(body, "input"), "input")
         return (_truncate_ids(each, body) for each in conversations)
     for name in ("add_generation_prompt", "continue_final_message"):
-        if flag(body, name, default=False):
+        if parse_flag(body, name, default=False):
             raise InvalidInput(f"`{name}` must be false: the last response is scored unchanged")
     if body.get("chat_template"):
         raise InvalidInput("`chat_template` is not supported: the model's template is always used")
     if body.get("truncate_prompt_tokens") not in (None, MODEL_MAX_LENGTH):
         raise InvalidInput("`truncate_prompt_tokens` works with lists of ids only")
-    return [with_tools(messages(body["messages"]), body.get("tools"), _parse_template_kwargs(body))]
+    return [
+        with_tools(
+            check_messages_field(body["messages"]), body.get("tools"), _parse_template_kwargs(body)
+        )
+    ]
 
 
 def _parse_template_kwargs(body: Body) -> dict[str, Any]:
     """Return the chat template variables, or raise InvalidInput."""
     variables = body.get("chat_template_kwargs") or {}
     if not isinstance(variables, dict):
-        raise InvalidInput(f"`chat_template_kwargs` must be an object, not {kind(variables)}")
+        raise InvalidInput(
+            f"`chat_template_kwargs` must be an object, not {describe_json_type(variables)}"
+        )
     return variables
 
 
-def _parse_pairs(first: Any, second: Any, names: tuple[str, str], body: Body) -> Conversations:
+def _parse_query_pairs(
+    first: Any, second: Any, names: tuple[str, str], body: Body
+) -> Conversations:
     """Parse (query, document) pairs, and reject fields that would change the scored text."""
     for name in UNSUPPORTED_PAIR_FIELDS:
         if body.get(name) not in (None, "", MODEL_MAX_LENGTH):
@@ -168,7 +178,7 @@ def _parse_pairs(first: Any, second: Any, names: tuple[str, str], body: Body) ->
     variables = _parse_template_kwargs(body)
     return (
         each if isinstance(each, InvalidInput) else with_tools(each, None, variables)
-        for each in pairs(first, second, names)
+        for each in parse_pairs(first, second, names)
     )
 
 
@@ -188,43 +198,50 @@ def _truncate_ids(conversation: Any, body: Body) -> Any:
 
 
 def _parse_score(body: Body) -> Parsed:
-    first = required(body, "queries", "text_1", "data_1")
-    second = required(body, "documents", "items", "text_2", "data_2")
-    conversations = _parse_pairs(first, second, ("queries", "documents"), body)
+    first = get_required(body, "queries", "text_1", "data_1")
+    second = get_required(body, "documents", "items", "text_2", "data_2")
+    conversations = _parse_query_pairs(first, second, ("queries", "documents"), body)
     return Parsed(
-        conversations, _Options(_wants_activation(body)), _parse_priority(body), model_of(body)
+        conversations,
+        _Options(_is_activation_requested(body)),
+        _parse_vllm_priority(body),
+        get_model_name(body),
     )
 
 
 def _parse_rerank(body: Body) -> Parsed:
-    query, documents = text(body["query"], "query"), required(body, "documents")
+    query, documents = check_text_field(body["query"], "query"), get_required(body, "documents")
     if not isinstance(documents, list) or not documents:
         raise InvalidInput("`documents` must be a list of at least one text")
     texts = [each.get("text") if isinstance(each, dict) else each for each in documents]
     top_n = body.get("top_n") or 0
     if type(top_n) is not int or top_n < 0:
-        raise InvalidInput(f"`top_n` must be a non-negative integer, not {kind(top_n)}")
-    form = _Options(_wants_activation(body), documents=texts, top_n=top_n)
-    conversations = _parse_pairs(query, texts, ("query", "documents"), body)
-    return Parsed(conversations, form, _parse_priority(body), model_of(body))
+        raise InvalidInput(
+            f"`top_n` must be a non-negative integer, not {describe_json_type(top_n)}"
+        )
+    options = _Options(_is_activation_requested(body), documents=texts, top_n=top_n)
+    conversations = _parse_query_pairs(query, texts, ("query", "documents"), body)
+    return Parsed(conversations, options, _parse_vllm_priority(body), get_model_name(body))
 
 
-def _wants_activation(body: Body, several: bool = False) -> bool:
-    """Return `use_activation`. As in vLLM, the default is true for `several` labels."""
-    return flag(body, "use_activation", "activation", default=several)
+def _is_activation_requested(body: Body, has_many_labels: bool = False) -> bool:
+    """Return `use_activation`. As in vLLM, the default is true for `has_many_labels` labels."""
+    return parse_flag(body, "use_activation", "activation", default=has_many_labels)
 
 
-def _parse_priority(body: Body) -> int:
+def _parse_vllm_priority(body: Body) -> int:
     """Return the negated priority, because vLLM runs lower values first."""
-    return -priority(body)
+    return -parse_priority(body)
 
 
 def _make_list_renderer(
-    prefix: str, entry: Callable[[int, float, Score | None, _Options], Any]
+    prefix: str, render_entry: Callable[[int, float, Score | None, _Options], Any]
 ) -> Any:
     def render(parsed: Parsed, rewarded: Rewarded) -> Any:
-        values = zip(rewarded.values(parsed.form.activate), rewarded.scores_N, strict=True)
-        data = [entry(i, value, score, parsed.form) for i, (value, score) in enumerate(values)]
+        values = zip(rewarded.get_values(parsed.options.activate), rewarded.scores_N, strict=True)
+        data = [
+            render_entry(i, value, score, parsed.options) for i, (value, score) in enumerate(values)
+        ]
         return {
             "id": f"{prefix}-{rewarded.request_id}",
             "object": "list",
@@ -242,16 +259,16 @@ def _make_list_renderer(
 
 
 def _render_rerank(parsed: Parsed, rewarded: Rewarded) -> Any:
-    form: _Options = parsed.form
-    values = rewarded.values(parsed.form.activate)
+    options: _Options = parsed.options
+    values = rewarded.get_values(parsed.options.activate)
     order = sorted(range(len(values)), key=lambda i: -values[i])
     return {
         "id": f"rerank-{rewarded.request_id}",
         "model": rewarded.model,
         "usage": _render_usage(rewarded),
         "results": [
-            {"index": i, "document": {"text": form.documents[i]}, "relevance_score": values[i]}
-            for i in order[: form.top_n or None]
+            {"index": i, "document": {"text": options.documents[i]}, "relevance_score": values[i]}
+            for i in order[: options.top_n or None]
         ],
     }
 
@@ -261,13 +278,13 @@ def _render_usage(rewarded: Rewarded) -> dict[str, Any]:
 
 
 def _render_classify_entry(
-    index: int, value: float, score: Score | None, form: _Options
+    index: int, value: float, score: Score | None, options: _Options
 ) -> dict[str, Any]:
     """Render one `/classify` entry, labelled with its largest class."""
     labels, probs = ["LABEL_0"], [value]
     if score is not None and score.objectives and not score.components:
         labels, probs = list(score.objectives), list(score.objectives.values())
-        if form.softmax:
+        if options.softmax:
             largest = max(probs)
             powers = [math.exp(each - largest) for each in probs]
             total = sum(powers)
@@ -277,7 +294,7 @@ def _render_classify_entry(
 
 
 def _render_pooling_entry(
-    index: int, value: float, score: Score | None, form: _Options
+    index: int, value: float, score: Score | None, options: _Options
 ) -> dict[str, Any]:
     """Render one `/pooling` entry. A process reward model gets a row [wrong, right] per step."""
     parts = score.steps if score is not None and not score.components else ()
@@ -285,7 +302,7 @@ def _render_pooling_entry(
     return {
         "index": index,
         "object": "pooling",
-        "data": (form.vector or _VectorEncoding()).pack(steps or [value]),
+        "data": (options.vector or _VectorEncoding()).pack(steps or [value]),
     }
 
 
@@ -293,7 +310,7 @@ def _render_score_entry(index: int, value: float, *_: Any) -> dict[str, Any]:
     return {"index": index, "object": "score", "score": value}
 
 
-def models(info: ModelInfo, config: HttpConfig, created: int) -> Any:
+def render_models(info: ModelInfo, config: HttpConfig, created: int) -> Any:
     """Render OpenAI's model list with vLLM's `max_model_len`. Adapters follow their base model."""
     card = {
         "id": info.model,
@@ -312,37 +329,37 @@ def models(info: ModelInfo, config: HttpConfig, created: int) -> Any:
     return {"object": "list", "data": [card, *adapters]}
 
 
-INPUT = frozenset({"input", "messages"})
-PAIRS = frozenset({"queries", "text_1", "data_1"})
+INPUT_KEYS = frozenset({"input", "messages"})
+PAIR_KEYS = frozenset({"queries", "text_1", "data_1"})
 ENDPOINTS = (
     Endpoint(
         ("/classify", "/v1/classify", "/invocations"),
-        INPUT,
+        INPUT_KEYS,
         _parse_input,
         _make_list_renderer("classify", _render_classify_entry),
-        error,
+        format_vllm_error,
     ),
     Endpoint(
         ("/pooling",),
-        INPUT,
+        INPUT_KEYS,
         _parse_input,
         _make_list_renderer("pool", _render_pooling_entry),
-        error,
+        format_vllm_error,
     ),
     Endpoint(
         ("/score", "/v1/score", "/invocations"),
-        PAIRS,
+        PAIR_KEYS,
         _parse_score,
         _make_list_renderer("score", _render_score_entry),
-        error,
+        format_vllm_error,
     ),
     Endpoint(
         ("/rerank", "/v1/rerank", "/v2/rerank", "/invocations"),
         frozenset({"query"}),
         _parse_rerank,
         _render_rerank,
-        error,
+        format_vllm_error,
     ),
 )
-PROBES = (Probe(("/health",), lambda config: None, error, when_ready=True),)
-DESCRIPTIONS = (Description(("/v1/models",), models, error),)
+PROBES = (Probe(("/health",), lambda config: None, format_vllm_error, requires_ready=True),)
+DESCRIPTIONS = (Description(("/v1/models",), render_models, format_vllm_error),)
