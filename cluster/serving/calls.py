@@ -1,4 +1,4 @@
-"""Call options and the token limit, validated in the same way at every entry point.
+"""The options of a scoring call and its token limit, validated the same way at every entry point.
 
 Options are validated before anything is queued. A priority or deadline that is not a number would
 otherwise fail inside the queue and affect other calls.
@@ -96,32 +96,35 @@ class CallOptions:
 
 
 def check_fields(fields: Any, n: int) -> Sequence[Mapping[str, Any]]:
-    """Return the fields of `n` conversations, or () for None. Raises InvalidInput."""
+    """Validate that `fields` has one mapping for each of `n` conversations. None becomes ()."""
     if fields is None:
         return ()
     if isinstance(fields, Sequence) and all(isinstance(row, Mapping) for row in fields):
         if len(fields) == n:
             return fields
-        raise InvalidInput(f"`fields` has {len(fields)} rows for {n} conversations")
+        raise InvalidInput(
+            f"`fields` has {len(fields)} rows for {n} conversations; pass one mapping per "
+            "conversation"
+        )
     raise InvalidInput("`fields` must be a list with a mapping for each conversation")
 
 
 def check_adapter(adapter: Any) -> str:
-    """Return the name of an adapter, or "" for None. Raises InvalidInput."""
+    """Validate and return the name of a LoRA adapter. None becomes "". Raises InvalidInput."""
     if adapter is not None and not isinstance(adapter, str):
-        raise InvalidInput(f"adapter must be a name, not {describe_value(adapter)}")
+        raise InvalidInput(f"adapter must be a string, not {describe_value(adapter)}")
     return adapter or ""
 
 
 def check_job_name(name: Any) -> str:
-    """Return the name of a training job, or "" for None. Raises InvalidInput."""
+    """Validate and return the name of a training job. None becomes "". Raises InvalidInput."""
     if name is not None and not (isinstance(name, str) and re.fullmatch(JOB_NAME_PATTERN, name)):
         raise InvalidInput("job must be a name of at most 128 printable ASCII characters")
     return name or ""
 
 
 def check_step(step: Any) -> int | None:
-    """Return a training step, or None. Raises InvalidInput."""
+    """Validate and return a training step, which may be None. Raises InvalidInput."""
     if step is None:
         return None
     if not _is_integer(step) or not 0 <= step <= MAX_STEP:
@@ -132,7 +135,7 @@ def check_step(step: Any) -> int | None:
 
 
 def check_per_turn(per_turn: Any) -> bool:
-    """Return the `per_turn` flag, or False for None. Raises InvalidInput."""
+    """Validate and return the `per_turn` flag. None becomes False. Raises InvalidInput."""
     if per_turn is not None and not isinstance(per_turn, bool):
         raise InvalidInput(f"per_turn must be true or false, not {describe_value(per_turn)}")
     return bool(per_turn)
@@ -153,7 +156,7 @@ def _is_integer(value: Any) -> bool:
 
 
 def raise_first_error(results: Sequence[ScoreResult]) -> None:
-    """Raise the first error among the results, as `strict=True` requires."""
+    """Raise the first `RewardError` in `results`, if any. This implements `strict=True`."""
     for result in results:
         if isinstance(result, RewardError):
             raise result
@@ -165,10 +168,10 @@ def make_deadline_error(index: int) -> DeadlineExceeded:
 
 
 class CallTokens:
-    """Counts the tokens of one call while its windows are encoded.
+    """Enforces the token limit of one call while its conversations are tokenized in chunks.
 
     Attributes:
-        too_many: The error that `add` raises. It fails the whole call.
+        too_many: The error that `add` raises above the limit. It fails the whole call.
     """
 
     def __init__(self, limit: int | None) -> None:
@@ -177,7 +180,7 @@ class CallTokens:
         self._n_tokens = 0
 
     def add(self, n_tokens: int) -> None:
-        """Add tokens, and raise `too_many` if the call exceeds its limit."""
+        """Add `n_tokens` to the count, and raise `self.too_many` if the total exceeds the limit."""
         self._n_tokens += n_tokens
         if self._limit is not None and self._n_tokens > self._limit:
             raise self.too_many

@@ -33,7 +33,7 @@ from cluster.serving.weight_chunks import Chunk, hash_tensors, require_finite
 from cluster.types import ModelInfo, unquantized
 
 APP_POLL_S = 10.0
-"""Seconds between the owner's checks that its application still exists."""
+"""Seconds between the `Owner` actor's checks that its Serve application still exists."""
 HASH_THREADS = 4
 
 T = TypeVar("T")
@@ -41,7 +41,13 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 
 class Part(NamedTuple):
-    """One update: its id, its tensor names, and a (name, digest) pair for each tensor."""
+    """The description of one `update_weights` call, without the tensor data.
+
+    Attributes:
+        id: A random id, under which the `Owner` actor stores the tensors.
+        names: The names of the tensors that the call replaced.
+        digests: A (name, digest) pair for each tensor.
+    """
 
     id: str
     names: frozenset[str]
@@ -50,7 +56,7 @@ class Part(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """A published version: a checkpoint with updates applied on top.
+    """One version of the served weights: a checkpoint with `update_weights` calls applied to it.
 
     Attributes:
         version: The revision that replicas report for these weights.
@@ -67,11 +73,11 @@ class Published:
     parts: tuple[Part, ...]
 
     def is_over(self, model: str, checkpoint: str) -> bool:
-        """Return whether this version applies to that checkpoint, and not to an earlier one."""
+        """Return whether these weights were published on top of `model` at `checkpoint`."""
         return (model, unquantized(checkpoint)) == (self.model, unquantized(self.checkpoint))
 
     def compute_fingerprint(self) -> str:
-        """Return a digest of the resulting weights, however they were split into updates."""
+        """Return a digest of the resulting weights, regardless of how many updates made them."""
         tensors: dict[str, str] = {}
         for part in self.parts:
             tensors |= dict(part.digests) or dict.fromkeys(part.names, part.id)
@@ -79,7 +85,11 @@ class Published:
         return hashlib.sha256(repr(content).encode()).hexdigest()
 
     def fetch(self, applied: Sequence[str]) -> list[Chunk]:
-        """Return the chunks not yet `applied`, in order. Raises NotReady if they are lost."""
+        """Fetch the tensor chunks of the updates whose ids are not in `applied`, oldest first.
+
+        Raises:
+            NotReady: The `Owner` actor or its objects are lost.
+        """
         missing = [part.id for part in self.parts if part.id not in applied]
         try:
             owner: Any = ray.get_actor(self.owner, namespace=NAMESPACE)
@@ -94,10 +104,12 @@ class Published:
 
 
 class Base(NamedTuple):
-    """The checkpoint that a replica has loaded, and whether an update fits it.
+    """A replica's response to a proposed update: its checkpoint, and whether the tensors match.
 
     Attributes:
-        misfit: Why the update's tensors do not fit, or "" if they do.
+        model: The loaded model, or "" if none is loaded.
+        checkpoint: The revision of the model's files.
+        misfit: Why the update's tensor names or shapes do not match the model, or "" if they do.
     """
 
     model: str
@@ -129,7 +141,7 @@ class Owner:
         """Make the chunks in `refs` the application's current weights.
 
         Raises:
-            InvalidInput: `version` has already named different weights of this model.
+            InvalidInput: `version` already refers to different weights of this model.
         """
         previous: Published | None = self._record.get()
         if previous is not None and not previous.is_over(base.model, base.checkpoint):
@@ -153,7 +165,7 @@ class Owner:
         return published
 
     def chunks(self, parts: Sequence[str]) -> list[Any]:
-        """Return references to the chunks of `parts`. Raises KeyError for an unknown part."""
+        """Return `ObjectRef`s of the updates with these ids. Raises KeyError for an unknown id."""
         return [ref for part in parts for ref in self._refs[part]]
 
     def tidy(self) -> None:
@@ -166,11 +178,16 @@ class Owner:
         return all(part.id in self._refs for part in published.parts)
 
     def _reserve_version(self, published: Published) -> None:
-        """Bind the version name to these weights, in the GCS so that it outlives this actor."""
+        """Record which weights the version name refers to, in the GCS, which outlives this actor.
+
+        Raises:
+            InvalidInput: The name already refers to different weights.
+        """
         record = AppRecord(self._app, f"version/{published.model}@{unquantized(published.version)}")
         if record.get() not in (None, published.compute_fingerprint()):
             raise InvalidInput(
-                f"{published.version!r} already names different weights; choose a new version"
+                f"version {published.version!r} already names different weights; choose a new "
+                "version"
             )
         record.put(published.compute_fingerprint())
 
@@ -192,16 +209,22 @@ def _hash_chunk(ref: ray.ObjectRef[Chunk]) -> dict[str, str]:
 def describe_mismatch(shapes: Shapes, expected_shapes: Shapes, partial: bool) -> str:
     """Return why tensors of `shapes` cannot replace the model's, or "" if they can."""
     if not shapes:
-        return "the update contains no tensors"
+        return "the weight update contains no tensors"
     if unknown := sorted(shapes.keys() - expected_shapes.keys()):
-        return f"the served model has no tensor {unknown[0]!r} ({len(unknown)} names are unknown)"
+        return (
+            f"the served model has no tensor {unknown[0]!r} (unknown names in the weight update: "
+            f"{len(unknown)})"
+        )
     for name, shape in shapes.items():
         if shape != expected_shapes[name]:
-            return f"{name!r} has shape {list(shape)}; expected {list(expected_shapes[name])}"
+            return (
+                f"the tensor {name!r} has shape {list(shape)}; expected "
+                f"{list(expected_shapes[name])}"
+            )
     if not partial and (missing := sorted(expected_shapes.keys() - shapes.keys())):
         return (
-            f"{missing[0]!r} is missing ({len(missing)} missing in total); pass partial=True to "
-            "leave omitted tensors unchanged"
+            f"the tensor {missing[0]!r} is missing from the weight update ({len(missing)} missing "
+            "in total); pass partial=True to leave omitted tensors unchanged"
         )
     return ""
 
@@ -233,7 +256,10 @@ async def publish(
         del chunk
     base = await _validate_on_replicas(replicas, shapes, partial, deadline)
     if unquantized(version) == unquantized(base.checkpoint):
-        raise InvalidInput(f"{version!r} is the checkpoint's revision; choose another version")
+        raise InvalidInput(
+            f"version {version!r} is the checkpoint's revision; choose another version for the "
+            "new weights"
+        )
     dtype = (await _call_replicas(replicas, ModelInfo, deadline, "info"))[0].dtype
     for ref in refs:
         await asyncio.to_thread(require_finite, await ref, dtype)
@@ -263,20 +289,31 @@ def _get_or_create_owner(app: str, since: int) -> Any:
 async def _call_replicas(
     replicas: Any, expected: type[T], deadline: float | None, method: str, *args: Any
 ) -> list[T]:
-    """Return the responses of the replicas, retrying for a few seconds while there are none."""
+    """Call `method` on every replica, and return the responses of type `expected`.
+
+    Raises:
+        NotReady: No replica gave such a response within a few retries.
+    """
     for attempt in itertools.count():
         results = await every_answer(replicas, method, *args)
         if responses := [each for each in results if isinstance(each, expected)]:
             return responses
         if attempt > 5 or not await pause(1.0, deadline):
             break
-    raise NotReady("no replica responds; see the log of the Replica deployment")
+    raise NotReady(
+        "cannot update the weights: no replica responded; see the log of the Replica deployment"
+    )
 
 
 async def _validate_on_replicas(
     replicas: Any, shapes: Shapes, partial: bool, deadline: float | None
 ) -> Base:
-    """Return the replicas' common checkpoint. Raises InvalidInput if the tensors do not fit it."""
+    """Check tensor names and shapes on every replica, and return the replicas' checkpoint.
+
+    Raises:
+        InvalidInput: The tensors do not match the model.
+        NotReady: No model is loaded, or the replicas have different checkpoints.
+    """
     bases = await _call_replicas(replicas, Base, deadline, "base", shapes, partial)
     loaded = [each for each in bases if each.model]
     if not loaded:
@@ -284,7 +321,10 @@ async def _validate_on_replicas(
     if problem := next(filter(None, (each.misfit for each in loaded)), ""):
         raise InvalidInput(f"{problem}. No replica has changed")
     if len(set(loaded)) > 1:
-        raise NotReady("replicas have different checkpoints; wait for the rolling update to finish")
+        raise NotReady(
+            "cannot update the weights: replicas have different checkpoints; wait for the "
+            "rolling update to finish"
+        )
     return loaded[0]
 
 
@@ -298,7 +338,13 @@ async def _wait_for_replicas(replicas: Any, published: Published, deadline: floa
             each for each, is_done in zip(responses, done, strict=True) if each and not is_done
         ]
         if attempt and outdated:  # the first failure may be transient
-            reason = "other weights were published or deployed during this update"
+            reason = (
+                "the weight update was superseded: other weights were published or deployed "
+                "while it ran"
+            )
             raise NotReady(outdated[0].problem or reason)
         if not await pause(0.2, deadline):
-            raise DeadlineExceeded("the deadline passed; replicas continue to load the weights")
+            raise DeadlineExceeded(
+                "the deadline passed before every replica had loaded the new weights; loading "
+                "continues in the background"
+            )

@@ -22,7 +22,7 @@ MAX_FINITE_VALUES = {
 }
 """The largest finite value of each dtype that a model can be served in."""
 SCAN_BLOCK_SIZE = 2**18
-"""Values scanned at a time, so that temporaries fit in the CPU's cache."""
+"""The number of values that `require_finite` scans at a time, so temporaries fit in CPU cache."""
 
 Chunk = dict[str, Packed]
 
@@ -41,7 +41,10 @@ def chunks_of(tensors: Mapping[str, Any] | Iterable[tuple[str, Any]]) -> Iterato
     names: set[str] = set()
     for name, tensor in named_tensors:
         if name in names:
-            raise InvalidInput(f"the tensor {name!r} is given twice; pass each whole tensor once")
+            raise InvalidInput(
+                f"the tensor {name!r} appears twice in the weight update; pass each whole tensor "
+                "once"
+            )
         names.add(name)
         packed = _pack(str(name), tensor)
         if chunk and n_bytes + packed.raw.nbytes > CHUNK_BYTES:
@@ -57,7 +60,10 @@ def _pack(name: str, tensor: Any) -> Packed:
     shape = tuple(map(int, getattr(tensor, "shape", ())))
     dtype = str(getattr(tensor, "dtype", type(tensor).__name__)).removeprefix("torch.")
     if dtype not in FLOAT_DTYPES:
-        raise InvalidInput(f"the tensor {name!r} is {dtype}; use one of {', '.join(FLOAT_DTYPES)}")
+        raise InvalidInput(
+            f"the tensor {name!r} is {dtype}; weight updates require one of "
+            f"{', '.join(FLOAT_DTYPES)}"
+        )
     if isinstance(tensor, np.ndarray | np.generic):
         return Packed(dtype, shape, np.array(tensor, order="C").reshape(-1).view(np.uint8))
     try:

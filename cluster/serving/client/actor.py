@@ -3,9 +3,9 @@
     ref = client.score.remote(conversations)   # returns an ObjectRef immediately
     results = ray.get(ref)                     # a Score or a RewardError per conversation
 
-The caller owns each future, so Ray reruns a call when the actor restarts, and the caller sees only
-latency. Streams are the exception, because a rerun would complete in another order.
-`RewardService.stream` requests the missing items again instead.
+If the actor restarts, Ray reruns its pending calls, so the caller sees only a delay. Streams are
+not rerun, because their results would arrive in a different order. `RewardService.stream` resubmits
+the missing items instead.
 
 Importing this module needs only Ray and numpy. The scoring code is imported in the actor's process.
 """
@@ -48,7 +48,7 @@ Ref = ray.ObjectRef[Any]
 class RewardClient:
     """The Ray actor that tokenizes and scores conversations for many concurrent callers.
 
-    Use `connect` to get a handle. The actor retries while the service is full, starting or
+    Use `connect` to get a handle. The actor retries while the service is overloaded, starting or
     recovering. Its scoring methods take the options of `RewardService.score`, and two more:
 
     - `deadline`: An absolute time on the caller's clock, such as `time.time() + 30`. It includes
@@ -89,7 +89,7 @@ class RewardClient:
         step: int | None = None,
         per_turn: bool = False,
     ) -> list[ScoreResult]:
-        """Score conversations with one revision of the model.
+        """Score conversations. All scores of one call come from the same revision of the model.
 
         `conversations`, or any of its items, may be an `ObjectRef`.
 
@@ -142,12 +142,14 @@ class RewardClient:
         step: int | None = None,
         per_turn: bool = False,
     ) -> list[ScoreResult]:
-        """Score several responses to one prompt, which is computed only once.
+        """Score several responses to one prompt. The model processes the shared prompt only once.
 
         A string prompt is one user message. `fields` is a single mapping for the whole group.
         """
         if isinstance(responses, str) or not isinstance(responses, Sequence):
-            raise InvalidInput("responses must be a list of strings, with one item per reward")
+            raise InvalidInput(
+                "responses must be a list of strings, one for each response to score"
+            )
         return await self.score(
             [(prompt, response) for response in responses],
             priority=priority,
@@ -210,10 +212,11 @@ class RewardClient:
         job: str = "",
         adapter: str = "",
     ) -> tuple[list[float | None], list[str | None]]:
-        """Score conversations for a caller that does not have this package.
+        """Score conversations and return plain lists, for a caller without this package installed.
 
         Returns:
-            The rewards and the error messages. For each conversation, one of the two is None.
+            A list of rewards and a list of error messages, each with an entry per conversation.
+            The reward is None if scoring failed, and the message is None if it succeeded.
 
         Raises:
             ValueError: The call as a whole is malformed.
@@ -251,11 +254,11 @@ class RewardClient:
         return await self._batcher.model_info(self._to_deadline(deadline_s))
 
     async def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
-        """Return the plan of the composite reward, or None if the service has only its model."""
+        """Return the settings of the composite reward, or None. See `RewardService.reward_plan`."""
         return await self._batcher.reward_plan(self._to_deadline(deadline_s))
 
     async def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
-        """Release the replicas' device memory until `wake`. See `RewardService.sleep`."""
+        """Put the service to sleep, which frees its GPU memory. See `RewardService.sleep`."""
         from cluster.serving.sleeping import fall_asleep
 
         await fall_asleep(self._app, level, self._to_deadline(deadline_s))
@@ -291,7 +294,11 @@ class RewardClient:
         await publish(self._app, tensors, version, partial, self._to_deadline(deadline_s))
 
     async def handle(self, request: Mapping[str, Any]) -> wire.Record:
-        """Run a request in the versioned format that `RewardService` and `status` use."""
+        """Run one request in the format of `cluster.serving.wire`, and return its response.
+
+        `RewardService` and `reward-cluster status` call this, because that format works across
+        releases.
+        """
         try:
             name, arguments = self._read_request(request, _WIRE_METHODS)
             value = await getattr(self, _WIRE_METHODS[name])(**arguments)
@@ -302,7 +309,7 @@ class RewardClient:
         return wire.make_response(asdict(value) if name == "model" else value)
 
     async def handle_stream(self, request: Mapping[str, Any]) -> AsyncIterator[wire.Record]:
-        """Run a `score_stream` request in the versioned format."""
+        """Run a `score_stream` request in the format of `cluster.serving.wire`. See `handle`."""
         try:
             _, arguments = self._read_request(request, {"score_stream": "score_stream"})
             async with aclosing(self.score_stream(**arguments)) as results:
@@ -325,7 +332,11 @@ class RewardClient:
     def _read_request(
         self, request: Mapping[str, Any], methods: Mapping[str, str]
     ) -> tuple[str, wire.Record]:
-        """Return the method and its keyword arguments. Raises InvalidInput for unknown ones."""
+        """Return a request's method name and keyword arguments.
+
+        Raises:
+            InvalidInput: This release does not have the method or one of the arguments.
+        """
         name, arguments = wire.read_request(request)
         if name not in methods:
             raise InvalidInput(f"the service has no method {name!r:.40}; {wire.UPGRADE_SERVICE}")
@@ -370,8 +381,8 @@ class RewardClient:
     ) -> float | None:
         return CallOptions.create(0, deadline_s=deadline_s, deadline=deadline).deadline
 
-    # The actor classes that earlier releases export refer to these names, and to `_prepare`. They
-    # cannot be unpickled without them.
+    # Earlier releases pickled this class with references to these old names and to `_prepare`.
+    # Handles to their actors cannot be loaded without them.
     _terms = _options = _to_deadline
     _inside = _track_call
 
@@ -389,12 +400,13 @@ _WIRE_METHODS = {"status": "_read_status"} | {
         "update_weights",
     )
 }
-"""The method of `RewardClient` that runs each request."""
+"""Maps the method name in a request of `handle` to the `RewardClient` method that runs it."""
 
 
 async def _resolve_items(
     conversations: Sequence[Any], options: CallOptions
 ) -> AsyncIterator[Mapping[int, Any]]:
+    """Yield the conversations by index, in the scorer's form, as their `ObjectRef`s resolve."""
     async for resolved in resolve_refs(conversations):
         items = {i: rename_sharegpt_roles(item) for i, item in resolved.items()}
         if options.per_turn:

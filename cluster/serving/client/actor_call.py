@@ -1,4 +1,4 @@
-"""Calls to a client actor: the choice of format, and the retry state of a stream."""
+"""Remote calls from `RewardService` to its client actor, and the retry state of a stream."""
 
 from __future__ import annotations
 
@@ -20,16 +20,21 @@ from cluster.types import Conversation, Score
 RESPONSE_GRACE_S = 5.0
 """Seconds after a deadline in which the actor's response may still arrive."""
 MAX_ACTOR_DEATHS = 5
-"""If more consecutive calls than this find the actor dead, Ray is not restarting it."""
+"""After more consecutive attempts than this find the actor dead, a stream connects to a new one."""
 
 
 def compute_response_timeout_s(deadline: float | None) -> float | None:
-    """Return how long to wait for the actor, which itself responds at the deadline."""
+    """Return the seconds to wait for a response: the time until `deadline` plus a grace period.
+
+    The actor reports an expired deadline itself, so this timeout is only for an unresponsive actor.
+    """
     return None if deadline is None else max(0.0, deadline - time.monotonic()) + RESPONSE_GRACE_S
 
 
 class ActorCall:
-    """One call to a client actor, in the wire format unless the actor predates that format.
+    """One remote call to a client actor, which starts when this object is created.
+
+    The call uses the format of `cluster.serving.wire`, unless the actor is older than that format.
 
     Attributes:
         ref: The pending response, or the generator of responses for `score_stream`.
@@ -73,7 +78,7 @@ class ActorCall:
 def make_score_arguments(
     conversations: Sequence[Conversation], options: CallOptions
 ) -> wire.Record:
-    """Return the arguments of `score` or `score_stream` for a call from this Ray job."""
+    """Return the keyword arguments of the actor's `score` or `score_stream`, with this job's id."""
     arguments = wire.options_to_arguments(replace(options, job=current_job()))
     return {"conversations": conversations, **arguments}
 
@@ -98,23 +103,34 @@ class StreamState:
         return make_score_arguments(list(self.missing.values()), options)
 
     def record(self, position: int, result: ScoreResult) -> tuple[int, ScoreResult]:
-        """Record a result of the current attempt, and return it with its index in the stream."""
+        """Record the result at `position` in the current attempt, and return `(index, result)`.
+
+        `index` is the position of the conversation in the whole stream.
+        """
         index = self._requested[position]
         del self.missing[index]
         return index, result if isinstance(result, Score) else result.at(index)
 
     def expire(self) -> list[tuple[int, ScoreResult]]:
-        """Return errors for the missing items if the deadline has passed."""
+        """If the deadline has passed, give up on the missing items and return an error for each."""
         if not is_past(self._options.deadline):
             return []
         indices, self.missing = list(self.missing), {}
         return [(i, make_deadline_error(i)) for i in indices]
 
     def end_attempt(self, error: BaseException | None) -> tuple[float, bool]:
-        """Return the seconds until the next attempt, and whether it needs a new actor."""
+        """Record that an attempt ended before every item had a result.
+
+        Returns:
+            The seconds to wait before the next attempt, and whether to connect to a new actor
+                first.
+        """
         progressed = len(self.missing) < len(self._requested)
         died = not progressed and isinstance(error, ActorDiedError)
         self._n_deaths = self._n_deaths + 1 if died else 0
         self._n_stalled_attempts = 0 if progressed else self._n_stalled_attempts + 1
-        seconds = pause_s(error or NotReady("the stream ended early"), self._n_stalled_attempts)
+        seconds = pause_s(
+            error or NotReady("the result stream ended before every item was scored"),
+            self._n_stalled_attempts,
+        )
         return limit_to(self._options.deadline, seconds), self._n_deaths > MAX_ACTOR_DEATHS

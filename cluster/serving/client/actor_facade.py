@@ -1,9 +1,10 @@
-"""Actor facade: the class that Ray exports for a client actor, loadable without this package.
+"""Actor facade: a thin wrapper class that Ray registers in place of the real client actor class.
 
 A process that looks up an actor unpickles the actor's class to learn its methods. The pickle of an
-ordinary class refers to every method by name, so it fails to load in a trainer whose release lacks
-one of them, and Ray then rejects positional arguments. The facade is pickled by value and refers
-only to the standard library. It imports the real class in the actor's process.
+ordinary class refers to every method by name, so it fails to load in a trainer whose release of
+this package lacks one of them, and Ray then rejects positional arguments. The facade is pickled by
+value and refers only to the standard library, so any process can load it. It imports the real class
+only in the actor's process.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ DEFAULT_PORTS = {"http": 80, "https": 443}
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """The destination of HTTP requests.
+    """Where and how an HTTP client reaches a reward service.
 
     Attributes:
         url: The base URL, without a trailing slash.
@@ -54,14 +54,14 @@ class Address:
         return cls(str(url).rstrip("/"), _make_headers(key), _find_proxy(url))
 
     def make_ssl_context(self) -> ssl.SSLContext | None:
-        """Return an SSL context for https only, since loading one takes longer than a call."""
+        """Return an SSL context for https, or None for http, since creating one is slow."""
         return httpx.create_ssl_context() if self.url.startswith("https:") else None
 
 
 def _parse_url(text: str) -> httpx.URL:
     try:
         url = httpx.URL(text if "://" in text else f"http://{text}")
-        url.raw_host.decode().encode("idna")  # every resolver would fail on this too
+        url.raw_host.decode().encode("idna")  # rejects host names that DNS cannot look up
         port = DEFAULT_PORTS.get(url.scheme, 0) if url.port is None else url.port
         is_valid = url.scheme in DEFAULT_PORTS and url.host and 0 < port < 2**16
         is_valid = is_valid and "%" not in url.host and not {"?", "#"} & set(text)
@@ -69,18 +69,18 @@ def _parse_url(text: str) -> httpx.URL:
         is_valid = False
     if is_valid and url.userinfo:
         raise ConfigError(
-            "a service URL cannot hold a user or password; pass the API key separately"
+            "the service URL must not contain a user or password; pass the API key separately"
         )
     if not is_valid:
         shown = text.rpartition("@")[2]  # omit a possible password
-        raise ConfigError(f"{shown!r} is not a service URL; use one like http://host:8000")
+        raise ConfigError(f"{shown!r} is not a valid service URL; use the form http://host:8000")
     return url
 
 
 def _make_headers(key: str | None) -> dict[str, str]:
     key = (key or "").strip()
     if not (key.isascii() and key.isprintable()):
-        raise ConfigError("the API key has characters that an HTTP header cannot carry")
+        raise ConfigError("the API key must contain only printable ASCII characters")
     return {"Authorization": f"Bearer {key}"} if key else {}
 
 
@@ -99,8 +99,8 @@ def _find_proxy(url: httpx.URL) -> httpx.URL | None:
         proxy = None
     if proxy is None or proxy.scheme not in DEFAULT_PORTS:
         raise ConfigError(
-            f"the {url.scheme} proxy in the environment is not an HTTP proxy; set one, or bypass "
-            f"it with NO_PROXY={url.host}"
+            f"the proxy in {url.scheme.upper()}_PROXY or ALL_PROXY must be an http:// or https:// "
+            f"URL; change it, or bypass it with NO_PROXY={url.host}"
         )
     return proxy
 

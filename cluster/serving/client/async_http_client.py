@@ -58,8 +58,8 @@ class AsyncHttpClient(AsyncClient):
     """The asyncio version of `HttpClient`, with the same arguments except `client`.
 
     It supports any number of concurrent calls, in one event loop at a time. `close` or an `async
-    with` block closes its connections. Calls raise `RuntimeError` after that, and also in a second
-    event loop while the first one is running.
+    with` block closes its connections. A call raises `RuntimeError` if the client is closed, or if
+    another running event loop is using it.
     """
 
     def __init__(
@@ -149,7 +149,9 @@ class AsyncHttpClient(AsyncClient):
         try:
             response = await self._fetch(("POST", SCORE_PATH), call.timeout_s, data=data)
         except aiohttp.InvalidURL as error:
-            raise ConfigError(f"aiohttp does not accept the URL {self.url}") from error
+            raise ConfigError(
+                f"aiohttp does not accept the URL {self.url}; use a host name or a full IP address"
+            ) from error
         except (aiohttp.ClientError, TimeoutError) as error:
             call.handle_failure(error)
         else:
@@ -160,14 +162,17 @@ class AsyncHttpClient(AsyncClient):
     async def _send_control_request(
         self, route: tuple[str, str], timeout_s: float | None, **params: int
     ) -> Mapping[str, Any]:
-        """Send one request to a control route, without retries."""
+        """Send a request to a route other than `/v1/score`, and return its JSON. Never retries."""
         timeout_s = self._retry_timeout_s if timeout_s is None else timeout_s
         try:
             response = await self._fetch(route, timeout_s, params=params)
         except (aiohttp.ClientError, TimeoutError) as error:
             if not isinstance(error, aiohttp.ClientError) and route in TIMEOUT_MESSAGES:
                 raise DeadlineExceeded(TIMEOUT_MESSAGES[route]) from None
-            raise NotReady(f"{self.url} does not answer: {error}") from error
+            raise NotReady(
+                f"cannot reach the reward service at {self.url}: "
+                f"{str(error) or type(error).__name__}"
+            ) from error
         return parse_control_response(self.url, route[1], response)
 
     async def _fetch(
@@ -247,10 +252,10 @@ def _is_in_event_loop() -> bool:
 
 
 def _make_request_options(address: Address) -> dict[str, Any]:
-    """Return the options of every request.
+    """Return the keyword arguments of every aiohttp request: headers and proxy settings.
 
-    The key is not set on the session, which would also send it to the proxy. Redirects are disabled
-    because they would forward the key.
+    The API key is not set on the session, which would also send it to the proxy. Redirects are
+    disabled because they would forward the key.
     """
     headers = JSON_HEADERS | address.headers
     options: dict[str, Any] = {"headers": headers, "allow_redirects": False}

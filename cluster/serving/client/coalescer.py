@@ -17,11 +17,12 @@ MAX_ITEMS = 128
 
 
 class Coalescer:
-    """Merges the calls of one event loop. A call that is cancelled before it is sent costs nothing.
+    """Merges the small concurrent scoring calls of one event loop into larger requests.
 
     A trainer that scores one sample per call has hundreds of calls in flight, each with its own
-    connection, and its HTTP client then uses more time than the service. Here only a few requests
-    run at once, and each carries the calls that arrived in the meantime.
+    connection, and its HTTP client then uses more time than the service. A coalescer runs only a
+    few requests at once, and each carries the calls that arrived in the meantime. A call that is
+    cancelled while it waits is never sent.
 
     Args:
         ask: The function that scores a merged request.
@@ -37,7 +38,11 @@ class Coalescer:
         self._workers: set[asyncio.Task[None]] = set()
 
     async def score(self, conversations: Sequence[Any]) -> Results:
-        """Score conversations as part of a merged request, and raise their errors."""
+        """Score conversations as part of a merged request, and return a result for each, in order.
+
+        If a merged request raises a `RewardError`, each of its calls is retried alone, so that only
+        the calls at fault raise.
+        """
         future: asyncio.Future[Results] = asyncio.get_running_loop().create_future()
         self._waiting.append((conversations, future))
         # A finished worker stays in the set until its callback runs, one loop iteration later.

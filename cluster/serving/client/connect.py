@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 CREATE_TIMEOUT_S = 30.0
 """Seconds to wait for the service to create a client actor, before this process creates it."""
 ACTOR_EXIT_TIMEOUT_S = 5.0
-"""Upper bound on the time until a process learns that an actor has exited."""
+"""Seconds to wait until Ray's name lookup stops returning an actor that has exited."""
 
 
 def connect(
@@ -54,17 +54,18 @@ def connect(
     detached: bool = False,
     wait: bool = False,
 ) -> ActorHandle[RewardClient]:
-    """Find or create this Ray job's client actor. Any process of the job can call this.
+    """Find or create the actor through which this Ray job scores conversations.
 
-    A process that is not connected to Ray joins the cluster that runs the service.
+    All processes of the job get the same actor. A process that is not connected to Ray joins the
+    cluster that runs the service.
 
     Args:
         app: The name of the Serve application.
-        name: A custom name. Jobs that pass the same name share the actor.
+        name: A name for the actor. Jobs that pass the same name share the actor.
         per_node: Use one actor per node, so that a single actor is not a bottleneck.
         detached: Keep the actor until `disconnect`. By default it exits a few seconds after the job
             that created it.
-        wait: Accept an application that is not deployed yet. Calls wait for it.
+        wait: Do not raise if the application is not deployed yet. Calls then wait for it.
 
     Returns:
         A handle to a `RewardClient`.
@@ -80,7 +81,7 @@ def connect(
     node = ray.get_runtime_context().get_node_id() if per_node else ""
     service: Any = find_actor(app)
     if service is not None:
-        # The service creates the actor in its environment, since this one may have other packages.
+        # The service creates the actor in its environment, since the caller's may lack packages.
         with contextlib.suppress(RayError, ValueError):  # either actor may have exited
             created = service.create_client.remote(
                 name=full_name, job=job, ends_with_job=not detached, node=node
@@ -110,7 +111,7 @@ def disconnect(app: str = APP, *, name: str | None = None, per_node: bool = Fals
 
 
 def client_actors(app: str) -> list[ActorHandle[RewardClient]]:
-    """Return the application's client actors, from all jobs."""
+    """Return handles to all client actors of the application, whichever Ray job created them."""
     prefixes = f"{app}/", f"{app}@"
     names = [
         actor["name"]
@@ -131,7 +132,8 @@ class RewardService(Client):
 
     Args:
         app: The name of the Serve application.
-        client: A client actor to use instead of the job's. After it exits, calls raise `NotReady`.
+        client: A handle from `connect` to use instead of this job's client actor. If that actor
+            exits, calls raise `NotReady`.
 
     Raises:
         NotReady: No Ray cluster was found, or it does not serve `app`.
@@ -167,7 +169,7 @@ class RewardService(Client):
         return bool(self._call_with_reconnect("is_sleeping", {}))
 
     def close(self) -> None:
-        """Do nothing, because the job shares its client actor. `disconnect` stops the actor."""
+        """Do nothing, because the whole Ray job shares the client actor. `disconnect` stops it."""
 
     def update_weights(
         self,
@@ -183,7 +185,8 @@ class RewardService(Client):
         Args:
             tensors: A `state_dict` of floating-point torch tensors or numpy arrays, or an iterable
                 of `(name, tensor)` pairs, which is consumed one tensor at a time.
-            version: A new name. Scores from these weights report it as their `revision`.
+            version: A unique name for these weights, such as `step-100`. Scores report it as their
+                `revision`.
             partial: Whether `tensors` may be a subset of the model's tensors.
             deadline_s: Seconds to wait for the replicas.
 
@@ -207,9 +210,10 @@ class RewardService(Client):
         transforms: Transforms,
         more: Mapping[str, Any] | None = None,
     ) -> Any:
-        """Start a scoring call and return an `ObjectRef` of its results.
+        """Start a scoring call and return an `ObjectRef` of its results, without waiting for them.
 
-        `more` holds further keyword arguments of `RewardClient.score`.
+        The arguments are those of `RewardClient.score`, and `more` holds its other keyword
+        arguments. This method remains for programs written against earlier releases.
         """
         return self.client.score.remote(
             items, priority, None, strict, deadline, current_job(), transforms, **(more or {})
@@ -264,6 +268,7 @@ class RewardService(Client):
                 time.sleep(seconds)
 
     def _probe(self, method: str) -> Any:
+        """Call the actor's `ready` or `model`. Raises NotReady after `PROBE_TIMEOUT_S`."""
         deadline = time.monotonic() + PROBE_TIMEOUT_S
         try:
             return self._call_with_reconnect(method, {"deadline_s": PROBE_TIMEOUT_S}, deadline)
@@ -295,7 +300,7 @@ class RewardService(Client):
 
 
 def _wait_for_next(refs: Any, deadline: float | None) -> Any:
-    """Return the next reference of a stream, or None at its end or after the deadline."""
+    """Return the next `ObjectRef` of a stream, or None if the stream ended or timed out."""
     if (
         deadline is not None
         and not ray.wait([refs], timeout=compute_response_timeout_s(deadline))[0]
@@ -332,7 +337,7 @@ class AsyncRewardService(AsyncClient):
         return await asyncio.to_thread(self._service.is_sleeping)
 
     async def close(self) -> None:
-        """Do nothing, because the job shares its client actor. `disconnect` stops the actor."""
+        """Do nothing, because the whole Ray job shares the client actor. `disconnect` stops it."""
 
     async def update_weights(
         self,

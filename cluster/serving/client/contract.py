@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from cluster.rewards.plan import Asked, RewardPlan
 
 PROBE_TIMEOUT_S = 10.0
-"""The timeout of `ready` and `model`."""
+"""Seconds that `ready()` and `model()` wait for the service."""
 
 
 class Client(ABC):
@@ -43,7 +43,7 @@ class Client(ABC):
         step: int | None = None,
         per_turn: bool = False,
     ) -> list[ScoreResult]:
-        """Score conversations. The call is retried while the service is full or recovering.
+        """Score conversations. The call is retried while the service is overloaded or recovering.
 
         Args:
             conversations: Lists of messages, `(prompt, response)` pairs, `ChatWithTools`, templated
@@ -97,10 +97,14 @@ class Client(ABC):
         adapter: str = "",
         per_turn: bool = False,
     ) -> Iterator[tuple[int, ScoreResult]]:
-        """Yield `(index, result)` exactly once per conversation, as results become available.
+        """Score conversations, and yield each result as soon as it is available.
 
         The arguments are those of `score`. Closing the generator cancels the remaining work. During
         a rolling update, the scores of one stream can have different revisions.
+
+        Yields:
+            `(index, result)` exactly once per conversation, in any order. `index` is the position
+                in `conversations`, and `result` is a `Score` or a `RewardError`.
         """
         items = as_list(conversations)
         options = CallOptions.create(
@@ -116,7 +120,7 @@ class Client(ABC):
 
     @abstractmethod
     def ready(self) -> bool:
-        """Return whether the service accepts conversations. This takes at most about 10 seconds."""
+        """Return whether the service is ready for scoring calls. Waits at most about 10 seconds."""
 
     @abstractmethod
     def model(self) -> ModelInfo:
@@ -145,7 +149,7 @@ class Client(ABC):
 
     @abstractmethod
     def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
-        """Release the replicas' device memory. Scoring calls wait until `wake`.
+        """Put the service to sleep, which frees its GPU memory. Scoring calls wait until `wake`.
 
         Args:
             level: 1 keeps the weights in host memory. 2 reloads them from the checkpoint on waking.
@@ -159,9 +163,13 @@ class Client(ABC):
     def wake(self, deadline_s: float | None = None) -> None:
         """Wake a sleeping service, and wait until every replica can score.
 
+        Args:
+            deadline_s: Seconds to wait for the replicas.
+
         Raises:
-            NotReady: A replica cannot wake, usually because its device memory is still in use. The
-                replica keeps retrying.
+            NotReady: A replica cannot wake, usually because another process still uses its device
+                memory. The replica keeps retrying.
+            DeadlineExceeded: Some replicas are not awake yet. They continue in the background.
         """
 
     @abstractmethod
@@ -246,7 +254,7 @@ class AsyncClient(ABC):
 
     @abstractmethod
     async def ready(self) -> bool:
-        """Return whether the service accepts conversations. See `Client.ready`."""
+        """Return whether the service is ready for scoring calls. See `Client.ready`."""
 
     @abstractmethod
     async def model(self) -> ModelInfo:
@@ -258,7 +266,7 @@ class AsyncClient(ABC):
 
     @abstractmethod
     async def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
-        """Release the replicas' device memory. See `Client.sleep`."""
+        """Put the service to sleep, which frees its GPU memory. See `Client.sleep`."""
 
     @abstractmethod
     async def wake(self, deadline_s: float | None = None) -> None:

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 URL = "http://127.0.0.1:8000"
 """The default address of `reward-cluster serve`."""
 DEFAULT_TIMEOUT_S = 600.0
-"""The default of `patience_s`: seconds for which a busy or unresponsive service is retried."""
+"""Default seconds for which the HTTP clients retry a busy or unresponsive service (`patience_s`).
+"""
 SCORE_PATH = "/v1/score"
 SLEEP_ROUTE, WAKE_ROUTE, IS_SLEEPING_ROUTE = (
     ("POST", "/sleep"),
@@ -52,11 +53,14 @@ TIMEOUT_MESSAGES = {
 """The message of the `DeadlineExceeded` for each route that accepts a caller's `deadline_s`."""
 CONNECT_TIMEOUT_S = 10.0
 MIN_TIMEOUT_S = 1.0
-"""Every request gets this long, however short the retry timeout or the deadline is."""
+"""The minimum timeout of an HTTP request, even if the retry timeout or the deadline is shorter."""
 SMALL_BODY_BYTES = 2**20
-"""Up to this size, a response arrives even if the service sends it before reading the body."""
+"""A larger request that gets no response is split in half before it is retried.
+
+Up to this size, a response arrives even if the service rejects the request before reading its body.
+"""
 STREAM_REQUEST_ITEMS = 128
-"""Conversations per request in a stream. HTTP returns a request's results all at once."""
+"""The maximum conversations per request in `stream`. Smaller requests return results sooner."""
 
 
 class ScoreCall:
@@ -69,7 +73,8 @@ class ScoreCall:
     Args:
         url: The service's address, for error messages.
         conversations: The conversations to score.
-        options: The call's options. Transforms are applied here, since groups can span requests.
+        options: The call's options. The client applies the transforms, because the responses to
+            one prompt can be in different requests.
         retry_timeout_s: How long to retry a busy or unresponsive service. Without a deadline, it is
             also the timeout of a single request.
         max_items: The maximum number of conversations per request.
@@ -113,13 +118,16 @@ class ScoreCall:
 
     @property
     def timeout_s(self) -> float:
-        """The timeout of the next request. The service itself reports an expired deadline."""
+        """The timeout of the next HTTP request, in seconds.
+
+        It ends a little after the call's deadline, so that the service can report the expiry first.
+        """
         if self._deadline is None:
             return max(self._retry_timeout_s, MIN_TIMEOUT_S)
         return max(self._deadline - self._clock() + GRACE_S, MIN_TIMEOUT_S)
 
     def handle_response(self, response: HttpResponse) -> None:
-        """Process the response to the last request.
+        """Record the results in the response to the last request, or schedule a retry.
 
         Raises:
             Unauthorized: The service rejected the API key.
@@ -136,7 +144,9 @@ class ScoreCall:
         if len(results) != len(indices):
             self._handle_rejection(response, error)
         elif any(isinstance(result, RewardError) and result.retryable for result in results):
-            self._schedule_retry("some conversations must be retried", response)
+            self._schedule_retry(
+                "the service returned a retryable error for some conversations", response
+            )
         else:
             for i, result in zip(indices, results, strict=True):
                 self._results[i] = result if isinstance(result, Score) else result.at(i)
@@ -144,10 +154,13 @@ class ScoreCall:
             self._reset_retries()
 
     def handle_failure(self, error: Exception) -> None:
-        """Process a request that got no response. Raises NotReady after the retry timeout.
+        """Schedule the retry of a request that got no response.
 
-        The connection breaks if the service rejects a large body before reading it, so a large
-        request is split in half.
+        A large request is also split in half, because the connection breaks if the service rejects
+        a large body before reading it.
+
+        Raises:
+            NotReady: The retry timeout has expired.
         """
         self._schedule_retry(str(error) or type(error).__name__)
         indices = self._requests[-1]
@@ -169,10 +182,14 @@ class ScoreCall:
         return list(results.items())
 
     def _handle_rejection(self, response: HttpResponse, record: Mapping[str, Any]) -> None:
+        """Handle a response that has no per-item results. `record` is its `error` object."""
         if response.status == 404:
             raise make_missing_path_error(self._url, SCORE_PATH, record)
         if "code" not in record:
-            raise NotReady(f"{self._url} returned {response.status} and is not a reward service")
+            raise NotReady(
+                f"{self._url} is not a reward service: it returned {response.status} with an "
+                "unexpected body; check the URL and any proxy"
+            )
         error = wire.error_from_record(record)
         if isinstance(error, TooLong):
             if len(self._requests[-1]) > 1:
@@ -199,8 +216,9 @@ class ScoreCall:
             pause_s = min(pause_s, max(0.0, self._deadline - self._clock()))
         elif self._clock() + pause_s > self._retry_until:
             raise NotReady(
-                f"{self._url} did not answer for {self._retry_timeout_s:.0f} s: {reason}; check it "
-                f"with `reward-cluster doctor {quote(self._url)}`"
+                f"gave up on the reward service at {self._url} after retrying for "
+                f"{self._retry_timeout_s:.0f} s: {reason}; check it with `reward-cluster doctor "
+                f"{quote(self._url)}`"
             )
         self.pause_s = pause_s
 
@@ -222,6 +240,6 @@ def to_request_timeout(deadline_s: float | None) -> float | None:
 def _parse_transforms(transforms: Transforms) -> tuple[TransformConfig, ...]:
     if not transforms:
         return ()
-    from cluster.data.transforms import parse_transforms  # needs packages that a trainer may lack
+    from cluster.data.transforms import parse_transforms  # a trainer may lack pydantic
 
     return parse_transforms(transforms)

@@ -41,14 +41,14 @@ class HttpClient(Client):
     """A blocking client over HTTP. It can replace `RewardService` and does not need Ray.
 
     Calls share the client's connections. `close`, a `with` block or garbage collection closes them.
-    The service limits the wait in `sleep`, `wake` and `reward_plan` to its `http.deadline_s`.
+    `sleep`, `wake` and `reward_plan` wait no longer than the service's `http.deadline_s` setting.
 
     Args:
         url: The service's address, including any route prefix. `host:port` is also accepted.
         key: The API key, if the service requires one.
         patience_s: Seconds for which a busy or unresponsive service is retried.
         client: An httpx client to use instead of `url` and `key`. It keeps its own timeouts.
-        pause: The function that sleeps between attempts.
+        pause: The function that waits between retries, given the seconds.
 
     Raises:
         ConfigError: The URL, the key or the proxy in the environment is invalid.
@@ -131,14 +131,17 @@ class HttpClient(Client):
     def _send_control_request(
         self, route: tuple[str, str], timeout_s: float | None, **params: int
     ) -> Mapping[str, Any]:
-        """Send one request to a control route, without retries."""
+        """Send a request to a route other than `/v1/score`, and return its JSON. Never retries."""
         timeout = _make_timeout(self._retry_timeout_s if timeout_s is None else timeout_s)
         try:
             response = self._client.request(*route, params=params, timeout=timeout)
         except httpx.HTTPError as error:
             if isinstance(error, httpx.ReadTimeout) and route in TIMEOUT_MESSAGES:
                 raise DeadlineExceeded(TIMEOUT_MESSAGES[route]) from None
-            raise NotReady(f"{self.url} does not answer: {error}") from error
+            raise NotReady(
+                f"cannot reach the reward service at {self.url}: "
+                f"{str(error) or type(error).__name__}"
+            ) from error
         received = HttpResponse(response.status_code, response.content)
         return parse_control_response(self.url, route[1], received)
 

@@ -1,4 +1,7 @@
-"""Builds the request bodies of `/v1/score`. An item that JSON cannot represent fails alone."""
+"""Builds the request bodies of `/v1/score`.
+
+Each conversation is serialized separately, so an invalid one does not fail the others.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,9 @@ from cluster.serving.calls import CallOptions
 from cluster.types import ChatWithTools, Conversation
 
 JOB_VARIABLE = "REWARD_CLUSTER_JOB"
-"""Names the training job under which the service groups this process's reward statistics."""
+"""The environment variable that names the training job, by which reward statistics are grouped."""
 MAX_BODY_BYTES = 7 * 2**20
-"""Stays below the 8 MiB that a service accepts by default (`http.max_body_bytes`)."""
+"""Maximum bytes of conversations per request, below the default `http.max_body_bytes` (8 MiB)."""
 
 
 def serialize_items(
@@ -42,7 +45,10 @@ def serialize_items(
 
 
 def make_body(items: Iterable[bytes], options: CallOptions, deadline_s: float | None) -> bytes:
-    """Join serialized items and the options. Without `deadline_s`, the service's limit applies."""
+    """Return the JSON body of `/v1/score` for already serialized conversations.
+
+    If `deadline_s` is None, the service's `http.deadline_s` applies.
+    """
     option_fields: dict[str, Any] = {"priority": options.priority}
     if options.rewards is not None:
         option_fields["rewards"] = options.rewards
@@ -73,12 +79,14 @@ def split_into_requests(items: Mapping[int, bytes], max_items: int | None) -> li
 
 
 def _convert_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a row's fields to JSON values. Raises InvalidInput if that is impossible."""
+    """Convert one conversation's `fields` to JSON values, or raise InvalidInput."""
     try:
         row: dict[str, Any] = to_builtin(fields)
         json.dumps(row, ensure_ascii=False, allow_nan=False).encode()
     except (TypeError, ValueError, RecursionError) as error:
-        raise InvalidInput(f"the row's `fields` are not JSON: {error}") from None
+        raise InvalidInput(
+            f"the conversation's `fields` are not JSON-serializable: {error}"
+        ) from None
     return row
 
 

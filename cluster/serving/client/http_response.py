@@ -19,7 +19,7 @@ REWARD_PLAN_PATH = "/v1/reward_plan"
 
 @dataclass(frozen=True, slots=True)
 class HttpResponse:
-    """An HTTP response from either HTTP library. `retry_after` is the header of that name."""
+    """An HTTP response from httpx or aiohttp. `retry_after` is its `Retry-After` header."""
 
     status: int
     body: bytes
@@ -70,7 +70,9 @@ def parse_model(url: str, body: Mapping[str, Any]) -> ModelInfo:
     try:
         return wire.model_from_record(body)
     except TypeError as error:
-        raise NotReady(f"{url} is not a reward service") from error
+        raise NotReady(
+            f"{url} is not a reward service: its response has no model description; check the URL"
+        ) from error
 
 
 def results_of(entries: Sequence[Any]) -> list[ScoreResult]:
@@ -82,11 +84,11 @@ def results_of(entries: Sequence[Any]) -> list[ScoreResult]:
 
 
 def make_missing_path_error(url: str, path: str, error: Mapping[str, Any]) -> NotReady:
-    """Explain a 404 response, using the service's `error` object if it sent one."""
-    reason = error.get("message", "the address must end with the application's route_prefix")
+    """Return the error for a 404 response. `error` is the `error` object of its body, or empty."""
+    reason = error.get("message", "the URL must end with the application's route_prefix")
     if path == REWARD_PLAN_PATH:
         reason = (
             f"{reason}. If the URL is correct, the service is too old for reward_plan(); "
             f"{wire.UPGRADE_SERVICE}"
         )
-    return NotReady(f"{url} has no {path}: {reason}")
+    return NotReady(f"the server at {url} has no {path}: {reason}")

@@ -1,4 +1,4 @@
-"""Creates and finds client actors by name. Needs only Ray."""
+"""Creates and finds the named Ray actors that act as clients. Imports only Ray."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
 CONTROL_GROUP = "control"
-"""The concurrency group of methods that must respond however many calls are in flight."""
+"""The Ray concurrency group of methods, such as `shut`, that must not queue behind scoring calls.
+"""
 MAX_PENDING_CALLS = 5000
 """Maximum pending calls per handle. Beyond it, `.remote()` raises PendingCallsLimitExceeded. A
 pending call takes about 55 KiB of the actor's memory, nearly all of it in Ray."""
@@ -46,7 +47,7 @@ def create_actor(
         name=name,
         namespace=NAMESPACE,
         get_if_exists=True,
-        lifetime="detached",  # it must outlive the worker that created it, and exits by itself
+        lifetime="detached",  # outlives the worker that created it; the actor stops itself
         num_cpus=0,
         max_restarts=-1,
         max_task_retries=-1,

@@ -1,4 +1,4 @@
-"""Resolves the object references among the conversations of a call."""
+"""Fetches the conversations that a caller passed to the client actor as Ray `ObjectRef`s."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from cluster.errors import InvalidInput
 
 
 async def resolve_refs(conversations: Sequence[Any]) -> AsyncIterator[dict[int, Any]]:
-    """Yield conversations by index: first all plain values, then references as they complete.
+    """Yield dicts from index to conversation: first the plain values, then resolved `ObjectRef`s.
 
-    A reference whose task failed becomes an InvalidInput for that item only.
+    If the task behind an `ObjectRef` failed, only that item becomes an InvalidInput.
     """
     plain_values = {i: c for i, c in enumerate(conversations) if not isinstance(c, ray.ObjectRef)}
     if plain_values:
@@ -40,11 +40,14 @@ async def _fetch_conversation(ref: Any) -> Any:
         value = await ref
     except Exception as error:  # the caller's task can raise anything
         cause = error.cause if isinstance(error, RayTaskError) else error
-        return InvalidInput(f"the item's reference failed: {type(cause).__name__}: {cause}")
+        return InvalidInput(
+            f"cannot fetch the conversation from its ObjectRef: {type(cause).__name__}: {cause}"
+        )
     if _is_list_of_conversations(value):
         return InvalidInput(
-            f"the item's reference must hold one conversation, not a list of {len(value)}: pass "
-            "the reference in place of the whole list, or one reference per conversation"
+            "an ObjectRef in `conversations` must hold one conversation, got a list of "
+            f"{len(value)}; pass the ObjectRef in place of the whole list, or one reference per "
+            "conversation"
         )
     return value
 

@@ -28,12 +28,12 @@ logger = logging.getLogger(__name__)
 
 HEARTBEAT_INTERVAL_S = 5.0
 IDLE_TIMEOUT_S, BUSY_TIMEOUT_S = 60.0, 600.0
-"""Seconds without a heartbeat after which the actor exits: when idle, and in any case."""
+"""Seconds without a heartbeat after which the actor exits, if it is idle or has calls in flight."""
 TOKENIZER_PACKAGES = ("reward-cluster", "transformers", "tokenizers")
 
 
 class ServiceClient(RewardClient):
-    """The client actor that each application runs for itself."""
+    """The client actor that each Serve application runs, for trainers without this package."""
 
     def __init__(self, app: str = APP) -> None:
         super().__init__(app)
@@ -45,22 +45,25 @@ class ServiceClient(RewardClient):
         ).start()
 
     async def create_client(self, name: str, job: str, ends_with_job: bool, node: str) -> None:
-        """Create a job's client actor in this environment. See `create_actor`."""
+        """Create a Ray job's client actor, which inherits this actor's `runtime_env`.
+
+        `connect` calls this. See `RewardClient` and `create_actor` for the arguments.
+        """
         args = RewardClient, name, self._app, job, ends_with_job
         await asyncio.to_thread(create_actor, *args, node=node)  # it blocks on Ray
 
     @ray.method(concurrency_group=CONTROL_GROUP)
     async def keep(self, environment: str) -> None:
-        """Receive a heartbeat from an ingress replica.
+        """Record a heartbeat from an ingress replica, which keeps this actor alive.
 
-        If the replica's `environment` differs from this process's, the actor exits once it is idle,
-        and the next heartbeat creates its replacement.
+        `environment` is the replica's `describe_environment()`. If it differs from this process's,
+        the actor exits once it is idle, and the next heartbeat creates its replacement.
         """
         self._last_heartbeat = time.monotonic()
         self._is_outdated = environment != self._environment
 
     def _prepare(self) -> None:
-        """Defer the imports to the first call, which most trainers never make."""
+        """Skip building the scorer until the first call, since most services never get one here."""
 
     def _watch(self, own_handle: Any) -> None:
         while True:
@@ -68,12 +71,13 @@ class ServiceClient(RewardClient):
             age_s = time.monotonic() - self._last_heartbeat
             is_unused = self._n_calls == 0 and (self._is_outdated or age_s > IDLE_TIMEOUT_S)
             if is_unused or age_s > BUSY_TIMEOUT_S:
-                logger.info("stopping the client actor of application %r", self._app)
+                reason = "its packages are outdated" if self._is_outdated else "heartbeats stopped"
+                logger.info("stopping the client actor of application %r: %s", self._app, reason)
                 ray.kill(own_handle, no_restart=True)
 
 
 def start_heartbeats(app: str) -> None:
-    """Send heartbeats to the service's client actor for as long as this process runs."""
+    """Create the service's client actor if needed, and send it heartbeats from a daemon thread."""
     environment = describe_environment()
     _send_heartbeat(app, environment)
 
@@ -90,11 +94,15 @@ def _send_heartbeat(app: str, environment: str) -> None:
         client: Any = create_actor(ServiceClient, app, app)
         client.keep.remote(environment=environment)
     except Exception:  # the GCS may be restarting or the actor exiting; the next heartbeat retries
-        logger.warning("cannot reach the client actor of application %r", app, exc_info=True)
+        logger.warning(
+            "cannot send a heartbeat to the client actor of application %r; retrying",
+            app,
+            exc_info=True,
+        )
 
 
 def describe_environment() -> str:
-    """Return this process's interpreter and the package versions that affect token ids."""
+    """Return the path of this Python and the versions of the packages that affect tokenization."""
     parts = [sys.executable]
     for package in TOKENIZER_PACKAGES:
         try:

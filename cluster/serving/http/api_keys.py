@@ -2,7 +2,8 @@
 
 The deploying process reads the keys, because its environment and files are the ones that the
 operator sees. Only salted digests reach Ray. They travel in the Ingress's `user_config`, so
-changing keys restarts nothing. An empty key source raises ConfigError and never opens the service.
+changing keys restarts nothing. An empty key file or variable raises ConfigError, so that it never
+disables authentication by accident.
 
 Scoring keys give access to every route, unless admin keys are configured too. In that case, routes
 that change the state of the service require an admin key.
@@ -31,9 +32,10 @@ from cluster.serving.config_checks import LOOPBACK
 VARIABLE = "REWARD_CLUSTER_KEYS"
 ADMIN_VARIABLE = "REWARD_CLUSTER_ADMIN_KEYS"
 SETTING = "key_digests"
-"""Key in the Ingress's `user_config`. Its value is a list of hexadecimal `<salt>:<digest>`."""
+"""The `user_config` entry of the Ingress that lists the scoring keys as `<salt>:<digest>` in hex.
+"""
 ADMIN_SETTING = "admin_key_digests"
-"""Like `SETTING`, for the admin keys."""
+"""The `user_config` entry of the Ingress that lists the admin keys, in the same format."""
 
 Credentials = Annotated[HTTPAuthorizationCredentials | None, Depends(HTTPBearer(auto_error=False))]
 
@@ -53,14 +55,17 @@ class KeyDigest:
 
     @classmethod
     def parse(cls, text: object, setting: str = SETTING) -> KeyDigest:
-        """Parse the output of `str`, or raise a ConfigError that names `setting`."""
+        """Parse `<salt>:<digest>` in hex. Raises a ConfigError that names `setting` otherwise."""
         salt, _, digest = text.partition(":") if isinstance(text, str) else ("", "", "")
         try:
             parsed = cls(bytes.fromhex(salt), bytes.fromhex(digest))
         except ValueError:
             parsed = cls(b"", b"")
         if not parsed.salt or len(parsed.digest) != hashlib.sha256().digest_size:
-            raise ConfigError(f"a value of Ingress.user_config.{setting} is not a key digest")
+            raise ConfigError(
+                f"each value of Ingress.user_config.{setting} must be a key digest of the form "
+                "<salt>:<digest>, not a plain key"
+            )
         return parsed
 
     def matches(self, key: bytes) -> bool:
@@ -98,8 +103,8 @@ class KeyRing:
     def from_user_config(cls, values: Mapping[str, Any], config: HttpConfig) -> KeyRing:
         """Build a key ring from the digests that the deploying process passed.
 
-        Keys of a kind that `values` does not mention, as with plain `serve run`, are read from this
-        machine's key file or environment.
+        If `values` has no entry for the scoring keys or the admin keys, as with plain `serve run`,
+        those keys are read from this machine's key file or environment.
 
         Raises:
             ConfigError: A digest is malformed, or a key source is unreadable or empty.
@@ -135,7 +140,7 @@ class KeyRing:
         return _matches_any(self._admin_keys, key) or not self._admin_keys
 
     def user_config(self) -> dict[str, list[str]]:
-        """Return the digests in the form that `from_user_config` reads."""
+        """Return the digests as entries of the Ingress's `user_config`; see `from_user_config`."""
         return {
             SETTING: [str(key) for key in self._keys],
             ADMIN_SETTING: [str(key) for key in self._admin_keys],
@@ -152,7 +157,7 @@ class KeyRing:
 
 
 def admin_key_warning(config: ClusterConfig, keys: KeyRing) -> str | None:
-    """Return a warning if any client of a shared service could put it to sleep."""
+    """Return a warning if a shared service has no admin key, so any client can make it sleep."""
     is_shared = bool(keys) or config.http.open_to_network
     if keys.has_admin_keys or not is_shared or not needs_model(config):
         return None
@@ -176,13 +181,17 @@ def require_key(keys: KeyRing, open_to_network: bool) -> Callable[..., Awaitable
 
     async def check(request: Request, credentials: Credentials) -> None:
         if not keys.accepts(_get_bearer_key(credentials)):
-            raise Unauthorized("send one of the service's keys: `Authorization: Bearer <key>`")
+            raise Unauthorized(
+                "the API key is missing or invalid; send one of the service's keys as "
+                "`Authorization: Bearer <key>`"
+            )
         if keys:
             return
         origin, host = request.headers.get("origin"), request.headers.get("host")
         if origin is not None and not _is_loopback(origin):
             raise Unauthorized(
-                "requests from web pages of other hosts need an API key; set http.keys_file"
+                "cross-origin browser requests require an API key, but the service has none; set "
+                "http.keys_file"
             )
         if not (open_to_network or host is None or _is_loopback(f"//{host}")):
             raise Unauthorized(
@@ -194,7 +203,10 @@ def require_key(keys: KeyRing, open_to_network: bool) -> Callable[..., Awaitable
 
 
 def require_admin_key(keys: KeyRing) -> Callable[..., Awaitable[None]]:
-    """Return a dependency that requires an admin key, if any exist, for all methods but GET."""
+    """Return a FastAPI dependency that requires an admin key for every method except GET.
+
+    If no admin keys are configured, the dependency accepts every request.
+    """
 
     async def check(request: Request, credentials: Credentials) -> None:
         if request.method != "GET" and not keys.accepts_admin(_get_bearer_key(credentials)):
@@ -214,10 +226,12 @@ def _read_keys(config: HttpConfig, option: str, variable: str) -> list[bytes]:
             texts = Path(path).expanduser().read_text().splitlines()
         except (OSError, ValueError) as error:
             raise ConfigError(f"http.{option} {path!r} cannot be read: {error}") from None
-        empty_message = f"http.{option} {path!r} contains no key; put one on each line"
+        empty_message = f"http.{option} {path!r} contains no key; put one API key on each line"
     elif variable in os.environ:
         texts = os.environ[variable].split(",")
-        empty_message = f"{variable} is set but has no key; add one, or unset it"
+        empty_message = (
+            f"{variable} is set but has no key; set it to comma-separated API keys, or unset it"
+        )
     else:
         return []
     keys = [text.strip().encode() for text in texts if text.strip()]

@@ -35,15 +35,16 @@ from cluster.serving.http.service import Inspector, Scorer, Service, Sleeper
 from cluster.serving.metrics import ServingMetrics
 
 DESCRIPTION = """\
-Rewards for chats from a reward model.
+Scores conversations with a reward model.
 
 - `reward` is the model's raw logit by default, or the total of composite rewards. Transforms do not
   change it, and a failure is never returned as a number.
 - With `transforms` a score also has a `transformed_reward`, and the response lists the transforms.
-- Every error, of a call or of an item, is `{code, message, item}`; the message names the remedy.
-- With keys configured, every path that scores requires `Authorization: Bearer <key>`.
-- With admin keys configured, `/sleep` and `/wake_up` require one of those.
-- Every response has an `X-Request-Id` header, yours or a generated one, which is also logged.
+- Every error, of a call or of an item, is `{code, message, item}`; the message explains the fix.
+- With API keys configured, every scoring route requires `Authorization: Bearer <key>`.
+- With admin keys configured, `/sleep` and `/wake_up` require an admin key.
+- Every response has an `X-Request-Id` header, which is also logged. It echoes the request's header,
+  or holds a generated id.
 """
 
 
@@ -72,16 +73,17 @@ def build_http_app(
     Args:
         scorer: Scores the requests.
         config: The HTTP settings.
-        metrics: Records errors and substitutions.
+        metrics: Counts errors, and the failures that `http.reward_for_failed` replaced.
         inspector: Backs `/v1/tokenize`, `/v1/status` and `/v1/reward_plan`. None omits them.
-        sleeper: Backs the sleep routes. None omits them.
+        sleeper: Backs `/sleep`, `/wake_up` and `/is_sleeping`. None omits them.
         keys: The API keys. By default they are read from the key files or the environment.
         limit: Limits concurrent requests. The default follows `config`.
         echo_request_id: Add the `X-Request-Id` header to responses.
-        activated: Whether the rewards are probabilities already (`engine.activation`).
+        activated: Whether `engine.activation` has already turned the rewards into probabilities, so
+            that the compatible APIs must not apply a sigmoid.
 
     Raises:
-        ConfigError: A key source is unreadable or empty.
+        ConfigError: A key file is unreadable, or a key file or variable is empty.
     """
     metrics = metrics or ServingMetrics()
     keys = KeyRing.load(config) if keys is None else keys
@@ -130,7 +132,9 @@ def _add_error_handlers(app: FastAPI, metrics: ServingMetrics) -> None:
     async def handle_router_error(request: Request, error: HTTPException) -> Response:
         if error.status_code == 404:
             paths = f"{request.scope.get('root_path', '')}/openapi.json"
-            error.detail = f"nothing is at {request.scope['path']!a:.200}; {paths} lists the paths"
+            error.detail = (
+                f"path {request.scope['path']!a:.200} not found; {paths} lists the available paths"
+            )
         return make_routing_error_response(error, get_request_id(request))
 
 

@@ -25,7 +25,7 @@ SECURITY_HEADERS = {
 
 
 def add_console(app: FastAPI) -> None:
-    """Add `/` and the files under `/console`."""
+    """Add the routes of the web console: its page at `/` and its static files under `/console`."""
     folder = Path(str(files("cluster").joinpath("assets/console")))
 
     @app.get("/", include_in_schema=False)

@@ -34,17 +34,17 @@ _FORMATTER_KEY = "error_form"
 STATUS_DESCRIPTIONS = {
     400: "The body or an item is malformed; the message says what to change.",
     401: "The API key is missing or invalid, or the route requires an admin key.",
-    408: "The request did not arrive in time.",
+    408: "The request body did not arrive in time.",
     413: "The request has more tokens, bytes or items than allowed.",
-    429: "The queue is full. Retry after the seconds in `Retry-After`.",
+    429: "The service is overloaded. Retry after the number of seconds in `Retry-After`.",
     499: "The client cancelled the request.",
-    500: "Scoring failed; retrying will not help. The service's log has the request id.",
+    500: "Scoring failed, and a retry will not help. Search the service's log for the request id.",
     503: "No replica is available, or the model is being replaced.",
-    504: "The deadline passed before everything was scored.",
+    504: "The deadline passed before all conversations were scored.",
 }
 """Descriptions of the error statuses, for the OpenAPI document."""
 UNREAD_BODY_STATUSES = (408, 413)
-"""Statuses that close the connection, because the rest of the body may still arrive."""
+"""Statuses whose response closes the connection, since the request body was not read in full."""
 RETRY_AFTER_S = "1"
 """`Retry-After` for every 503. The time until a replica is ready is unknown, and retries are cheap.
 """
@@ -53,7 +53,7 @@ TRANSIENT_STATUSES = (429, 503, 504)
 
 
 def render_error(error: RewardError) -> dict[str, Any]:
-    """Return the JSON form of an error, for an item or a whole request."""
+    """Return an error as the JSON object `{code, message, item}`, as the native API does."""
     record = {"code": error.code, "message": escape_invalid_utf8(error.message), "item": error.item}
     override = sample_fault_override(error)
     return record if override is None else record | {"sample_fault": override}
@@ -65,7 +65,7 @@ def escape_invalid_utf8(message: str) -> str:
 
 
 def set_error_formatter(scope: Scope, formatter: ErrorFormatter | None) -> None:
-    """Set the format of this request's errors. None selects the native format."""
+    """Set the function that formats this request's errors. None selects the native API's format."""
     scope["state"][_FORMATTER_KEY] = formatter
 
 
@@ -81,7 +81,7 @@ def make_error_response(error: RewardError, scope: Scope) -> Response:
 def make_native_error_response(
     error: RewardError, request_id: str, results: Sequence[Any] | None = None
 ) -> Response:
-    """Build a native error response, including per-item `results` if they are known."""
+    """Build an error response in the native API's format, with per-item `results` if given."""
     body: dict[str, Any] = {"error": render_error(error), "request_id": request_id}
     if results is not None:
         body["results"] = results
@@ -98,7 +98,7 @@ def make_routing_error_response(error: HTTPException, request_id: str) -> Respon
 
 def make_internal_error(request_id: str) -> RewardError:
     """Return the error that a client sees for an unexpected exception."""
-    return RewardError(f"internal error; the service's log has it under request id {request_id}")
+    return RewardError(f"internal error; search the service's log for request id {request_id}")
 
 
 def pick_representative_error(errors: Sequence[RewardError]) -> RewardError:

@@ -50,7 +50,7 @@ UNMATCHABLE_KEY = KeyDigest(b"", b"")
 
 
 class ServiceScorer:
-    """A `Scorer` that calls the batcher of its own application."""
+    """The `Scorer` of the HTTP routes: tokenizes conversations and sends them to the batcher."""
 
     def __init__(self, app: str, max_tokens: int, metrics: ServingMetrics) -> None:
         """Create a scorer that accepts up to `max_tokens` tokens per request."""
@@ -88,7 +88,7 @@ class ServiceScorer:
             len(conversations), _yield_all_at_once(conversations), options
         )
         for result in results:
-            if isinstance(result, InvalidInput | RevisionChanged):  # the batcher counts its own
+            if isinstance(result, InvalidInput | RevisionChanged):  # the batcher counts the rest
                 self._metrics.error(result.code)
         return results
 
@@ -111,10 +111,17 @@ class ServiceScorer:
 
 
 class ModelFreeScorer(ServiceScorer):
-    """The `Scorer` of a service without a model. It is ready when a `Rewards` replica responds."""
+    """The `Scorer` of a service that has no reward model, only rules, functions or judges.
+
+    It is ready when a replica of the `Rewards` deployment responds.
+    """
 
     def __init__(self, app: str, max_tokens: int, metrics: ServingMetrics, rewards: Any) -> None:
-        """Create the scorer. `rewards` is None if other applications compute all components."""
+        """Create the scorer.
+
+        `rewards` is the handle of the `Rewards` deployment, or None if other Serve applications
+        compute every component of the reward.
+        """
         super().__init__(app, max_tokens, metrics)
         self._rewards = rewards and on_this_loop(rewards)
         self._plan_ids = CachedCall(lambda: every_answer(self._rewards, "plan_id"), FRESH_S)
@@ -130,7 +137,7 @@ class ModelFreeScorer(ServiceScorer):
 
 
 class ServiceSleeper:
-    """A `Sleeper` for the application that this process belongs to."""
+    """Implements the sleep and wake routes for this Serve application."""
 
     def __init__(self, app: str) -> None:
         self._app = app
@@ -146,7 +153,7 @@ class ServiceSleeper:
 
 
 class ServiceInspector:
-    """An `Inspector` for the application that this process belongs to."""
+    """Implements the tokenize, status and reward plan routes for this Serve application."""
 
     def __init__(self, app: str, encoder: ServedEncoder, max_tokens: int) -> None:
         """Create an inspector that accepts up to `max_tokens` tokens per request."""
@@ -177,7 +184,7 @@ async def _yield_all_at_once(
 @serve.ingress(get_latest_http_app)
 @on_one_loop
 class Ingress:
-    """One HTTP server process. It is stateless, so several replicas can share the load."""
+    """The Serve deployment that handles HTTP. It is stateless, so replicas can share the load."""
 
     def __init__(
         self, batcher: DeploymentHandle[Any], config: ClusterConfig, rewards: Any = None
@@ -231,7 +238,10 @@ class Ingress:
             logger.warning("%s", warning)
 
     async def check_health(self) -> None:
-        """Start loading the tokenizer early. Serve calls this periodically; it never fails."""
+        """Start loading the tokenizer in the background, so that the first request does not wait.
+
+        Serve calls this periodically as a health check, which never fails.
+        """
         if self._warmup is None or (self._warmup.done() and not self._warmup.result()):
             self._warmup = asyncio.create_task(self._scorer.ready())
 
@@ -244,7 +254,7 @@ class Ingress:
         return self._metrics.totals.errors
 
     async def substitutions(self) -> int:
-        """Return how many results `http.reward_for_failed` has replaced."""
+        """Return how many failed items this process has replaced with `http.reward_for_failed`."""
         return self._metrics.substitutions.total()
 
     async def n_inside(self) -> int:
@@ -257,7 +267,10 @@ class Ingress:
         Ray Data's `ServeDeploymentProcessorConfig` calls this through a deployment handle.
         """
         if self._limit.draining:
-            raise NotReady("the service is shutting down and rejects new requests; use another")
+            raise NotReady(
+                "the service is shutting down and rejects new requests; retry later or use "
+                "another instance"
+            )
         yield await self._rows.score(row)
 
 
@@ -268,7 +281,7 @@ RAY_DATA_KEYS = ("request_id", "idx_in_batch")
 class RowScorer:
     """Scores one dataset row per call, for Ray Data's processors.
 
-    Like an item of /v1/score, a row has `messages`, `prompt` and `response`, `text` or `ids`. It
+    Like an item of `/v1/score`, a row has `messages`, `prompt` and `response`, `text` or `ids`. It
     may also have `priority`, `deadline_s`, `fields`, `rewards` and `adapter`. Unlike an HTTP
     request, a row waits when the queue is full, because the processor would stop at the first
     rejection.
@@ -286,7 +299,7 @@ class RowScorer:
         """Return the row's `Score` as a dict, or raise its RewardError."""
         try:
             return await self._score_row(row)
-        except (InvalidInput, RevisionChanged) as error:  # the batcher counts its own
+        except (InvalidInput, RevisionChanged) as error:  # the batcher counts the rest
             self._metrics.error(error.code)
             raise
 

@@ -41,11 +41,11 @@ SCHEMA_BY_KEYS = {
 
 @dataclass(frozen=True, slots=True)
 class QueryItem:
-    """One requested reward.
+    """One conversation to score, with its position in the request.
 
     Attributes:
         item: The index in the body's `conversations`.
-        response: The index in `responses`, if the item is a group.
+        response: The index in `responses`, if the item has several responses to one prompt.
         conversation: The conversation, or the reason why it is invalid.
         fields: The sample's metadata.
     """
@@ -57,11 +57,16 @@ class QueryItem:
 
 
 def parse_item(index: int, item: Any) -> Iterator[QueryItem]:
-    """Yield a `QueryItem` for each reward that the item requests, or one with its error."""
+    """Parse one element of `conversations`, and yield a `QueryItem` for each reward it requests.
+
+    A group (`prompt` with `responses`) yields one per response. A malformed element yields a single
+    `QueryItem` that holds the error.
+    """
     try:
         if not isinstance(item, dict):
             raise InvalidInput(
-                f"an item must be an object, {ITEM_FORMS_TEXT}, not {describe_json_type(item)}"
+                f"an item must be an object with the keys {ITEM_FORMS_TEXT}, "
+                f"not {describe_json_type(item)}"
             )
         schema, fields = SCHEMA_BY_KEYS.get(frozenset(item)), parse_fields(item)
         if schema is schemas.Group:
@@ -74,10 +79,12 @@ def parse_item(index: int, item: Any) -> Iterator[QueryItem]:
 
 
 def parse_single_conversation(item: Any) -> Conversation:
-    """Return the conversation of an item that is not a group. Raises InvalidInput."""
+    """Parse an item that requests exactly one reward. Raises InvalidInput otherwise."""
     parsed = list(parse_item(0, item))
     if len(parsed) != 1:
-        raise InvalidInput("this route returns one reward per row: use `response`, not `responses`")
+        raise InvalidInput(
+            "a row can have only one response to score; use `response` instead of `responses`"
+        )
     conversation = parsed[0].conversation
     if isinstance(conversation, InvalidInput):
         raise conversation
@@ -85,7 +92,11 @@ def parse_single_conversation(item: Any) -> Conversation:
 
 
 def parse_group(item: Mapping[str, Any]) -> Iterator[Conversation | InvalidInput]:
-    """Lazily build a conversation per response of a group. Raises InvalidInput."""
+    """Return an iterator with a conversation or an error for each of the item's `responses`.
+
+    Raises:
+        InvalidInput: `prompt` is malformed, or `responses` is not a non-empty list.
+    """
     prompt, responses = _parse_prompt(item), item.get("responses")
     if not isinstance(responses, list) or not responses:
         raise InvalidInput("`responses` must be a list of at least one string")
@@ -116,7 +127,7 @@ def _parse_conversation(
         return _with_template_options(item, _parse_messages(item["messages"], "`messages` must be"))
     if schema is schemas.Pair:
         return _with_template_options(item, (_parse_prompt(item), _parse_text(item, "response")))
-    raise InvalidInput(f"an item must be {ITEM_FORMS_TEXT}; found {describe_keys(item)}")
+    raise InvalidInput(f"an item must have the keys {ITEM_FORMS_TEXT}; found {describe_keys(item)}")
 
 
 def _with_template_options(item: Mapping[str, Any], conversation: Conversation) -> Conversation:
@@ -131,7 +142,7 @@ def _parse_prompt(item: Mapping[str, Any]) -> Any:
 
 
 def _parse_messages(value: Any, error_prefix: str) -> Any:
-    """Return a list that the encoder cannot mistake for token ids."""
+    """Check that `value` is a list of messages, so that it cannot be mistaken for token ids."""
     if not isinstance(value, list):
         raise InvalidInput(f"{error_prefix} a list of messages, not {describe_json_type(value)}")
     if not value or type(value[0]) is not dict:

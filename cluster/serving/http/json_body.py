@@ -15,8 +15,10 @@ from cluster.types import TokenIds
 FAST_PARSE_BYTES = 2**17
 """A body up to this size parses in milliseconds, whatever it contains."""
 MIN_BYTES_PER_VALUE = 16
-"""The minimum average size of the objects and lists in a larger body. The shortest message has 29
-bytes. Millions of empty values would block the process for seconds."""
+"""A body above `FAST_PARSE_BYTES` must have this many bytes for each JSON object or list in it.
+
+Millions of empty values would block the process for seconds. The shortest message has 29 bytes.
+"""
 JSON_STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 
 
@@ -36,17 +38,19 @@ def parse_object(body: bytes) -> dict[str, Any]:
         and _has_too_many_values(JSON_STRING.sub(b"", body), len(body))
     ):
         raise TooLong(
-            f"the body has more than one object or list for each {MIN_BYTES_PER_VALUE} bytes; "
-            "send fewer conversations per request"
+            "the request body has more than one JSON object or list for each "
+            f"{MIN_BYTES_PER_VALUE} bytes; send fewer conversations per request"
         )
     value = _parse(body)
     if not isinstance(value, dict):
-        raise InvalidInput(f"the body must be a JSON object, not {describe_json_type(value)}")
+        raise InvalidInput(
+            f"the request body must be a JSON object, not {describe_json_type(value)}"
+        )
     return value
 
 
 def describe_json_type(value: object) -> str:
-    """Return the JSON name of the value's type, with its article."""
+    """Return the value's JSON type for an error message, such as "a string" or "an object"."""
     names = {dict: "an object", list: "a list", str: "a string", bool: "a boolean"}
     return "null" if value is None else names.get(type(value), "a number")
 
@@ -56,7 +60,8 @@ def reject_unknown_keys(body: Mapping[str, Any], known: set[str]) -> None:
     unknown = {key: body[key] for key in body if key not in known}
     if unknown:
         raise InvalidInput(
-            f"unknown {describe_keys(unknown)}; known keys: {', '.join(sorted(known))}"
+            f"the request body has unknown {describe_keys(unknown)}; known keys: "
+            f"{', '.join(sorted(known))}"
         )
 
 
@@ -67,7 +72,7 @@ def describe_keys(value: Mapping[str, Any]) -> str:
 
 
 def to_integer(value: Any) -> int | None:
-    """Return the value if JSON considers it an integer, such as 1.0, and otherwise None."""
+    """Return a JSON number without a fractional part, such as 1 or 1.0, as an int; else None."""
     if type(value) is float and value.is_integer():
         return int(value)
     return value if type(value) is int else None
@@ -89,7 +94,9 @@ def parse_token_ids(value: Any, name: str) -> TokenIds:
     try:
         return np.array(ids, np.int64)
     except OverflowError:
-        raise InvalidInput(f"`{name}` holds a number far outside the vocabulary") from None
+        raise InvalidInput(
+            f"`{name}` contains a token id that is far outside the vocabulary"
+        ) from None
 
 
 def _has_too_many_values(text: bytes, n_bytes: int = 0) -> bool:
@@ -102,11 +109,13 @@ def _parse(body: bytes) -> Any:
             body.decode(), parse_constant=_reject_constant, object_pairs_hook=_reject_duplicates
         )
     except UnicodeDecodeError as error:
-        raise InvalidInput(f"the body is not UTF-8: {error.reason} at byte {error.start}") from None
+        raise InvalidInput(
+            f"the request body is not UTF-8: {error.reason} at byte {error.start}"
+        ) from None
     except RecursionError:
-        raise InvalidInput("the body is nested too deeply") from None
+        raise InvalidInput("the request body is nested too deeply") from None
     except ValueError as error:
-        raise InvalidInput(f"the body is not JSON: {error}") from None
+        raise InvalidInput(f"the request body is not JSON: {error}") from None
 
 
 def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -44,7 +44,8 @@ class BodyReader:
         encoding = request.headers.get("content-encoding", "identity")
         if encoding.lower() not in ("", "identity"):
             raise InvalidInput(
-                f"send the body uncompressed, not in `Content-Encoding` {encoding!a:.40}"
+                f"unsupported `Content-Encoding` {encoding!a:.40}; send the request body "
+                "uncompressed"
             )
         declared = request.headers.get("content-length", "")
         if declared.isdecimal() and int(declared[:20]) > max_bytes:
@@ -61,8 +62,9 @@ class BodyReader:
         except TimeoutError:
             seconds = self._config.body_timeout_s
             raise TooSlow(
-                f"the body did not arrive within {seconds:g} s, or {self._config.max_slow_bodies} "
-                "later uploads were also slow; send the body without pauses"
+                f"the request body did not arrive within {seconds:g} s, or was dropped to make "
+                f"room for {self._config.max_slow_bodies} newer slow uploads; send the body "
+                "without pauses"
             ) from None
         finally:
             self._buffered_bytes -= len(body)
@@ -72,11 +74,13 @@ class BodyReader:
         self._buffered_bytes += n_bytes
         if self._buffered_bytes > MAX_BUFFERED_BODIES * self._config.max_body_bytes:
             self._buffered_bytes -= n_bytes
-            raise Overloaded("too many request bodies are arriving at once", retry_after_s=1.0)
+            raise Overloaded(
+                "too many request bodies are being uploaded at once; retry later", retry_after_s=1.0
+            )
 
     @contextmanager
     def _track_upload(self) -> Iterator[asyncio.Timeout]:
-        """Yield a timeout that expires early if a newer slow upload needs the slot."""
+        """Yield the timeout of one upload. It expires early if too many newer uploads are slow."""
         loop = asyncio.get_running_loop()
         timeout = asyncio.timeout(self._config.body_timeout_s)
 
@@ -98,7 +102,7 @@ class BodyReader:
 
 def _make_body_size_error(max_bytes: int) -> TooLong:
     return TooLong(
-        f"the body has more than {max_bytes} bytes; send fewer conversations per request, "
+        f"the request body has more than {max_bytes} bytes; send fewer conversations per request, "
         "or raise http.max_body_bytes"
     )
 
@@ -122,26 +126,35 @@ class RequestLimit:
 
     @contextmanager
     def admit(self, min_tokens: int) -> Iterator[None]:
-        """Count a request of at least `min_tokens` tokens as in flight while the block runs.
+        """Count a request as in flight while the `with` block runs, or reject it.
 
-        Measured by that lower bound, all requests together may hold as many tokens as a single
-        request may. The true count is a few times larger: English has 4 to 5 characters per token,
-        and the bound assumes 16.
+        The `min_tokens` of all requests in flight may add up to `http.max_tokens_per_request`.
+        Their true count is a few times larger: English has 4 to 5 characters per token, and the
+        estimate assumes 16.
+
+        Args:
+            min_tokens: A lower bound on the request's tokens, estimated without tokenizing.
 
         Raises:
             Overloaded: Too many requests or tokens are in flight.
             NotReady: The service is draining.
         """
         if self.draining:
-            raise NotReady("the service is shutting down and rejects new requests; use another")
+            raise NotReady(
+                "the service is shutting down and rejects new requests; retry later or use "
+                "another instance"
+            )
         if self.n_inside >= self._max_requests:
             raise Overloaded(
-                f"{self.n_inside} requests are being scored, see http.max_requests",
+                f"too many requests are in flight ({self.n_inside}); retry later, or raise "
+                "http.max_requests",
                 retry_after_s=1.0,
             )
         if self.n_inside and self._tokens + min_tokens > self._max_tokens:
             raise Overloaded(
-                "too much data is in flight in other requests; retry", retry_after_s=1.0
+                "too many tokens are in flight in other requests; retry later, or raise "
+                "http.max_tokens_per_request",
+                retry_after_s=1.0,
             )
         self.n_inside += 1
         self._tokens += min_tokens

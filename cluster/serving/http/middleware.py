@@ -71,7 +71,9 @@ class RequestMiddleware:
             await self._app(scope, receive, send_response)
         except Exception:
             self._metrics.error(RewardError.code)
-            logging.getLogger(LOGGER).exception("request %s failed", request_id)
+            logging.getLogger(LOGGER).exception(
+                "HTTP request %s failed with an unexpected error", request_id
+            )
             if status:  # The response has started, so the server must close the connection.
                 raise
             await make_error_response(make_internal_error(request_id), scope)(

@@ -7,7 +7,8 @@ prefixes of the applications.
 
 Serve reads the middleware's import path from an environment variable on the proxy's node, which
 must be set before Ray starts. `set_proxy_errors` sets it for a cluster that this process starts.
-Before `ray start`, export `VARIABLE` with the value of `MIDDLEWARES`.
+Before `ray start`, export the variable that `CALLBACK_VARIABLE` names, with the value of
+`CALLBACK_IMPORT_PATH`.
 """
 
 from __future__ import annotations
@@ -47,14 +48,14 @@ SERVICE_PATHS = (
     *NATIVE_PATHS,
     *(path for path in by_path(get_args(Dialect)) if path not in NATIVE_PATHS),
 )
-"""Path suffixes of this service. Generic paths such as `/info` are excluded, because they may
-belong to another application."""
+"""The paths of this service, without a route prefix, for which the proxy's 404 is replaced. Generic
+paths such as `/info` are excluded, because they may belong to another application."""
 ROUTE_TABLE_PATH = "/-/routes"
 """The path at which a proxy lists its route prefixes."""
 
 
 class ProxyErrors:
-    """Replaces the proxy's plain-text errors, and responds if the application did not."""
+    """Replaces the proxy's plain-text errors with JSON, and sends 503 if no response was sent."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -110,7 +111,10 @@ def middlewares() -> list[Middleware]:
 
 
 def set_proxy_errors() -> None:
-    """Enable the middleware for a Ray cluster about to start, unless the user set another."""
+    """Enable `ProxyErrors` for a Ray cluster that this process will start.
+
+    This has no effect if the user has already configured another proxy callback.
+    """
     os.environ.setdefault(CALLBACK_VARIABLE, CALLBACK_IMPORT_PATH)
 
 
@@ -122,7 +126,7 @@ def _is_proxy_error(start: Message, path: str) -> bool:
 
 
 def _find_error_formatter(path: str) -> ErrorFormatter | None:
-    """Return the error format of the longest known suffix, since an app can have any prefix."""
+    """Return the error formatter of the route that `path` ends with, after any route prefix."""
     suffix = max(
         (each for each in (*NATIVE_PATHS, *ERROR_FORMATTERS) if path.endswith(each)),
         key=len,
@@ -133,14 +137,14 @@ def _find_error_formatter(path: str) -> ErrorFormatter | None:
 
 def _make_not_found_response(scope: Scope, request_id: str, prefixes: list[str]) -> Response:
     message = (
-        f"no application serves {scope['path']!a:.200}; put the prefix of one before it: "
-        f"{', '.join(prefixes)}"
+        f"no application serves the path {scope['path']!a:.200}; start it with one of these route "
+        f"prefixes: {', '.join(prefixes)}"
     )
     return make_routing_error_response(HTTPException(404, message), request_id)
 
 
 def _make_unavailable_response(scope: Scope, request_id: str) -> Response:
-    error = NotReady("the process for this request has ended or is still starting; try again")
+    error = NotReady("the HTTP ingress of the service has exited or is still starting; try again")
     scope = {**scope, "state": {"request_id": request_id}}
     set_error_formatter(scope, _find_error_formatter(scope["path"]))
     return make_error_response(error, scope)

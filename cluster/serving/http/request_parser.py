@@ -1,7 +1,7 @@
 """Request parsing: converts a JSON body to the conversations to score and the call's options.
 
-An invalid item becomes that item's error, while an invalid body raises. `schemas` defines which
-forms and keys exist.
+An invalid item becomes that item's error, while an invalid body raises. `schemas` defines the
+allowed item formats and keys.
 """
 
 from __future__ import annotations
@@ -33,9 +33,11 @@ from cluster.serving.http.json_body import describe_json_type, reject_unknown_ke
 from cluster.types import ChatWithTools, Conversation
 
 CHARS_PER_TOKEN = 16
-"""An upper bound on the average token length of any tokenizer. English has 4 to 5."""
+"""The characters per token that are assumed for a lower bound on a text's tokens. Real tokenizers
+average fewer: 4 to 5 for English."""
 EXPANDED_CHARS_PER_TOKEN = 32
-"""With `per_turn`, all prefixes together may have this many characters per token of the limit."""
+"""Limits a `per_turn` request, in which each conversation is tokenized once per assistant turn: all
+those texts together may have this many characters per token of `http.max_tokens_per_request`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +45,7 @@ class ScoreQuery:
     """A parsed request. `Client.score` documents the options that are not listed here.
 
     Attributes:
-        items: The requested rewards, in order.
+        items: The conversations to score, in order.
         min_tokens: A lower bound on the request's tokens, for admission control.
         deadline_s: The timeout, in seconds from now.
         model: The `model` field of a compatible API, which may name an adapter.
@@ -65,9 +67,11 @@ class ScoreQuery:
 def parse_score_request(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQuery:
     """Parse a body of /v1/score. Raises InvalidInput or TooLong."""
     reject_unknown_keys(body, set(schemas.ScoreRequest.model_fields))
-    raw_items = body.get("conversations")
+    if "conversations" not in body:
+        raise InvalidInput("the request body must have `conversations`, the list of items to score")
+    raw_items = body["conversations"]
     if not isinstance(raw_items, list):
-        actual = describe_json_type(raw_items) if "conversations" in body else "missing"
+        actual = describe_json_type(raw_items)
         raise InvalidInput(f"`conversations` must be a list, not {actual}")
     items: list[QueryItem] = []
     for index, item in enumerate(raw_items):
@@ -89,7 +93,7 @@ def build_dialect_query(
 
 
 def parse_rank_request(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQuery:
-    """Parse a body of /v1/rank, which is one group. Raises InvalidInput or TooLong."""
+    """Parse a body of /v1/rank: one prompt and its responses. Raises InvalidInput or TooLong."""
     reject_unknown_keys(body, set(schemas.RankRequest.model_fields))
     conversations = islice(parse_group(body), limits.max_items + 1)
     fields = parse_fields(body)
@@ -116,7 +120,10 @@ def _make_query(body: Mapping[str, Any], items: list[QueryItem], limits: HttpCon
         deadline_s = min(deadline_s, math.ceil(limits.deadline_s))
     check_call_options(priority, deadline_s)
     if priority > limits.max_priority:
-        raise InvalidInput(f"priority over HTTP must be at most {limits.max_priority}")
+        raise InvalidInput(
+            f"priority over HTTP must be at most {limits.max_priority} (http.max_priority), got "
+            f"{priority}"
+        )
     if deadline_s is None:
         deadline_s = limits.deadline_s
     if not deadline_s > 0:
@@ -136,7 +143,11 @@ def _make_query(body: Mapping[str, Any], items: list[QueryItem], limits: HttpCon
 
 
 def _count_expansion(items: Sequence[QueryItem], max_tokens: int) -> int:
-    """Return the share of the token limit that tokenizing every prefix uses. Raises TooLong."""
+    """Estimate the tokens that `per_turn` costs, as it tokenizes every conversation prefix.
+
+    Raises:
+        TooLong: All prefixes together are too long for the limit of `max_tokens`.
+    """
     n_chars, max_chars = 0, EXPANDED_CHARS_PER_TOKEN * max_tokens
     for item in items:
         # A larger conversation fails by itself and is never expanded.
@@ -191,5 +202,5 @@ def _count_chars(content: Any) -> int:
 
 def _make_item_limit_error(max_items: int) -> TooLong:
     return TooLong(
-        f"more than {max_items} conversations; split the request, or raise http.max_items"
+        f"the request has more than {max_items} conversations; split it, or raise http.max_items"
     )

@@ -1,4 +1,7 @@
-"""Renders results as the JSON responses of the native routes. N is the number of results."""
+"""Renders the JSON responses of `/v1/score`, `/v1/rank` and `/v1/tokenize`.
+
+The suffix `_N` marks a sequence with one entry per conversation.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ OMITTED_IF_EMPTY = ("retemplated", "objectives", "steps", "components", "unroute
 def render_score_response(
     query: ScoreQuery, results_N: Sequence[ScoreResult], request_id: str
 ) -> Response:
-    """Render the results in request order."""
+    """Build the response of `/v1/score`, with the results in request order."""
     entries = [_render_entry(item, r) for item, r in zip(query.items, results_N, strict=True)]
     return _render_scores("results", entries, query, results_N, request_id)
 
@@ -39,7 +42,7 @@ def render_score_response(
 def render_rank_response(
     query: ScoreQuery, results_N: Sequence[ScoreResult], request_id: str
 ) -> Response:
-    """Render the results by descending raw reward, with ties in request order and errors last."""
+    """Build the response of `/v1/rank`: highest reward first, ties in order, errors last."""
 
     def get_sort_key(index: int) -> float:
         result = results_N[index]

@@ -1,4 +1,4 @@
-"""Native routes: scoring, ranking, inspection, health and sleep.
+"""The service's own (native) HTTP routes: scoring, ranking, inspection, health and sleep.
 
 A route parses the request, calls the scorer and renders the results. The status is 200 if at least
 one item has a reward, or if there are no items. If every item fails, the response has the status of
@@ -36,7 +36,7 @@ from cluster.types import ModelInfo
 
 
 def build_native_routes(service: Service) -> APIRouter:
-    """Return the routes under /v1, which require a key, and the probes, which do not."""
+    """Return the scoring and model routes, which require an API key, and the health probes."""
     routes = APIRouter()
     routes.include_router(_build_scoring_routes(service))
     routes.include_router(_build_health_routes(service))
@@ -44,7 +44,7 @@ def build_native_routes(service: Service) -> APIRouter:
 
 
 def _make_authenticated_router(service: Service, tag: str, prefix: str = "/v1") -> APIRouter:
-    """Return an empty router whose routes require a key."""
+    """Return an empty router whose routes require an API key."""
     key = Depends(require_key(service.keys, service.config.open_to_network))
     return APIRouter(
         prefix=prefix, dependencies=[key], tags=[tag], responses=_describe_error_responses()
@@ -88,7 +88,7 @@ def _build_scoring_routes(service: Service) -> APIRouter:
 
     @routes.get("/model", summary="Describe the served model")
     async def model() -> ModelInfo:
-        """Return the model that a replica has loaded, with its execution plan and fallbacks."""
+        """Return the model that a replica has loaded, how it runs, and any fallbacks in use."""
         return await service.scorer.info()
 
     return routes
@@ -117,7 +117,8 @@ def _build_health_routes(service: Service) -> APIRouter:
             return schemas.Health(status="ready")
         # Returned instead of raised, so that readiness probes are not counted as errors.
         error = NotReady(
-            "no replica is ready yet, or its tokenizer is still loading; wait, or see the log"
+            "no replica is ready, the tokenizer is still loading, or the service is shutting "
+            "down; retry later, or see the service's log"
         )
         return make_error_response(error, request.scope)
 
@@ -125,7 +126,7 @@ def _build_health_routes(service: Service) -> APIRouter:
 
 
 def _describe_error_responses(*statuses: int) -> dict[int | str, dict[str, Any]]:
-    """Generate the OpenAPI error responses from the error classes."""
+    """Return the OpenAPI error responses for `statuses`, or for all error statuses by default."""
     return {
         status: {
             "model": schemas.ErrorResponse,
@@ -159,7 +160,7 @@ def build_inspection_routes(service: Service, inspector: Inspector) -> APIRouter
     @routes.get("/status", summary="Get the service's status", response_model=None)
     async def status() -> dict[str, Any]:
         """Return the deployments, models, queue and totals that `reward-cluster status` shows.
-        Totals are counters since the start, so two responses give a rate."""
+        Totals are cumulative counters, so the difference between two responses gives a rate."""
         return as_record(await inspector.status())
 
     @routes.get(

@@ -1,6 +1,6 @@
 """OpenAPI schemas of the native requests and responses.
 
-`request_parser` takes the allowed forms and keys from these models, but validates values with the
+`request_parser` takes the allowed formats and keys from these models, but validates values with the
 same checks as calls over Ray, so both give the same errors. `responses` builds its JSON directly,
 which is faster, and tests check it against these models.
 """
@@ -19,7 +19,7 @@ REF_TEMPLATE = "#/components/schemas/{model}"
 
 
 class StrictBody(BaseModel):
-    """A request object. Unknown keys are rejected, so that a typo cannot select a default."""
+    """A JSON object in a request. Unknown keys are rejected, so that typos are not ignored."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -33,7 +33,7 @@ class TextPart(BaseModel):
 
 MessageContent = Annotated[
     StrictStr | Annotated[list[TextPart], Field(min_length=1)],
-    Field(description="A text, or text parts, which are joined by a newline."),
+    Field(description="A string, or a list of text parts, which are joined with newlines."),
 ]
 
 
@@ -65,7 +65,7 @@ class TemplateOptions(ItemWithFields):
 
     tools: Annotated[
         list[dict[str, Any]] | None,
-        Field(description="Functions that the assistant could call, as OpenAI's schemas."),
+        Field(description="The tools that the assistant could call, in OpenAI's format."),
     ] = None
     chat_template_kwargs: Annotated[
         dict[str, Any] | None,
@@ -87,14 +87,14 @@ class Pair(TemplateOptions):
 
 
 class Group(TemplateOptions):
-    """Several responses to one prompt, which is computed once. One result per response."""
+    """Several responses to one prompt, each with its own result. The prompt is processed once."""
 
     prompt: Prompt
     responses: Annotated[list[StrictStr], Field(min_length=1)]
 
 
 class Templated(ItemWithFields):
-    """Text to which the chat template was already applied. The model's BOS policy applies."""
+    """Text with the chat template already applied. `engine.bos` decides its BOS tokens."""
 
     text: Annotated[StrictStr, Field(min_length=1)]
 
@@ -124,7 +124,9 @@ class RequestOptions(StrictBody):
     ] = 0
     deadline_s: Annotated[
         float | None,
-        Field(gt=0, description="The timeout in seconds. The service's limit also applies."),
+        Field(
+            gt=0, description="The timeout in seconds, capped at the service's `http.deadline_s`."
+        ),
     ] = None
     transforms: Annotated[
         list[Transform | TransformName] | None,
@@ -157,12 +159,15 @@ class RequestOptions(StrictBody):
     ] = None
     per_turn: Annotated[
         StrictBool | None,
-        Field(description="Also return `turn_rewards`. Items must be messages or prompts."),
+        Field(
+            description="Also return the reward after each assistant turn, in `turn_rewards`. "
+            "Items must have `messages` or `prompt`, not `text` or `ids`."
+        ),
     ] = None
 
 
 class ScoreRequest(RequestOptions):
-    """Conversations to score, in any mix of the forms."""
+    """The body of `/v1/score`. Each conversation may use any of the item formats."""
 
     conversations: list[RequestItem]
 
@@ -177,23 +182,36 @@ class RankRequest(RequestOptions, TemplateOptions):
 class ResultPosition(BaseModel):
     """The position of a result in the request."""
 
-    item: Annotated[int, Field(description="Index into `conversations`.")]
-    response: Annotated[int | None, Field(description="Index into `responses` of a group.")] = None
+    item: Annotated[int, Field(description="The index in the request's `conversations`.")]
+    response: Annotated[
+        int | None, Field(description="The index in the item's `responses`, if it has that key.")
+    ] = None
 
 
 class ScoredStep(BaseModel):
-    """One step of a response."""
+    """One reasoning step of a response, as scored by a process reward model."""
 
     reward: float
-    position: Annotated[int, Field(description="The index of the step's closing token.")]
-    text: Annotated[str, Field(description="The step's text, without its closing token.")]
+    position: Annotated[int, Field(description="The index of the token that ends the step.")]
+    text: Annotated[str, Field(description="The step's text, without the token that ends it.")]
 
 
 class Component(BaseModel):
     """One component of a composite reward."""
 
-    value: Annotated[float | None, Field(description="The raw value, or null if it failed.")]
-    source: Annotated[str, Field(description="The source of the value.", examples=["rule math"])]
+    value: Annotated[
+        float | None,
+        Field(
+            description="The component's value before `clip` and `weight`, or null if it failed."
+        ),
+    ]
+    source: Annotated[
+        str,
+        Field(
+            description="The model, rule, judge or function that computed the value.",
+            examples=["rule math"],
+        ),
+    ]
     code: Annotated[str, Field(description="The error code, or empty on success.")] = ""
     message: str = ""
     parts: Annotated[
@@ -210,8 +228,9 @@ Components = Annotated[
 SampleFault = Annotated[
     bool | None,
     Field(
-        description="Whether the sample caused the error, so that a substitute may replace it. If "
-        "absent or null, this is true only for the codes `too_long` and `scoring_failed`."
+        description="Whether the sample itself caused the error, so that a trainer may use a "
+        "substitute reward. If absent or null, this is true only for the codes `too_long` and "
+        "`scoring_failed`."
     ),
 ]
 
@@ -221,7 +240,8 @@ class ComponentFailure(BaseModel):
 
     sample_fault: SampleFault = None
     substitute: Annotated[
-        float | None, Field(description="The `if_failed` value that entered the total.")
+        float | None,
+        Field(description="The `if_failed` value that the total used in place of the component."),
     ] = None
 
 
@@ -229,7 +249,8 @@ Failures = Annotated[
     dict[str, ComponentFailure] | None, Field(description="Details of failed components, by name.")
 ]
 Unrouted = Annotated[
-    list[str] | None, Field(description="The components that the sample's route excludes.")
+    list[str] | None,
+    Field(description="The components that `total.routes` excludes for this sample."),
 ]
 
 
@@ -244,19 +265,26 @@ class Scored(ResultPosition):
     ] = None
     n_tokens: Annotated[int, Field(description="The number of tokens scored.")]
     n_bos: Annotated[int, Field(description="The number of leading BOS tokens.")]
-    truncated: Annotated[bool, Field(description="Whether the start was truncated.")]
+    truncated: Annotated[
+        bool, Field(description="Whether tokens were cut from the start to fit the length limit.")
+    ]
     queue_s: Annotated[float, Field(description="Seconds spent in the queue.")]
-    forward_s: Annotated[float, Field(description="Seconds of the batch's forward pass.")]
+    forward_s: Annotated[
+        float, Field(description="The duration of the batch's forward pass, in seconds.")
+    ]
     model: str
     revision: Annotated[str, Field(description="Revision of the weights.")]
     numerics: Numerics
     retemplated: Annotated[
         str | None,
-        Field(description="The other model's chat template from which the text was parsed."),
+        Field(
+            description="If the input was text in another model's chat template and was parsed "
+            "back into messages, the name of that template."
+        ),
     ] = None
     objectives: Annotated[
         dict[str, float] | None,
-        Field(description="The objectives by name. Only for multi-objective models."),
+        Field(description="The score of each objective, by name. Only for multi-objective models."),
     ] = None
     steps: Annotated[
         list[ScoredStep] | None,
@@ -266,7 +294,11 @@ class Scored(ResultPosition):
     failures: Failures = None
     unrouted: Unrouted = None
     scoring_version: Annotated[
-        int, Field(description="Increases when a release changes the reward of some input.")
+        int,
+        Field(
+            description="The version of the scoring logic. It increases when a release changes "
+            "the reward of any input."
+        ),
     ] = 1
     turn_rewards: Annotated[
         list[float] | None,
@@ -279,12 +311,15 @@ class ErrorDetail(BaseModel):
 
     code: Annotated[str, Field(description="The error code.", examples=["too_long"])]
     message: str
-    item: Annotated[int | None, Field(description="Index of the item, null for the whole call.")]
+    item: Annotated[
+        int | None,
+        Field(description="The index of the failed item, or null if the whole request failed."),
+    ]
     sample_fault: SampleFault = None
 
 
 class Failed(ResultPosition):
-    """An item without a reward."""
+    """The result of an item that could not be scored."""
 
     error: ErrorDetail
     components: Components = None
@@ -294,7 +329,7 @@ class Failed(ResultPosition):
 
 AppliedTransforms = Annotated[
     list[Transform] | None,
-    Field(description="The transforms that were applied, in order; absent without any."),
+    Field(description="The transforms that were applied, in order. Absent if there were none."),
 ]
 
 
@@ -316,9 +351,13 @@ class Tokenized(ResultPosition):
 
     ids: Annotated[list[int], Field(description="Token ids, special tokens included.")]
     tokens: Annotated[list[str], Field(description="The text of each id.")]
-    prompt_len: Annotated[int, Field(description="Tokens before the response, or 0 if unknown.")]
+    prompt_len: Annotated[
+        int, Field(description="The number of tokens before the response, or 0 if unknown.")
+    ]
     n_bos: Annotated[int, Field(description="The number of leading BOS tokens.")]
-    truncated: Annotated[bool, Field(description="Whether the start was truncated.")]
+    truncated: Annotated[
+        bool, Field(description="Whether tokens were cut from the start to fit the length limit.")
+    ]
 
 
 class TokenizeResponse(BaseModel):
@@ -362,10 +401,14 @@ class RewardPlanResponse(BaseModel):
 
 
 class Health(BaseModel):
+    """The response of a successful health probe."""
+
     status: Literal["ok", "ready"]
 
 
 class Sleeping(BaseModel):
+    """Whether the service is asleep or falling asleep."""
+
     is_sleeping: bool
 
 
@@ -386,7 +429,7 @@ RANK_EXAMPLE: dict[str, Any] = {"prompt": "Name a prime.", "responses": ["8", "7
 
 
 def describe_request_body(model: type[BaseModel], example: dict[str, Any]) -> dict[str, Any]:
-    """Return the OpenAPI `requestBody` that refers to one of `build_request_schemas`."""
+    """Return the OpenAPI `requestBody` of a route whose JSON body has the schema `model`."""
     content = {"schema": {"$ref": REF_TEMPLATE.format(model=model.__name__)}, "example": example}
     return {"requestBody": {"required": True, "content": {"application/json": content}}}
 

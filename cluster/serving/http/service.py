@@ -33,11 +33,11 @@ T = TypeVar("T")
 
 
 class AdapterResolver:
-    """Resolves the `model` field of a compatible API to an adapter.
+    """Maps the `model` field of a vLLM-style or other compatible request to a LoRA adapter.
 
-    Without adapters, every name means the base model. Once an adapter has been seen, any other name
-    is treated as an adapter, so that a request for a removed adapter fails instead of getting
-    another model's reward.
+    If the service has never had an adapter, every name means the base model. Otherwise any name but
+    the base model's is treated as an adapter, so that a request for a removed adapter fails instead
+    of getting another model's reward.
     """
 
     def __init__(self) -> None:
@@ -75,13 +75,17 @@ class AdapterResolver:
         return last if last in self._seen and self._is_base_model(base) else model
 
     def _is_base_model(self, model: str) -> bool:
-        """Compare only the last path component, since a client may know another folder."""
+        """Return whether `model` names the base model.
+
+        Only the last path component is compared, since the client may know the model by another
+        path.
+        """
         return PurePath(model).name == PurePath(self._model).name
 
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """The state that the native routes and the compatible APIs share."""
+    """The scorer, settings, API keys and limits that all HTTP routes share."""
 
     scorer: Scorer
     config: HttpConfig
@@ -138,7 +142,10 @@ class Service:
         query: ScoreQuery,
         process: Callable[[list[Conversation]], Awaitable[Sequence[T | RewardError]]],
     ) -> list[T | RewardError]:
-        """Run `process` on the valid items, and keep the errors of the others in place."""
+        """Call `process` with the conversations that parsed, and return a result for every item.
+
+        An item that failed to parse keeps its position and gets its parse error.
+        """
         conversations: list[Conversation | InvalidInput] = [
             item.conversation for item in query.items
         ]
@@ -166,17 +173,18 @@ class Scorer(Protocol):
     ) -> list[Score | RewardError]:
         """Return a result for each conversation or `PerTurn`, in order, within `deadline_s`.
 
-        A full queue gives Overloaded immediately. `CallOptions` describes the options.
+        If the queue is full, the result is Overloaded, without waiting.
+        `CallOptions` describes the options.
         """
 
     async def info(self) -> ModelInfo:
-        """Return the model of a serving replica. Raises NotReady if there is none."""
+        """Describe the model that the replicas serve. Raises NotReady if no replica is serving."""
 
     async def adapters_now(self) -> set[str]:
-        """Return the names of the adapters that any replica has, uncached."""
+        """Ask the replicas for the names of their LoRA adapters, bypassing the cache of `info`."""
 
     async def ready(self) -> bool:
-        """Return whether a conversation would be scored without waiting for startup."""
+        """Return whether startup is complete, so that a conversation could be scored right away."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +207,7 @@ class Inspector(Protocol):
         """Return the tokens or the error of each conversation, in order."""
 
     async def status(self) -> Snapshot:
-        """Return a snapshot that is at most a second old."""
+        """Return the service's status, which may be cached for up to a second."""
 
     async def reward_plan(self, *, deadline_s: float) -> RewardPlan | None:
         """Return the settings of the composite reward, or None if the service has none."""

@@ -1,4 +1,4 @@
-"""Calls of the client actor over a service of fake GPUs: what is scored, what goes wrong."""
+"""Direct calls to the client actor, against a service with fake GPUs."""
 
 import os
 import time
@@ -20,38 +20,38 @@ PROMPT = [{"role": "user", "content": "What is 2 + 2?"}]
 
 
 def rewards(items):
-    """Of an error, its code and item."""
+    """Return the reward of each score, and the code and item index of each error."""
     return [one.reward if isinstance(one, Score) else (one.code, one.item) for one in items]
 
 
 @pytest.fixture
-def never(ray_cluster):
+def pending_ref(ray_cluster):
     """A reference to a task that no node can run."""
     ref = ray.remote(resources={"no such resource": 1})(lambda: None).remote()
     yield ref
     ray.cancel(ref)
 
 
-def test_serve_runs_its_own_code_on_the_event_loop_of_each_part(plain_app):
+def test_serve_runs_each_deployment_on_its_main_event_loop(plain_app):
     def has_own_thread(replica):
         return replica._replica_impl._user_callable_wrapper._run_user_code_in_separate_thread
 
-    for part in ("Replica", "Batcher", "Ingress"):
-        for process in actors(part, plain_app).values():
+    for deployment in ("Replica", "Batcher", "Ingress"):
+        for process in actors(deployment, plain_app).values():
             assert get(process.__ray_call__.remote(has_own_thread)) is False
 
 
-def test_every_form_of_a_conversation_is_scored_in_order_also_by_reference(client, encoder):
+def test_every_conversation_format_is_scored_in_order_by_value_or_reference(client, encoder):
     ids = np.arange(1000, dtype=np.int32) % 250
     chats = [[*PROMPT, {"role": "assistant", "content": "4"}], (PROMPT, "5"), [1, 2], ids, "text"]
-    for given in (chats, ray.put(chats), [*map(ray.put, chats[:-1]), chats[-1]]):
-        scores = get(client.score.remote(given))
+    for argument in (chats, ray.put(chats), [*map(ray.put, chats[:-1]), chats[-1]]):
+        scores = get(client.score.remote(argument))
         assert rewards(scores) == expected(encoder, chats)
     assert [score.n_tokens for score in scores] == [encoder.encode(c).n_tokens for c in chats]
     assert get(client.score.remote([])) == []
 
 
-def test_responses_to_one_prompt_are_transformed_as_a_group_beside_their_rewards(client, encoder):
+def test_responses_to_one_prompt_are_transformed_as_a_group(client, encoder):
     four, five = expected(encoder, [(PROMPT, "4"), (PROMPT, "5")])
     pairs = [(PROMPT, "4"), ray.put((PROMPT, "5")), ("Another prompt", "yes")]
     for ref in (
@@ -64,7 +64,7 @@ def test_responses_to_one_prompt_are_transformed_as_a_group_beside_their_rewards
         assert centred == pytest.approx([(four - five) / 2, (five - four) / 2])
 
 
-def test_a_bad_item_or_reference_is_an_error_in_its_place_and_harms_no_other(client, encoder):
+def test_an_invalid_item_or_failed_reference_fails_only_that_item(client, encoder):
     task = ray.remote(num_cpus=0, max_retries=0)
     broken, lost = task(lambda: 1 / 0).remote(), task(lambda: os._exit(1)).remote()
     bad = [broken, ray.put([np.arange(3)] * 2), lost, [], [{"role": "user", "content": 5}], [10**6]]
@@ -76,7 +76,7 @@ def test_a_bad_item_or_reference_is_an_error_in_its_place_and_harms_no_other(cli
 
 
 @pytest.mark.parametrize(
-    ("method", "arguments", "options", "why"),
+    ("method", "arguments", "options", "message"),
     [
         ("score", ["just one chat"], {}, "list"),
         ("score", [("Hi", "a pair without a list")], {}, "list"),
@@ -87,23 +87,25 @@ def test_a_bad_item_or_reference_is_an_error_in_its_place_and_harms_no_other(cli
         ("score", [["a"]], {"transforms": ["center"]}, "centre"),
     ],
 )
-def test_a_malformed_call_is_refused_as_a_whole(client, method, arguments, options, why):
-    with pytest.raises(InvalidInput, match=why):
+def test_a_malformed_call_is_rejected_as_a_whole(client, method, arguments, options, message):
+    with pytest.raises(InvalidInput, match=message):
         get(getattr(client, method).remote(*arguments, **options))
 
 
-def test_what_is_there_is_scored_though_a_reference_is_pending(client, never):
-    stream = client.score_stream.options(num_returns="streaming").remote(["there", never])
+def test_available_items_are_scored_while_a_reference_is_pending(client, pending_ref):
+    stream = client.score_stream.options(num_returns="streaming").remote(["there", pending_ref])
     _, score = get(next(stream))
     ray.cancel(stream)
-    deadlines = (1.5, 6.0, 30.0)  # as busy as the machine is
-    tries = (get(client.score.remote(["there", never], deadline_s=each)) for each in deadlines)
-    assert [score.reward, ("deadline_exceeded", 1)] in map(rewards, tries)
+    deadlines = (1.5, 6.0, 30.0)  # a busy machine needs a longer one
+    attempts = (
+        get(client.score.remote(["there", pending_ref], deadline_s=each)) for each in deadlines
+    )
+    assert [score.reward, ("deadline_exceeded", 1)] in map(rewards, attempts)
 
 
-def test_a_deadline_may_be_a_moment_on_the_callers_clock(client):
-    for passed in ({"deadline": Deadline(time.time() - 60, 10.0)}, {"deadline_s": 0.0}):
-        items = get(client.score.remote(["not scored yet"], **passed))
+def test_a_deadline_may_be_an_absolute_time_on_the_callers_clock(client):
+    for expired in ({"deadline": Deadline(time.time() - 60, 10.0)}, {"deadline_s": 0.0}):
+        items = get(client.score.remote(["not scored yet"], **expired))
         assert rewards(items) == [("deadline_exceeded", 0)]
     [score] = get(client.score.remote(["a"], deadline=time.time() + PATIENCE_S))
     assert isinstance(score, Score)
@@ -117,7 +119,7 @@ def test_a_stream_yields_every_item_once(client, encoder):
     assert rewards(items) == [*expected(encoder, ids), ("invalid_input", 100)]
 
 
-def test_a_cancelled_future_ends_and_the_service_goes_on(client, gate):
+def test_a_cancelled_call_raises_and_later_calls_succeed(client, gate):
     with gate.shut():
         before = gate.n_held
         ref = client.score.remote(sequences(500, np.random.default_rng(4)))
@@ -128,10 +130,10 @@ def test_a_cancelled_future_ends_and_the_service_goes_on(client, gate):
     assert len(get(client.score.remote(["after"]))) == 1
 
 
-def test_a_caller_that_never_waits_is_stopped_in_time(plain_app, never, monkeypatch):
+def test_too_many_pending_calls_raise_in_the_caller(plain_app, pending_ref, monkeypatch):
     monkeypatch.setattr(named_actors, "MAX_PENDING_CALLS", 3)
     named_actors.create_actor(RewardClient, f"{plain_app}/bounded", plain_app)
     bounded = connect(plain_app, name="bounded")
     with pytest.raises(PendingCallsLimitExceeded):
-        [bounded.score.remote([never]) for _ in range(5)]
+        [bounded.score.remote([pending_ref]) for _ in range(5)]
     disconnect(plain_app, name="bounded")

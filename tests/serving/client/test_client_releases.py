@@ -1,4 +1,4 @@
-"""Trainers and services are upgraded separately: released clients against today's service."""
+"""Trainers and services are upgraded separately: released clients against the current service."""
 
 import io
 import json
@@ -43,7 +43,7 @@ def is_in_history(commit):
 
 # A shallow clone or a source archive has only the current code.
 @pytest.mark.parametrize("release", [*filter(is_in_history, RELEASES), "current"])
-def test_the_clients_of_a_release_get_their_rewards(
+def test_the_clients_of_each_release_get_correct_rewards(
     release, ray_cluster, plain_app, http_port, encoder, tmp_path, monkeypatch
 ):
     package = ROOT if release == "current" else tmp_path / "package"

@@ -1,4 +1,4 @@
-"""Client actors by their names, and the clients that scripts use: they outlive actors and jobs."""
+"""Named client actors, and the Ray clients' recovery when an actor or a job exits."""
 
 import asyncio
 import tempfile
@@ -18,7 +18,7 @@ from cluster.serving.ray_session import announced
 
 pytestmark = pytest.mark.ray
 APP, NAMESPACE = "plain", "reward-cluster"
-EMPTY = "item 1: the conversation is empty; give at least one message"
+EMPTY_ERROR = "item 1: the conversation is empty; give at least one message"
 
 
 def is_scored(service):
@@ -26,11 +26,11 @@ def is_scored(service):
     return isinstance(score, Score)
 
 
-def test_the_same_name_is_the_same_actor_or_one_for_each_node(client):
+def test_connect_returns_one_actor_per_name_or_per_node(client):
     assert connect(APP, name=APP) == ray.get_actor(f"{APP}/{APP}", NAMESPACE) == client
-    of_node = connect(APP, name=APP, per_node=True)
-    assert connect(APP, name=APP, per_node=True) == of_node != client
-    assert is_scored(RewardService(client=of_node))
+    per_node = connect(APP, name=APP, per_node=True)
+    assert connect(APP, name=APP, per_node=True) == per_node != client
+    assert is_scored(RewardService(client=per_node))
     assert disconnect(APP, name=APP, per_node=True)
 
 
@@ -38,15 +38,15 @@ async def test_threads_and_tasks_share_one_service(client, encoder):
     service, tasks = RewardService(client=client), AsyncRewardService(client=client)
     calls = [[f"text {n}", ("Hi", f"answer {n}")] for n in range(8)]
     threads = [asyncio.to_thread(service.score, call) for call in calls]
-    found = await asyncio.gather(*threads, *map(tasks.score, calls))
-    wanted = [expected(encoder, call) for call in calls]
-    assert [[score.reward for score in scores] for scores in found] == 2 * wanted
+    results = await asyncio.gather(*threads, *map(tasks.score, calls))
+    expected_rewards = [expected(encoder, call) for call in calls]
+    assert [[score.reward for score in scores] for scores in results] == 2 * expected_rewards
 
 
-def test_strict_raises_the_first_error_as_itself(client, gate):
+def test_strict_raises_the_first_error_without_rays_wrapper(client, gate):
     with pytest.raises(InvalidInput, match="item 1") as caught:
         RewardService(client=client).score(["a", [], 5], strict=True)
-    assert type(caught.value) is InvalidInput, "not Ray's error around it"
+    assert type(caught.value) is InvalidInput, "the error must not be wrapped in a RayTaskError"
     service = AsyncRewardService(client=client)
     chats = [("Hi", "late one"), ("Hi", "late two")]
     with gate.shut():
@@ -63,11 +63,11 @@ def test_a_stream_survives_the_death_of_its_client_actor(client, encoder, gate):
         stream = RewardService(client=client).stream(ids)
         first = next(stream)
         ray.kill(client, no_restart=False)  # most of the call is still to be scored
-    found = sorted((i, score.reward) for i, score in [first, *stream])
-    assert found == list(enumerate(expected(encoder, ids)))
+    results = sorted((i, score.reward) for i, score in [first, *stream])
+    assert results == list(enumerate(expected(encoder, ids)))
 
 
-def test_a_stream_that_is_dropped_cancels_what_is_left(client, gate):
+def test_closing_a_stream_cancels_its_remaining_items(client, gate):
     batcher = serve.get_deployment_handle("Batcher", APP)
     before = batcher.totals.remote().result().items
     with gate.shut():
@@ -80,7 +80,7 @@ def test_a_stream_that_is_dropped_cancels_what_is_left(client, gate):
     assert batcher.totals.remote().result().items - before < 3000
 
 
-def test_a_service_of_a_given_actor_ends_with_it(client):
+def test_a_client_with_an_explicit_actor_fails_after_that_actor_exits(client):
     service = RewardService(client=connect(APP, name="gone"))
     assert is_scored(service)
     disconnect(APP, name="gone")
@@ -92,28 +92,28 @@ def test_a_service_of_a_given_actor_ends_with_it(client):
 
 
 @pytest.fixture
-def late_news_of_deaths(monkeypatch):
-    """Ray's look-up of a name answers thrice more with an actor that has been killed."""
+def stale_actor_lookups(monkeypatch):
+    """Make Ray's name lookup return a killed actor three more times, as its cache can."""
     dead, names = [], {}
     kill, look_up = ray.kill, ray.get_actor
 
-    def late_kill(actor, *, no_restart=True):
+    def kill_and_remember(actor, *, no_restart=True):
         kill(actor, no_restart=no_restart)
         dead.extend([actor] * 3)
 
-    def late_look_up(name, namespace=None):
+    def look_up_stale(name, namespace=None):
         if dead and names.get(dead[-1]._actor_id) == name:
             return dead.pop()
-        found = look_up(name, namespace)
-        names[found._actor_id] = name
-        return found
+        actor = look_up(name, namespace)
+        names[actor._actor_id] = name
+        return actor
 
-    monkeypatch.setattr(ray, "kill", late_kill)
-    monkeypatch.setattr(ray, "get_actor", late_look_up)
+    monkeypatch.setattr(ray, "kill", kill_and_remember)
+    monkeypatch.setattr(ray, "get_actor", look_up_stale)
 
 
-def test_who_connects_after_a_death_gets_a_living_actor(plain_app, late_news_of_deaths):
-    for _ in range(2):  # creates it, finds it
+def test_connect_returns_a_live_actor_after_the_previous_one_died(plain_app, stale_actor_lookups):
+    for _ in range(2):  # the first call creates the actor, the second looks it up
         connect(plain_app, name="late-news")
     assert disconnect(plain_app, name="late-news")
     assert not disconnect(plain_app, name="late-news")
@@ -121,46 +121,48 @@ def test_who_connects_after_a_death_gets_a_living_actor(plain_app, late_news_of_
     assert disconnect(plain_app, name="late-news")
     service = RewardService(plain_app)
     assert is_scored(service)
-    connect(plain_app)  # finds it
-    for ask in (lambda: is_scored(service), lambda: not service.is_sleeping()):
+    connect(plain_app)  # looks the actor up
+    for check in (lambda: is_scored(service), lambda: not service.is_sleeping()):
         ray.kill(service.client)
-        assert ask()
+        assert check()
     assert disconnect(plain_app)
 
 
-def test_an_app_that_is_not_there_holds_up_nobody_who_has_a_deadline(ray_cluster):
+def test_calls_to_an_undeployed_app_wait_only_until_their_deadline(ray_cluster):
     client = connect("no-such-app", name="waiting", wait=True)
-    patient = client.score.remote(["a"])
+    without_deadline = client.score.remote(["a"])
     [late] = get(client.score.remote(["a"], deadline_s=1.0))
     assert isinstance(late, DeadlineExceeded)
     with pytest.raises(DeadlineExceeded):
         get(client.ready.remote(1.0))
-    assert ray.wait([patient], timeout=0) == ([], [patient])
+    assert ray.wait([without_deadline], timeout=0) == ([], [without_deadline])
     disconnect("no-such-app", name="waiting")
 
 
-def test_a_service_in_another_ray_is_told_with_the_way_by_http(ray_cluster, monkeypatch, tmp_path):
+def test_connect_suggests_http_for_a_service_on_another_ray_cluster(
+    ray_cluster, monkeypatch, tmp_path
+):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # where services are announced
-    way = pytest.raises(NotReady, match="REWARD_CLUSTER_URL=http://there")
-    with announced("there:1", ["elsewhere"], "http://there"), way:
+    suggests_http = pytest.raises(NotReady, match="REWARD_CLUSTER_URL=http://there")
+    with announced("there:1", ["elsewhere"], "http://there"), suggests_http:
         connect("elsewhere")
 
 
 @pytest.fixture
-def job(ray_cluster, plain_app, monkeypatch):
-    """`job(script)`: the lines that it prints as another job of the service's Ray."""
+def run_job(ray_cluster, plain_app, monkeypatch):
+    """Return a function that runs a script as another Ray job and returns its output lines."""
     monkeypatch.chdir(Path(__file__).parents[2])
     monkeypatch.setenv("RAY_ADDRESS", ray_cluster.address)
     return lambda script: python("-c", script).splitlines()
 
 
-def test_a_client_ends_with_its_job_unless_it_is_detached(job):
-    [job_id] = job("""
+def test_a_client_actor_exits_with_its_job_unless_it_is_detached(run_job):
+    [job_id] = run_job("""
 import ray, cluster
 ray.init(log_to_driver=False, namespace="another")
 for client in (cluster.connect("plain"), cluster.connect("plain", name="kept", detached=True)):
     ray.get(client.score.remote(["a"], strict=True))
-assert ray._private.worker.global_worker._filter_logs_by_job, "prints what other jobs print"
+assert ray._private.worker.global_worker._filter_logs_by_job, "other jobs' logs would show"
 print(ray.get_runtime_context().get_job_id())
 """)
     bound = {"name": f"{APP}@{job_id}", "namespace": NAMESPACE}
@@ -169,8 +171,8 @@ print(ray.get_runtime_context().get_job_id())
     assert disconnect(APP, name="kept")
 
 
-def test_a_trainer_needs_nothing_but_plain_ray_beside_this_package(job, encoder):
-    [printed] = job("""
+def test_a_trainer_needs_only_plain_ray_and_this_package(run_job, encoder):
+    [printed] = run_job("""
 from support import plain_ray
 plain_ray.enter()
 import ray, cluster
@@ -178,11 +180,11 @@ ray.init(log_to_driver=False)
 score, error = cluster.RewardService("plain").score([("Hi", "Yes"), []])
 print([score.reward], error)
 """)
-    assert printed == f"{expected(encoder, [('Hi', 'Yes')])} {EMPTY}"
+    assert printed == f"{expected(encoder, [('Hi', 'Yes')])} {EMPTY_ERROR}"
 
 
-def test_a_trainer_without_this_package_calls_the_services_own_client(job, encoder):
-    answer, refusal = job("""
+def test_a_trainer_without_this_package_calls_the_services_own_client(run_job, encoder):
+    output, error_message = run_job("""
 import sys, ray
 sys.modules["cluster"] = None
 ray.init(log_to_driver=False)
@@ -193,16 +195,16 @@ for chats in ([("Hi", "Yes"), []], "a text"):
     except ValueError as error:
         print(error.cause)
 """)
-    assert answer == str(([*expected(encoder, [("Hi", "Yes")]), None], [None, EMPTY]))
-    assert "must be a list" in refusal
+    assert output == str(([*expected(encoder, [("Hi", "Yes")]), None], [None, EMPTY_ERROR]))
+    assert "must be a list" in error_message
 
 
-def test_the_services_own_client_is_replaced_where_the_service_has_other_packages(plain_app):
+def test_the_services_client_actor_is_replaced_when_its_packages_are_outdated(plain_app):
     old = ray.get_actor(APP, NAMESPACE)
 
     def is_replaced():
-        old.keep.remote("other packages")  # again and again, as the Ingress says its own
-        with suppress(ValueError):  # there is none for a moment
+        old.keep.remote("other packages")  # repeated, since the Ingress's heartbeats undo it
+        with suppress(ValueError):  # the name is briefly unregistered
             return ray.get_actor(APP, NAMESPACE) != old
 
     until(is_replaced)

@@ -1,4 +1,4 @@
-"""Both HTTP clients before real servers: each item's reward or error, whatever happens."""
+"""Both HTTP clients against real servers: results, retries, URLs, proxies and connections."""
 
 import asyncio
 import contextlib
@@ -29,15 +29,15 @@ from cluster.serving.client.http_response import HttpResponse
 from cluster.serving.http.app import build_http_app
 
 CHAT = ("Hi", "Hello!")
-LARGE = ("Hi", "x" * 6_000_000)  # more than the sockets between two processes hold
+LARGE = ("Hi", "x" * 6_000_000)  # larger than the socket buffers
 KEY = "a-key-of-this-test"
 SCORE = dataclasses.asdict(made_score(0.5))
 RESULTS = json.dumps({"results": [SCORE]}).encode()
-ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(RESULTS), RESULTS)
+RAW_RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(RESULTS), RESULTS)
 small_and_large = pytest.mark.parametrize("chat", [CHAT, LARGE], ids=["small", "large"])
 
 
-class Awaited:
+class BlockingAsyncClient:
     """An `AsyncHttpClient` that is called like an `HttpClient`."""
 
     def __init__(self, url, **options):
@@ -53,7 +53,7 @@ class Awaited:
         return lambda *args, **kwargs: asyncio.run(call(*args, **kwargs))
 
 
-@pytest.fixture(params=[HttpClient, Awaited])
+@pytest.fixture(params=[HttpClient, BlockingAsyncClient])
 def connect(request):
     return request.param
 
@@ -64,7 +64,7 @@ def url(listen, http_app):
 
 
 @pytest.fixture
-def silent():
+def unresponsive_address():
     with behaving(lambda _: None) as port:
         yield f"127.0.0.1:{port}"
 
@@ -76,12 +76,12 @@ def _no_proxies(monkeypatch):
         monkeypatch.delenv(name.upper(), raising=False)
 
 
-def kinds(results):
-    """Score, or the class and the item of an error."""
+def summarize(results):
+    """Return `Score` for each score, and the class and item index of each error."""
     return [Score if isinstance(r, Score) else (type(r), r.item) for r in results]
 
 
-def test_every_form_of_a_conversation_is_scored_as_by_the_service_itself(connect, url, scorer):
+def test_every_conversation_format_is_scored(connect, url, scorer):
     messages = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello!"}]
     ids = scorer.encoder.encode("templated").input_ids
     chats = iter([CHAT, messages, (messages[:1], "Hello!"), "templated", ids, list(ids)])
@@ -93,54 +93,54 @@ def test_every_form_of_a_conversation_is_scored_as_by_the_service_itself(connect
     assert 0 < deadline_s <= 20.0
 
 
-def test_an_items_error_stays_at_its_place_and_names_it(connect, url):
+def test_an_items_error_keeps_its_position_and_index(connect, url):
     score, bad = connect(url).score, [{"role": "", "content": "x"}]
-    no_json = [
+    unserializable = [
         None,
         [{"role": "user", "content": "\ud800"}],
         [1, 2**70],
         object(),
         np.eye(2, dtype=int),
     ]
-    found = score([CHAT, bad, *no_json, CHAT])
-    assert kinds(found) == [Score, *((InvalidInput, i) for i in range(1, 7)), Score]
-    for error, why in zip(found[2:5], ("not null", "lone surrogate", "integers"), strict=True):
-        assert why in str(error)
-    for alone in ([bad], no_json, []):  # the whole call fails, or nothing is left to send
-        assert kinds(score(alone)) == [(InvalidInput, i) for i in range(len(alone))]
+    results = score([CHAT, bad, *unserializable, CHAT])
+    assert summarize(results) == [Score, *((InvalidInput, i) for i in range(1, 7)), Score]
+    for error, message in zip(
+        results[2:5], ("not null", "lone surrogate", "integers"), strict=True
+    ):
+        assert message in str(error)
+    for alone in ([bad], unserializable, []):  # the whole call fails, or nothing is left to send
+        assert summarize(score(alone)) == [(InvalidInput, i) for i in range(len(alone))]
     with pytest.raises(InvalidInput, match="item 1"):
         score([CHAT, bad], strict=True)
 
 
-def test_a_malformed_call_is_refused_before_it_is_sent(connect, silent):
+def test_a_malformed_call_is_rejected_before_it_is_sent(connect, unresponsive_address):
     with pytest.raises(InvalidInput, match="conversations must be a list"):
-        connect(silent, patience_s=0.0).score("a text")
+        connect(unresponsive_address, patience_s=0.0).score("a text")
     with pytest.raises(InvalidInput, match="finite"):
-        connect(silent).score([CHAT], deadline_s=float("nan"))
+        connect(unresponsive_address).score([CHAT], deadline_s=float("nan"))
 
 
-def test_a_call_refused_whole_or_in_part_is_repeated_after_the_time_named(connect, url, scorer):
+def test_a_fully_or_partly_overloaded_call_is_retried_after_retry_after(connect, url, scorer):
     score, busy, pauses = made_score(1.0), errors.Overloaded("full", retry_after_s=2.0), []
     scorer.score = AsyncMock(side_effect=[busy, busy, [score, busy], [score, score]])
     assert connect(url, pause=pauses.append).score([CHAT, CHAT]) == [score, score]
     assert pauses == [2.0] * 3
 
 
-def test_a_call_that_is_too_large_is_made_in_halves_and_transformed_whole(
-    connect, listen, http_app
-):
+def test_an_oversized_call_is_split_and_transformed_as_a_whole(connect, listen, http_app):
     client = connect(listen(http_app(max_items=2, max_body_bytes=2000)))
     chats = [("Hi", "a"), ("Hi", "x" * 4000), ("Ho", "b"), ("Hu", "b"), ("Hi", "cc")]
-    first, *_, last = found = client.score(chats, transforms=["centre"])
-    assert kinds(found) == [Score, (errors.TooLong, 1), Score, Score, Score]
+    first, *_, last = results = client.score(chats, transforms=["centre"])
+    assert summarize(results) == [Score, (errors.TooLong, 1), Score, Score, Score]
     half = (first.reward - last.reward) / 2
     assert half
-    assert [one.transformed_reward for one in found[::2]] == pytest.approx([half, 0.0, -half])
+    assert [one.transformed_reward for one in results[::2]] == pytest.approx([half, 0.0, -half])
 
 
 @pytest.mark.filterwarnings("error:Sending a large body")  # aiohttp's
 def test_a_large_body_is_sent_without_a_warning(connect, url):
-    assert kinds(connect(url).score([("Hi", "one two " * 150)] * 1500)) == [Score] * 1500
+    assert summarize(connect(url).score([("Hi", "one two " * 150)] * 1500)) == [Score] * 1500
 
 
 def test_a_service_is_put_to_sleep_and_woken(connect, scorer, http_app):
@@ -156,7 +156,7 @@ def test_a_service_is_put_to_sleep_and_woken(connect, scorer, http_app):
         scorer.wake_s = 1.0
         with pytest.raises(DeadlineExceeded, match="continue in the background"):
             client.wake(0.2)
-    with pytest.raises(NotReady, match="does not answer"):
+    with pytest.raises(NotReady, match="cannot reach the reward service"):
         client.sleep()
 
 
@@ -199,109 +199,116 @@ def test_a_service_without_the_reward_plan_route_is_reported_as_too_old(connect,
         connect(old_service).reward_plan()
 
 
-def test_reward_plan_raises_at_its_deadline(connect, silent):
+def test_reward_plan_raises_at_its_deadline(connect, unresponsive_address):
     with pytest.raises(DeadlineExceeded, match="reward plan"):
-        connect(silent).reward_plan(-1.0)
+        connect(unresponsive_address).reward_plan(-1.0)
 
 
 def test_an_unreadable_reward_plan_is_an_error_and_never_none():
     for body in ({}, {"plan": 5}, {"plan": {"rewards": {"a": 5}}}):
-        with pytest.raises(NotReady, match=NO_SERVICE):
-            answering(httpx.Response(200, json=body)).reward_plan()
+        with pytest.raises(NotReady, match=NOT_A_SERVICE):
+            make_mock_client(httpx.Response(200, json=body)).reward_plan()
     newer = {"plan": {"id": "x", "rewards": {"a": {"novel": 1}}, "total": {}}}
     with pytest.raises(ConfigError, match=r"(?s)upgrade the client.*novel"):
-        answering(httpx.Response(200, json=newer)).reward_plan()
+        make_mock_client(httpx.Response(200, json=newer)).reward_plan()
 
 
-def test_a_client_says_what_is_served_and_whether(url, scorer):
+def test_ready_and_model_report_an_available_or_unavailable_service(url, scorer):
     with HttpClient(url) as client:
         assert (client.ready(), client.model()) == (True, INFO)
         scorer.serving = False
-        absent = {"503": client, "has no /v1/model: nothing is at '/rm/": HttpClient(f"{url}/rm")}
-        for why, asked in (absent | {"refused": answering(httpx.ConnectError("refused"))}).items():
-            assert not asked.ready()
-            with pytest.raises(NotReady, match=why):
-                asked.model()
-    with pytest.raises(NotReady, match=NO_SERVICE):
-        answering(httpx.Response(200, text="hello")).model()
+        absent = {"503": client, "has no /v1/model: path '/rm/": HttpClient(f"{url}/rm")}
+        for message, failing in (
+            absent | {"refused": make_mock_client(httpx.ConnectError("refused"))}
+        ).items():
+            assert not failing.ready()
+            with pytest.raises(NotReady, match=message):
+                failing.model()
+    with pytest.raises(NotReady, match=NOT_A_SERVICE):
+        make_mock_client(httpx.Response(200, text="hello")).model()
 
 
-# Answers that are none.
+# Invalid and missing responses.
 
 
-def answering(answer, **options):
-    transport = httpx.MockTransport(Mock(side_effect=[answer] * 2))
+def make_mock_client(response, **options):
+    transport = httpx.MockTransport(Mock(side_effect=[response] * 2))
     client = httpx.Client(base_url="http://x", transport=transport, **options)
     return HttpClient(client=client, patience_s=0.0)
 
 
-NO_SERVICE = "is not a reward service"
-NO_RESULTS = ([], [0.5], [None], ["reward"], [{"reward": 1.0}], [SCORE, SCORE])
-NO_BODIES = ("[]", "[" * 100_000, json.dumps({"results": [SCORE | {"reward": float("nan")}]}))
-NO_ANSWERS = [
-    (httpx.ConnectError("refused"), NotReady, "did not answer for 0 s: refused"),
-    (httpx.Response(503, text="<html>"), NotReady, f"returned 503 and {NO_SERVICE}"),
+NOT_A_SERVICE = "is not a reward service"
+INVALID_RESULTS = ([], [0.5], [None], ["reward"], [{"reward": 1.0}], [SCORE, SCORE])
+INVALID_BODIES = ("[]", "[" * 100_000, json.dumps({"results": [SCORE | {"reward": float("nan")}]}))
+INVALID_RESPONSES = [
+    (httpx.ConnectError("refused"), NotReady, "after retrying for 0 s: refused"),
+    (httpx.Response(503, text="<html>"), NotReady, f"{NOT_A_SERVICE}: it returned 503"),
     (httpx.Response(404, text="Path not found"), NotReady, "no /v1/score.* route_prefix"),
     (httpx.Response(404, json={"error": {"message": "why"}}), NotReady, "no /v1/score: why"),
     (httpx.Response(401, json={}), errors.Unauthorized, "not authorized; pass the service's API"),
     (httpx.Response(400, json={"error": {"code": ["x"], "message": 3}}), errors.RewardError, "3"),
-    *((httpx.Response(200, text=text), NotReady, NO_SERVICE) for text in NO_BODIES),
-    *((httpx.Response(200, json={"results": each}), NotReady, NO_SERVICE) for each in NO_RESULTS),
+    *((httpx.Response(200, text=text), NotReady, NOT_A_SERVICE) for text in INVALID_BODIES),
+    *(
+        (httpx.Response(200, json={"results": each}), NotReady, NOT_A_SERVICE)
+        for each in INVALID_RESULTS
+    ),
 ]
 
 
-@pytest.mark.parametrize(("answer", "error", "complaint"), NO_ANSWERS)
-def test_what_is_no_answer_ends_the_call(answer, error, complaint):
-    with pytest.raises(error, match=complaint):
-        answering(answer).score([CHAT])
+@pytest.mark.parametrize(("response", "error", "message"), INVALID_RESPONSES)
+def test_an_invalid_response_fails_the_call(response, error, message):
+    with pytest.raises(error, match=message):
+        make_mock_client(response).score([CHAT])
 
 
-def test_a_client_of_httpx_keeps_its_timeouts():
-    answer = httpx.Response(200, content=RESULTS)
-    assert answering(answer, timeout=7.0).score([CHAT]) == [made_score(0.5)]
-    assert set(answer.request.extensions["timeout"].values()) == {7.0}
+def test_a_custom_httpx_client_keeps_its_timeouts():
+    response = httpx.Response(200, content=RESULTS)
+    assert make_mock_client(response, timeout=7.0).score([CHAT]) == [made_score(0.5)]
+    assert set(response.request.extensions["timeout"].values()) == {7.0}
 
 
 @small_and_large
-def test_a_service_that_takes_a_call_and_says_nothing_is_given_up(connect, silent, chat):
-    with pytest.raises(NotReady, match="did not answer for 1 s"):
-        connect(silent, patience_s=1.0).score([chat])
-    assert kinds(connect(silent).score([chat], deadline_s=0.2)) == [(DeadlineExceeded, 0)]
+def test_a_call_to_an_unresponsive_service_times_out(connect, unresponsive_address, chat):
+    with pytest.raises(NotReady, match="after retrying for 1 s"):
+        connect(unresponsive_address, patience_s=1.0).score([chat])
+    assert summarize(connect(unresponsive_address).score([chat], deadline_s=0.2)) == [
+        (DeadlineExceeded, 0)
+    ]
 
 
 @contextlib.contextmanager
-def sending(*answers):
-    """The address of a server that ends each connection with the next answer, and what it read."""
-    asked = []
+def serve_raw(*responses):
+    """Serve one raw response per connection, and yield the address and the received requests."""
+    requests = []
 
-    def answer(connection):
+    def respond(connection):
         with connection:
-            asked.append(connection.recv(65536))
-            connection.sendall(answers[len(asked) - 1])
+            requests.append(connection.recv(65536))
+            connection.sendall(responses[len(requests) - 1])
 
-    with behaving(answer) as port:
-        yield f"127.0.0.1:{port}", asked
+    with behaving(respond) as port:
+        yield f"127.0.0.1:{port}", requests
 
 
-def test_an_answer_that_breaks_off_is_asked_for_again(connect):
-    with sending(ANSWER[:-10], ANSWER) as (address, _):
+def test_a_truncated_response_is_retried(connect):
+    with serve_raw(RAW_RESPONSE[:-10], RAW_RESPONSE) as (address, _):
         assert connect(address, pause=lambda _: None).score([CHAT]) == [made_score(0.5)]
 
 
 @pytest.mark.parametrize("retry_after", ["nan", "inf", "soon", None])
-def test_a_wait_that_is_no_number_of_seconds_is_one_second(retry_after):
+def test_an_invalid_retry_after_header_means_one_second(retry_after):
     call = ScoreCall("http://x", [CHAT], CallOptions(), 600.0)
     call.handle_response(HttpResponse(429, b'{"error": {"code": "overloaded"}}', retry_after))
     assert call.pause_s == 1.0
 
 
-def test_a_call_of_many_bytes_goes_out_in_parts_and_in_smaller_ones_where_it_breaks_off():
+def test_a_large_call_is_split_and_split_again_when_the_connection_breaks():
     now = 0.0
     call = ScoreCall("http://x", ["x" * 1_000_000] * 10, CallOptions(), 600.0, clock=lambda: now)
-    for size, breaks_off in ((7, False), (3, True), (1, True), (1, False)):
-        now += 250.0  # each part that is answered renews the patience
+    for size, disconnects in ((7, False), (3, True), (1, True), (1, False)):
+        now += 250.0  # each response restarts the retry timeout
         assert len(json.loads(call.build_next_body())["conversations"]) == size
-        if breaks_off:
+        if disconnects:
             call.handle_failure(ConnectionResetError())
         else:
             call.handle_response(
@@ -309,7 +316,7 @@ def test_a_call_of_many_bytes_goes_out_in_parts_and_in_smaller_ones_where_it_bre
             )
 
 
-def test_a_small_call_is_repeated_whole_until_its_deadline_leaves_an_error_for_each_item():
+def test_a_small_call_is_retried_unsplit_until_its_deadline_fails_each_item():
     now = 100.0
     call = ScoreCall(
         "http://x", [CHAT, "a"], CallOptions(deadline=now + 3.0), 600.0, clock=lambda: now
@@ -319,33 +326,33 @@ def test_a_small_call_is_repeated_whole_until_its_deadline_leaves_an_error_for_e
         call.handle_failure(ConnectionRefusedError())
         now += call.pause_s
     assert call.build_next_body() is None
-    assert kinds(call.collect_results()) == [(DeadlineExceeded, 0), (DeadlineExceeded, 1)]
+    assert summarize(call.collect_results()) == [(DeadlineExceeded, 0), (DeadlineExceeded, 1)]
 
 
-# The way to a service: addresses, keys, proxies, certificates.
+# URLs, API keys, proxies and certificates.
 
-NO_URLS = ["", "http://", "ftp://gpu-7", "two words", "h..x:80", "h\x7f:8", "http://xn--:80"]
-NO_URLS += ["h" * 64, "gpu-7?", "gpu-7#x", "gpu-7:0", "gpu-7:65536", "me:secret@gpu-7:port"]
-UNUSABLE = [
-    *((url, None, "http://host:8000") for url in NO_URLS),
-    ("http://me:secret@gpu-7", None, "cannot hold a user or password"),
-    *(("gpu-7", key, "an HTTP header cannot carry") for key in ("secret\nlines", "secret-ü")),
+INVALID_URLS = ["", "http://", "ftp://gpu-7", "two words", "h..x:80", "h\x7f:8", "http://xn--:80"]
+INVALID_URLS += ["h" * 64, "gpu-7?", "gpu-7#x", "gpu-7:0", "gpu-7:65536", "me:secret@gpu-7:port"]
+INVALID_ADDRESSES = [
+    *((url, None, "http://host:8000") for url in INVALID_URLS),
+    ("http://me:secret@gpu-7", None, "must not contain a user or password"),
+    *(("gpu-7", key, "only printable ASCII") for key in ("secret\nlines", "secret-ü")),
 ]
 
 
 @pytest.mark.parametrize("client", [HttpClient, AsyncHttpClient])
-def test_address_and_key_are_checked_at_once_and_no_secret_is_shown(client):
+def test_the_constructor_validates_url_and_key_without_revealing_secrets(client):
     assert client("HTTPS://GPU-7/my%20rewards/").url == "https://gpu-7/my%20rewards"
     assert client("[::1]:8000").url == "http://[::1]:8000"
-    for url, key, why in UNUSABLE:
-        with pytest.raises(ConfigError, match=why) as refused:
+    for url, key, message in INVALID_ADDRESSES:
+        with pytest.raises(ConfigError, match=message) as raised:
             client(url, key)
-        assert "secret" not in str(refused.value)
+        assert "secret" not in str(raised.value)
 
 
-def test_an_address_that_only_aiohttp_refuses_is_not_asked_again_and_again(silent):
+def test_a_url_that_only_aiohttp_rejects_is_not_retried(unresponsive_address):
     with pytest.raises(ConfigError, match="aiohttp does not accept the URL"):
-        Awaited(silent.replace("127.0.0.1", "127.1")).score([CHAT])
+        BlockingAsyncClient(unresponsive_address.replace("127.0.0.1", "127.1")).score([CHAT])
 
 
 def test_a_key_does_not_follow_a_redirect(connect, listen, url):
@@ -353,7 +360,7 @@ def test_a_key_does_not_follow_a_redirect(connect, listen, url):
         connect(listen(RedirectResponse(f"{url}/v1/score")), key=KEY).score([CHAT])
 
 
-def test_an_unusable_proxy_is_refused_where_the_environment_names_no_other_way(monkeypatch):
+def test_an_unsupported_proxy_is_rejected_unless_it_is_bypassed(monkeypatch):
     monkeypatch.setenv("ALL_PROXY", "socks5://proxy:1080")
     monkeypatch.setenv("HTTPS_PROXY", "proxy:3128")
     monkeypatch.setenv("NO_PROXY", "gpu-8,gpu-9:80,::1")
@@ -364,19 +371,21 @@ def test_an_unusable_proxy_is_refused_where_the_environment_names_no_other_way(m
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
-def test_a_proxy_learns_no_key_and_its_password_is_not_told(connect, silent, scheme, monkeypatch):
-    with sending(b"HTTP/1.1 407 No\r\nContent-Length: 0\r\n\r\n") as (proxy, asked):
+def test_the_key_is_not_leaked_to_a_proxy_nor_its_password_to_errors(
+    connect, unresponsive_address, scheme, monkeypatch
+):
+    with serve_raw(b"HTTP/1.1 407 No\r\nContent-Length: 0\r\n\r\n") as (proxy, requests):
         monkeypatch.setenv(f"{scheme.upper()}_PROXY", f"http://me:secret@{proxy}")
-        with pytest.raises(NotReady, match=silent) as refused:
-            connect(f"{scheme}://{silent}", key=KEY, patience_s=0.0).score([CHAT])
-    assert "secret" not in str(refused.value)
-    [head] = asked
+        with pytest.raises(NotReady, match=unresponsive_address) as raised:
+            connect(f"{scheme}://{unresponsive_address}", key=KEY, patience_s=0.0).score([CHAT])
+    assert "secret" not in str(raised.value)
+    [head] = requests
     assert b"proxy-authorization: basic " in head.lower()
-    assert head.count(KEY.encode()) == (scheme == "http")  # where the service itself must read it
+    assert head.count(KEY.encode()) == (scheme == "http")  # plain HTTP is visible to the proxy
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="no openssl")
-def test_https_is_believed_only_with_its_certificate(connect, http_app, tmp_path, monkeypatch):
+def test_https_requires_a_trusted_certificate(connect, http_app, tmp_path, monkeypatch):
     public, private = str(tmp_path / "certificate.pem"), str(tmp_path / "key.pem")
     make = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=localhost"]
     make += ["-addext", "subjectAltName=DNS:localhost", "-out", public, "-keyout", private]
@@ -386,20 +395,20 @@ def test_https_is_believed_only_with_its_certificate(connect, http_app, tmp_path
             connect(f"HTTPS://localhost:{port}", patience_s=0.0).score([CHAT])
         monkeypatch.setenv("SSL_CERT_FILE", public)
         key = f"{KEY}\n"  # as read from a file
-        assert kinds(connect(f"https://localhost:{port}", key=key).score([CHAT])) == [Score]
+        assert summarize(connect(f"https://localhost:{port}", key=key).score([CHAT])) == [Score]
 
 
 # The asynchronous client, its event loops and its connections.
 
 
-async def test_many_calls_at_once_each_get_their_own_rewards(url):
+async def test_concurrent_calls_each_get_their_own_rewards(url):
     chats = [("Hi", "Hello" + "!" * i) for i in range(300)]
     async with AsyncHttpClient(url) as client:
         one_by_one = await asyncio.gather(*(client.score([chat]) for chat in chats))
         assert [only for (only,) in one_by_one] == await client.score(chats)
 
 
-async def test_a_second_event_loop_is_refused_while_the_first_one_runs(url):
+async def test_a_second_event_loop_is_rejected_while_the_first_one_runs(url):
     async with AsyncHttpClient(url) as client:
         before = await client.score([CHAT])
         with pytest.raises(RuntimeError, match="one event loop"):
@@ -407,22 +416,22 @@ async def test_a_second_event_loop_is_refused_while_the_first_one_runs(url):
         assert await client.score([CHAT]) == before
 
 
-def test_a_client_outlives_event_loops_and_is_dropped_without_complaint(url, caplog, recwarn):
+def test_a_client_outlives_event_loops_and_is_collected_without_warnings(url, caplog, recwarn):
     client, other, stopped = AsyncHttpClient(url), AsyncHttpClient(url), asyncio.new_event_loop()
     for run in (stopped.run_until_complete, asyncio.run, asyncio.run):
-        assert kinds(run(client.score([CHAT]))) == [Score]
+        assert summarize(run(client.score([CHAT]))) == [Score]
     stopped.run_until_complete(other.score([CHAT]))
     del client, other
     stopped.close()
     gc.collect()
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
-    # The sockets of a loop that has ended are the collector's, and Python does not show that.
+    # The garbage collector closes a finished loop's sockets; Python hides that warning by default.
     assert not [each for each in recwarn if each.category is not ResourceWarning]
 
 
 @small_and_large
-async def test_a_closed_client_ends_its_calls_and_takes_no_more(silent, chat):
-    async with AsyncHttpClient(silent) as client:
+async def test_closing_a_client_fails_its_pending_and_later_calls(unresponsive_address, chat):
+    async with AsyncHttpClient(unresponsive_address) as client:
         running = asyncio.create_task(client.score([chat]))
         await asyncio.sleep(0.2)
     for call in (running, client.score([chat])):
@@ -431,7 +440,7 @@ async def test_a_closed_client_ends_its_calls_and_takes_no_more(silent, chat):
 
 
 def bytes_until_closed(connection):
-    """Raises TimeoutError if it stays open."""
+    """Return how many bytes arrive until the peer closes. Raises TimeoutError if it never does."""
     connection.settimeout(10.0)
     n_bytes = 0
     with contextlib.suppress(ConnectionError):
@@ -441,21 +450,21 @@ def bytes_until_closed(connection):
 
 
 async def test_a_dropped_client_closes_its_connections_while_its_loop_runs():
-    def answer(connection):
+    def respond(connection):
         connection.recv(65536)
-        connection.sendall(ANSWER)
+        connection.sendall(RAW_RESPONSE)
         accepted.set_result(connection)
 
     accepted = Future()
-    with behaving(answer) as port:
+    with behaving(respond) as port:
         await AsyncHttpClient(f"127.0.0.1:{port}").score([CHAT])
         await asyncio.to_thread(bytes_until_closed, accepted.result())
 
 
-async def test_what_is_given_up_is_not_sent_on_and_its_connection_ends():
+async def test_a_timed_out_request_stops_uploading_and_closes_its_connection():
     accepted = Future()
     with behaving(accepted.set_result) as port:
         async with AsyncHttpClient(f"127.0.0.1:{port}") as client:
-            assert kinds(await client.score([LARGE], deadline_s=2.0)) == [(DeadlineExceeded, 0)]
+            assert summarize(await client.score([LARGE], deadline_s=2.0)) == [(DeadlineExceeded, 0)]
         # This blocks the loop: a connection that still wants to send the rest would stay open.
         assert bytes_until_closed(accepted.result(60)) < len(LARGE[1])

@@ -1,4 +1,4 @@
-"""A client actor under load while Serve ends and starts again: a program with a Ray of its own."""
+"""A client actor under load while Serve restarts. Runs as a script with its own Ray cluster."""
 
 import subprocess
 import sys
@@ -13,12 +13,12 @@ from cluster.serving.app import build
 
 
 @pytest.mark.ray
-def test_pending_futures_end_with_rewards_though_serve_has_ended_and_started_again():
+def test_pending_calls_get_their_rewards_after_serve_restarts():
     subprocess.run([sys.executable, __file__], timeout=1200, check=True)
 
 
 def start():
-    # 2 ms a token: some calls are under way at any time.
+    # At 2 ms per token, some calls are always in flight.
     replica = {"backend": "sleep", "fake_gpu": {"flops_per_token": 2e-3, "flops": 1.0}}
     app = build({"engine": {"model": "tiny", "device": "cpu"}, "replica": replica})
     serve.start(proxy_location="Disabled")
@@ -40,7 +40,9 @@ if __name__ == "__main__":
     while wait([restarting], 0.05).not_done:
         calls.append(client.score.remote([[5, *divmod(len(calls), 250), 7]] * 4))
     restarting.result()
-    answers = ray.get([*calls, client.score.remote([[7, 7]])], timeout=300)
+    responses = ray.get([*calls, client.score.remote([[7, 7]])], timeout=300)
     ray.shutdown()
-    errors = {repr(item) for answer in answers for item in answer if not isinstance(item, Score)}
+    errors = {
+        repr(item) for response in responses for item in response if not isinstance(item, Score)
+    }
     assert not errors, errors

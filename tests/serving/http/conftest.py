@@ -4,7 +4,7 @@ from starlette.testclient import TestClient
 
 @pytest.fixture
 def connect(http_app):
-    """`connect(max_items=2)`: a client of `http_app` with these settings, in this process."""
+    """Return a factory of in-process clients, such as `connect(max_items=2)` for HTTP settings."""
     return lambda **settings: TestClient(http_app(**settings), base_url="http://localhost:8000")
 
 

@@ -1,4 +1,4 @@
-"""Keys: where they come from, what they open, and whom a service without keys answers."""
+"""API keys: their sources, the routes that they protect, and a service without keys."""
 
 import pytest
 
@@ -12,20 +12,22 @@ def status(client, **headers):
 
 
 @pytest.mark.parametrize("file", ["first\n\n  second  \n", None], ids=["file", "environment"])
-def test_each_of_its_keys_opens_a_service_and_nothing_else(connect, metrics, monkeypatch, file):
+def test_only_the_configured_keys_are_accepted(connect, metrics, monkeypatch, file):
     monkeypatch.setenv("REWARD_CLUSTER_KEYS", "wrong" if file else "first, second,,")
     client = connect(keys=file)
     assert {status(client, authorization=f"Bearer {key}") for key in ("first", "second")} == {200}
     wrong = [b"Bearer " + key for key in (b"wrong", b"firs", b"first2", b"", b"caf\xe9")]
     wrong += [b"Bearer", b"Basic first", b"first", b""]
     for header in wrong:
-        answer = client.post("/v1/score", content=b"{", headers={b"Authorization": header})
-        assert (answer.status_code, answer.headers["www-authenticate"]) == (401, "Bearer")
+        response = client.post("/v1/score", content=b"{", headers={b"Authorization": header})
+        assert (response.status_code, response.headers["www-authenticate"]) == (401, "Bearer")
     assert metrics.totals.errors == {"unauthorized": len(wrong)}
 
 
 @pytest.mark.parametrize("variable", ["", " , "])
-def test_a_source_without_keys_is_an_error_and_no_open_service(connect, monkeypatch, variable):
+def test_an_empty_key_source_is_an_error_instead_of_disabling_authentication(
+    connect, monkeypatch, variable
+):
     monkeypatch.setenv("REWARD_CLUSTER_KEYS", variable)
     with pytest.raises(ConfigError, match="REWARD_CLUSTER_KEYS"):
         connect()
@@ -60,10 +62,10 @@ def test_a_foreign_web_page_cannot_use_a_service_without_keys(connect, header, v
 
 def test_keys_reach_ray_as_salted_digests():
     keys = [b"first", b"second"]
-    carried = KeyRing.of(keys).user_config()
-    assert "first" not in str(carried)
-    assert carried != KeyRing.of(keys).user_config()
-    ring = KeyRing.from_user_config(carried, HttpConfig(keys_file="/nowhere"))
+    user_config = KeyRing.of(keys).user_config()
+    assert "first" not in str(user_config)
+    assert user_config != KeyRing.of(keys).user_config()
+    ring = KeyRing.from_user_config(user_config, HttpConfig(keys_file="/nowhere"))
     assert [key for key in (*keys, b"third", b"") if ring.accepts(key)] == keys
     assert str(ring) == "2 keys"
     for broken in ("", "ab", "ab:cd", ":", "xy:zz", 3, "00:" + "0" * 63):
@@ -84,8 +86,8 @@ def test_only_an_admin_key_can_sleep_and_wake(connect, monkeypatch, tmp_path, so
     (file := tmp_path / "admin").write_text("admin\n")
     monkeypatch.setenv("REWARD_CLUSTER_ADMIN_KEYS", "wrong" if source == "file" else "admin")
     client = connect(keys="trainer", admin_keys_file=str(file) if source == "file" else None)
-    refused = client.post("/sleep", headers={"authorization": "Bearer trainer"})
-    assert "requires an admin key" in refused.json()["error"]["message"]
+    rejected = client.post("/sleep", headers={"authorization": "Bearer trainer"})
+    assert "requires an admin key" in rejected.json()["error"]["message"]
     state = client.get("/is_sleeping", headers={"authorization": "Bearer trainer"})
     assert state.json() == {"is_sleeping": False}
     assert sleep_statuses(client, "admin") == [200, 200, 200, 200]

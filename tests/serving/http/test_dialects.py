@@ -1,4 +1,4 @@
-"""Dialects beyond their exchanges: what they refuse, other models' templates, any body at all."""
+"""Compatible APIs: rejected input, other models' chat templates, and fuzzed request bodies."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ PAIR = {"text_1": "a", "text_2": "b"}
 MODEL, HEADER_LENGTH = "/v2/models/reward_model", "Inference-Header-Content-Length"
 
 
-def test_every_path_needs_the_key_and_its_dialect(connect):
+def test_every_path_requires_the_key_and_an_enabled_dialect(connect):
     locked, native = connect(keys="key"), connect(dialects=())
     for path in ENDPOINTS:
         assert locked.post(path, json={}).status_code == 401
@@ -31,7 +31,7 @@ def test_every_path_needs_the_key_and_its_dialect(connect):
         assert native.post(path, json=PAIR).status_code == (400 if path == "/v1/score" else 404)
 
 
-def test_probes_need_no_key_and_those_of_readiness_a_replica(connect, scorer):
+def test_probes_need_no_key_and_readiness_probes_need_a_replica(connect, scorer):
     client, alive = connect(keys="key"), ["/v2", "/v2/health/live", MODEL, f"{MODEL}/config"]
     ready = ["/health_generate", "/v2/health/ready", f"{MODEL}/versions/1/ready"]
     assert {client.head(path).status_code for path in ("/health", *alive, *ready)} == {200}
@@ -49,8 +49,8 @@ def test_a_probability_does_not_pass_through_a_second_sigmoid(scorer):
     assert item["probs"] == [raw["score"]]
 
 
-def test_an_adapter_deployed_a_moment_ago_is_not_taken_for_the_model(client, scorer):
-    scorer.info = AsyncMock(return_value=INFO)  # which may be a second old
+def test_a_newly_deployed_adapter_is_not_mistaken_for_the_base_model(client, scorer):
+    scorer.info = AsyncMock(return_value=INFO)  # cached, so without the new adapter
     for adapters in ([], ["kind"]):
         scorer.adapters = adapters
         assert client.post("/classify", json={"model": "kind", "input": "a"}).status_code == 200
@@ -59,7 +59,7 @@ def test_an_adapter_deployed_a_moment_ago_is_not_taken_for_the_model(client, sco
 
 UNSUPPORTED = {"instruction": "Be strict.", "truncate_prompt_tokens": 5, "max_tokens_per_doc": 5}
 UNSUPPORTED |= {"chat_template": "{{ messages }}", "chat_template_kwargs": 5}
-REFUSED = [
+REJECTED = [
     ("/classify", {"messages": [IMAGE]}, "message 0: part 1 of content"),
     ("/get_reward", {"prompt": [IMAGE], "response": "yo"}, "message 0: part 1 of content"),
     ("/classify", {"messages": [], "input": None}, "`messages` must be a list of at least one"),
@@ -72,11 +72,11 @@ REFUSED = [
 ]
 
 
-@pytest.mark.parametrize(("path", "body", "why"), REFUSED)
-def test_what_cannot_be_scored_as_it_is_meant_is_refused(client, path, body, why):
-    answer = client.post(path, json=body)
-    assert answer.status_code == 400
-    assert why in answer.json()["error"]["message"]
+@pytest.mark.parametrize(("path", "body", "message"), REJECTED)
+def test_unsupported_input_is_rejected_instead_of_ignored(client, path, body, message):
+    response = client.post(path, json=body)
+    assert response.status_code == 400
+    assert message in response.json()["error"]["message"]
 
 
 BAD_ITEMS = [
@@ -87,12 +87,12 @@ BAD_ITEMS = [
 
 
 @pytest.mark.parametrize(("path", "key", "item"), BAD_ITEMS)
-def test_no_more_items_are_read_than_are_allowed(connect, path, key, item):
-    """A body of eight megabytes may hold four million bad ones, each of which costs an error."""
+def test_parsing_stops_at_the_item_limit(connect, path, key, item):
+    """An 8 MB body can hold four million invalid items, and creating an error for each is slow."""
     client, init = connect(max_items=3), RewardError.__init__
     with patch.object(RewardError, "__init__", autospec=True, side_effect=init) as errors:
         assert "more than 3" in client.post(path, json=PAIR | {key: [item] * 1000}).text
-    assert errors.call_count == 4 + 1, "of the items, and of the call"
+    assert errors.call_count == 4 + 1, "four item errors and one for the request"
 
 
 CHAT = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "yo\nyo"}]
@@ -112,15 +112,19 @@ def test_only_text_of_the_configured_template_is_scored_as_messages(
     assert client.post("/get_reward", json={"query": [text]}).status_code == 200
     assert scorer.asked[0][0] == [CHAT]
     for broken in ("plain text", f"{text}tail", f"head{text}"):
-        answer = client.post("/get_reward", json={"query": [broken]})
-        assert answer.status_code == 400
-        assert f"does not use the {template} chat template" in answer.text
+        response = client.post("/get_reward", json={"query": [broken]})
+        assert response.status_code == 400
+        assert f"does not use the {template} chat template" in response.text
 
 
 def test_text_of_another_template_is_recognised_and_named(client):
-    answers = [client.post("/get_reward", json={"query": [text]}) for text in TEMPLATED.values()]
-    assert len({answer.text for answer in answers}) == 1
-    assert [answer.headers.get("X-Retemplated") for answer in answers] == ["chatml", None, "gemma"]
+    responses = [client.post("/get_reward", json={"query": [text]}) for text in TEMPLATED.values()]
+    assert len({response.text for response in responses}) == 1
+    assert [response.headers.get("X-Retemplated") for response in responses] == [
+        "chatml",
+        None,
+        "gemma",
+    ]
 
 
 @pytest.mark.parametrize(("n_chars", "where"), [(10, "loop"), (200_000, "thread")])
@@ -133,7 +137,7 @@ def test_templates_of_a_large_body_are_not_read_on_the_event_loop(client, scorer
     assert scorer.asked[0][0] == [where]
 
 
-# Triton's tensors, as binary data behind the JSON.
+# Triton's tensors, as binary data after the JSON header.
 
 HI = struct.pack("<I", 2) + b"hi"
 
@@ -144,7 +148,7 @@ def tensor(size=6, name="sentences", shape=(1, 1), datatype="BYTES"):
 
 
 def tokens(shape, *lengths):
-    """The inputs and the data of two token ids, with the lengths of their sequences."""
+    """Return the inputs and binary data for two token ids with these sequence lengths."""
     n = len(lengths)
     inputs = (
         tensor(16, "tokens", shape, "INT64"),
@@ -172,7 +176,7 @@ MALFORMED = [
     ({"inputs": [tensor(name="words")]}, "unknown input 'words'"),
     ({"inputs": [tensor(), tensor()], "data": HI + HI}, "twice"),
     ({"inputs": [tensor(), ADD_EOS], "data": HI + b"\1"}, "`add_EOS` must be false"),
-    ({"inputs": [], "data": b""}, "send the input `sentences`"),
+    ({"inputs": [], "data": b""}, "must have either the input `sentences`"),
     (tokens([1, 2], 3), "must be from 1 to 2"),
     (tokens([2], 1), "the shape [N, T]"),
     (tokens([1, 2], 1, 0), "with N `sequence_lengths`"),
@@ -184,11 +188,11 @@ MALFORMED = [
 ]
 
 
-def test_malformed_tensors_are_refused_with_the_reason(client):
-    for fault, why in MALFORMED:
-        answer = infer(client, **fault)
-        assert answer.status_code == 400, fault
-        assert why in answer.json()["error"]
+def test_malformed_tensors_are_rejected_with_the_reason(client):
+    for fault, message in MALFORMED:
+        response = infer(client, **fault)
+        assert response.status_code == 400, fault
+        assert message in response.json()["error"]
 
 
 # Generated bodies, without shrinking, which takes minutes here.
@@ -213,11 +217,11 @@ DATA = {
 
 @settings(UNSHRUNK, max_examples=150)
 @given(st.sampled_from(list(ENDPOINTS)), st.dictionaries(st.sampled_from(KEYS), VALUES, max_size=4))
-def test_no_body_makes_the_service_fail(client, path, body):
+def test_no_request_body_causes_a_server_error(client, path, body):
     assert client.post(path, json=body).status_code in (200, 400, 413, 422)
 
 
 @settings(UNSHRUNK, max_examples=300)
 @given(st.lists(st.fixed_dictionaries(TENSOR, optional=DATA), max_size=3), st.binary(max_size=40))
-def test_no_tensor_makes_the_service_fail(client, inputs, data):
+def test_no_tensor_causes_a_server_error(client, inputs, data):
     assert infer(client, data, inputs=inputs).status_code in (200, 400)

@@ -1,4 +1,4 @@
-"""Failed requests: a class of error has one status, in the form that a dialect's clients read."""
+"""Error responses: each error class has one status, and each API has its own format."""
 
 from unittest.mock import ANY, AsyncMock
 
@@ -10,8 +10,14 @@ from cluster import errors
 from cluster.serving.http.proxy_errors import ProxyErrors
 
 STATUSES = {"vllm": {413: 400}, "sglang": {413: 400}, "tei": {400: 422, 500: 424}}
-"""Where a dialect's status is not that of the error's class; EmptyInput keeps 400 in all."""
-KINDS = {400: "Empty", 413: "Validation", 422: "Validation", 429: "Overloaded", 503: "Unhealthy"}
+"""The statuses that a dialect changes, by native status. EmptyInput is 400 in every dialect."""
+TEI_ERROR_TYPES = {
+    400: "Empty",
+    413: "Validation",
+    422: "Validation",
+    429: "Overloaded",
+    503: "Unhealthy",
+}
 SENTENCE = {"name": "sentences", "shape": [1], "datatype": "BYTES", "data": ["a"]}
 REQUESTS = [
     ("openrlhf", "/get_reward", {"query": ["a"]}, "plain"),
@@ -29,9 +35,9 @@ REQUESTS = [
 AT_THE_NATIVE_PATH = ("vllm", "/v1/score", {"text_1": "a", "text_2": "b"}, "openai")
 
 
-def assert_error(answer, error, dialect, form):
-    own = {} if error is errors.EmptyInput else STATUSES.get(dialect, {})
-    status = own.get(error.http_status, error.http_status)
+def assert_error(response, error, dialect, form):
+    overrides = {} if error is errors.EmptyInput else STATUSES.get(dialect, {})
+    status = overrides.get(error.http_status, error.http_status)
     native = {"code": error.code, "message": ANY, "item": None}
     openai = {"code": status, "message": ANY, "type": ANY, "param": ANY}
     forms = {
@@ -41,34 +47,34 @@ def assert_error(answer, error, dialect, form):
         "flat": openai | {"object": "error"},
         "infinity": {"detail": "Unauthorized"} if status == 401 else {"error": openai},
         "sglang": {"error": {"message": ANY}},
-        "tei": {"error": ANY, "error_type": KINDS.get(status, "Backend")},
-        "triton": {"error": str(answer.json().get("error"))},
+        "tei": {"error": ANY, "error_type": TEI_ERROR_TYPES.get(status, "Backend")},
+        "triton": {"error": str(response.json().get("error"))},
     }
-    assert (answer.status_code, answer.json()) == (status, forms[form])
-    assert ("Retry-After" in answer.headers) == (error.http_status in (429, 503))
-    assert (answer.headers.get("Connection") == "close") == (error.http_status in (408, 413))
+    assert (response.status_code, response.json()) == (status, forms[form])
+    assert ("Retry-After" in response.headers) == (error.http_status in (429, 503))
+    assert (response.headers.get("Connection") == "close") == (error.http_status in (408, 413))
 
 
 @pytest.mark.parametrize(("dialect", "path", "body", "form"), [*REQUESTS, AT_THE_NATIVE_PATH])
-class TestAnErrorHasTheFormOfTheBodysDialect:
-    def test_whatever_its_class(self, client, scorer, metrics, dialect, path, body, form):
+class TestAnErrorUsesTheFormatOfTheRequestsDialect:
+    def test_for_every_error_class(self, client, scorer, metrics, dialect, path, body, form):
         for error in errors.all_error_classes():
             scorer.fail = error("why")
             assert_error(client.post(path, json=body), error, dialect, form)
         assert metrics.totals.errors == {error.code: 1 for error in errors.all_error_classes()}
 
-    def test_and_only_the_log_explains_a_bug(
+    def test_with_details_of_an_unexpected_exception_only_in_the_log(
         self, client, scorer, caplog, dialect, path, body, form
     ):
         scorer.fail = RuntimeError("a secret")
-        answer = client.post(path, json=body, headers={"X-Request-Id": "find-me"})
-        assert_error(answer, errors.RewardError, dialect, form)
-        assert ("find-me" in answer.text, "secret" in answer.text) == (True, False)
+        response = client.post(path, json=body, headers={"X-Request-Id": "find-me"})
+        assert_error(response, errors.RewardError, dialect, form)
+        assert ("find-me" in response.text, "secret" in response.text) == (True, False)
         assert ("find-me" in caplog.text, "secret" in caplog.text) == (True, True)
 
 
 @pytest.mark.parametrize(("dialect", "path", "body", "form"), REQUESTS)
-class TestAnUnreadRequestIsAnsweredInTheFormOfItsPath:
+class TestAnUnparsedRequestGetsTheErrorFormatOfItsPath:
     def test_by_the_app_under_any_prefix(self, http_app, dialect, path, body, form):
         dialects = ["vllm" if dialect == "native" else dialect]
         app = http_app(keys="key", max_body_bytes=2, dialects=dialects)
@@ -79,19 +85,19 @@ class TestAnUnreadRequestIsAnsweredInTheFormOfItsPath:
         assert_error(client.post(path, content=b"{"), errors.InvalidInput, dialect, form)
 
     def test_by_serves_proxy_when_the_ingress_has_died(self, dialect, path, body, form):
-        """At a shared path as vLLM does: its form has the fields that the others' clients read."""
+        """A shared path uses vLLM's format, which the other APIs' clients can also read."""
         for proxy in (AsyncMock(), PlainTextResponse("", 503), PlainTextResponse("", 408)):
-            answer = TestClient(ProxyErrors(proxy)).post(f"/reward{path}", json=body)
+            response = TestClient(ProxyErrors(proxy)).post(f"/reward{path}", json=body)
             assert_error(
-                answer, errors.NotReady, dialect, "openai" if path == "/classify" else form
+                response, errors.NotReady, dialect, "openai" if path == "/classify" else form
             )
 
 
-def test_an_unread_request_at_a_shared_path_is_refused_as_vllm_does(connect):
+def test_an_unparsed_request_at_a_shared_path_gets_vllms_error_format(connect):
     assert_error(connect(keys="key").post("/classify"), errors.Unauthorized, "vllm", "openai")
 
 
-QUESTIONS = [
+MODEL_INFO_ROUTES = [
     ("vllm", "/v1/models", "openai"),
     ("sglang", "/v1/models", "flat"),
     ("sglang", "/get_model_info", "sglang"),
@@ -99,8 +105,8 @@ QUESTIONS = [
 ]
 
 
-@pytest.mark.parametrize(("dialect", "path", "form"), QUESTIONS)
-def test_questions_about_the_model_need_the_key_and_a_replica(connect, scorer, dialect, path, form):
+@pytest.mark.parametrize(("dialect", "path", "form"), MODEL_INFO_ROUTES)
+def test_model_information_routes_need_the_key_and_a_replica(connect, scorer, dialect, path, form):
     client, key = connect(keys="key", dialects=[dialect]), {"Authorization": "Bearer key"}
     assert_error(client.get(path), errors.Unauthorized, dialect, form)
     assert client.get(path, headers=key).status_code == 200
@@ -115,42 +121,42 @@ def test_an_error_of_an_item_is_counted_once(client, metrics):
 
 
 @pytest.mark.parametrize(("seconds", "header"), [(0.01, "1"), (2.2, "3")])
-def test_overload_says_in_whole_seconds_when_to_come_back(client, scorer, seconds, header):
+def test_retry_after_is_rounded_up_to_integer_seconds(client, scorer, seconds, header):
     scorer.instead = [errors.Overloaded("the queue is full", retry_after_s=seconds)]
     assert client.post("/get_reward", json={"query": ["a"]}).headers["Retry-After"] == header
 
 
-def test_a_call_without_a_reward_fails_by_its_first_temporary_error_or_its_first(client, scorer):
+def test_if_every_item_fails_the_first_transient_error_takes_precedence(client, scorer):
     for error in errors.all_error_classes():
         scorer.instead = [errors.TooLong("why"), error("why"), error("why")]
-        answer = client.post("/v1/score", json={"conversations": [{"text": "a"}] * 3})
+        response = client.post("/v1/score", json={"conversations": [{"text": "a"}] * 3})
         chosen = 1 if error.retryable or error.http_status in (503, 504) else 0
-        assert answer.status_code == scorer.instead[chosen].http_status
-        assert answer.json()["error"] == answer.json()["results"][chosen]["error"]
+        assert response.status_code == scorer.instead[chosen].http_status
+        assert response.json()["error"] == response.json()["results"][chosen]["error"]
 
 
-PROXIES = [  # what one answers is its table of routes as well
+PROXIES = [  # each fake proxy returns the same response for its route table
     (PlainTextResponse("{}", 404), "/v1/score", 503, "try again"),
     (PlainTextResponse("{}", 404), "/reward/v1/embeddings", 503, "try again"),
     (PlainTextResponse("Route table is not populated", 404), "/reward/readyz", 503, "try again"),
-    (PlainTextResponse('{"/rm": "reward"}', 404), "/get_reward", 404, "one before it: /rm"),
+    (PlainTextResponse('{"/rm": "reward"}', 404), "/get_reward", 404, "route prefixes: /rm"),
     (PlainTextResponse("of another app", 404), "/elsewhere", 404, "of another app"),
     (JSONResponse("of the ingress", 503), "/v1/score", 503, "of the ingress"),
 ]
 
 
-@pytest.mark.parametrize(("proxy", "path", "status", "says"), PROXIES)
-def test_only_a_proxy_that_knows_no_routes_yet_asks_to_come_back(proxy, path, status, says):
-    answer = TestClient(ProxyErrors(proxy)).get(path)
-    assert answer.status_code == status
-    assert says in answer.text
+@pytest.mark.parametrize(("proxy", "path", "status", "message"), PROXIES)
+def test_a_proxy_404_becomes_503_only_until_the_proxy_has_routes(proxy, path, status, message):
+    response = TestClient(ProxyErrors(proxy)).get(path)
+    assert response.status_code == status
+    assert message in response.text
 
 
 @pytest.mark.parametrize("given", [b"\xff\xfe", b"<script>", b"abc"])
 def test_the_proxy_passes_on_one_valid_request_id(given):
     proxy = AsyncMock()
-    answer = TestClient(ProxyErrors(proxy)).get("/x", headers={b"X-Request-Id": given})
+    response = TestClient(ProxyErrors(proxy)).get("/x", headers={b"X-Request-Id": given})
     scope, _, _ = proxy.call_args.args
     [passed] = [value for name, value in scope["headers"] if name == b"x-request-id"]
-    assert answer.json()["request_id"] == passed.decode()
+    assert response.json()["request_id"] == passed.decode()
     assert (passed == given) == (given == b"abc")

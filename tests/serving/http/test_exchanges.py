@@ -1,9 +1,13 @@
-"""Requests and answers of the native routes and of every dialect, word for word, by the real app.
+"""Recorded requests and responses of the native routes and every dialect, run on the real app.
 
-A file a dialect in `exchanges/`. `asked`: the conversations that reach the scorer; `rewards`: what
-it answers, a number (with its revision, if not r1) or the code of an error. `adapters`: those that
-are served; `by`: the one that scores. In a response `*` stands for any value, and the key `...` for
-any further ones. Bodies that are not JSON are `content` and `response_content`, a character a byte.
+`exchanges/` has one file per dialect. Besides the request and the response, an exchange can have:
+
+- `scored`: the conversations that must reach the scorer.
+- `rewards`: the scorer's results, each a number, a `[number, revision]` pair or an error code.
+- `adapters`: the served adapters. `scoring_adapter`: the one that must be used.
+
+In a response, `*` matches any value and the key `...` any further keys. Bodies that are not JSON
+are in `content` and `response_content`, with one character per byte.
 """
 
 import json
@@ -25,43 +29,43 @@ EXCHANGES = [
 
 
 @pytest.mark.parametrize(("dialects", "exchange"), EXCHANGES)
-def test_a_request_is_answered_as_its_protocol_says(connect, scorer, dialects, exchange):
-    scorer.instead = [result(each) for each in exchange.get("rewards", ())]
+def test_a_request_gets_the_recorded_response(connect, scorer, dialects, exchange):
+    scorer.instead = [make_result(each) for each in exchange.get("rewards", ())]
     scorer.serving, scorer.adapters = exchange.get("serving", True), exchange.get("adapters", [])
-    answer = connect(dialects=dialects, **exchange.get("config", {})).request(
+    response = connect(dialects=dialects, **exchange.get("config", {})).request(
         exchange.get("method", "POST"),
         exchange["path"],
         headers=exchange.get("headers"),
         json=exchange.get("request"),
         content=exchange.get("content", "").encode("latin-1") or None,
     )
-    assert answer.status_code == exchange.get("status", 200), answer.text
+    assert response.status_code == exchange.get("status", 200), response.text
     if "response" in exchange:
-        assert masked(answer.json(), exchange["response"]) == exchange["response"]
+        assert apply_wildcards(response.json(), exchange["response"]) == exchange["response"]
     else:
-        assert answer.content == exchange["response_content"].encode("latin-1")
-    wanted = exchange.get("response_headers", {})
-    assert {name: answer.headers.get(name) for name in wanted} == wanted
-    asked = [each for conversations, *_ in scorer.asked for each in conversations]
-    assert to_jsonable_python(asked, fallback=np.ndarray.tolist) == exchange.get("asked", [])
-    assert set(scorer.by) <= {exchange.get("by", "")}
+        assert response.content == exchange["response_content"].encode("latin-1")
+    expected = exchange.get("response_headers", {})
+    assert {name: response.headers.get(name) for name in expected} == expected
+    scored = [each for conversations, *_ in scorer.asked for each in conversations]
+    assert to_jsonable_python(scored, fallback=np.ndarray.tolist) == exchange.get("scored", [])
+    assert set(scorer.by) <= {exchange.get("scoring_adapter", "")}
     for _, priority, deadline_s in scorer.asked:
         assert priority == exchange.get("priority", priority)
         assert deadline_s == exchange.get("deadline_s", deadline_s)
 
 
-def result(given):
-    if isinstance(given, str):
-        return error_of(given, "why")
-    return made_score(*given) if isinstance(given, list) else made_score(given)
+def make_result(recorded):
+    if isinstance(recorded, str):
+        return error_of(recorded, "why")
+    return made_score(*recorded) if isinstance(recorded, list) else made_score(recorded)
 
 
-def masked(found, wanted):
-    """`found`, with `*` and `...` where `wanted` has them."""
-    if isinstance(found, dict) and isinstance(wanted, dict):
-        if "..." in wanted:
-            found = {key: found[key] for key in found if key in wanted} | {"...": "*"}
-        return {key: masked(value, wanted.get(key)) for key, value in found.items()}
-    if isinstance(found, list) and isinstance(wanted, list) and len(found) == len(wanted):
-        return list(map(masked, found, wanted))
-    return "*" if wanted == "*" and found is not None else found
+def apply_wildcards(actual, expected):
+    """Return `actual` with the wildcards `*` and `...` wherever `expected` has them."""
+    if isinstance(actual, dict) and isinstance(expected, dict):
+        if "..." in expected:
+            actual = {key: actual[key] for key in actual if key in expected} | {"...": "*"}
+        return {key: apply_wildcards(value, expected.get(key)) for key, value in actual.items()}
+    if isinstance(actual, list) and isinstance(expected, list) and len(actual) == len(expected):
+        return list(map(apply_wildcards, actual, expected))
+    return "*" if expected == "*" and actual is not None else actual

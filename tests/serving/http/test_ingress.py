@@ -1,4 +1,4 @@
-"""The HTTP side in a real Serve, whose replicas a test can hold up."""
+"""The HTTP ingress in a real Serve application, whose replicas a test can pause."""
 
 import contextlib
 import json
@@ -27,9 +27,9 @@ INGRESS = ("Ingress", "plain")
 
 @pytest.fixture(scope="module")
 def client(plain_app, http_port):
-    with httpx.Client(base_url=f"http://127.0.0.1:{http_port}", timeout=PATIENCE_S) as made:
-        until(lambda: made.get("/readyz").status_code == 200)
-        yield made
+    with httpx.Client(base_url=f"http://127.0.0.1:{http_port}", timeout=PATIENCE_S) as http_client:
+        until(lambda: http_client.get("/readyz").status_code == 200)
+        yield http_client
 
 
 @pytest.fixture
@@ -38,13 +38,13 @@ def pool():
         yield threads
 
 
-def post(client, ids, **terms):
+def post(client, ids, **options):
     items = [{"ids": np.asarray(each).tolist()} for each in ids]
-    return client.post("/v1/score", json={"conversations": items, **terms})
+    return client.post("/v1/score", json={"conversations": items, **options})
 
 
-def unanswered_post(client, ids, n_bytes_missing=0):
-    """The socket of a request that has been sent."""
+def send_raw_post(client, ids, n_bytes_missing=0):
+    """Send a request without reading the response, and return its socket."""
     body = json.dumps({"conversations": [{"ids": each} for each in ids]})
     head = f"Host: localhost\r\nContent-Length: {len(body) + n_bytes_missing}"
     sender = socket.create_connection(("127.0.0.1", client.base_url.port), timeout=PATIENCE_S)
@@ -52,22 +52,26 @@ def unanswered_post(client, ids, n_bytes_missing=0):
     return sender
 
 
-def failure(answer):
-    return answer.status_code, answer.json()["error"]["code"]
+def failure(response):
+    return response.status_code, response.json()["error"]["code"]
 
 
 def state():
-    """The first snapshot for which every process has answered in time."""
-    looks = (snapshot("plain") for _ in range(1000))
-    return next(look for look in looks if len(look.models) == 2 and look.queue and look.totals)
+    """Return the first status snapshot to which every process responded in time."""
+    snapshots = (snapshot("plain") for _ in range(1000))
+    return next(
+        candidate
+        for candidate in snapshots
+        if len(candidate.models) == 2 and candidate.queue and candidate.totals
+    )
 
 
-def n_inside():
-    """Requests that the Ingress has accepted and not answered."""
+def count_in_flight():
+    """Return the number of requests in flight in the Ingress."""
     return serve.get_deployment_handle(*INGRESS).n_inside.remote().result(timeout_s=PATIENCE_S)
 
 
-def test_rewards_are_those_of_the_ids_in_order_natively_and_in_a_dialect(client):
+def test_native_and_compatible_routes_return_correct_rewards_in_order(client):
     ids = sequences(200, np.random.default_rng(0))
     expected = [fake_reward(each, "r1") for each in ids]
     assert [result["reward"] for result in post(client, ids).json()["results"]] == expected
@@ -75,29 +79,29 @@ def test_rewards_are_those_of_the_ids_in_order_natively_and_in_a_dialect(client)
     assert [result["data"][0] for result in vllm.json()["data"]] == expected
 
 
-def test_more_than_the_queue_holds_is_a_429_that_says_when_to_come_back(client, gate, pool):
+def test_a_full_queue_returns_429_with_retry_after(client, gate, pool):
     ids = [[i] * 1000 for i in range(120)]
     with gate.shut():
         flooding = pool.submit(post, client, ids[:60])
         until(lambda: state().queue.queued_tokens > 5_000)
-        refused = post(client, ids[60:])
-    assert failure(refused) == (429, "overloaded")
-    assert int(refused.headers["retry-after"]) >= 1
+        rejected = post(client, ids[60:])
+    assert failure(rejected) == (429, "overloaded")
+    assert int(rejected.headers["retry-after"]) >= 1
     assert flooding.result().status_code == post(client, ids[60:]).status_code == 200
 
 
-def test_what_is_not_scored_by_its_deadline_is_a_504(client, gate):
+def test_an_expired_deadline_returns_504(client, gate):
     with gate.shut():
         assert failure(post(client, [[3] * 40], deadline_s=0.5)) == (504, "deadline_exceeded")
 
 
-def test_a_request_is_found_in_the_log_by_its_id_and_without_what_it_held(client, plain_logs):
+def test_a_request_is_logged_with_its_id_and_without_its_content(client, plain_logs):
     def log(files):
         return "".join(file.read_text() for file in plain_logs.glob(files))
 
     body, headers = {"conversations": [{"text": "zebra"}]}, {"X-Request-Id": "find-me"}
-    answer = client.post("/v1/score?zebra", json=body, headers=headers)
-    assert answer.headers.get_list("x-request-id") == ["find-me"]
+    response = client.post("/v1/score?zebra", json=body, headers=headers)
+    assert response.headers.get_list("x-request-id") == ["find-me"]
     line = re.compile(r'^(?=.*"request_id": "find-me").*"event": "http_request".*\n', re.M)
     until(lambda: line.search(log("*Ingress*.log")))
     [record] = map(json.loads, line.findall(log("*Ingress*.log")))
@@ -105,35 +109,33 @@ def test_a_request_is_found_in_the_log_by_its_id_and_without_what_it_held(client
     assert "zebra" not in log("*.log")
 
 
-def test_a_client_that_goes_away_leaves_nothing_waiting(client, gate):
+def test_a_disconnected_client_leaves_nothing_in_the_queue(client, gate):
     with gate.shut():
-        with unanswered_post(client, [[i] * 3000 for i in range(5)]):  # the replicas take four
+        with send_raw_post(client, [[i] * 3000 for i in range(5)]):  # the replicas take four
             until(lambda: state().queue.queued_tokens > 0)
         until(lambda: state().queue.queued_tokens == 0)
     assert post(client, [[1, 2]]).status_code == 200
 
 
 @pytest.mark.parametrize("finished", [True, False])
-def test_a_client_that_gave_up_and_comes_again_costs_no_second_forward(
-    client, gate, pool, finished
-):
-    """It gets the score that was finished meanwhile, or waits for the forward that runs."""
+def test_a_retry_after_a_disconnect_causes_no_second_forward_pass(client, gate, pool, finished):
+    """The retry gets the cached score, or joins the forward pass in flight."""
     until(lambda: state().queue.running_tokens == 0)
     ids, before, held = [[9, 8, 7, int(finished)]], state().totals.items, gate.n_held
     with gate.shut():
-        with unanswered_post(client, ids):
+        with send_raw_post(client, ids):
             until(lambda: gate.n_held == held + 1)
-        until(lambda: n_inside() == 0)
+        until(lambda: count_in_flight() == 0)
         if finished:
             gate.admit_one()
             until(lambda: state().totals.items == before + 1)
         again = pool.submit(post, client, ids)
-        until(lambda: again.done() or n_inside() == 1)
+        until(lambda: again.done() or count_in_flight() == 1)
     assert again.result().status_code == 200
     assert (gate.n_held, state().totals.items) == (held + 1, before + 1)
 
 
-def test_posts_of_one_sample_each_have_their_prompt_computed_once(client, gate, pool, encoder):
+def test_single_sample_requests_share_the_computation_of_their_prompt(client, gate, pool, encoder):
     turn = "<|start_header_id|>{}<|end_header_id|>\n\n{}<|eot_id|>".format
     prompts = ["<|begin_of_text|>" + turn("user", f"What is {i} times {i}?") for i in range(11, 15)]
     texts = [prompt + turn("assistant", i) for i in range(4) for prompt in prompts]
@@ -152,15 +154,15 @@ def test_posts_of_one_sample_each_have_their_prompt_computed_once(client, gate, 
     assert state().totals.saved_tokens - before.saved_tokens == shared > 0
 
 
-def test_eleven_hundred_senders_that_stall_and_vanish_stop_nobody_else(client):
-    with contextlib.ExitStack() as senders, selectors.DefaultSelector() as answered:
+def test_eleven_hundred_stalled_uploads_do_not_block_other_clients(client):
+    with contextlib.ExitStack() as senders, selectors.DefaultSelector() as readable:
         for _ in range(1100):
-            sender = senders.enter_context(unanswered_post(client, [], n_bytes_missing=1000))
-            answered.register(sender, selectors.EVENT_READ)
-        until(lambda: len(answered.select(0)) >= 1100 - 4)  # four have the places
+            sender = senders.enter_context(send_raw_post(client, [], n_bytes_missing=1000))
+            readable.register(sender, selectors.EVENT_READ)
+        until(lambda: len(readable.select(0)) >= 1100 - 4)  # four hold the slots for slow uploads
         until(lambda: client.get("/readyz").status_code == 200)
         assert post(client, [[5, 1]]).status_code == 200
-        first, _ = answered.select(0)[0]
+        first, _ = readable.select(0)[0]
         assert first.fileobj.recv(12) == b"HTTP/1.1 408"
     assert post(client, [[5, 2]]).status_code == 200
 
@@ -168,19 +170,19 @@ def test_eleven_hundred_senders_that_stall_and_vanish_stop_nobody_else(client):
 def test_every_metric_reaches_rays_prometheus_endpoint(client):
     assert client.post("/v1/score", content=b"{").status_code == 400
     url = f"http://127.0.0.1:{ray.nodes()[0]['MetricsExportPort']}/metrics"
-    wanted = [rf"ray_{each.name}(_total|_bucket)?\{{" for each in ALL if each is not RETRIES]
-    wanted.append(r'ray_reward_errors_total\{.*application="plain".*code="invalid_input"')
+    patterns = [rf"ray_{each.name}(_total|_bucket)?\{{" for each in ALL if each is not RETRIES]
+    patterns.append(r'ray_reward_errors_total\{.*application="plain".*code="invalid_input"')
 
     def missing():
         page = client.get(url).text
-        return [series for series in wanted if not re.search(series, page)]
+        return [series for series in patterns if not re.search(series, page)]
 
     with contextlib.suppress(AssertionError):
         until(lambda: not missing())
     assert missing() == []
 
 
-def test_an_operator_sees_the_model_its_replicas_and_what_was_done_meanwhile(client):
+def test_status_reports_the_model_replicas_and_throughput(client):
     assert client.get("/v1/model").json()["architecture"] == "sleep"
     before = state()
     assert post(client, sequences(50, np.random.default_rng(259))).status_code == 200
@@ -193,15 +195,15 @@ def test_an_operator_sees_the_model_its_replicas_and_what_was_done_meanwhile(cli
     assert done.tokens_per_batch > 0
 
 
-def test_requests_of_a_killed_ingress_are_503s_and_our_client_gets_its_rewards(client, gate, pool):
+def test_a_killed_ingress_returns_503_and_http_client_retries(client, gate, pool):
     rng, chats = np.random.default_rng(2), [(f"question {i}", "answer") for i in range(4)]
     with gate.shut():
         posts = [pool.submit(post, client, sequences(8, rng)) for _ in range(16)]
-        asked_again = pool.submit(HttpClient(str(client.base_url)).score, chats)
-        until(lambda: n_inside() == len(posts) + 1)
+        retried = pool.submit(HttpClient(str(client.base_url)).score, chats)
+        until(lambda: count_in_flight() == len(posts) + 1)
         kill(*actors(*INGRESS).values())
         assert {failure(each.result()) for each in posts} == {(503, "not_ready")}
-    assert [type(score) for score in asked_again.result(PATIENCE_S)] == [Score] * 4
+    assert [type(score) for score in retried.result(PATIENCE_S)] == [Score] * 4
 
 
 def test_a_new_ingress_takes_over_without_a_lost_request(client, pool, deploy_plain, plain_config):
@@ -216,4 +218,4 @@ def test_a_new_ingress_takes_over_without_a_lost_request(client, pool, deploy_pl
         until(lambda: old.isdisjoint(actors(*INGRESS)))
     finally:
         old.clear()
-    list(posting)  # raises what has failed
+    list(posting)  # re-raises any failure

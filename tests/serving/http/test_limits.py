@@ -1,4 +1,4 @@
-"""Limits of a request: its body's size, time and neighbours; concurrent requests; their tokens."""
+"""HTTP limits: body size, upload time, and the number of requests and tokens in flight."""
 
 import asyncio
 import json
@@ -14,17 +14,17 @@ from cluster.serving.http.limits import RequestLimit
 
 BODY = b'{"conversations": [{"ids": [1, 2, 3, 4]}]}'
 FULL = {"max_body_bytes": len(BODY)}
-UPLOADS = {  # settings, and of each upload: the second of its start, that of its end, its status
-    "in time or not": ({"body_timeout_s": 5.0}, [(0, 4, 200), (0, 6, 408)]),
-    "one too many ends the oldest": ({}, [(0, 9, 408), (1, 9, 200), (2, 9, 200)]),
-    "a quick one takes no place": ({}, [(0, 9, 200), (1, 9, 200), (3, 3.5, 200)]),
-    "one that ended leaves its place": ({}, [(0, 9, 200), (1, 3, 200), (4, 6, 200)]),
+UPLOADS = {  # name: (settings, [(start in seconds, end in seconds, status) for each upload])
+    "an upload times out": ({"body_timeout_s": 5.0}, [(0, 4, 200), (0, 6, 408)]),
+    "too many slow uploads drop the oldest": ({}, [(0, 9, 408), (1, 9, 200), (2, 9, 200)]),
+    "a fast upload takes no slot": ({}, [(0, 9, 200), (1, 9, 200), (3, 3.5, 200)]),
+    "a finished upload frees its slot": ({}, [(0, 9, 200), (1, 3, 200), (4, 6, 200)]),
     "32 full bodies at most": (
         FULL,
         [(0, 0.5, 200)] * 32 + [(0.1, 0.1, 429)] + [(1, 1.5, 200)] * 32,
     ),
-    "one given up holds no bytes": (FULL, [(0, 999, 408)] * 32 + [(1000, 1000, 200)]),
-    "one too long holds no bytes": ({"max_body_bytes": len(BODY) - 1}, [(0, 0, 413)] * 64),
+    "a timed-out upload frees its bytes": (FULL, [(0, 999, 408)] * 32 + [(1000, 1000, 200)]),
+    "an oversized upload frees its bytes": ({"max_body_bytes": len(BODY) - 1}, [(0, 0, 413)] * 64),
 }
 
 
@@ -45,27 +45,29 @@ async def test_unfinished_uploads_are_bounded(virtual_time, http_app, settings, 
 
 
 @pytest.mark.parametrize(
-    ("headers", "status", "why"),
+    ("headers", "status", "message"),
     [
         ({"Content-Encoding": "identity"}, 200, "reward"),
         ({"Content-Encoding": "gzip"}, 400, "`Content-Encoding` 'gzip'"),
         ({"Content-Length": str(len(BODY) + 1)}, 413, "http.max_body_bytes"),
     ],
 )
-def test_a_body_that_may_be_too_large_is_refused_by_its_headers(connect, headers, status, why):
-    answer = connect(**FULL).post("/v1/score", content=BODY, headers=headers)
-    assert answer.status_code == status
-    assert why in answer.text
+def test_an_oversized_or_compressed_body_is_rejected_by_its_headers(
+    connect, headers, status, message
+):
+    response = connect(**FULL).post("/v1/score", content=BODY, headers=headers)
+    assert response.status_code == status
+    assert message in response.text
 
 
-def test_requests_are_accepted_by_number_and_tokens_and_none_while_the_service_drains(connect):
+def test_admission_limits_requests_and_tokens_and_stops_while_draining(connect):
     limit = RequestLimit(HttpConfig(max_requests=2, max_tokens_per_request=10))
     client = connect(limit=limit)
 
     def statuses():
-        answers = [client.post(path, content=BODY) for path in ("/v1/score", "/v1/tokenize")]
-        answers += [client.post("/classify", json={"input": [1, 2, 3, 4]}), client.get("/readyz")]
-        return [answer.status_code for answer in answers]
+        responses = [client.post(path, content=BODY) for path in ("/v1/score", "/v1/tokenize")]
+        responses += [client.post("/classify", json={"input": [1, 2, 3, 4]}), client.get("/readyz")]
+        return [response.status_code for response in responses]
 
     with limit.admit(1), limit.admit(1):
         assert statuses() == [429, 429, 429, 200]
@@ -78,17 +80,17 @@ def test_requests_are_accepted_by_number_and_tokens_and_none_while_the_service_d
 
 
 @pytest.mark.parametrize(("allowed", "status"), [(6, 200), (5, 413)])
-def test_tokens_that_are_only_shown_are_limited_as_well(client, scorer, allowed, status):
+def test_the_token_limit_also_applies_to_tokenize(client, scorer, allowed, status):
     scorer.max_shown_tokens, body = allowed, {"conversations": [{"ids": [1, 2]}] * 3}
     assert client.post("/v1/tokenize", json=body).status_code == status
 
 
 @pytest.mark.slow
-def test_the_memory_of_a_request_is_bounded_whatever_it_asks_for():
+def test_the_memory_of_any_request_is_bounded():
     program, mib = [sys.executable, "-m", "support.memory"], 2**20
     lines = subprocess.check_output(program, cwd=Path(__file__).parents[2], text=True).splitlines()
-    found = [json.loads(line) for line in lines if line.startswith("{")]
-    measured = {each["kind"]: each for each in found}
+    records = [json.loads(line) for line in lines if line.startswith("{")]
+    measured = {each["kind"]: each for each in records}
     chats = measured.pop("chats")
     assert {each["status"] for each in measured.values()} == {413}
     assert max(each["grown_bytes"] for each in measured.values()) < 256 * mib

@@ -1,4 +1,4 @@
-"""What the native routes refuse, and in which words: an item, a body, bytes that are no JSON."""
+"""The error messages of the native routes for invalid items, fields and JSON."""
 
 import json
 
@@ -9,10 +9,10 @@ GROUP = {"prompt": "hi", "responses": ["a", "b"]}
 USER = {"role": "user", "content": "hi"}
 PARTS = [{"type": "text", "text": "x"}, {"type": "image_url", "image_url": {"url": "data:,"}}]
 ITEMS = [
-    (17, "an item must be an object, {messages}, {prompt, response},"),
+    (17, "an item must be an object with the keys {messages}, {prompt, response},"),
     ({"prompt": "hi", "respons": "x"}, "found keys 'prompt', 'respons'"),
     ({"\ud800" + "k" * 9999: 1}, f"found keys '\\ud800{'k' * 39}...'"),
-    ({"text": "x", "tools": []}, "an item must be"),
+    ({"text": "x", "tools": []}, "an item must have the keys"),
     ({"messages": []}, "the conversation is empty"),
     ({"messages": "hi"}, "`messages` must be a list of messages, not a string"),
     ({"messages": [1, 2]}, "message 0 must be an object with role and content"),
@@ -32,29 +32,31 @@ ITEMS = [
 ]
 
 
-def refusal(answer, status=400, code="invalid_input"):
-    assert (answer.status_code, answer.json()["error"]["code"]) == (status, code)
-    return answer.json()["error"]["message"]
+def get_error_message(response, status=400, code="invalid_input"):
+    assert (response.status_code, response.json()["error"]["code"]) == (status, code)
+    return response.json()["error"]["message"]
 
 
-def test_an_item_that_cannot_be_scored_says_why_and_harms_no_other(client, metrics):
+def test_an_invalid_item_gets_its_reason_and_does_not_affect_the_others(client, metrics):
     items = [GOOD, *(item for item, _ in ITEMS), GOOD]
-    answer = client.post("/v1/score", content=json.dumps({"conversations": items}))
-    assert answer.status_code == 200
-    first, *failed, last = answer.json()["results"]
+    response = client.post("/v1/score", content=json.dumps({"conversations": items}))
+    assert response.status_code == 200
+    first, *failed, last = response.json()["results"]
     assert first["reward"] == last["reward"]
-    for index, (result, (_, why)) in enumerate(zip(failed, ITEMS, strict=True), 1):
+    for index, (result, (_, message)) in enumerate(zip(failed, ITEMS, strict=True), 1):
         error = result["error"]
         assert (error["code"], error["item"], result["item"]) == ("invalid_input", index, index)
-        assert why in error["message"]
-    assert metrics.totals.errors["invalid_input"] >= 12, "the scorer counts what it refuses"
+        assert message in error["message"]
+    assert metrics.totals.errors["invalid_input"] >= 12, (
+        "the scorer counts the items that it rejects"
+    )
 
 
 def transform(name, **parameters):
     return {"transforms": [{"name": name, "parameters": parameters}]}
 
 
-FAULTS = [
+INVALID_FIELDS = [
     ({"deadline": 3}, "unknown keys 'deadline'; known keys: adapter, "),
     ({"priority": 1.5}, "priority must be an integer"),
     ({"priority": True}, "priority must be an integer"),
@@ -81,9 +83,11 @@ FAULTS = [
 ]
 
 
-@pytest.mark.parametrize(("fault", "why"), FAULTS)
-def test_a_faulty_field_fails_the_call_and_the_message_names_the_remedy(connect, fault, why):
-    assert why in refusal(connect(max_priority=5).post("/v1/rank", json=GROUP | fault))
+@pytest.mark.parametrize(("fault", "message"), INVALID_FIELDS)
+def test_an_invalid_field_fails_the_request_with_its_reason(connect, fault, message):
+    assert message in get_error_message(
+        connect(max_priority=5).post("/v1/rank", json=GROUP | fault)
+    )
 
 
 TEXT, IDS = b'{"conversations": [{"text": "hi"}]}', b'{"conversations": [{"ids": [%b]}]}'
@@ -94,7 +98,7 @@ BODIES = {
     "nested too deeply": [b"[" * 20_000, b'{"a":' * 20_000 + b"1" + b"}" * 20_000],
     "appears twice": [b'{"x": [{"b": 1, "b": 1}]}', b'{"a": {}, "\\u0061": 1}'],
     "must be a JSON object, not": [b"[]", b"null", b"true", b'"x"', b"1"],
-    "`conversations` must be a list, not missing": [b"{}"],
+    "must have `conversations`": [b"{}"],
     "`conversations` must be a list, not an object": [b'{"conversations": {}}'],
     "known keys: adapter, conversations, ": [b'{"conversations": [], "deadline": 3}'],
     "finite number": [b'{"conversations": [], "deadline_s": 1e999}'],
@@ -105,18 +109,18 @@ BODIES = {
 }
 
 
-@pytest.mark.parametrize("why", BODIES)
-def test_a_malformed_body_is_refused_and_the_service_lives_on(client, why):
-    for body in BODIES[why]:
-        assert why in refusal(client.post("/v1/score", content=body))
+@pytest.mark.parametrize("message", BODIES)
+def test_a_malformed_body_is_rejected_and_later_requests_succeed(client, message):
+    for body in BODIES[message]:
+        assert message in get_error_message(client.post("/v1/score", content=body))
     assert client.post("/v1/score", content=TEXT.replace(b"hi", b"a\\u0000b")).status_code == 200
 
 
 @pytest.mark.parametrize("value", ["{}", "[]", '["",""]'])
-def test_a_large_body_of_tiny_values_is_refused_and_one_of_braces_in_a_text_is_not(client, value):
+def test_many_tiny_json_values_are_rejected_but_braces_in_a_string_are_not(client, value):
     many = ",".join([value] * 100_000)
-    hollow = client.post("/v1/score", content=f'{{"conversations": [{many}]}}')
-    assert "each 16 bytes" in refusal(hollow, 413, "too_long")
+    tiny_values = client.post("/v1/score", content=f'{{"conversations": [{many}]}}')
+    assert "each 16 bytes" in get_error_message(tiny_values, 413, "too_long")
     assert client.post("/v1/score", json={"conversations": [{"text": many}, GOOD]}).is_success
 
 
@@ -131,12 +135,16 @@ SIZES = [  # 16 characters count as a token, and a prompt counts for each of its
 ]
 
 
-@pytest.mark.parametrize(("limit", "size", "asked"), SIZES)
-def test_a_request_over_a_limit_is_refused_before_it_is_encoded(
-    connect, scorer, limit, size, asked
+@pytest.mark.parametrize(("limit", "size", "payload"), SIZES)
+def test_a_request_over_a_limit_is_rejected_before_it_is_encoded(
+    connect, scorer, limit, size, payload
 ):
-    route, body = ("rank", asked) if "prompt" in asked else ("score", {"conversations": asked})
-    assert refusal(connect(**{limit: size - 1}).post(f"/v1/{route}", json=body), 413, "too_long")
+    route, body = (
+        ("rank", payload) if "prompt" in payload else ("score", {"conversations": payload})
+    )
+    assert get_error_message(
+        connect(**{limit: size - 1}).post(f"/v1/{route}", json=body), 413, "too_long"
+    )
     assert scorer.asked == []
     assert connect(**{limit: size}).post(f"/v1/{route}", json=body).status_code == 200
 

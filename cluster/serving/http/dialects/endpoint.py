@@ -1,6 +1,6 @@
 """Types that describe the endpoints of a compatible API.
 
-Shape legend: N requested rewards.
+The suffix `_N` marks a sequence with one entry per conversation of the request.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from cluster.types import Conversation, ModelInfo, Score
 
 Body = Mapping[str, Any]
 Conversations = Iterable[Conversation | InvalidInput]
-"""Parsed lazily, so that parsing stops once a request exceeds the item limit."""
+"""A request's conversations or their errors. Parsing is lazy, so it stops at the item limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Parsed:
-    """A parsed request.
+    """A request to a compatible API, as `Endpoint.parse` returns it.
 
     Attributes:
         conversations_N: The conversations to score.
-        options: Request options that `render` needs.
+        options: API-specific request options that `Endpoint.render` needs.
         priority: Scheduling priority; higher values run first.
         model: The model named in the request, which may be an adapter.
         adapter: The adapter, if the request names one explicitly.
@@ -42,12 +42,14 @@ class Parsed:
 
 @dataclass(frozen=True, slots=True)
 class Rewarded:
-    """The input of `render`: a reward for each conversation, never NaN.
+    """The rewards of a request, which `Endpoint.render` turns into a response.
 
     Attributes:
+        rewards_N: A reward for each conversation, never NaN.
         scores_N: The scores; None where `http.reward_for_failed` supplied the reward.
         model: The name of the served model.
-        activated: Whether the rewards are probabilities already.
+        created: The Unix time of the response.
+        activated: Whether `engine.activation` has already turned the rewards into probabilities.
     """
 
     rewards_N: Sequence[float]
@@ -58,7 +60,7 @@ class Rewarded:
     activated: bool = False
 
     def get_values(self, as_probability: bool) -> list[float]:
-        """Return the rewards, through the sigmoid if that is requested and not yet applied."""
+        """Return the rewards. With `as_probability`, apply the sigmoid unless already activated."""
         if as_probability and not self.activated:
             return [sigmoid(reward) for reward in self.rewards_N]
         return list(self.rewards_N)
@@ -104,6 +106,7 @@ class Endpoint:
     decode: Callable[[bytes, Mapping[str, str]], Body] = decode_json_body
 
     def accepts(self, body: Body) -> bool:
+        """Return whether the request body has one of the keys that identify this endpoint."""
         return not self.keys.isdisjoint(body)
 
 

@@ -48,7 +48,7 @@ def parse_flag(body: Body, *names: str, default: bool) -> bool:
 
 
 def check_text_field(value: Any, name: str) -> str:
-    """Validate a non-empty string."""
+    """Return `value`, the request field `name`, if it is a string that is not blank."""
     if not isinstance(value, str):
         raise InvalidInput(f"`{name}` must be a string, not {describe_json_type(value)}")
     if not value.strip():
@@ -57,7 +57,7 @@ def check_text_field(value: Any, name: str) -> str:
 
 
 def parse_texts(value: Any, name: str) -> Conversations:
-    """Validate a list of strings. An invalid item yields an error at its position."""
+    """Iterate over a list of strings. An invalid or blank item yields an error in its place."""
     return (or_error(check_text_field, each, name) for each in _require_list(value, name))
 
 
@@ -81,7 +81,7 @@ def parse_texts_or_ids(value: Any, name: str) -> tuple[Conversations, bool]:
 
 
 def check_messages_field(value: Any, name: str = "messages") -> Conversation:
-    """Validate a non-empty list of objects. The encoder validates each message."""
+    """Return `value` if it is a non-empty list of objects. The encoder checks their keys."""
     items = _require_list(value, name)
     if not items or not all(isinstance(each, dict) for each in items):
         raise InvalidInput(f"`{name}` must be a list of at least one message")
@@ -100,8 +100,8 @@ def parse_pairs(first: Any, second: Any, names: tuple[str, str]) -> Conversation
         prompts = prompts * len(responses)
     if len(prompts) != len(responses):
         raise InvalidInput(
-            f"got {len(prompts)} `{names[0]}` and {len(responses)} `{names[1]}`; `{names[0]}` must "
-            f"have one item or as many as `{names[1]}`"
+            f"`{names[0]}` must have one item or as many as `{names[1]}`, got {len(prompts)} and "
+            f"{len(responses)}"
         )
     return (or_error(_parse_pair, p, r, names) for p, r in zip(prompts, responses, strict=True))
 

@@ -1,8 +1,8 @@
 """HTTP routes of the compatible APIs, with one handler for all scoring endpoints.
 
 These protocols cannot report an error per item, so one failed item fails the request, with the
-item's index in the message. A failure becomes a number only if `reward_for_failed` is set and the
-sample caused the failure. `X-Failed-Items` lists those items.
+item's index in the message. A failure becomes a number only if `http.reward_for_failed` is set and
+the sample caused the failure. The `X-Failed-Items` header lists those items.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from cluster.types import Conversation, ForeignTemplate, Score
 FAILED_ITEMS_HEADER = "X-Failed-Items"
 """Header with the comma-separated indices of the items that got `http.reward_for_failed`."""
 RETEMPLATED_HEADER = "X-Retemplated"
-"""Header with the names of the other models' chat templates that were parsed into messages."""
+"""Header that names the other models' chat templates from which input texts were parsed."""
 
 
 def build_dialect_routes(service: Service) -> APIRouter:
@@ -87,7 +87,13 @@ def _make_probe_handler(service: Service, probe: Probe) -> Any:
         set_error_formatter(request.scope, probe.format_error)  # the path may be a pattern
         if probe.requires_ready and not await service.is_ready():
             # Return the error instead of raising it, so that probes are not counted as errors.
-            return make_error_response(NotReady("no replica is serving yet"), request.scope)
+            return make_error_response(
+                NotReady(
+                    "no replica is ready, the tokenizer is still loading, or the service is "
+                    "shutting down"
+                ),
+                request.scope,
+            )
         status, body = probe.status, probe.render(service.config)
         content = b"" if body is None else to_json(body)
         return Response(content, status, media_type=None if body is None else "application/json")
@@ -114,7 +120,7 @@ def _make_scoring_handler(service: Service, endpoints: Sequence[Endpoint]) -> An
         endpoint = taking(endpoints, body)
         if endpoint is None:
             keys = sorted({f"`{key}`" for each in endpoints for key in each.keys})
-            raise InvalidInput(f"the body must have one of {', '.join(keys)}")
+            raise InvalidInput(f"the request body must have one of the keys {', '.join(keys)}")
         set_error_formatter(request.scope, endpoint.format_error)
         return await handle_dialect_request(
             service, endpoint, body, get_request_id(request), len(content)
@@ -133,7 +139,7 @@ async def handle_dialect_request(
             their chat templates can take seconds.
 
     Raises:
-        RewardError: The most representative error, if an item has no reward.
+        RewardError: An item has no reward. `pick_representative_error` selects the error.
     """
     parsed = endpoint.parse(body)
     limited = islice(parsed.conversations_N, service.config.max_items + 1)
@@ -153,7 +159,11 @@ async def handle_dialect_request(
 def _extract_rewards(
     results_N: Sequence[Score | RewardError], substitute: float | None, breaker: CircuitBreaker
 ) -> list[float]:
-    """Return a reward for each result, or raise the most representative error."""
+    """Return a reward for each result, using `substitute` for errors that the sample caused.
+
+    Raises:
+        RewardError: An error cannot be replaced, or `breaker` has stopped the substitution.
+    """
     errors = [r.at(i) for i, r in enumerate(results_N) if isinstance(r, RewardError)]
     if fatal := [error for error in errors if substitute is None or not error.sample_fault]:
         raise pick_representative_error(fatal)
@@ -197,7 +207,8 @@ def _parse_templated(
         return conversation
     if parsed is None:
         return InvalidInput(
-            f"the text does not use the {template} chat template; send text that does, send "
-            "messages, or unset http.retemplate to detect templates"
+            f"the text does not use the {template} chat template that http.retemplate requires; "
+            "send text in that template, send messages, or unset http.retemplate to detect the "
+            "template"
         )
     return parsed.messages

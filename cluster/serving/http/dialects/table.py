@@ -1,7 +1,7 @@
 """Registry of the compatible APIs, and the choice of an endpoint for a request.
 
-If several APIs share a path, the keys of the request body decide. If those match too, the first API
-in `http.dialects` handles the request.
+If several APIs share a path, the keys of the request body decide. If the keys match several APIs,
+the one listed first in `http.dialects` handles the request.
 """
 
 from __future__ import annotations
@@ -44,11 +44,12 @@ DESCRIPTIONS: dict[Dialect, tuple[Description, ...]] = {
 }
 
 NATIVE_SCORE_PATH = "/v1/score"
-"""The only path shared with the native API, whose handler calls `taking` first."""
+"""The only path that the native API shares with a compatible API (vLLM's)."""
 
 UNREAD_BODY_DIALECTS: dict[str, Dialect] = {"/classify": "vllm"}
-"""For a shared path, the API whose error format applies before the body is read, if that is not the
-first API. vLLM's format has the fields that the other APIs' clients read."""
+"""Maps a shared path to the API whose error format is used until the body has been parsed. Other
+paths use the format of their first API. The other clients of `/classify` can also read vLLM's
+format."""
 
 
 def by_path(dialects: Sequence[Dialect]) -> dict[str, tuple[Endpoint, ...]]:
@@ -62,7 +63,7 @@ def by_path(dialects: Sequence[Dialect]) -> dict[str, tuple[Endpoint, ...]]:
 
 
 def map_probes(dialects: Sequence[Dialect]) -> dict[str, Probe]:
-    """Map each path to its probe."""
+    """Map each path to its health or metadata endpoint, for the enabled `dialects`."""
     enabled = (each for dialect in reversed(dialects) for each in PROBES.get(dialect, ()))
     return {path: probe for probe in enabled for path in probe.paths}
 

@@ -25,10 +25,10 @@ from cluster.serving.http.errors import escape_invalid_utf8
 from cluster.types import Conversation, ModelInfo
 
 STATUS_BY_NATIVE_STATUS = {400: 422, 500: 424}
-"""The protocol's statuses for malformed input and model failures, by native status."""
+"""Maps the native API's statuses for malformed input and model failures to this API's."""
 LABEL = "LABEL_0"
 ERROR_TYPES = {413: "Validation", 422: "Validation", 429: "Overloaded", 503: "Unhealthy"}
-"""`error_type` by status. The default is Backend."""
+"""The `error_type` of an error response, by HTTP status. The default is "Backend"."""
 
 
 def _parse(body: Body) -> Parsed:

@@ -66,7 +66,7 @@ OPENRLHF = (
 
 
 def _parse_slime(body: Body) -> Parsed:
-    """Parse slime's request for one sample, whose response is the bare reward.
+    """Parse slime's request for one sample. The HTTP response is the reward as a bare number.
 
     `prompt` is text or messages, and `response` is the completion. `label` is ignored.
     """

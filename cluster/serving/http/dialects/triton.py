@@ -47,7 +47,7 @@ INPUT_DATATYPES = {
 """The datatype of each input, in the order of a client's positional arguments."""
 OUTPUT_NAME = "rewards"
 INPUT_WIDTHS = {"tokens": -1}
-"""Elements per sample, for inputs that do not have exactly one."""
+"""The elements per sample of each input tensor, if not 1. A value of -1 means a variable length."""
 
 
 def _format_error(error: RewardError) -> tuple[int, Any]:
@@ -129,13 +129,15 @@ def _parse(body: Body) -> Parsed:
     identifier = body.get("id") if isinstance(body.get("id"), str) else None
     options = _Options(identifier, _is_binary_requested(body))
     if "add_EOS" in inputs and any(inputs["add_EOS"].data):
-        raise InvalidInput("`add_EOS` must be false: sentences are scored unchanged")
+        raise InvalidInput("`add_EOS` must be false: the service does not append an EOS token")
     names = inputs.keys() - {"add_EOS"}
     if names == {"sentences"}:
         return Parsed(_parse_sentences(inputs["sentences"]), options)
     if names == {"tokens", "sequence_lengths"}:
         return Parsed(_parse_sequences(inputs["tokens"], inputs["sequence_lengths"]), options)
-    raise InvalidInput("send the input `sentences`, or `tokens` with `sequence_lengths`")
+    raise InvalidInput(
+        "the request must have either the input `sentences`, or `tokens` with `sequence_lengths`"
+    )
 
 
 def _is_binary_requested(body: Body) -> bool:
@@ -148,7 +150,9 @@ def _is_binary_requested(body: Body) -> bool:
         raise InvalidInput(f"`outputs` may only name {OUTPUT_NAME}, the model's only output")
     parameters = _get_parameters(outputs[0])
     if parameters.keys() & {"classification", "shared_memory_region"}:
-        raise InvalidInput("`outputs`: `classification` and shared memory are not supported")
+        raise InvalidInput(
+            "the output parameters `classification` and `shared_memory_region` are not supported"
+        )
     return parse_flag(parameters, "binary_data", default=all_binary)
 
 
@@ -188,7 +192,9 @@ def _parse_sequences(tokens: Tensor, lengths: Tensor) -> Conversations:
 
 def _parse_sequence(ids: Any, length: Any) -> Conversation:
     if type(length) is not int or not 0 < length <= len(ids):
-        raise InvalidInput(f"`sequence_lengths` must be from 1 to {len(ids)}")
+        raise InvalidInput(
+            f"each value of `sequence_lengths` must be from 1 to {len(ids)}, the width of `tokens`"
+        )
     unpadded = ids[:length]
     return unpadded if isinstance(unpadded, np.ndarray) else parse_token_ids(unpadded, "tokens")
 

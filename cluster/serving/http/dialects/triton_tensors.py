@@ -42,7 +42,7 @@ def decode_infer_body(content: bytes, headers: Mapping[str, str]) -> Body:
     """Parse a request body and attach each input's binary data as `data`.
 
     Raises:
-        InvalidInput: If the header or the sizes do not match the body.
+        InvalidInput: The header or the sizes do not match the body.
     """
     header_length = headers.get(HEADER_LENGTH)
     if header_length is None:
@@ -67,11 +67,17 @@ def _attach_binary_data(inputs: Any, content: bytes, start: int) -> Any:
             filled.append(each)
             continue
         if type(size) is not int or not 0 <= size <= len(content) - start:
-            raise InvalidInput("a `binary_data_size` is invalid or exceeds the rest of the body")
+            raise InvalidInput(
+                "an input's `binary_data_size` is not a non-negative integer, or exceeds the "
+                "rest of the body"
+            )
         filled.append({**each, "data": content[start : start + size]})
         start += size
     if start != len(content):
-        raise InvalidInput(f"{len(content) - start} bytes of the body belong to no input")
+        raise InvalidInput(
+            f"{len(content) - start} bytes of the body belong to no input; check each input's "
+            "`binary_data_size`"
+        )
     return filled
 
 
@@ -79,7 +85,7 @@ def parse_tensors(value: Any, datatypes: Mapping[str, str]) -> dict[str, Tensor]
     """Parse the input tensors by name. `datatypes` lists the allowed inputs.
 
     Raises:
-        InvalidInput: If an input is unknown, repeated or malformed.
+        InvalidInput: An input is unknown, repeated or malformed.
     """
     if not isinstance(value, list) or not all(isinstance(each, dict) for each in value):
         raise InvalidInput("`inputs` must be a list of tensors {name, shape, datatype, data}")
@@ -88,7 +94,7 @@ def parse_tensors(value: Any, datatypes: Mapping[str, str]) -> dict[str, Tensor]
         name = each.get("name")
         if not isinstance(name, str) or name not in datatypes:
             raise InvalidInput(
-                f"unknown input {str(name)[:40]!a}; the model has {', '.join(datatypes)}"
+                f"unknown input {str(name)[:40]!a}; the model's inputs are {', '.join(datatypes)}"
             )
         if name in by_name:
             raise InvalidInput(f"the input {name} appears twice")
@@ -136,7 +142,10 @@ def _decode_strings(name: str, data: bytes) -> list[bytes]:
         if end <= len(data):
             end += struct.unpack_from("<I", data, offset)[0]
         if end > len(data) or end < offset + 4:
-            raise InvalidInput(f"the binary data of the input {name} ends within an element")
+            raise InvalidInput(
+                f"the binary data of the input {name} ends within an element; check its "
+                "`binary_data_size`"
+            )
         strings.append(data[offset + 4 : end])
         offset = end
     return strings
@@ -145,7 +154,10 @@ def _decode_strings(name: str, data: bytes) -> list[bytes]:
 def _decode_numbers(name: str, data: bytes, datatype: str) -> np.ndarray[Any, Any]:
     dtype = np.dtype(_NUMPY_DTYPES[datatype])
     if len(data) % dtype.itemsize:
-        raise InvalidInput(f"the binary data of the input {name} ends within an element")
+        raise InvalidInput(
+            f"the binary data of the input {name} ends within an element; check its "
+            "`binary_data_size`"
+        )
     return np.frombuffer(data, dtype)
 
 

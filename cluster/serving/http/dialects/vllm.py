@@ -19,6 +19,7 @@ import numpy as np
 from cluster.config import HttpConfig
 from cluster.data.conversation import with_tools
 from cluster.errors import InvalidInput, RewardError
+from cluster.serving.deadline import describe_value
 from cluster.serving.http.dialects.endpoint import (
     Body,
     Conversations,
@@ -64,7 +65,7 @@ UNSUPPORTED_PAIR_FIELDS = (
     "max_tokens_per_doc",
     "chat_template",
 )
-"""Fields of /score and /rerank that would change the text that is scored."""
+"""Fields of `/score` and `/rerank` that are rejected, as they would change the scored text."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +148,10 @@ def _parse_conversations(body: Body) -> Conversations:
     if body.get("chat_template"):
         raise InvalidInput("`chat_template` is not supported: the model's template is always used")
     if body.get("truncate_prompt_tokens") not in (None, MODEL_MAX_LENGTH):
-        raise InvalidInput("`truncate_prompt_tokens` works with lists of ids only")
+        raise InvalidInput(
+            "`truncate_prompt_tokens` is supported only for token ids, not for `messages`; "
+            f"{TRUNCATION_HINT}"
+        )
     return [
         with_tools(
             check_messages_field(body["messages"]), body.get("tools"), _parse_template_kwargs(body)
@@ -216,16 +220,14 @@ def _parse_rerank(body: Body) -> Parsed:
     texts = [each.get("text") if isinstance(each, dict) else each for each in documents]
     top_n = body.get("top_n") or 0
     if type(top_n) is not int or top_n < 0:
-        raise InvalidInput(
-            f"`top_n` must be a non-negative integer, not {describe_json_type(top_n)}"
-        )
+        raise InvalidInput(f"`top_n` must be a non-negative integer, not {describe_value(top_n)}")
     options = _Options(_is_activation_requested(body), documents=texts, top_n=top_n)
     conversations = _parse_query_pairs(query, texts, ("query", "documents"), body)
     return Parsed(conversations, options, _parse_vllm_priority(body), get_model_name(body))
 
 
 def _is_activation_requested(body: Body, has_many_labels: bool = False) -> bool:
-    """Return `use_activation`. As in vLLM, the default is true for `has_many_labels` labels."""
+    """Return the request's `use_activation`, which defaults to true only with several labels."""
     return parse_flag(body, "use_activation", "activation", default=has_many_labels)
 
 
@@ -280,7 +282,7 @@ def _render_usage(rewarded: Rewarded) -> dict[str, Any]:
 def _render_classify_entry(
     index: int, value: float, score: Score | None, options: _Options
 ) -> dict[str, Any]:
-    """Render one `/classify` entry, labelled with its largest class."""
+    """Render one `/classify` entry. Its `label` is the class with the highest value."""
     labels, probs = ["LABEL_0"], [value]
     if score is not None and score.objectives and not score.components:
         labels, probs = list(score.objectives), list(score.objectives.values())
@@ -296,7 +298,10 @@ def _render_classify_entry(
 def _render_pooling_entry(
     index: int, value: float, score: Score | None, options: _Options
 ) -> dict[str, Any]:
-    """Render one `/pooling` entry. A process reward model gets a row [wrong, right] per step."""
+    """Render one `/pooling` entry.
+
+    For a process reward model, the data has a row `[P(incorrect), P(correct)]` for each step.
+    """
     parts = score.steps if score is not None and not score.components else ()
     steps = [[1 - step.reward, step.reward] for step in parts]
     return {
