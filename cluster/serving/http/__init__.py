@@ -11,5 +11,5 @@ A request passes through these modules in order:
 7. `responses` renders the results, and `errors` renders failures.
 
 `routes` defines the native routes, and `dialects` the APIs that are compatible with other servers.
-`ingress` is the Serve deployment.
+`ingress` is the Serve deployment, and `row_scorer` handles its calls from Ray Data.
 """

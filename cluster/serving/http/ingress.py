@@ -10,29 +10,27 @@ import functools
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
-from dataclasses import asdict
 from typing import Any
 
-import numpy as np
 from ray import serve
 from ray.serve.handle import DeploymentHandle
 
 from cluster.config import ClusterConfig
 from cluster.engine.tokenizer import leave_out_torch
 from cluster.errors import ConfigError, InvalidInput, NotReady, RevisionChanged, RewardError
-from cluster.rewards.plan import Asked, RewardPlan, check_asked, needs_model
+from cluster.rewards.plan import Asked, RewardPlan, needs_model
 from cluster.serving.batching.batcher_client import BatcherClient
-from cluster.serving.calls import CallOptions, check_adapter, check_call_options, check_fields
+from cluster.serving.calls import CallOptions
 from cluster.serving.client.service_client import start_heartbeats
 from cluster.serving.component_fetcher import ComponentFetcher
 from cluster.serving.composite import ComposedScorer
 from cluster.serving.config_checks import open_problem
 from cluster.serving.http.api_keys import KeyDigest, KeyRing, admin_key_warning
 from cluster.serving.http.app import build_http_app, get_latest_http_app
-from cluster.serving.http.item_parser import parse_single_conversation
 from cluster.serving.http.limits import RequestLimit
 from cluster.serving.http.middleware import BodyInScope
-from cluster.serving.http.service import TokenizedChat, tokenized
+from cluster.serving.http.row_scorer import RowScorer
+from cluster.serving.http.service import TokenizedChat, tokenized, yield_all_at_once
 from cluster.serving.logs import logger
 from cluster.serving.metrics import ServingMetrics, event
 from cluster.serving.model_free import NO_MODEL_INFO
@@ -85,7 +83,7 @@ class ServiceScorer:
             job_name=job_name,
         )
         results = await self._scorer.score(
-            len(conversations), _yield_all_at_once(conversations), options
+            len(conversations), yield_all_at_once(conversations), options
         )
         for result in results:
             if isinstance(result, InvalidInput | RevisionChanged):  # the batcher counts the rest
@@ -173,12 +171,6 @@ class ServiceInspector:
 
     async def reward_plan(self, *, deadline_s: float) -> RewardPlan | None:
         return await self._batcher.reward_plan(time.monotonic() + deadline_s)
-
-
-async def _yield_all_at_once(
-    conversations: Sequence[Conversation],
-) -> AsyncIterator[Mapping[int, Any]]:
-    yield dict(enumerate(conversations))
 
 
 @serve.ingress(get_latest_http_app)
@@ -272,66 +264,3 @@ class Ingress:
                 "another instance"
             )
         yield await self._rows.score(row)
-
-
-RAY_DATA_KEYS = ("request_id", "idx_in_batch")
-"""Keys that Ray Data adds to every row's request."""
-
-
-class RowScorer:
-    """Scores one dataset row per call, for Ray Data's processors.
-
-    Like an item of `/v1/score`, a row has `messages`, `prompt` and `response`, `text` or `ids`. It
-    may also have `priority`, `deadline_s`, `fields`, `rewards` and `adapter`. Unlike an HTTP
-    request, a row waits when the queue is full, because the processor would stop at the first
-    rejection.
-
-    Attributes:
-        n_inside: The number of rows in flight.
-    """
-
-    def __init__(self, app: str, metrics: ServingMetrics) -> None:
-        self._scorer = ComposedScorer(BatcherClient(app), ComponentFetcher(app, BatcherClient))
-        self._metrics = metrics
-        self.n_inside = 0
-
-    async def score(self, row: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the row's `Score` as a dict, or raise its RewardError."""
-        try:
-            return await self._score_row(row)
-        except (InvalidInput, RevisionChanged) as error:  # the batcher counts the rest
-            self._metrics.error(error.code)
-            raise
-
-    async def _score_row(self, row: Mapping[str, Any]) -> dict[str, Any]:
-        names = ("priority", "deadline_s", "fields", "rewards", "adapter")
-        row_options = {name: row.get(name) for name in names}
-        item = {k: v for k, v in row.items() if k not in row_options and k not in RAY_DATA_KEYS}
-        check_call_options(row_options["priority"] or 0, row_options["deadline_s"])
-        conversation = parse_single_conversation(_to_python(item))
-        deadline = row_options["deadline_s"] and time.monotonic() + row_options["deadline_s"]
-        fields = row_options["fields"]
-        self.n_inside += 1
-        try:
-            options = CallOptions(
-                row_options["priority"] or 0,
-                deadline,
-                fields=check_fields(None if fields is None else [_to_python(fields)], 1),
-                rewards=check_asked(_to_python(row_options["rewards"])),
-                adapter=check_adapter(row_options["adapter"]),
-            )
-            [result] = await self._scorer.score(1, _yield_all_at_once([conversation]), options)
-        finally:
-            self.n_inside -= 1
-        if isinstance(result, RewardError):
-            raise result
-        return asdict(result)
-
-
-def _to_python(value: Any) -> Any:
-    """Convert a row to plain Python, turning arrays into lists and dropping null fields."""
-    if isinstance(value, np.ndarray):
-        return [_to_python(each) for each in value.tolist()]
-    if isinstance(value, dict):
-        return {key: _to_python(each) for key, each in value.items() if each is not None}
-    return value

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any, Protocol, TypeVar
@@ -224,6 +224,13 @@ class Sleeper(Protocol):
 
     async def is_sleeping(self) -> bool:
         """Return whether the replicas are asleep or are going to sleep."""
+
+
+async def yield_all_at_once(
+    conversations: Sequence[Conversation],
+) -> AsyncIterator[Mapping[int, Any]]:
+    """Yield all conversations by index, as the async iterator that `ComposedScorer` reads."""
+    yield dict(enumerate(conversations))
 
 
 ENCODE_BATCH_SIZE = 64
