@@ -36,7 +36,7 @@ from cluster.serving.versions import check_protobuf
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 
-NO_RESERVATION: dict[str, Any] = {
+DIRECT_ROUTER_CONFIG: dict[str, Any] = {
     # The released path: `serve.status()` imports it in trainers of earlier releases.
     "request_router_class": "cluster.serving.replica.router:RosterRouter",
     "initial_backoff_s": 0.01,
@@ -55,12 +55,12 @@ REPLICA_OPTIONS: dict[str, Any] = {
     # Longer than two batches; a draining replica finishes its in-flight batches.
     "graceful_shutdown_timeout_s": 60,
     "graceful_shutdown_wait_loop_s": 0.5,
-    "request_router_config": NO_RESERVATION,
+    "request_router_config": DIRECT_ROUTER_CONFIG,
 }
 BATCHER_OPTIONS: dict[str, Any] = {
     # Calls wait inside the batcher, whose scheduler applies backpressure by token count.
     "max_ongoing_requests": 100_000,
-    "request_router_config": NO_RESERVATION,
+    "request_router_config": DIRECT_ROUTER_CONFIG,
     "health_check_period_s": 1,
     # A healthy batcher responds immediately. Serve replaces it after three failed checks.
     "health_check_timeout_s": 10,
@@ -81,7 +81,7 @@ INGRESS_OPTIONS: dict[str, Any] = {
 REWARDS_OPTIONS: dict[str, Any] = {
     # Calls queue inside the deployment until a worker process is free.
     "max_ongoing_requests": 100_000,
-    "request_router_config": NO_RESERVATION,
+    "request_router_config": DIRECT_ROUTER_CONFIG,
     "health_check_period_s": 2,
     # A rule or function that cannot work is reported at once, not retried for minutes.
     "max_constructor_retry_count": 3,
@@ -89,10 +89,10 @@ REWARDS_OPTIONS: dict[str, Any] = {
     "graceful_shutdown_wait_loop_s": 0.5,
     "ray_actor_options": {"num_cpus": 0},
 }
-DRAIN_S = 10.0
+RESPONSE_GRACE_S = 10.0
 """Extra seconds, after the longest request deadline, for sending the response."""
 
-QUIET = {"enable_access_log": False}
+NO_ACCESS_LOG = {"enable_access_log": False}
 """Turns off the access log, which would print a line for every batch."""
 
 
@@ -123,7 +123,7 @@ def assemble(
     make_backend: BackendFactory | None = None,
     replica_options: Mapping[str, Any] | None = None,
     batcher_options: Mapping[str, Any] | None = None,
-    logging_config: Mapping[str, Any] | None = QUIET,
+    logging_config: Mapping[str, Any] | None = NO_ACCESS_LOG,
 ) -> Application:
     """Build the application from Python, optionally with a custom backend or options.
 
@@ -140,19 +140,19 @@ def assemble(
     check_protobuf()
     check_config(config)
     check_installed(config)
-    quiet = {"logging_config": logging_config} if logging_config else {}
-    options = {**BATCHER_OPTIONS, **quiet, **(batcher_options or {})}
+    log_options = {"logging_config": logging_config} if logging_config else {}
+    options = {**BATCHER_OPTIONS, **log_options, **(batcher_options or {})}
     if needs_model(config):
-        replicas = _bind_replicas(config, make_backend, {**quiet, **(replica_options or {})})
-        batcher = _deployment(Batcher, BATCHER, options).bind(replicas, config)
+        replicas = _bind_replicas(config, make_backend, {**log_options, **(replica_options or {})})
+        batcher = _make_deployment(Batcher, BATCHER, options).bind(replicas, config)
     else:
-        batcher = _deployment(Coordinator, BATCHER, options).bind(config)
-    options = {**ingress_options(config), **quiet}
-    ingress = _deployment(Ingress, INGRESS, options)
+        batcher = _make_deployment(Coordinator, BATCHER, options).bind(config)
+    options = {**make_ingress_options(config), **log_options}
+    ingress = _make_deployment(Ingress, INGRESS, options)
     plan = RewardPlan.of(config)
     if plan is None or not plan.computed:
         return ingress.bind(batcher, config)
-    rewards = _deployment(Rewards, REWARDS, {**REWARDS_OPTIONS, **quiet}).bind(config)
+    rewards = _make_deployment(Rewards, REWARDS, {**REWARDS_OPTIONS, **log_options}).bind(config)
     return ingress.bind(batcher, config, rewards)
 
 
@@ -164,17 +164,17 @@ def _bind_replicas(
     options = {
         **REPLICA_OPTIONS,
         "user_config": {"model": engine.model, "revision": engine.revision},
-        "ray_actor_options": {"num_gpus": gpus_per_replica(config)},
+        "ray_actor_options": {"num_gpus": count_gpus_per_replica(config)},
         **overrides,
     }
-    return _deployment(Replica, REPLICA, options).bind(
+    return _make_deployment(Replica, REPLICA, options).bind(
         engine, factory, config.replica.stuck_after_s
     )
 
 
-def ingress_options(config: ClusterConfig) -> dict[str, Any]:
+def make_ingress_options(config: ClusterConfig) -> dict[str, Any]:
     """Return the Ingress's options. Its shutdown timeout covers the longest request."""
-    longest_s = config.http.deadline_s + DRAIN_S
+    longest_s = config.http.deadline_s + RESPONSE_GRACE_S
     return {
         **INGRESS_OPTIONS,
         "graceful_shutdown_timeout_s": longest_s,
@@ -196,14 +196,14 @@ def _read_key_digests(config: ClusterConfig) -> dict[str, Any]:
         return {}
 
 
-def _deployment(cls: type, name: str, options: Mapping[str, Any]) -> serve.Deployment:
+def _make_deployment(cls: type, name: str, options: Mapping[str, Any]) -> serve.Deployment:
     if ray.is_initialized() and is_loopback_address(ray.get_runtime_context().gcs_address):
         cls = with_loopback_server(cls)
     deployment: serve.Deployment = serve.deployment(name=name, **options)(cls)
     return deployment
 
 
-def gpus_per_replica(config: ClusterConfig) -> int:
+def count_gpus_per_replica(config: ClusterConfig) -> int:
     """Return the number of GPUs per replica. Raise ConfigError if it could never be scheduled."""
     device = config.engine.device
     if config.replica.backend == "sleep" or device == "cpu":

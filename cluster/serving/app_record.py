@@ -8,7 +8,7 @@ from cluster.errors import InvalidInput, NotReady
 from cluster.rewards.plan import NO_MODEL
 from cluster.serving.names import BATCHER, REPLICA
 from cluster.serving.protocol import from_bytes, to_bytes
-from cluster.serving.ray_private import deployed_since, recall, remember
+from cluster.serving.ray_private import get_deployment_start_ms, get_gcs_value, put_gcs_value
 from cluster.serving.ray_session import calling_serve
 
 
@@ -17,19 +17,19 @@ class AppRecord:
 
     def __init__(self, app: str, name: str) -> None:
         self._app, self._key = app, f"{name}/{app}"
-        self._since: int | None = None
+        self._created_at_ms: int | None = None
 
     def get(self) -> Any:
         """Return the value, or None. Deleting the application discards the value."""
-        stored = recall(self._key)
+        stored = get_gcs_value(self._key)
         if stored is None:
             return None
-        since, value = from_bytes(stored)
-        return value if since == self.deployed_since() else None
+        created_at_ms, value = from_bytes(stored)
+        return value if created_at_ms == self.deployed_since() else None
 
     def put(self, value: Any) -> None:
         """Store the value, or raise NotReady if the application does not exist."""
-        remember(self._key, to_bytes((self.deployed_since(), value)))
+        put_gcs_value(self._key, to_bytes((self.deployed_since(), value)))
 
     def deployed_since(self) -> int:
         """Return the creation time that distinguishes this application from earlier namesakes.
@@ -37,11 +37,11 @@ class AppRecord:
         Raises:
             NotReady: The application does not exist.
         """
-        if self._since is None:
-            self._since = found_since(self._app)
-            if self._since is None:
+        if self._created_at_ms is None:
+            self._created_at_ms = found_since(self._app)
+            if self._created_at_ms is None:
                 raise NotReady(f"this Ray serves no application {self._app!r}")
-        return self._since
+        return self._created_at_ms
 
 
 def found_since(app: str) -> int | None:
@@ -52,7 +52,7 @@ def found_since(app: str) -> int | None:
         InvalidInput: The application has no model.
     """
     with calling_serve():
-        since = deployed_since(app, REPLICA)
-        if since is None and deployed_since(app, BATCHER) is not None:
+        created_at_ms = get_deployment_start_ms(app, REPLICA)
+        if created_at_ms is None and get_deployment_start_ms(app, BATCHER) is not None:
             raise InvalidInput(NO_MODEL)
-        return since
+        return created_at_ms

@@ -23,7 +23,13 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from cluster.serving.batching.load_tracker import ASLEEP, FORWARD, ON_CPU, RATE, WAITING
+from cluster.serving.batching.load_tracker import (
+    ASLEEP_KEY,
+    FORWARD_S_KEY,
+    ON_CPU_KEY,
+    TOKENS_PER_S_KEY,
+    WAITING_TOKENS_KEY,
+)
 from cluster.serving.names import BATCHER, REPLICA
 
 logger = logging.getLogger("ray.serve.reward_cluster")
@@ -34,7 +40,7 @@ class LoadUnknown(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class QueueLoad:
     """The combined load of all batchers.
 
     Attributes:
@@ -58,7 +64,7 @@ def count_replicas_to_drain(
 
 
 def compute_target_replicas(
-    load: Load, current_target: int, target_drain_s: float, tokens_per_s: float
+    load: QueueLoad, current_target: int, target_drain_s: float, tokens_per_s: float
 ) -> int:
     """Return enough replicas to drain the queue, and at least one.
 
@@ -76,7 +82,7 @@ def compute_target_replicas(
     return max(1, n_busy, count_replicas_to_drain(load.waiting_tokens, target_drain_s, rate))
 
 
-class Freshness:
+class ReportAges:
     """Measures the age of each batcher's newest report on the controller's clock.
 
     A report's timestamp comes from the batcher's node, whose clock may be skewed by any amount.
@@ -101,27 +107,30 @@ class Freshness:
         self._seen = {key: seen for key, seen in self._seen.items() if key in batchers}
 
 
-def read_load(context: Any, stale_s: float, freshness: Freshness) -> Load:
+def read_load(context: Any, stale_s: float, ages: ReportAges) -> QueueLoad:
     """Combine the newest reports in the Batcher deployment's `AutoscalingContext`.
 
     Raises:
         LoadUnknown: A batcher has not reported within `stale_s`, or the service is asleep, in which
             case more replicas would not help.
     """
-    freshness.retain(context.running_replicas)
+    ages.retain(context.running_replicas)
     reports: Mapping[str, Mapping[Any, Any]] = context.raw_metrics or {}
     waiting, rates, busy = 0.0, list[float](), 0.0
-    for replica in context.running_replicas:
+    for batcher in context.running_replicas:
         try:
-            points, rate, forward = (reports[name][replica] for name in (WAITING, RATE, FORWARD))
+            points, rate, forward = (
+                reports[name][batcher]
+                for name in (WAITING_TOKENS_KEY, TOKENS_PER_S_KEY, FORWARD_S_KEY)
+            )
         except KeyError:
             raise LoadUnknown(
-                f"batcher {replica.unique_id} has not reported its load yet"
+                f"batcher {batcher.unique_id} has not reported its load yet"
             ) from None
-        age = freshness.measure_age_s(replica, points[-1].timestamp, context.current_time)
+        age = ages.measure_age_s(batcher, points[-1].timestamp, context.current_time)
         if age > stale_s:
-            raise LoadUnknown(f"the last report of batcher {replica.unique_id} is {age:.0f} s old")
-        if (asleep := reports.get(ASLEEP, {}).get(replica)) and asleep[-1].value:
+            raise LoadUnknown(f"the last report of batcher {batcher.unique_id} is {age:.0f} s old")
+        if (asleep := reports.get(ASLEEP_KEY, {}).get(batcher)) and asleep[-1].value:
             raise LoadUnknown("the application is asleep")
         waiting += points[-1].value
         rates += [rate[-1].value] if rate[-1].value > 0 else []
@@ -129,8 +138,8 @@ def read_load(context: Any, stale_s: float, freshness: Freshness) -> Load:
         busy += (forward[-1].value - forward[0].value) / seconds if seconds > 0 else 0.0
     if not context.running_replicas:
         raise LoadUnknown("no batcher is running")
-    on_cpu = any(series[-1].value for series in reports.get(ON_CPU, {}).values() if series)
-    return Load(waiting, sum(rates) / len(rates) if rates else None, busy, on_cpu)
+    on_cpu = any(series[-1].value for series in reports.get(ON_CPU_KEY, {}).values() if series)
+    return QueueLoad(waiting, sum(rates) / len(rates) if rates else None, busy, on_cpu)
 
 
 def _scale_by_requests(ctx: Any) -> float:
@@ -167,7 +176,7 @@ class TokenPolicy:
         self._target_drain_s = target_drain_s
         self._tokens_per_s = tokens_per_s
         self._stale_s = stale_s
-        self._freshness = Freshness()
+        self._report_ages = ReportAges()
         self._warned = False
 
     def __call__(
@@ -193,10 +202,10 @@ class TokenPolicy:
         self._warned = False
         return min(target, self._max_cpu_replicas or target) if load.on_cpu else target
 
-    def _read_load(self, contexts: Mapping[Any, Any]) -> Load:
+    def _read_load(self, contexts: Mapping[Any, Any]) -> QueueLoad:
         for ctx in contexts.values():
             if ctx.deployment_name == BATCHER:
-                return read_load(ctx, self._stale_s, self._freshness)
+                return read_load(ctx, self._stale_s, self._report_ages)
         raise LoadUnknown(f"{BATCHER} does not report its load; give it an autoscaling_config")
 
     def _warn_once(self, current_target: int, error: Exception) -> None:

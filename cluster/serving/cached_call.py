@@ -24,7 +24,7 @@ class CachedCall(Generic[T]):
         """Return the result of `fetch`. Cancelling one caller does not affect the others."""
         return await asyncio.shield(self._get_task())
 
-    async def get_new(self) -> T:
+    async def get_fresh(self) -> T:
         """Like `get`, but ignore a call in flight, which may have missed a recent change."""
         previous = self._task
         if previous is not None:
@@ -33,7 +33,7 @@ class CachedCall(Generic[T]):
             self._task = None
         return await self.get()
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start a call without waiting for it. The next caller receives its error, if any."""
         self._get_task().add_done_callback(lambda task: task.cancelled() or task.exception())
 

@@ -12,7 +12,7 @@ from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.ray_session import serve_status
 from cluster.serving.reward_functions import ComponentRows, RewardFunctionsClient
-from cluster.serving.scoring import ConversationScorer, single_piece
+from cluster.serving.scoring import ConversationScorer, feed_at_once
 from cluster.types import Component, Score
 
 
@@ -31,7 +31,7 @@ class ComponentFetcher:
         self._client = RewardFunctionsClient(app, connect(app).reward_plan)
         self._scorers: dict[str, ConversationScorer] = {}
 
-    async def answer(
+    async def fetch(
         self, plan: RewardPlan, questions: Sequence[Question], options: CallOptions
     ) -> ComponentRows:
         """Return the requested components of each sample, each with a value or an error."""
@@ -45,7 +45,9 @@ class ComponentFetcher:
             }
             if subset:
                 request = list(subset.values())
-                computed = await self._client.answer(plan, request, options.deadline, options.job)
+                computed = await self._client.compute_components(
+                    plan, request, options.deadline, options.job
+                )
                 for i, components in zip(subset, computed, strict=True):
                     rows[i] |= components
 
@@ -69,8 +71,8 @@ class ComponentFetcher:
             return []
         try:
             scorer = await self._get_scorer(app)
-            piece = single_piece(dict(enumerate(conversations)))
-            return await scorer.score(len(conversations), piece, options)
+            feed = feed_at_once(dict(enumerate(conversations)))
+            return await scorer.score(len(conversations), feed, options)
         except RewardError as error:
             return [error] * len(conversations)
 

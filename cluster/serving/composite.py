@@ -26,9 +26,9 @@ from cluster.serving.component_fetcher import ComponentFetcher
 from cluster.serving.composite_call import CompositeCall
 from cluster.serving.deadline import pause
 from cluster.serving.retry import pause_s
-from cluster.serving.reward_functions import PLAN_CHANGED
-from cluster.serving.reward_stats import HealthObserver
-from cluster.serving.scoring import ConversationScorer, Pieces, single_piece
+from cluster.serving.reward_functions import PLAN_CHANGED_MESSAGE
+from cluster.serving.reward_stats import RewardStatsReporter
+from cluster.serving.scoring import ConversationFeed, ConversationScorer, feed_at_once
 from cluster.serving.served_encoder import ServedEncoder
 from cluster.serving.window_scorer import MIXED_REVISIONS_TIMEOUT_S
 
@@ -59,7 +59,7 @@ class ComposedScorer:
         self._batcher, self._fetcher = batcher, fetcher
         self._plan: RewardPlan | None = None
         self._plan_expires = 0.0
-        self._observer = HealthObserver(batcher.observe)
+        self._stats_reporter = RewardStatsReporter(batcher.send_stats)
         self._get_breaker = lru_cache(MAX_BREAKERS)(_make_breaker)
 
     @property
@@ -67,41 +67,43 @@ class ComposedScorer:
         """The served model's encoder."""
         return self._model.encoder
 
-    async def score(self, n: int, pieces: Pieces, options: CallOptions) -> list[ScoreResult]:
+    async def score(
+        self, n: int, feed: ConversationFeed, options: CallOptions
+    ) -> list[ScoreResult]:
         """Return the results of samples 0 to n-1, from one plan and one version of each model.
 
         Raises:
             InvalidInput: The call requests a reward that the service does not have.
         """
-        known: dict[int, Any] = {}
-        pieces = _record_pieces(pieces, known)
+        received: dict[int, Any] = {}
+        feed = _record_feed(feed, received)
         plan, deadline = await self._get_plan(options), options.deadline
         for attempt in itertools.count():
-            results = await self._score_with(plan, n, pieces, known, options)
-            if not await self._plan_changed(plan, results, options):
+            results = await self._score_with_plan(plan, n, feed, received, options)
+            if not await self._has_plan_changed(plan, results, options):
                 break
-            error = RevisionChanged(PLAN_CHANGED)
+            error = RevisionChanged(PLAN_CHANGED_MESSAGE)
             deadline = deadline or time.monotonic() + MIXED_REVISIONS_TIMEOUT_S
             if not await pause(pause_s(error, attempt), deadline):
                 return [
                     r if isinstance(r, RewardError) else error.at(i) for i, r in enumerate(results)
                 ]
-            plan, pieces = self._plan, single_piece(known)
-        conversations = [unwrap(known.get(i)) for i in range(n)]
+            plan, feed = self._plan, feed_at_once(received)
+        conversations = [unwrap(received.get(i)) for i in range(n)]
         if options.step is not None or (plan is not None and not _is_model_only(options)):
-            self._observer.record(options, conversations, results)
+            self._stats_reporter.record(options, conversations, results)
         return with_transformed(conversations, results, parse_transforms(options.transforms))
 
     async def stream(
-        self, n: int, pieces: Pieces, options: CallOptions
+        self, n: int, feed: ConversationFeed, options: CallOptions
     ) -> AsyncIterator[tuple[int, ScoreResult]]:
         """Yield (index, result) as samples complete. Each total uses one version of each model."""
-        known: dict[int, Any] = {}
-        pieces = _record_pieces(pieces, known)
+        received: dict[int, Any] = {}
+        feed = _record_feed(feed, received)
         plan = await self._get_plan(options)
         call = self._start_call(plan, options)
         if plan is not None and call is not None:
-            pieces = call.dispatch(pieces, plan.beside)
+            feed = call.start_fetching(feed, plan.beside)
         completed: asyncio.Queue[tuple[int, ScoreResult] | None] = asyncio.Queue()
 
         async def finish(i: int, result: ScoreResult) -> None:
@@ -109,17 +111,19 @@ class ComposedScorer:
                 await call.collect(i, result)
                 (result,) = self._compute_totals(plan, call, [i], options)
             mixed = call is not None and call.has_mixed_revisions([i])
-            if mixed or (i in known and await self._plan_changed(plan, [result], options)):
+            if mixed or (i in received and await self._has_plan_changed(plan, [result], options)):
                 single = replace(options, fields=options.fields[i : i + 1])
-                (result,) = await self.score(1, single_piece({0: known[i]}), single)
+                (result,) = await self.score(1, feed_at_once({0: received[i]}), single)
             elif call is not None:
-                self._observer.record(options, [unwrap(known.get(i))], [result])
+                self._stats_reporter.record(options, [unwrap(received.get(i))], [result])
             completed.put_nowait((i, result.at(i) if isinstance(result, RewardError) else result))
 
         async def run() -> None:
             try:
                 async with asyncio.TaskGroup() as group:
-                    async for i, result in self._model.stream(n, pieces, _for_model(plan, options)):
+                    async for i, result in self._model.stream(
+                        n, feed, _make_model_options(plan, options)
+                    ):
                         group.create_task(finish(i, result))
             except ExceptionGroup as errors:
                 raise errors.exceptions[0] from None
@@ -136,21 +140,23 @@ class ComposedScorer:
         finally:
             running.cancel()
 
-    async def _score_with(
+    async def _score_with_plan(
         self,
         plan: RewardPlan | None,
         n: int,
-        pieces: Pieces,
-        known: Mapping[int, Any],
+        feed: ConversationFeed,
+        received: Mapping[int, Any],
         options: CallOptions,
     ) -> list[ScoreResult]:
-        call, model_options = self._start_call(plan, options), _for_model(plan, options)
+        call, model_options = self._start_call(plan, options), _make_model_options(plan, options)
         if plan is None or call is None:
-            return await self._model.score(n, pieces, model_options)
+            return await self._model.score(n, feed, model_options)
         names, deadline = plan.beside, options.deadline
         with closing(call):
             for attempt in itertools.count():
-                results = await self._model.score(n, call.dispatch(pieces, names), model_options)
+                results = await self._model.score(
+                    n, call.start_fetching(feed, names), model_options
+                )
                 for i, result in enumerate(results):
                     await call.collect(i, result)
                 if not call.has_mixed_revisions(range(n)):
@@ -161,13 +167,13 @@ class ComposedScorer:
                     call.fail_model_samples(error)
                     break
                 # Rules and judges do not depend on the weights, so only the models run again.
-                pieces, names = single_piece(known), frozenset(plan.models)
+                feed, names = feed_at_once(received), frozenset(plan.models)
             return self._compute_totals(plan, call, range(n), options)
 
     def _start_call(self, plan: RewardPlan | None, options: CallOptions) -> CompositeCall | None:
         """Return None if the result is a single model's reward. Raises InvalidInput."""
         if plan is None:
-            if options.rewards and self._batcher.plan is not None:
+            if options.rewards and self._batcher.plan_id is not None:
                 raise InvalidInput("`rewards`: this service has its model's reward only")
             return None
         if not _is_model_only(options):
@@ -184,7 +190,7 @@ class ComposedScorer:
             indices,
             lambda name: self._get_breaker(scope, name, plan.rewards[name].max_failure_rate),
         )
-        return [call.result(i) for i in indices]
+        return [call.compute_result(i) for i in indices]
 
     async def _get_plan(self, options: CallOptions) -> RewardPlan | None:
         """Return the cached plan, refreshed if it may be outdated. Raises InvalidInput."""
@@ -195,21 +201,21 @@ class ComposedScorer:
         plan, requested = self._plan, check_asked(options.rewards) or ()
         unknown = any(plan is None or name not in plan.rewards for name in requested)
         expired = plan is not None and time.monotonic() > self._plan_expires
-        if unknown or expired or self._batcher.plan != _plan_id(plan):
+        if unknown or expired or self._batcher.plan_id != _get_plan_id(plan):
             await self._refresh_plan(options.deadline)
         return self._plan
 
-    async def _plan_changed(
+    async def _has_plan_changed(
         self, plan: RewardPlan | None, results: Sequence[ScoreResult], options: CallOptions
     ) -> bool:
         """Return whether `plan`, which produced `results`, has been replaced."""
         if options.adapter:
             return False
         suspect = any(isinstance(r, RewardError) and r.code in _STALE_PLAN_CODES for r in results)
-        outdated = self._batcher.plan not in (None, _plan_id(self._plan))
+        outdated = self._batcher.plan_id not in (None, _get_plan_id(self._plan))
         if (suspect or outdated) and not await self._refresh_plan(options.deadline):
             return outdated
-        return _plan_id(self._plan) != _plan_id(plan)
+        return _get_plan_id(self._plan) != _get_plan_id(plan)
 
     async def _refresh_plan(self, deadline: float | None) -> bool:
         """Return False if the batcher is unreachable. Scoring then reports the cause per sample."""
@@ -226,17 +232,17 @@ def _make_breaker(scope: tuple[str, str], name: str, max_failure_rate: float) ->
     return CircuitBreaker(max_failure_rate, f"rewards.{name}.max_failure_rate")
 
 
-async def _record_pieces(pieces: Pieces, known: dict[int, Any]) -> Pieces:
-    async for piece in pieces:
-        known.update(piece)
-        yield piece
+async def _record_feed(feed: ConversationFeed, received: dict[int, Any]) -> ConversationFeed:
+    async for arrived in feed:
+        received.update(arrived)
+        yield arrived
 
 
-def _plan_id(plan: RewardPlan | None) -> str:
+def _get_plan_id(plan: RewardPlan | None) -> str:
     return "" if plan is None else plan.id
 
 
-def _for_model(plan: RewardPlan | None, options: CallOptions) -> CallOptions:
+def _make_model_options(plan: RewardPlan | None, options: CallOptions) -> CallOptions:
     adapter = options.adapter or ("" if plan is None else plan.adapter)
     return replace(options, adapter=adapter, transforms=())
 

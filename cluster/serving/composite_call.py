@@ -16,7 +16,7 @@ from cluster.rewards.components import Question
 from cluster.rewards.plan import RewardPlan, failed_component, model_component
 from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.component_fetcher import ComponentFetcher
-from cluster.serving.scoring import WINDOWS, Pieces
+from cluster.serving.scoring import MAX_WINDOWS_PER_CALL, ConversationFeed
 from cluster.serving.windows import split_into_windows
 from cluster.types import SCORING_VERSION, Component, Score
 
@@ -56,20 +56,20 @@ class CompositeCall:
         routed = options.rewards is None and plan.total.route is not None
         self._weights = {} if routed else plan.weights(options.rewards)
         self._samples: dict[int, _Sample] = {}
-        self._slots = asyncio.Semaphore(WINDOWS)
+        self._slots = asyncio.Semaphore(MAX_WINDOWS_PER_CALL)
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def dispatch(self, pieces: Pieces, names: Set[str]) -> Pieces:
-        """Start fetching the components `names` of each piece, and yield the model's input."""
+    async def start_fetching(self, feed: ConversationFeed, names: Set[str]) -> ConversationFeed:
+        """Start fetching the components `names` of each arrived, and yield the model's input."""
         select = cache(frozenset(names).intersection)  # shared sets are pickled only once
-        async for piece in pieces:
+        async for arrived in feed:
             questions, model_input = {}, {}
-            for i, conversation in piece.items():
+            for i, conversation in arrived.items():
                 sample = self._samples.get(i) or self._add_sample(i, conversation)
                 model_input[i] = conversation if sample.uses_model else _SKIP_MODEL
                 if needed := select(tuple(sample.weights)):
-                    questions[i] = Question(unwrap(conversation), self._fields(i), needed)
-            for window in split_into_windows({i: unwrap(piece[i]) for i in questions}):
+                    questions[i] = Question(unwrap(conversation), self._get_fields(i), needed)
+            for window in split_into_windows({i: unwrap(arrived[i]) for i in questions}):
                 task = asyncio.create_task(self._fetch({i: questions[i] for i in window}))
                 self._tasks.append(task)
                 for i in window:
@@ -135,10 +135,10 @@ class CompositeCall:
                     message = f"{row[name].message} ({reason})"
                     row[name] = replace(row[name], message=message, sample_fault=False)
 
-    def result(self, i: int) -> ScoreResult:
+    def compute_result(self, i: int) -> ScoreResult:
         """Return the total of a collected sample, or its error."""
         sample = self._samples[i]
-        result, unrouted = sample.base, self._plan.unrouted(self._fields(i))
+        result, unrouted = sample.base, self._plan.unrouted(self._get_fields(i))
         if isinstance(result, Score):
             result = self._plan.composed(result, sample.components, sample.weights)
         if isinstance(result, Score):
@@ -153,7 +153,7 @@ class CompositeCall:
             task.cancel()
 
     def _add_sample(self, i: int, conversation: Any) -> _Sample:
-        weights = or_error(lambda: self._weights or self._plan.routed(self._fields(i)))
+        weights = or_error(lambda: self._weights or self._plan.routed(self._get_fields(i)))
         if isinstance(conversation, RewardError):
             sample = _Sample({}, base=conversation)
         elif isinstance(weights, InvalidInput):
@@ -166,11 +166,11 @@ class CompositeCall:
         self._samples[i] = sample
         return sample
 
-    def _fields(self, i: int) -> Mapping[str, Any]:
+    def _get_fields(self, i: int) -> Mapping[str, Any]:
         return self._options.fields[i] if self._options.fields else {}
 
     async def _fetch(self, questions: Mapping[int, Question]) -> None:
         async with self._slots:
-            rows = await self._fetcher.answer(self._plan, list(questions.values()), self._options)
+            rows = await self._fetcher.fetch(self._plan, list(questions.values()), self._options)
         for i, components in zip(questions, rows, strict=True):
             self._samples[i].components |= components

@@ -27,15 +27,34 @@ class Metric:
     buckets: tuple[float, ...] = ()
 
 
-SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
-SHARES = (0.05, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
-WINDOW = 8192
+SECONDS_BUCKETS = (
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
+    30.0,
+    60.0,
+)
+FRACTION_BUCKETS = (0.05, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
+REWARD_WINDOW_SIZE = 8192
 """The number of recent rewards from which their mean, deviation and quantiles are computed."""
 
 QUEUED_ITEMS = Metric("gauge", "reward_queued_items", "Sequences waiting for a device.")
 QUEUED_TOKENS = Metric("gauge", "reward_queued_tokens", "Tokens waiting for a device.")
 BATCH_FILL = Metric(
-    "histogram", "reward_batch_fill", "Share of the token budget used by a batch.", buckets=SHARES
+    "histogram",
+    "reward_batch_fill",
+    "Share of the token budget used by a batch.",
+    buckets=FRACTION_BUCKETS,
 )
 SAVED_SHARE = Metric(
     "gauge", "reward_prefix_saved_share", "Share of the last batch saved by prefix sharing."
@@ -46,10 +65,13 @@ SAVED_TOKENS = Metric(
     "counter", "reward_prefix_saved_tokens", "Tokens saved by prefix sharing within batches."
 )
 FORWARD_S = Metric(
-    "histogram", "reward_forward_seconds", "Duration of a forward pass.", buckets=SECONDS
+    "histogram", "reward_forward_seconds", "Duration of a forward pass.", buckets=SECONDS_BUCKETS
 )
 QUEUE_S = Metric(
-    "histogram", "reward_queue_seconds", "Longest queue time in each batch.", buckets=SECONDS
+    "histogram",
+    "reward_queue_seconds",
+    "Longest queue time in each batch.",
+    buckets=SECONDS_BUCKETS,
 )
 OLDEST_S = Metric("gauge", "reward_oldest_item_seconds", "Age of the oldest pending item.")
 SINCE_DISPATCH_S = Metric(
@@ -62,10 +84,15 @@ ASLEEP = Metric("gauge", "reward_asleep", "1 while the replicas sleep and calls 
 WEIGHTS_REFUSED = Metric(
     "gauge", "reward_weights_refused", "1 while a replica serves older weights than requested."
 )
-REWARD_MEAN = Metric("gauge", "reward_mean", f"Mean of the last {WINDOW} rewards.")
-REWARD_STD = Metric("gauge", "reward_std", f"Standard deviation of the last {WINDOW} rewards.")
+REWARD_MEAN = Metric("gauge", "reward_mean", f"Mean of the last {REWARD_WINDOW_SIZE} rewards.")
+REWARD_STD = Metric(
+    "gauge", "reward_std", f"Standard deviation of the last {REWARD_WINDOW_SIZE} rewards."
+)
 REWARD_QUANTILE = Metric(
-    "gauge", "reward_quantile", f"Quantiles of the last {WINDOW} rewards.", ("quantile",)
+    "gauge",
+    "reward_quantile",
+    f"Quantiles of the last {REWARD_WINDOW_SIZE} rewards.",
+    ("quantile",),
 )
 ALL = (
     QUEUED_ITEMS,

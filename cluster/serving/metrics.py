@@ -19,13 +19,10 @@ from cluster.rewards.health import RewardHealth
 from cluster.serving import metric_definitions as definitions
 from cluster.serving.log_events import LOGGER as LOGGER
 from cluster.serving.log_events import event as event
-from cluster.serving.metric_definitions import ALL as ALL
-from cluster.serving.metric_definitions import COMPONENT_METRICS as COMPONENT_METRICS
-from cluster.serving.metric_definitions import PROMPT_METRICS as PROMPT_METRICS
 from cluster.serving.metric_definitions import Metric
 from cluster.types import PromptCacheStats
 
-LATENCY_WINDOW = 512
+LATENCY_WINDOW_SIZE = 512
 """The number of recent batches from which latency quantiles are computed."""
 SUMMARY_INTERVAL_S = 1.0
 """Seconds between updates of the quantiles, which take 0.4 ms to compute."""
@@ -70,28 +67,28 @@ class ServingMetrics:
     ) -> None:
         self.totals = Totals()
         self.substitutions: Counter[str] = Counter()
-        self.rewards = Window(definitions.WINDOW)
-        self._latencies = Window(LATENCY_WINDOW)
+        self.rewards = SlidingWindow(definitions.REWARD_WINDOW_SIZE)
+        self._latencies = SlidingWindow(LATENCY_WINDOW_SIZE)
         self._sink = sink
         self._clock = clock
         self._next_summary_at = clock()
 
-    def queue(self, items: int, tokens: int) -> None:
+    def record_queue(self, items: int, tokens: int) -> None:
         """Record the current queue length."""
         self._record(definitions.QUEUED_ITEMS, items)
         self._record(definitions.QUEUED_TOKENS, tokens)
 
-    def progress(self, oldest_s: float, since_dispatch_s: float, unresponsive: int) -> None:
+    def record_progress(self, oldest_s: float, since_dispatch_s: float, unresponsive: int) -> None:
         """Record the queue's age, the time since the last batch and the unresponsive replicas."""
         self._record(definitions.OLDEST_S, oldest_s)
         self._record(definitions.SINCE_DISPATCH_S, since_dispatch_s)
         self._record(definitions.UNRESPONSIVE, unresponsive)
 
-    def asleep(self, asleep: bool) -> None:
+    def record_asleep(self, asleep: bool) -> None:
         """Record whether the replicas are asleep."""
         self._record(definitions.ASLEEP, asleep)
 
-    def batch_cut(self, tokens: int, unique: int, budget: int) -> None:
+    def record_batch_formed(self, tokens: int, unique: int, budget: int) -> None:
         """Record a new batch of `tokens` tokens, of which `unique` remain after prefix sharing."""
         self.totals.fill += unique / budget
         self._record(definitions.BATCH_FILL, unique / budget)
@@ -100,7 +97,7 @@ class ServingMetrics:
             self.totals.saved_tokens += tokens - unique
             self._record(definitions.SAVED_TOKENS, tokens - unique)
 
-    def batch_done(
+    def record_batch_scored(
         self, tokens: int, queue_s: float, forward_s: float, rewards: Sequence[float]
     ) -> None:
         """Record a finished batch. `tokens` and `rewards` cover only its scored items."""
@@ -128,7 +125,7 @@ class ServingMetrics:
             self.substitutions[name] += n
             self._record(definitions.SUBSTITUTIONS, n, reward=name)
 
-    def health(self, rewards: Mapping[str, RewardHealth]) -> None:
+    def record_reward_health(self, rewards: Mapping[str, RewardHealth]) -> None:
         """Record the statistics of each named reward in the latest training step."""
         for name, health in rewards.items():
             self._record(definitions.COMPONENT_MEAN, health.mean, reward=name)
@@ -139,7 +136,7 @@ class ServingMetrics:
             for other, correlation in health.agrees.items():
                 self._record(definitions.COMPONENT_AGREEMENT, correlation, reward=name, other=other)
 
-    def retry(self) -> None:
+    def record_retry(self) -> None:
         """Count a retried or hedged batch."""
         self.totals.retries += 1
         self._record(definitions.RETRIES, 1)
@@ -167,11 +164,11 @@ class ComponentMetrics:
     def __init__(self, sink: Sink) -> None:
         self._sink = sink
 
-    def error(self, name: str, code: str, n: int) -> None:
+    def record_error(self, name: str, code: str, n: int) -> None:
         """Count `n` failures of the reward `name` with the error code `code`."""
         self._sink.record(definitions.COMPONENT_ERRORS, n, {"reward": name, "code": code})
 
-    def judged(self, name: str, read: int, written: int) -> None:
+    def record_judge_tokens(self, name: str, read: int, written: int) -> None:
         """Count the input and output tokens of one judge request."""
         for kind, n in (("read", read), ("written", written)):
             if n:
@@ -183,7 +180,7 @@ QUANTILES = (0.01, 0.05, 0.25, 0.5, 0.75, 0.95, 0.99)
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """The distribution of the numbers in a `Window`.
+    """The distribution of the numbers in a `SlidingWindow`.
 
     Attributes:
         quantiles: The value at each level in `QUANTILES`.
@@ -195,7 +192,7 @@ class Shape:
     quantiles: dict[float, float]
 
 
-class Window:
+class SlidingWindow:
     """A sliding window over the last `size` numbers."""
 
     def __init__(self, size: int) -> None:
@@ -234,7 +231,7 @@ class HasPrefixCache(Protocol):
         """The cache statistics since the weights were loaded."""
 
 
-class PromptMetrics:
+class PrefixCacheMetrics:
     """Exports the cumulative statistics of a replica's prefix cache as counters."""
 
     def __init__(self, sink: Sink) -> None:
@@ -261,7 +258,7 @@ class PromptMetrics:
         self._sink.record(definitions.PROMPT_BYTES, stats.bytes, {})
 
 
-def prompt_stats(backend: object) -> PromptCacheStats:
+def get_prefix_cache_stats(backend: object) -> PromptCacheStats:
     """Return the backend's prefix cache statistics, or zeros if it has no cache."""
     return backend.prompt_stats if isinstance(backend, HasPrefixCache) else PromptCacheStats()
 

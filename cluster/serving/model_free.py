@@ -61,7 +61,7 @@ class Coordinator:
 
     async def check_health(self) -> None:
         """Called by Serve every second."""
-        self._metrics.queue(0, 0)
+        self._metrics.record_queue(0, 0)
         self._sink.repeat_gauges()
 
     async def served(self) -> NoReturn:

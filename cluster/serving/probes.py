@@ -19,7 +19,7 @@ from ray.serve.exceptions import RayServeException
 from cluster.errors import NotReady
 from cluster.serving.cached_call import CachedCall as CachedCall
 from cluster.serving.protocol import ServedModel
-from cluster.serving.ray_private import call_each_replica, session_folder
+from cluster.serving.ray_private import call_each_replica, get_session_dir
 from cluster.types import ModelInfo
 
 PROBE_S = 2.0
@@ -62,7 +62,7 @@ async def every_answer(
     done = [future async for future in _as_completed(futures, timeout_s)]
     for future in futures:
         future.cancel()
-    return [future.result() if _succeeded(future, done) else None for future in futures]
+    return [future.result() if _has_succeeded(future, done) else None for future in futures]
 
 
 async def _broadcast(
@@ -95,7 +95,7 @@ async def _as_completed(
             yield future
 
 
-def _succeeded(future: asyncio.Future[Any], done: Collection[asyncio.Future[Any]]) -> bool:
+def _has_succeeded(future: asyncio.Future[Any], done: Collection[asyncio.Future[Any]]) -> bool:
     return future in done and not isinstance(future.exception(), (RayError, RayServeException))
 
 
@@ -105,8 +105,8 @@ class ModelProbe:
     def __init__(self, replicas: Any, fresh_s: float = FRESH_S, timeout_s: float = PROBE_S) -> None:
         self._replicas = replicas
         self._timeout_s = timeout_s
-        self._cached = CachedCall(self._fetch_first, fresh_s)
-        self._adapters = CachedCall(self._fetch_adapters, 0.0)
+        self._cached = CachedCall(self._query_first_model, fresh_s)
+        self._adapters = CachedCall(self._query_adapters, 0.0)
 
     async def info(self) -> ModelInfo:
         """Return the model of the first replica to respond. Raises NotReady if none does."""
@@ -114,17 +114,17 @@ class ModelProbe:
 
     async def served(self) -> ServedModel:
         """Like `info`, but uncached and with the engine config."""
-        return _require_model(await self._fetch_first())
+        return _require_model(await self._query_first_model())
 
     async def adapters(self) -> set[str]:
         """Return the adapter names of all replicas that respond, uncached."""
         return await self._adapters.get()
 
-    async def _fetch_adapters(self) -> set[str]:
+    async def _query_adapters(self) -> set[str]:
         infos = await every_answer(self._replicas, "info", timeout_s=self._timeout_s)
         return {name for info in infos if isinstance(info, ModelInfo) for name in info.adapters}
 
-    async def _fetch_first(self) -> ServedModel | None:
+    async def _query_first_model(self) -> ServedModel | None:
         responses = _iter_responses(self._replicas, "served", self._timeout_s)
         async with contextlib.aclosing(responses):
             async for response in responses:
@@ -139,14 +139,14 @@ def _require_model(served: ServedModel | None) -> ServedModel:
     return served
 
 
-LEAST_FREE_MIB = 256
+MIN_FREE_MIB = 256
 
 
 def full_disks() -> list[str]:
     """Return a warning if this node has no disk space for Ray's files. Scoring needs none."""
-    folder = session_folder()
+    folder = get_session_dir()
     with contextlib.suppress(OSError):
-        if folder and (mib := shutil.disk_usage(folder).free // 2**20) < LEAST_FREE_MIB:
+        if folder and (mib := shutil.disk_usage(folder).free // 2**20) < MIN_FREE_MIB:
             return [
                 f"the disk of {Path(folder).parent} on {socket.gethostname()} is full ({mib} MiB "
                 "free): logs are lost, and new processes cannot start. Remove old sessions there"

@@ -141,10 +141,10 @@ class BatchResult(Stored):
     def from_scores(
         cls, scores: Sequence[Score | RewardError], load: str = "", arithmetic: str = ""
     ) -> BatchResult:
-        """Collect a backend's results. This inverts `scores`."""
+        """Collect a backend's results. This inverts `to_scores`."""
         return cls.from_items([_to_item_result(score, arithmetic) for score in scores], load)
 
-    def items(self) -> list[ItemResult | RewardError]:
+    def to_items(self) -> list[ItemResult | RewardError]:
         """Return the individual results. This inverts `from_items`."""
         columns = zip(
             self.rewards_N.tolist(),
@@ -162,7 +162,7 @@ class BatchResult(Stored):
             for i, (reward, queue_s, forward_s, source) in enumerate(columns)
         ]
 
-    def scores(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
+    def to_scores(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
         """Build full scores from the results and the request's encodings."""
         return [
             item
@@ -182,7 +182,7 @@ class BatchResult(Stored):
                 *(item.parts or Parts({}, ())),
                 scoring_version=SCORING_VERSION,
             )
-            for encoding, item in zip(encodings, self.items(), strict=True)
+            for encoding, item in zip(encodings, self.to_items(), strict=True)
         ]
 
     def __len__(self) -> int:

@@ -17,11 +17,11 @@ from cluster.serving.ray_private import jobs
 
 logger = logging.getLogger(__name__)
 
-POLL_S = 3.0
+POLL_INTERVAL_S = 3.0
 """Seconds between checks of the job's state."""
 
 
-def finished_jobs() -> set[str]:
+def list_finished_jobs() -> set[str]:
     """Return the hex ids of this cluster's finished jobs."""
     return {job_id for job_id, job in jobs().items() if job.ended}
 
@@ -40,9 +40,9 @@ def end_with_job(job: str) -> None:
 
 def _watch(actor: Any, job: str) -> None:
     while True:
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
         try:
-            ended = job in finished_jobs()
+            ended = job in list_finished_jobs()
         except Exception:  # The GCS may be restarting, so try again at the next check.
             continue
         if ended:

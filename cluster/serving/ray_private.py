@@ -58,7 +58,7 @@ def jobs() -> dict[str, Job]:
     }
 
 
-def session_folder() -> str | None:
+def get_session_dir() -> str | None:
     """Return Ray's log and socket directory on this node, or None outside a Ray node."""
     from ray._private import worker
 
@@ -67,7 +67,7 @@ def session_folder() -> str | None:
 
 
 @contextmanager
-def local_head(loopback: bool) -> Iterator[None]:
+def patch_local_head(loopback: bool) -> Iterator[None]:
     """Make `ray.init` in this block start a head node that sends no outbound requests.
 
     Even without a dashboard, Ray starts its API server to collect usage statistics. That process
@@ -99,7 +99,7 @@ def local_head(loopback: bool) -> Iterator[None]:
 
 
 def is_loopback_address(address: str) -> bool:
-    """Return whether `address` belongs to a cluster that `local_head` bound to loopback."""
+    """Return whether `address` belongs to a cluster that `patch_local_head` bound to loopback."""
     return address.startswith(f"{LOOPBACK_HOST}:")
 
 
@@ -145,7 +145,7 @@ def set_auth_mode(mode: str) -> None:
         untyped.AuthenticationTokenLoader.instance().reset_cache()
 
 
-def auth_token() -> str | None:
+def find_auth_token() -> str | None:
     """Return the token that Ray finds for this process, regardless of the auth mode."""
     from ray import _raylet
 
@@ -159,7 +159,7 @@ def auth_token() -> str | None:
     return str(loader.get_raw_token(ignore_auth_mode=True))
 
 
-def admits(address: str, timeout_s: float) -> bool:
+def is_authorized(address: str, timeout_s: float) -> bool:
     """Return whether the cluster at `address` accepts this process's auth mode and token.
 
     Raises:
@@ -178,7 +178,7 @@ def admits(address: str, timeout_s: float) -> bool:
     return True
 
 
-def head_versions(address: str, timeout_s: float) -> tuple[str, str] | None:
+def fetch_head_versions(address: str, timeout_s: float) -> tuple[str, str] | None:
     """Return the Ray and Python versions of the cluster at `address`, or None if unknown."""
     from ray import _raylet
 
@@ -191,7 +191,7 @@ def head_versions(address: str, timeout_s: float) -> tuple[str, str] | None:
         return None
 
 
-def canonical_address(address: str) -> str:
+def canonicalize_address(address: str) -> str:
     """Return `address` in the form that Ray reports."""
     from ray._private import services
 
@@ -199,7 +199,7 @@ def canonical_address(address: str) -> str:
     return str(untyped.canonicalize_bootstrap_address(address))
 
 
-def local_addresses() -> list[str]:
+def find_local_addresses() -> list[str]:
     """Return the addresses of the Ray clusters on this machine.
 
     If the cluster of the latest `ray start` is running, only its address is returned.
@@ -211,7 +211,7 @@ def local_addresses() -> list[str]:
     return [latest] if latest in running else running
 
 
-def await_controller(timeout_s: float) -> None:
+def wait_for_controller(timeout_s: float) -> None:
     """Wait until Serve's controller responds, if there is one. Serve's API has no such timeout.
 
     Raises:
@@ -228,7 +228,7 @@ def await_controller(timeout_s: float) -> None:
 
 
 @contextmanager
-def own_output() -> Iterator[None]:
+def preserve_log_filter() -> Iterator[None]:
     """Restore this process's filter for worker logs after the block.
 
     Looking up Serve's controller makes the calling process print the logs of every job.
@@ -311,7 +311,7 @@ def serve_controller() -> str | None:
     return str(controller._actor_id.hex())
 
 
-def deployed_since(app: str, deployment: str) -> int | None:
+def get_deployment_start_ms(app: str, deployment: str) -> int | None:
     """Return when a deployment was created, in milliseconds, or None if it does not exist.
 
     Redeploying keeps the time unless the deployment was deleted in between.
@@ -326,7 +326,7 @@ def deployed_since(app: str, deployment: str) -> int | None:
     return int(info.start_time_ms)
 
 
-def remember(key: str, value: bytes) -> None:
+def put_gcs_value(key: str, value: bytes) -> None:
     """Store `value` in the GCS for the lifetime of the Ray cluster."""
     from ray.experimental import internal_kv
 
@@ -334,8 +334,8 @@ def remember(key: str, value: bytes) -> None:
     untyped._internal_kv_put(key, value, overwrite=True, namespace=KV_NAMESPACE)
 
 
-def recall(key: str) -> bytes | None:
-    """Return the value that `remember` stored under `key`, or None."""
+def get_gcs_value(key: str) -> bytes | None:
+    """Return the value that `put_gcs_value` stored under `key`, or None."""
     from ray.experimental import internal_kv
 
     untyped: Any = internal_kv
@@ -343,7 +343,7 @@ def recall(key: str) -> bytes | None:
     return value
 
 
-def load_report_fails() -> bool:
+def has_autoscaling_stats_bug() -> bool:
     """Return whether defining `record_autoscaling_stats` would keep this replica from starting.
 
     This happens in Ray 2.55 for deployments without an `autoscaling_config`.

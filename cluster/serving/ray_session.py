@@ -25,16 +25,15 @@ from cluster.serving import ray_private
 from cluster.serving.names import APP
 from cluster.serving.ray_jobs import current_job as current_job
 from cluster.serving.ray_jobs import end_with_job as end_with_job
-from cluster.serving.ray_jobs import finished_jobs as finished_jobs
 from cluster.serving.registry import announced as announced
-from cluster.serving.registry import running
+from cluster.serving.registry import list_services
 
-TIMEOUT_S = 5.0
+CLUSTER_TIMEOUT_S = 5.0
 """Timeout for a response from a Ray cluster, in seconds."""
-SERVE_S = 30.0
+CONTROLLER_TIMEOUT_S = 30.0
 """Timeout for Serve's controller, which may be starting on a busy machine, in seconds."""
-REMEDY = "start one with `reward-cluster serve`, or set RAY_ADDRESS to its Ray cluster"
-STARTUP_TIMEOUT = "timed out during startup"
+START_SERVICE_HINT = "start one with `reward-cluster serve`, or set RAY_ADDRESS to its Ray cluster"
+STARTUP_TIMEOUT_TEXT = "timed out during startup"
 """Part of Ray's error when a node takes over 30 s to start, as it can on a busy machine."""
 EXPORT_TOKEN = "export RAY_AUTH_MODE=token"
 """Required, along with the token file, to join through `ray.init` or `ray start`."""
@@ -97,7 +96,7 @@ def start(*, allow_remote: bool = False, **options: Any) -> None:
     if "RAY_AUTH_MODE" not in os.environ:
         ray_private.set_auth_mode("token")
     try:
-        with ray_private.local_head(loopback=not allow_remote):
+        with ray_private.patch_local_head(loopback=not allow_remote):
             _init_with_retry(address="local", include_dashboard=False, **options)
     except Exception as error:  # Ray's startup errors have no common base class
         ray.shutdown()
@@ -112,7 +111,7 @@ def _init_with_retry(**options: Any) -> None:
     try:
         ray.init(**options)
     except Exception as error:
-        if STARTUP_TIMEOUT not in str(error):
+        if STARTUP_TIMEOUT_TEXT not in str(error):
             raise
         ray.shutdown()
         ray.init(**options)
@@ -131,12 +130,12 @@ def require_app(app: str = APP) -> None:
     if app not in applications:
         served = ", ".join(applications) or "nothing"
         address = ray.get_runtime_context().gcs_address
-        elsewhere = [entry for entry in running() if app in entry.apps]
+        elsewhere = [entry for entry in list_services() if app in entry.apps]
         remedy = (
             "it runs on another local Ray cluster, and a process can join only one: call it over "
-            f"HTTP, {_http_hint(elsewhere[0].address)}"
+            f"HTTP, {_format_http_hint(elsewhere[0].address)}"
             if elsewhere
-            else REMEDY
+            else START_SERVICE_HINT
         )
         raise NotReady(
             f"no application {app!r} on the Ray at {address}, which serves {served}; {remedy}"
@@ -160,14 +159,14 @@ def service_environment(app: str) -> dict[str, Any]:
         if actor["name"].startswith(f"{REPLICA_PREFIX}{app}#"):
             with suppress(ValueError):  # The replica has exited in the meantime.
                 replica = ray.get_actor(actor["name"], namespace=actor["namespace"])
-                refs.append(replica.__ray_call__.remote(_environment_reader()))
-    ready, _ = ray.wait(refs, timeout=TIMEOUT_S) if refs else ([], [])
+                refs.append(replica.__ray_call__.remote(_make_environment_reader()))
+    ready, _ = ray.wait(refs, timeout=CLUSTER_TIMEOUT_S) if refs else ([], [])
     with suppress(RayError):
         return ray.get(ready[0]) if ready else {}
     return {}
 
 
-def _environment_reader() -> Callable[[object], dict[str, Any]]:
+def _make_environment_reader() -> Callable[[object], dict[str, Any]]:
     def read(_: object) -> dict[str, Any]:  # Nested, so that it is pickled by value.
         import ray
 
@@ -199,11 +198,13 @@ def calling_serve() -> Iterator[None]:
     from ray.serve.exceptions import RayServeException
 
     try:
-        with ray_private.own_output():
-            ray_private.await_controller(SERVE_S)
+        with ray_private.preserve_log_filter():
+            ray_private.wait_for_controller(CONTROLLER_TIMEOUT_S)
             yield
     except GetTimeoutError:
-        raise NotReady(f"Serve's controller has not responded for {SERVE_S:g} s") from None
+        raise NotReady(
+            f"Serve's controller has not responded for {CONTROLLER_TIMEOUT_S:g} s"
+        ) from None
     except (RayError, RayServeException) as error:
         why = first_line(error)
         raise NotReady(f"Serve is stopping or restarting; try again ({why})") from None
@@ -218,9 +219,9 @@ def find_address(address: str | None = None, app: str | None = None) -> str:
     """Return the address to join, in the module's search order, or raise NotReady."""
     given = address if address not in (None, "", "auto") else os.environ.get("RAY_ADDRESS")
     if given and given != "auto":
-        return _as_registered(given)
-    every = running()
-    services = [entry for entry in every if app in entry.apps] or every
+        return _respell_loopback(given)
+    registered = list_services()
+    services = [entry for entry in registered if app in entry.apps] or registered
     if len(services) > 1:
         several = "; ".join(f"{entry}, RAY_ADDRESS={entry.address}" for entry in services)
         raise NotReady(f"several services run here; choose one with RAY_ADDRESS: {several}")
@@ -229,10 +230,10 @@ def find_address(address: str | None = None, app: str | None = None) -> str:
     return _find_local_cluster()
 
 
-def _as_registered(address: str) -> str:
+def _respell_loopback(address: str) -> str:
     """Respell a local service's loopback address so that Ray accepts it; see `LOOPBACK_HOST`."""
     respelled = re.sub(r"^(127\.0\.0\.1|localhost):", f"{ray_private.LOOPBACK_HOST}:", address)
-    return respelled if any(entry.address == respelled for entry in running()) else address
+    return respelled if any(entry.address == respelled for entry in list_services()) else address
 
 
 def use_auth_mode_of(address: str) -> str:
@@ -244,19 +245,19 @@ def use_auth_mode_of(address: str) -> str:
     _check_port_open(address)
     try:
         ray_private.set_auth_mode("disabled")
-        if ray_private.admits(address, TIMEOUT_S):
+        if ray_private.is_authorized(address, CLUSTER_TIMEOUT_S):
             return "disabled"
-        if ray_private.auth_token() is None:
+        if ray_private.find_auth_token() is None:
             raise NotReady(
                 f"the Ray at {address} requires a token and none was found here: copy "
                 "~/.ray/auth_token of the user who started it, or set RAY_AUTH_TOKEN. "
                 f"Before `ray.init` or `ray start`, also `{EXPORT_TOKEN}`"
             )
         ray_private.set_auth_mode("token")
-        if ray_private.admits(address, TIMEOUT_S):
+        if ray_private.is_authorized(address, CLUSTER_TIMEOUT_S):
             return "token"
     except ConnectionError as error:
-        raise NotReady(f"no Ray answers at {address!r}: {error}; {REMEDY}") from None
+        raise NotReady(f"no Ray answers at {address!r}: {error}; {START_SERVICE_HINT}") from None
     raise NotReady(
         f"the Ray at {address} rejects the token of this process (RAY_AUTH_TOKEN, "
         "RAY_AUTH_TOKEN_PATH or ~/.ray/auth_token): it was started with a different token"
@@ -284,26 +285,30 @@ def check_versions(address: str) -> None:
     By default Ray also rejects another Python patch release. That combination works, so it is
     allowed here.
     """
-    theirs = ray_private.head_versions(address, TIMEOUT_S)
-    ours = ray.__version__, platform.python_version()
-    if theirs is None or theirs == ours:
+    cluster_versions = ray_private.fetch_head_versions(address, CLUSTER_TIMEOUT_S)
+    local_versions = ray.__version__, platform.python_version()
+    if cluster_versions is None or cluster_versions == local_versions:
         return
-    if (theirs[0], _minor(theirs[1])) == (ours[0], _minor(ours[1])):
+    if (cluster_versions[0], _parse_minor_version(cluster_versions[1])) == (
+        local_versions[0],
+        _parse_minor_version(local_versions[1]),
+    ):
         os.environ.setdefault("RAY_DEFAULT_PYTHON_VERSION_MATCH_LEVEL", "minor")
         return
     raise NotReady(
-        f"the Ray at {address} has Ray {theirs[0]} on Python {theirs[1]}, this process Ray "
-        f"{ours[0]} on Python {ours[1]}, and Ray joins only its own version on the same minor "
-        f"version of Python: install those here, or call the service by HTTP, {_http_hint(address)}"
+        f"cannot join the Ray cluster at {address}: the cluster has Ray {cluster_versions[0]} on "
+        f"Python {cluster_versions[1]}, but this process has Ray {local_versions[0]} on Python "
+        f"{local_versions[1]}. Install the cluster's Ray version and Python minor version here, or "
+        f"call the service over HTTP with {_format_http_hint(address)}"
     )
 
 
-def _minor(version: str) -> list[str]:
+def _parse_minor_version(version: str) -> list[str]:
     return version.split(".")[:2]
 
 
-def _http_hint(address: str) -> str:
-    known = (entry.http for entry in running() if entry.address == address)
+def _format_http_hint(address: str) -> str:
+    known = (entry.http for entry in list_services() if entry.address == address)
     url = next((url for url in known if url), "http://HOST:8000")
     return f'HttpClient("{url}") or, for a trainer\'s hook, REWARD_CLUSTER_URL={url}'
 
@@ -326,25 +331,25 @@ def _check_same_cluster(address: str | None) -> None:
         return
     _check_port_open(address)
     here = ray.get_runtime_context().gcs_address
-    if ray_private.canonical_address(_as_registered(address)) != here:
+    if ray_private.canonicalize_address(_respell_loopback(address)) != here:
         raise NotReady(f"this process is in the Ray at {here} and cannot join {address} as well")
 
 
 def _find_local_cluster() -> str:
-    rays = ray_private.local_addresses()
-    if len(rays) == 1:
-        return rays[0]
-    if rays:
+    addresses = ray_private.find_local_addresses()
+    if len(addresses) == 1:
+        return addresses[0]
+    if addresses:
         raise NotReady(
-            f"several Ray clusters run here; choose one with RAY_ADDRESS: {', '.join(rays)}"
+            f"several Ray clusters run here; choose one with RAY_ADDRESS: {', '.join(addresses)}"
         )
-    raise NotReady(f"no Ray runs here; {REMEDY}")
+    raise NotReady(f"no Ray runs here; {START_SERVICE_HINT}")
 
 
 def _check_port_open(address: str) -> None:
     """Raise NotReady if nothing listens at `address`. Ray itself would retry for minutes."""
     host, _, port = address.rpartition(":")
     try:
-        socket.create_connection((host.strip("[]"), int(port)), timeout=TIMEOUT_S).close()
+        socket.create_connection((host.strip("[]"), int(port)), timeout=CLUSTER_TIMEOUT_S).close()
     except (OSError, ValueError) as error:
-        raise NotReady(f"no Ray answers at {address!r}: {error}; {REMEDY}") from None
+        raise NotReady(f"no Ray answers at {address!r}: {error}; {START_SERVICE_HINT}") from None

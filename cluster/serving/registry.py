@@ -22,7 +22,7 @@ from typing import IO
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class ServiceEntry:
     """A running service, with its Ray address and its URL (None if it serves no HTTP)."""
 
     address: str
@@ -34,7 +34,7 @@ class Entry:
         return f"{', '.join(self.apps)} at {self.http or self.address} (process {self.pid})"
 
 
-def folder() -> Path:
+def get_registry_dir() -> Path:
     """Return this user's registry directory, under TMPDIR or /tmp."""
     return Path(tempfile.gettempdir()) / f"reward-cluster-{os.getuid()}"
 
@@ -42,13 +42,13 @@ def folder() -> Path:
 @contextmanager
 def announced(address: str, apps: Sequence[str], http: str | None) -> Iterator[None]:
     """Register a service while the block runs."""
-    entry = Entry(address, tuple(apps), http, os.getpid())
+    entry = ServiceEntry(address, tuple(apps), http, os.getpid())
     with contextlib.suppress(FileExistsError):
-        folder().mkdir(mode=0o700)
-    if not _is_private(folder()):  # Another user controls the directory.
+        get_registry_dir().mkdir(mode=0o700)
+    if not _is_private(get_registry_dir()):  # Another user controls the directory.
         yield
         return
-    path = folder() / f"{entry.pid}.json"
+    path = get_registry_dir() / f"{entry.pid}.json"
     with path.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         json.dump(asdict(entry), file)
@@ -59,20 +59,20 @@ def announced(address: str, apps: Sequence[str], http: str | None) -> Iterator[N
             path.unlink(missing_ok=True)
 
 
-def running() -> list[Entry]:
+def list_services() -> list[ServiceEntry]:
     """Return the services that this user is running on this machine."""
-    if not _is_private(folder()):
+    if not _is_private(get_registry_dir()):
         return []
-    return [entry for path in sorted(folder().glob("*.json")) if (entry := _read(path))]
+    return [entry for path in sorted(get_registry_dir().glob("*.json")) if (entry := _read(path))]
 
 
-def _read(path: Path) -> Entry | None:
+def _read(path: Path) -> ServiceEntry | None:
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError), path.open() as file:
         if not _is_locked(file):
             path.unlink(missing_ok=True)
             return None
         values = json.load(file)
-        return Entry(values["address"], tuple(values["apps"]), values["http"], values["pid"])
+        return ServiceEntry(values["address"], tuple(values["apps"]), values["http"], values["pid"])
     return None
 
 

@@ -31,24 +31,24 @@ PROCESS_DIED: tuple[type[Exception], ...] = (
 """The responding process, its node or the response is lost. Scoring is idempotent, so a retry is
 safe."""
 
-SERVE_LOST = frozenset({"ReplicaUnavailableError", "RequestCancelledError"})
-SERVE_BUSY = frozenset({"BackPressureError", "DeploymentUnavailableError"})
+SERVE_LOST_ERRORS = frozenset({"ReplicaUnavailableError", "RequestCancelledError"})
+SERVE_BUSY_ERRORS = frozenset({"BackPressureError", "DeploymentUnavailableError"})
 """Serve's errors for lost requests and for backpressure. They are matched by name, because some Ray
 versions lack them and a trainer's process may be unable to import Serve."""
 
 
-class AnswerIncomplete(Exception):
+class IncompleteResponse(Exception):
     """A call ended with neither a result for every item nor an error."""
 
 
-MAYBE_TRANSIENT: tuple[type[Exception], ...] = (RaySystemError, AnswerIncomplete)
+MAYBE_TRANSIENT: tuple[type[Exception], ...] = (RaySystemError, IncompleteResponse)
 """These are transient after a node or process is lost, but permanent if a bug causes them."""
 MAYBE_TRANSIENT_ATTEMPTS = 3
 
 
-def process_died(error: BaseException) -> bool:
+def is_process_lost(error: BaseException) -> bool:
     """Return whether the error means that the responding process was lost."""
-    return isinstance(error, PROCESS_DIED) or _is_serve_error(error, SERVE_LOST)
+    return isinstance(error, PROCESS_DIED) or _is_serve_error(error, SERVE_LOST_ERRORS)
 
 
 def is_retryable(error: BaseException, attempt: int = 0) -> bool:
@@ -58,7 +58,7 @@ def is_retryable(error: BaseException, attempt: int = 0) -> bool:
     if isinstance(error, MAYBE_TRANSIENT):
         return attempt + 1 < MAYBE_TRANSIENT_ATTEMPTS
     # Serve raises CancelledError for a request whose task was cancelled. The caller must first
-    # check `being_cancelled`.
+    # check `is_being_cancelled`.
     return isinstance(error, asyncio.CancelledError) or _is_lost(error)
 
 
@@ -73,7 +73,7 @@ def unwrap_ray_error(error: BaseException) -> BaseException:
     return error
 
 
-def being_cancelled() -> bool:
+def is_being_cancelled() -> bool:
     """Return whether the current task is being cancelled, as opposed to a call that it awaits."""
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
@@ -92,7 +92,7 @@ def pause_s(error: BaseException, attempt: int) -> float:
 
 def _is_lost(error: BaseException) -> bool:
     """Return whether the request was lost or not accepted."""
-    return process_died(error) or _is_serve_error(error, SERVE_BUSY)
+    return is_process_lost(error) or _is_serve_error(error, SERVE_BUSY_ERRORS)
 
 
 def _is_serve_error(error: BaseException, names: frozenset[str]) -> bool:

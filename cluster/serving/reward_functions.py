@@ -17,26 +17,28 @@ from cluster.config import ClusterConfig
 from cluster.errors import Cancelled, DeadlineExceeded, RevisionChanged, RewardError
 from cluster.rewards.components import Components, Question
 from cluster.rewards.plan import RewardPlan, failed_component, source_of
-from cluster.serving.batching.batcher import JobCalls
-from cluster.serving.batching.batcher_client import AppHandle, answered, service_error
-from cluster.serving.calls import Deadline, pause, receive, within
+from cluster.serving.batching.app_handle import AppHandle
+from cluster.serving.batching.batcher_client import await_response, to_reward_error
+from cluster.serving.batching.job_calls import JobCalls
+from cluster.serving.cached_call import CachedCall
+from cluster.serving.deadline import Deadline, pause, receive, within
 from cluster.serving.metrics import ComponentMetrics
 from cluster.serving.names import REWARDS
-from cluster.serving.probes import PROBE_S, CachedCall
+from cluster.serving.probes import PROBE_S
 from cluster.serving.protocol import from_bytes, to_bytes
 from cluster.serving.ray_metrics import RaySink
 from cluster.serving.ray_private import on_one_loop
-from cluster.serving.retry import being_cancelled, is_retryable, pause_s, unwrap_ray_error
+from cluster.serving.retry import is_being_cancelled, is_retryable, pause_s, unwrap_ray_error
 from cluster.types import Component
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 
 ComponentRows = list[dict[str, Component]]
 """The components of each sample, by name."""
-REQUEST_SAMPLES = 256
+MAX_SAMPLES_PER_REQUEST = 256
 """A larger call is split, so that it spreads over the replicas and the autoscaler sees its size."""
-PLAN_CHECK_S = 5.0
-PLAN_CHANGED = "the service's rewards have changed; retry the call"
+PLAN_CHECK_INTERVAL_S = 5.0
+PLAN_CHANGED_MESSAGE = "the service's rewards have changed; retry the call"
 
 
 @on_one_loop
@@ -50,7 +52,7 @@ class Rewards:
         self._plan_id = plan.id
         self._sink = RaySink()
         self._metrics = ComponentMetrics(self._sink)
-        self._components = Components(plan, self._metrics.judged)
+        self._components = Components(plan, self._metrics.record_judge_tokens)
         self._jobs = JobCalls()
         gc.freeze()  # otherwise large calls make the collector rescan all imported modules
 
@@ -64,19 +66,19 @@ class Rewards:
         request = io.BytesIO(ask)
         plan_id, questions, deadline = pickle.load(request)
         if plan_id != self._plan_id:
-            raise RevisionChanged(PLAN_CHANGED)
+            raise RevisionChanged(PLAN_CHANGED_MESSAGE)
         task = asyncio.create_task(self._components.answer(questions, receive(deadline)))
-        call: Any = _JobTask(task)
+        call: Any = _CancellableCall(task)
         try:
-            with self._jobs.running(request.read().decode(), call):
+            with self._jobs.track(request.read().decode(), call):
                 rows = await task
         except asyncio.CancelledError:
-            if being_cancelled():
+            if is_being_cancelled():
                 raise
             raise Cancelled("the caller's Ray job has finished") from None
         codes = Counter((name, c.code) for row in rows for name, c in row.items() if c.code)
         for (name, code), n in codes.items():
-            self._metrics.error(name, code, n)
+            self._metrics.record_error(name, code, n)
         return to_bytes(rows)
 
     async def plan_id(self) -> str:
@@ -88,13 +90,13 @@ class Rewards:
         self._sink.repeat_gauges()
 
 
-class _JobTask:
+class _CancellableCall:
     """Lets `JobCalls` cancel a task."""
 
     def __init__(self, task: asyncio.Task[ComponentRows]) -> None:
         self._task = task
 
-    def end(self, error: RewardError) -> None:
+    def fail_remaining(self, error: RewardError) -> None:
         self._task.cancel(error.message)
 
 
@@ -112,7 +114,7 @@ class RewardFunctionsClient:
         self._handle = AppHandle(app, REWARDS)
         self._current_plan = CachedCall(lambda: fetch_plan(time.monotonic() + PROBE_S), 0.0)
 
-    async def answer(
+    async def compute_components(
         self, plan: RewardPlan, questions: Sequence[Question], deadline: float | None, job: str = ""
     ) -> ComponentRows:
         """Return a value or an error for every requested component, retrying lost requests.
@@ -121,15 +123,17 @@ class RewardFunctionsClient:
         """
         requests = asyncio.gather(
             *(
-                self._request(plan, questions[start : start + REQUEST_SAMPLES], deadline, job)
-                for start in range(0, len(questions), REQUEST_SAMPLES)
+                self._request(
+                    plan, questions[start : start + MAX_SAMPLES_PER_REQUEST], deadline, job
+                )
+                for start in range(0, len(questions), MAX_SAMPLES_PER_REQUEST)
             )
         )
         try:
             # If an update removes the deployment, Serve would queue these requests forever.
-            while not (await asyncio.wait([requests], timeout=PLAN_CHECK_S))[0]:
+            while not (await asyncio.wait([requests], timeout=PLAN_CHECK_INTERVAL_S))[0]:
                 if not await self._is_deployed(plan):
-                    return _fail_all(plan, questions, RevisionChanged(PLAN_CHANGED))
+                    return _fail_all(plan, questions, RevisionChanged(PLAN_CHANGED_MESSAGE))
             return [row for rows in requests.result() for row in rows]
         finally:
             if requests.cancel():
@@ -140,20 +144,20 @@ class RewardFunctionsClient:
     ) -> ComponentRows:
         for attempt in itertools.count():
             try:
-                async with self._handle.call() as rewards:
+                async with self._handle.open_call() as rewards:
                     # The job follows the pickle, where replicas of earlier releases ignore it.
                     request = to_bytes((plan.id, questions, Deadline.of(deadline))) + job.encode()
-                    response = answered(rewards.answer.remote(request))
+                    response = await_response(rewards.answer.remote(request))
                     rows: ComponentRows = from_bytes(await within(response, deadline))
                     return rows
             except (Exception, asyncio.CancelledError) as error:
-                if being_cancelled():
+                if is_being_cancelled():
                     raise
                 cause = unwrap_ray_error(error)
             if not is_retryable(cause, attempt):
-                return _fail_all(plan, questions, service_error(cause))
+                return _fail_all(plan, questions, to_reward_error(cause))
             if not await self._is_deployed(plan):
-                return _fail_all(plan, questions, RevisionChanged(PLAN_CHANGED))
+                return _fail_all(plan, questions, RevisionChanged(PLAN_CHANGED_MESSAGE))
             if not await pause(pause_s(cause, attempt), deadline):
                 message = f"not computed in time; the last attempt ended with: {cause}"
                 return _fail_all(plan, questions, DeadlineExceeded(message))

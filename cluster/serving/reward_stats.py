@@ -29,11 +29,11 @@ MAX_REPETITION_SAMPLES = 256
 """Measuring repetition costs as much as a rule, so it uses a random subset of each report."""
 NGRAM_WORDS = 4
 MAX_JOBS = 8
-ACTIVE_S = 300.0
+JOB_ACTIVE_S = 300.0
 """A job counts as active for this long after its last report."""
 OUTCOMES = ("scored", "failed", "substituted")
 
-Sample = tuple[Step, str, Any, Score]
+ScoredSample = tuple[Step, str, Any, Score]
 """The step, the name of the score's total ("" omits it), the conversation and the score."""
 
 
@@ -83,7 +83,7 @@ class RewardStats:
             if outcome == "substituted":
                 metrics.record_substitutions(name, count)
         if latest := self.current_health().latest():
-            metrics.health(report(latest[max(latest)]))
+            metrics.record_reward_health(report(latest[max(latest)]))
 
     def merge(self, other: RewardStats) -> None:
         """Add the statistics of another batcher."""
@@ -102,11 +102,11 @@ class RewardStats:
         jobs = [job for job in jobs if any(unit == "step" for unit, _ in job.health.steps)] or jobs
         if not jobs:
             return Health()
-        cutoff = max(job.last_report for job in jobs) - ACTIVE_S
+        cutoff = max(job.last_report for job in jobs) - JOB_ACTIVE_S
         return max(jobs, key=lambda job: (job.last_report >= cutoff, job.first_report)).health
 
 
-class HealthObserver:
+class RewardStatsReporter:
     """Collects the results of one process and reports their statistics in the background.
 
     No call waits for a report, and a report that cannot be delivered is dropped.
@@ -114,7 +114,7 @@ class HealthObserver:
 
     def __init__(self, send: Callable[[StatsReport], Awaitable[object]]) -> None:
         self._send = send
-        self._samples: dict[str, list[Sample]] = {}
+        self._samples: dict[str, list[ScoredSample]] = {}
         self._outcomes: Counter[tuple[str, str]] = Counter()
         self._reporter: asyncio.Task[None] | None = None
 
@@ -159,14 +159,14 @@ class HealthObserver:
                 logger.debug("reward statistics were not reported: %s", error)
 
 
-def _measure(samples: Sequence[Sample]) -> dict[Step, Moments]:
+def _measure(samples: Sequence[ScoredSample]) -> dict[Step, Moments]:
     """Sum the rewards, lengths and repetition of the responses by step."""
     n = len(samples)
     subset = set(random.Random(0).sample(range(n), min(n, MAX_REPETITION_SAMPLES)))
     by_step: dict[Step, list[dict[str, float]]] = defaultdict(list)
     for index, (step, total, conversation, score) in enumerate(samples):
         row = {total: score.reward} if total else {}
-        if (text := _response_text(conversation)) is not None:
+        if (text := _get_response_text(conversation)) is not None:
             row[LENGTH] = len(text)
             if index in subset:
                 row[REPETITION] = 1 - distinct_share(text, NGRAM_WORDS)
@@ -179,7 +179,7 @@ def _measure(samples: Sequence[Sample]) -> dict[Step, Moments]:
     return moments
 
 
-def _response_text(conversation: Any) -> str | None:
+def _get_response_text(conversation: Any) -> str | None:
     """Return the text of the last turn, or None for templated text and token ids."""
     if isinstance(conversation, ChatWithTools):
         conversation = conversation.messages

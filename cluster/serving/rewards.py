@@ -4,6 +4,6 @@ from cluster.serving.component_fetcher import ComponentFetcher as OtherRewards
 from cluster.serving.composite import ComposedScorer
 from cluster.serving.reward_functions import RewardFunctionsClient as RewardsClient
 from cluster.serving.reward_functions import Rewards
-from cluster.serving.reward_stats import HealthObserver
+from cluster.serving.reward_stats import RewardStatsReporter as HealthObserver
 
 __all__ = ["ComposedScorer", "HealthObserver", "OtherRewards", "Rewards", "RewardsClient"]

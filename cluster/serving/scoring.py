@@ -22,14 +22,14 @@ from cluster.serving.calls import CallOptions, CallTokens, ScoreResult
 from cluster.serving.deadline import pause
 from cluster.serving.retry import pause_s
 from cluster.serving.served_encoder import ServedEncoder as ServedEncoder
-from cluster.serving.window_scorer import MIXED_REVISIONS_TIMEOUT_S, Emit, WindowScorer
+from cluster.serving.window_scorer import MIXED_REVISIONS_TIMEOUT_S, EmitResult, WindowScorer
 from cluster.serving.windows import split_into_windows
 from cluster.types import Score
 
-Pieces = AsyncIterator[Mapping[int, Any]]
+ConversationFeed = AsyncIterator[Mapping[int, Any]]
 """Conversations by index, as they become available. An error replaces one that never will."""
 
-WINDOWS = 8
+MAX_WINDOWS_PER_CALL = 8
 """The maximum number of windows in flight per call."""
 
 
@@ -50,7 +50,9 @@ class ConversationScorer:
         """The served model's encoder."""
         return self._windows.encoder
 
-    async def score(self, n: int, pieces: Pieces, options: CallOptions) -> list[ScoreResult]:
+    async def score(
+        self, n: int, feed: ConversationFeed, options: CallOptions
+    ) -> list[ScoreResult]:
         """Return the results of items 0 to n-1, with the call's transforms applied.
 
         All scores have one revision. Items that cannot be rescored in time get RevisionChanged.
@@ -58,24 +60,24 @@ class ConversationScorer:
         Raises:
             InvalidInput: The transforms produce a number that is not finite.
         """
-        known: dict[int, Any] = {}
+        received: dict[int, Any] = {}
         results: dict[int, ScoreResult] = {}
 
-        async def record_pieces() -> Pieces:
-            async for piece in pieces:
-                known.update(piece)
-                yield piece
+        async def record_feed() -> ConversationFeed:
+            async for arrived in feed:
+                received.update(arrived)
+                yield arrived
 
-        await self._run(n, record_pieces(), options, results.__setitem__)
-        await self._unify_revisions(known, results, options)
+        await self._run(n, record_feed(), options, results.__setitem__)
+        await self._unify_revisions(received, results, options)
         ordered = [results[i] for i in range(n)]
         if not options.transforms:
             return ordered
-        conversations = [unwrap(known.get(i)) for i in range(n)]
+        conversations = [unwrap(received.get(i)) for i in range(n)]
         return with_transformed(conversations, ordered, parse_transforms(options.transforms))
 
     async def stream(
-        self, n: int, pieces: Pieces, options: CallOptions
+        self, n: int, feed: ConversationFeed, options: CallOptions
     ) -> AsyncIterator[tuple[int, ScoreResult]]:
         """Yield (index, result) for items 0 to n-1 as they complete."""
         queue: asyncio.Queue[tuple[int, ScoreResult] | None] = asyncio.Queue()
@@ -83,7 +85,7 @@ class ConversationScorer:
         def emit(i: int, item: ScoreResult) -> None:
             queue.put_nowait((i, item))
 
-        running = asyncio.create_task(self._run(n, pieces, options, emit, stream=True))
+        running = asyncio.create_task(self._run(n, feed, options, emit, stream=True))
         running.add_done_callback(lambda _: queue.put_nowait(None))
         try:
             while (result := await queue.get()) is not None:
@@ -93,7 +95,12 @@ class ConversationScorer:
             running.cancel()
 
     async def _run(
-        self, n: int, pieces: Pieces, options: CallOptions, emit: Emit, stream: bool = False
+        self,
+        n: int,
+        feed: ConversationFeed,
+        options: CallOptions,
+        emit: EmitResult,
+        stream: bool = False,
     ) -> None:
         """Emit a result for each of the n items, exactly once."""
         missing = set(range(n))
@@ -104,7 +111,7 @@ class ConversationScorer:
                 missing.discard(i)
                 emit(i, item.at(i) if isinstance(item, RewardError) else item)
 
-        slots = asyncio.Semaphore(WINDOWS)
+        slots = asyncio.Semaphore(MAX_WINDOWS_PER_CALL)
 
         async def score_window(items: Mapping[int, Any]) -> None:
             try:
@@ -119,11 +126,13 @@ class ConversationScorer:
 
         try:
             async with asyncio.TaskGroup() as group:
-                async for piece in _stop_at_deadline(pieces, options.deadline):
-                    for i, item in piece.items():
+                async for arrived in _stop_at_deadline(feed, options.deadline):
+                    for i, item in arrived.items():
                         if isinstance(item, RewardError):
                             emit_once(i, item)
-                    for items in split_into_windows({i: piece[i] for i in piece if i in missing}):
+                    for items in split_into_windows(
+                        {i: arrived[i] for i in arrived if i in missing}
+                    ):
                         await slots.acquire()
                         group.create_task(score_window(items))
         except ExceptionGroup as errors:
@@ -134,7 +143,7 @@ class ConversationScorer:
             )
 
     async def _unify_revisions(
-        self, known: Mapping[int, Any], results: dict[int, ScoreResult], options: CallOptions
+        self, received: Mapping[int, Any], results: dict[int, ScoreResult], options: CallOptions
     ) -> None:
         """Rescore items until all scores have the revision of the most recent one."""
         end = (
@@ -151,7 +160,7 @@ class ConversationScorer:
                 results.update({i: error.at(i) for i in outdated})
                 return
             rescored: dict[int, ScoreResult] = {}
-            conversations = {i: known[i] for i in outdated}
+            conversations = {i: received[i] for i in outdated}
             await self._rescore(conversations, options, rescored)
             for i in outdated:
                 del results[i]  # keep the results in order of arrival
@@ -170,24 +179,24 @@ class ConversationScorer:
             results[i] = item.at(i) if isinstance(item, RewardError) else item
 
         await self._run(
-            len(keys), single_piece(dict(enumerate(conversations.values()))), options, emit
+            len(keys), feed_at_once(dict(enumerate(conversations.values()))), options, emit
         )
 
 
-async def single_piece(conversations: Mapping[int, Any]) -> Pieces:
+async def feed_at_once(conversations: Mapping[int, Any]) -> ConversationFeed:
     """Yield conversations that are all available at once."""
     yield conversations
 
 
-async def _stop_at_deadline(pieces: Pieces, deadline: float | None) -> Pieces:
-    """Yield from `pieces` until the deadline."""
+async def _stop_at_deadline(feed: ConversationFeed, deadline: float | None) -> ConversationFeed:
+    """Yield from `feed` until the deadline."""
     while True:
         try:
             async with asyncio.timeout_at(deadline):
-                piece = await anext(pieces)
+                arrived = await anext(feed)
         except (StopAsyncIteration, TimeoutError):
             return
-        yield piece
+        yield arrived
 
 
 def _find_outdated(results: Mapping[int, ScoreResult]) -> list[int]:

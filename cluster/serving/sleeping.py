@@ -16,17 +16,19 @@ from typing import NamedTuple
 
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
 from cluster.serving.app_record import AppRecord
-from cluster.serving.calls import pause
+from cluster.serving.deadline import pause
 from cluster.serving.names import BATCHER, REPLICA
 from cluster.serving.probes import every_answer
 from cluster.serving.protocol import ServedModel
 from cluster.serving.ray_private import unchecked_handle
 
-ASLEEP = "the application is asleep; wake it with `reward-cluster wake`, `wake()` or POST /wake_up"
+ASLEEP_MESSAGE = (
+    "the application is asleep; wake it with `reward-cluster wake`, `wake()` or POST /wake_up"
+)
 LEVELS = (1, 2)
 ASK_S = 10.0
 """Seconds to wait for a replica to report its sleep level before polling it again."""
-POLL_S = 0.2
+POLL_INTERVAL_S = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +44,7 @@ class Sleep:
     served: ServedModel | None = None
 
 
-class Response(NamedTuple):
+class ReplicaSyncState(NamedTuple):
     """A replica's report after it has read the sleep state.
 
     Attributes:
@@ -54,6 +56,11 @@ class Response(NamedTuple):
     level: int
     problem: str = ""
     part: str = ""
+
+
+# Replicas and callers of different releases exchange this class, so it keeps its pickled name.
+Response = ReplicaSyncState
+ReplicaSyncState.__qualname__ = "Response"
 
 
 class SleepRecord:
@@ -115,26 +122,28 @@ async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | 
     for attempt in itertools.count():
         if sleep.level:
             await every_answer(batchers, "follow")
-        responses = await every_answer(replicas, "follow", timeout_s=_poll_timeout_s(deadline))
+        responses = await every_answer(
+            replicas, "follow", timeout_s=_compute_poll_timeout_s(deadline)
+        )
         if not sleep.level:
             await every_answer(batchers, "follow")
-        if _all_at_level(responses, sleep.level):
+        if _are_all_at_level(responses, sleep.level):
             return
         if (await asyncio.to_thread(record.read)).level != sleep.level:
             raise NotReady("a concurrent call changed the application's sleep state")
         if attempt and (problems := [r.problem for r in responses if r and r.problem]):
             raise NotReady(f"a replica cannot wake up yet, and will try again: {problems[0]}")
-        if not await pause(POLL_S, deadline):
+        if not await pause(POLL_INTERVAL_S, deadline):
             raise DeadlineExceeded(
                 "some replicas missed the deadline and continue in the background"
             )
 
 
-def _all_at_level(responses: Sequence[Response | None], level: int) -> bool:
+def _are_all_at_level(responses: Sequence[ReplicaSyncState | None], level: int) -> bool:
     return all(each is not None and each.level == level for each in responses)
 
 
-def _poll_timeout_s(deadline: float | None) -> float:
+def _compute_poll_timeout_s(deadline: float | None) -> float:
     return ASK_S if deadline is None else max(0.1, min(ASK_S, deadline - time.monotonic()))
 
 

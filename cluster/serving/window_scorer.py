@@ -30,7 +30,7 @@ from cluster.serving.served_encoder import ServedEncoder
 from cluster.serving.windows import estimate_size
 from cluster.types import Encoding, Score
 
-Emit = Callable[[int, ScoreResult], None]
+EmitResult = Callable[[int, ScoreResult], None]
 Encoded = Encoding | EncodedTurns
 
 MIXED_REVISIONS_TIMEOUT_S = 300.0
@@ -54,7 +54,7 @@ class WindowScorer:
         self,
         window: Mapping[int, Any],
         options: CallOptions,
-        emit: Emit,
+        emit: EmitResult,
         stream: bool,
         tokens: CallTokens,
     ) -> None:
@@ -70,7 +70,7 @@ class WindowScorer:
         self,
         pending: dict[int, Any],
         options: CallOptions,
-        emit: Emit,
+        emit: EmitResult,
         stream: bool,
         tokens: CallTokens,
     ) -> None:
@@ -107,7 +107,7 @@ class WindowScorer:
             pending, encoder = {i: pending[i] for i in stale}, current
 
     async def _emit_results(
-        self, items: Mapping[int, Encoded], options: CallOptions, emit: Emit, stream: bool
+        self, items: Mapping[int, Encoded], options: CallOptions, emit: EmitResult, stream: bool
     ) -> dict[int, RewardError]:
         """Emit the final results, and return the errors that a rolling update may have caused."""
         stale: dict[int, RewardError] = {}
@@ -154,7 +154,7 @@ class WindowScorer:
     async def _any_replica_has_adapter(self, options: CallOptions) -> bool:
         """Check all replicas, since they differ while a deployment adds or removes an adapter."""
         try:
-            return options.adapter in await self._batcher.adapters(options.deadline)
+            return options.adapter in await self._batcher.fetch_adapters(options.deadline)
         except RewardError:
             return False
 

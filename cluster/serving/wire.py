@@ -128,7 +128,7 @@ def result_from_record(record: Mapping[str, Any], index: int | None = None) -> S
     """
     failures = record.get("failures", {})
     components = {
-        name: Component(**_known_fields(Component, component | failures.get(name, {})))
+        name: Component(**_select_known_fields(Component, component | failures.get(name, {})))
         for name, component in record.get("components", {}).items()
     }
     unrouted = tuple(record.get("unrouted", ()))
@@ -137,12 +137,14 @@ def result_from_record(record: Mapping[str, Any], index: int | None = None) -> S
         error.unrouted = unrouted
         return error if index is None else error.at(index)
     parsed = {
-        "steps": tuple(Step(**_known_fields(Step, step)) for step in record.get("steps", ())),
+        "steps": tuple(
+            Step(**_select_known_fields(Step, step)) for step in record.get("steps", ())
+        ),
         "components": components,
         "unrouted": unrouted,
         "turn_rewards": tuple(record.get("turn_rewards", ())),
     }
-    score = Score(**_known_fields(Score, record) | parsed)
+    score = Score(**_select_known_fields(Score, record) | parsed)
     if not all(map(math.isfinite, (score.reward, *score.turn_rewards))):
         raise TypeError("a reward must be a finite number")
     return score
@@ -163,10 +165,10 @@ def error_from_record(record: Mapping[str, Any]) -> RewardError:
 def model_from_record(record: Mapping[str, Any]) -> ModelInfo:
     """Parse a model description. Raises TypeError if required fields are missing."""
     fallbacks = tuple(record.get("fallbacks", ()))
-    return ModelInfo(**_known_fields(ModelInfo, record) | {"fallbacks": fallbacks})
+    return ModelInfo(**_select_known_fields(ModelInfo, record) | {"fallbacks": fallbacks})
 
 
-def _known_fields(cls: Any, record: Mapping[str, Any]) -> Record:
+def _select_known_fields(cls: Any, record: Mapping[str, Any]) -> Record:
     """Return the entries that are fields of the dataclass. A newer service may send more."""
     return {name: value for name, value in record.items() if name in cls.__dataclass_fields__}
 

@@ -40,16 +40,19 @@ def test_what_cannot_work_is_refused_by_name_and_no_ray_is_started(monkeypatch, 
 def test_a_replica_takes_gpus_that_are_wanted_and_there(monkeypatch, device, split, there, taken):
     monkeypatch.setattr(ray, "cluster_resources", lambda: {"GPU": there})
     config = ClusterConfig(engine=EngineConfig(device=device, tensor_parallel=split))
-    assert app.gpus_per_replica(config) == taken
+    assert app.count_gpus_per_replica(config) == taken
 
 
 def test_every_ingress_gets_the_keys_of_where_the_application_is_built(monkeypatch):
     monkeypatch.setenv(VARIABLE, "a,b")
-    assert len(app.ingress_options(ClusterConfig())["user_config"][SETTING]) == 2
+    assert len(app.make_ingress_options(ClusterConfig())["user_config"][SETTING]) == 2
     monkeypatch.delenv(VARIABLE)
-    assert app.ingress_options(ClusterConfig())["user_config"] == {SETTING: [], ADMIN_SETTING: []}
+    assert app.make_ingress_options(ClusterConfig())["user_config"] == {
+        SETTING: [],
+        ADMIN_SETTING: [],
+    }
     elsewhere = ClusterConfig(http=HttpConfig(keys_file="/nowhere/keys"))
-    assert app.ingress_options(elsewhere)["user_config"] == {}, "left to the Ingress"
+    assert app.make_ingress_options(elsewhere)["user_config"] == {}, "left to the Ingress"
 
 
 @pytest.mark.ray

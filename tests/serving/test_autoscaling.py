@@ -11,7 +11,11 @@ from ray.serve.config import AutoscalingConfig
 
 from cluster.serving import autoscaling
 from cluster.serving.autoscaling import TokenPolicy
-from cluster.serving.batching.load_tracker import WAITING, QueueState, autoscaling_stats
+from cluster.serving.batching.load_tracker import (
+    WAITING_TOKENS_KEY,
+    QueueState,
+    make_autoscaling_stats,
+)
 
 A, B = Mock(unique_id="a"), Mock(unique_id="b")
 
@@ -21,7 +25,7 @@ def report(tokens, rate=0.0, at=0.0, busy=0.0, batcher=A, on_cpu=False):
     third, points = tokens // 3, {}
     state = QueueState(1, third, third, rate, waiting_tokens=tokens - 2 * third)
     for timestamp, forward_s in ((at - 10, 100), (at, 100 + 10 * busy)):
-        for key, value in autoscaling_stats(state, forward_s, on_cpu).items():
+        for key, value in make_autoscaling_stats(state, forward_s, on_cpu).items():
             points.setdefault(key, []).append(SimpleNamespace(timestamp=timestamp, value=value))
     return {key: {batcher: series} for key, series in points.items()}
 
@@ -66,7 +70,7 @@ def test_a_report_is_stale_by_the_controllers_clock_whatever_the_batchers_says(s
 
 @pytest.mark.parametrize("points", [None, {}, {A: []}, {A: ["no point"]}])
 def test_a_report_that_cannot_be_read_keeps_the_last_target(points):
-    assert target(TokenPolicy(), report(10) | {WAITING: points}, held=6) == 6
+    assert target(TokenPolicy(), report(10) | {WAITING_TOKENS_KEY: points}, held=6) == 6
 
 
 @pytest.mark.parametrize(

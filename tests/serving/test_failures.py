@@ -184,7 +184,7 @@ def test_status_names_what_is_frozen_and_does_not_wait_for_a_frozen_controller(c
     assert silent == {"Replica": 0, "Batcher": 0, "Ingress": 1, "HTTP proxy": 1}
     assert not now.serves
     until(lambda: snapshot(APP).serves)
-    monkeypatch.setattr(ray_session, "SERVE_S", 0.5)
+    monkeypatch.setattr(ray_session, "CONTROLLER_TIMEOUT_S", 0.5)
     with frozen(*pids("controller")):
         now = snapshot(APP)
     assert (now.status, now.serves) == ("UNKNOWN", False)

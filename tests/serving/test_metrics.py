@@ -11,6 +11,8 @@ from ray._common.formatters import JSONFormatter
 
 from cluster.rewards.health import LENGTH, REPETITION, Moments, report
 from cluster.serving import metrics, ray_metrics
+from cluster.serving.log_events import LOGGER, event
+from cluster.serving.metric_definitions import ALL, COMPONENT_METRICS, PROMPT_METRICS
 from cluster.types import PromptCacheStats
 
 
@@ -34,7 +36,7 @@ def exported(monkeypatch):
 
 
 def test_every_metric_has_a_name_of_its_own_and_only_histograms_have_buckets():
-    every = [*metrics.ALL, *metrics.PROMPT_METRICS, *metrics.COMPONENT_METRICS]
+    every = [*ALL, *PROMPT_METRICS, *COMPONENT_METRICS]
     assert len({metric.name for metric in every if metric.name.startswith("reward_")}) == len(every)
     for metric in every:
         assert bool(metric.buckets) == (metric.kind == "histogram")
@@ -43,12 +45,12 @@ def test_every_metric_has_a_name_of_its_own_and_only_histograms_have_buckets():
 
 def test_a_batch_says_how_full_it_was_and_what_its_prefixes_saved(sink, exported):
     serving = metrics.ServingMetrics(sink)
-    serving.batch_cut(tokens=400, unique=100, budget=200)
-    serving.batch_cut(tokens=100, unique=100, budget=200)
+    serving.record_batch_formed(tokens=400, unique=100, budget=200)
+    serving.record_batch_formed(tokens=100, unique=100, budget=200)
     assert exported == {"batch_fill": 0.5, "prefix_saved_tokens": 300, "prefix_saved_share": 0}
-    serving.batch_done(0, queue_s=0.0, forward_s=0.25, rewards=[])
+    serving.record_batch_scored(0, queue_s=0.0, forward_s=0.25, rewards=[])
     assert "mean" not in exported, "a batch without a reward has no distribution"
-    serving.batch_done(400, queue_s=0.5, forward_s=0.25, rewards=[1.0, 2.0])
+    serving.record_batch_scored(400, queue_s=0.5, forward_s=0.25, rewards=[1.0, 2.0])
     expected = {"scored_tokens": 400, "scored_items": 2, "forward_seconds": 0.25, "mean": 1.5}
     assert exported.items() >= expected.items()
     totals = serving.totals
@@ -57,7 +59,7 @@ def test_a_batch_says_how_full_it_was_and_what_its_prefixes_saved(sink, exported
 
 def test_each_of_several_rewards_says_how_it_spreads_and_what_explains_it(sink, exported):
     columns = {LENGTH: [10, 20, 30], REPETITION: [0, 0, 0], "long": [1, 2, 3], "same": [1, 1, 1]}
-    metrics.ServingMetrics(sink).health(report(Moments.of(columns)))
+    metrics.ServingMetrics(sink).record_reward_health(report(Moments.of(columns)))
     names = "mean", "std", "saturation", "length_correlation", "repetition_correlation"
     for reward, values in (("long", [2, (2 / 3) ** 0.5, 1 / 3, 1, 0]), ("same", [1, 0, 1, 0, 0])):
         assert [exported.pop(f"component_{n} {reward}") for n in names] == pytest.approx(values)
@@ -65,16 +67,16 @@ def test_each_of_several_rewards_says_how_it_spreads_and_what_explains_it(sink, 
 
 
 def test_failed_rewards_and_the_tokens_of_judges_are_counted(sink, exported):
-    metrics.ComponentMetrics(sink).error("kind", "scoring_failed", 2)
-    metrics.ComponentMetrics(sink).judged("kind", read=7, written=0)
+    metrics.ComponentMetrics(sink).record_error("kind", "scoring_failed", 2)
+    metrics.ComponentMetrics(sink).record_judge_tokens("kind", read=7, written=0)
     assert exported == {"component_errors kind scoring_failed": 2, "judge_tokens kind read": 7}
 
 
 def test_gauges_that_ray_forgets_are_set_again_and_nothing_is_counted_twice(sink, exported):
     serving = metrics.ServingMetrics(sink)
     for items in (3, 2):
-        serving.queue(items, tokens=50)
-    serving.batch_done(1, queue_s=0.5, forward_s=0.25, rewards=[1.0])
+        serving.record_queue(items, tokens=50)
+    serving.record_batch_scored(1, queue_s=0.5, forward_s=0.25, rewards=[1.0])
     serving.error("too_long", 2)
     before = dict(exported)
     del exported["queued_items"], exported["quantile 0.5"]
@@ -90,7 +92,7 @@ def test_the_distribution_is_of_the_last_8192_rewards_and_made_once_a_second(sin
         rewards = rng.normal(size=n).tolist()
         last = (seen + rewards)[-8192:]
         for batch in (rewards, [100.0]):  # the second comes too soon to show
-            serving.batch_done(1, 0.0, 0.1, batch)
+            serving.record_batch_scored(1, 0.0, 0.1, batch)
             seen += batch
         found = serving.totals.rewards.n, *(exported[k] for k in ("mean", "std", "quantile 0.25"))
         expected = len(last), np.mean(last), np.std(last), np.quantile(last, 0.25)
@@ -98,7 +100,7 @@ def test_the_distribution_is_of_the_last_8192_rewards_and_made_once_a_second(sin
 
 
 def test_counters_of_kept_prompts_grow_by_what_is_new_and_go_on_under_other_weights(sink, exported):
-    prompts = metrics.PromptMetrics(sink)
+    prompts = metrics.PrefixCacheMetrics(sink)
     for hits, misses, tokens, size in ((1, 2, 10, 300), (4, 2, 40, 300), (0, 1, 0, 100)):
         prompts.record(PromptCacheStats(hits, misses, tokens, bytes=size))
     names = ("hits", "misses", "hit_tokens", "bytes")
@@ -109,11 +111,11 @@ def test_counters_of_kept_prompts_grow_by_what_is_new_and_go_on_under_other_weig
 
 
 def test_an_event_reads_as_text_and_keeps_its_fields_in_rays_json(caplog):
-    with caplog.at_level(logging.INFO, metrics.LOGGER):
-        metrics.event("batch_done", items=3, seconds=0.123456, route=None)
-    with caplog.at_level(logging.WARNING, metrics.LOGGER):
-        metrics.event("http_request", status=200)
-        metrics.event("device_lost", level=logging.ERROR, node="a")
+    with caplog.at_level(logging.INFO, LOGGER):
+        event("batch_done", items=3, seconds=0.123456, route=None)
+    with caplog.at_level(logging.WARNING, LOGGER):
+        event("http_request", status=200)
+        event("device_lost", level=logging.ERROR, node="a")
     done, lost = caplog.records
     assert done.getMessage() == "batch_done items=3 seconds=0.1235"
     assert lost.getMessage() == "device_lost node=a"

@@ -7,7 +7,8 @@ from ray.exceptions import ActorDiedError
 
 from cluster.errors import NotReady
 from cluster.lab.virtual_time import hold_up
-from cluster.serving.probes import CachedCall, ModelProbe, every_answer
+from cluster.serving.cached_call import CachedCall
+from cluster.serving.probes import ModelProbe, every_answer
 from cluster.serving.protocol import ServedModel
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -71,10 +72,14 @@ async def test_many_askers_cost_one_probe_and_none_of_them_can_cancel_it():
 async def test_who_has_changed_something_is_not_answered_by_a_call_that_began_before():
     state = "old"
     call = CachedCall(lambda: asyncio.sleep(5, result=state), 0.0)
-    call.begin()
+    call.start()
     await asyncio.sleep(1)
     state = "new"
-    assert await asyncio.gather(call.get(), call.get_new(), call.get_new()) == ["old", "new", "new"]
+    assert await asyncio.gather(call.get(), call.get_fresh(), call.get_fresh()) == [
+        "old",
+        "new",
+        "new",
+    ]
 
 
 async def test_the_time_in_which_the_asker_itself_is_held_up_is_no_silence():

@@ -10,7 +10,7 @@ import pytest
 
 from cluster.errors import NotReady
 from cluster.serving.ray_session import find_address, join, start
-from cluster.serving.registry import announced, folder, running
+from cluster.serving.registry import announced, get_registry_dir, list_services
 
 
 @pytest.fixture(autouse=True)
@@ -25,30 +25,30 @@ def test_a_service_that_was_killed_is_not_found_and_leaves_nothing():
         with announced("a:1", ["reward"], None):
             os.kill(os.getpid(), signal.SIGKILL)
     os.waitpid(child, 0)
-    assert len(list(folder().iterdir())) == 1
-    assert running() == []
-    assert list(folder().iterdir()) == []
+    assert len(list(get_registry_dir().iterdir())) == 1
+    assert list_services() == []
+    assert list(get_registry_dir().iterdir()) == []
 
 
 @pytest.mark.parametrize("mode", [0o777, 0o770])
 def test_a_folder_that_others_can_write_is_not_believed(mode):
     with announced("a:1", ["reward"], None):
-        folder().chmod(mode)
-        assert running() == []
+        get_registry_dir().chmod(mode)
+        assert list_services() == []
 
 
 def test_a_link_to_another_folder_is_not_believed(tmp_path):
     (tmp_path / "elsewhere").mkdir(mode=0o700)
-    folder().symlink_to(tmp_path / "elsewhere")
+    get_registry_dir().symlink_to(tmp_path / "elsewhere")
     with announced("a:1", ["reward"], None):
-        assert running() == []
+        assert list_services() == []
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"address": 1}'])
 def test_an_entry_that_cannot_be_read_is_left_out(text):
     with announced("a:1", ["reward"], None):
-        next(folder().iterdir()).write_text(text)
-        assert running() == []
+        next(get_registry_dir().iterdir()).write_text(text)
+        assert list_services() == []
 
 
 def test_a_named_address_comes_first_then_the_environment_then_a_service(monkeypatch):

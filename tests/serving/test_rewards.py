@@ -34,7 +34,7 @@ from cluster.offline.score_file import score_rows
 from cluster.rlhf.config import RaftConfig, RaftRun, Sampling
 from cluster.serving.http.app import build_http_app
 from cluster.serving.protocol import BatchResult, to_bytes
-from cluster.serving.rewards import Rewards
+from cluster.serving.reward_functions import Rewards
 from cluster.serving.status import snapshot
 from cluster.types import SCORING_VERSION, Component, Encoding, Step
 
@@ -216,7 +216,7 @@ async def test_failure_details_and_the_scoring_version_survive_http_and_pickling
 
 def test_steps_and_objectives_travel_from_a_replica_over_http_into_a_file(scorer, url):
     sent = pickle.dumps(BatchResult.from_scores([STEPS, NotFinite("inf"), OBJECTIVES, PLAIN]))
-    scorer.instead = pickle.loads(sent).scores([Encoding([1, 2, 3], n_bos=1)] * 4)
+    scorer.instead = pickle.loads(sent).to_scores([Encoding([1, 2, 3], n_bos=1)] * 4)
     assert isinstance(scorer.instead.pop(1), NotFinite)
     expected = [replace(score, scoring_version=SCORING_VERSION) for score in SCORES]
     assert HttpClient(url).score(CHATS[:1] * 3) == expected

@@ -59,14 +59,14 @@ class Service:
         self.named = iter(())  # tokenizers that they name instead, one a look
         self.silent_s = 0  # until they name it
         self.revisions, self.heads = repeat("r1"), repeat({"", "kind"})  # one a call
-        self.plan = self.deployed = None
+        self.plan_id = self.deployed = None
         self.asked, self.others_asked, self.loaded, self.n_looks = [], [], [], 0
         self.metrics, self.adapter_revisions = ServingMetrics(), repeat("k1+r1")
         self.stats, self.scorer = RewardStats(), ComposedScorer(self, self)
 
     async def score(self, *known, deadline_s=3600, **options):
         options = CallOptions(deadline=deadline_s and time.monotonic() + deadline_s, **options)
-        return await self.scorer.score(sum(map(len, known)), pieces(*known), options)
+        return await self.scorer.score(sum(map(len, known)), feed(*known), options)
 
     async def ask(self, *texts, **options):
         return shown(await self.score(dict(enumerate(texts)), **options))
@@ -86,21 +86,21 @@ class Service:
         self.last_named = next(self.named, self.tokenizer)
         return ServedModel(model_info(encoder=self.last_named), self.engine)
 
-    async def observe(self, found):
+    async def send_stats(self, found):
         self.stats.record(found, self.metrics)
 
     async def reward_plan(self, deadline):
-        self.plan = self.deployed.id if self.deployed else ""
+        self.plan_id = self.deployed.id if self.deployed else ""
         return self.deployed
 
-    async def adapters(self, deadline):
+    async def fetch_adapters(self, deadline):
         return {"kind"}
 
     async def results(self, encodings, *options):
         self.asked.append(list(encodings))
         self.options, revision, heads = options, next(self.revisions), next(self.heads)
         await sleep(1)
-        self.plan = self.deployed.id if self.deployed else ""
+        self.plan_id = self.deployed.id if self.deployed else ""
         for i, e in encodings.items():
             if e.fingerprint != self.tokenizer:
                 yield i, errors.EncoderChanged("another encoder")
@@ -110,7 +110,7 @@ class Service:
                 source = f"m:{e.adapter}", f"k1+{revision}" if e.adapter else revision, "invariant"
                 yield i, Score(float(e.input_ids.sum()), 1, 0, False, 0, 0, *source)
 
-    async def answer(self, plan, questions, options):
+    async def fetch(self, plan, questions, options):
         self.others_asked.append([q.names for q in questions])
         await sleep(max(q.fields.get("takes_s", 0) for q in questions))
         usual = 1.0 if plan is self.deployed else errors.RevisionChanged("ask again")
@@ -124,7 +124,7 @@ def component(value):
     return failed_component("rule length", value) if failed else Component(value, "rule length")
 
 
-async def pieces(*known):
+async def feed(*known):
     """Conversations by index, ten seconds apart."""
     for i, piece in enumerate(known):
         yield await sleep(10 if i else 0, piece)
@@ -223,7 +223,7 @@ async def test_while_no_replica_answers_each_call_ends_at_its_own_deadline(servi
 
 
 async def test_a_stream_hands_on_what_is_there_while_the_rest_is_awaited(service):
-    stream = service.scorer.stream(2, pieces({1: "a"}, {0: "b"}), CallOptions())
+    stream = service.scorer.stream(2, feed({1: "a"}, {0: "b"}), CallOptions())
     assert [(i, len(service.asked)) async for i, _ in stream] == [(1, 1), (0, 2)]
 
 
@@ -232,7 +232,7 @@ async def test_an_unexpected_error_ends_a_call_and_a_stream(service):
     with pytest.raises(KeyError):
         await service.ask("a")
     with pytest.raises(KeyError):
-        await anext(service.scorer.stream(1, pieces({0: "a"}), CallOptions()))
+        await anext(service.scorer.stream(1, feed({0: "a"}), CallOptions()))
 
 
 @pytest.mark.parametrize("limit", ["WINDOW_ITEMS", "WINDOW_CHARS"])
@@ -241,7 +241,7 @@ async def test_a_large_call_is_held_in_a_few_windows_at_a_time(service, monkeypa
     texts = ["longer than a window", *map(chr, range(50, 110))]
     call = create_task(service.ask(*texts))
     await sleep(0.5)
-    assert len(service.asked) == scoring.WINDOWS
+    assert len(service.asked) == scoring.MAX_WINDOWS_PER_CALL
     assert await call == [sum(map(ord, text)) for text in texts]
     assert set(map(len, service.asked)) == {1, 2}
 
@@ -390,7 +390,7 @@ async def test_other_rewards_are_computed_while_the_model_scores(service):
 async def test_a_stream_waits_for_nothing_but_an_items_own_rewards(service):
     service.deploy(quality=MODEL, brief=RULE)
     options = CallOptions(fields=[{"takes_s": 100}, {}])
-    stream = service.scorer.stream(2, pieces({0: "a"}, {1: "b"}), options)
+    stream = service.scorer.stream(2, feed({0: "a"}, {1: "b"}), options)
     assert [(i, item.reward) async for i, item in stream] == [(1, 99), (0, 98)]
 
 
@@ -401,7 +401,7 @@ async def test_samples_without_a_model_component_are_neither_tokenized_nor_score
     service.deploy(brief={**RULE, "weight": 2})
     (score,) = await service.score({0: "x"}, rewards=["brief"])
     assert (score.reward, score.model, score.scoring_version) == (2, "", SCORING_VERSION)
-    stream = service.scorer.stream(1, pieces({0: "x"}), CallOptions())
+    stream = service.scorer.stream(1, feed({0: "x"}), CallOptions())
     assert [result async for result in stream] == [(0, score)]
     assert service.loaded == service.asked == []
     with pytest.raises(InvalidInput, match="has no reward model"):
@@ -422,7 +422,7 @@ async def test_all_components_of_a_total_use_one_weight_version(service):
     assert (score.reward, score.revision) == (99, "r2")
     assert service.others_asked == [[{"kind", "brief"}], [{"kind"}]], "rules run only once"
     service.revisions = chain(["r1"], repeat("r2"))
-    stream = service.scorer.stream(1, pieces({0: "a"}), CallOptions())
+    stream = service.scorer.stream(1, feed({0: "a"}), CallOptions())
     assert [result async for result in stream] == [(0, score)]
     service.revisions = repeat("r1")
     assert await service.ask("a", deadline_s=0.5) == ["revision_changed"]

@@ -166,12 +166,12 @@ def test_the_doctor_scores_a_chat_of_an_app_and_names_it_beside_a_missing_one(pl
 
 def test_a_full_disk_of_a_replicas_node_is_a_problem_though_it_serves(plain_app):
     def need(_, mib):
-        probes.LEAST_FREE_MIB = mib
+        probes.MIN_FREE_MIB = mib
 
     replica, _ = actors("Replica", plain_app).values()
     ray.get(replica.__ray_call__.remote(need, 2**50))
     now = snapshot(plain_app, PATIENCE_S)
-    ray.get(replica.__ray_call__.remote(need, probes.LEAST_FREE_MIB))
+    ray.get(replica.__ray_call__.remote(need, probes.MIN_FREE_MIB))
     (problem,) = [check for check in snapshot_checks(now) if check.state == "problem"]
     assert (now.serves, problem.name) == (True, "disk")
     assert "is full" in problem.found

@@ -1,4 +1,6 @@
-"""Commands stop before Ray starts if the installed packages cannot run a service."""
+"""Version compatibility: unusable package combinations, and pickles for earlier releases."""
+
+import pickle
 
 import pytest
 import ray
@@ -6,6 +8,7 @@ from click.testing import CliRunner
 
 from cluster.cli import main
 from cluster.serving import versions
+from cluster.serving.sleeping import ReplicaSyncState
 
 
 @pytest.mark.parametrize("command", ["demo", "serve --local"])
@@ -21,3 +24,10 @@ def test_ray_2_55_with_protobuf_7_stops_with_the_fix(monkeypatch, command):
 def test_working_combinations_are_accepted(monkeypatch, ray, protobuf):
     monkeypatch.setattr(versions, "version", {"ray": ray, "protobuf": protobuf}.get)
     versions.check_protobuf()
+
+
+def test_a_replicas_sync_state_is_pickled_under_the_name_that_earlier_releases_import():
+    state = ReplicaSyncState(1, "problem", "part")
+    pickled = pickle.dumps(state, protocol=0)
+    assert b"cluster.serving.sleeping\nResponse\n" in pickled
+    assert pickle.loads(pickled) == state

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
 
-from cluster.serving.batching.prefixes import PrefixKey, anchors
+from cluster.serving.batching.prefixes import PrefixKey, compute_anchors
 from cluster.types import Encoding
 
 PREFIXES_PER_REPLICA = 2048
@@ -31,7 +31,7 @@ class PrefixAffinity:
         prefixes = self._prefixes.setdefault(replica_id, OrderedDict())
         self._prefixes.move_to_end(replica_id)
         for encoding in encodings:
-            for key in anchors(encoding):
+            for key in compute_anchors(encoding):
                 prefixes[key] = None
                 prefixes.move_to_end(key)
         while len(prefixes) > PREFIXES_PER_REPLICA:
@@ -45,7 +45,7 @@ class PrefixAffinity:
 
     def find_replicas(self, encoding: Encoding) -> Collection[str]:
         """Return the replicas that have the longest known prefix of `encoding`."""
-        for key in anchors(encoding) if self._prefixes else ():
+        for key in compute_anchors(encoding) if self._prefixes else ():
             if replicas := {name for name, held in self._prefixes.items() if key in held}:
                 return replicas
         return set()

@@ -25,7 +25,7 @@ from cluster.serving.ray_private import (
     unchecked_handle,
 )
 
-CONTROLLER_CHECK_S = 1.0
+CONTROLLER_CHECK_INTERVAL_S = 1.0
 
 
 class AppHandle:
@@ -39,7 +39,7 @@ class AppHandle:
         self._watcher: asyncio.Task[None] | None = None
 
     @asynccontextmanager
-    async def call(self) -> AsyncIterator[DeploymentHandle[Any]]:
+    async def open_call(self) -> AsyncIterator[DeploymentHandle[Any]]:
         """Provide the handle for one call.
 
         Raises:
@@ -76,7 +76,7 @@ class AppHandle:
     async def _watch_controller(self) -> None:
         """Interrupt the calls in flight if the controller changes."""
         while self._calls:
-            await asyncio.sleep(CONTROLLER_CHECK_S)
+            await asyncio.sleep(CONTROLLER_CHECK_INTERVAL_S)
             try:
                 controller = await asyncio.to_thread(serve_controller)
             except Exception:  # the GCS may be restarting; check again later

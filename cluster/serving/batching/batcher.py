@@ -23,14 +23,21 @@ from cluster.rewards.health import Health
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.batching.affinity import PrefixAffinity
 from cluster.serving.batching.dispatcher import Dispatcher
-from cluster.serving.batching.job_calls import JobCalls as JobCalls
-from cluster.serving.batching.load_tracker import LoadTracker, QueueState, autoscaling_stats
-from cluster.serving.batching.request_table import PendingCall, QueuedSequence, RequestTable, Result
+from cluster.serving.batching.job_calls import JobCalls
+from cluster.serving.batching.load_tracker import LoadTracker, QueueState, make_autoscaling_stats
+from cluster.serving.batching.request_table import (
+    PendingCall,
+    QueuedSequence,
+    RequestTable,
+    SequenceResult,
+)
 from cluster.serving.batching.scheduler import Scheduler
-from cluster.serving.calls import Deadline, check_call_options, receive
+from cluster.serving.cached_call import CachedCall
+from cluster.serving.calls import check_call_options
+from cluster.serving.deadline import Deadline, receive
 from cluster.serving.logs import hide_retry_tracebacks
 from cluster.serving.metrics import ServingMetrics, Totals
-from cluster.serving.probes import CachedCall, ModelProbe
+from cluster.serving.probes import ModelProbe
 from cluster.serving.protocol import (
     BatchResult,
     ItemResult,
@@ -40,13 +47,13 @@ from cluster.serving.protocol import (
     to_bytes,
 )
 from cluster.serving.ray_metrics import RaySink
-from cluster.serving.ray_private import load_report_fails, on_one_loop, on_this_loop
+from cluster.serving.ray_private import has_autoscaling_stats_bug, on_one_loop, on_this_loop
 from cluster.serving.reward_stats import RewardStats
-from cluster.serving.sleeping import ASLEEP, SleepRecord
+from cluster.serving.sleeping import ASLEEP_MESSAGE, SleepRecord
 from cluster.types import EncodedBatch, ModelInfo
 
 NO_ADAPTERS: Mapping[str, Source] = MappingProxyType({})
-STALLED_S = 30.0
+STALL_TIMEOUT_S = 30.0
 """The batcher is restarted if it sends no queued work to an idle replica for this long."""
 
 
@@ -70,23 +77,23 @@ class Batcher:
         self._jobs = JobCalls()
         self._stats = RewardStats()
         self._load_tracker = LoadTracker(self._metrics, config.engine.token_budget, share_prompts)
-        keeps = share_prompts and config.engine.prompt_cache_mib != 0
-        self._affinity = PrefixAffinity(keeps)
+        has_prefix_cache = share_prompts and config.engine.prompt_cache_mib != 0
+        self._affinity = PrefixAffinity(has_prefix_cache)
         self._dispatcher = Dispatcher(
             replicas,
-            self._take,
+            self._form_batch,
             self._settle,
             config.scheduler.max_attempts,
             self._load_tracker,
             config.replica.stuck_after_s,
-            self._preferred,
+            self._find_preferred_replicas,
         )
-        self._sleep = SleepRecord(replicas.app_name)
-        self._asleep = 0
+        self._sleep_record = SleepRecord(replicas.app_name)
+        self._sleep_level = 0
         self._sleep_sync = CachedCall(self._read_sleep_state, 0.0)
         self._stalled_since = time.monotonic()
-        self._running: asyncio.Task[None] | None = None
-        if load_report_fails():
+        self._dispatch_task: asyncio.Task[None] | None = None
+        if has_autoscaling_stats_bug():
             self.record_autoscaling_stats = None  # type: ignore[method-assign, assignment]
 
     async def score_batch(
@@ -110,14 +117,14 @@ class Batcher:
             InvalidInput: The priority or the deadline is invalid.
             Overloaded: The queue is full.
         """
-        call = self._enter(batch, priority, deadline, wait)
+        call = self._admit(batch, priority, deadline, wait)
         try:
-            with self._jobs.running(job, call):
-                async for _ in call.parts():
+            with self._jobs.track(job, call):
+                async for _ in call.iter_completed():
                     pass
         finally:
-            self._table.leave(call)
-        return self._make_result(call.finished())
+            self._table.remove(call)
+        return self._make_result(call.get_all_results())
 
     async def score_bytes(self, request: bytes) -> bytes:
         """Run `score_batch` with pickled arguments, and return the pickled result."""
@@ -132,13 +139,13 @@ class Batcher:
         job: str | None = None,
     ) -> AsyncIterator[tuple[list[int], BatchResult]]:
         """Like `score_batch`, but yield (indices, results) as batches complete."""
-        call = self._enter(batch, priority, deadline, wait)
+        call = self._admit(batch, priority, deadline, wait)
         try:
-            with self._jobs.running(job, call):
-                async for index in call.parts():
-                    yield index, self._make_result(call.answered(index))
+            with self._jobs.track(job, call):
+                async for index in call.iter_completed():
+                    yield index, self._make_result(call.get_results(index))
         finally:
-            self._table.leave(call)
+            self._table.remove(call)
 
     async def plan(self) -> RewardPlan | None:
         """Return the plan of the composite reward, or None if the service has only its model."""
@@ -168,12 +175,12 @@ class Batcher:
             queued_items=len(self._scheduler),
             queued_tokens=queued,
             running_tokens=self._load_tracker.running_tokens,
-            replica_tokens_per_s=self._load_tracker.rate.tokens_per_s,
-            oldest_s=self._table.oldest_s(now),
-            since_dispatch_s=now - self._dispatcher.sent_at,
-            struck=tuple(self._dispatcher.pool.unresponsive()),
+            replica_tokens_per_s=self._load_tracker.drain_rate.tokens_per_s,
+            oldest_s=self._table.measure_oldest_age_s(now),
+            since_dispatch_s=now - self._dispatcher.last_sent_at,
+            struck=tuple(self._dispatcher.pool.list_unresponsive()),
             waiting_tokens=tokens - queued,
-            asleep=self._asleep,
+            asleep=self._sleep_level,
         )
 
     async def totals(self) -> Totals:
@@ -183,27 +190,27 @@ class Batcher:
     async def record_autoscaling_stats(self) -> dict[str, float]:
         """Report the load to `cluster.serving.autoscaling`. Serve calls this."""
         on_cpu = self._config.replica.backend == "engine" and self._config.engine.device == "cpu"
-        return autoscaling_stats(await self.state(), self._metrics.totals.forward_s, on_cpu)
+        return make_autoscaling_stats(await self.state(), self._metrics.totals.forward_s, on_cpu)
 
     async def check_health(self) -> None:
         """Raise if this process should be replaced. Serve calls this every second."""
-        if self._running is not None and self._running.done():
+        if self._dispatch_task is not None and self._dispatch_task.done():
             raise RuntimeError("the dispatcher has ended, so this batcher cannot score")
         state, pool = await self.state(), self._dispatcher.pool
-        self._metrics.queue(state.queued_items, state.queued_tokens)
-        self._metrics.progress(state.oldest_s, state.since_dispatch_s, len(state.struck))
-        self._metrics.asleep(self._asleep > 0)
-        self._sleep_sync.begin()
+        self._metrics.record_queue(state.queued_items, state.queued_tokens)
+        self._metrics.record_progress(state.oldest_s, state.since_dispatch_s, len(state.struck))
+        self._metrics.record_asleep(self._sleep_level > 0)
+        self._sleep_sync.start()
         self._sink.repeat_gauges()
         now = time.monotonic()
-        if state.queued_items and pool.idle() and not self._asleep:
-            self._stalled_since = max(self._stalled_since, self._dispatcher.moved_at)
+        if state.queued_items and pool.list_available() and not self._sleep_level:
+            self._stalled_since = max(self._stalled_since, self._dispatcher.last_progress_at)
         else:
             self._stalled_since = now
-        if now - self._stalled_since > STALLED_S and await pool.any_idle_answers():
+        if now - self._stalled_since > STALL_TIMEOUT_S and await pool.ping_available():
             raise RuntimeError(
                 f"{state.queued_items} items are queued for an idle replica, but none was sent for "
-                f"{STALLED_S:g} s"
+                f"{STALL_TIMEOUT_S:g} s"
             )
 
     async def follow(self) -> None:
@@ -211,14 +218,14 @@ class Batcher:
 
         Every health check does this too, in case a batcher missed the call.
         """
-        await self._sleep_sync.get_new()
+        await self._sleep_sync.get_fresh()
 
     async def _read_sleep_state(self) -> None:
-        self._asleep = (await asyncio.to_thread(self._sleep.read)).level
-        self._dispatcher.pause(self._asleep > 0)
+        self._sleep_level = (await asyncio.to_thread(self._sleep_record.read)).level
+        self._dispatcher.set_paused(self._sleep_level > 0)
 
     def _explain_timeout(self) -> str:
-        return f": {ASLEEP}" if self._asleep else ""
+        return f": {ASLEEP_MESSAGE}" if self._sleep_level else ""
 
     async def served(self) -> ServedModel:
         """Return the served model, for clients to load its tokenizer. Raises NotReady."""
@@ -231,48 +238,50 @@ class Batcher:
     async def weights_loaded(
         self, loads: Sequence[str], source: Source, adapters: Mapping[str, Source] = NO_ADAPTERS
     ) -> None:
-        """Record a replica's new weights before it uses them. See `RequestTable.loaded`."""
-        self._table.loaded(loads, {"": source, **adapters})
+        """Record a replica's new weights before it uses them. See `RequestTable.record_load`."""
+        self._table.record_load(loads, {"": source, **adapters})
 
     async def clear_cached_results(self) -> None:
         """Drop cached results, because the weights were replaced while the replicas slept."""
         self._table.clear_cached_results()
 
-    def _enter(
+    def _admit(
         self, batch: EncodedBatch, priority: int, deadline: Deadline | float | None, wait: bool
     ) -> PendingCall:
         """Register a call and queue its new sequences. An error leaves nothing of it behind."""
         check_call_options(priority)
         now = time.monotonic()
         call = PendingCall(len(batch), receive(deadline), now, self._explain_timeout)
-        tokens_per_s = self._load_tracker.drain_tokens_per_s(max(1, self._dispatcher.pool.n_busy()))
+        tokens_per_s = self._load_tracker.estimate_drain_rate(
+            max(1, self._dispatcher.pool.count_busy())
+        )
         try:
-            self._table.enter(
+            self._table.admit(
                 call, batch.encodings(), priority, now, wait=wait, tokens_per_s=tokens_per_s
             )
         except RewardError as error:
             self._metrics.error(error.code)
-            if self._asleep and isinstance(error, Overloaded):
-                full = f"{ASLEEP}. Its queue is full: {error.message}"
+            if self._sleep_level and isinstance(error, Overloaded):
+                full = f"{ASLEEP_MESSAGE}. Its queue is full: {error.message}"
                 raise Overloaded(full, retry_after_s=error.retry_after_s) from None
             raise
         if len(self._scheduler):
-            self._dispatcher.wake()
-        if self._running is None:
+            self._dispatcher.notify_work()
+        if self._dispatch_task is None:
             # In the request's context, Serve would cancel the dispatcher's calls with the request.
-            self._running = asyncio.create_task(self._dispatcher.run(), context=Context())
+            self._dispatch_task = asyncio.create_task(self._dispatcher.run(), context=Context())
         return call
 
     def _make_result(self, items: Sequence[ItemResult | RewardError]) -> BatchResult:
         result = BatchResult.from_items(items)
         return result if self._plan is None else replace(result, plan=self._plan.id)
 
-    def _preferred(self) -> Collection[str]:
+    def _find_preferred_replicas(self) -> Collection[str]:
         """Return the replicas that are expected to have the next request's prefix cached."""
-        first = self._scheduler.first()
+        first = self._scheduler.peek_first()
         return () if first is None else self._affinity.find_replicas(first.encoding)
 
-    def _take(self, replica_id: str | None) -> list[QueuedSequence]:
+    def _form_batch(self, replica_id: str | None) -> list[QueuedSequence]:
         """Fail the expired sequences, then form the next batch for `replica_id`."""
         now = time.monotonic()
         for sequence in self._scheduler.expire(now):
@@ -280,12 +289,12 @@ class Batcher:
         held = () if replica_id is None else self._affinity.get_prefixes(replica_id)
         batch = self._scheduler.take(held)
         for sequence in batch:
-            sequence.sent = now
+            sequence.sent_at = now
         if replica_id is not None:
             self._affinity.record(replica_id, [sequence.encoding for sequence in batch])
         return batch
 
-    def _settle(self, sequence: QueuedSequence, result: Result) -> None:
+    def _settle(self, sequence: QueuedSequence, result: SequenceResult) -> None:
         if isinstance(result, RewardError):
             self._metrics.error(result.code)
         self._table.settle(sequence, result, time.monotonic())

@@ -19,12 +19,12 @@ from ray.serve.handle import DeploymentHandle
 
 from cluster.errors import DeadlineExceeded, RewardError
 from cluster.rewards.plan import RewardPlan
-from cluster.serving.batching.app_handle import AppHandle as AppHandle
+from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.deadline import pause, send, within
 from cluster.serving.protocol import BatchResult, ServedModel, from_bytes, to_bytes
 from cluster.serving.retry import (
-    AnswerIncomplete,
-    being_cancelled,
+    IncompleteResponse,
+    is_being_cancelled,
     is_retryable,
     pause_s,
     unwrap_ray_error,
@@ -35,9 +35,9 @@ from cluster.types import EncodedBatch, Encoding, ModelInfo, Score
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Indexed = tuple[int, Score | RewardError]
+IndexedResult = tuple[int, Score | RewardError]
 
-WARN_EVERY_S = 10.0
+WARNING_INTERVAL_S = 10.0
 CALL_ENDED = RewardError("the call ended before the item was scored")
 
 
@@ -60,11 +60,11 @@ class BatcherClient:
             Overloaded or NotReady. Lost requests are always retried.
 
     Attributes:
-        plan: The id of the `RewardPlan` in the last response, or None before the first response.
+        plan_id: The id of the `RewardPlan` in the last response, or None before the first response.
     """
 
     def __init__(self, app: str, *, patient: bool = True) -> None:
-        self.plan: str | None = None
+        self.plan_id: str | None = None
         self._app = app
         self._patient = patient
         self._handle = AppHandle(app)
@@ -76,7 +76,7 @@ class BatcherClient:
         deadline: float | None,
         stream: bool = False,
         job: str | None = None,
-    ) -> AsyncIterator[Indexed]:
+    ) -> AsyncIterator[IndexedResult]:
         """Yield (index, result) exactly once for every key of `encodings`.
 
         Args:
@@ -86,7 +86,7 @@ class BatcherClient:
             stream: Whether to receive results as each batch completes.
             job: The caller's Ray job. The batcher drops its calls when it finishes.
         """
-        results: asyncio.Queue[Indexed] = asyncio.Queue()
+        results: asyncio.Queue[IndexedResult] = asyncio.Queue()
         options = SubmitOptions(priority, deadline, stream, job)
         task = asyncio.create_task(self._emit_all(dict(encodings), options, results.put_nowait))
         try:
@@ -106,41 +106,47 @@ class BatcherClient:
     async def reward_plan(self, deadline: float | None) -> RewardPlan | None:
         """Return the plan of the composite reward, or None if the service has only its model."""
         plan: RewardPlan | None = await self._call_with_retries(deadline, lambda h: h.plan.remote())
-        self.plan = "" if plan is None else plan.id
+        self.plan_id = "" if plan is None else plan.id
         return plan
 
-    async def observe(self, report: StatsReport) -> None:
+    async def send_stats(self, report: StatsReport) -> None:
         """Send reward statistics to the batcher, without retries."""
-        async with self._handle.call() as batcher:
-            await answered(batcher.observe.remote(to_bytes(report)))
+        async with self._handle.open_call() as batcher:
+            await await_response(batcher.observe.remote(to_bytes(report)))
 
-    async def adapters(self, deadline: float | None) -> set[str]:
+    async def fetch_adapters(self, deadline: float | None) -> set[str]:
         """Return the names of the adapters that any replica has."""
         return await self._call_with_retries(deadline, lambda h: h.adapters.remote())
 
     async def _emit_all(
-        self, pending: dict[int, Encoding], options: SubmitOptions, emit: Callable[[Indexed], None]
+        self,
+        pending: dict[int, Encoding],
+        options: SubmitOptions,
+        emit: Callable[[IndexedResult], None],
     ) -> None:
         """Emit a result for every item of `pending`, however this task ends."""
         final_error = CALL_ENDED
         try:
             final_error = await self._submit_with_retries(pending, options, emit)
         except Exception as error:
-            final_error = service_error(error)
+            final_error = to_reward_error(error)
         finally:
             for i in pending:
                 emit((i, final_error.at(i)))
 
     async def _submit_with_retries(
-        self, pending: dict[int, Encoding], options: SubmitOptions, emit: Callable[[Indexed], None]
+        self,
+        pending: dict[int, Encoding],
+        options: SubmitOptions,
+        emit: Callable[[IndexedResult], None],
     ) -> RewardError:
         """Submit and retry, and return the error for the items that remain pending."""
-        n_fruitless = 0
+        n_without_progress = 0
         for attempt in itertools.count():
-            failure: BaseException = AnswerIncomplete("the response lacks some items")
+            failure: BaseException = IncompleteResponse("the response lacks some items")
             n_submitted = len(pending)
             try:
-                async with self._handle.call() as batcher:
+                async with self._handle.open_call() as batcher:
                     async for i, item in self._submit(batcher, dict(pending), options):
                         if isinstance(item, RewardError) and item.retryable:
                             failure = item
@@ -148,17 +154,17 @@ class BatcherClient:
                             del pending[i]
                             emit((i, item.at(i) if isinstance(item, RewardError) else item))
             except (Exception, asyncio.CancelledError) as error:
-                if being_cancelled():
+                if is_being_cancelled():
                     raise
                 failure = unwrap_ray_error(error)
             if not pending:
                 return CALL_ENDED
             final = isinstance(failure, RewardError) and not self._patient
-            if final or not is_retryable(failure, n_fruitless):
-                return service_error(failure)
-            n_fruitless = 0 if len(pending) < n_submitted else n_fruitless + 1
+            if final or not is_retryable(failure, n_without_progress):
+                return to_reward_error(failure)
+            n_without_progress = 0 if len(pending) < n_submitted else n_without_progress + 1
             if not await pause(pause_s(failure, attempt), options.deadline):
-                return _timeout_error(failure)
+                return _make_timeout_error(failure)
             logger.info("requesting %d items again: %s", len(pending), failure)
         raise AssertionError("unreachable")
 
@@ -167,7 +173,7 @@ class BatcherClient:
         batcher: DeploymentHandle[Any],
         pending: Mapping[int, Encoding],
         options: SubmitOptions,
-    ) -> AsyncIterator[Indexed]:
+    ) -> AsyncIterator[IndexedResult]:
         """Send one request for `pending`, and yield its results under the same keys."""
         keys, encodings = list(pending), list(pending.values())
         batch = EncodedBatch.from_encodings(encodings)
@@ -176,17 +182,17 @@ class BatcherClient:
         if not options.stream:
             response = await within(_score_batch(batcher, to_bytes(request)), deadline)
             result: BatchResult = from_bytes(response)
-            self.plan = result.plan
-            for i, item in zip(keys, result.scores(encodings), strict=True):
+            self.plan_id = result.plan
+            for i, item in zip(keys, result.to_scores(encodings), strict=True):
                 yield i, item
             return
         parts: Any = batcher.options(stream=True).score_stream.remote(*request)
         try:
             while True:
                 index, part = await within(anext(parts), deadline)
-                self.plan = part.plan
+                self.plan_id = part.plan
                 part_encodings = [encodings[k] for k in index]
-                for k, item in zip(index, part.scores(part_encodings), strict=True):
+                for k, item in zip(index, part.to_scores(part_encodings), strict=True):
                     yield keys[k], item
         except StopAsyncIteration:
             return
@@ -200,21 +206,21 @@ class BatcherClient:
         with self._warn_while_waiting():
             for attempt in itertools.count():
                 try:
-                    async with self._handle.call() as batcher:
+                    async with self._handle.open_call() as batcher:
                         return await within(call(batcher), deadline)
                 except (Exception, asyncio.CancelledError) as error:
-                    if being_cancelled():
+                    if is_being_cancelled():
                         raise
                     failure = unwrap_ray_error(error)
                 if not is_retryable(failure, attempt):
-                    raise service_error(failure) from failure
+                    raise to_reward_error(failure) from failure
                 if not await pause(pause_s(failure, attempt), deadline):
-                    raise _timeout_error(failure) from failure
+                    raise _make_timeout_error(failure) from failure
         raise AssertionError("unreachable")
 
     @contextmanager
     def _warn_while_waiting(self) -> Iterator[None]:
-        """Log a warning every `WARN_EVERY_S`. A healthy batcher responds immediately."""
+        """Log a warning every `WARNING_INTERVAL_S`. A healthy batcher responds immediately."""
         loop, started = asyncio.get_running_loop(), time.monotonic()
         timer: asyncio.TimerHandle
 
@@ -226,9 +232,9 @@ class BatcherClient:
                 self._app,
                 time.monotonic() - started,
             )
-            timer = loop.call_later(WARN_EVERY_S, warn)
+            timer = loop.call_later(WARNING_INTERVAL_S, warn)
 
-        timer = loop.call_later(WARN_EVERY_S, warn)
+        timer = loop.call_later(WARNING_INTERVAL_S, warn)
         try:
             yield
         finally:
@@ -236,10 +242,10 @@ class BatcherClient:
 
 
 async def _score_batch(batcher: DeploymentHandle[Any], request: bytes) -> Any:
-    return await answered(batcher.score_bytes.remote(request))
+    return await await_response(batcher.score_bytes.remote(request))
 
 
-async def answered(response: Any) -> Any:
+async def await_response(response: Any) -> Any:
     """Await a deployment's response, and cancel the request if the caller is cancelled."""
     try:
         return await response
@@ -248,7 +254,7 @@ async def answered(response: Any) -> Any:
         raise
 
 
-def service_error(failure: BaseException) -> RewardError:
+def to_reward_error(failure: BaseException) -> RewardError:
     """Convert a permanent failure to the caller's error.
 
     An unexpected exception is only logged. It becomes a plain `RewardError`, which no substitute
@@ -260,5 +266,5 @@ def service_error(failure: BaseException) -> RewardError:
     return RewardError(f"the service failed: {type(failure).__name__}; see its log for details")
 
 
-def _timeout_error(failure: BaseException) -> RewardError:
+def _make_timeout_error(failure: BaseException) -> RewardError:
     return DeadlineExceeded(f"not scored in time; the last attempt ended with: {failure}")

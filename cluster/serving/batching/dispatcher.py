@@ -23,7 +23,7 @@ from ray.serve.handle import DeploymentHandle
 from cluster.errors import NotReady, RewardError
 from cluster.serving.batching.hedging import InFlight
 from cluster.serving.batching.load_tracker import LoadTracker
-from cluster.serving.batching.request_table import QueuedSequence, Result
+from cluster.serving.batching.request_table import QueuedSequence, SequenceResult
 from cluster.serving.batching.retries import (
     DispatchUnit,
     PoisonCache,
@@ -41,7 +41,7 @@ from cluster.serving.protocol import (
     from_bytes,
     to_bytes,
 )
-from cluster.serving.retry import being_cancelled, process_died, unwrap_ray_error
+from cluster.serving.retry import is_being_cancelled, is_process_lost, unwrap_ray_error
 from cluster.types import EncodedBatch
 
 logger = logging.getLogger("ray.serve.reward_cluster")
@@ -59,38 +59,38 @@ class Dispatcher:
 
     Args:
         replicas: The handle of the Replica deployment.
-        take: Forms the next batch for the given replica, or for no particular one.
+        form_batch: Forms the next batch for the given replica, or for no particular one.
         settle: Receives the result of each sequence.
         max_attempts: The number of failures after which a batch is split.
         load_tracker: Records the tokens in flight and the throughput.
         stuck_after_s: The upper bound of the hedging delay; see `InFlight`.
-        preferred: Returns the replicas to prefer for the next batch when loads are equal.
+        find_preferred: Returns the replicas to prefer for the next batch when loads are equal.
 
     Attributes:
-        sent_at: The `time.monotonic` at which the last batch was sent, or the start time.
-        moved_at: The `time.monotonic` of the last progress: work arrived while the dispatcher was
-            idle, or a batch was sent or returned.
+        last_sent_at: The `time.monotonic` at which the last batch was sent, or the start time.
+        last_progress_at: The `time.monotonic` of the last progress: work arrived while the
+            dispatcher was idle, or a batch was sent or returned.
     """
 
     def __init__(
         self,
         replicas: DeploymentHandle[Any],
-        take: Callable[[str | None], list[QueuedSequence]],
-        settle: Callable[[QueuedSequence, Result], None],
+        form_batch: Callable[[str | None], list[QueuedSequence]],
+        settle: Callable[[QueuedSequence, SequenceResult], None],
         max_attempts: int,
         load_tracker: LoadTracker,
         stuck_after_s: float,
-        preferred: Callable[[], Collection[str]] = tuple,
+        find_preferred: Callable[[], Collection[str]] = tuple,
     ) -> None:
-        self.sent_at = self.moved_at = time.monotonic()
+        self.last_sent_at = self.last_progress_at = time.monotonic()
         self._score = replicas.options(method_name="score_bytes")
         self._hold = replicas.options(method_name="hold")
         self._served = replicas.options(method_name="served")
-        self._take = take
-        self._preferred = preferred
+        self._form_batch = form_batch
+        self._find_preferred = find_preferred
         self._settle = settle
         self._load_tracker = load_tracker
-        self._in_flight = InFlight(replicas, self._hedge, load_tracker.speed, stuck_after_s)
+        self._in_flight = InFlight(replicas, self._hedge, load_tracker.compute_rate, stuck_after_s)
         self.pool = self._in_flight.pool
         self._retries = RetryQueue(max_attempts)
         self._poison = PoisonCache()
@@ -100,18 +100,18 @@ class Dispatcher:
         self._capacity_freed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def wake(self) -> None:
+    def notify_work(self) -> None:
         """Signal that there may be work to dispatch."""
         if not self._has_work.is_set():
-            self.moved_at = time.monotonic()
+            self.last_progress_at = time.monotonic()
         self._has_work.set()
 
-    def pause(self, asleep: bool) -> None:
+    def set_paused(self, asleep: bool) -> None:
         """Pause dispatching if the replicas are `asleep`, and resume it otherwise."""
         if asleep:
             self._awake.clear()
         elif not self._awake.is_set():
-            self.moved_at = time.monotonic()
+            self.last_progress_at = time.monotonic()
             self._awake.set()
 
     async def run(self) -> None:
@@ -121,9 +121,9 @@ class Dispatcher:
                 await self._has_work.wait()
                 await self._awake.wait()
                 self._capacity_freed.clear()
-                replica_id = self.pool.choose(self._preferred())
+                replica_id = self.pool.choose(self._find_preferred())
                 if replica_id is None:
-                    await self._wait_for_a_replica()
+                    await self._wait_for_first_replica()
                 elif unit := self._take_unit(replica_id):
                     task = asyncio.create_task(self._dispatch(replica_id, unit))
                     self._tasks.add(task)
@@ -134,7 +134,7 @@ class Dispatcher:
         finally:
             self.pool.close()
 
-    async def _wait_for_a_replica(self) -> None:
+    async def _wait_for_first_replica(self) -> None:
         """Make a call that Serve holds until a replica runs, or fails if none can start."""
         try:
             async with asyncio.timeout(STARTUP_POLL_S):
@@ -159,7 +159,7 @@ class Dispatcher:
             return None
         unit = self._retries.pop_for(replica_id)
         if unit is None:
-            sequences = self._take(replica_id)
+            sequences = self._form_batch(replica_id)
             if not sequences and not self._retries:
                 self._has_work.clear()
             sequences = [sequence for sequence in sequences if not self._reject_if_poison(sequence)]
@@ -175,9 +175,9 @@ class Dispatcher:
     async def _dispatch(self, replica_id: str, unit: DispatchUnit) -> None:
         """Make one attempt at `unit`. Afterwards, each of its sequences is settled or requeued."""
         sequences, is_suspect = list(unit.sequences), unit.failures > 0
-        self._in_flight.begin(replica_id, unit, alone=is_suspect)
-        self.sent_at = self.moved_at = time.monotonic()
-        unique_tokens = self._load_tracker.sent(sequences)
+        self._in_flight.record_start(replica_id, unit, alone=is_suspect)
+        self.last_sent_at = self.last_progress_at = time.monotonic()
+        unique_tokens = self._load_tracker.record_sent(sequences)
         failure: BaseException | None = None
         try:
             batch = EncodedBatch.from_encodings([sequence.encoding for sequence in sequences])
@@ -185,25 +185,25 @@ class Dispatcher:
             result: BatchResult = from_bytes(response)
             assert len(result) == len(sequences), "a replica must return one result per item"
         except (Exception, asyncio.CancelledError) as error:
-            if isinstance(error, asyncio.CancelledError) and being_cancelled():
+            if isinstance(error, asyncio.CancelledError) and is_being_cancelled():
                 raise
             failure = error
         finally:
-            self._in_flight.end(replica_id, unit, alone=is_suspect)
-            self._load_tracker.back(unique_tokens)
-            self.moved_at = time.monotonic()
+            self._in_flight.record_end(replica_id, unit, alone=is_suspect)
+            self._load_tracker.record_finished(unique_tokens)
+            self.last_progress_at = time.monotonic()
             self._capacity_freed.set()
         if failure is not None and self._should_reroute(failure, replica_id):
             self.pool.suspend(replica_id)
             asyncio.get_running_loop().call_later(SUSPENSION_S, self.pool.resume, replica_id)
             self._retries.requeue(unit, conclusive=False)
-            self.wake()
+            self.notify_work()
         elif failure is not None:
             self._handle_failure(unit, sequences, failure, alone=is_suspect)
         elif not unit.done:
             unit.done = True
             self._settle_results(sequences, result)
-            self._load_tracker.answered(sequences, result, unique_tokens)
+            self._load_tracker.record_result(sequences, result, unique_tokens)
 
     async def _send(self, replica_id: str, batch: bytes, unit: DispatchUnit, alone: bool) -> Any:
         """Send a batch. If `alone`, first wait until the replica has no batch from any batcher."""
@@ -232,9 +232,9 @@ class Dispatcher:
 
     def _settle_results(self, sequences: Sequence[QueuedSequence], result: BatchResult) -> None:
         now = time.monotonic()
-        for sequence, item in zip(sequences, result.items(), strict=True):
+        for sequence, item in zip(sequences, result.to_items(), strict=True):
             if isinstance(item, ItemResult):
-                item = item._replace(queue_s=max(0.0, now - sequence.entered - result.wall_s))
+                item = item._replace(queue_s=max(0.0, now - sequence.entered_at - result.wall_s))
             self._settle(sequence, item)
 
     def _handle_failure(
@@ -256,19 +256,19 @@ class Dispatcher:
             unit.failures,
             error,
         )
-        self._load_tracker.lost()
+        self._load_tracker.record_retry()
         sequence = self._retries.requeue(unit, verdict.conclusive)
         if sequence is not None:
             final_error = make_final_error(error, unit.failures)
-            if process_died(error):
+            if is_process_lost(error):
                 self._poison.add(sequence.key, final_error, time.monotonic())
             self._settle(sequence, final_error)
-        self.wake()
+        self.notify_work()
 
     def _hedge(self, unit: DispatchUnit) -> None:
-        self._load_tracker.lost()
+        self._load_tracker.record_retry()
         self._retries.put(unit)
-        self.wake()
+        self.notify_work()
         self._capacity_freed.set()
 
     def _reject(
@@ -282,7 +282,7 @@ class Dispatcher:
     def _reject_all(self, message: str) -> None:
         """Fail every queued sequence with `NotReady`, which clients retry."""
         sequences = self._retries.clear()
-        while batch := self._take(None):
+        while batch := self._form_batch(None):
             sequences += batch
         self._has_work.clear()
         for sequence in sequences:

@@ -46,7 +46,7 @@ class InFlight:
         self._stuck_after_s = stuck_after_s
         self._units: dict[str, list[DispatchUnit]] = {}
 
-    def begin(self, replica_id: str, unit: DispatchUnit, alone: bool) -> None:
+    def record_start(self, replica_id: str, unit: DispatchUnit, alone: bool) -> None:
         """Record that `unit` is sent to a replica, which is reserved for it if `alone`."""
         if alone:
             self.pool.reserve(replica_id)
@@ -54,8 +54,8 @@ class InFlight:
         self._units.setdefault(replica_id, []).append(unit)
         self.pool.record_sent(replica_id)
 
-    def end(self, replica_id: str, unit: DispatchUnit, alone: bool) -> None:
-        """Record that an attempt has finished or failed. The arguments match those of `begin`."""
+    def record_end(self, replica_id: str, unit: DispatchUnit, alone: bool) -> None:
+        """Record that an attempt has finished or failed. Pass the arguments of `record_start`."""
         if alone:
             self.pool.release(replica_id)
         unit.replica_ids.discard(replica_id)

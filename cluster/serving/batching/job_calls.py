@@ -13,10 +13,10 @@ from contextlib import contextmanager
 
 from cluster.errors import Cancelled
 from cluster.serving.batching.request_table import PendingCall
-from cluster.serving.ray_session import finished_jobs
+from cluster.serving.ray_jobs import list_finished_jobs
 
 logger = logging.getLogger("ray.serve.reward_cluster")
-SWEEP_S = 2.0
+SWEEP_INTERVAL_S = 2.0
 
 
 class JobCalls:
@@ -27,7 +27,7 @@ class JobCalls:
         self._sweeping: asyncio.Task[None] | None = None
 
     @contextmanager
-    def running(self, job: str | None, call: PendingCall) -> Iterator[None]:
+    def track(self, job: str | None, call: PendingCall) -> Iterator[None]:
         """Register `call` for the duration of the block. A call without a job is never dropped."""
         if not job:
             yield
@@ -45,14 +45,14 @@ class JobCalls:
     async def _sweep(self) -> None:
         """Cancel the calls of finished jobs until no registered call is left."""
         while self._calls:
-            await asyncio.sleep(SWEEP_S)
+            await asyncio.sleep(SWEEP_INTERVAL_S)
             try:
-                finished = await asyncio.to_thread(finished_jobs)
+                finished = await asyncio.to_thread(list_finished_jobs)
             except Exception:
                 logger.warning("cannot tell which Ray jobs have finished", exc_info=True)
                 continue
             for job in finished & self._calls.keys():
                 logger.info("dropping %d calls of finished job %s", len(self._calls[job]), job)
                 for call in self._calls[job]:
-                    call.end(Cancelled("the caller's Ray job has finished"))
+                    call.fail_remaining(Cancelled("the caller's Ray job has finished"))
         self._sweeping = None

@@ -23,57 +23,57 @@ class LoadTracker:
 
     def __init__(self, metrics: ServingMetrics, token_budget: int, share_prompts: bool) -> None:
         self.running_tokens = 0
-        self.rate, self.speed = ReplicaRate(), ReplicaRate()
+        self.drain_rate, self.compute_rate = ReplicaRate(), ReplicaRate()
         self._metrics = metrics
         self._token_budget = token_budget
         self._share_prompts = share_prompts
 
-    def sent(self, sequences: Sequence[QueuedSequence]) -> int:
+    def record_sent(self, sequences: Sequence[QueuedSequence]) -> int:
         """Record that a batch is sent, and return its unique tokens for `back`."""
         encodings = [sequence.encoding for sequence in sequences]
         total = sum(encoding.n_tokens for encoding in encodings)
         unique = count_unique_tokens(encodings) if self._share_prompts else total
-        self._metrics.batch_cut(total, unique, self._token_budget)
+        self._metrics.record_batch_formed(total, unique, self._token_budget)
         self.running_tokens += unique
         return unique
 
-    def back(self, unique: int) -> None:
+    def record_finished(self, unique: int) -> None:
         """Record that a batch is no longer in flight, whether it was scored or lost."""
         self.running_tokens -= unique
 
-    def answered(
+    def record_result(
         self, sequences: Sequence[QueuedSequence], result: BatchResult, unique: int
     ) -> None:
         """Record the result of a batch."""
         forward_s = result.wall_s
         scored = [i for i in range(len(result)) if i not in result.errors]
         now = time.monotonic()
-        self.rate.add(unique, forward_s)
-        self.speed.add(result.computed_tokens or unique, forward_s)
-        self._metrics.batch_done(
+        self.drain_rate.add(unique, forward_s)
+        self.compute_rate.add(result.computed_tokens or unique, forward_s)
+        self._metrics.record_batch_scored(
             sum(sequences[i].encoding.n_tokens for i in scored),
-            max(0.0, now - min(t.entered for t in sequences) - forward_s),
+            max(0.0, now - min(t.entered_at for t in sequences) - forward_s),
             forward_s,
             result.rewards_N[scored].tolist(),
         )
 
-    def drain_tokens_per_s(self, n_replicas: int) -> float:
+    def estimate_drain_rate(self, n_replicas: int) -> float:
         """Return the unique tokens per second that busy replicas score, or 0 if it is unknown.
 
         This is capacity and not recent throughput, which is low after a quiet moment.
         """
-        return n_replicas * self.rate.tokens_per_s
+        return n_replicas * self.drain_rate.tokens_per_s
 
-    def lost(self) -> None:
+    def record_retry(self) -> None:
         """Record that a batch will be retried."""
-        self._metrics.retry()
+        self._metrics.record_retry()
 
 
-WAITING = "waiting_tokens"
-RATE = "replica_tokens_per_s"
-FORWARD = "forward_seconds"
-ASLEEP = "asleep"
-ON_CPU = "on_cpu"
+WAITING_TOKENS_KEY = "waiting_tokens"
+TOKENS_PER_S_KEY = "replica_tokens_per_s"
+FORWARD_S_KEY = "forward_seconds"
+ASLEEP_KEY = "asleep"
+ON_CPU_KEY = "on_cpu"
 """The keys of the statistics that a batcher reports to the autoscaling policy."""
 
 
@@ -103,7 +103,7 @@ class QueueState:
     asleep: int = 0
 
 
-def autoscaling_stats(
+def make_autoscaling_stats(
     state: QueueState, forward_s: float, on_cpu: bool = False
 ) -> dict[str, float]:
     """Return the statistics that the batcher reports to the autoscaler.
@@ -113,11 +113,13 @@ def autoscaling_stats(
         on_cpu: Whether the model is configured to run on the CPU.
     """
     return {
-        WAITING: float(state.waiting_tokens + state.queued_tokens + state.running_tokens),
-        RATE: float(state.replica_tokens_per_s),
-        FORWARD: float(forward_s),
-        ASLEEP: float(state.asleep),
-        ON_CPU: float(on_cpu),
+        WAITING_TOKENS_KEY: float(
+            state.waiting_tokens + state.queued_tokens + state.running_tokens
+        ),
+        TOKENS_PER_S_KEY: float(state.replica_tokens_per_s),
+        FORWARD_S_KEY: float(forward_s),
+        ASLEEP_KEY: float(state.asleep),
+        ON_CPU_KEY: float(on_cpu),
     }
 
 

@@ -15,7 +15,7 @@ PrefixKey = int
 BLOCK_TOKENS = 64
 
 
-def shareable_blocks(encoding: Encoding) -> dict[PrefixKey, int]:
+def find_shareable_blocks(encoding: Encoding) -> dict[PrefixKey, int]:
     """Return the length of each block that another sequence could share, by its key.
 
     Blocks end at multiples of `BLOCK_TOKENS` and at the end of the prompt, so that responses share
@@ -41,13 +41,13 @@ def count_unique_tokens(encodings: Iterable[Encoding]) -> int:
     shared: dict[PrefixKey, int] = {}
     n_own = 0
     for encoding in encodings:
-        blocks = shareable_blocks(encoding)
+        blocks = find_shareable_blocks(encoding)
         shared |= blocks
         n_own += encoding.n_tokens - sum(blocks.values())
     return n_own + sum(shared.values())
 
 
-def anchors(encoding: Encoding) -> dict[PrefixKey, int]:
+def compute_anchors(encoding: Encoding) -> dict[PrefixKey, int]:
     """Return the lengths of a few prefixes by their keys, longest first, to look sequences up by.
 
     They are the prompt and the prefixes of 1, 2, 4, ... blocks. Two sequences that share at least

@@ -30,7 +30,7 @@ UNAVAILABLE_LOAD = 1_000
 """The load assigned to a replica that must not receive batches."""
 
 
-class Pingable(Protocol):
+class PingableReplica(Protocol):
     """A running replica; see `DirectReplica`."""
 
     @property
@@ -50,7 +50,7 @@ class ReplicaPool:
     def __init__(self, handle: Any, on_unresponsive: Callable[[str], None]) -> None:
         self._deployment = handle.app_name, handle.deployment_name
         self._on_unresponsive = on_unresponsive
-        self._replicas: dict[str, Pingable] = {}
+        self._replicas: dict[str, PingableReplica] = {}
         self._n_in_flight: Counter[str] = Counter()
         self._n_suspensions: Counter[str] = Counter()
         self._reserved: set[str] = set()
@@ -76,21 +76,23 @@ class ReplicaPool:
         """Return whether the replica can take another batch now."""
         return self._get_load(replica_id) < MAX_BATCHES_PER_REPLICA
 
-    def n_busy(self) -> int:
+    def count_busy(self) -> int:
         """Return the number of replicas with a batch in flight. Under overload, all have one."""
         return len(self._n_in_flight)
 
-    def idle(self) -> list[str]:
+    def list_available(self) -> list[str]:
         """Return the known replicas that can take another batch."""
         return [replica_id for replica_id in self._replicas if self.has_capacity(replica_id)]
 
     def has_alternative_to(self, replica_id: str) -> bool:
         """Return whether another replica is running, responsive and not suspended."""
-        return bool(self._replicas.keys() - {replica_id, *self.unresponsive()})
+        return bool(self._replicas.keys() - {replica_id, *self.list_unresponsive()})
 
-    async def any_idle_answers(self) -> bool:
+    async def ping_available(self) -> bool:
         """Ping the replicas that have capacity, and return whether any of them responds."""
-        pings = [asyncio.ensure_future(self._replicas[each].ping()) for each in self.idle()]
+        pings = [
+            asyncio.ensure_future(self._replicas[each].ping()) for each in self.list_available()
+        ]
         if not pings:
             return False
         done, pending = await asyncio.wait(pings, timeout=PING_TIMEOUT_S)
@@ -98,7 +100,7 @@ class ReplicaPool:
             ping.cancel()
         return any(ping.exception() is None for ping in done)
 
-    def unresponsive(self) -> list[str]:
+    def list_unresponsive(self) -> list[str]:
         """Return the replicas that get no batches because they are unresponsive or suspended."""
         return sorted(self._unresponsive | {i for i, n in self._n_suspensions.items() if n})
 
@@ -146,7 +148,7 @@ class ReplicaPool:
             else self._n_in_flight[replica_id]
         )
 
-    async def _monitor(self, replica_id: str, replica: Pingable) -> None:
+    async def _monitor(self, replica_id: str, replica: PingableReplica) -> None:
         """Ping the replica while it has a batch in flight or is unresponsive."""
         try:
             while True:
@@ -166,7 +168,7 @@ class ReplicaPool:
             self._last_response_at.pop(replica_id, None)
             del self._monitors[replica_id]
 
-    async def _ping(self, replica_id: str, replica: Pingable) -> None:
+    async def _ping(self, replica_id: str, replica: PingableReplica) -> None:
         ping = asyncio.ensure_future(replica.ping())
         try:
             done, _ = await asyncio.wait([ping], timeout=PING_TIMEOUT_S)

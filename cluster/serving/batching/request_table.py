@@ -17,8 +17,8 @@ from cluster.serving.batching.scheduler import Scheduler
 from cluster.serving.protocol import ItemResult, Source
 from cluster.types import Encoding
 
-Key = bytes
-Result = ItemResult | RewardError
+SequenceKey = bytes
+SequenceResult = ItemResult | RewardError
 MAX_CACHED_RESULTS = 200_000
 """The maximum number of cached results, which take about 100 MB."""
 MAX_LOADS = 10_000
@@ -33,23 +33,23 @@ class QueuedSequence:
 
     Attributes:
         deadline: The latest deadline of its waiters, or None if one of them has none.
-        entered: The time at which its first call arrived.
+        entered_at: The time at which its first call arrived.
         waiters: The calls that wait for it, each with the sequence's index in that call.
-        sent: The time at which it was sent to a replica, or None while it is queued.
+        sent_at: The time at which it was sent to a replica, or None while it is queued.
     """
 
     encoding: Encoding
-    key: Key
+    key: SequenceKey
     priority: int
     deadline: float | None
-    entered: float
+    entered_at: float
     waiters: list[tuple[PendingCall, int]] = field(default_factory=list)
-    sent: float | None = None
+    sent_at: float | None = None
 
     def can_join(self, priority: int, now: float) -> bool:
         """Return whether a call of this priority can join without being delayed."""
-        if self.sent is not None:
-            return now - self.sent < MAX_JOIN_AGE_S
+        if self.sent_at is not None:
+            return now - self.sent_at < MAX_JOIN_AGE_S
         return priority <= self.priority
 
     def join(self, call: PendingCall, index: int) -> None:
@@ -65,27 +65,27 @@ class PendingCall:
     Args:
         n: The number of items.
         deadline: The time at which unfinished items expire, if any.
-        entered: The time at which the call arrived.
-        why_late: Returns text to append to the `DeadlineExceeded` message.
+        entered_at: The time at which the call arrived.
+        explain_timeout: Returns text to append to the `DeadlineExceeded` message.
     """
 
     def __init__(
         self,
         n: int,
         deadline: float | None,
-        entered: float = 0.0,
-        why_late: Callable[[], str] = str,
+        entered_at: float = 0.0,
+        explain_timeout: Callable[[], str] = str,
     ) -> None:
-        self.results: list[Result | None] = [None] * n
+        self.results: list[SequenceResult | None] = [None] * n
         self.sequences: list[QueuedSequence | None] = [None] * n
         self.deadline = deadline
-        self.entered = entered
-        self._why_late = why_late
+        self.entered_at = entered_at
+        self._explain_timeout = explain_timeout
         self._n_pending = n
         self._new_indices: list[int] = []
         self._changed = asyncio.Event()
 
-    def put(self, index: int, result: Result) -> None:
+    def set_result(self, index: int, result: SequenceResult) -> None:
         """Set the result of an item, unless it already has one."""
         if self.results[index] is None:
             self.results[index] = result
@@ -93,7 +93,7 @@ class PendingCall:
             self._new_indices.append(index)
             self._changed.set()
 
-    async def parts(self) -> AsyncIterator[list[int]]:
+    async def iter_completed(self) -> AsyncIterator[list[int]]:
         """Yield the indices of new results until every item has finished or expired."""
         while self._n_pending or self._new_indices:
             try:
@@ -101,26 +101,26 @@ class PendingCall:
                     await self._changed.wait()
             except TimeoutError:
                 message = "the deadline passed before the item was scored"
-                self.end(DeadlineExceeded(message + self._why_late()))
+                self.fail_remaining(DeadlineExceeded(message + self._explain_timeout()))
             self._changed.clear()
             new, self._new_indices = self._new_indices, []
             yield new
 
-    def answered(self, indices: Sequence[int]) -> list[Result]:
+    def get_results(self, indices: Sequence[int]) -> list[SequenceResult]:
         """Return the results for indices that `parts` yielded."""
         return [result for i in indices if (result := self.results[i]) is not None]
 
-    def finished(self) -> list[Result]:
+    def get_all_results(self) -> list[SequenceResult]:
         """Return all results of a finished call, in request order."""
         results = [result for result in self.results if result is not None]
         assert len(results) == len(self.results), "the call has not finished"
         return results
 
-    def end(self, error: RewardError) -> None:
+    def fail_remaining(self, error: RewardError) -> None:
         """Finish the call by giving `error` to every item that has no result."""
         for i, result in enumerate(self.results):
             if result is None:
-                self.put(i, error)
+                self.set_result(i, error)
 
 
 class RequestTable:
@@ -140,12 +140,12 @@ class RequestTable:
     def __init__(self, dedupe_s: float, scheduler: Scheduler[QueuedSequence]) -> None:
         self._dedupe_s = dedupe_s
         self._scheduler = scheduler
-        self._pending: dict[Key, QueuedSequence] = {}
-        self._cache: OrderedDict[Key, tuple[float, ItemResult]] = OrderedDict()
+        self._pending: dict[SequenceKey, QueuedSequence] = {}
+        self._cache: OrderedDict[SequenceKey, tuple[float, ItemResult]] = OrderedDict()
         self._sources: dict[str, Source] = {}  # by adapter
         self._loads: OrderedDict[str, None] = OrderedDict()
 
-    def enter(
+    def admit(
         self,
         call: PendingCall,
         items: Sequence[Encoding],
@@ -168,41 +168,45 @@ class RequestTable:
         try:
             for i, encoding in enumerate(items):
                 if not encoding.n_tokens:
-                    call.put(i, InvalidInput("the item has no tokens; give at least one id", i))
+                    call.set_result(
+                        i, InvalidInput("the item has no tokens; give at least one id", i)
+                    )
                     continue
-                key = sequence_key(encoding)
+                key = compute_sequence_key(encoding)
                 if (cached := self._cache.get(key)) is not None:
-                    call.put(i, cached[1]._replace(queue_s=0.0, forward_s=0.0))
+                    call.set_result(i, cached[1]._replace(queue_s=0.0, forward_s=0.0))
                     continue
                 sequence = self._pending.get(key)
                 if sequence is None or not sequence.can_join(priority, now):
-                    sequence = QueuedSequence(encoding, key, priority, call.deadline, call.entered)
+                    sequence = QueuedSequence(
+                        encoding, key, priority, call.deadline, call.entered_at
+                    )
                     self._pending[key] = sequence
                     new_sequences.append(sequence)
                 sequence.join(call, i)
                 call.sequences[i] = sequence
-            self._scheduler.add(new_sequences, call.entered, tokens_per_s, wait=wait)
+            self._scheduler.add(new_sequences, call.entered_at, tokens_per_s, wait=wait)
         except BaseException:
-            self.leave(call)
+            self.remove(call)
             raise
 
-    def settle(self, sequence: QueuedSequence, result: Result, now: float) -> None:
+    def settle(self, sequence: QueuedSequence, result: SequenceResult, now: float) -> None:
         """Deliver `result` to every call waiting for `sequence`. Only rewards are cached."""
         self._remove_pending(sequence)
         waiters, sequence.waiters = sequence.waiters, []
         for call, i in waiters:
-            call.put(i, _adjust_queue_time(call, result, now))
+            call.set_result(i, _adjust_queue_time(call, result, now))
         if not isinstance(result, ItemResult):
             return
         adapter = sequence.encoding.adapter
         if result.load not in self._loads:
-            self.loaded([result.load], {adapter: result.source})
+            self.record_load([result.load], {adapter: result.source})
         elif result.load == next(reversed(self._loads)):
             self._sources.setdefault(adapter, result.source)
         if result.source == self._sources.get(adapter):
             self._cache[sequence.key] = (now + self._dedupe_s, result)
 
-    def loaded(self, loads: Sequence[str], sources: Mapping[str, Source]) -> None:
+    def record_load(self, loads: Sequence[str], sources: Mapping[str, Source]) -> None:
         """Record that a replica has loaded new weights, and drop the results of other weights.
 
         The newest load is the target of a rolling update. Results of earlier loads come from
@@ -226,21 +230,21 @@ class RequestTable:
         """Drop the results that are cached for retries."""
         self._cache.clear()
 
-    def leave(self, call: PendingCall) -> None:
+    def remove(self, call: PendingCall) -> None:
         """Remove a finished or abandoned call, and dequeue the sequences that only it waited for.
 
         Sequences in flight stay pending, so that a retry can join them.
         """
         for sequence in {id(s): s for s in call.sequences if s is not None and s.waiters}.values():
             sequence.waiters = [waiter for waiter in sequence.waiters if waiter[0] is not call]
-            if not sequence.waiters and sequence.sent is None:
+            if not sequence.waiters and sequence.sent_at is None:
                 self._remove_pending(sequence)
                 self._scheduler.cancel(sequence)
 
-    def oldest_s(self, now: float) -> float:
+    def measure_oldest_age_s(self, now: float) -> float:
         """Return the age of the oldest pending sequence, or 0 if there is none."""
         first = next(iter(self._pending.values()), None)
-        return 0.0 if first is None else now - first.entered
+        return 0.0 if first is None else now - first.entered_at
 
     def _remove_pending(self, sequence: QueuedSequence) -> None:
         if self._pending.get(sequence.key) is sequence:
@@ -252,15 +256,15 @@ class RequestTable:
             cache.popitem(last=False)
 
 
-def _adjust_queue_time(call: PendingCall, result: Result, now: float) -> Result:
+def _adjust_queue_time(call: PendingCall, result: SequenceResult, now: float) -> SequenceResult:
     """Cap the queue time in `result` at the time that this call has actually waited."""
     if not isinstance(result, ItemResult):
         return result
-    waited_s = max(0.0, now - call.entered - result.forward_s)
+    waited_s = max(0.0, now - call.entered_at - result.forward_s)
     return result._replace(queue_s=min(result.queue_s, waited_s))
 
 
-def sequence_key(encoding: Encoding) -> Key:
+def compute_sequence_key(encoding: Encoding) -> SequenceKey:
     """Return a key that is equal for encodings with the same result.
 
     It covers the token ids, the prompt length and the adapter. It also covers the encoder's

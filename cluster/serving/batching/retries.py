@@ -15,14 +15,14 @@ from typing import NamedTuple
 from ray.exceptions import RayTaskError
 
 from cluster.errors import RewardError, ScoringFailed
-from cluster.serving.batching.request_table import Key, QueuedSequence
+from cluster.serving.batching.request_table import QueuedSequence, SequenceKey
 from cluster.serving.protocol import (
     NotBegun,
 )
-from cluster.serving.retry import process_died
+from cluster.serving.retry import is_process_lost
 
 
-class Verdict(NamedTuple):
+class FailureVerdict(NamedTuple):
     """How much a failure reveals about its batch.
 
     Attributes:
@@ -34,7 +34,7 @@ class Verdict(NamedTuple):
     conclusive: bool
 
 
-def classify_failure(error: BaseException, alone: bool) -> Verdict:
+def classify_failure(error: BaseException, alone: bool) -> FailureVerdict:
     """Decide whether a batch is to blame for `error`.
 
     A batch that never started is not to blame. A batch whose forward pass raised is. A batch whose
@@ -42,10 +42,10 @@ def classify_failure(error: BaseException, alone: bool) -> Verdict:
     """
     cause = get_cause(error)
     if isinstance(cause, NotBegun):
-        return Verdict(False, False)
-    if process_died(cause) or isinstance(cause, asyncio.CancelledError):
-        return Verdict(True, alone)
-    return Verdict(True, True)
+        return FailureVerdict(False, False)
+    if is_process_lost(cause) or isinstance(cause, asyncio.CancelledError):
+        return FailureVerdict(True, alone)
+    return FailureVerdict(True, True)
 
 
 def make_final_error(error: BaseException, failures: int) -> ScoringFailed:
@@ -56,12 +56,12 @@ def make_final_error(error: BaseException, failures: int) -> ScoringFailed:
     """
     reason = (
         "its replica died"
-        if process_died(error)
+        if is_process_lost(error)
         else f"{type(get_cause(error)).__name__} was raised"
     )
     return ScoringFailed(
         f"scoring this item failed {failures} times because {reason}; see the service's log"
-    ).blame_sample(process_died(error))
+    ).blame_sample(is_process_lost(error))
 
 
 def get_cause(error: BaseException) -> BaseException:
@@ -69,9 +69,9 @@ def get_cause(error: BaseException) -> BaseException:
     return error.cause if isinstance(error, RayTaskError) else error
 
 
-POISON_S = 600.0
+POISON_TTL_S = 600.0
 """Seconds for which a sequence that crashed its replicas is rejected without another attempt."""
-MAX_POISON = 10_000
+MAX_POISON_ENTRIES = 10_000
 
 
 @dataclass(eq=False, slots=True)
@@ -151,16 +151,16 @@ class PoisonCache:
     """Errors of the sequences that crash replicas, cached because each attempt costs a replica."""
 
     def __init__(self) -> None:
-        self._errors: OrderedDict[Key, tuple[float, RewardError]] = OrderedDict()
+        self._errors: OrderedDict[SequenceKey, tuple[float, RewardError]] = OrderedDict()
 
-    def add(self, key: Key, error: RewardError, now: float) -> None:
-        """Reject `key` for the next `POISON_S` seconds."""
-        self._errors[key] = (now + POISON_S, error)
+    def add(self, key: SequenceKey, error: RewardError, now: float) -> None:
+        """Reject `key` for the next `POISON_TTL_S` seconds."""
+        self._errors[key] = (now + POISON_TTL_S, error)
         self._errors.move_to_end(key)
-        while len(self._errors) > MAX_POISON:
+        while len(self._errors) > MAX_POISON_ENTRIES:
             self._errors.popitem(last=False)
 
-    def get_error(self, key: Key, now: float) -> RewardError | None:
+    def get_error(self, key: SequenceKey, now: float) -> RewardError | None:
         """Return the error with which `key` is rejected, or None."""
         expires_at, error = self._errors.get(key, (now, None))
         return error if now < expires_at else None

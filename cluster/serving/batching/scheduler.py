@@ -11,7 +11,7 @@ invariants is a property test:
   queue order; the rest may go to later requests that share a prefix with the batch or with the
   replica's prefix cache. A request that does not fit keeps its place.
 - An empty queue admits any call. Beyond `max_queued_tokens`, it admits only calls that are willing
-  to wait or that would be first, up to `WAITING_SHARE` times that limit.
+  to wait or that would be first, up to `WAITING_LIMIT_FACTOR` times that limit.
 
 A request gains one priority level per `ageing_s` of waiting, so its place is
 `entered - priority * ageing_s`. All requests age alike, so a plain heap keeps their order.
@@ -27,7 +27,7 @@ from typing import Generic, Protocol, TypeVar
 
 from cluster.config import SchedulerConfig
 from cluster.errors import MAX_RETRY_AFTER_S, Overloaded
-from cluster.serving.batching.prefixes import PrefixKey, anchors, shareable_blocks
+from cluster.serving.batching.prefixes import PrefixKey, compute_anchors, find_shareable_blocks
 from cluster.types import Encoding
 
 
@@ -43,9 +43,9 @@ class Request(Protocol):
 
 
 R = TypeVar("R", bound=Request)
-WAITING_SHARE = 64
+WAITING_LIMIT_FACTOR = 64
 """All waiting tokens, as a multiple of `max_queued_tokens`. By default that is 1 GB of ids."""
-LOOK_PAST = 16
+MAX_SKIPPED = 16
 """A batch counts as full after this many requests that do not fit. On long-tailed lengths (mean
 1.5k tokens, budget 16k), batches are 99% full, against 92% if the first misfit ends a batch."""
 MIN_SHARED_FRACTION = 0.25
@@ -58,7 +58,7 @@ class _Entry(Generic[R]):
 
     Attributes:
         serial: The order of arrival.
-        blocks: See `shareable_blocks`. The remaining tokens are `own_tokens`.
+        blocks: See `find_shareable_blocks`. The remaining tokens are `own_tokens`.
         anchors: The prefixes by which it finds other requests, longest first.
         groups: The anchors under which other requests find it.
     """
@@ -153,7 +153,7 @@ class Scheduler(Generic[R]):
         needed = added = added + sum(entry.own_tokens for entry in entries)
         limit = self._config.max_queued_tokens
         if wait or self._would_be_first(requests, entered):
-            limit *= WAITING_SHARE
+            limit *= WAITING_LIMIT_FACTOR
         else:
             needed = min(added, max(1, limit // 4))
         excess = self.queued_tokens + needed - limit
@@ -190,7 +190,7 @@ class Scheduler(Generic[R]):
             expired.append(entry.request)
         return expired
 
-    def first(self) -> R | None:
+    def peek_first(self) -> R | None:
         """Return the first request in the queue, which is certain to be in the next batch."""
         front = self._peek()
         return None if front is None else front[2].request
@@ -205,7 +205,7 @@ class Scheduler(Generic[R]):
         skipped: list[HeapItem[R]] = []
         front = self._peek()
         adapter = "" if front is None else front[2].adapter
-        while len(skipped) < LOOK_PAST and (front := self._peek(adapter)) is not None:
+        while len(skipped) < MAX_SKIPPED and (front := self._peek(adapter)) is not None:
             entry, is_first = front[2], not batch.requests
             cost = entry.count_new_tokens(batch.blocks)
             if not is_first and not batch.accepts(entry, cost):
@@ -249,7 +249,7 @@ class Scheduler(Generic[R]):
         encoding, serial = request.encoding, next(self._serial)
         if not self._share_prefixes:
             return _Entry(request, serial, encoding.n_tokens)
-        blocks, lengths = shareable_blocks(encoding), anchors(encoding)
+        blocks, lengths = find_shareable_blocks(encoding), compute_anchors(encoding)
         needed = min(
             encoding.prompt_len or encoding.n_tokens, MIN_SHARED_FRACTION * encoding.n_tokens
         )

@@ -35,7 +35,7 @@ class Backend(Protocol):
 
 
 @runtime_checkable
-class TakesAdapters(Protocol):
+class SupportsAdapters(Protocol):
     """A backend whose adapters can change while it serves."""
 
     def with_adapters(self, config: EngineConfig) -> Backend:
@@ -43,7 +43,7 @@ class TakesAdapters(Protocol):
 
 
 @runtime_checkable
-class Sleeps(Protocol):
+class SupportsSleep(Protocol):
     """A backend that can release its device memory. Other backends are assumed to hold none."""
 
     def sleep(self, keep: bool) -> None:
@@ -59,7 +59,7 @@ class Sleeps(Protocol):
 
 
 @runtime_checkable
-class ReadsFiles(Protocol):
+class SupportsFileChanges(Protocol):
     """A backend loaded from files that may change later."""
 
     def changed(self) -> set[str]:
@@ -67,7 +67,7 @@ class ReadsFiles(Protocol):
 
 
 @runtime_checkable
-class TakesWeights(Protocol):
+class SupportsWeightUpdates(Protocol):
     """A backend whose weights can be replaced in place."""
 
     @property

@@ -22,19 +22,19 @@ from cluster.serving.sleeping import Sleep, SleepRecord
 
 T = TypeVar("T")
 Fetch = Callable[[EngineConfig], EngineConfig]
-Ticket = tuple[float, str]
+LoadTicket = tuple[float, str]
 """A replica's position in the queue for loading; the lowest loads first."""
-POLL_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 
-class Coordinator:
+class ReplicaCoordinator:
     """Coordinates one replica with application `app`. Synchronous methods block on the GCS.
 
     Outside Serve, `app` is empty: there are no records and no other processes to notify.
     """
 
     def __init__(self, app: str) -> None:
-        self.ticket: Ticket | None = None
+        self.ticket: LoadTicket | None = None
         self._app = app
         self._sleep = SleepRecord(app)
         self._published = AppRecord(app, "weights")
@@ -84,21 +84,21 @@ class Coordinator:
                 tickets = await every_answer(self._replicas, "load_ticket")
                 if not any(other is not None and other < ticket for other in tickets):
                     break
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
             self.ticket = 0.0, ticket[1]  # precedes later tickets despite clock skew
             yield
         finally:
             self.ticket = None
 
-    async def announce(self, new: LoadedWeights, old_load: str | None) -> None:
-        """Tell the batchers that `new` replaces `old_load`, so that they drop cached results.
+    async def announce(self, new: LoadedWeights, old_load_id: str | None) -> None:
+        """Tell the batchers that `new` replaces `old_load_id`, so that they drop cached results.
 
         A batcher that misses the call sees the change in the result of its next batch.
         """
         if self._app:
-            loads = [load for load in (old_load, new.load) if load is not None]
-            adapters = {name: new.source(name) for name in new.backend.info.adapters}
-            sources = [new.source(), *([adapters] if adapters else [])]
+            loads = [load for load in (old_load_id, new.load_id) if load is not None]
+            adapters = {name: new.get_source(name) for name in new.backend.info.adapters}
+            sources = [new.get_source(), *([adapters] if adapters else [])]
             await every_answer(self._batchers, "weights_loaded", loads, *sources)
 
     async def clear_cached_results(self) -> None:

@@ -11,7 +11,12 @@ from cluster.config import EngineConfig, WeightsConfig
 from cluster.errors import ModelRefused
 from cluster.serving.protocol import Source
 from cluster.serving.published_weights import Published
-from cluster.serving.replica.backends import Backend, ReadsFiles, TakesAdapters, TakesWeights
+from cluster.serving.replica.backends import (
+    Backend,
+    SupportsAdapters,
+    SupportsFileChanges,
+    SupportsWeightUpdates,
+)
 from cluster.serving.weight_chunks import Chunk
 from cluster.types import ModelInfo
 
@@ -19,7 +24,7 @@ logger = logging.getLogger("ray.serve.reward_cluster")
 GIB = 2**30
 
 
-def _new_load_id() -> str:
+def _make_load_id() -> str:
     return uuid.uuid4().hex
 
 
@@ -34,7 +39,7 @@ class LoadedWeights:
         parts: Ids of the published updates applied on top of the checkpoint.
         fetch_error: Why the current published version is unavailable, if it is.
         update_error: Why an in-place update failed, leaving tensors of two versions.
-        load: Random id of this load. Batchers drop cached results when it is replaced.
+        load_id: Random id of this load. Batchers drop cached results when it is replaced.
     """
 
     backend: Backend
@@ -43,14 +48,14 @@ class LoadedWeights:
     parts: tuple[str, ...] = ()
     fetch_error: str = ""
     update_error: str = ""
-    load: str = field(default_factory=_new_load_id)
+    load_id: str = field(default_factory=_make_load_id)
 
     @property
     def problem(self) -> str:
         """Why these weights must not score; empty if they may."""
         return self.fetch_error or self.update_error
 
-    def source(self, adapter: str = "") -> Source:
+    def get_source(self, adapter: str = "") -> Source:
         """Return the provenance of the rewards of the model or of one adapter."""
         info = self.backend.info
         arithmetic = f"{info.hardware} {info.compute_dtype} {info.forward}"
@@ -58,26 +63,26 @@ class LoadedWeights:
 
     def find_changed_files(self) -> set[str]:
         """Return the adapters whose files changed since loading, and "" for the model."""
-        return self.backend.changed() if isinstance(self.backend, ReadsFiles) else set()
+        return self.backend.changed() if isinstance(self.backend, SupportsFileChanges) else set()
 
     def swap_adapters(self, engine: EngineConfig) -> LoadedWeights | None:
         """Load the adapters of `engine`, or return None if the base model must be loaded too."""
         same_base = replace(self.engine, adapters=engine.adapters) == engine
-        if not same_base or not isinstance(self.backend, TakesAdapters):
+        if not same_base or not isinstance(self.backend, SupportsAdapters):
             return None
         if "" in self.find_changed_files():
             return None
         backend = self.backend.with_adapters(engine)
-        return replace(self, backend=backend, engine=engine, load=_new_load_id())
+        return replace(self, backend=backend, engine=engine, load_id=_make_load_id())
 
-    def lacks(self, published: Published) -> bool:
+    def is_missing(self, published: Published) -> bool:
         """Return whether `published` applies to this checkpoint and is not loaded yet."""
         applies = published.is_over(self.engine.model, self.checkpoint)
         return applies and published.parts[-1].id not in self.parts
 
     def apply(self, published: Published, chunks: Sequence[Chunk]) -> LoadedWeights:
         """Overwrite the backend's tensors in place. A failure is recorded in `update_error`."""
-        assert isinstance(self.backend, TakesWeights), "checked before publishing"
+        assert isinstance(self.backend, SupportsWeightUpdates), "checked before publishing"
         try:
             for chunk in chunks:
                 self.backend.load_weights(chunk, published.version)

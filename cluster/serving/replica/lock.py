@@ -1,8 +1,9 @@
 """Shared and exclusive access to a replica's device.
 
-A batch suspected of crashing replicas is sent only after it has reserved its replica with a hold,
-so that another crash identifies it. A hold expires if its batch does not arrive within `hold_s`, so
-a dead batcher cannot block the replica. All code runs on one event loop.
+A hold is a reservation of exclusive access. The batcher takes one before it sends a batch that is
+suspected of crashing replicas, so that another crash proves that batch to be the cause. A hold
+expires if its batch does not arrive within `hold_timeout_s`, so a dead batcher cannot block the
+replica. All code runs on one event loop.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any, TypeVar
 from cluster.serving.protocol import NotBegun
 
 T = TypeVar("T")
-HOLD_S = 5.0
+HOLD_TIMEOUT_S = 5.0
 
 
 class HoldLost(NotBegun):
@@ -27,15 +28,15 @@ class HoldLost(NotBegun):
 class ExclusiveAccess:
     """A readers-writer lock. A hold waits for earlier users, and later users wait for the hold."""
 
-    def __init__(self, hold_s: float = HOLD_S) -> None:
-        self._hold_s = hold_s
+    def __init__(self, hold_timeout_s: float = HOLD_TIMEOUT_S) -> None:
+        self._hold_timeout_s = hold_timeout_s
         self._n_shared = 0
         self._holder: str | None = None
         self._expiry: asyncio.TimerHandle | None = None
         self._waiters: list[asyncio.Future[None]] = []
 
     @asynccontextmanager
-    async def shared(self) -> AsyncIterator[None]:
+    async def acquire_shared(self) -> AsyncIterator[None]:
         """Acquire shared access for the duration of the block."""
         await self._wait_until(lambda: self._holder is None)
         self._n_shared += 1
@@ -46,7 +47,7 @@ class ExclusiveAccess:
             self._notify_waiters()
 
     async def hold(self) -> str:
-        """Wait until all other users have finished, and return a token for `alone`."""
+        """Wait until all other users have finished, and return a token for `use_hold`."""
         await self._wait_until(lambda: self._holder is None)
         token = self._holder = uuid.uuid4().hex
         try:
@@ -55,11 +56,11 @@ class ExclusiveAccess:
             self._release(token)
             raise
         loop = asyncio.get_running_loop()
-        self._expiry = loop.call_later(self._hold_s, self._release, token)
+        self._expiry = loop.call_later(self._hold_timeout_s, self._release, token)
         return token
 
     @asynccontextmanager
-    async def alone(self, token: str) -> AsyncIterator[None]:
+    async def use_hold(self, token: str) -> AsyncIterator[None]:
         """Use the exclusive access that `hold` reserved. Raises HoldLost if it has expired."""
         if token != self._holder or self._expiry is None:
             raise HoldLost(token)
@@ -88,7 +89,7 @@ class ExclusiveAccess:
             await waiter
 
 
-class Device(ExclusiveAccess):
+class DeviceWorker(ExclusiveAccess):
     """Access control and the single thread that uses the device."""
 
     def __init__(self) -> None:
@@ -96,9 +97,9 @@ class Device(ExclusiveAccess):
         self._thread = ThreadPoolExecutor(1, "device")
 
     @asynccontextmanager
-    async def exclusive(self) -> AsyncIterator[None]:
+    async def acquire_exclusive(self) -> AsyncIterator[None]:
         """Wait for all admitted batches, and admit none until the block ends."""
-        async with self.alone(await self.hold()):
+        async with self.use_hold(await self.hold()):
             yield
 
     async def run(self, work: Callable[..., T], *args: Any) -> T:

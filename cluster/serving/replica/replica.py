@@ -21,21 +21,21 @@ from ray.serve.exceptions import RayServeException
 
 from cluster.config import EngineConfig
 from cluster.errors import DeviceLost, EncoderChanged, InvalidInput, RewardError, TooLong
+from cluster.serving.cached_call import CachedCall
 from cluster.serving.logs import forward_engine_progress, hide_retry_tracebacks
 from cluster.serving.metric_definitions import WEIGHTS_REFUSED
-from cluster.serving.metrics import PromptMetrics, prompt_stats
-from cluster.serving.probes import CachedCall, full_disks
+from cluster.serving.metrics import PrefixCacheMetrics, get_prefix_cache_stats
+from cluster.serving.probes import full_disks
 from cluster.serving.protocol import BatchResult, Loading, ServedModel, from_bytes, to_bytes
 from cluster.serving.published_weights import Base, Shapes
 from cluster.serving.ray_metrics import RaySink
 from cluster.serving.ray_private import on_one_loop
 from cluster.serving.replica.backends import Backend, BackendFactory
-from cluster.serving.replica.coordinator import Coordinator, Ticket
+from cluster.serving.replica.coordinator import LoadTicket, ReplicaCoordinator
 from cluster.serving.replica.loaded import LoadedWeights
-from cluster.serving.replica.loaded import engine_of as engine_of
-from cluster.serving.replica.lock import Device
-from cluster.serving.replica.weights import State, WeightManager
-from cluster.serving.sleeping import Response
+from cluster.serving.replica.lock import DeviceWorker
+from cluster.serving.replica.weights import WeightManager, WeightState
+from cluster.serving.sleeping import ReplicaSyncState
 from cluster.types import EncodedBatch, Encoding, ModelInfo, PromptCacheStats, Score
 
 logger = logging.getLogger("ray.serve.reward_cluster")
@@ -53,8 +53,8 @@ class Replica:
     ) -> None:
         """Set up without loading a model. Serve calls `reconfigure` next, which loads it."""
         self._stuck_after_s = stuck_after_s
-        self._device = Device()
-        self._coordinator = Coordinator(_get_app_name())
+        self._device = DeviceWorker()
+        self._coordinator = ReplicaCoordinator(_get_app_name())
         self._weights = WeightManager(
             engine, make_backend, self._device, self._coordinator, self._report_rejection
         )
@@ -62,7 +62,7 @@ class Replica:
         self._may_have_missed_calls = False
         self._watchdog: Watchdog | None = None
         self._sink = RaySink() if _is_inside_serve() else None
-        self._cache_metrics = PromptMetrics(self._sink) if self._sink else None
+        self._cache_metrics = PrefixCacheMetrics(self._sink) if self._sink else None
         if _get_app_name():
             hide_retry_tracebacks()
             forward_engine_progress()
@@ -83,8 +83,8 @@ class Replica:
             NotBegun: The replica sleeps or loads, or the hold has expired.
             NotReady: The published weights cannot be served.
         """
-        await self._catch_up()
-        async with self._device.shared() if hold is None else self._device.alone(hold):
+        await self._synchronize_once()
+        async with self._device.acquire_shared() if hold is None else self._device.use_hold(hold):
             return await self._device.run(self._forward, self._weights.require_serving(), batch)
 
     async def score_bytes(self, batch: bytes, hold: str | None = None) -> bytes:
@@ -93,7 +93,7 @@ class Replica:
 
     async def hold(self) -> str:
         """Wait for all earlier batches, and return a token with which one batch runs alone."""
-        await self._catch_up()
+        await self._synchronize_once()
         return await self._device.hold()
 
     async def info(self) -> ModelInfo:
@@ -108,22 +108,22 @@ class Replica:
         """Return whether the next model is still being downloaded or loaded."""
         return self._weights.is_changing_model
 
-    async def load_ticket(self) -> Ticket | None:
-        """Return this replica's position in a rolling update; see `Coordinator.take_turn`."""
+    async def load_ticket(self) -> LoadTicket | None:
+        """Return this replica's place in the order of a rolling update, or None outside one."""
         return self._coordinator.ticket
 
     async def base(self, shapes: Shapes, partial: bool) -> Base:
         """Check an update's tensor shapes against the model; see `WeightManager.check_shapes`."""
         return self._weights.check_shapes(shapes, partial)
 
-    async def follow(self) -> Response:
+    async def follow(self) -> ReplicaSyncState:
         """Adopt the application's sleep level and published weights, as health checks also do."""
-        return await self._synchronizing.get_new()
+        return await self._synchronizing.get_fresh()
 
     async def prompt_cache(self) -> PromptCacheStats:
         """Return the served model's prefix cache statistics, or zeros if it has no cache."""
         loaded = self._weights.loaded
-        return prompt_stats(loaded and loaded.backend)
+        return get_prefix_cache_stats(loaded and loaded.backend)
 
     async def disks(self) -> list[str]:
         """Report the full disks on this replica's node; see `full_disks`."""
@@ -133,9 +133,9 @@ class Replica:
         """Raise if Serve should replace this replica."""
         if self._sink is not None:
             self._sink.repeat_gauges()
-        if self._weights.state is State.FAILED:
+        if self._weights.state is WeightState.FAILED:
             raise RuntimeError(f"no model is loaded: {self._weights.load_error}")
-        self._synchronizing.begin()
+        self._synchronizing.start()
         watchdog = self._watchdog
         if watchdog is not None and watchdog.measure_stall_s() > self._stuck_after_s:
             raise RuntimeError(
@@ -143,12 +143,12 @@ class Replica:
                 "(replica.stuck_after_s)"
             )
 
-    async def _catch_up(self) -> None:
+    async def _synchronize_once(self) -> None:
         """Synchronize before the first batch after `reconfigure`.
 
         Until Serve routes to this replica, `update_weights` and `sleep` return without calling it.
         """
-        if self._may_have_missed_calls and self._weights.state is not State.LOADING:
+        if self._may_have_missed_calls and self._weights.state is not WeightState.LOADING:
             try:
                 await self.follow()
             except Exception as error:  # not the batch's fault
@@ -160,14 +160,14 @@ class Replica:
         started = time.monotonic()
         self._watchdog = Watchdog(loaded.backend)
         try:
-            tokens_before = prompt_stats(loaded.backend).computed_tokens
+            tokens_before = get_prefix_cache_stats(loaded.backend).computed_tokens
             scores = _score(loaded, batch)
             wall_s = time.monotonic() - started
-            stats = prompt_stats(loaded.backend)
+            stats = get_prefix_cache_stats(loaded.backend)
             if self._cache_metrics is not None:
                 self._cache_metrics.record(stats)
-            arithmetic = loaded.source().arithmetic
-            result = BatchResult.from_scores(scores, loaded.load, arithmetic)
+            arithmetic = loaded.get_source().arithmetic
+            result = BatchResult.from_scores(scores, loaded.load_id, arithmetic)
             computed = stats.computed_tokens - tokens_before
             return replace(result, wall_s=wall_s, computed_tokens=computed)
         except Exception as error:

@@ -21,11 +21,11 @@ from cluster.config_loader import parse_config
 from cluster.errors import NotReady
 from cluster.serving.protocol import Asleep, Loading, ServedModel
 from cluster.serving.published_weights import Base, Published, Shapes, describe_mismatch
-from cluster.serving.replica.backends import BackendFactory, Sleeps, TakesWeights
-from cluster.serving.replica.coordinator import Coordinator, Fetch
+from cluster.serving.replica.backends import BackendFactory, SupportsSleep, SupportsWeightUpdates
+from cluster.serving.replica.coordinator import Fetch, ReplicaCoordinator
 from cluster.serving.replica.loaded import LoadedWeights, engine_of, require_memory
-from cluster.serving.replica.lock import Device
-from cluster.serving.sleeping import ASLEEP, Response, Sleep
+from cluster.serving.replica.lock import DeviceWorker
+from cluster.serving.sleeping import ASLEEP_MESSAGE, ReplicaSyncState, Sleep
 from cluster.serving.weight_chunks import Chunk
 
 logger = logging.getLogger("ray.serve.reward_cluster")
@@ -35,7 +35,7 @@ FOREGROUND_DOWNLOAD_S = 2.0
 until its `reconfigure` returns."""
 
 
-class State(Enum):
+class WeightState(Enum):
     """States of a `WeightManager`. Batches are scored only in SERVING."""
 
     EMPTY = auto()
@@ -55,18 +55,28 @@ class State(Enum):
 
 
 TRANSITIONS = {
-    State.EMPTY: {State.LOADING, State.ASLEEP},
-    State.LOADING: {State.SERVING, State.BLOCKED, State.FAILED},
-    State.SERVING: {State.LOADING, State.UPDATING, State.BLOCKED, State.ASLEEP},
-    State.UPDATING: {State.SERVING, State.BLOCKED},
-    State.BLOCKED: {State.LOADING, State.UPDATING, State.SERVING, State.ASLEEP},
-    State.ASLEEP: {State.WAKING},
-    State.WAKING: {State.SERVING, State.BLOCKED, State.ASLEEP},
-    State.FAILED: {State.LOADING},
+    WeightState.EMPTY: {WeightState.LOADING, WeightState.ASLEEP},
+    WeightState.LOADING: {WeightState.SERVING, WeightState.BLOCKED, WeightState.FAILED},
+    WeightState.SERVING: {
+        WeightState.LOADING,
+        WeightState.UPDATING,
+        WeightState.BLOCKED,
+        WeightState.ASLEEP,
+    },
+    WeightState.UPDATING: {WeightState.SERVING, WeightState.BLOCKED},
+    WeightState.BLOCKED: {
+        WeightState.LOADING,
+        WeightState.UPDATING,
+        WeightState.SERVING,
+        WeightState.ASLEEP,
+    },
+    WeightState.ASLEEP: {WeightState.WAKING},
+    WeightState.WAKING: {WeightState.SERVING, WeightState.BLOCKED, WeightState.ASLEEP},
+    WeightState.FAILED: {WeightState.LOADING},
 }
 
 
-class Target(NamedTuple):
+class DownloadedModel(NamedTuple):
     """A downloaded model that is ready to load."""
 
     engine: EngineConfig
@@ -86,11 +96,11 @@ class WeightManager:
         self,
         engine: EngineConfig,
         make_backend: BackendFactory,
-        device: Device,
-        coordinator: Coordinator,
+        device: DeviceWorker,
+        coordinator: ReplicaCoordinator,
         report_rejection: Callable[[bool], None],
     ) -> None:
-        self.state = State.EMPTY
+        self.state = WeightState.EMPTY
         self.loaded: LoadedWeights | None = None
         self.load_error: str | None = None
         self._engine = engine
@@ -101,8 +111,8 @@ class WeightManager:
         self._report_rejection = report_rejection
         self._transition = asyncio.Lock()
         self._sleep = Sleep()
-        self._last_good: Target | None = None
-        self._load_on_wake: Target | None = None
+        self._last_good: DownloadedModel | None = None
+        self._load_on_wake: DownloadedModel | None = None
         self._background_change: asyncio.Task[None] | None = None
         self._first_announcement: asyncio.Task[None] | None = None
 
@@ -118,11 +128,11 @@ class WeightManager:
             NotBegun: The replica sleeps or loads; the batcher keeps the batch.
             NotReady: The published version cannot be served.
         """
-        if self.state in (State.ASLEEP, State.WAKING):
-            raise Asleep(ASLEEP)
-        if self.state is State.LOADING or self.loaded is None:
+        if self.state in (WeightState.ASLEEP, WeightState.WAKING):
+            raise Asleep(ASLEEP_MESSAGE)
+        if self.state is WeightState.LOADING or self.loaded is None:
             raise Loading("the replica is loading a model")
-        if self.state is not State.SERVING:
+        if self.state is not WeightState.SERVING:
             raise NotReady(self.loaded.problem)
         return self.loaded
 
@@ -133,14 +143,16 @@ class WeightManager:
             return ServedModel(info, loaded.engine)
         if self._sleep.served is not None:
             return self._sleep.served
-        raise NotReady(ASLEEP if self._sleep.level else "the replica has not loaded its model yet")
+        raise NotReady(
+            ASLEEP_MESSAGE if self._sleep.level else "the replica has not loaded its model yet"
+        )
 
     def check_shapes(self, shapes: Shapes, partial: bool) -> Base:
         """Compare an update's tensors with the model. The result is empty if none is loaded."""
         if (loaded := self.loaded) is None:
             return Base("", "", "")
         problem = "this backend does not support weight updates"
-        if isinstance(loaded.backend, TakesWeights) and loaded.backend.shapes:
+        if isinstance(loaded.backend, SupportsWeightUpdates) and loaded.backend.shapes:
             problem = describe_mismatch(shapes, loaded.backend.shapes, partial)
         return Base(loaded.engine.model, loaded.checkpoint, problem)
 
@@ -164,35 +176,37 @@ class WeightManager:
         change = self._change_in_background(download)
         self._background_change = asyncio.create_task(change, context=Context())
 
-    async def synchronize(self) -> Response:
+    async def synchronize(self) -> ReplicaSyncState:
         """Adopt the application's sleep level and published weights."""
         async with self._transition:
-            if self.state in (State.EMPTY, State.FAILED):
-                return Response(0, self.load_error or "")
+            if self.state in (WeightState.EMPTY, WeightState.FAILED):
+                return ReplicaSyncState(0, self.load_error or "")
             requested = await asyncio.to_thread(self._coordinator.read_sleep)
             if requested.level:
                 await self._fall_asleep(requested)
-            elif self.state is State.ASLEEP:
+            elif self.state is WeightState.ASLEEP:
                 try:
                     await self._wake_up()
                 except Exception as error:
                     logger.warning("Cannot wake up yet: %s", error)
-                    return Response(self._sleep.level, f"{type(error).__name__}: {error}")
+                    return ReplicaSyncState(self._sleep.level, f"{type(error).__name__}: {error}")
             else:
-                await self._update()
+                await self._update_in_place()
             if self.loaded is None:
-                return Response(self._sleep.level)
+                return ReplicaSyncState(self._sleep.level)
             parts = self.loaded.parts
-            return Response(self._sleep.level, self.loaded.problem, parts[-1] if parts else "")
+            return ReplicaSyncState(
+                self._sleep.level, self.loaded.problem, parts[-1] if parts else ""
+            )
 
-    async def _download(self, user_config: Mapping[str, Any]) -> Target:
+    async def _download(self, user_config: Mapping[str, Any]) -> DownloadedModel:
         weights = parse_config(WeightsConfig, user_config)
         engine = engine_of(self._engine, weights)
         if self._fetch is not None:
             engine = await asyncio.to_thread(self._coordinator.fetch_pinned, engine, self._fetch)
-        return Target(engine, weights.drop_old_first)
+        return DownloadedModel(engine, weights.drop_old_first)
 
-    async def _change_in_background(self, download: asyncio.Task[Target]) -> None:
+    async def _change_in_background(self, download: asyncio.Task[DownloadedModel]) -> None:
         try:
             await asyncio.wait([download])
             async with self._coordinator.take_turn():
@@ -203,49 +217,49 @@ class WeightManager:
         finally:
             download.cancel()
 
-    async def _change_model(self, download: asyncio.Task[Target]) -> None:
+    async def _change_model(self, download: asyncio.Task[DownloadedModel]) -> None:
         async with self._transition:
             try:
                 await self._switch_to(download.result())
             except Exception as error:
                 self._set_load_error(error)
-                if self.state in (State.EMPTY, State.FAILED):
+                if self.state in (WeightState.EMPTY, WeightState.FAILED):
                     raise
                 logger.exception("Cannot load the new model; keeping the previous one.")
             else:
                 self._set_load_error(None)
 
-    async def _switch_to(self, target: Target) -> None:
-        if self.state is State.EMPTY:
+    async def _switch_to(self, target: DownloadedModel) -> None:
+        if self.state is WeightState.EMPTY:
             await self._fall_asleep(await asyncio.to_thread(self._coordinator.read_sleep))
-        if self.state is State.ASLEEP:
+        if self.state is WeightState.ASLEEP:
             self._load_on_wake = target
             await self._coordinator.clear_cached_results()
         elif not await self._is_loaded(target):
-            async with self._device.exclusive():
-                self._enter(State.LOADING)
+            async with self._device.acquire_exclusive():
+                self._set_state(WeightState.LOADING)
             try:
                 await self._load(target)
             finally:
-                self._resume()
+                self._finish_transition()
 
-    async def _is_loaded(self, target: Target) -> bool:
+    async def _is_loaded(self, target: DownloadedModel) -> bool:
         if self.loaded is None or self.loaded.engine != target.engine:
             return False
         return not await asyncio.to_thread(self.loaded.find_changed_files)
 
-    async def _load(self, target: Target) -> None:
-        old_load = None if self.loaded is None else self.loaded.load
-        self.loaded = loaded = await self._device.run(self._build, target)
-        announcement = self._coordinator.announce(loaded, old_load)
-        if self._last_good is None and self.state is State.LOADING:  # no batcher may run yet
+    async def _load(self, target: DownloadedModel) -> None:
+        old_load_id = None if self.loaded is None else self.loaded.load_id
+        self.loaded = loaded = await self._device.run(self._build_weights, target)
+        announcement = self._coordinator.announce(loaded, old_load_id)
+        if self._last_good is None and self.state is WeightState.LOADING:  # no batcher may run yet
             self._first_announcement = asyncio.create_task(announcement)
         else:
             await announcement
         self._last_good = target
-        logger.info("Serving %s at revision %s.", target.engine.model, loaded.source().revision)
+        logger.info("Serving %s at revision %s.", target.engine.model, loaded.get_source().revision)
 
-    def _build(self, target: Target) -> LoadedWeights:
+    def _build_weights(self, target: DownloadedModel) -> LoadedWeights:
         """Load in the device thread: loading changes process-wide state that a forward reads."""
         if self.loaded is not None:
             if adapted := self.loaded.swap_adapters(target.engine):
@@ -257,9 +271,9 @@ class WeightManager:
         if self.loaded is None and self._last_good is not None:
             gc.collect()
         backend = self._make_backend(target.engine)
-        return self._catch_up(LoadedWeights(backend, target.engine, backend.info.revision))
+        return self._apply_published(LoadedWeights(backend, target.engine, backend.info.revision))
 
-    def _catch_up(self, loaded: LoadedWeights) -> LoadedWeights:
+    def _apply_published(self, loaded: LoadedWeights) -> LoadedWeights:
         loaded, update = self._fetch_update(loaded)
         return loaded if update is None else loaded.apply(*update)
 
@@ -269,7 +283,7 @@ class WeightManager:
         """Return `loaded` with a current `fetch_error`, and the published tensors it lacks."""
         try:
             published = self._coordinator.read_published()
-            if published is None or not loaded.lacks(published):
+            if published is None or not loaded.is_missing(published):
                 return replace(loaded, fetch_error=""), None
             return loaded, (published, published.fetch(loaded.parts))
         except NotReady as error:
@@ -277,38 +291,38 @@ class WeightManager:
                 logger.warning("Scoring is blocked: %s", error.message)
             return replace(loaded, fetch_error=error.message), None
 
-    async def _update(self) -> None:
+    async def _update_in_place(self) -> None:
         """Fetch published tensors while batches run, then apply them between two batches."""
         assert self.loaded is not None
         loaded, update = await asyncio.to_thread(self._fetch_update, self.loaded)
         self.loaded = loaded
         if update is None:
-            self._resume()
+            self._finish_transition()
             return
-        async with self._device.exclusive():
-            self._enter(State.UPDATING)
+        async with self._device.acquire_exclusive():
+            self._set_state(WeightState.UPDATING)
             try:
-                await self._adopt(await self._device.run(loaded.apply, *update))
+                await self._adopt_update(await self._device.run(loaded.apply, *update))
             finally:
-                self._resume()
+                self._finish_transition()
 
-    async def _adopt(self, updated: LoadedWeights) -> None:
+    async def _adopt_update(self, updated: LoadedWeights) -> None:
         assert self.loaded is not None
-        old_load, self.loaded = self.loaded.load, updated
-        if updated.load != old_load:
-            await self._coordinator.announce(updated, old_load)
+        old_load_id, self.loaded = self.loaded.load_id, updated
+        if updated.load_id != old_load_id:
+            await self._coordinator.announce(updated, old_load_id)
             logger.info("Serving %s at version %s.", *updated.backend.info.source())
 
     async def _fall_asleep(self, sleep: Sleep) -> None:
         if sleep.level > self._sleep.level:
-            async with self._device.exclusive():
-                self._enter(State.ASLEEP)
+            async with self._device.acquire_exclusive():
+                self._set_state(WeightState.ASLEEP)
                 self._sleep = sleep
                 await self._device.run(self._release_device, sleep.level == 1)
         self._sleep = sleep
 
     def _release_device(self, keep_on_host: bool) -> None:
-        if self.loaded is not None and isinstance(self.loaded.backend, Sleeps):
+        if self.loaded is not None and isinstance(self.loaded.backend, SupportsSleep):
             try:
                 self.loaded.backend.sleep(keep_on_host)
             except Exception:
@@ -319,18 +333,18 @@ class WeightManager:
             self.loaded = None
 
     async def _wake_up(self) -> None:
-        self._enter(State.WAKING)
+        self._set_state(WeightState.WAKING)
         try:
-            await self._restore()
+            await self._restore_weights()
         except BaseException:
-            self._enter(State.ASLEEP)
+            self._set_state(WeightState.ASLEEP)
             raise
         self._sleep, self._load_on_wake = Sleep(), None
-        self._resume()
+        self._finish_transition()
 
-    async def _restore(self) -> None:
+    async def _restore_weights(self) -> None:
         """Load the model deployed during sleep, if any, and otherwise the one served before."""
-        if self.loaded is not None and isinstance(self.loaded.backend, Sleeps):
+        if self.loaded is not None and isinstance(self.loaded.backend, SupportsSleep):
             await self._device.run(self.loaded.backend.wake)
         if (target := self._load_on_wake) is not None:
             try:
@@ -346,16 +360,16 @@ class WeightManager:
             assert self._last_good is not None
             await self._load(self._last_good)
         else:
-            await self._adopt(await self._device.run(self._catch_up, self.loaded))
+            await self._adopt_update(await self._device.run(self._apply_published, self.loaded))
 
-    def _resume(self) -> None:
+    def _finish_transition(self) -> None:
         """End a transition in the state that the remaining weights allow."""
         if self.loaded is None:
-            self._enter(State.FAILED)
+            self._set_state(WeightState.FAILED)
         else:
-            self._enter(State.BLOCKED if self.loaded.problem else State.SERVING)
+            self._set_state(WeightState.BLOCKED if self.loaded.problem else WeightState.SERVING)
 
-    def _enter(self, state: State) -> None:
+    def _set_state(self, state: WeightState) -> None:
         assert state is self.state or state in TRANSITIONS[self.state], (self.state, state)
         self.state = state
 

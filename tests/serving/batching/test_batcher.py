@@ -22,7 +22,7 @@ from cluster.config import ReplicaConfig, SchedulerConfig
 from cluster.errors import InvalidInput, NotFinite, NotReady, Overloaded
 from cluster.serving import protocol
 from cluster.serving.batching import batcher, job_calls
-from cluster.serving.calls import Deadline
+from cluster.serving.deadline import Deadline
 from cluster.serving.names import routers
 from cluster.serving.protocol import Asleep, BatchResult, ItemResult, NotBegun, Source
 from cluster.serving.replica.lock import ExclusiveAccess
@@ -98,7 +98,7 @@ class Service:
         self.batches.append(ids)
         self.where.append(only)
         await self._thawed(only)
-        async with access.shared() if hold is None else access.alone(hold):
+        async with access.acquire_shared() if hold is None else access.use_hold(hold):
             await self._forward(only, ids)
         source = Source(f"m{adapter}", self.revision, "invariant")
         items = [self.errors.get(i, ItemResult(i + 100 * len(adapter), 0, 1, source)) for i in ids]
@@ -129,7 +129,7 @@ def question(*ids, n_tokens=2, **form):
 
 
 def shown(result):
-    return [i.code if isinstance(i, RewardError) else i.reward for i in result.items()]
+    return [i.code if isinstance(i, RewardError) else i.reward for i in result.to_items()]
 
 
 @pytest.fixture
@@ -295,7 +295,7 @@ async def test_a_refused_caller_is_told_to_wait_by_the_speed_of_work_even_after_
 
 async def test_the_calls_of_a_finished_job_end_and_those_of_others_go_on(service, monkeypatch):
     looks = [ConnectionError("no head node now"), *[{"gone"}] * 100]
-    monkeypatch.setattr(job_calls, "finished_jobs", Mock(side_effect=looks))
+    monkeypatch.setattr(job_calls, "list_finished_jobs", Mock(side_effect=looks))
     for i in (1, 2):  # the watch ends with the last call of a job, and begins anew
         calls = [service.ask(i, job=job, at=60) for job in ("gone", "gone", "alive", None)]
         assert await gather(*calls) == [["cancelled"], ["cancelled"], [i], [i]]

@@ -88,7 +88,7 @@ LOST = [
 ]
 MISTAKES = {
     "maybe a lost node": (ray_errors.RaySystemError("a secret"), 3),
-    "an answer that says it is incomplete": (batcher_client.AnswerIncomplete(), 3),
+    "an answer that says it is incomplete": (batcher_client.IncompleteResponse(), 3),
     "an answer that lacks an item": ({1: None}, 1),
     "a bug here": (KeyError("a secret"), 1),
     "a bug there": (inside_task(ValueError("a secret")), 1),

@@ -15,8 +15,8 @@ from cluster.config import SchedulerConfig
 from cluster.engine.packing import pack
 from cluster.errors import MAX_RETRY_AFTER_S, Overloaded
 from cluster.serving.batching.affinity import PREFIXES_PER_REPLICA, PrefixAffinity
-from cluster.serving.batching.prefixes import BLOCK_TOKENS, anchors, count_unique_tokens
-from cluster.serving.batching.scheduler import LOOK_PAST, Scheduler
+from cluster.serving.batching.prefixes import BLOCK_TOKENS, compute_anchors, count_unique_tokens
+from cluster.serving.batching.scheduler import MAX_SKIPPED, Scheduler
 
 BUDGET, LIMIT, AGEING_S = 100, 300, 10.0
 
@@ -49,7 +49,7 @@ def drain(s):
 
 
 def prompts_of(*requests):
-    return [key for r in requests for key in anchors(r.encoding)]
+    return [key for r in requests for key in compute_anchors(r.encoding)]
 
 
 def place(r):
@@ -106,7 +106,7 @@ class Life(RuleBasedStateMachine):
         if cached and (prompts := prompts_of(*self.waiting)):
             held = data.draw(st.lists(st.sampled_from(prompts), max_size=3))
         first = min(self.waiting, key=place, default=None)
-        following = self.scheduler.first()
+        following = self.scheduler.peek_first()
         batch = self.scheduler.take(held)
         assert following is (batch[0] if batch else None)
         assert first is None or place(batch[0]) == place(first)
@@ -222,8 +222,8 @@ BATCHES = {
         [[0, 2], [1, 3]],
     ),
     "nothing past many that do not fit": (
-        [(1, 0, 90)] * (LOOK_PAST + 1) + [(2, 0, 10)],
-        [[0], [1, LOOK_PAST + 1], *([i] for i in range(2, LOOK_PAST + 1))],
+        [(1, 0, 90)] * (MAX_SKIPPED + 1) + [(2, 0, 10)],
+        [[0], [1, MAX_SKIPPED + 1], *([i] for i in range(2, MAX_SKIPPED + 1))],
     ),
 }
 
@@ -239,7 +239,7 @@ def test_a_batch_holds(line, batches):
 
 def test_a_batch_is_of_the_adapter_that_is_first_in_line_and_skips_the_others():
     s = scheduler()
-    mixed = [request(1, 10, 10, i, adapter="ab"[i % 2]) for i in range(2 * LOOK_PAST)]
+    mixed = [request(1, 10, 10, i, adapter="ab"[i % 2]) for i in range(2 * MAX_SKIPPED)]
     s.add(mixed, 0.0)
     held = prompts_of(*mixed)
     assert [s.take(held) for _ in range(2)] == [mixed[0:18:2], mixed[1:18:2]]
@@ -311,7 +311,7 @@ def test_affinity_remembers_the_latest_prefixes_of_the_latest_256_replicas():
     responses = [request(i, 5, 1).encoding for i in range(PREFIXES_PER_REPLICA + 1)]
     affinity.record("a", [*responses[:-1], responses[0], responses[-1], request(9, 0, 6).encoding])
     assert [affinity.find_replicas(response) for response in responses[:3]] == [{"a"}, set(), {"a"}]
-    assert list(affinity.get_prefixes("a"))[-1:] == list(anchors(responses[-1]))
+    assert list(affinity.get_prefixes("a"))[-1:] == list(compute_anchors(responses[-1]))
     for replica in ("b", "a", *range(255)):
         affinity.record(replica, responses[:1])
     assert affinity.find_replicas(responses[0]) == {"a", *range(255)}

@@ -17,7 +17,7 @@ from cluster.config import FakeGpuConfig
 from cluster.errors import DeadlineExceeded
 from cluster.serving.app import assemble
 from cluster.serving.probes import every_answer
-from cluster.serving.ray_private import session_folder
+from cluster.serving.ray_private import get_session_dir
 from cluster.serving.replica.backends import SleepBackend
 from cluster.serving.status import snapshot
 
@@ -84,7 +84,7 @@ def call_replicas(method, *args):
 
 
 def test_a_slow_start_logs_progress_and_no_traceback(client):
-    logs = Path(session_folder(), "logs", "serve").glob(f"replica_{APP}_*")
+    logs = Path(get_session_dir(), "logs", "serve").glob(f"replica_{APP}_*")
     text = "".join(path.read_text() for path in logs)
     assert "Fetching main" in text
     assert "Traceback" not in text

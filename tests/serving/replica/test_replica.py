@@ -21,8 +21,8 @@ from cluster.serving import ray_metrics
 from cluster.serving.protocol import Asleep, NotBegun
 from cluster.serving.replica import replica as module
 from cluster.serving.replica.backends import SleepBackend, backend_factory, fake_reward
-from cluster.serving.replica.coordinator import Coordinator
-from cluster.serving.replica.lock import HOLD_S
+from cluster.serving.replica.coordinator import ReplicaCoordinator
+from cluster.serving.replica.lock import HOLD_TIMEOUT_S
 from cluster.serving.sleeping import Sleep
 from cluster.types import EncodedBatch, PromptCacheStats
 
@@ -65,7 +65,7 @@ def replica(device):
 @pytest.fixture
 def set_sleep(monkeypatch):
     async def set_sleep(replica, *state):
-        monkeypatch.setattr(Coordinator, "read_sleep", lambda _: Sleep(*state))
+        monkeypatch.setattr(ReplicaCoordinator, "read_sleep", lambda _: Sleep(*state))
         return await replica.follow()
 
     return set_sleep
@@ -88,7 +88,7 @@ async def score(replica, *items, hold=None):
 async def ask(replica, *items):
     """Rewards, or codes of errors."""
     result = await score(replica, *items)
-    return [i.code if isinstance(i, RewardError) else i.reward for i in result.items()]
+    return [i.code if isinstance(i, RewardError) else i.reward for i in result.to_items()]
 
 
 @asynccontextmanager
@@ -158,7 +158,7 @@ async def test_no_batch_is_scored_until_the_batchers_know_of_a_load(replica, mon
     async def announce(*_):
         outcomes.extend(await gather(score(replica), return_exceptions=True))
 
-    monkeypatch.setattr(Coordinator, "announce", announce)
+    monkeypatch.setattr(ReplicaCoordinator, "announce", announce)
     await replica.reconfigure({"revision": "r2"})
     assert [isinstance(outcome, NotBegun) for outcome in outcomes] == [True]
     assert await ask(replica) == NEW
@@ -275,12 +275,14 @@ async def test_the_first_batch_uses_weights_published_during_startup(device, mon
     monkeypatch.setattr(module, "_is_inside_serve", lambda: True)
     replica = await started(device)
     published = Mock(version="r2", parts=[Mock(id="part")], fetch=lambda _: [{}])
-    monkeypatch.setattr(Coordinator, "read_published", lambda _: published)
+    monkeypatch.setattr(ReplicaCoordinator, "read_published", lambda _: published)
     assert await ask(replica) == NEW
 
 
 async def test_scoring_resumes_when_the_published_version_is_readable_again(replica, monkeypatch):
-    monkeypatch.setattr(Coordinator, "read_published", Mock(side_effect=[NotReady("down"), None]))
+    monkeypatch.setattr(
+        ReplicaCoordinator, "read_published", Mock(side_effect=[NotReady("down"), None])
+    )
     await replica.follow()
     with pytest.raises(NotReady, match="down"):
         await ask(replica)
@@ -398,9 +400,9 @@ async def test_a_holder_that_gives_up_while_it_waits_lets_the_others_in(replica,
 
 async def test_a_hold_that_is_not_used_is_over_and_blocks_nobody(replica, virtual_time):
     token, waiting = await replica.hold(), create_task(ask(replica))
-    await sleep(HOLD_S / 2)
+    await sleep(HOLD_TIMEOUT_S / 2)
     assert not waiting.done()
-    assert await asyncio.wait_for(waiting, HOLD_S) == OLD
+    assert await asyncio.wait_for(waiting, HOLD_TIMEOUT_S) == OLD
     with pytest.raises(NotBegun):
         await score(replica, hold=token)
 
