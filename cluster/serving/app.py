@@ -37,16 +37,16 @@ from cluster.serving.versions import check_protobuf
 logger = logging.getLogger("ray.serve.reward_cluster")
 
 DIRECT_ROUTER_CONFIG: dict[str, Any] = {
-    # The released path: `serve.status()` imports it in trainers of earlier releases.
+    # Keep this old module path: in trainers of earlier releases, `serve.status()` imports it.
     "request_router_class": "cluster.serving.replica.router:RosterRouter",
     "initial_backoff_s": 0.01,
     "max_backoff_s": 0.1,
 }
-"""Router config for deployments that are called without a slot reservation; see `RosterRouter`."""
+"""Router config that sends calls directly, without Serve's capacity check; see `RosterRouter`."""
 
 REPLICA_OPTIONS: dict[str, Any] = {
-    # A batcher keeps two batches on a replica; the remaining slots are for probes and for a second
-    # batcher during its replacement.
+    # A batcher has at most two batches in flight per replica. The other slots are for probes, and
+    # for a second batcher while the first is being replaced.
     "max_ongoing_requests": 100,
     "health_check_period_s": 2,
     "health_check_timeout_s": 30,
@@ -90,7 +90,7 @@ REWARDS_OPTIONS: dict[str, Any] = {
     "ray_actor_options": {"num_cpus": 0},
 }
 RESPONSE_GRACE_S = 10.0
-"""Extra seconds, after the longest request deadline, for sending the response."""
+"""Seconds beyond `http.deadline_s` that a stopping Ingress gets to send its last responses."""
 
 NO_ACCESS_LOG = {"enable_access_log": False}
 """Turns off the access log, which would print a line for every batch."""
@@ -105,7 +105,7 @@ def build(args: Mapping[str, Any]) -> Application:
         args: The `args` section of the Serve config; see `ClusterConfig`.
 
     Raises:
-        RayServeException: The config cannot work. Serve shows only this exception type as a plain
+        RayServeException: The config is invalid. Serve shows only this exception type as a plain
             message; it retries others four times and prints their tracebacks.
     """
     try:
@@ -135,7 +135,7 @@ def assemble(
         logging_config: Serve's logging config for every deployment. None keeps the application's.
 
     Raises:
-        ConfigError: The config cannot work.
+        ConfigError: The config is invalid, or needs packages or GPUs that are missing.
     """
     check_protobuf()
     check_config(config)
@@ -173,22 +173,22 @@ def _bind_replicas(
 
 
 def make_ingress_options(config: ClusterConfig) -> dict[str, Any]:
-    """Return the Ingress's options. Its shutdown timeout covers the longest request."""
+    """Return the Ingress's Serve options, with a shutdown timeout that lets requests finish."""
     longest_s = config.http.deadline_s + RESPONSE_GRACE_S
     return {
         **INGRESS_OPTIONS,
         "graceful_shutdown_timeout_s": longest_s,
-        # Serve calls `reconfigure` with it.
+        # Serve passes this to `Ingress.reconfigure`.
         "user_config": _read_key_digests(config),
     }
 
 
 def _read_key_digests(config: ClusterConfig) -> dict[str, Any]:
-    """Return digests of the API keys on the node that builds the application.
+    """Read the API keys on the node that builds the application, and return their digests.
 
-    Every Ingress gets the same keys. `reward-cluster serve` replaces them with the keys that it
-    reads. If a key source is unusable here, the Ingress reads it again, and fails to start if it is
-    unusable there too.
+    Every Ingress gets these digests, unless `reward-cluster serve` replaces them with those of the
+    keys in its environment. If the keys cannot be read here, the result is empty: each Ingress then
+    reads them on its node, and fails to start if it cannot.
     """
     try:
         return dict(KeyRing.load(config.http).user_config())
@@ -204,7 +204,7 @@ def _make_deployment(cls: type, name: str, options: Mapping[str, Any]) -> serve.
 
 
 def count_gpus_per_replica(config: ClusterConfig) -> int:
-    """Return the number of GPUs per replica. Raise ConfigError if it could never be scheduled."""
+    """Return the GPUs that each replica reserves. Raises ConfigError if the cluster lacks them."""
     device = config.engine.device
     if config.replica.backend == "sleep" or device == "cpu":
         return 0
@@ -214,15 +214,18 @@ def count_gpus_per_replica(config: ClusterConfig) -> int:
         return wanted
     if available >= 1:
         raise ConfigError(
-            f"engine.tensor_parallel is {wanted} and the Ray cluster has {available:g} GPU: a "
-            "replica would stay pending. Add GPUs, or lower it to the number of GPUs on one node"
+            f"engine.tensor_parallel is {wanted} but the Ray cluster has only {available:g} "
+            "GPU(s), so a replica would stay pending. Add GPUs, or lower engine.tensor_parallel to "
+            "the number of GPUs on one node"
         )
     if device == "auto":
-        logger.warning("no GPU in the cluster: replicas run on the CPU (engine.device: auto)")
+        logger.warning(
+            "The Ray cluster has no GPU, so replicas run on the CPU (engine.device: auto)."
+        )
         return 0
     raise ConfigError(
-        f"engine.device is {device!r} but no node of the Ray cluster has a GPU. Add one with `ray "
-        "start` on a GPU machine, set replica.gpus_may_join if an autoscaler adds one, or "
-        "serve on the CPU: `reward-cluster serve --local`, or engine.device: cpu and no num_gpus "
-        "in the Replica deployment"
+        f"engine.device is {device!r} but no node of the Ray cluster has a GPU. Add a GPU node "
+        "with `ray start`, or set replica.gpus_may_join if an autoscaler will add one. To serve on "
+        "the CPU, run `reward-cluster serve --local`, or set engine.device: cpu and remove "
+        "num_gpus from the Replica deployment"
     )

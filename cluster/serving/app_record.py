@@ -20,7 +20,7 @@ class AppRecord:
         self._created_at_ms: int | None = None
 
     def get(self) -> Any:
-        """Return the value, or None. Deleting the application discards the value."""
+        """Return the stored value, or None if none was stored since the application was created."""
         stored = get_gcs_value(self._key)
         if stored is None:
             return None
@@ -32,7 +32,9 @@ class AppRecord:
         put_gcs_value(self._key, to_bytes((self.deployed_since(), value)))
 
     def deployed_since(self) -> int:
-        """Return the creation time that distinguishes this application from earlier namesakes.
+        """Return the application's creation time in milliseconds.
+
+        It distinguishes this application from a deleted one that had the same name.
 
         Raises:
             NotReady: The application does not exist.
@@ -40,12 +42,12 @@ class AppRecord:
         if self._created_at_ms is None:
             self._created_at_ms = found_since(self._app)
             if self._created_at_ms is None:
-                raise NotReady(f"this Ray serves no application {self._app!r}")
+                raise NotReady(f"application {self._app!r} not found on this Ray cluster")
         return self._created_at_ms
 
 
 def found_since(app: str) -> int | None:
-    """Return when `app` was first deployed, or None if it does not exist.
+    """Return the creation time of `app` in milliseconds, or None if it does not exist.
 
     Raises:
         NotReady: Serve does not respond.

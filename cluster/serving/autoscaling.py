@@ -59,14 +59,14 @@ class QueueLoad:
 def count_replicas_to_drain(
     waiting_tokens: float, target_drain_s: float, tokens_per_s: float
 ) -> int:
-    """Return how many replicas of throughput `tokens_per_s` drain the queue in time."""
+    """Return how many replicas, each scoring `tokens_per_s`, drain the queue in the target time."""
     return math.ceil(waiting_tokens / (target_drain_s * tokens_per_s))
 
 
 def compute_target_replicas(
     load: QueueLoad, current_target: int, target_drain_s: float, tokens_per_s: float
 ) -> int:
-    """Return enough replicas to drain the queue, and at least one.
+    """Return the number of replicas, at least 1, that drains the queue in `target_drain_s`.
 
     Busy replicas are never removed. Otherwise, a steady load that just fits would make the replica
     count oscillate, because its queue is short.
@@ -95,7 +95,7 @@ class ReportAges:
         self._seen: dict[Any, tuple[float, float]] = {}
 
     def measure_age_s(self, batcher: Any, timestamp: float, now: float) -> float:
-        """Return the age at controller time `now` of the report with the batcher's `timestamp`."""
+        """Return the seconds from when this report `timestamp` was first seen until `now`."""
         last_timestamp, first_seen_at = self._seen.get(batcher, (None, now))
         if last_timestamp != timestamp:
             first_seen_at = now
@@ -143,14 +143,14 @@ def read_load(context: Any, stale_s: float, ages: ReportAges) -> QueueLoad:
 
 
 def _scale_by_requests(ctx: Any) -> float:
-    """Apply Serve's default rule; Serve rounds the result after its scaling factors."""
+    """Return the target under Serve's default policy, unrounded because Serve rounds it later."""
     if not ctx.current_num_replicas:
         return float(ctx.target_num_replicas)
     return float(ctx.total_num_requests / ctx.config.get_target_ongoing_requests())
 
 
 class TokenPolicy:
-    """The application's `autoscaling_policy` in serve_config.yaml.
+    """Scales the replicas by queued tokens. It is the `autoscaling_policy` in serve_config.yaml.
 
     Args:
         target_drain_s: The seconds within which the queue should drain.
@@ -169,9 +169,12 @@ class TokenPolicy:
         max_cpu_replicas: int | None = None,
     ) -> None:
         if min(target_drain_s, tokens_per_s, stale_s) <= 0:
-            raise ValueError("target_drain_s, tokens_per_s and stale_s must be positive")
+            raise ValueError(
+                "the autoscaling policy's target_drain_s, tokens_per_s and stale_s must be "
+                f"positive, got {target_drain_s}, {tokens_per_s} and {stale_s}"
+            )
         if max_cpu_replicas is not None and max_cpu_replicas < 1:
-            raise ValueError("max_cpu_replicas must be at least 1")
+            raise ValueError(f"max_cpu_replicas must be at least 1, got {max_cpu_replicas}")
         self._max_cpu_replicas = max_cpu_replicas
         self._target_drain_s = target_drain_s
         self._tokens_per_s = tokens_per_s
@@ -206,7 +209,9 @@ class TokenPolicy:
         for ctx in contexts.values():
             if ctx.deployment_name == BATCHER:
                 return read_load(ctx, self._stale_s, self._report_ages)
-        raise LoadUnknown(f"{BATCHER} does not report its load; give it an autoscaling_config")
+        raise LoadUnknown(
+            f"the {BATCHER} deployment does not report its load; add an autoscaling_config to it"
+        )
 
     def _warn_once(self, current_target: int, error: Exception) -> None:
         """Log once per outage, because the controller calls the policy ten times per second."""

@@ -25,7 +25,7 @@ class CachedCall(Generic[T]):
         return await asyncio.shield(self._get_task())
 
     async def get_fresh(self) -> T:
-        """Like `get`, but ignore a call in flight, which may have missed a recent change."""
+        """Return the result of a `fetch` that starts after this call, so it sees recent changes."""
         previous = self._task
         if previous is not None:
             await asyncio.wait([previous])
@@ -34,7 +34,7 @@ class CachedCall(Generic[T]):
         return await self.get()
 
     def start(self) -> None:
-        """Start a call without waiting for it. The next caller receives its error, if any."""
+        """Start `fetch` in the background, unless it is running or its result is still cached."""
         self._get_task().add_done_callback(lambda task: task.cancelled() or task.exception())
 
     def _get_task(self) -> asyncio.Task[T]:

@@ -1,4 +1,4 @@
-"""Fetches the components of a composite reward other than the application's base model."""
+"""Fetches all components of a composite reward, except the one from the base model."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from cluster.types import Component, Score
 class ComponentFetcher:
     """Calls the `Rewards` deployment, adapters and other applications concurrently.
 
-    Another application contributes its model's reward, never its total.
+    A component that names another application is the reward of that application's model, even if
+    that application has a composite reward too.
 
     Args:
         app: The name of the application.
@@ -77,12 +78,12 @@ class ComponentFetcher:
             return [error] * len(conversations)
 
     async def _get_scorer(self, app: str) -> ConversationScorer:
-        """Raises NotReady if the application does not exist, since calls would wait for it."""
+        """Return the scorer of `app`. Raises NotReady if `app` is missing, as calls would hang."""
         if app not in self._scorers:
             applications = (await asyncio.to_thread(serve_status)).applications
             if app not in applications:
-                names = ", ".join(applications)
-                raise NotReady(f"no application {app!r} is deployed; there are {names}")
+                names = ", ".join(applications) or "none"
+                raise NotReady(f"application {app!r} not found; deployed applications: {names}")
             self._scorers.setdefault(app, ConversationScorer(self._connect(app)))
         return self._scorers[app]
 

@@ -1,7 +1,8 @@
-"""Composite scoring: runs a call under the deployed plan, with one version of each model.
+"""Composite scoring: computes the weighted total of several rewards for each sample of a call.
 
-The model scores only the samples that have a component from it, so other samples are neither
-tokenized nor subject to its limits.
+The reward plan (`RewardPlan`) lists the deployed components and their weights. A call uses one plan
+and one revision of each model. The model scores only the samples whose total includes it, so other
+samples are neither tokenized nor subject to its limits.
 """
 
 from __future__ import annotations
@@ -28,23 +29,30 @@ from cluster.serving.deadline import pause
 from cluster.serving.retry import pause_s
 from cluster.serving.reward_functions import PLAN_CHANGED_MESSAGE
 from cluster.serving.reward_stats import RewardStatsReporter
-from cluster.serving.scoring import ConversationFeed, ConversationScorer, feed_at_once
+from cluster.serving.scoring import (
+    WEIGHTS_CHANGED_MESSAGE,
+    ConversationFeed,
+    ConversationScorer,
+    feed_at_once,
+)
 from cluster.serving.served_encoder import ServedEncoder
 from cluster.serving.window_scorer import MIXED_REVISIONS_TIMEOUT_S
 
 PLAN_TTL_S = 1.0
-"""A call that skips the model gets no plan id from the batcher, so a cached plan expires."""
+"""Seconds for which the reward plan is cached. It must expire, because a call that skips the model
+gets no response from the batcher that would reveal a new plan."""
 MAX_BREAKERS = 1024
+"""The number of circuit breakers to retain. There is one per plan, training job and component."""
 _STALE_PLAN_CODES = ("revision_changed", "unknown_adapter", "config_error")
-"""Errors that a call under an outdated plan can cause."""
+"""Error codes that may mean that the cached reward plan is outdated."""
 
 
 class ComposedScorer:
     """Scores the conversations of one application, for any number of concurrent calls.
 
-    The plan is fetched before the first call. Every response of the batcher carries the id of its
-    plan, so a service without composite rewards needs no further requests. A call during which the
-    plan changes is scored again under the new plan.
+    The reward plan is fetched before the first call. Every response of the batcher carries the id
+    of its plan, so a service without composite rewards needs no further requests. A call during
+    which the plan changes is scored again under the new plan.
 
     Args:
         batcher: The client of the application's batcher.
@@ -70,7 +78,7 @@ class ComposedScorer:
     async def score(
         self, n: int, feed: ConversationFeed, options: CallOptions
     ) -> list[ScoreResult]:
-        """Return the results of samples 0 to n-1, from one plan and one version of each model.
+        """Return the results of samples 0 to n-1, all from one reward plan and model revision.
 
         Raises:
             InvalidInput: The call requests a reward that the service does not have.
@@ -97,7 +105,7 @@ class ComposedScorer:
     async def stream(
         self, n: int, feed: ConversationFeed, options: CallOptions
     ) -> AsyncIterator[tuple[int, ScoreResult]]:
-        """Yield (index, result) as samples complete. Each total uses one version of each model."""
+        """Yield (index, result) as samples complete. No single total mixes model revisions."""
         received: dict[int, Any] = {}
         feed = _record_feed(feed, received)
         plan = await self._get_plan(options)
@@ -161,7 +169,7 @@ class ComposedScorer:
                     await call.collect(i, result)
                 if not call.has_mixed_revisions(range(n)):
                     break
-                error = RevisionChanged("the weights changed while the call was scored; retry it")
+                error = RevisionChanged(WEIGHTS_CHANGED_MESSAGE)
                 deadline = deadline or time.monotonic() + MIXED_REVISIONS_TIMEOUT_S
                 if not await pause(pause_s(error, attempt), deadline):
                     call.fail_model_samples(error)
@@ -171,15 +179,22 @@ class ComposedScorer:
             return self._compute_totals(plan, call, range(n), options)
 
     def _start_call(self, plan: RewardPlan | None, options: CallOptions) -> CompositeCall | None:
-        """Return None if the result is a single model's reward. Raises InvalidInput."""
+        """Create the state of a composite call, or return None if only one model's reward is due.
+
+        Raises:
+            InvalidInput: The call requests a reward that the service does not have.
+        """
         if plan is None:
             if options.rewards and self._batcher.plan_id is not None:
-                raise InvalidInput("`rewards`: this service has its model's reward only")
+                raise InvalidInput(
+                    "cannot select `rewards`: this service has no composite rewards and returns "
+                    "its model's reward only; remove `rewards`"
+                )
             return None
         if not _is_model_only(options):
             return CompositeCall(plan, self._fetcher, options)
         if not plan.has_model:
-            raise InvalidInput(f"`adapter` and an empty `rewards` need a model, but {NO_MODEL}")
+            raise InvalidInput(f"cannot use `adapter` or an empty `rewards` list: {NO_MODEL}")
         return None
 
     def _compute_totals(
@@ -193,11 +208,9 @@ class ComposedScorer:
         return [call.compute_result(i) for i in indices]
 
     async def _get_plan(self, options: CallOptions) -> RewardPlan | None:
-        """Return the cached plan, refreshed if it may be outdated. Raises InvalidInput."""
+        """Return the reward plan, fetching it again if it may be outdated. Raises InvalidInput."""
         if options.adapter and options.rewards:
-            raise InvalidInput(
-                "`adapter` selects a single reward, so it conflicts with `rewards`; leave out one"
-            )
+            raise InvalidInput("`adapter` and `rewards` are mutually exclusive; remove one")
         plan, requested = self._plan, check_asked(options.rewards) or ()
         unknown = any(plan is None or name not in plan.rewards for name in requested)
         expired = plan is not None and time.monotonic() > self._plan_expires
@@ -208,7 +221,7 @@ class ComposedScorer:
     async def _has_plan_changed(
         self, plan: RewardPlan | None, results: Sequence[ScoreResult], options: CallOptions
     ) -> bool:
-        """Return whether `plan`, which produced `results`, has been replaced."""
+        """Return whether another plan was deployed since `plan` was used to compute `results`."""
         if options.adapter:
             return False
         suspect = any(isinstance(r, RewardError) and r.code in _STALE_PLAN_CODES for r in results)
@@ -218,7 +231,10 @@ class ComposedScorer:
         return _get_plan_id(self._plan) != _get_plan_id(plan)
 
     async def _refresh_plan(self, deadline: float | None) -> bool:
-        """Return False if the batcher is unreachable. Scoring then reports the cause per sample."""
+        """Fetch the reward plan from the batcher, and return whether that succeeded.
+
+        A failure is not raised here, because scoring then reports its cause for each sample.
+        """
         self._plan_expires = time.monotonic() + PLAN_TTL_S
         try:
             self._plan = await self._batcher.reward_plan(deadline)
@@ -228,7 +244,11 @@ class ComposedScorer:
 
 
 def _make_breaker(scope: tuple[str, str], name: str, max_failure_rate: float) -> CircuitBreaker:
-    """`scope` is part of the cache key, so that each plan and training job has its own history."""
+    """Create the circuit breaker for the component `name`.
+
+    `scope` (plan id, job) is used only as part of the cache key, so that each plan and training job
+    gets a separate breaker.
+    """
     return CircuitBreaker(max_failure_rate, f"rewards.{name}.max_failure_rate")
 
 

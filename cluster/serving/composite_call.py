@@ -1,4 +1,4 @@
-"""The state of one call for composite rewards under one plan."""
+"""The state of one scoring call with composite rewards: each sample's components and total."""
 
 from __future__ import annotations
 
@@ -23,18 +23,27 @@ from cluster.types import SCORING_VERSION, Component, Score
 NO_MODEL_SCORE = Score(
     0.0, 0, 0, False, 0.0, 0.0, "", "", "reference", scoring_version=SCORING_VERSION
 )
-"""Carries a total to which the application's model did not contribute."""
+"""The template `Score` for a total to which the application's model did not contribute."""
 _SKIP_MODEL = RewardError("this sample does not need the model")
-"""Replaces a conversation for `ConversationScorer`, which passes errors on without tokenizing."""
+"""A placeholder for a conversation that the model must skip. It is an error because
+`ConversationScorer` returns errors unchanged, without tokenizing them."""
 _NO_TURN_REWARDS = (
-    "per_turn returns the rewards of this application's model, which is not among this sample's "
-    "rewards; select it with `rewards`, pass `adapter`, or omit per_turn"
+    "per_turn requires the reward model, but this sample's rewards do not include it; add the "
+    "model's reward to `rewards`, pass `adapter`, or remove per_turn"
 )
 
 
 @dataclass(slots=True)
 class _Sample:
-    """`base` carries the total, or is the error that prevents one. `fetch` fills `components`."""
+    """The progress of one sample toward its total.
+
+    Attributes:
+        weights: The weight of each component that the sample gets, by name.
+        base: The model's score, whose reward the total replaces, or the error that fails the
+            sample.
+        components: The components that have arrived so far, by name.
+        fetch: The task that fetches the components other than the base model's.
+    """
 
     weights: Mapping[str, float]
     uses_model: bool = False
@@ -60,7 +69,11 @@ class CompositeCall:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start_fetching(self, feed: ConversationFeed, names: Set[str]) -> ConversationFeed:
-        """Start fetching the components `names` of each arrived, and yield the model's input."""
+        """Start fetching the components `names` for each conversation as it arrives.
+
+        Yields:
+            The conversations for the model, with `_SKIP_MODEL` in place of those that it must skip.
+        """
         select = cache(frozenset(names).intersection)  # shared sets are pickled only once
         async for arrived in feed:
             questions, model_input = {}, {}
@@ -84,7 +97,8 @@ class CompositeCall:
             if isinstance(model_result, Score):
                 component = model_component(model_result)
             elif model_result.sample_fault and not sample.per_turn:
-                # The other components and `if_failed` still apply. Turns have no substitute.
+                # Keep the other components, and let `if_failed` replace the model's. Per-turn
+                # rewards have no such substitute.
                 sample.base, component = NO_MODEL_SCORE, failed_component("model", model_result)
             else:
                 return
@@ -118,7 +132,11 @@ class CompositeCall:
     def apply_breakers(
         self, indices: Iterable[int], get_breaker: Callable[[str], CircuitBreaker]
     ) -> None:
-        """Record the samples' outcomes, and disable `if_failed` where a breaker is open."""
+        """Report each component's failures to its circuit breaker.
+
+        While a breaker is open, the component's failures are no longer blamed on the samples, so
+        its `if_failed` value does not replace them.
+        """
         rows = [self._samples[i].components for i in indices]
         for name, config in self._plan.rewards.items():
             if config.if_failed is None:
@@ -136,7 +154,7 @@ class CompositeCall:
                     row[name] = replace(row[name], message=message, sample_fault=False)
 
     def compute_result(self, i: int) -> ScoreResult:
-        """Return the total of a collected sample, or its error."""
+        """Return the score with the total of sample `i`, or its error. Call `collect` first."""
         sample = self._samples[i]
         result, unrouted = sample.base, self._plan.unrouted(self._get_fields(i))
         if isinstance(result, Score):

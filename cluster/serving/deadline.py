@@ -31,7 +31,7 @@ SKEW_S = 1.0
 
 
 class Deadline(NamedTuple):
-    """A deadline in transit between processes.
+    """A deadline in the form in which it is sent to another process.
 
     Attributes:
         at: Seconds since the epoch, on the sender's clock.
@@ -48,16 +48,16 @@ class Deadline(NamedTuple):
 
     @classmethod
     def of(cls, deadline: float | None) -> Deadline | None:
-        """Convert a `time.monotonic` value for another process."""
+        """Convert a `time.monotonic` deadline to a `Deadline` that another process can read."""
         return None if deadline is None else cls.after(deadline - time.monotonic())
 
     def left(self, wall: float) -> float:
-        """Return the seconds that a receiver grants when its clock shows `wall`."""
+        """Return the seconds that remain for a receiver whose `time.time()` is `wall`."""
         return min(self.left_s, self.at - wall + SKEW_S)
 
 
 def send(deadline: float | None) -> tuple[float, float] | None:
-    """Convert a `time.monotonic` value to a plain tuple, which every release can `receive`."""
+    """Convert a `time.monotonic` deadline to a plain tuple that any release can unpickle."""
     converted = Deadline.of(deadline)
     return None if converted is None else (converted.at, converted.left_s)
 
@@ -72,7 +72,10 @@ def receive(deadline: tuple[float, float] | float | None) -> float | None:
         return None
     if isinstance(deadline, tuple):
         if len(deadline) != 2:
-            raise InvalidInput("a deadline must be a Deadline, seconds since the epoch, or None")
+            raise InvalidInput(
+                "a deadline must be a Deadline, seconds since the epoch, or None, got a tuple of "
+                f"length {len(deadline)}"
+            )
         for seconds in deadline:
             check_deadline(seconds)
         return time.monotonic() + Deadline(*deadline).left(time.time())
@@ -91,7 +94,11 @@ def limit_to(deadline: float | None, seconds: float) -> float:
 
 
 async def within(call: Awaitable[T], deadline: float | None) -> T:
-    """Await a Serve response until `GRACE_S` after `deadline`, then cancel it."""
+    """Await a Serve response. At `GRACE_S` after `deadline`, cancel it and raise.
+
+    Raises:
+        DeadlineExceeded: No response arrived in time.
+    """
     timeout = None if deadline is None else max(0.0, deadline - time.monotonic()) + GRACE_S
     try:
         async with asyncio.timeout(timeout):
@@ -123,7 +130,11 @@ def check_deadline(seconds: Any) -> None:
 
 
 def describe_value(value: Any) -> str:
-    """Return a short number as text, and otherwise its type: a caller's text must not be logged."""
+    """Describe an invalid value for an error message.
+
+    A short number is shown. Any other value is described by its type, so that a caller's text never
+    reaches a log.
+    """
     text = repr(value) if isinstance(value, int | float) and abs(value) < 10**20 else ""
     return text or f"a {type(value).__name__}"
 

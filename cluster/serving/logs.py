@@ -11,7 +11,7 @@ logger = logging.getLogger("ray.serve.reward_cluster")
 
 
 def hide_retry_tracebacks() -> None:
-    """Stop Serve from logging a traceback for each call that is told to retry.
+    """Stop Serve from logging a traceback for each call that fails with a retryable error.
 
     These errors are normal during startup, sleep and backpressure. Callers still receive them.
     """

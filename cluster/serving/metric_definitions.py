@@ -48,19 +48,21 @@ FRACTION_BUCKETS = (0.05, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
 REWARD_WINDOW_SIZE = 8192
 """The number of recent rewards from which their mean, deviation and quantiles are computed."""
 
-QUEUED_ITEMS = Metric("gauge", "reward_queued_items", "Sequences waiting for a device.")
-QUEUED_TOKENS = Metric("gauge", "reward_queued_tokens", "Tokens waiting for a device.")
+QUEUED_ITEMS = Metric("gauge", "reward_queued_items", "Sequences in the batcher's queue.")
+QUEUED_TOKENS = Metric("gauge", "reward_queued_tokens", "Tokens in the batcher's queue.")
 BATCH_FILL = Metric(
     "histogram",
     "reward_batch_fill",
-    "Share of the token budget used by a batch.",
+    "Fraction of the token budget used by a batch.",
     buckets=FRACTION_BUCKETS,
 )
 SAVED_SHARE = Metric(
-    "gauge", "reward_prefix_saved_share", "Share of the last batch saved by prefix sharing."
+    "gauge",
+    "reward_prefix_saved_share",
+    "Fraction of the last batch's tokens saved by prefix sharing.",
 )
 SCORED_ITEMS = Metric("counter", "reward_scored_items", "Sequences scored.")
-SCORED_TOKENS = Metric("counter", "reward_scored_tokens", "Tokens scored; its rate is tokens/s.")
+SCORED_TOKENS = Metric("counter", "reward_scored_tokens", "Tokens scored.")
 SAVED_TOKENS = Metric(
     "counter", "reward_prefix_saved_tokens", "Tokens saved by prefix sharing within batches."
 )
@@ -73,16 +75,24 @@ QUEUE_S = Metric(
     "Longest queue time in each batch.",
     buckets=SECONDS_BUCKETS,
 )
-OLDEST_S = Metric("gauge", "reward_oldest_item_seconds", "Age of the oldest pending item.")
+OLDEST_S = Metric(
+    "gauge", "reward_oldest_item_seconds", "Age of the oldest item that is queued or in flight."
+)
 SINCE_DISPATCH_S = Metric(
     "gauge", "reward_since_dispatch_seconds", "Seconds since a batch was last sent to a replica."
 )
-UNRESPONSIVE = Metric("gauge", "reward_struck_replicas", "Replicas excluded as unresponsive.")
+UNRESPONSIVE = Metric(
+    "gauge",
+    "reward_struck_replicas",
+    "Replicas that get no batches because they are unresponsive or suspended.",
+)
 ERRORS = Metric("counter", "reward_errors", "Failed items and calls, by error code.", ("code",))
 RETRIES = Metric("counter", "reward_batch_retries", "Batches that were retried or hedged.")
-ASLEEP = Metric("gauge", "reward_asleep", "1 while the replicas sleep and calls wait.")
+ASLEEP = Metric("gauge", "reward_asleep", "1 while the service is in sleep mode, otherwise 0.")
 WEIGHTS_REFUSED = Metric(
-    "gauge", "reward_weights_refused", "1 while a replica serves older weights than requested."
+    "gauge",
+    "reward_weights_refused",
+    "1 while a replica serves its previous model because the newly deployed one failed to load.",
 )
 REWARD_MEAN = Metric("gauge", "reward_mean", f"Mean of the last {REWARD_WINDOW_SIZE} rewards.")
 REWARD_STD = Metric(
@@ -120,13 +130,22 @@ ALL = (
 # Metrics of the components of a composite reward.
 
 COMPONENT_ERRORS = Metric(
-    "counter", "reward_component_errors", "Failed rewards, by error code.", ("reward", "code")
+    "counter",
+    "reward_component_errors",
+    "Failures of a rule, reward function or judge, by error code.",
+    ("reward", "code"),
 )
 SUBSTITUTIONS = Metric(
-    "counter", "reward_substitutions", "Failed rewards replaced by a substitute.", ("reward",)
+    "counter",
+    "reward_substitutions",
+    "Failed rewards that were replaced by a configured fallback value.",
+    ("reward",),
 )
 JUDGE_TOKENS = Metric(
-    "counter", "reward_judge_tokens", "Input and output tokens of judges.", ("reward", "kind")
+    "counter",
+    "reward_judge_tokens",
+    "Input (kind=read) and output (kind=written) tokens of LLM judges.",
+    ("reward", "kind"),
 )
 COMPONENT_MEAN = Metric(
     "gauge", "reward_component_mean", "Mean of a reward in the latest training step.", ("reward",)
@@ -134,25 +153,25 @@ COMPONENT_MEAN = Metric(
 COMPONENT_STD = Metric(
     "gauge",
     "reward_component_std",
-    "Standard deviation of a reward in that step. At 0, it gives no training signal.",
+    "Standard deviation of a reward in the latest training step. 0 means no training signal.",
     ("reward",),
 )
 COMPONENT_SATURATION = Metric(
     "gauge",
     "reward_component_saturation",
-    "Share of responses with a reward's highest value. Near 1, the reward is saturated.",
+    "Fraction of responses with a reward's highest value. Near 1, the reward is saturated.",
     ("reward",),
 )
 COMPONENT_BY_LENGTH = Metric(
     "gauge",
     "reward_component_length_correlation",
-    "Correlation of a reward with response length. Near 1, it favors longer responses.",
+    "Correlation of a reward with response length. Near 1, the reward favors longer responses.",
     ("reward",),
 )
 COMPONENT_BY_REPETITION = Metric(
     "gauge",
     "reward_component_repetition_correlation",
-    "Correlation of a reward with the share of repeated words.",
+    "Correlation of a reward with the fraction of repeated word n-grams in the response.",
     ("reward",),
 )
 COMPONENT_AGREEMENT = Metric(

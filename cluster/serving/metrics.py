@@ -79,7 +79,7 @@ class ServingMetrics:
         self._record(definitions.QUEUED_TOKENS, tokens)
 
     def record_progress(self, oldest_s: float, since_dispatch_s: float, unresponsive: int) -> None:
-        """Record the queue's age, the time since the last batch and the unresponsive replicas."""
+        """Record the oldest item's age, the time since a dispatch, and the unresponsive count."""
         self._record(definitions.OLDEST_S, oldest_s)
         self._record(definitions.SINCE_DISPATCH_S, since_dispatch_s)
         self._record(definitions.UNRESPONSIVE, unresponsive)
@@ -120,7 +120,10 @@ class ServingMetrics:
         self._record(definitions.ERRORS, n, code=code)
 
     def record_substitutions(self, name: str, n: int) -> None:
-        """Count `n` substitutes for the component `name`, or for the total if it is `reward`."""
+        """Count `n` failures that a fallback value replaced.
+
+        `name` is the name of the component, or "reward" for the total.
+        """
         if n:
             self.substitutions[name] += n
             self._record(definitions.SUBSTITUTIONS, n, reward=name)
@@ -180,7 +183,7 @@ QUANTILES = (0.01, 0.05, 0.25, 0.5, 0.75, 0.95, 0.99)
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """The distribution of the numbers in a `SlidingWindow`.
+    """Summary statistics of the numbers in a `SlidingWindow`.
 
     Attributes:
         quantiles: The value at each level in `QUANTILES`.
@@ -216,7 +219,7 @@ class SlidingWindow:
         """Return the distribution of the numbers. Raises ValueError if the window is empty."""
         values = self.values
         if not len(values):
-            raise ValueError("the window is empty")
+            raise ValueError("cannot summarize an empty sliding window")
         quantile_values = np.quantile(values, QUANTILES).tolist()
         quantiles = dict(zip(QUANTILES, quantile_values, strict=True))
         return Shape(len(values), float(values.mean()), float(values.std()), quantiles)

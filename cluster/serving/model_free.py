@@ -23,10 +23,10 @@ NO_MODEL_INFO = ModelInfo(
 
 @on_one_loop
 class Coordinator:
-    """Serves the plan and aggregates reward statistics.
+    """Replaces the batcher in a service without a reward model.
 
-    It is deployed under the batcher's name, so connected clients follow an update that adds or
-    removes the model.
+    It returns the reward plan and aggregates reward statistics. It is deployed under the batcher's
+    name, so connected clients keep working after an update that adds or removes the model.
     """
 
     def __init__(self, config: ClusterConfig) -> None:
@@ -36,31 +36,31 @@ class Coordinator:
         self._stats = RewardStats()
 
     async def plan(self) -> RewardPlan | None:
-        """Return the plan of the composite reward."""
+        """Return the reward plan, which lists the components of the composite reward."""
         return self._plan
 
     async def observe(self, report: bytes) -> None:
-        """Add a pickled `StatsReport`."""
+        """Add a pickled `StatsReport` to the reward statistics."""
         self._stats.record(from_bytes(report), self._metrics)
 
     async def reward_stats(self) -> RewardStats:
-        """Return the statistics since this process started."""
+        """Return the reward statistics since this process started."""
         return self._stats
 
     async def model_info(self) -> ModelInfo:
-        """Return a description with an empty model name."""
+        """Return a placeholder `ModelInfo` whose model name is empty."""
         return NO_MODEL_INFO
 
     async def state(self) -> QueueState:
-        """Return an empty queue."""
+        """Return the state of an empty queue, because nothing is queued without a model."""
         return QueueState(0, 0, 0, 0.0)
 
     async def totals(self) -> Totals:
-        """Return the model's counters, which stay at zero."""
+        """Return the batch and token counters, which stay at zero without a model."""
         return self._metrics.totals
 
     async def check_health(self) -> None:
-        """Called by Serve every second."""
+        """Refresh the gauges. Serve calls this health check every second."""
         self._metrics.record_queue(0, 0)
         self._sink.repeat_gauges()
 
@@ -69,9 +69,9 @@ class Coordinator:
         raise ConfigError(NO_MODEL)
 
     async def score_bytes(self, _: bytes) -> NoReturn:
-        """Raise the error of `served`."""
+        """Raise ConfigError, because this service has no model to score with."""
         await self.served()
 
     async def score_stream(self, *_: object) -> AsyncIterator[None]:
-        """Raise the error of `served`."""
+        """Raise ConfigError, because this service has no model to score with."""
         yield await self.served()

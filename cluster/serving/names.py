@@ -19,4 +19,5 @@ DRAINING = "draining"
 NAMESPACE = "reward-cluster"
 """Ray namespace of the client actors, shared by all jobs."""
 routers: MutableMapping[tuple[str, str], Any] = WeakValueDictionary()
-"""Serve's routers in this process, by app and deployment; see `RosterRouter`."""
+"""This process's `RosterRouter` instances by (application, deployment). The batcher reads the
+running replicas from them."""

@@ -23,10 +23,11 @@ from cluster.serving.ray_private import call_each_replica, get_session_dir
 from cluster.types import ModelInfo
 
 PROBE_S = 2.0
-"""The default timeout. A replica's event loop responds within it even during a forward pass."""
+"""The default timeout of a probe, in seconds. A replica meets it even during a forward pass."""
 TIMEOUT_SLICES = 20
-"""A timeout is split into slices that each last at least one event loop iteration. Receiving a
-response takes several iterations, and one iteration can take seconds under a burst of requests."""
+"""The number of waits into which a timeout is split. Each lasts at least one event loop iteration.
+Receiving a response takes several iterations, and one iteration can take seconds under a burst of
+requests, so a single wait would time out on healthy replicas."""
 FRESH_S = 1.0
 """Seconds for which a probe's result is cached, so that readiness checks stay cheap."""
 
@@ -52,8 +53,8 @@ async def every_answer(
     """Call `method` on every running replica.
 
     Returns:
-        Each replica's response, or None if it failed or timed out. The result is `[None]` if the
-        replicas are unknown.
+        Each replica's response, or None if it failed or timed out. The result is `[None]` if
+        Serve cannot list the replicas.
     """
     try:
         futures = await _broadcast(handle, method, timeout_s, *args)
@@ -68,7 +69,10 @@ async def every_answer(
 async def _broadcast(
     handle: Any, method: str, timeout_s: float, *args: Any
 ) -> list[asyncio.Future[Any]]:
-    """Return a future per replica. Serve's public API has only one timeout for all of them."""
+    """Call `method` on every replica, and return one future per replica.
+
+    Serve's public API is not used, because it has a single timeout for all replicas.
+    """
     lookup_task = asyncio.ensure_future(call_each_replica(handle, method, *args))
     try:
         async for lookup in _as_completed([lookup_task], timeout_s):
@@ -113,7 +117,7 @@ class ModelProbe:
         return _require_model(await self._cached.get()).info
 
     async def served(self) -> ServedModel:
-        """Like `info`, but uncached and with the engine config."""
+        """Return the first responding replica's model and engine config, bypassing the cache."""
         return _require_model(await self._query_first_model())
 
     async def adapters(self) -> set[str]:
@@ -135,7 +139,9 @@ class ModelProbe:
 
 def _require_model(served: ServedModel | None) -> ServedModel:
     if served is None:
-        raise NotReady("no replica answers; see the replicas' logs")
+        raise NotReady(
+            "no replica has responded with a loaded model; see the Replica deployment's log"
+        )
     return served
 
 
@@ -143,12 +149,16 @@ MIN_FREE_MIB = 256
 
 
 def full_disks() -> list[str]:
-    """Return a warning if this node has no disk space for Ray's files. Scoring needs none."""
+    """Return a list with one warning if Ray's session directory on this node is full, else [].
+
+    Running processes keep scoring on a full disk.
+    """
     folder = get_session_dir()
     with contextlib.suppress(OSError):
         if folder and (mib := shutil.disk_usage(folder).free // 2**20) < MIN_FREE_MIB:
             return [
                 f"the disk of {Path(folder).parent} on {socket.gethostname()} is full ({mib} MiB "
-                "free): logs are lost, and new processes cannot start. Remove old sessions there"
+                "free), so Ray cannot write logs or start processes; delete old session_* "
+                "directories there"
             ]
     return []

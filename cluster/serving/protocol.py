@@ -1,8 +1,8 @@
-"""Message formats between the processes of a service: results as flat arrays.
+"""Messages between the processes of a service.
 
-A response is one `BatchResult`, whatever its size: three float arrays, an index into the few
-distinct sources, and the errors by item. Non-streaming requests and responses travel as `bytes`,
-because Ray would serialize every array separately. In shapes, N is the number of items.
+The results of a batch travel as one `BatchResult`, which stores them in flat arrays. Non-streaming
+requests and responses travel as `bytes`, because Ray would serialize every array separately. The
+suffix `_N` marks an array with one entry per item.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def to_bytes(value: Any) -> bytes:
 
 
 def from_bytes(data: bytes) -> Any:
-    """Invert `to_bytes`. Use it only for data that a process of the service sent."""
+    """Unpickle the output of `to_bytes`. Use it only for data from a process of the service."""
     return pickle.loads(data)
 
 
@@ -37,19 +37,20 @@ class NotBegun(Exception):
 
 
 class Asleep(NotBegun):
-    """The replica is asleep."""
+    """The replica did not run the batch because it is asleep."""
 
 
 class Loading(NotBegun):
-    """The replica is loading a model."""
+    """The replica did not run the batch because it is loading a model."""
 
 
 class Source(NamedTuple):
-    """The model and numerics behind a reward. Only equal sources give bitwise comparable rewards.
+    """The model and numerics that produced a reward.
+
+    Rewards are bitwise comparable only if their sources are equal.
 
     Attributes:
-        arithmetic: The device type and the compute dtype, or "" if the backend does not report
-            them.
+        arithmetic: The hardware, compute dtype and forward mode, or "" if they are not reported.
     """
 
     model: str
@@ -59,7 +60,7 @@ class Source(NamedTuple):
 
 
 class Parts(NamedTuple):
-    """The objectives and steps that a reward consists of. See `Score`."""
+    """The per-objective values and per-step scores that make up a reward. See `Score`."""
 
     objectives: Mapping[str, float]
     steps: tuple[Step, ...]
@@ -69,8 +70,9 @@ class ItemResult(NamedTuple):
     """One scored item on its way from a replica to a caller.
 
     Attributes:
-        load: The id of the weight load that produced it. It is "" once it leaves the batcher.
-        parts: None for a model with a single output.
+        load: The load id, which changes whenever the replica's weights change. It is "" in the
+            batcher's responses.
+        parts: The objectives and steps, or None for a model with a single output.
     """
 
     reward: float
@@ -98,11 +100,12 @@ class BatchResult(Stored):
         queue_s_N: Seconds in the queue.
         forward_s_N: Seconds of the forward pass.
         source_N: Indices into `sources`, with -1 for errors.
-        load: In a replica's response, the id of its weight load.
+        load: The replica's load id, which changes whenever its weights change. It is "" in the
+            batcher's responses.
         wall_s: The device time of the whole batch, over all its forward passes.
         computed_tokens: The tokens that were computed, excluding prefix cache hits. It is 0 if the
             backend does not report it.
-        parts: The `Parts` of the items that have any.
+        parts: The objectives and steps of the items that have any, by index.
         plan: The id of the service's `RewardPlan`, or "" without composite rewards.
     """
 
@@ -120,7 +123,7 @@ class BatchResult(Stored):
 
     @classmethod
     def from_items(cls, items: Sequence[ItemResult | RewardError], load: str = "") -> BatchResult:
-        """Collect item results. Errors are renumbered to their index in this call."""
+        """Pack item results into arrays. Each error's item index becomes its position here."""
         n = len(items)
         rewards, queue, forward = np.full(n, np.nan), np.zeros(n), np.zeros(n)
         source_N = np.full(n, -1, np.int32)
@@ -141,11 +144,11 @@ class BatchResult(Stored):
     def from_scores(
         cls, scores: Sequence[Score | RewardError], load: str = "", arithmetic: str = ""
     ) -> BatchResult:
-        """Collect a backend's results. This inverts `to_scores`."""
+        """Pack the scores and errors that a backend returned into arrays."""
         return cls.from_items([_to_item_result(score, arithmetic) for score in scores], load)
 
     def to_items(self) -> list[ItemResult | RewardError]:
-        """Return the individual results. This inverts `from_items`."""
+        """Unpack the arrays into one result or error per item."""
         columns = zip(
             self.rewards_N.tolist(),
             self.queue_s_N.tolist(),

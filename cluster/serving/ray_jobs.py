@@ -46,5 +46,5 @@ def _watch(actor: Any, job: str) -> None:
         except Exception:  # The GCS may be restarting, so try again at the next check.
             continue
         if ended:
-            logger.info("job %s has finished; ending its client actor", job)
+            logger.info("Ray job %s has finished; stopping its client actor.", job)
             ray.kill(actor, no_restart=True)

@@ -10,7 +10,7 @@ from cluster.serving.metric_definitions import Metric
 
 
 class RaySink:
-    """Creates each Ray metric when its first value is recorded.
+    """Exports metric values through Ray. Each Ray metric is created on its first use.
 
     Ray drops a gauge that has not been set for about 20 s, so every health check calls
     `repeat_gauges`.

@@ -25,8 +25,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 NO_CLUSTER = "00" * 28
-"""A placeholder cluster id. A GCS client that is given an id sends nothing before its first call.
-"""
+"""A placeholder cluster id. Given an id, Ray's GCS client sends nothing until its first call."""
 KV_NAMESPACE = "reward-cluster"
 """Namespace of the values that the service stores in the GCS."""
 
@@ -45,7 +44,7 @@ class Job(NamedTuple):
 
 
 def jobs() -> dict[str, Job]:
-    """Return all jobs by hex id. This queries the GCS and needs no dashboard."""
+    """Return all Ray jobs by hex id. This queries the GCS and needs no dashboard."""
     from ray._private import worker
 
     untyped: Any = worker.global_worker
@@ -81,7 +80,7 @@ def patch_local_head(loopback: bool) -> Iterator[None]:
 
     def skip_api_server(head: Any, **options: Any) -> None:
         head._webui_url = ""
-        # Only the raylet and the driver start later. Clients get the address from those two.
+        # Rewrite the address now, before the raylet and the driver start and pass it on to clients.
         if loopback:
             head._gcs_address = f"{LOOPBACK_HOST}:{head._gcs_address.rpartition(':')[2]}"
             head._init_gcs_client()
@@ -132,7 +131,10 @@ def _bind_grpc_to_loopback() -> None:
 
 
 def set_auth_mode(mode: str) -> None:
-    """Set `token` or `disabled` for this process and its children, even after importing Ray."""
+    """Set Ray's auth mode, `token` or `disabled`, for this process and its children.
+
+    Unlike setting RAY_AUTH_MODE, this also works after Ray has been imported.
+    """
     if os.environ.get("RAY_AUTH_MODE") == mode:
         return
     os.environ["RAY_AUTH_MODE"] = mode
@@ -146,7 +148,7 @@ def set_auth_mode(mode: str) -> None:
 
 
 def find_auth_token() -> str | None:
-    """Return the token that Ray finds for this process, regardless of the auth mode."""
+    """Return the auth token that Ray finds for this process in any auth mode, or None."""
     from ray import _raylet
 
     untyped: Any = _raylet
@@ -192,7 +194,7 @@ def fetch_head_versions(address: str, timeout_s: float) -> tuple[str, str] | Non
 
 
 def canonicalize_address(address: str) -> str:
-    """Return `address` in the form that Ray reports."""
+    """Normalize a cluster address, so that it can be compared with Ray's `gcs_address`."""
     from ray._private import services
 
     untyped: Any = services
@@ -387,7 +389,7 @@ def unchecked_handle(deployment: str, app: str) -> Any:
 
 
 def on_this_loop(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
-    """Make a new handle route calls on the caller's event loop, not in a Serve thread."""
+    """Make an unused handle route its calls on the caller's event loop, not in a Serve thread."""
     untyped: Any = handle
     if getattr(untyped, "is_initialized", True) is False:
         untyped._init(_run_router_in_separate_loop=False)

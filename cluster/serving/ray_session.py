@@ -2,8 +2,9 @@
 
 The address is taken from the first of these that exists: the argument, RAY_ADDRESS, a service that
 `reward-cluster serve` runs on this machine, and a cluster that `ray start` started here. The auth
-mode and versions are queried from the cluster, so the user exports nothing. A cluster that cannot
-be joined gives a one-line error within seconds. This module works without Ray Serve's dependencies.
+mode and versions are queried from the cluster, so no environment variables are needed. A cluster
+that cannot be joined gives a one-line error within seconds. This module works without Ray Serve's
+dependencies.
 """
 
 from __future__ import annotations
@@ -32,11 +33,14 @@ CLUSTER_TIMEOUT_S = 5.0
 """Timeout for a response from a Ray cluster, in seconds."""
 CONTROLLER_TIMEOUT_S = 30.0
 """Timeout for Serve's controller, which may be starting on a busy machine, in seconds."""
-START_SERVICE_HINT = "start one with `reward-cluster serve`, or set RAY_ADDRESS to its Ray cluster"
+START_SERVICE_HINT = (
+    "start a service with `reward-cluster serve`, or set RAY_ADDRESS to the cluster that runs one"
+)
 STARTUP_TIMEOUT_TEXT = "timed out during startup"
 """Part of Ray's error when a node takes over 30 s to start, as it can on a busy machine."""
 EXPORT_TOKEN = "export RAY_AUTH_MODE=token"
-"""Required, along with the token file, to join through `ray.init` or `ray start`."""
+"""The shell command that `ray.init` and `ray start` need before joining a token-protected cluster.
+"""
 REPLICA_PREFIX = "SERVE_REPLICA::"
 """Serve names its replica actors `<prefix><application>#<deployment>#<id>`."""
 
@@ -72,7 +76,7 @@ def join(
     try:
         ray.init(address=resolved, **options)
     except (OSError, ValueError, RuntimeError, RayError) as error:
-        raise NotReady(f"the Ray at {resolved} cannot be joined: {first_line(error)}") from None
+        raise NotReady(f"cannot join the Ray cluster at {resolved}: {first_line(error)}") from None
     if quiet:
         logging.getLogger("ray.serve").setLevel(logging.ERROR)
 
@@ -132,13 +136,14 @@ def require_app(app: str = APP) -> None:
         address = ray.get_runtime_context().gcs_address
         elsewhere = [entry for entry in list_services() if app in entry.apps]
         remedy = (
-            "it runs on another local Ray cluster, and a process can join only one: call it over "
-            f"HTTP, {_format_http_hint(elsewhere[0].address)}"
+            f"{app!r} runs on another local Ray cluster, and a process can join only one cluster, "
+            f"so call it over HTTP with {_format_http_hint(elsewhere[0].address)}"
             if elsewhere
             else START_SERVICE_HINT
         )
         raise NotReady(
-            f"no application {app!r} on the Ray at {address}, which serves {served}; {remedy}"
+            f"no application {app!r} on the Ray cluster at {address}, which serves {served}; "
+            f"{remedy}"
         )
 
 
@@ -177,7 +182,7 @@ def _make_environment_reader() -> Callable[[object], dict[str, Any]]:
 
 
 def serve_status() -> Any:
-    """Return `serve.status()`, or raise NotReady as `calling_serve` does."""
+    """Return `serve.status()`. Raises NotReady if Serve is unresponsive or shutting down."""
     from ray import serve
 
     with calling_serve():
@@ -216,7 +221,14 @@ def first_line(error: BaseException) -> str:
 
 
 def find_address(address: str | None = None, app: str | None = None) -> str:
-    """Return the address to join, in the module's search order, or raise NotReady."""
+    """Return the address of the Ray cluster to join.
+
+    The first of these is used: `address`, RAY_ADDRESS, a service that runs on this machine
+    (preferably one with the application `app`), and a local cluster from `ray start`.
+
+    Raises:
+        NotReady: No cluster was found, or more than one.
+    """
     given = address if address not in (None, "", "auto") else os.environ.get("RAY_ADDRESS")
     if given and given != "auto":
         return _respell_loopback(given)
@@ -224,14 +236,16 @@ def find_address(address: str | None = None, app: str | None = None) -> str:
     services = [entry for entry in registered if app in entry.apps] or registered
     if len(services) > 1:
         several = "; ".join(f"{entry}, RAY_ADDRESS={entry.address}" for entry in services)
-        raise NotReady(f"several services run here; choose one with RAY_ADDRESS: {several}")
+        raise NotReady(
+            f"several services run on this machine; set RAY_ADDRESS to select one: {several}"
+        )
     if services:
         return services[0].address
     return _find_local_cluster()
 
 
 def _respell_loopback(address: str) -> str:
-    """Respell a local service's loopback address so that Ray accepts it; see `LOOPBACK_HOST`."""
+    """Replace `127.0.0.1` or `localhost` with `LOOPBACK_HOST` if a local service listens there."""
     respelled = re.sub(r"^(127\.0\.0\.1|localhost):", f"{ray_private.LOOPBACK_HOST}:", address)
     return respelled if any(entry.address == respelled for entry in list_services()) else address
 
@@ -249,18 +263,20 @@ def use_auth_mode_of(address: str) -> str:
             return "disabled"
         if ray_private.find_auth_token() is None:
             raise NotReady(
-                f"the Ray at {address} requires a token and none was found here: copy "
-                "~/.ray/auth_token of the user who started it, or set RAY_AUTH_TOKEN. "
-                f"Before `ray.init` or `ray start`, also `{EXPORT_TOKEN}`"
+                f"the Ray cluster at {address} requires a token, but this process has none. Copy "
+                "~/.ray/auth_token from the user who started the cluster, or set RAY_AUTH_TOKEN. "
+                f"Before `ray.init` or `ray start`, also run `{EXPORT_TOKEN}`"
             )
         ray_private.set_auth_mode("token")
         if ray_private.is_authorized(address, CLUSTER_TIMEOUT_S):
             return "token"
     except ConnectionError as error:
-        raise NotReady(f"no Ray answers at {address!r}: {error}; {START_SERVICE_HINT}") from None
+        raise NotReady(
+            f"cannot reach a Ray cluster at {address!r}: {error}; {START_SERVICE_HINT}"
+        ) from None
     raise NotReady(
-        f"the Ray at {address} rejects the token of this process (RAY_AUTH_TOKEN, "
-        "RAY_AUTH_TOKEN_PATH or ~/.ray/auth_token): it was started with a different token"
+        f"the Ray cluster at {address} rejected this process's token (from RAY_AUTH_TOKEN, "
+        "RAY_AUTH_TOKEN_PATH or ~/.ray/auth_token); use the token that the cluster was started with"
     )
 
 
@@ -332,7 +348,10 @@ def _check_same_cluster(address: str | None) -> None:
     _check_port_open(address)
     here = ray.get_runtime_context().gcs_address
     if ray_private.canonicalize_address(_respell_loopback(address)) != here:
-        raise NotReady(f"this process is in the Ray at {here} and cannot join {address} as well")
+        raise NotReady(
+            f"cannot join the Ray cluster at {address}: this process is already connected to the "
+            f"cluster at {here}"
+        )
 
 
 def _find_local_cluster() -> str:
@@ -341,9 +360,10 @@ def _find_local_cluster() -> str:
         return addresses[0]
     if addresses:
         raise NotReady(
-            f"several Ray clusters run here; choose one with RAY_ADDRESS: {', '.join(addresses)}"
+            "several Ray clusters run on this machine; set RAY_ADDRESS to one of "
+            f"{', '.join(addresses)}"
         )
-    raise NotReady(f"no Ray runs here; {START_SERVICE_HINT}")
+    raise NotReady(f"no Ray cluster found on this machine; {START_SERVICE_HINT}")
 
 
 def _check_port_open(address: str) -> None:
@@ -352,4 +372,6 @@ def _check_port_open(address: str) -> None:
     try:
         socket.create_connection((host.strip("[]"), int(port)), timeout=CLUSTER_TIMEOUT_S).close()
     except (OSError, ValueError) as error:
-        raise NotReady(f"no Ray answers at {address!r}: {error}; {START_SERVICE_HINT}") from None
+        raise NotReady(
+            f"cannot reach a Ray cluster at {address!r}: {error}; {START_SERVICE_HINT}"
+        ) from None

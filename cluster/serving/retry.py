@@ -28,8 +28,7 @@ PROCESS_DIED: tuple[type[Exception], ...] = (
     RpcError,
     WorkerCrashedError,
 )
-"""The responding process, its node or the response is lost. Scoring is idempotent, so a retry is
-safe."""
+"""Ray's errors for a lost process, node or response. Scoring is idempotent, so a retry is safe."""
 
 SERVE_LOST_ERRORS = frozenset({"ReplicaUnavailableError", "RequestCancelledError"})
 SERVE_BUSY_ERRORS = frozenset({"BackPressureError", "DeploymentUnavailableError"})
@@ -42,7 +41,8 @@ class IncompleteResponse(Exception):
 
 
 MAYBE_TRANSIENT: tuple[type[Exception], ...] = (RaySystemError, IncompleteResponse)
-"""These are transient after a node or process is lost, but permanent if a bug causes them."""
+"""Errors that are transient after a node or process is lost, but permanent if a bug causes them.
+They get at most `MAYBE_TRANSIENT_ATTEMPTS` attempts."""
 MAYBE_TRANSIENT_ATTEMPTS = 3
 
 
@@ -80,10 +80,10 @@ def is_being_cancelled() -> bool:
 
 
 def pause_s(error: BaseException, attempt: int) -> float:
-    """Return the backoff before the next attempt, with jitter.
+    """Return the seconds to back off before the next attempt, with jitter.
 
-    It is the wait that a full queue suggests, capped at MAX_RETRY_AFTER_S because capacity may free
-    up sooner. For other errors it doubles from 50 ms to 2 s.
+    For `Overloaded`, this is the error's `retry_after_s`, capped at MAX_RETRY_AFTER_S because
+    capacity may free up sooner. For other errors it doubles from 50 ms to 2 s.
     """
     if isinstance(error, Overloaded):
         return min(MAX_RETRY_AFTER_S, max(0.02, error.retry_after_s)) * random.uniform(0.5, 1.0)

@@ -36,19 +36,21 @@ logger = logging.getLogger("ray.serve.reward_cluster")
 ComponentRows = list[dict[str, Component]]
 """The components of each sample, by name."""
 MAX_SAMPLES_PER_REQUEST = 256
-"""A larger call is split, so that it spreads over the replicas and the autoscaler sees its size."""
+"""The maximum samples per request to `Rewards`. A larger call is split, so that it spreads over the
+replicas and the autoscaler sees its size."""
 PLAN_CHECK_INTERVAL_S = 5.0
-PLAN_CHANGED_MESSAGE = "the service's rewards have changed; retry the call"
+"""Seconds between checks, while a request is pending, that its reward plan is still deployed."""
+PLAN_CHANGED_MESSAGE = "the service's reward config changed during the call; retry the call"
 
 
 @on_one_loop
 class Rewards:
-    """Computes the components that need no reward model. Replicas are stateless."""
+    """The stateless Serve deployment that runs rules, reward functions and LLM judges."""
 
     def __init__(self, config: ClusterConfig) -> None:
-        """Raises ConfigError for a reward that cannot run in this environment."""
+        """Set up the configured rewards. Raises ConfigError if one cannot run on this node."""
         plan = RewardPlan.of(config)
-        assert plan is not None, "not deployed without rewards"
+        assert plan is not None, "the Rewards deployment requires a `rewards` config"
         self._plan_id = plan.id
         self._sink = RaySink()
         self._metrics = ComponentMetrics(self._sink)
@@ -57,10 +59,13 @@ class Rewards:
         gc.freeze()  # otherwise large calls make the collector rescan all imported modules
 
     async def answer(self, ask: bytes) -> bytes:
-        """Compute a request of `RewardFunctionsClient` and return its pickled `ComponentRows`.
+        """Compute the requested components of each sample, and return pickled `ComponentRows`.
+
+        Args:
+            ask: The pickled tuple (plan id, samples, deadline), followed by the caller's job id.
 
         Raises:
-            RevisionChanged: The request is for another plan, as happens during a rolling update.
+            RevisionChanged: The plan id is not this replica's, as happens during a rolling update.
             Cancelled: The caller's Ray job has finished.
         """
         request = io.BytesIO(ask)
@@ -75,23 +80,25 @@ class Rewards:
         except asyncio.CancelledError:
             if is_being_cancelled():
                 raise
-            raise Cancelled("the caller's Ray job has finished") from None
+            raise Cancelled(
+                "the call was cancelled because the caller's Ray job has finished"
+            ) from None
         codes = Counter((name, c.code) for row in rows for name, c in row.items() if c.code)
         for (name, code), n in codes.items():
             self._metrics.record_error(name, code, n)
         return to_bytes(rows)
 
     async def plan_id(self) -> str:
-        """Return the id of this replica's plan. Status and readiness probes call this."""
+        """Return the id of this replica's reward plan. Status and readiness probes call this."""
         return self._plan_id
 
     async def check_health(self) -> None:
-        """Called by Serve every few seconds."""
+        """Refresh the gauges. Serve calls this health check every few seconds."""
         self._sink.repeat_gauges()
 
 
 class _CancellableCall:
-    """Lets `JobCalls` cancel a task."""
+    """Wraps a task, so that `JobCalls` can cancel it when the caller's Ray job finishes."""
 
     def __init__(self, task: asyncio.Task[ComponentRows]) -> None:
         self._task = task
@@ -145,7 +152,7 @@ class RewardFunctionsClient:
         for attempt in itertools.count():
             try:
                 async with self._handle.open_call() as rewards:
-                    # The job follows the pickle, where replicas of earlier releases ignore it.
+                    # The job id goes after the pickle, where earlier releases ignore it.
                     request = to_bytes((plan.id, questions, Deadline.of(deadline))) + job.encode()
                     response = await_response(rewards.answer.remote(request))
                     rows: ComponentRows = from_bytes(await within(response, deadline))
@@ -159,9 +166,9 @@ class RewardFunctionsClient:
             if not await self._is_deployed(plan):
                 return _fail_all(plan, questions, RevisionChanged(PLAN_CHANGED_MESSAGE))
             if not await pause(pause_s(cause, attempt), deadline):
-                message = f"not computed in time; the last attempt ended with: {cause}"
+                message = f"the reward was not computed before the deadline; last error: {cause}"
                 return _fail_all(plan, questions, DeadlineExceeded(message))
-            logger.info("retrying the rewards of %d samples: %s", len(questions), cause)
+            logger.info("Retrying a Rewards request of %d samples: %s", len(questions), cause)
         raise AssertionError("unreachable")
 
     async def _is_deployed(self, plan: RewardPlan) -> bool:

@@ -1,4 +1,4 @@
-"""Reward statistics: measured where totals are computed, and aggregated in the batcher."""
+"""Reward statistics: measured in client actors and the Ingress, and aggregated in the batcher."""
 
 from __future__ import annotations
 
@@ -24,17 +24,18 @@ logger = logging.getLogger("ray.serve.reward_cluster")
 
 REPORT_INTERVAL_S = 1.0
 MAX_SAMPLES = 4096
-"""Samples that are measured per job and report. Outcomes are counted for all samples."""
+"""The maximum samples per job and report that enter the statistics. `OUTCOMES` count them all."""
 MAX_REPETITION_SAMPLES = 256
-"""Measuring repetition costs as much as a rule, so it uses a random subset of each report."""
+"""The maximum samples per job and report whose repeated n-grams are counted. This takes as long as
+running a rule, so a random subset is used."""
 NGRAM_WORDS = 4
 MAX_JOBS = 8
 JOB_ACTIVE_S = 300.0
-"""A job counts as active for this long after its last report."""
+"""Seconds after its last report for which a training job counts as active."""
 OUTCOMES = ("scored", "failed", "substituted")
 
 ScoredSample = tuple[Step, str, Any, Score]
-"""The step, the name of the score's total ("" omits it), the conversation and the score."""
+"""(step, name, conversation, score). `score.reward` is reported under `name`, unless that is ""."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +43,7 @@ class StatsReport:
     """The statistics that one process collected since its previous report.
 
     Attributes:
-        jobs: Sums over the rewards, by training job and step.
+        jobs: The sums from which means and correlations are computed, by training job and step.
         outcomes: The number of samples by component name and one of `OUTCOMES`.
     """
 
@@ -67,7 +68,10 @@ class RewardStats:
     outcomes: Counter[tuple[str, str]] = field(default_factory=Counter)
 
     def record(self, update: StatsReport | Mapping[Step, Moments], metrics: ServingMetrics) -> None:
-        """Add a report and export the metrics. Client actors of earlier releases send a mapping."""
+        """Add a report to the statistics, and update the Prometheus metrics.
+
+        Client actors of earlier releases send only the sums by step instead of a `StatsReport`.
+        """
         if not isinstance(update, StatsReport):
             update = StatsReport({"": update})
         now = time.time()
@@ -156,7 +160,7 @@ class RewardStatsReporter:
                 }
                 await self._send(StatsReport(jobs, outcomes))
             except Exception as error:  # the service may be shutting down
-                logger.debug("reward statistics were not reported: %s", error)
+                logger.debug("Cannot send reward statistics to the batcher: %s", error)
 
 
 def _measure(samples: Sequence[ScoredSample]) -> dict[Step, Moments]:

@@ -1,9 +1,9 @@
 """Conversation scorer: scores a call with one model, for both the client actor and HTTP.
 
-A call is processed in windows, so it holds the token ids of only a few windows at a time. Every
-item gets a score or an error by the deadline. `score` returns a single revision: during a rolling
-update it rescores the results of other weights. `stream` yields each result immediately, so its
-revisions can differ.
+A large call is split into windows (groups of conversations), so that only a few windows' token ids
+are in memory at a time. Every item gets a score or an error by the deadline. All scores that
+`score` returns come from one model revision: during a rolling update it rescores the others.
+`stream` yields each result immediately, so its revisions can differ.
 """
 
 from __future__ import annotations
@@ -27,10 +27,12 @@ from cluster.serving.windows import split_into_windows
 from cluster.types import Score
 
 ConversationFeed = AsyncIterator[Mapping[int, Any]]
-"""Conversations by index, as they become available. An error replaces one that never will."""
+"""Yields a call's conversations by index as they become available, for example as object references
+resolve. A conversation that cannot be obtained is replaced by its error."""
 
 MAX_WINDOWS_PER_CALL = 8
-"""The maximum number of windows in flight per call."""
+"""The maximum number of windows (groups of conversations) in flight per call."""
+WEIGHTS_CHANGED_MESSAGE = "the model's weights changed during the call; retry the call"
 
 
 class ConversationScorer:
@@ -139,7 +141,7 @@ class ConversationScorer:
             raise errors.exceptions[0] from None
         for i in sorted(missing):
             emit_once(
-                i, DeadlineExceeded("the deadline passed before the item's reference was ready", i)
+                i, DeadlineExceeded("the deadline passed before the item's ObjectRef was ready", i)
             )
 
     async def _unify_revisions(
@@ -155,7 +157,7 @@ class ConversationScorer:
             outdated = _find_outdated(results)
             if not outdated:
                 return
-            error = RevisionChanged("the weights changed while the call was scored; retry it")
+            error = RevisionChanged(WEIGHTS_CHANGED_MESSAGE)
             if not await pause(pause_s(error, attempt), end):
                 results.update({i: error.at(i) for i in outdated})
                 return
@@ -184,7 +186,7 @@ class ConversationScorer:
 
 
 async def feed_at_once(conversations: Mapping[int, Any]) -> ConversationFeed:
-    """Yield conversations that are all available at once."""
+    """Return a feed that yields all of `conversations` immediately."""
     yield conversations
 
 

@@ -1,7 +1,8 @@
 """Served encoder: the tokenizer of the served model, reloaded when the model changes.
 
-Each process that encodes has one. It is refreshed when a replica rejects its ids (EncoderChanged).
-It is also refreshed before an item is rejected, since a stale encoder may reject valid input.
+An encoder is a tokenizer with its chat template. Each client actor and Ingress caches one, and
+refreshes it when a replica rejects its token ids (EncoderChanged). It is also refreshed before an
+item is reported as invalid, since an outdated encoder may reject valid input.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ from cluster.serving.protocol import ServedModel
 logger = logging.getLogger(__name__)
 
 MAX_ENCODERS = 2
-"""During a rolling update, the replicas serve two models."""
+"""The number of cached encoders. During a rolling update, the replicas serve two models."""
 CONFIRMATION_TTL_S = 1.0
-"""Seconds for which a confirmed encoder is not checked again."""
+"""Seconds after a refresh for which the encoder is assumed to match the served model."""
 CONFIRMATION_TIMEOUT_S = 2.0
-"""Seconds to wait for a confirmation. After that, the encoder is assumed to be current."""
+"""Seconds that `is_current` waits for the service before it assumes that the encoder matches."""
 
 FetchServed = Callable[[float | None], Awaitable[ServedModel]]
 """Fetches the served model, given a `time.monotonic` deadline."""
@@ -42,7 +43,10 @@ class _LoadedEncoder:
     engine: EngineConfig
 
     def matches(self, served: ServedModel) -> bool:
-        """Compare fingerprints, or configs if the backend has no fingerprint (`sleep`)."""
+        """Return whether this is the encoder of `served`.
+
+        Fingerprints are compared, or engine configs for the simulated backend, which has none.
+        """
         fingerprint = served.info.encoder
         return (
             self.encoder.fingerprint == fingerprint if fingerprint else self.engine == served.engine
@@ -59,7 +63,7 @@ class ServedEncoder:
         self._confirmed_at = -CONFIRMATION_TTL_S
 
     async def get(self, deadline: float | None) -> ChatEncoder:
-        """Return the cached encoder, loading it first if necessary. See `refresh`."""
+        """Return the cached encoder, loading it first if necessary. Raises as `refresh` does."""
         if not self._encoders:
             await self.refresh(deadline)
         return self._current.encoder
@@ -85,7 +89,7 @@ class ServedEncoder:
         return self._current.encoder
 
     async def is_current(self, encoder: ChatEncoder, deadline: float | None) -> bool:
-        """Return whether `encoder` is the served one. Return True if the service is slow."""
+        """Return whether `encoder` matches the served model, or True if the check fails."""
         if (
             time.monotonic() < self._confirmed_at + CONFIRMATION_TTL_S
             and encoder is self._current.encoder
@@ -113,7 +117,11 @@ class ServedEncoder:
         entry = next((loaded for loaded in self._encoders.values() if loaded.matches(served)), None)
         if entry is None:
             entry = await asyncio.to_thread(self._load, served)
-            logger.info("encoding for %s at %s", served.info.model, served.info.revision)
+            logger.info(
+                "Loaded the tokenizer of %s at revision %s.",
+                served.info.model,
+                served.info.revision,
+            )
         self._encoders[entry.encoder.fingerprint] = entry
         self._encoders.move_to_end(entry.encoder.fingerprint)
         while len(self._encoders) > MAX_ENCODERS:
@@ -121,17 +129,18 @@ class ServedEncoder:
         self._confirmed_at = time.monotonic()
 
     def _load(self, served: ServedModel) -> _LoadedEncoder:
-        """Raise ModelRefused if this machine's files encode differently from the replica's."""
+        """Load the encoder of `served`. Raises ModelRefused if it differs from the replicas'."""
         loaded = _LoadedEncoder(ChatEncoder.load(served.engine), served.engine)
         if not loaded.matches(served):
             raise ModelRefused(
-                f"the tokenizer of {served.engine.model!r} gives different ids here than on the "
-                "replicas; use the same files and the same versions of transformers and "
-                "tokenizers"
+                f"the tokenizer of {served.engine.model!r} on this node differs from the "
+                "replicas' tokenizer; use the same model files and the same versions of "
+                "transformers and tokenizers on all nodes"
             )
         return loaded
 
     def _on_refreshed(self, task: asyncio.Task[None]) -> None:
         self._refreshing = None
         if not task.cancelled() and (error := task.exception()):
-            logger.warning("cannot load the tokenizer: %s", error)  # no caller may be waiting
+            # Log it here, because a background refresh has no caller to receive the error.
+            logger.warning("Cannot load the served model's tokenizer: %s", error)

@@ -27,7 +27,7 @@ ASLEEP_MESSAGE = (
 )
 LEVELS = (1, 2)
 ASK_S = 10.0
-"""Seconds to wait for a replica to report its sleep level before polling it again."""
+"""Seconds to wait for a replica's `ReplicaSyncState` before polling the replica again."""
 POLL_INTERVAL_S = 0.2
 
 
@@ -45,12 +45,12 @@ class Sleep:
 
 
 class ReplicaSyncState(NamedTuple):
-    """A replica's report after it has read the sleep state.
+    """A replica's state after it has tried to apply the requested sleep level and weights.
 
     Attributes:
         level: The replica's current sleep level.
-        problem: Why the replica is not in the requested state.
-        part: The last part of the published weights that it has loaded, if any.
+        problem: Why the replica cannot score or wake up, or "" if nothing is wrong.
+        part: The id of the last update from `update_weights` that it has applied, or "".
     """
 
     level: int
@@ -70,7 +70,7 @@ class SleepRecord:
         self._record = AppRecord(app, "sleep")
 
     def read(self) -> Sleep:
-        """Return the state. A newly deployed application is awake."""
+        """Return the requested sleep state. A newly deployed application is awake."""
         return self._record.get() or Sleep()
 
     def write(self, sleep: Sleep) -> None:
@@ -88,7 +88,7 @@ async def fall_asleep(app: str, level: int = 1, deadline: float | None = None) -
 
     Raises:
         InvalidInput: The level is invalid, or the application has no model.
-        NotReady: The application does not exist, or another call woke it.
+        NotReady: The application does not exist, another call woke it, or a replica has failed.
         DeadlineExceeded: Some replicas were not asleep by the deadline.
     """
     if level not in LEVELS:
@@ -119,6 +119,7 @@ async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | 
     """Apply a sleep state. Batchers pause before replicas sleep and resume after they wake."""
     await asyncio.to_thread(record.write, sleep)
     batchers, replicas = unchecked_handle(BATCHER, app), unchecked_handle(REPLICA, app)
+    action = "go to sleep" if sleep.level else "wake up"
     for attempt in itertools.count():
         if sleep.level:
             await every_answer(batchers, "follow")
@@ -130,12 +131,13 @@ async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | 
         if _are_all_at_level(responses, sleep.level):
             return
         if (await asyncio.to_thread(record.read)).level != sleep.level:
-            raise NotReady("a concurrent call changed the application's sleep state")
+            raise NotReady("a concurrent sleep or wake call changed the application's sleep level")
         if attempt and (problems := [r.problem for r in responses if r and r.problem]):
-            raise NotReady(f"a replica cannot wake up yet, and will try again: {problems[0]}")
+            raise NotReady(f"a replica cannot {action} yet, and will keep retrying: {problems[0]}")
         if not await pause(POLL_INTERVAL_S, deadline):
             raise DeadlineExceeded(
-                "some replicas missed the deadline and continue in the background"
+                f"some replicas did not {action} before the deadline; they continue in the "
+                "background"
             )
 
 

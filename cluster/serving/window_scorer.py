@@ -1,4 +1,4 @@
-"""Window scorer: encodes one window of a call and submits it to the batcher.
+"""Window scorer: tokenizes one window (group of conversations) and submits it to the batcher.
 
 A replica rejects token ids that were made with another tokenizer. Those conversations are encoded
 again for the model that is now served.
@@ -34,16 +34,17 @@ EmitResult = Callable[[int, ScoreResult], None]
 Encoded = Encoding | EncodedTurns
 
 MIXED_REVISIONS_TIMEOUT_S = 300.0
-"""How long a call without a deadline is retried while a rolling update mixes revisions."""
+"""Seconds for which a call without a deadline is retried while replicas differ in revision."""
 WINDOWS_PER_PRIORITY = 1000
-"""Windows in flight per process. The limit is per priority, so that low priorities cannot delay
-high ones."""
+"""The maximum windows in flight per process and priority. Each priority has a separate limit, so
+that low priorities cannot delay high ones."""
 INLINE_ITEMS, INLINE_CHARS = 16, 4000
-"""Smaller windows are encoded on the event loop, since a thread hand-off also takes 1 to 2 ms."""
+"""A window within both limits is tokenized on the event loop. That takes 1 to 2 ms, as long as a
+hand-off to a thread."""
 
 
 class WindowScorer:
-    """Scores the windows of any number of concurrent calls."""
+    """Tokenizes and scores groups of conversations, for any number of concurrent calls."""
 
     def __init__(self, batcher: BatcherClient) -> None:
         self.encoder = ServedEncoder(batcher.served)
@@ -58,10 +59,17 @@ class WindowScorer:
         stream: bool,
         tokens: CallTokens,
     ) -> None:
-        """Emit a result for each conversation of `window`, and add its tokens to `tokens`.
+        """Score the conversations of `window`, and pass each index and result to `emit`.
+
+        Args:
+            window: The conversations, by their index in the call.
+            options: The options of the call.
+            emit: Receives each index and result.
+            stream: Whether to emit results as each batch completes.
+            tokens: Counts the call's tokens and enforces its limit.
 
         Raises:
-            RewardError: The result of every conversation that has none yet.
+            RewardError: The window failed. The error applies to every conversation not yet emitted.
         """
         async with self._acquire_slot(options):
             await self._score(dict(window), options, emit, stream, tokens)
@@ -109,7 +117,10 @@ class WindowScorer:
     async def _emit_results(
         self, items: Mapping[int, Encoded], options: CallOptions, emit: EmitResult, stream: bool
     ) -> dict[int, RewardError]:
-        """Emit the final results, and return the errors that a rolling update may have caused."""
+        """Score `items` and emit their results, except errors that a rolling update may cause.
+
+        Those errors are returned by index instead, for a retry.
+        """
         stale: dict[int, RewardError] = {}
         async for i, result in self._submit(items, options, stream):
             if options.adapter and isinstance(result, Score):
@@ -152,7 +163,7 @@ class WindowScorer:
                 yield i, result if isinstance(item, Encoding) else item.combine(results)
 
     async def _any_replica_has_adapter(self, options: CallOptions) -> bool:
-        """Check all replicas, since they differ while a deployment adds or removes an adapter."""
+        """Return whether any replica has the call's adapter. Replicas differ during an update."""
         try:
             return options.adapter in await self._batcher.fetch_adapters(options.deadline)
         except RewardError:
@@ -168,7 +179,9 @@ class WindowScorer:
             async with asyncio.timeout_at(options.deadline):
                 await slots.acquire()
         except TimeoutError:
-            raise DeadlineExceeded("the deadline passed before the item was submitted") from None
+            raise DeadlineExceeded(
+                "the deadline passed before the item was sent to the batcher"
+            ) from None
         try:
             yield
         finally:
@@ -176,12 +189,12 @@ class WindowScorer:
 
 
 def _check_adapter(score: Score, adapter: str) -> Score | UnknownAdapter:
-    """Reject a score from a replica of an older release, which ignores the adapter."""
+    """Return `score` if `adapter` produced it, else an error. Old releases ignore adapters."""
     return score if score.model.endswith(f":{adapter}") else UnknownAdapter.among(adapter, ())
 
 
 async def _back_off(attempt: int, deadline: float | None) -> None:
-    """Pause while replicas of two models respond alternately. Raises DeadlineExceeded."""
+    """Wait before retrying while the served model keeps changing. Raises DeadlineExceeded."""
     error = DeadlineExceeded("the deadline passed while the served model was changing")
     if not await pause(pause_s(error, attempt), deadline):
         raise error
@@ -195,7 +208,7 @@ async def _encode(
     Raises:
         DeadlineExceeded: The deadline passed. A thread that has started runs to its end.
     """
-    error = DeadlineExceeded("the deadline passed before the item was encoded")
+    error = DeadlineExceeded("the deadline passed before the item was tokenized")
     if is_past(options.deadline):
         raise error
     items = list(conversations.values())

@@ -1,4 +1,4 @@
-"""Windows: the parts of a call that are small enough to encode and hold at once."""
+"""Splits a large call into windows: groups of conversations that are processed together."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from cluster.types import ChatWithTools
 
 WINDOW_ITEMS = 4096
 WINDOW_CHARS = 2_000_000
-"""A window ends at whichever limit it reaches first. A token id counts as one character."""
+"""The maximum conversations and characters per window. A token id counts as one character."""
 
 
 def split_into_windows(conversations: Mapping[int, Any]) -> Iterator[dict[int, Any]]:
-    """Yield consecutive windows. A conversation that exceeds the limit gets its own window."""
+    """Yield the conversations in groups of at most `WINDOW_ITEMS` items and `WINDOW_CHARS`.
+
+    A conversation that is longer than `WINDOW_CHARS` forms a group by itself.
+    """
     window: dict[int, Any] = {}
     capacity = WINDOW_CHARS
     for i, conversation in conversations.items():

@@ -31,18 +31,18 @@ Record = dict[str, Any]
 
 
 def make_request(method: str, arguments: Mapping[str, Any]) -> Record:
-    """Wrap a call of the client actor's `method`."""
+    """Build the request that calls the client actor's `method` with `arguments`."""
     return {"version": VERSION, "method": method, "arguments": dict(arguments)}
 
 
 def read_request(request: Mapping[str, Any]) -> tuple[str, Record]:
-    """Return the method and the arguments. Raises ConfigError for another version."""
+    """Return a request's method and arguments. Raises ConfigError for another wire version."""
     _check_version(request, "client")
     return request["method"], dict(request["arguments"])
 
 
 def make_response(value: Any) -> Record:
-    """Wrap a method's return value, or the error that it raised."""
+    """Build the response for a method's return value, or for the error that it raised."""
     if isinstance(value, RewardError):
         return {"version": VERSION, **result_to_record(value)}
     return {"version": VERSION, "value": value}
@@ -85,7 +85,11 @@ def options_to_arguments(options: CallOptions) -> Record:
 
 
 def conversations_to_record(conversations: Sequence[Any]) -> Record:
-    """Replace each `ChatWithTools` by its messages, and list its other fields by index."""
+    """Convert conversations to plain data.
+
+    Each `ChatWithTools` is replaced by its messages. Its tools and template arguments are stored
+    under `template_inputs`, by index.
+    """
     items, template_inputs = list(conversations), {}
     for i, item in enumerate(items):
         if isinstance(item, ChatWithTools):
@@ -95,7 +99,7 @@ def conversations_to_record(conversations: Sequence[Any]) -> Record:
 
 
 def conversations_from_record(record: Mapping[str, Any]) -> list[Any]:
-    """Invert `conversations_to_record`."""
+    """Restore the conversations from the output of `conversations_to_record`."""
     items = list(record["items"])
     for i, inputs in record["template_inputs"].items():
         items[i] = ChatWithTools(items[i], **inputs)
@@ -121,7 +125,7 @@ def result_from_record(record: Mapping[str, Any], index: int | None = None) -> S
 
     Args:
         record: The result as plain data.
-        index: The item that an error names.
+        index: The item index to set on the result if it is an error.
 
     Raises:
         TypeError: The record is not a result.
@@ -146,7 +150,7 @@ def result_from_record(record: Mapping[str, Any], index: int | None = None) -> S
     }
     score = Score(**_select_known_fields(Score, record) | parsed)
     if not all(map(math.isfinite, (score.reward, *score.turn_rewards))):
-        raise TypeError("a reward must be a finite number")
+        raise TypeError("the service returned a reward that is not a finite number")
     return score
 
 
@@ -157,8 +161,11 @@ def error_record_of(record: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def error_from_record(record: Mapping[str, Any]) -> RewardError:
-    """Parse an `error` object."""
-    code, message = record.get("code", RewardError.code), record.get("message", "no reason given")
+    """Convert the `error` object of a response or result to the matching `RewardError`."""
+    code, message = (
+        record.get("code", RewardError.code),
+        record.get("message", "the service returned an error without a message"),
+    )
     return error_of(str(code), str(message), record.get("sample_fault"))
 
 

@@ -79,7 +79,7 @@ def test_an_address_at_which_nobody_answers_is_reported_at_once():
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         for address in (f"127.0.0.1:{deaf.getsockname()[1]}", "nonsense"):
-            with pytest.raises(NotReady, match=f"no Ray answers at '{address}'"):
+            with pytest.raises(NotReady, match=f"cannot reach a Ray cluster at '{address}'"):
                 join(address)
 
 

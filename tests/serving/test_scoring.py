@@ -346,7 +346,7 @@ async def test_a_call_that_names_rewards_or_an_adapter_gets_and_costs_no_others(
         (item,) = await service.score({0: "a"}, **alone)
         assert (item.reward, item.model, item.components) == (97, model, {})
     assert service.others_asked == [[{"brief"}]]
-    for adapter, why in (("", "no reward 'other'"), ("kind", "leave out one")):
+    for adapter, why in (("", "no reward 'other'"), ("kind", "mutually exclusive")):
         with pytest.raises(InvalidInput, match=why):
             await service.ask("a", adapter=adapter, rewards=["other"])
 

@@ -1,8 +1,8 @@
 """Prefix affinity: which replica probably has which prefix in its prefix cache.
 
 Affinity is a preference and never causes a wait. Among equally loaded replicas, the one with the
-longest known prefix is chosen, and a replica's batch is filled with its own prefixes first. A wrong
-guess, after an eviction or a restart, costs no more than no guess.
+longest known prefix is chosen, and a replica's batch favors the prefixes that it has cached. After
+an eviction or a restart the estimate is wrong, which costs only an ordinary cache miss.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class PrefixAffinity:
             self._prefixes.popitem(last=False)
 
     def get_prefixes(self, replica_id: str) -> Collection[PrefixKey]:
-        """Return the anchors of the replica's prefixes, oldest first."""
+        """Return the keys of the prefixes that were recently sent to the replica, oldest first."""
         return self._prefixes.get(replica_id, ())
 
     def find_replicas(self, encoding: Encoding) -> Collection[str]:

@@ -58,10 +58,10 @@ class AppHandle:
                     self._calls.discard(timeout)
         except TimeoutError:
             if timeout.expired():
-                raise NotReady("Serve shut down during the call") from None
+                raise NotReady("Ray Serve shut down during the call") from None
             raise
         except RayServeException as error:
-            if type(error) is RayServeException:  # Serve controller no controller
+            if type(error) is RayServeException:  # Serve found no controller.
                 raise NotReady(str(error)) from None
             raise
 
@@ -69,7 +69,7 @@ class AppHandle:
         if self._handle is None:
             self._controller = serve_controller()
             if self._controller is None:
-                raise NotReady("Serve does not run on this Ray")
+                raise NotReady("Ray Serve is not running on this Ray cluster")
             self._handle = on_this_loop(unchecked_handle(self._deployment, self._app))
         return self._handle
 

@@ -1,4 +1,4 @@
-"""Batcher deployment: an asyncio shell around the pure scheduler.
+"""The Batcher deployment: queues the sequences of all calls and sends them to replicas in batches.
 
 `RequestTable` deduplicates the items of all calls, `Scheduler` forms batches, and `Dispatcher`
 sends them to replicas. Every admitted item gets a reward or an error. The batcher does not depend
@@ -54,7 +54,8 @@ from cluster.types import EncodedBatch, ModelInfo
 
 NO_ADAPTERS: Mapping[str, Source] = MappingProxyType({})
 STALL_TIMEOUT_S = 30.0
-"""The batcher is restarted if it sends no queued work to an idle replica for this long."""
+"""Seconds without a dispatch, despite queued work and an idle replica, after which the batcher
+fails its health check and is restarted."""
 
 
 @on_one_loop
@@ -148,11 +149,11 @@ class Batcher:
             self._table.remove(call)
 
     async def plan(self) -> RewardPlan | None:
-        """Return the plan of the composite reward, or None if the service has only its model."""
+        """Return the reward plan, or None if the service has no composite rewards."""
         return self._plan
 
     async def observe(self, report: bytes) -> None:
-        """Add a pickled `StatsReport`."""
+        """Add a pickled `StatsReport` to the reward statistics."""
         self._stats.record(from_bytes(report), self._metrics)
 
     async def reward_stats(self) -> RewardStats:
@@ -160,7 +161,7 @@ class Batcher:
         return self._stats
 
     async def health(self) -> Health:
-        """Return the statistics of the newest training job, for `status` of earlier releases."""
+        """Return the newest training job's reward statistics. Only earlier releases call this."""
         return self._stats.current_health()
 
     async def model_info(self) -> ModelInfo:
@@ -184,7 +185,7 @@ class Batcher:
         )
 
     async def totals(self) -> Totals:
-        """Return the counters since this process started."""
+        """Return the batch, token and error counters since this process started."""
         return self._metrics.totals
 
     async def record_autoscaling_stats(self) -> dict[str, float]:
@@ -195,7 +196,7 @@ class Batcher:
     async def check_health(self) -> None:
         """Raise if this process should be replaced. Serve calls this every second."""
         if self._dispatch_task is not None and self._dispatch_task.done():
-            raise RuntimeError("the dispatcher has ended, so this batcher cannot score")
+            raise RuntimeError("the batcher's dispatch loop has exited, so it cannot send batches")
         state, pool = await self.state(), self._dispatcher.pool
         self._metrics.record_queue(state.queued_items, state.queued_tokens)
         self._metrics.record_progress(state.oldest_s, state.since_dispatch_s, len(state.struck))
@@ -209,8 +210,8 @@ class Batcher:
             self._stalled_since = now
         if now - self._stalled_since > STALL_TIMEOUT_S and await pool.ping_available():
             raise RuntimeError(
-                f"{state.queued_items} items are queued for an idle replica, but none was sent for "
-                f"{STALL_TIMEOUT_S:g} s"
+                f"the batcher is stalled: {state.queued_items} items are queued for an idle "
+                f"replica, but no batch was sent for {STALL_TIMEOUT_S:g} s"
             )
 
     async def follow(self) -> None:
@@ -238,7 +239,13 @@ class Batcher:
     async def weights_loaded(
         self, loads: Sequence[str], source: Source, adapters: Mapping[str, Source] = NO_ADAPTERS
     ) -> None:
-        """Record a replica's new weights before it uses them. See `RequestTable.record_load`."""
+        """Drop the cached results of old weights. A replica calls this before it uses new ones.
+
+        Args:
+            loads: The replica's previous load id, if any, and its new one.
+            source: The new model and revision.
+            adapters: The model and revision of each adapter, by name.
+        """
         self._table.record_load(loads, {"": source, **adapters})
 
     async def clear_cached_results(self) -> None:
@@ -248,7 +255,7 @@ class Batcher:
     def _admit(
         self, batch: EncodedBatch, priority: int, deadline: Deadline | float | None, wait: bool
     ) -> PendingCall:
-        """Register a call and queue its new sequences. An error leaves nothing of it behind."""
+        """Register a call and queue its new sequences. If this raises, nothing is queued."""
         check_call_options(priority)
         now = time.monotonic()
         call = PendingCall(len(batch), receive(deadline), now, self._explain_timeout)
@@ -285,7 +292,10 @@ class Batcher:
         """Fail the expired sequences, then form the next batch for `replica_id`."""
         now = time.monotonic()
         for sequence in self._scheduler.expire(now):
-            self._settle(sequence, DeadlineExceeded("the deadline passed before a device was free"))
+            self._settle(
+                sequence,
+                DeadlineExceeded("the deadline passed while the item was queued for a replica"),
+            )
         held = () if replica_id is None else self._affinity.get_prefixes(replica_id)
         batch = self._scheduler.take(held)
         for sequence in batch:

@@ -104,7 +104,7 @@ class BatcherClient:
         return await self._call_with_retries(deadline, lambda h: h.served.remote())
 
     async def reward_plan(self, deadline: float | None) -> RewardPlan | None:
-        """Return the plan of the composite reward, or None if the service has only its model."""
+        """Return the reward plan, or None if the service has no composite rewards."""
         plan: RewardPlan | None = await self._call_with_retries(deadline, lambda h: h.plan.remote())
         self.plan_id = "" if plan is None else plan.id
         return plan
@@ -124,7 +124,7 @@ class BatcherClient:
         options: SubmitOptions,
         emit: Callable[[IndexedResult], None],
     ) -> None:
-        """Emit a result for every item of `pending`, however this task ends."""
+        """Emit a result for every item of `pending`, even if this task fails or is cancelled."""
         final_error = CALL_ENDED
         try:
             final_error = await self._submit_with_retries(pending, options, emit)
@@ -140,10 +140,16 @@ class BatcherClient:
         options: SubmitOptions,
         emit: Callable[[IndexedResult], None],
     ) -> RewardError:
-        """Submit and retry, and return the error for the items that remain pending."""
+        """Submit `pending` with retries, emitting and removing each item that gets a result.
+
+        Returns:
+            The error for the items that remain in `pending`.
+        """
         n_without_progress = 0
         for attempt in itertools.count():
-            failure: BaseException = IncompleteResponse("the response lacks some items")
+            failure: BaseException = IncompleteResponse(
+                "the batcher's response is missing some items"
+            )
             n_submitted = len(pending)
             try:
                 async with self._handle.open_call() as batcher:
@@ -165,7 +171,7 @@ class BatcherClient:
             n_without_progress = 0 if len(pending) < n_submitted else n_without_progress + 1
             if not await pause(pause_s(failure, attempt), options.deadline):
                 return _make_timeout_error(failure)
-            logger.info("requesting %d items again: %s", len(pending), failure)
+            logger.info("Retrying %d items: %s", len(pending), failure)
         raise AssertionError("unreachable")
 
     async def _submit(
@@ -202,7 +208,7 @@ class BatcherClient:
     async def _call_with_retries(
         self, deadline: float | None, call: Callable[[DeploymentHandle[Any]], Awaitable[T]]
     ) -> T:
-        """Retry a control request until it succeeds or the deadline passes."""
+        """Call a batcher method other than scoring, and retry transient errors until `deadline`."""
         with self._warn_while_waiting():
             for attempt in itertools.count():
                 try:
@@ -220,15 +226,15 @@ class BatcherClient:
 
     @contextmanager
     def _warn_while_waiting(self) -> Iterator[None]:
-        """Log a warning every `WARNING_INTERVAL_S`. A healthy batcher responds immediately."""
+        """Log a warning every `WARNING_INTERVAL_S` for as long as the block runs."""
         loop, started = asyncio.get_running_loop(), time.monotonic()
         timer: asyncio.TimerHandle
 
         def warn() -> None:
             nonlocal timer
             logger.warning(
-                "no answer from application %r for %.0f s, still waiting; check that it is "
-                "deployed under this name and has a running replica",
+                "No response from application %r for %.0f s; still waiting. Check that it is "
+                "deployed under this name and has a running replica.",
                 self._app,
                 time.monotonic() - started,
             )
@@ -255,16 +261,20 @@ async def await_response(response: Any) -> Any:
 
 
 def to_reward_error(failure: BaseException) -> RewardError:
-    """Convert a permanent failure to the caller's error.
+    """Convert a failure that will not be retried to the `RewardError` that the caller gets.
 
-    An unexpected exception is only logged. It becomes a plain `RewardError`, which no substitute
-    reward can replace.
+    An unexpected exception is logged, and the caller sees only its class. It becomes a plain
+    `RewardError`, which a fallback reward such as `if_failed` never replaces.
     """
     if isinstance(failure, RewardError):
         return failure
-    logger.error("a call to the service failed", exc_info=failure)
-    return RewardError(f"the service failed: {type(failure).__name__}; see its log for details")
+    logger.error("A call to the reward service failed with an unexpected error.", exc_info=failure)
+    return RewardError(
+        f"the service failed with an unexpected {type(failure).__name__}; see its log for details"
+    )
 
 
 def _make_timeout_error(failure: BaseException) -> RewardError:
-    return DeadlineExceeded(f"not scored in time; the last attempt ended with: {failure}")
+    return DeadlineExceeded(
+        f"the request did not succeed before the deadline; last error: {failure}"
+    )

@@ -5,7 +5,8 @@ scheduler, where priorities, deadlines and cancellation still apply. No remote c
 before a batch is sent, so one replica cannot delay another.
 
 A failed batch is retried ahead of new work (`retries`), and a batch on a slow or unresponsive
-replica is also sent to another one (`hedging`). Invariant: every sequence is settled exactly once.
+replica is also sent to another one (`hedging`). Invariant: every sequence is settled (given its
+final score or error, exactly once.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ STARTUP_POLL_S = 1.0
 """Seconds between checks while no replica is running and Serve has not reported a failure."""
 SUSPENSION_S = 1.0
 """Seconds for which a replica gets no batch after it reports that it is asleep or has no weights.
-By then, the batcher knows whether the whole service is asleep."""
+The batcher's health check reads the service's sleep state within this time."""
 
 
 class Dispatcher:
@@ -59,11 +60,11 @@ class Dispatcher:
 
     Args:
         replicas: The handle of the Replica deployment.
-        form_batch: Forms the next batch for the given replica, or for no particular one.
-        settle: Receives the result of each sequence.
+        form_batch: Takes the next batch from the queue, given the replica's id or None.
+        settle: Receives the final score or error of each sequence.
         max_attempts: The number of failures after which a batch is split.
         load_tracker: Records the tokens in flight and the throughput.
-        stuck_after_s: The upper bound of the hedging delay; see `InFlight`.
+        stuck_after_s: The usual upper bound of the hedging delay; see `InFlight`.
         find_preferred: Returns the replicas to prefer for the next batch when loads are equal.
 
     Attributes:
@@ -135,7 +136,7 @@ class Dispatcher:
             self.pool.close()
 
     async def _wait_for_first_replica(self) -> None:
-        """Make a call that Serve holds until a replica runs, or fails if none can start."""
+        """Wait briefly for a replica to start. If Serve cannot start any, fail all queued work."""
         try:
             async with asyncio.timeout(STARTUP_POLL_S):
                 await self._served.remote()
@@ -154,7 +155,7 @@ class Dispatcher:
                 await self._capacity_freed.wait()
 
     def _take_unit(self, replica_id: str) -> DispatchUnit | None:
-        """Return the next unit for a replica, or None if it is full or there is no work for it."""
+        """Return a replica's next batch, retries first, or None if it is full or has no work."""
         if not self.pool.has_capacity(replica_id):
             return None
         unit = self._retries.pop_for(replica_id)
@@ -173,7 +174,7 @@ class Dispatcher:
         return error is not None
 
     async def _dispatch(self, replica_id: str, unit: DispatchUnit) -> None:
-        """Make one attempt at `unit`. Afterwards, each of its sequences is settled or requeued."""
+        """Send one batch to a replica, then deliver its results or queue it for a retry."""
         sequences, is_suspect = list(unit.sequences), unit.failures > 0
         self._in_flight.record_start(replica_id, unit, alone=is_suspect)
         self.last_sent_at = self.last_progress_at = time.monotonic()
@@ -244,7 +245,7 @@ class Dispatcher:
         error: BaseException,
         alone: bool,
     ) -> None:
-        """Retry, split or fail a unit. A `RewardError` from the replica is a final result."""
+        """Retry, bisect or fail a batch that raised `error`. A `RewardError` is not retried."""
         if isinstance(rejection := unwrap_ray_error(error), RewardError):
             self._reject(unit, sequences, rejection)
             return

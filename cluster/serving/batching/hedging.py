@@ -27,7 +27,7 @@ class InFlight:
 
     Args:
         replicas: The handle of the Replica deployment.
-        hedge: Called with a unit that should also be sent to another replica.
+        hedge: Called with a batch that should also be sent to another replica.
         rate: The measured throughput of one replica.
         stuck_after_s: The hedging delay until `rate` has a measurement. Afterwards it caps the
             delay, unless a batch is expected to take more than half of it.
@@ -47,7 +47,7 @@ class InFlight:
         self._units: dict[str, list[DispatchUnit]] = {}
 
     def record_start(self, replica_id: str, unit: DispatchUnit, alone: bool) -> None:
-        """Record that `unit` is sent to a replica, which is reserved for it if `alone`."""
+        """Record that a batch is sent to a replica. If `alone`, the replica gets no other batch."""
         if alone:
             self.pool.reserve(replica_id)
         unit.replica_ids.add(replica_id)
@@ -65,7 +65,7 @@ class InFlight:
         self.pool.record_finished(replica_id)
 
     async def answer(self, call: Awaitable[Any], replica_id: str, unit: DispatchUnit) -> Any:
-        """Wait for the response to `call` without a timeout, and hedge once it is overdue."""
+        """Return a replica's response to a batch. If it is overdue, hedge and keep waiting."""
         response = asyncio.ensure_future(_await_call(call))
         try:
             delay_s = self._compute_hedge_delay_s(replica_id)

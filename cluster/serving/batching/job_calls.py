@@ -49,10 +49,16 @@ class JobCalls:
             try:
                 finished = await asyncio.to_thread(list_finished_jobs)
             except Exception:
-                logger.warning("cannot tell which Ray jobs have finished", exc_info=True)
+                logger.warning("Cannot list the finished Ray jobs; retrying.", exc_info=True)
                 continue
             for job in finished & self._calls.keys():
-                logger.info("dropping %d calls of finished job %s", len(self._calls[job]), job)
+                logger.info(
+                    "Cancelling %d calls of finished Ray job %s.", len(self._calls[job]), job
+                )
                 for call in self._calls[job]:
-                    call.fail_remaining(Cancelled("the caller's Ray job has finished"))
+                    call.fail_remaining(
+                        Cancelled(
+                            "the call was cancelled because the caller's Ray job has finished"
+                        )
+                    )
         self._sweeping = None

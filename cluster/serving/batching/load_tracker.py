@@ -1,4 +1,4 @@
-"""Load tracker: running tokens, forward rate per replica, and batch metrics."""
+"""Load tracker: a batcher's tokens in flight, its replicas' throughput, and batch metrics."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ class LoadTracker:
 
     Attributes:
         running_tokens: The unique tokens in flight on replicas.
-        rate: How fast a replica drains the queue, including its prefix cache hits.
-        speed: How fast a replica computes tokens. It predicts the time of a batch without hits.
+        drain_rate: A replica's throughput, including the tokens that hit its prefix cache.
+        compute_rate: A replica's throughput without those tokens. It predicts the duration of a
+            batch that misses the cache.
     """
 
     def __init__(self, metrics: ServingMetrics, token_budget: int, share_prompts: bool) -> None:
@@ -29,7 +30,7 @@ class LoadTracker:
         self._share_prompts = share_prompts
 
     def record_sent(self, sequences: Sequence[QueuedSequence]) -> int:
-        """Record that a batch is sent, and return its unique tokens for `back`."""
+        """Record that a batch is sent, and return its unique token count for `record_finished`."""
         encodings = [sequence.encoding for sequence in sequences]
         total = sum(encoding.n_tokens for encoding in encodings)
         unique = count_unique_tokens(encodings) if self._share_prompts else total
@@ -44,7 +45,7 @@ class LoadTracker:
     def record_result(
         self, sequences: Sequence[QueuedSequence], result: BatchResult, unique: int
     ) -> None:
-        """Record the result of a batch."""
+        """Update the throughput estimates and the metrics with a scored batch."""
         forward_s = result.wall_s
         scored = [i for i in range(len(result)) if i not in result.errors]
         now = time.monotonic()
@@ -58,14 +59,14 @@ class LoadTracker:
         )
 
     def estimate_drain_rate(self, n_replicas: int) -> float:
-        """Return the unique tokens per second that busy replicas score, or 0 if it is unknown.
+        """Return the unique tokens per second that `n_replicas` can score, or 0 if unknown.
 
-        This is capacity and not recent throughput, which is low after a quiet moment.
+        This is their capacity. Recent throughput would be too low after an idle period.
         """
         return n_replicas * self.drain_rate.tokens_per_s
 
     def record_retry(self) -> None:
-        """Record that a batch will be retried."""
+        """Record that a batch will be retried or hedged."""
         self._metrics.record_retry()
 
 
@@ -109,6 +110,7 @@ def make_autoscaling_stats(
     """Return the statistics that the batcher reports to the autoscaler.
 
     Args:
+        state: The current state of the batcher's queue.
         forward_s: The total time of all forward passes since the batcher started.
         on_cpu: Whether the model is configured to run on the CPU.
     """
@@ -132,8 +134,7 @@ class ReplicaRate:
         self._seconds = 0.0
 
     def add(self, tokens: int, forward_s: float) -> None:
-        """Add one batch. The weight of earlier ones halves with every `half_life_s` of forward
-        time."""
+        """Add one batch. Earlier batches lose half their weight per `half_life_s` of compute."""
         fade = 0.5 ** (forward_s / self._half_life_s)
         self._tokens = self._tokens * fade + tokens
         self._seconds = self._seconds * fade + forward_s

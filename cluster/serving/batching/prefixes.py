@@ -1,7 +1,7 @@
 """Prefix keys: hashes by which the batcher estimates what sequences share, without a prefix tree.
 
 The engine shares prefixes token by token. The batcher counts them in blocks, which costs it far
-less CPU time and overestimates a sequence's own tokens by less than two blocks. The hashes are
+less CPU time and overestimates a sequence's unshared tokens by less than two blocks. The hashes are
 valid in one process only, and a collision changes a batch's size but never a reward.
 """
 
@@ -16,7 +16,7 @@ BLOCK_TOKENS = 64
 
 
 def find_shareable_blocks(encoding: Encoding) -> dict[PrefixKey, int]:
-    """Return the length of each block that another sequence could share, by its key.
+    """Split a sequence into blocks that others could share, and map each hash to its length.
 
     Blocks end at multiples of `BLOCK_TOKENS` and at the end of the prompt, so that responses share
     their whole prompt. The tokens after the last block belong to the sequence alone.
@@ -37,7 +37,7 @@ def find_shareable_blocks(encoding: Encoding) -> dict[PrefixKey, int]:
 
 
 def count_unique_tokens(encodings: Iterable[Encoding]) -> int:
-    """Estimate how many tokens one batch of `encodings` computes."""
+    """Estimate the tokens in one batch of `encodings`, counting shared prefixes once."""
     shared: dict[PrefixKey, int] = {}
     n_own = 0
     for encoding in encodings:
@@ -48,10 +48,13 @@ def count_unique_tokens(encodings: Iterable[Encoding]) -> int:
 
 
 def compute_anchors(encoding: Encoding) -> dict[PrefixKey, int]:
-    """Return the lengths of a few prefixes by their keys, longest first, to look sequences up by.
+    """Hash a few prefixes (anchors) of a sequence, for finding sequences that start the same way.
 
-    They are the prompt and the prefixes of 1, 2, 4, ... blocks. Two sequences that share at least
+    The anchors are the prompt and the first 1, 2, 4, ... blocks. Two sequences that share at least
     one block therefore have a common anchor that covers half of what they share, or more.
+
+    Returns:
+        The length of each anchor by its hash, longest first.
     """
     n_blocks = (encoding.n_tokens - 1) // BLOCK_TOKENS
     lengths = {BLOCK_TOKENS << power for power in range(n_blocks.bit_length())}

@@ -25,13 +25,13 @@ MAX_BATCHES_PER_REPLICA = 2
 """One batch runs while the other waits on the replica."""
 PING_AFTER_S = 0.25
 PING_TIMEOUT_S = 0.75
-"""A frozen replica is detected after `PING_AFTER_S` plus this many seconds."""
+"""Seconds after which an unanswered ping marks a replica as unresponsive."""
 UNAVAILABLE_LOAD = 1_000
 """The load assigned to a replica that must not receive batches."""
 
 
 class PingableReplica(Protocol):
-    """A running replica; see `DirectReplica`."""
+    """A running replica that can be pinged. `router.DirectReplica` implements this."""
 
     @property
     def replica_id(self) -> Any: ...
@@ -77,7 +77,7 @@ class ReplicaPool:
         return self._get_load(replica_id) < MAX_BATCHES_PER_REPLICA
 
     def count_busy(self) -> int:
-        """Return the number of replicas with a batch in flight. Under overload, all have one."""
+        """Return the number of replicas that have a batch in flight."""
         return len(self._n_in_flight)
 
     def list_available(self) -> list[str]:
@@ -131,7 +131,7 @@ class ReplicaPool:
         self._reserved.add(replica_id)
 
     def release(self, replica_id: str) -> None:
-        """Undo `reserve`."""
+        """Let a replica that was reserved for one batch receive other batches again."""
         self._reserved.discard(replica_id)
 
     def close(self) -> None:

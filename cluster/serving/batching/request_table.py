@@ -22,9 +22,10 @@ SequenceResult = ItemResult | RewardError
 MAX_CACHED_RESULTS = 200_000
 """The maximum number of cached results, which take about 100 MB."""
 MAX_LOADS = 10_000
-"""The maximum number of remembered load ids. A rolling update adds one per replica."""
+"""The maximum number of remembered load ids. A replica creates one whenever its weights change."""
 MAX_JOIN_AGE_S = 300.0
-"""Seconds for which new calls join a sequence in flight. An older one may never return."""
+"""Seconds for which new calls share the result of an equal sequence in flight. After that, the
+sequence is scored again, because its replica may never respond."""
 
 
 @dataclass(eq=False, slots=True)
@@ -47,7 +48,7 @@ class QueuedSequence:
     sent_at: float | None = None
 
     def can_join(self, priority: int, now: float) -> bool:
-        """Return whether a call of this priority can join without being delayed."""
+        """Return whether a new call with this priority can share this sequence without delay."""
         if self.sent_at is not None:
             return now - self.sent_at < MAX_JOIN_AGE_S
         return priority <= self.priority
@@ -107,7 +108,7 @@ class PendingCall:
             yield new
 
     def get_results(self, indices: Sequence[int]) -> list[SequenceResult]:
-        """Return the results for indices that `parts` yielded."""
+        """Return the results for indices that `iter_completed` yielded."""
         return [result for i in indices if (result := self.results[i]) is not None]
 
     def get_all_results(self) -> list[SequenceResult]:
@@ -169,7 +170,7 @@ class RequestTable:
             for i, encoding in enumerate(items):
                 if not encoding.n_tokens:
                     call.set_result(
-                        i, InvalidInput("the item has no tokens; give at least one id", i)
+                        i, InvalidInput("the item is empty; it must have at least one token", i)
                     )
                     continue
                 key = compute_sequence_key(encoding)
@@ -213,8 +214,8 @@ class RequestTable:
         replicas that are not updated yet, and are cached only if their source matches.
 
         Args:
-            loads: The replica's load ids, oldest first. They may include ids that are new here.
-            sources: The weights that the replica serves from now on, by adapter name.
+            loads: The replica's load ids, oldest first. Each change of its weights has a new id.
+            sources: The weights that the replica serves from now on, by adapter name or "".
         """
         self._loads.update(dict.fromkeys(loads))
         while len(self._loads) > MAX_LOADS:

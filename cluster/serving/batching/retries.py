@@ -23,7 +23,7 @@ from cluster.serving.retry import is_process_lost
 
 
 class FailureVerdict(NamedTuple):
-    """How much a failure reveals about its batch.
+    """Whether a failed attempt is blamed on the batch that was sent.
 
     Attributes:
         counts: Whether the failure counts toward `scheduler.max_attempts`.
@@ -93,7 +93,7 @@ class DispatchUnit:
 
 
 class RetryQueue:
-    """Units to retry or hedge. They are sent before any new batch."""
+    """Batches to retry or hedge. They are sent before any new batch."""
 
     def __init__(self, max_attempts: int) -> None:
         self._max_attempts = max_attempts
@@ -103,7 +103,7 @@ class RetryQueue:
         return bool(self._units)
 
     def pop_for(self, replica_id: str) -> DispatchUnit | None:
-        """Remove and return the first unit that is not already in flight on that replica."""
+        """Remove and return the first batch that is not in flight on that replica, or None."""
         self._units = deque(unit for unit in self._units if not unit.done)
         for unit in self._units:
             if replica_id not in unit.replica_ids:
@@ -113,20 +113,20 @@ class RetryQueue:
         return None
 
     def put(self, unit: DispatchUnit) -> None:
-        """Put the unit at the front, unless it is already queued or done."""
+        """Put a batch at the front of the queue, unless it is already queued or has its results."""
         if not unit.queued and not unit.done:
             unit.queued = True
             self._units.appendleft(unit)
 
     def requeue(self, unit: DispatchUnit, conclusive: bool) -> QueuedSequence | None:
-        """Requeue a unit after a failed attempt, or its two halves if it has no attempts left.
+        """Requeue a batch after a failed attempt, or its two halves if it has no attempts left.
 
         Args:
-            unit: The unit. Nothing happens if another copy is queued, in flight or done.
-            conclusive: Whether the unit's sequences are known to have caused the failure.
+            unit: The batch. Nothing happens if another copy is queued, in flight or done.
+            conclusive: Whether the batch's sequences are known to have caused the failure.
 
         Returns:
-            The sequence that has failed permanently, if the unit cannot be split any further.
+            The sequence that has failed permanently if the batch has only that one, else None.
         """
         if unit.replica_ids or unit.queued or unit.done:
             return None
@@ -148,7 +148,7 @@ class RetryQueue:
 
 
 class PoisonCache:
-    """Errors of the sequences that crash replicas, cached because each attempt costs a replica."""
+    """Remembers the sequences that crashed a replica, to reject them before they crash another."""
 
     def __init__(self) -> None:
         self._errors: OrderedDict[SequenceKey, tuple[float, RewardError]] = OrderedDict()

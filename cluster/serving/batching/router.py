@@ -23,6 +23,7 @@ from ray.serve.request_router import FIFOMixin, PendingRequest, RequestRouter, R
 
 PING_DEADLINE_S = 1.0
 ONLY = "only"
+"""The keyword argument with which a call selects its replica. The replica does not receive it."""
 
 
 class DirectReplica(RunningReplica):
@@ -87,7 +88,7 @@ class RosterRouter(FIFOMixin, RequestRouter):
                 return replica
         from cluster.serving.protocol import NotBegun
 
-        raise NotBegun(f"replica {only} is no longer running")
+        raise NotBegun(f"cannot send the batch: replica {only} is no longer running")
 
     async def choose_replicas(
         self,

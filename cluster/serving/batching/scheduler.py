@@ -44,12 +44,14 @@ class Request(Protocol):
 
 R = TypeVar("R", bound=Request)
 WAITING_LIMIT_FACTOR = 64
-"""All waiting tokens, as a multiple of `max_queued_tokens`. By default that is 1 GB of ids."""
+"""The hard limit on queued tokens, as a multiple of `max_queued_tokens`. It applies to calls that
+wait for capacity or would be first in the queue. By default it amounts to 1 GB of token ids."""
 MAX_SKIPPED = 16
-"""A batch counts as full after this many requests that do not fit. On long-tailed lengths (mean
-1.5k tokens, budget 16k), batches are 99% full, against 92% if the first misfit ends a batch."""
+"""A batch is closed after skipping this many requests that do not fit. On long-tailed lengths (mean
+1.5k tokens, budget 16k), batches are then 99% full, against 92% without skipping."""
 MIN_SHARED_FRACTION = 0.25
-"""A request may overtake others if a shared prefix covers its prompt or this much of its tokens."""
+"""A request may jump the queue to join a batch if their shared prefix covers its prompt or this
+fraction of its tokens."""
 
 
 @dataclass(eq=False, slots=True)
@@ -58,9 +60,10 @@ class _Entry(Generic[R]):
 
     Attributes:
         serial: The order of arrival.
-        blocks: See `find_shareable_blocks`. The remaining tokens are `own_tokens`.
-        anchors: The prefixes by which it finds other requests, longest first.
-        groups: The anchors under which other requests find it.
+        own_tokens: The number of tokens that cannot be shared with another request.
+        blocks: The length of each block of tokens that can be shared, by its hash.
+        anchors: Hashes of its prefixes, longest first, for finding requests to batch with it.
+        groups: The anchors that are long enough to let this request jump the queue.
     """
 
     request: R
@@ -84,7 +87,13 @@ HeapItem = tuple[float, int, _Entry[R]]
 
 @dataclass(eq=False, slots=True)
 class _FormingBatch(Generic[R]):
-    """A batch with `capacity` tokens left, of which `out_of_turn` may overtake the queue."""
+    """A batch that is being filled.
+
+    Attributes:
+        capacity: The tokens that remain in its budget.
+        out_of_turn: The tokens that requests which jump the queue may still add.
+        oversized: Whether its first request alone exceeds the token budget.
+    """
 
     capacity: int
     out_of_turn: int
@@ -140,6 +149,8 @@ class Scheduler(Generic[R]):
         """Queue all of `requests`, or none.
 
         Args:
+            requests: The requests of one call.
+            entered: The time at which the call arrived.
             tokens_per_s: How fast the replicas drain the queue, or 0 if that is unknown.
             wait: Whether the requests may wait behind a full queue. Otherwise the queue needs
                 capacity for all of them, or a quarter of its limit if they are more than that.
@@ -160,8 +171,8 @@ class Scheduler(Generic[R]):
         if self._entries and added and excess > 0:
             wait_s = min(MAX_RETRY_AFTER_S, excess / tokens_per_s if tokens_per_s > 0 else 1.0)
             raise Overloaded(
-                f"{self.queued_tokens} tokens are waiting and {added} more exceed the queue's "
-                f"{limit}; retry in {wait_s:.1f} s, or send less at once",
+                f"{self.queued_tokens} tokens are queued, and {added} more would exceed the "
+                f"queue's limit of {limit}; retry in {wait_s:.1f} s, or send fewer tokens at once",
                 retry_after_s=wait_s,
             )
         for entry in entries:
@@ -176,7 +187,7 @@ class Scheduler(Generic[R]):
         return True
 
     def expire(self, now: float) -> list[R]:
-        """Drop and return the requests whose deadline, which may have been extended, has passed."""
+        """Remove and return the requests whose current deadline has passed."""
         expired = []
         while self._deadlines and self._deadlines[0][0] <= now:
             _, serial, entry = heapq.heappop(self._deadlines)
@@ -199,7 +210,7 @@ class Scheduler(Generic[R]):
         """Remove and return the next batch, which is empty if nothing waits. Call `expire` first.
 
         Args:
-            cached: The anchors of the prefixes that the replica has cached.
+            cached: Hashes of the prefixes that the replica has cached; see `compute_anchors`.
         """
         batch: _FormingBatch[R] = _FormingBatch(self._budget, self._budget // 2)
         skipped: list[HeapItem[R]] = []
@@ -223,7 +234,7 @@ class Scheduler(Generic[R]):
     def _take_group(
         self, group: dict[int, _Entry[R]], batch: _FormingBatch[R], adapter: str
     ) -> None:
-        """Move the oldest requests with one prefix into the batch, out of turn."""
+        """Add requests that share a prefix to the batch, oldest first, ahead of the queue order."""
         while group:
             entry = next(iter(group.values()))
             cost = entry.count_new_tokens(batch.blocks)
@@ -286,7 +297,7 @@ class Scheduler(Generic[R]):
             self._compact_heaps()
 
     def _compact_heaps(self) -> None:
-        """Drop the entries that have left, because they keep their token ids alive."""
+        """Purge removed requests from the heaps, so that their token ids can be freed."""
         for heap in (*self._queues.values(), self._deadlines):
             heap[:] = [item for item in heap if item[2].waiting]
             heapq.heapify(heap)

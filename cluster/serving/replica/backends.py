@@ -63,7 +63,7 @@ class SupportsFileChanges(Protocol):
     """A backend loaded from files that may change later."""
 
     def changed(self) -> set[str]:
-        """Return the adapters whose files changed since loading, and "" if the model's did."""
+        """Return the names of the adapters whose files changed on disk, with "" for the model."""
 
 
 @runtime_checkable
@@ -79,7 +79,8 @@ class SupportsWeightUpdates(Protocol):
 
 
 BackendFactory = Callable[[EngineConfig], Backend]
-"""Loads a backend. One that downloads files also has a `fetch` method, like `EngineFactory`."""
+"""Loads a backend. A factory that downloads files also has a `fetch` method; see `EngineFactory`.
+"""
 
 
 class SleepBackend:

@@ -1,4 +1,4 @@
-"""A replica's view of its application: shared records, batchers and other replicas."""
+"""Coordinates a replica with its application: state in the GCS, batchers and other replicas."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from cluster.serving.sleeping import Sleep, SleepRecord
 T = TypeVar("T")
 Fetch = Callable[[EngineConfig], EngineConfig]
 LoadTicket = tuple[float, str]
-"""A replica's position in the queue for loading; the lowest loads first."""
+"""A replica's place in a rolling update: (time, random id). The lowest ticket loads first."""
 POLL_INTERVAL_S = 0.5
 
 
@@ -44,13 +44,14 @@ class ReplicaCoordinator:
         return self._sleep.read() if self._app else Sleep()
 
     def read_published(self) -> Published | None:
-        """Return the version that `update_weights` published last."""
+        """Return the weights that `update_weights` published last, or None."""
         return self._published.get() if self._app else None
 
     def fetch_pinned(self, config: EngineConfig, fetch: Fetch) -> EngineConfig:
-        """Download `config` at the commits that the application first resolved its names to.
+        """Download the model and adapters, and return `config` pinned to their Hub commits.
 
-        A replica that starts after a branch has moved thus loads the same weights as the others.
+        Each branch or tag is resolved once per application, so a replica that starts after a branch
+        has moved loads the same weights as the others.
         """
         if not self._app:
             return fetch(config)
@@ -76,7 +77,8 @@ class ReplicaCoordinator:
     async def take_turn(self) -> AsyncIterator[None]:
         """Wait until no other replica is loading, so that the others keep scoring.
 
-        Serve staggers only work done inside `reconfigure`. Unresponsive replicas are skipped.
+        Serve staggers only the work inside `reconfigure`, and a load after a background download is
+        outside it. Unresponsive replicas are not waited for.
         """
         ticket = self.ticket = time.time(), uuid.uuid4().hex
         try:
@@ -91,7 +93,7 @@ class ReplicaCoordinator:
             self.ticket = None
 
     async def announce(self, new: LoadedWeights, old_load_id: str | None) -> None:
-        """Tell the batchers that `new` replaces `old_load_id`, so that they drop cached results.
+        """Notify the batchers of the `new` weights, so that they drop cached results.
 
         A batcher that misses the call sees the change in the result of its next batch.
         """
@@ -102,7 +104,7 @@ class ReplicaCoordinator:
             await every_answer(self._batchers, "weights_loaded", loads, *sources)
 
     async def clear_cached_results(self) -> None:
-        """Tell the batchers that their cached results come from superseded weights."""
+        """Make every batcher drop its cached results, because the weights are being replaced."""
         if self._app:
             await every_answer(self._batchers, "clear_cached_results")
 

@@ -1,4 +1,4 @@
-"""One immutable record of the weights that a replica holds."""
+"""An immutable record of a replica's loaded weights, and checks for loading other weights."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class LoadedWeights:
         backend: The loaded model.
         engine: The config it was loaded from, with Hub names pinned to commits.
         checkpoint: Revision of the checkpoint's files.
-        parts: Ids of the published updates applied on top of the checkpoint.
+        parts: Ids of the updates from `update_weights` that were applied to the checkpoint.
         fetch_error: Why the current published version is unavailable, if it is.
         update_error: Why an in-place update failed, leaving tensors of two versions.
         load_id: Random id of this load. Batchers drop cached results when it is replaced.
@@ -52,17 +52,17 @@ class LoadedWeights:
 
     @property
     def problem(self) -> str:
-        """Why these weights must not score; empty if they may."""
+        """The reason why these weights cannot be used for scoring, or "" if they can."""
         return self.fetch_error or self.update_error
 
     def get_source(self, adapter: str = "") -> Source:
-        """Return the provenance of the rewards of the model or of one adapter."""
+        """Return the model name, revision and numerics of the base model or of one adapter."""
         info = self.backend.info
         arithmetic = f"{info.hardware} {info.compute_dtype} {info.forward}"
         return Source(*info.source(adapter), info.numerics, arithmetic)
 
     def find_changed_files(self) -> set[str]:
-        """Return the adapters whose files changed since loading, and "" for the model."""
+        """Return the names of the adapters whose files changed on disk, with "" for the model."""
         return self.backend.changed() if isinstance(self.backend, SupportsFileChanges) else set()
 
     def swap_adapters(self, engine: EngineConfig) -> LoadedWeights | None:
@@ -92,7 +92,9 @@ class LoadedWeights:
                 f"({type(error).__name__}); see the log of the Replica deployment"
             )
             if reason != self.update_error:  # every health check retries
-                logger.exception("Scoring is blocked: cannot load version %r.", published.version)
+                logger.exception(
+                    "Scoring is blocked: cannot load weights version %r.", published.version
+                )
             return replace(self, fetch_error="", update_error=reason)
         parts = tuple(part.id for part in published.parts)
         return LoadedWeights(self.backend, self.engine, self.checkpoint, parts)

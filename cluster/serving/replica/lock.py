@@ -22,11 +22,14 @@ HOLD_TIMEOUT_S = 5.0
 
 
 class HoldLost(NotBegun):
-    """The hold expired before its batch arrived; the batch has not run."""
+    """The reservation of exclusive access expired before its batch arrived, so it did not run."""
 
 
 class ExclusiveAccess:
-    """A readers-writer lock. A hold waits for earlier users, and later users wait for the hold."""
+    """A readers-writer lock whose exclusive access is reserved (`hold`) before it is used.
+
+    A reservation waits for earlier users, and later users wait for it.
+    """
 
     def __init__(self, hold_timeout_s: float = HOLD_TIMEOUT_S) -> None:
         self._hold_timeout_s = hold_timeout_s
@@ -47,7 +50,7 @@ class ExclusiveAccess:
             self._notify_waiters()
 
     async def hold(self) -> str:
-        """Wait until all other users have finished, and return a token for `use_hold`."""
+        """Reserve exclusive access once all others have finished; return a token for `use_hold`."""
         await self._wait_until(lambda: self._holder is None)
         token = self._holder = uuid.uuid4().hex
         try:
@@ -90,7 +93,7 @@ class ExclusiveAccess:
 
 
 class DeviceWorker(ExclusiveAccess):
-    """Access control and the single thread that uses the device."""
+    """The single thread that uses a replica's device, and the lock that admits work to it."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -46,7 +46,7 @@ FATAL_ERRORS = ("CUDA error", "device-side assert", "uncorrectable ECC", "NCCL e
 
 @on_one_loop
 class Replica:
-    """Scores one batch at a time on one device."""
+    """The Serve deployment that holds the model and scores one batch at a time."""
 
     def __init__(
         self, engine: EngineConfig, make_backend: BackendFactory, stuck_after_s: float
@@ -68,7 +68,7 @@ class Replica:
             forward_engine_progress()
 
     async def reconfigure(self, user_config: Mapping[str, Any]) -> None:
-        """Apply a `WeightsConfig` from Serve; see `WeightManager.configure`."""
+        """Load the model and adapters that Serve's `user_config` (a `WeightsConfig`) names."""
         await self._weights.configure(user_config)
         self._may_have_missed_calls = _is_inside_serve()
 
@@ -80,7 +80,7 @@ class Replica:
             hold: A token from `hold`, with which the batch runs alone.
 
         Raises:
-            NotBegun: The replica sleeps or loads, or the hold has expired.
+            NotBegun: The replica is asleep or loading a model, or the `hold` token has expired.
             NotReady: The published weights cannot be served.
         """
         await self._synchronize_once()
@@ -113,11 +113,14 @@ class Replica:
         return self._coordinator.ticket
 
     async def base(self, shapes: Shapes, partial: bool) -> Base:
-        """Check an update's tensor shapes against the model; see `WeightManager.check_shapes`."""
+        """Check a weight update's tensor shapes, and return the checkpoint it would apply to."""
         return self._weights.check_shapes(shapes, partial)
 
     async def follow(self) -> ReplicaSyncState:
-        """Adopt the application's sleep level and published weights, as health checks also do."""
+        """Apply the application's sleep level and published weights, and return the new state.
+
+        Every health check does this too, in case the replica missed the call.
+        """
         return await self._synchronizing.get_fresh()
 
     async def prompt_cache(self) -> PromptCacheStats:
@@ -126,7 +129,7 @@ class Replica:
         return get_prefix_cache_stats(loaded and loaded.backend)
 
     async def disks(self) -> list[str]:
-        """Report the full disks on this replica's node; see `full_disks`."""
+        """Return a warning if the disk with Ray's files is full on this replica's node."""
         return await asyncio.to_thread(full_disks)
 
     async def check_health(self) -> None:
@@ -134,17 +137,17 @@ class Replica:
         if self._sink is not None:
             self._sink.repeat_gauges()
         if self._weights.state is WeightState.FAILED:
-            raise RuntimeError(f"no model is loaded: {self._weights.load_error}")
+            raise RuntimeError(f"the replica failed to load a model: {self._weights.load_error}")
         self._synchronizing.start()
         watchdog = self._watchdog
         if watchdog is not None and watchdog.measure_stall_s() > self._stuck_after_s:
             raise RuntimeError(
-                f"device stuck: a batch made no progress for {self._stuck_after_s:g} s "
+                f"the replica is stuck: a batch made no progress for {self._stuck_after_s:g} s "
                 "(replica.stuck_after_s)"
             )
 
     async def _synchronize_once(self) -> None:
-        """Synchronize before the first batch after `reconfigure`.
+        """Apply the sleep level and published weights before the first batch after a reconfigure.
 
         Until Serve routes to this replica, `update_weights` and `sleep` return without calling it.
         """
@@ -152,8 +155,12 @@ class Replica:
             try:
                 await self.follow()
             except Exception as error:  # not the batch's fault
-                logger.warning("Cannot read the application's state: %s", error)
-                raise Loading("the replica cannot verify its weights yet") from error
+                logger.warning(
+                    "Cannot read the application's sleep level and weights version: %s", error
+                )
+                raise Loading(
+                    "the replica cannot yet confirm that its weights are current"
+                ) from error
             self._may_have_missed_calls = False
 
     def _forward(self, loaded: LoadedWeights, batch: EncodedBatch) -> BatchResult:
@@ -173,7 +180,7 @@ class Replica:
         except Exception as error:
             if isinstance(error, DeviceLost) or any(text in str(error) for text in FATAL_ERRORS):
                 logger.exception(
-                    "The device is lost. This replica exits, and Serve will replace it."
+                    "Fatal device error. This replica is exiting, and Serve will replace it."
                 )
                 os._exit(1)
             raise
@@ -252,9 +259,12 @@ def validate_batch(batch: EncodedBatch, info: ModelInfo) -> dict[int, RewardErro
 def _validate_caller_ids(encoding: Encoding, info: ModelInfo) -> RewardError | None:
     ids = encoding.input_ids
     if not len(ids):
-        return InvalidInput("the list of token ids is empty; give at least one id")
+        return InvalidInput("the list of token ids is empty; it must have at least one id")
     if len(ids) > info.max_tokens:
-        return TooLong(f"{len(ids)} token ids exceed the limit of {info.max_tokens}; send fewer")
+        return TooLong(
+            f"the item has {len(ids)} token ids, but the model's limit is {info.max_tokens}; "
+            "shorten the item"
+        )
     if ids.min() < 0 or ids.max() >= info.vocab_size:
         return InvalidInput(
             f"a token id is outside the vocabulary of {info.vocab_size} tokens; encode with this "

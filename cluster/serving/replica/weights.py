@@ -1,7 +1,7 @@
 """The weight lifecycle of a replica: download, load, in-place update, sleep and wake-up.
 
-Transitions run one at a time. Each waits for the admitted batches to finish before it touches the
-device, so a batch never sees two versions. Downloads are not transitions: they run in another
+State transitions run one at a time. Each waits for the admitted batches to finish before it touches
+the device, so a batch never sees two versions. Downloads are not transitions: they run in another
 thread while the replica scores or sleeps.
 """
 
@@ -41,14 +41,14 @@ class WeightState(Enum):
     EMPTY = auto()
     """Nothing has been loaded yet."""
     LOADING = auto()
-    """A checkpoint or adapter is being loaded. Batches return to the batcher."""
+    """A model or adapter is being loaded. Batches are rejected, and the batcher resends them."""
     SERVING = auto()
     UPDATING = auto()
-    """Published tensors are being copied into the model. Batches wait."""
+    """Tensors from `update_weights` are being copied into the model. Batches wait."""
     BLOCKED = auto()
-    """The published version is lost or only partly applied. Every health check retries it."""
+    """Weights from `update_weights` are lost or only partly applied. Each health check retries."""
     ASLEEP = auto()
-    """The device's memory is released. Batches return to the batcher."""
+    """The device's memory is released. Batches are rejected, and the batcher resends them."""
     WAKING = auto()
     FAILED = auto()
     """A load failed and no weights remain. Serve replaces the replica."""
@@ -122,10 +122,10 @@ class WeightManager:
         return self._background_change is not None and not self._background_change.done()
 
     def require_serving(self) -> LoadedWeights:
-        """Return the weights for a batch that has access to the device.
+        """Return the weights to score with. The caller must hold the device lock.
 
         Raises:
-            NotBegun: The replica sleeps or loads; the batcher keeps the batch.
+            NotBegun: The replica is asleep or loading a model. The batcher resends the batch.
             NotReady: The published version cannot be served.
         """
         if self.state in (WeightState.ASLEEP, WeightState.WAKING):
@@ -148,16 +148,20 @@ class WeightManager:
         )
 
     def check_shapes(self, shapes: Shapes, partial: bool) -> Base:
-        """Compare an update's tensors with the model. The result is empty if none is loaded."""
+        """Compare the tensor shapes of a weight update with those of the loaded model.
+
+        Returns:
+            The model, its checkpoint revision and any mismatch. All are "" if no model is loaded.
+        """
         if (loaded := self.loaded) is None:
             return Base("", "", "")
-        problem = "this backend does not support weight updates"
+        problem = "the served model does not support in-place weight updates"
         if isinstance(loaded.backend, SupportsWeightUpdates) and loaded.backend.shapes:
             problem = describe_mismatch(shapes, loaded.backend.shapes, partial)
         return Base(loaded.engine.model, loaded.checkpoint, problem)
 
     async def configure(self, user_config: Mapping[str, Any]) -> None:
-        """Serve the model that `user_config` names; if the replica sleeps, after it wakes up.
+        """Download and load the model that `user_config` names. Sleep postpones the load.
 
         Returns early if a download is slow and the old weights can serve meanwhile. A failure is
         raised only if no weights remain, because Serve stops a replica whose `reconfigure` fails.
@@ -177,7 +181,7 @@ class WeightManager:
         self._background_change = asyncio.create_task(change, context=Context())
 
     async def synchronize(self) -> ReplicaSyncState:
-        """Adopt the application's sleep level and published weights."""
+        """Apply the application's sleep level and published weights, and return the new state."""
         async with self._transition:
             if self.state in (WeightState.EMPTY, WeightState.FAILED):
                 return ReplicaSyncState(0, self.load_error or "")
@@ -188,7 +192,7 @@ class WeightManager:
                 try:
                     await self._wake_up()
                 except Exception as error:
-                    logger.warning("Cannot wake up yet: %s", error)
+                    logger.warning("This replica cannot wake up yet and will retry: %s", error)
                     return ReplicaSyncState(self._sleep.level, f"{type(error).__name__}: {error}")
             else:
                 await self._update_in_place()
@@ -252,7 +256,7 @@ class WeightManager:
         old_load_id = None if self.loaded is None else self.loaded.load_id
         self.loaded = loaded = await self._device.run(self._build_weights, target)
         announcement = self._coordinator.announce(loaded, old_load_id)
-        if self._last_good is None and self.state is WeightState.LOADING:  # no batcher may run yet
+        if self._last_good is None and self.state is WeightState.LOADING:  # batchers may be down
             self._first_announcement = asyncio.create_task(announcement)
         else:
             await announcement
@@ -260,7 +264,11 @@ class WeightManager:
         logger.info("Serving %s at revision %s.", target.engine.model, loaded.get_source().revision)
 
     def _build_weights(self, target: DownloadedModel) -> LoadedWeights:
-        """Load in the device thread: loading changes process-wide state that a forward reads."""
+        """Load the model of `target`, or only its adapters if the base model is unchanged.
+
+        This runs in the device thread, because loading changes process-wide state that a forward
+        pass reads.
+        """
         if self.loaded is not None:
             if adapted := self.loaded.swap_adapters(target.engine):
                 return adapted
@@ -280,7 +288,12 @@ class WeightManager:
     def _fetch_update(
         self, loaded: LoadedWeights
     ) -> tuple[LoadedWeights, tuple[Published, list[Chunk]] | None]:
-        """Return `loaded` with a current `fetch_error`, and the published tensors it lacks."""
+        """Fetch the tensors from `update_weights` that `loaded` does not have yet.
+
+        Returns:
+            `loaded` with its `fetch_error` updated, and the update with its tensors. The latter is
+            None if there is nothing to apply or the fetch failed.
+        """
         try:
             published = self._coordinator.read_published()
             if published is None or not loaded.is_missing(published):
@@ -363,7 +376,7 @@ class WeightManager:
             await self._adopt_update(await self._device.run(self._apply_published, self.loaded))
 
     def _finish_transition(self) -> None:
-        """End a transition in the state that the remaining weights allow."""
+        """Enter SERVING, or BLOCKED if the weights are unusable, or FAILED if there are none."""
         if self.loaded is None:
             self._set_state(WeightState.FAILED)
         else:

@@ -198,7 +198,7 @@ def test_the_queue_takes_no_more_than(calls, wait):
     s, serials = scheduler(max_queued_tokens=100), count()
     for lengths in calls:
         s.add([request(1, 0, n_tokens, next(serials)) for n_tokens in lengths], 0.0, wait=wait)
-    with pytest.raises(Overloaded, match="send less at once"):
+    with pytest.raises(Overloaded, match="send fewer tokens at once"):
         s.add([request(1, 0, 1)], 0.0, wait=wait)
 
 

@@ -66,7 +66,7 @@ def client(ray_cluster, configure, hub):
         target = serve.RunTarget(application, name=APP, route_prefix=None)
         serve.run_many([target], wait_for_applications_running=False)
         until(lambda: hub.download.n_held == 2)
-        with pytest.raises(Exception, match="no replica answers"):
+        with pytest.raises(Exception, match="no replica has responded"):
             serve.get_deployment_handle("Batcher", APP).served.remote().result()
     with client_of(APP) as actor:
         until(lambda: revisions() == ["first"] * 2)
