@@ -1,4 +1,4 @@
-"""The HTTP app over a scorer whose rewards a test can predict, and virtual time."""
+"""Fixtures: the HTTP app with a deterministic fake scorer, and virtual time."""
 
 from contextlib import ExitStack
 
@@ -31,7 +31,7 @@ def metrics():
 
 @pytest.fixture
 def http_app(scorer, metrics, tmp_path):
-    """`http_app(max_items=2)`: the ASGI app with these settings. keys: the text of its key file."""
+    """Build the ASGI app with the given `HttpConfig` settings; `keys` is its key file's text."""
 
     def make(keys=None, limit=None, **settings):
         if keys is not None:
@@ -47,7 +47,7 @@ def http_app(scorer, metrics, tmp_path):
 
 @pytest.fixture
 def listen():
-    """`listen(app)`: the URL of a real server of that app, until the test ends."""
+    """Serve an app on loopback until the test ends: `listen(app)` returns its URL."""
     with ExitStack() as servers:
         yield lambda app: "http://{}:{}".format(*servers.enter_context(listening(app)))
 

@@ -1,4 +1,4 @@
-"""The application as Ray's own `serve run` builds it: what it refuses, and how that ends."""
+"""Building the application for Ray's `serve run`: config errors, GPUs and API keys."""
 
 import signal
 import sys
@@ -17,7 +17,7 @@ from cluster.serving.http.api_keys import ADMIN_SETTING, SETTING, VARIABLE
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "message"),
     [
         ({"engin": {}}, "engin"),
         ({"replica": {"backend": "torch"}}, "backend"),
@@ -25,25 +25,27 @@ from cluster.serving.http.api_keys import ADMIN_SETTING, SETTING, VARIABLE
         ({"engine": {"tensor_parallel": 2}}, "would stay pending"),
     ],
 )
-def test_what_cannot_work_is_refused_by_name_and_no_ray_is_started(monkeypatch, args, said):
+def test_an_invalid_config_is_rejected_by_key_without_starting_ray(monkeypatch, args, message):
     monkeypatch.setattr(ray, "cluster_resources", lambda: {"GPU": 1.0})
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setattr(ray, "get_runtime_context", lambda: pytest.fail("it would start a Ray"))
-    with pytest.raises(RayServeException, match=said):
+    with pytest.raises(RayServeException, match=message):
         app.build(args)
 
 
 @pytest.mark.parametrize(
-    ("device", "split", "there", "taken"),
+    ("device", "tensor_parallel", "available", "reserved"),
     [("auto", 1, 0, 0), ("auto", 1, 2, 1), ("auto", 2, 2, 2), ("cuda", 1, 1, 1), ("cpu", 1, 1, 0)],
 )
-def test_a_replica_takes_gpus_that_are_wanted_and_there(monkeypatch, device, split, there, taken):
-    monkeypatch.setattr(ray, "cluster_resources", lambda: {"GPU": there})
-    config = ClusterConfig(engine=EngineConfig(device=device, tensor_parallel=split))
-    assert app.count_gpus_per_replica(config) == taken
+def test_a_replica_reserves_the_requested_gpus_if_available(
+    monkeypatch, device, tensor_parallel, available, reserved
+):
+    monkeypatch.setattr(ray, "cluster_resources", lambda: {"GPU": available})
+    config = ClusterConfig(engine=EngineConfig(device=device, tensor_parallel=tensor_parallel))
+    assert app.count_gpus_per_replica(config) == reserved
 
 
-def test_every_ingress_gets_the_keys_of_where_the_application_is_built(monkeypatch):
+def test_every_ingress_gets_the_keys_of_the_node_that_builds_the_application(monkeypatch):
     monkeypatch.setenv(VARIABLE, "a,b")
     assert len(app.make_ingress_options(ClusterConfig())["user_config"][SETTING]) == 2
     monkeypatch.delenv(VARIABLE)
@@ -64,21 +66,23 @@ def test_without_a_gpu_serve_run_of_the_shipped_config_ends_with_the_remedy(lone
     assert "SIGTERM received" not in done.stderr  # the start of Ray's native stack trace
 
 
-def test_no_other_command_is_taken_for_serve_run():
-    it_is = ["/usr/bin/python3 /venv/bin/serve run config.yaml", "serve run config.yaml"]
+def test_only_serve_run_is_recognized_as_serve_run():
+    serve_runs = ["/usr/bin/python3 /venv/bin/serve run config.yaml", "serve run config.yaml"]
     others = ["serve deploy a.yaml", "reward-cluster serve a.yaml", "python a.py --name serve run"]
-    assert [each for each in [*it_is, *others, ""] if serve_run.is_serve_run(each.split())] == it_is
+    assert [
+        each for each in [*serve_runs, *others, ""] if serve_run.is_serve_run(each.split())
+    ] == serve_runs
 
 
 @pytest.mark.parametrize(
     ("mode", "serves", "signals"),
     [
         (ray.WORKER_MODE, False, [call(signal.SIGUSR1)]),
-        (ray.WORKER_MODE, True, []),  # a failed update: the command may carry the Ray that serves
+        (ray.WORKER_MODE, True, []),  # a failed update: the command may own the Ray cluster
         (ray.SCRIPT_MODE, False, []),  # built by the command itself, which sees the error
     ],
 )
-def test_the_command_is_ended_only_where_nothing_serves(monkeypatch, mode, serves, signals):
+def test_serve_run_is_stopped_only_if_no_application_is_serving(monkeypatch, mode, serves, signals):
     command = Mock()
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray, "get_runtime_context", lambda: Mock(worker=Mock(mode=mode)))

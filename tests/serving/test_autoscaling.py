@@ -1,4 +1,4 @@
-"""The token policy: how many replicas a load needs, and that it holds them where none is known."""
+"""The autoscaling policy: the target for a given load, and for an unknown or stale one."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -21,7 +21,7 @@ A, B = Mock(unique_id="a"), Mock(unique_id="b")
 
 
 def report(tokens, rate=0.0, at=0.0, busy=0.0, batcher=A, on_cpu=False):
-    """What a batcher that holds so many tokens said at that second, and 10 s before."""
+    """Return a batcher's load reports at time `at` and 10 s earlier, with `tokens` pending."""
     third, points = tokens // 3, {}
     state = QueueState(1, third, third, rate, waiting_tokens=tokens - 2 * third)
     for timestamp, forward_s in ((at - 10, 100), (at, 100 + 10 * busy)):
@@ -30,10 +30,10 @@ def report(tokens, rate=0.0, at=0.0, busy=0.0, batcher=A, on_cpu=False):
     return {key: {batcher: series} for key, series in points.items()}
 
 
-def target(policy, reports, held=2, running=(A,), now=0):
-    """How many replicas the policy wants where `held` are running."""
+def target(policy, reports, current=2, running=(A,), now=0):
+    """Return the policy's replica target, given the `current` one."""
     seen = {"running_replicas": running, "raw_metrics": reports, "current_time": 1000 + now}
-    replicas = SimpleNamespace(deployment_name="Replica", target_num_replicas=held)
+    replicas = SimpleNamespace(deployment_name="Replica", target_num_replicas=current)
     batchers = SimpleNamespace(deployment_name="Batcher", target_num_replicas=1, **seen)
     decisions, _ = policy({"replicas": replicas, "batchers": batchers})
     assert decisions["batchers"] == 1
@@ -41,17 +41,17 @@ def target(policy, reports, held=2, running=(A,), now=0):
 
 
 @given(tokens=st.integers(0, 10**9), drain_s=st.floats(0.1, 100), rate=st.floats(1, 10**6))
-def test_all_that_is_held_drains_in_time_and_one_replica_fewer_would_not_do(tokens, drain_s, rate):
-    n = target(TokenPolicy(drain_s, rate), report(tokens), held=7)
+def test_the_target_is_the_fewest_replicas_that_drain_the_queue_in_time(tokens, drain_s, rate):
+    n = target(TokenPolicy(drain_s, rate), report(tokens), current=7)
     assert n * drain_s * rate >= tokens * (1 - 1e-9)
     assert n == 1 or (n - 1) * drain_s * rate < tokens
 
 
 @pytest.mark.parametrize(
-    ("busy", "held", "wanted"), [(2.4, 3, 3), (2.0, 3, 2), (0.3, 3, 1), (0.0, 3, 1), (3.0, 2, 2)]
+    ("busy", "current", "wanted"), [(2.4, 3, 3), (2.0, 3, 2), (0.3, 3, 1), (0.0, 3, 1), (3.0, 2, 2)]
 )
-def test_replicas_at_work_are_kept_and_none_is_added_for_them(busy, held, wanted):
-    assert target(TokenPolicy(), report(0, rate=100, busy=busy), held) == wanted
+def test_busy_replicas_are_retained_but_cause_no_scale_up(busy, current, wanted):
+    assert target(TokenPolicy(), report(0, rate=100, busy=busy), current) == wanted
 
 
 @pytest.mark.parametrize(("running", "wanted"), [((A, B), 10), ((A,), 10), ((B,), 4)])
@@ -62,7 +62,7 @@ def test_the_tokens_and_measured_rates_of_all_running_batchers_count(running, wa
 
 
 @pytest.mark.parametrize("skew_s", [-86400.0, -40.0, 40.0, 86400.0])
-def test_a_report_is_stale_by_the_controllers_clock_whatever_the_batchers_says(skew_s):
+def test_staleness_uses_the_controllers_clock_despite_clock_skew(skew_s):
     policy = TokenPolicy(target_drain_s=5, tokens_per_s=100, stale_s=15)
     assert [target(policy, report(2000, at=skew_s), now=now) for now in (0, 14, 16)] == [4, 4, 2]
     assert target(policy, report(3000, at=skew_s + 17), now=17) == 6
@@ -70,7 +70,7 @@ def test_a_report_is_stale_by_the_controllers_clock_whatever_the_batchers_says(s
 
 @pytest.mark.parametrize("points", [None, {}, {A: []}, {A: ["no point"]}])
 def test_a_report_that_cannot_be_read_keeps_the_last_target(points):
-    assert target(TokenPolicy(), report(10) | {WAITING_TOKENS_KEY: points}, held=6) == 6
+    assert target(TokenPolicy(), report(10) | {WAITING_TOKENS_KEY: points}, current=6) == 6
 
 
 @pytest.mark.parametrize(

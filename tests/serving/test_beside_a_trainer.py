@@ -1,5 +1,5 @@
-"""A service that shares its GPUs with a trainer sleeps and loses no call; it takes the trainer's
-weights and never scores by others, whichever processes are killed meanwhile."""
+"""Sleep mode and weight updates: no call is lost and no stale weights score, even if processes are
+killed."""
 
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -27,11 +27,11 @@ ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
 APP = "sleeper"
 BODY, HEAD = np.ones((2, 3), np.float32), torch.ones(1, 2, dtype=torch.bfloat16)
-WHOLE = {"model.weight": BODY, "score.weight": HEAD}
+ALL_TENSORS = {"model.weight": BODY, "score.weight": HEAD}
 
 
-class Trained(SleepBackend):
-    """Shows the first byte of each tensor as its `architecture`. Zeros are too large for it."""
+class UpdatableBackend(SleepBackend):
+    """Reports each tensor's first byte in `architecture`. All-zero tensors raise MemoryError."""
 
     def __init__(self, config):
         super().__init__(config, FakeGpuConfig(flops_per_token=0.0))
@@ -47,7 +47,7 @@ class Trained(SleepBackend):
 @pytest.fixture(scope="module")
 def trainer(ray_cluster, configure):
     config = configure(scheduler={"max_queued_tokens": 2048, "dedupe_s": 0.0})
-    app = deployed(config, APP, {"num_replicas": 2}, Trained, route_prefix=f"/{APP}")
+    app = deployed(config, APP, {"num_replicas": 2}, UpdatableBackend, route_prefix=f"/{APP}")
     with app, client_of(APP) as client:
         yield RewardService(client=client)
 
@@ -74,7 +74,7 @@ def revisions():
 
 
 def restart(*parts):
-    """Kills their processes, and returns once others serve."""
+    """Kill the processes of these deployments, and wait until their replacements serve."""
 
     def running():
         return {name: actor for part in parts for name, actor in actors(part, APP).items()}
@@ -90,7 +90,7 @@ def check_waiting(refs):
 
 
 @pytest.mark.parametrize("level", [1, 2])
-def test_calls_wait_from_the_command_sleep_to_the_command_wake(trainer, ledger, ray_cluster, level):
+def test_calls_wait_between_the_sleep_and_wake_commands(trainer, ledger, ray_cluster, level):
     options = f"--address={ray_cluster.address} --deadline={PATIENCE_S} --app"
     assert "no application 'none'" in CliRunner().invoke(main, f"sleep {options} none").output
     ledger.ask(6)
@@ -102,8 +102,8 @@ def test_calls_wait_from_the_command_sleep_to_the_command_wake(trainer, ledger, 
     assert (trainer.is_sleeping(), snapshot(APP).queue.asleep) == (False, 0)
 
 
-def test_it_sleeps_on_where_its_processes_are_replaced(trainer):
-    """A client that comes meanwhile can encode, though no replica has loaded a model."""
+def test_the_service_stays_asleep_when_its_processes_are_replaced(trainer):
+    """A client that connects during sleep can tokenize, although no replica has a model."""
     before = revisions()
     trainer.sleep()
     restart("Replica", "Batcher")
@@ -114,7 +114,7 @@ def test_it_sleeps_on_where_its_processes_are_replaced(trainer):
     ledger.check(*before)
 
 
-def test_over_http_it_sleeps_as_vllm_does_and_a_full_queue_says_why(trainer, http):
+def test_http_sleep_routes_match_vllm_and_errors_mention_sleep(trainer, http):
     for level in ("3", "deep", "9" * 5000):
         assert http.post(f"/sleep?level={level}").json()["error"]["code"] == "invalid_input"
     assert http.post("/sleep?level=2").status_code == http.get("/readyz").status_code == 200
@@ -134,7 +134,7 @@ def test_over_http_it_sleeps_as_vllm_does_and_a_full_queue_says_why(trainer, htt
 def test_new_weights_serve_from_the_next_batch_on_and_after_a_restart(trainer, ledger):
     before, earlier = revisions(), Ledger(trainer.client)
     earlier.ask(12)
-    trainer.update_weights(WHOLE, "v2")
+    trainer.update_weights(ALL_TENSORS, "v2")
     ledger.ask(6)
     ledger.check("v2")
     earlier.check(*before, "v2")
@@ -147,37 +147,37 @@ def test_new_weights_serve_from_the_next_batch_on_and_after_a_restart(trainer, l
     ledger.check("v3")
 
 
-def test_updates_at_the_same_time_lose_no_tensor(trainer):
+def test_concurrent_updates_lose_no_tensor(trainer):
     def update(name, shape):
         tensors = {name: np.full(shape, 7, np.uint8).view(np.float16)}
-        with suppress(NotReady):  # the other has overtaken it
+        with suppress(NotReady):  # the concurrent update superseded this one
             trainer.update_weights(tensors, f"only {name}", partial=True)
 
-    trainer.update_weights(WHOLE, "before partial")
+    trainer.update_weights(ALL_TENSORS, "before partial")
     with ThreadPoolExecutor() as pool:
-        list(pool.map(update, WHOLE, [(2, 6), (1, 4)]))
+        list(pool.map(update, ALL_TENSORS, [(2, 6), (1, 4)]))
     for parts in ([], ["Replica"]):
         restart(*parts)
         until(lambda: len(revisions()) == 1)
         shown = {model.architecture for model in snapshot(APP).models}
-        assert shown == {str(dict.fromkeys(WHOLE, 7))}
+        assert shown == {str(dict.fromkeys(ALL_TENSORS, 7))}
 
 
 def test_weights_that_cannot_be_loaded_are_reported_and_none_of_them_scores(trainer, ledger):
     with pytest.raises(NotReady, match=r"'v3.2' could not be loaded \(MemoryError\)"):
-        trainer.update_weights({**WHOLE, "model.weight": 0 * BODY}, "v3.2")
+        trainer.update_weights({**ALL_TENSORS, "model.weight": 0 * BODY}, "v3.2")
     ledger.ask(3)
     restart("Replica")  # replacements must start, or nothing could accept the next version
-    trainer.update_weights(WHOLE, "v3.3")
+    trainer.update_weights(ALL_TENSORS, "v3.3")
     ledger.check("v3.3")
 
 
 def test_a_version_names_one_set_of_weights(trainer):
-    for _ in range(2):  # as after a deadline
-        trainer.update_weights(WHOLE, "v3.1")
+    for _ in range(2):  # a retry, as after a timeout
+        trainer.update_weights(ALL_TENSORS, "v3.1")
     with pytest.raises(InvalidInput, match="choose a new version"):
-        trainer.update_weights({**WHOLE, "model.weight": 2 * BODY}, "v3.1")
-    trainer.update_weights({**WHOLE, "model.weight": 2 * BODY}, "later")
+        trainer.update_weights({**ALL_TENSORS, "model.weight": 2 * BODY}, "v3.1")
+    trainer.update_weights({**ALL_TENSORS, "model.weight": 2 * BODY}, "later")
     for tensors in ({"model.weight": 3 * BODY}, {"score.weight": HEAD}):
         with pytest.raises(InvalidInput, match="choose a new version"):
             trainer.update_weights(tensors, "v3.1", partial=True)
@@ -187,25 +187,25 @@ def test_a_version_names_one_set_of_weights(trainer):
 
 
 @pytest.mark.parametrize(
-    ("tensors", "words"),
+    ("tensors", "message"),
     [
-        ({**WHOLE, "other": HEAD}, "no tensor 'other'"),
-        ({**WHOLE, "score.weight": BODY}, r"shape \[2, 3\]; expected \[1, 2\]"),
-        ({**WHOLE, "score.weight": HEAD.int()}, "int32"),
+        ({**ALL_TENSORS, "other": HEAD}, "no tensor 'other'"),
+        ({**ALL_TENSORS, "score.weight": BODY}, r"shape \[2, 3\]; expected \[1, 2\]"),
+        ({**ALL_TENSORS, "score.weight": HEAD.int()}, "int32"),
         ({"score.weight": HEAD}, "'model.weight' is missing"),
-        ({**WHOLE, "score.weight": HEAD * torch.nan}, "'score.weight' contains nan"),
+        ({**ALL_TENSORS, "score.weight": HEAD * torch.nan}, "'score.weight' contains nan"),
         ({}, "no tensor"),
     ],
 )
-def test_what_does_not_fit_changes_nothing(trainer, tensors, words):
+def test_an_invalid_weight_update_changes_nothing(trainer, tensors, message):
     before = revisions()
-    with pytest.raises(InvalidInput, match=words):
+    with pytest.raises(InvalidInput, match=message):
         trainer.update_weights(tensors, "wrong")
     assert revisions() == before
 
 
-def test_lost_weights_are_asked_for_and_nothing_is_scored_by_the_checkpoints(trainer, ledger, http):
-    trainer.update_weights(WHOLE, "v4")
+def test_lost_weights_block_scoring_until_they_are_published_again(trainer, ledger, http):
+    trainer.update_weights(ALL_TENSORS, "v4")
     named = ray.util.list_named_actors(all_namespaces=True)
     [owner] = [each for each in named if each["name"].startswith(f"weights:{APP}:")]
     ray.kill(ray.get_actor(**owner))
@@ -216,8 +216,8 @@ def test_lost_weights_are_asked_for_and_nothing_is_scored_by_the_checkpoints(tra
     assert refused.status_code == 503
     assert "'v4' are lost; publish them again" in refused.json()["results"][0]["error"]["message"]
     with pytest.raises(InvalidInput, match="choose a new version"):
-        trainer.update_weights({**WHOLE, "model.weight": 2 * BODY}, "v4")
-    trainer.update_weights(WHOLE, "v4")
+        trainer.update_weights({**ALL_TENSORS, "model.weight": 2 * BODY}, "v4")
+    trainer.update_weights(ALL_TENSORS, "v4")
     ledger.check("v4")
 
 

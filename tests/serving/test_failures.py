@@ -1,5 +1,5 @@
-"""Real processes are killed and frozen under load: every call ends with its right rewards or a
-typed error, and the service answers."""
+"""Real processes are killed and frozen under load: every call ends with correct rewards or a
+typed error, and the service keeps responding."""
 
 import contextlib
 import os
@@ -29,8 +29,8 @@ APP = "failures"
 POISON = 66
 
 
-class Brittle(SleepBackend):
-    """Its process ends when a sequence begins with the poison token."""
+class CrashingBackend(SleepBackend):
+    """Exits its process when a sequence begins with the poison token."""
 
     def score(self, encodings):
         if any(e.input_ids[0] == POISON for e in encodings):
@@ -48,7 +48,7 @@ class Service:
     def open(self):
         if self.client is None:
             self.node = self.cluster.add_node(num_cpus=1, include_log_monitor=False)
-            self.client = self.stack.enter_context(deploy_brittle(self.configure))
+            self.client = self.stack.enter_context(deploy_crashing(self.configure))
 
     def close(self):
         self.client = None
@@ -72,12 +72,12 @@ def client(service):
 
 
 @contextlib.contextmanager
-def deploy_brittle(configure):
+def deploy_crashing(configure):
     config = configure(scheduler={"max_attempts": 2, "dedupe_s": 0.0})
     # A frozen batcher would be waited for, for a minute, before it is killed.
     batchers = {"num_replicas": 2, "health_check_timeout_s": 2, "graceful_shutdown_timeout_s": 2}
     replicas = {"num_replicas": 2, "max_replicas_per_node": 1}
-    backend = partial(Brittle, gpu=config.replica.fake_gpu)
+    backend = partial(CrashingBackend, gpu=config.replica.fake_gpu)
     options = {"batcher_options": batchers, "route_prefix": f"/{APP}"}
     with deployed(config, APP, replicas, backend, **options), client_of(APP) as actor:
         yield actor
@@ -91,7 +91,7 @@ def http(http_port):
 
 @contextlib.contextmanager
 def load(client):
-    """Keeps six calls open round a failure; afterwards each has its right answer."""
+    """Keep six calls in flight around a failure, then check that every reward is correct."""
     ledger, stop = Ledger(client), threading.Event()
 
     def keep_calling(_):
@@ -110,7 +110,7 @@ def load(client):
             wait_for(12)
         finally:
             stop.set()
-    list(callers)  # raises what any has raised
+    list(callers)  # re-raises the callers' exceptions
     ledger.check("r1")
 
 
@@ -119,7 +119,7 @@ def pids(part):
 
 
 def replaced(part, gone):
-    """None of `gone` is there any more, and others serve in their place."""
+    """Return whether the deployment `part` has two running actors, neither of them in `gone`."""
     now = set(actors(part, APP))
     states = serve.status().applications[APP].deployments[part].replica_states
     return len(now) == 2 and not now & set(gone) and states == {"RUNNING": 2}
@@ -134,7 +134,7 @@ def test_processes_killed_in_mid_batch_cost_no_reward(client, part):
         until(lambda: replaced(part, victims))
 
 
-def test_the_client_actor_or_the_controller_killed_under_load_costs_no_reward(client):
+def test_killing_the_client_actor_or_the_controller_loses_no_reward(client):
     (controller,) = actors("controller", APP).values()
     with load(client):
         for victim in (client, controller):
@@ -143,7 +143,7 @@ def test_the_client_actor_or_the_controller_killed_under_load_costs_no_reward(cl
             until(lambda victim=victim, before=before: pid(victim) not in (before, 0))
 
 
-def test_a_poisonous_request_ends_alone_though_two_batchers_share_the_replicas(client):
+def test_only_the_poison_request_fails_when_two_batchers_share_the_replicas(client):
     good = sequences(5, np.random.default_rng(5))
     with load(client):
         answer = get(client.score.remote([*good[:2], [POISON, 1, 2], *good[2:]]))
@@ -154,12 +154,12 @@ def test_a_poisonous_request_ends_alone_though_two_batchers_share_the_replicas(c
 
 
 def unresponsive():
-    """How many replicas get nothing from any batcher."""
+    """Return the number of replicas that status reports as unresponsive, or None if unknown."""
     queue = snapshot(APP).queue
     return None if queue is None else len(queue.struck)
 
 
-def test_a_frozen_replica_costs_no_reward_and_status_names_it_until_it_answers(client, http):
+def test_a_frozen_replica_loses_no_reward_and_status_reports_it(client, http):
     with load(client) as wait_for_calls:
         with frozen(pids("Replica")[0]):
             until(lambda: unresponsive() == 1)
@@ -170,13 +170,13 @@ def test_a_frozen_replica_costs_no_reward_and_status_names_it_until_it_answers(c
         until(lambda: unresponsive() == 0)
 
 
-def test_a_frozen_batcher_is_replaced_and_costs_no_reward(client):
+def test_a_frozen_batcher_is_replaced_and_loses_no_reward(client):
     name, batcher = next(iter(actors("Batcher", APP).items()))
     with load(client), frozen(pid(batcher)):
         until(lambda: replaced("Batcher", {name}))
 
 
-def test_status_names_what_is_frozen_and_does_not_wait_for_a_frozen_controller(client, monkeypatch):
+def test_status_reports_frozen_processes_including_the_controller(client, monkeypatch):
     until(lambda: snapshot(APP).serves)
     with frozen(*pids("Ingress")), frozen(*pids("proxy")):
         now = snapshot(APP)
@@ -202,14 +202,14 @@ def test_with_every_replica_frozen_the_service_is_not_ready_and_recovers(client,
 
 
 def test_no_slot_is_ever_reserved_on_a_replica(client):
-    """Serve never frees one whose batcher died, so none may be taken."""
+    """Serve never frees a slot whose batcher died, so no slot may be reserved."""
     with load(client):
         for replica in actors("Replica", APP).values():
             slots = replica.__ray_call__.remote(lambda r: len(r._replica_impl._reserved_slots))
             assert ray.get(slots) == 0
 
 
-def test_a_lost_node_costs_no_reward_and_a_deleted_app_rejects_clients(service, client, request):
+def test_a_dead_node_loses_no_reward_and_a_deleted_app_rejects_clients(service, client, request):
     """The lost replica is not replaced, because the other node already has one."""
     request.addfinalizer(service.close)
     before = set(actors("Replica", APP))

@@ -1,4 +1,4 @@
-"""What the metrics and log events say after batches, errors and retries."""
+"""The metrics and log events that batches, errors and retries produce."""
 
 import json
 import logging
@@ -23,7 +23,7 @@ def sink():
 
 @pytest.fixture
 def exported(monkeypatch):
-    """What Ray is told, by name and tags: counters summed, the last value of everything else."""
+    """The exported values by name and tags: sums for counters, otherwise the last value."""
     found = Counter()
 
     def record(metric, value, tags):
@@ -35,7 +35,7 @@ def exported(monkeypatch):
     return found
 
 
-def test_every_metric_has_a_name_of_its_own_and_only_histograms_have_buckets():
+def test_metric_names_are_unique_and_only_histograms_have_buckets():
     every = [*ALL, *PROMPT_METRICS, *COMPONENT_METRICS]
     assert len({metric.name for metric in every if metric.name.startswith("reward_")}) == len(every)
     for metric in every:
@@ -43,7 +43,7 @@ def test_every_metric_has_a_name_of_its_own_and_only_histograms_have_buckets():
         assert list(metric.buckets) == sorted(set(metric.buckets))
 
 
-def test_a_batch_says_how_full_it_was_and_what_its_prefixes_saved(sink, exported):
+def test_a_batch_records_its_fill_and_prefix_savings(sink, exported):
     serving = metrics.ServingMetrics(sink)
     serving.record_batch_formed(tokens=400, unique=100, budget=200)
     serving.record_batch_formed(tokens=100, unique=100, budget=200)
@@ -57,7 +57,7 @@ def test_a_batch_says_how_full_it_was_and_what_its_prefixes_saved(sink, exported
     assert (totals.batches, totals.items, totals.tokens, totals.saved_tokens) == (2, 2, 400, 300)
 
 
-def test_each_of_several_rewards_says_how_it_spreads_and_what_explains_it(sink, exported):
+def test_each_component_records_its_distribution_and_correlations(sink, exported):
     columns = {LENGTH: [10, 20, 30], REPETITION: [0, 0, 0], "long": [1, 2, 3], "same": [1, 1, 1]}
     metrics.ServingMetrics(sink).record_reward_health(report(Moments.of(columns)))
     names = "mean", "std", "saturation", "length_correlation", "repetition_correlation"
@@ -72,7 +72,7 @@ def test_failed_rewards_and_the_tokens_of_judges_are_counted(sink, exported):
     assert exported == {"component_errors kind scoring_failed": 2, "judge_tokens kind read": 7}
 
 
-def test_gauges_that_ray_forgets_are_set_again_and_nothing_is_counted_twice(sink, exported):
+def test_gauges_are_refreshed_without_counting_anything_twice(sink, exported):
     serving = metrics.ServingMetrics(sink)
     for items in (3, 2):
         serving.record_queue(items, tokens=50)
@@ -84,7 +84,7 @@ def test_gauges_that_ray_forgets_are_set_again_and_nothing_is_counted_twice(sink
     assert exported == before | {"queued_items": 2, "errors too_long": 2}
 
 
-def test_the_distribution_is_of_the_last_8192_rewards_and_made_once_a_second(sink, exported):
+def test_the_distribution_covers_8192_rewards_and_is_updated_once_a_second(sink, exported):
     now, seen, rng = 0, [], np.random.default_rng(0)
     serving = metrics.ServingMetrics(sink, lambda: now)
     for n in (1, 8190, 1, 20_000, 3000, 8192, 7):
@@ -99,7 +99,7 @@ def test_the_distribution_is_of_the_last_8192_rewards_and_made_once_a_second(sin
         assert found == pytest.approx(expected)
 
 
-def test_counters_of_kept_prompts_grow_by_what_is_new_and_go_on_under_other_weights(sink, exported):
+def test_prefix_cache_counters_keep_increasing_across_weight_changes(sink, exported):
     prompts = metrics.PrefixCacheMetrics(sink)
     for hits, misses, tokens, size in ((1, 2, 10, 300), (4, 2, 40, 300), (0, 1, 0, 100)):
         prompts.record(PromptCacheStats(hits, misses, tokens, bytes=size))

@@ -28,7 +28,7 @@ ALERTS = yaml.safe_load(RULES.read_text())["groups"][0]["rules"]
 SCRAPE_INTERVAL = SCRAPE_JOB.get("scrape_interval", "1m")  # Prometheus's default
 RATE_INTERVAL = "1m"
 """Grafana's `$__rate_interval`: four times the data source's default scrape interval of 15 s."""
-HEALTHY_AND_NOT = {
+HEALTHY_AND_FAILING_SERIES = {
     "ray_reward_queued_items": ("0x60", "9x60"),
     'ray_serve_deployment_status{deployment="Replica"}': ("6x60", "4x60"),
     "ray_serve_proxy_status": ("2x60", "3x60"),
@@ -63,7 +63,10 @@ def test_the_deployment_alert_covers_every_deployment():
 def test_each_alert_fires_when_it_should_and_only_then(tmp_path, state):
     silent = {"RewardServiceSilent", "RewardControllerSilent"}
     firing = {"healthy": [], "silent": silent, "trouble": {one["alert"] for one in ALERTS} - silent}
-    series = [{"series": k, "values": v[state == "trouble"]} for k, v in HEALTHY_AND_NOT.items()]
+    series = [
+        {"series": k, "values": v[state == "trouble"]}
+        for k, v in HEALTHY_AND_FAILING_SERIES.items()
+    ]
     check = {
         "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
         "eval_time": "30m",
@@ -140,7 +143,7 @@ def prometheus(ray_cluster, tmp_path):
 def test_every_query_returns_data_of_a_live_service(client, plain_app, prometheus):
     queries = {one["expr"] for panel in panels(plain_app) for one in panel["targets"]}
     queries = {query.removesuffix(" or vector(0)") for query in queries}
-    # What an alert compares: a healthy service has data there.
+    # Also query each alert's expression without its threshold, which must have data.
     queries |= {re.sub(r"^absent| (<|>|!=) [\d.]+$", "", alert["expr"]) for alert in ALERTS}
     rng = np.random.default_rng(0)
 

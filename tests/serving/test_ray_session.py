@@ -1,4 +1,4 @@
-"""How a process finds the Ray of a service: by the services that announced themselves here."""
+"""How a process finds a service's Ray cluster, including through the local service registry."""
 
 import os
 import signal
@@ -14,12 +14,12 @@ from cluster.serving.registry import announced, get_registry_dir, list_services
 
 
 @pytest.fixture(autouse=True)
-def own_folder(tmp_path, monkeypatch):
+def private_registry(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of a fork beside other threads
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # forking a multi-threaded process
 def test_a_service_that_was_killed_is_not_found_and_leaves_nothing():
     if not (child := os.fork()):
         with announced("a:1", ["reward"], None):
@@ -31,13 +31,13 @@ def test_a_service_that_was_killed_is_not_found_and_leaves_nothing():
 
 
 @pytest.mark.parametrize("mode", [0o777, 0o770])
-def test_a_folder_that_others_can_write_is_not_believed(mode):
+def test_a_registry_that_others_can_write_is_ignored(mode):
     with announced("a:1", ["reward"], None):
         get_registry_dir().chmod(mode)
         assert list_services() == []
 
 
-def test_a_link_to_another_folder_is_not_believed(tmp_path):
+def test_a_registry_that_is_a_symlink_is_ignored(tmp_path):
     (tmp_path / "elsewhere").mkdir(mode=0o700)
     get_registry_dir().symlink_to(tmp_path / "elsewhere")
     with announced("a:1", ["reward"], None):
@@ -45,7 +45,7 @@ def test_a_link_to_another_folder_is_not_believed(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"address": 1}'])
-def test_an_entry_that_cannot_be_read_is_left_out(text):
+def test_an_unreadable_entry_is_skipped(text):
     with announced("a:1", ["reward"], None):
         next(get_registry_dir().iterdir()).write_text(text)
         assert list_services() == []
@@ -65,7 +65,7 @@ def test_a_loopback_service_is_found_by_the_usual_spellings_of_its_address():
         assert find_address("127.0.0.1:2") == "127.0.0.1:2"
 
 
-def test_of_several_services_the_one_with_the_app_is_meant_while_it_runs():
+def test_the_service_that_runs_the_app_is_preferred():
     with announced("here:1", ["reward"], "http://here"), patch("os.getpid", return_value=1):
         with announced("there:1", ["other"], None):
             assert find_address(app="other") == "there:1"
@@ -75,15 +75,15 @@ def test_of_several_services_the_one_with_the_app_is_meant_while_it_runs():
         assert find_address(app="other") == "here:1"
 
 
-def test_an_address_at_which_nobody_answers_is_reported_at_once():
-    with socket.socket() as deaf:
-        deaf.bind(("127.0.0.1", 0))
-        for address in (f"127.0.0.1:{deaf.getsockname()[1]}", "nonsense"):
+def test_an_unreachable_address_is_reported_immediately():
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        for address in (f"127.0.0.1:{closed.getsockname()[1]}", "nonsense"):
             with pytest.raises(NotReady, match=f"cannot reach a Ray cluster at '{address}'"):
                 join(address)
 
 
-def test_a_ray_that_is_late_on_a_busy_machine_is_started_once_more(monkeypatch):
+def test_ray_is_started_again_after_a_startup_timeout(monkeypatch):
     monkeypatch.setenv("RAY_worker_niceness", "0")
     with patch("ray.init", side_effect=[Exception("node timed out during startup."), None]) as init:
         start(num_cpus=1)

@@ -1,4 +1,4 @@
-"""A service with several rewards, and rewards with parts: what reaches clients, files and runs."""
+"""Composite rewards, objectives and steps, as they reach clients, files and training runs."""
 
 import math
 import pickle
@@ -44,7 +44,7 @@ CHATS = [("What is 2 + 2?", "4"), ("What is 2 + 2?", "Five, surely.")]
 
 @pytest.fixture
 def deploy_with(ray_cluster, configure):
-    """Deploys APP with these rewards beside the model's, or deploys it anew."""
+    """Deploy or redeploy APP with these rewards in addition to the model's."""
 
     def deploy_with(**rewards):
         rewards = rewards and {"quality": {"model": True, "weight": 0}, **rewards}
@@ -125,13 +125,13 @@ def test_a_service_runs_without_a_model(deploy_with, http_port, monkeypatch):
         assert scored(actor)[0].model
 
 
-async def test_a_process_that_is_left_from_another_plan_computes_nothing(configure):
+async def test_a_rewards_replica_rejects_a_request_for_another_plan(configure):
     with pytest.raises(RevisionChanged):
         await Rewards(configure(rewards={"a": EXACT})).answer(to_bytes(("another", [], None)))
 
 
 @pytest.mark.ray
-def test_each_total_is_of_one_plan_while_another_is_deployed(deploy_with):
+def test_no_total_mixes_plans_during_a_redeployment(deploy_with):
     deploy_with(brief=brief(most=1, weight=8))
     with client_of(APP) as actor, ThreadPoolExecutor(1) as other:
         totals = [scored(actor)[1].reward]

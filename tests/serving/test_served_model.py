@@ -1,4 +1,4 @@
-"""The number belongs to the model that it names: apps, tokenizers, rolls and broken weights."""
+"""A score comes from the model that it names, across redeployments and failed updates."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ def other_template(source, folder):
     return str(folder)
 
 
-class Encoded(SleepBackend):
-    """A fake GPU that takes only what its own model's tokenizer encoded."""
+class FingerprintedBackend(SleepBackend):
+    """A fake GPU that accepts only token ids from its model's tokenizer."""
 
     def __init__(self, config):
         super().__init__(config, FakeGpuConfig(flops_per_token=0.0))
@@ -57,7 +57,7 @@ class Encoded(SleepBackend):
         self.info = dataclasses.replace(self.info, encoder=encoder.fingerprint)
 
 
-def test_a_client_belongs_to_one_app_and_encodes_for_what_that_serves_after_a_redeploy(
+def test_a_client_uses_its_apps_current_tokenizer_after_a_redeployment(
     plain_app, configure, byte_tokenizer, tmp_path
 ):
     def rewards(service):
@@ -70,14 +70,19 @@ def test_a_client_belongs_to_one_app_and_encodes_for_what_that_serves_after_a_re
     other = other_template(byte_tokenizer, tmp_path / "other")
     assert fake(byte_tokenizer) != fake(other)
     one = {"num_replicas": 1}
-    with deployed(configure(engine={"model": other}), "another", one, Encoded):
+    with deployed(configure(engine={"model": other}), "another", one, FingerprintedBackend):
         first, second = RewardService(plain_app), RewardService("another")
         assert rewards(first) == fake(byte_tokenizer)
         assert rewards(second) == fake(other)
         assert connect("another")._actor_id == second.client._actor_id
         serve.delete("another")
         waiting = second.client.score.remote([[1, 2, 3]])
-        deploy(configure(engine={"revision": "r2", "max_tokens": 60}), "another", one, Encoded)
+        deploy(
+            configure(engine={"revision": "r2", "max_tokens": 60}),
+            "another",
+            one,
+            FingerprintedBackend,
+        )
         assert rewards(second) == fake(byte_tokenizer, "r2")
         (score,) = ray.get(waiting, timeout=PATIENCE_S)
         assert score.reward == fake_reward([1, 2, 3], "r2")
@@ -88,9 +93,11 @@ def test_a_client_belongs_to_one_app_and_encodes_for_what_that_serves_after_a_re
         assert not disconnect(app)
 
 
-def roll(model, adapters=(), content=None):
-    """Deploy, and wait until both replicas of the real engine serve the model, with the adapters
-    of these folders by their names, or say why not. content: see `WeightsConfig`."""
+def redeploy(model, adapters=(), content=None):
+    """Deploy the real engine, and wait until both replicas serve `model` or report a load error.
+
+    Each folder in `adapters` is deployed under its name. For `content`, see `WeightsConfig`.
+    """
     named = {folder.name: str(folder) for folder in adapters}
     replica = {
         "name": "Replica",
@@ -122,7 +129,7 @@ def roll(model, adapters=(), content=None):
 
 @pytest.fixture(scope="module")
 def client(ray_cluster):
-    roll("tiny")
+    redeploy("tiny")
     with client_of(APP) as actor:
         yield actor
     serve.delete(APP)
@@ -134,12 +141,12 @@ def engine(model):
     return OfflineScorer.load(config)
 
 
-def right(model, chats):
-    """The engine's own rewards, without kept prompts."""
+def expected_rewards(model, chats):
+    """Return the offline engine's rewards, computed without the prefix cache."""
     return [score.reward for score in engine(model).score(chats)]
 
 
-def ask(client, chats):
+def score_chats(client, chats):
     scores = ray.get(client.score.remote(chats, 0, PATIENCE_S))
     return [score.reward for score in scores], {score.model for score in scores}
 
@@ -150,26 +157,28 @@ def prompt_counts():
     return [sum(getattr(each, name) for each in stats) for name in ("hits", "misses")]
 
 
-def test_idle_replicas_compute_each_prompt_once_and_keep_the_bits(client):
+def test_idle_replicas_compute_each_prompt_once_with_identical_scores(client):
     prompts = [f"Tell me about the number {i}." for i in range(3)]
     chats = [(prompt, answer) for answer in ("Odd.", "Even.", "No.") for prompt in prompts]
     before = prompt_counts()
-    assert [ask(client, [chat])[0] for chat in chats] == [[r] for r in right("tiny", chats)]
+    assert [score_chats(client, [chat])[0] for chat in chats] == [
+        [r] for r in expected_rewards("tiny", chats)
+    ]
     added = [now - then for now, then in zip(prompt_counts(), before, strict=True)]
     assert added == [6, 3]
 
 
 def test_weights_that_cannot_be_loaded_leave_the_old_ones_serving(client):
-    roll("/nowhere")
-    assert ask(client, CHATS) == (right("tiny", CHATS), {"tiny"})
-    roll("tiny")
+    redeploy("/nowhere")
+    assert score_chats(client, CHATS) == (expected_rewards("tiny", CHATS), {"tiny"})
+    redeploy("tiny")
     assert {model.load_error for model in snapshot(APP).models} == {None}
 
 
 def test_a_roll_under_load_drops_no_request_and_each_call_is_of_one_model(client, tmp_path):
-    """The tokenizer and the kept answers go with the weights, forward and back."""
+    """The tokenizer and the cached results follow the weights, also in a rollback."""
     other = other_template(locate("tiny"), tmp_path / "other")
-    assert right("tiny", CHATS) != right(other, CHATS)
+    assert expected_rewards("tiny", CHATS) != expected_rewards(other, CHATS)
     before, stop, calls = set(actors("Replica", APP)), threading.Event(), []
 
     def load():
@@ -177,14 +186,14 @@ def test_a_roll_under_load_drops_no_request_and_each_call_is_of_one_model(client
             if stop.wait(0.03):
                 return
             chats = [*CHATS, ("Name a number.", str(i))]
-            calls.append((chats, *ask(client, chats)))
+            calls.append((chats, *score_chats(client, chats)))
 
     loading = threading.Thread(target=load)
     loading.start()
     try:
         for model in (other, "tiny"):
-            roll(model)
-            assert ask(client, CHATS) == (right(model, CHATS), {model})
+            redeploy(model)
+            assert score_chats(client, CHATS) == (expected_rewards(model, CHATS), {model})
             answered = len(calls)
             until(lambda n=answered: len(calls) > n + 3)
     finally:
@@ -192,19 +201,19 @@ def test_a_roll_under_load_drops_no_request_and_each_call_is_of_one_model(client
         loading.join(PATIENCE_S)
     for chats, rewards, models in calls:
         (model,) = models
-        assert rewards == right(model, chats)
+        assert rewards == expected_rewards(model, chats)
     assert {next(iter(models)) for _, _, models in calls} == {"tiny", other}
     assert set(actors("Replica", APP)) == before, "no process was replaced"
 
 
 def test_adapters_come_and_go_under_load_and_each_scores_its_own_calls(client, tmp_path):
-    """No call is lost or scored by another one; the base is not loaded again."""
+    """No call is lost or scored by the wrong adapter, and the base model is not reloaded."""
     pytest.importorskip("peft")
     first, second = (
         save_adapter(tmp_path / name, locate("tiny"), i) for i, name in enumerate("ab")
     )
-    expected = {"": right("tiny", CHATS)} | {
-        folder.name: right(str(folder), CHATS) for folder in (first, second)
+    expected = {"": expected_rewards("tiny", CHATS)} | {
+        folder.name: expected_rewards(str(folder), CHATS) for folder in (first, second)
     }
     assert len(set(map(tuple, expected.values()))) == 3
     stop, calls = threading.Event(), []
@@ -216,36 +225,36 @@ def test_adapters_come_and_go_under_load_and_each_scores_its_own_calls(client, t
             refs = client.score.remote(CHATS, 0, PATIENCE_S, adapter=name)
             calls.append((name, ray.get(refs)))
 
-    def each_is_called_anew():
-        """Twice, since one call may have been under way."""
+    def wait_for_new_calls():
+        """Wait for two calls per adapter, since one may already have been in flight."""
         n = len(calls)
         until(lambda: min(map([name for name, _ in calls[n:]].count, expected)) >= 2)
 
-    roll("tiny", [first])
+    redeploy("tiny", [first])
     threads = [threading.Thread(target=load, args=(names,)) for names in (["", "a"], ["b"])]
     for thread in threads:
         thread.start()
     try:
-        each_is_called_anew()
+        wait_for_new_calls()
         for adapters in ([first, second], [first]):
-            roll("tiny", adapters)
-            each_is_called_anew()
+            redeploy("tiny", adapters)
+            wait_for_new_calls()
     finally:
         stop.set()
         for thread in threads:
             thread.join(PATIENCE_S)
     copy = save_adapter(tmp_path / "copy", locate("tiny"), 2)
     save_adapter(first, locate("tiny"), 2)
-    roll("tiny", [first], "saved again")
-    again = right(str(copy), CHATS)
+    redeploy("tiny", [first], "saved again")
+    again = expected_rewards(str(copy), CHATS)
     assert again != expected["a"]
 
-    def by_first():
+    def score_with_first_adapter():
         results = ray.get(client.score.remote(CHATS, 0, PATIENCE_S, adapter="a"))
         return [each.reward for each in results]
 
-    until(lambda: by_first() == again)
-    roll("tiny")
+    until(lambda: score_with_first_adapter() == again)
+    redeploy("tiny")
     for name, results in calls:
         for result, reward in zip(results, expected[name], strict=True):
             if isinstance(result, Score):

@@ -1,4 +1,4 @@
-"""What asks a running service: commands with `--app`, trainers' hooks, Ray Data and the doctor."""
+"""Callers of a running service: commands with `--app`, trainers' hooks, Ray Data and the doctor."""
 
 import asyncio
 import json
@@ -33,7 +33,7 @@ def chat(answer):
 
 @pytest.fixture
 def rewards(encoder):
-    """What the fake GPUs give the responses to a prompt."""
+    """A function that returns the fake GPUs' rewards for the responses to a prompt."""
     return lambda prompt, responses: [
         fake_reward(encoder.encode((prompt, response)).input_ids, "r1") for response in responses
     ]
@@ -41,7 +41,7 @@ def rewards(encoder):
 
 @pytest.fixture
 def app(plain_app, monkeypatch):
-    """As hooks find it."""
+    """The application's name, exported in the environment as trainer hooks expect."""
     monkeypatch.delenv("REWARD_CLUSTER_URL", raising=False)
     monkeypatch.setenv("REWARD_CLUSTER_APP", plain_app)
     yield plain_app
@@ -55,7 +55,7 @@ def run(*command, status=0):
     return done.stderr
 
 
-def test_annotate_scores_rows_in_order_and_has_no_engine_of_its_own(plain_app, rewards, tmp_path):
+def test_annotate_scores_rows_in_order_and_rejects_engine_flags(plain_app, rewards, tmp_path):
     rows = [{"prompt": f"Question {i}?", "responses": [*"abc"[i % 3 :]]} for i in range(70)]
     source, out = write_lines(tmp_path / "in.jsonl", rows), tmp_path / "out.jsonl"
     command = ["annotate", source, out, "--app", plain_app]
@@ -64,7 +64,7 @@ def test_annotate_scores_rows_in_order_and_has_no_engine_of_its_own(plain_app, r
     assert read_lines(out) == [row | {"rewards": rewards(**row)} for row in rows]
 
 
-def test_evaluate_judges_by_the_service_and_names_its_model(plain_app, rewards, tmp_path):
+def test_evaluate_scores_with_the_service_and_records_its_model(plain_app, rewards, tmp_path):
     rows = [{"prompt": f"{i}?", "chosen": "Yes.", "rejected": "No."} for i in range(6)]
     source, out = write_lines(tmp_path / "in.jsonl", rows), tmp_path / "out"
     run("evaluate", "pairs", source, "--app", plain_app, "--out", out)
@@ -104,7 +104,7 @@ def test_the_example_for_trl_logs_the_mean_reward(plain_app, rewards, small_poli
         assert f"step {step}: mean reward {mean:+.3f}\n" in printed
 
 
-def test_in_a_job_a_hook_asks_the_actor_sync_and_async(app, rewards):
+def test_a_hook_in_a_ray_job_calls_the_actor_sync_and_async(app, rewards):
     look = ray.remote(num_cpus=0)(service.serves)
     for name, serves in ((app, True), ("unheard-of", False)):
         assert service.serves(name) == ray.get(look.remote(name)) == serves
@@ -112,7 +112,7 @@ def test_in_a_job_a_hook_asks_the_actor_sync_and_async(app, rewards):
     assert hook.rewards(chats) == asyncio.run(hook.rewards_async(chats)) == rewards("Hi", ANSWERS)
 
 
-def test_nemo_rls_actor_asks_the_app_that_its_config_names(app, rewards):
+def test_nemo_rls_actor_calls_the_configured_app(app, rewards):
     actor = nemo_rl.RewardClusterEnvironment.options(num_cpus=0).remote({"app": app})
     result = ray.get(actor.step.remote(list(map(chat, ANSWERS)), [None] * 2))
     ray.kill(actor)
@@ -120,11 +120,11 @@ def test_nemo_rls_actor_asks_the_app_that_its_config_names(app, rewards):
 
 
 def processed(processor):
-    """The rows that it makes of ANSWERS, and of one that is too long."""
+    """Return the processor's output rows for ANSWERS and for one response that is too long."""
     return processor(ray.data.from_items([{"text": text} for text in (*ANSWERS, LONG)])).take_all()
 
 
-def test_a_data_set_gets_a_reward_a_row_and_an_error_where_it_has_none(app, rewards):
+def test_each_dataset_row_gets_a_reward_or_an_error(app, rewards):
     pytest.importorskip("pyarrow")
     processor = ray_data.build_processor(
         ray_data.RewardProcessorConfig(app=app, batch_size=8),
@@ -153,7 +153,7 @@ def test_rays_own_processor_scores_through_the_running_app(app, rewards):
     assert snapshot(app).totals.errors["too_long"] == counted + 1
 
 
-def test_the_doctor_scores_a_chat_of_an_app_and_names_it_beside_a_missing_one(plain_app):
+def test_the_doctor_scores_a_chat_and_lists_the_apps_if_one_is_missing(plain_app):
     found = {check.name: check for check in app_checks(plain_app)}
     assert {check.state for check in found.values()} == {"ok"}, found
     assert found["Replica"].found.startswith("2 running")
@@ -164,7 +164,7 @@ def test_the_doctor_scores_a_chat_of_an_app_and_names_it_beside_a_missing_one(pl
     assert plain_app in missing.found
 
 
-def test_a_full_disk_of_a_replicas_node_is_a_problem_though_it_serves(plain_app):
+def test_a_full_disk_is_reported_while_the_service_keeps_serving(plain_app):
     def need(_, mib):
         probes.MIN_FREE_MIB = mib
 

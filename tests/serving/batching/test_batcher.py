@@ -1,4 +1,4 @@
-"""What a call gets from the batcher over scripted replicas. All seconds are virtual."""
+"""The batcher with scripted replicas. Time is virtual."""
 
 import asyncio
 from asyncio import create_task, gather, sleep
@@ -34,18 +34,20 @@ LATE, FAILED = "deadline_exceeded", "scoring_failed"
 
 
 class Service:
-    """A batcher, and Serve's handle of its replicas, each named by a letter. An item's reward is
-    its id, and 100 more for each letter of its adapter."""
+    """A batcher with a fake Serve handle, whose replicas are each named by a letter.
+
+    An item's reward is its token id plus 100 for each letter of its adapter's name.
+    """
 
     def __init__(self, replicas="a", budget=8, takes_s=10, stuck_after_s=300, **scheduler):
-        self.takes_s = dict.fromkeys(replicas, takes_s)  # to answer, by running replica
-        self.frozen = set()  # replicas that answer nothing, not even a ping
+        self.takes_s = dict.fromkeys(replicas, takes_s)  # seconds per batch, by running replica
+        self.frozen = set()  # replicas that do not respond, even to a ping
         self.poison = set()  # ids that kill a replica, with all batches that it holds
-        self.raises = {}  # by replica or id: what every batch raises
-        self.mishaps = []  # what the next batches raise
+        self.raises = {}  # the exception that every batch raises, by replica or token id
+        self.next_errors = []  # exceptions that the next batches raise
         self.errors = {}  # of single items, by id
         self.revision, self.load, self.computed_tokens = "r1", "first", 0
-        self.batches, self.where = [], []  # the ids of each batch, and who got it
+        self.batches, self.targets = [], []  # the ids and the replica of each batch
         self._access, self._deaths = defaultdict(ExclusiveAccess), defaultdict(asyncio.Event)
         self.app_name, self.deployment_name = "app", "scripted"
         routers["app", "scripted"] = self
@@ -58,17 +60,17 @@ class Service:
 
     async def result(self, *ids, at=0, deadline_s=None, priority=0, wait=False, job=None, **form):
         await sleep(at)
-        asked, deadline = question(*ids, **form), Deadline.after(deadline_s)
-        return await self.batcher.score_batch(asked, priority, deadline, wait, job)
+        batch, deadline = make_batch(*ids, **form), Deadline.after(deadline_s)
+        return await self.batcher.score_batch(batch, priority, deadline, wait, job)
 
-    async def ask(self, *ids, leaves_at=3600, **options):
-        """Rewards, or codes of errors; None for a caller that has left."""
+    async def rewards(self, *ids, cancel_at=3600, **options):
+        """Return each item's reward or error code, or None if the call is cancelled first."""
         with suppress(TimeoutError):
-            return shown(await asyncio.wait_for(self.result(*ids, **options), leaves_at))
+            return summarize(await asyncio.wait_for(self.result(*ids, **options), cancel_at))
 
     async def fill(self):
-        """Leave the replica no room for nine seconds."""
-        self.filling = create_task(self.ask(100, 101, n_tokens=8))
+        """Keep the replica at capacity for the next nine seconds."""
+        self.filling = create_task(self.rewards(100, 101, n_tokens=8))
         await sleep(1)
         self.batches.clear()
 
@@ -76,7 +78,8 @@ class Service:
     def curr_replicas(self):
         return {
             name: SimpleNamespace(
-                replica_id=SimpleNamespace(unique_id=name), ping=partial(self._thawed, name)
+                replica_id=SimpleNamespace(unique_id=name),
+                ping=partial(self._wait_while_frozen, name),
             )
             for name in self.takes_s
         }
@@ -85,19 +88,19 @@ class Service:
         return SimpleNamespace(remote=getattr(self, method_name))
 
     async def served(self):
-        if self.mishaps:
-            raise self.mishaps.pop()
-        await self._thawed("a")
+        if self.next_errors:
+            raise self.next_errors.pop()
+        await self._wait_while_frozen("a")
 
     async def hold(self, only):
         return await self._access[only].hold()
 
-    async def score_bytes(self, asked, hold=None, *, only):
-        encodings, access = protocol.from_bytes(asked).encodings(), self._access[only]
+    async def score_bytes(self, batch, hold=None, *, only):
+        encodings, access = protocol.from_bytes(batch).encodings(), self._access[only]
         ids, adapter = [int(e.input_ids[0]) for e in encodings], encodings[0].adapter
         self.batches.append(ids)
-        self.where.append(only)
-        await self._thawed(only)
+        self.targets.append(only)
+        await self._wait_while_frozen(only)
         async with access.acquire_shared() if hold is None else access.use_hold(hold):
             await self._forward(only, ids)
         source = Source(f"m{adapter}", self.revision, "invariant")
@@ -106,8 +109,8 @@ class Service:
         return protocol.to_bytes(replace(result, wall_s=1, computed_tokens=self.computed_tokens))
 
     async def _forward(self, replica, ids):
-        if self.mishaps:
-            raise self.mishaps.pop()
+        if self.next_errors:
+            raise self.next_errors.pop()
         if causes := self.raises.keys() & {replica, *ids}:
             raise self.raises[causes.pop()]
         death = self._deaths[replica]
@@ -118,17 +121,17 @@ class Service:
             self._deaths.pop(replica, None)
             raise ActorDiedError()
 
-    async def _thawed(self, replica):
+    async def _wait_while_frozen(self, replica):
         while replica in self.frozen:
             await sleep(0.1)
 
 
-def question(*ids, n_tokens=2, **form):
+def make_batch(*ids, n_tokens=2, **form):
     encodings = [Encoding(np.full(n_tokens, i, np.int32), **form) for i in ids]
     return EncodedBatch.from_encodings(encodings)
 
 
-def shown(result):
+def summarize(result):
     return [i.code if isinstance(i, RewardError) else i.reward for i in result.to_items()]
 
 
@@ -143,22 +146,22 @@ CALL = {
     "wait": st.booleans(),
     "at": st.floats(0, 5),
     "deadline_s": st.none() | st.floats(0, 5),
-    "leaves_at": st.just(3600) | st.floats(0, 10),
+    "cancel_at": st.just(3600) | st.floats(0, 10),
 }
 IDS = st.lists(st.integers(0, 30), min_size=1, max_size=8)
 
 
 @given(st.lists(st.tuples(IDS, st.fixed_dictionaries(CALL)), max_size=30))
 @settings(max_examples=60)
-def test_after_any_calls_each_item_has_its_reward_or_error_and_nothing_is_left(calls):
+def test_every_item_gets_a_reward_or_error_and_the_queue_ends_empty(calls):
     async def main():
         service = Service("ab", budget=100, takes_s=1, max_queued_tokens=400)
         found = await gather(
-            *(service.ask(*i, **call) for i, call in calls), return_exceptions=True
+            *(service.rewards(*i, **call) for i, call in calls), return_exceptions=True
         )
         for (ids, call), answer in zip(calls, found, strict=True):
             if answer is None:
-                assert call["leaves_at"] <= 10
+                assert call["cancel_at"] <= 10
             elif isinstance(answer, Overloaded):
                 assert not call["wait"]
             else:
@@ -173,164 +176,164 @@ def test_after_any_calls_each_item_has_its_reward_or_error_and_nothing_is_left(c
 
 async def test_a_stream_names_every_item_once(service):
     found = []
-    async for index, part in service.batcher.score_stream(question(*range(10))):
-        found += zip(index, shown(part), strict=True)
+    async for index, part in service.batcher.score_stream(make_batch(*range(10))):
+        found += zip(index, summarize(part), strict=True)
     assert sorted(found) == [(i, i) for i in range(10)]
 
 
-async def test_an_error_is_of_one_item_and_is_not_remembered(service):
+async def test_an_error_affects_one_item_and_is_not_cached(service):
     service.errors = {1: NotFinite("NaN")}
-    assert await service.ask(1, 2) == ["not_finite", 2]
+    assert await service.rewards(1, 2) == ["not_finite", 2]
     service.errors = {}
-    assert await service.ask(1, 2) == [1, 2]
-    assert await service.ask(3, n_tokens=0) == ["invalid_input"]
+    assert await service.rewards(1, 2) == [1, 2]
+    assert await service.rewards(3, n_tokens=0) == ["invalid_input"]
 
 
-async def test_at_its_deadline_a_call_gets_what_is_there_while_a_replica_still_works(service):
-    await service.ask(1)
-    assert await service.ask(1, 2, deadline_s=1) == [1, LATE]
+async def test_a_call_gets_partial_results_at_its_deadline(service):
+    await service.rewards(1)
+    assert await service.rewards(1, 2, deadline_s=1) == [1, LATE]
 
 
-async def test_each_caller_learns_its_own_wait_and_a_kept_answer_cost_it_none(service):
+async def test_queue_time_is_per_caller_and_zero_for_a_cached_result(service):
     results = await gather(*(service.result(1, at=at) for at in (0, 8, 11)))
     times = [(r.queue_s_N[0], r.forward_s_N[0]) for r in results]
     assert times == [pytest.approx(each, abs=0.01) for each in ((9, 1), (1, 1), (0, 0))]
 
 
-# The options of calls for the same item, their answers, and how often it is scored.
+# The options of calls for the same item, their results, and how often it is scored.
 REPEATED = {
     "own deadlines": ([{"deadline_s": s} for s in (5, 25, 30)], [[LATE], [1], [1]], 1),
     "all deadlines pass": ([{"deadline_s": 5}, {"deadline_s": 8}], [[LATE], [LATE]], 0),
-    "the only caller leaves": ([{"leaves_at": 1}], [None], 0),
-    "one of two leaves": ([{"leaves_at": 1}, {}], [None, [1]], 1),
-    "an urgent one stays": ([{"leaves_at": 1}, {"priority": 1}, {"at": 2}], [None, [1], [1]], 1),
+    "the only caller leaves": ([{"cancel_at": 1}], [None], 0),
+    "one of two leaves": ([{"cancel_at": 1}, {}], [None, [1]], 1),
+    "an urgent one stays": ([{"cancel_at": 1}, {"priority": 1}, {"at": 2}], [None, [1], [1]], 1),
     "on a device": ([{"deadline_s": 25}, {"at": 12, "priority": 1}], [[1], [1]], 1),
-    "left on a device": ([{"leaves_at": 11}, {"at": 12, "priority": 1}], [None, [1]], 1),
-    "answered lately": ([{}, {"at": 19 + 59}], [[1], [1]], 1),
-    "answered too long ago": ([{}, {"at": 19 + 61}], [[1], [1]], 2),
-    "split elsewhere": ([{}, {"prompt_len": 1}], [[1], [1]], 2),
+    "left on a device": ([{"cancel_at": 11}, {"at": 12, "priority": 1}], [None, [1]], 1),
+    "cached": ([{}, {"at": 19 + 59}], [[1], [1]], 1),
+    "cache entry expired": ([{}, {"at": 19 + 61}], [[1], [1]], 2),
+    "another prompt length": ([{}, {"prompt_len": 1}], [[1], [1]], 2),
     "other tokenizers": ([{}, {"fingerprint": "a"}, {"fingerprint": "b"}], [[1]] * 3, 3),
 }
 
 
-@pytest.mark.parametrize(("calls", "answers", "n_scored"), REPEATED.values(), ids=REPEATED)
-async def test_a_question_is_scored_no_more_often_than_its_callers_need(calls, answers, n_scored):
-    """It is in the queue until second 9, and on the device until second 19."""
+@pytest.mark.parametrize(("calls", "expected", "n_scored"), REPEATED.values(), ids=REPEATED)
+async def test_equal_sequences_are_deduplicated_across_calls(calls, expected, n_scored):
+    """The item is in the queue until second 9, and on the device until second 19."""
     service = Service(dedupe_s=60)
     await service.fill()
-    assert await gather(*(service.ask(1, **call) for call in calls)) == answers
+    assert await gather(*(service.rewards(1, **call) for call in calls)) == expected
     await sleep(30)
     assert sum(map(len, service.batches)) == n_scored
 
 
 @pytest.mark.parametrize(("at", "n_sent"), [(299, 1), (301, 2)])
-async def test_what_does_not_come_back_from_its_device_is_joined_for_five_minutes(at, n_sent):
+async def test_new_calls_share_a_sequence_in_flight_for_five_minutes(at, n_sent):
     service = Service(takes_s=310, stuck_after_s=3000)
-    assert await gather(service.ask(1, 1), service.ask(1, at=at)) == [[1, 1], [1]]
+    assert await gather(service.rewards(1, 1), service.rewards(1, at=at)) == [[1, 1], [1]]
     assert service.batches == [[1]] * n_sent
 
 
-async def test_answers_are_kept_as_long_as_the_weights_that_made_them_serve():
+async def test_results_are_cached_only_while_their_weights_are_served():
     service = Service(takes_s=0.1)
 
-    async def is_scored_anew(*ids):
+    async def is_scored_again(*ids):
         service.batches.clear()
-        assert [await service.ask(i) for i in ids] == [[i] for i in ids]
+        assert [await service.rewards(i) for i in ids] == [[i] for i in ids]
         return service.batches == [[i] for i in ids]
 
-    await service.ask(1)
+    await service.rewards(1)
     for revision, load in (("r2", "new"), ("r1", "rolled back"), ("r1", "other files")):
         source = Source("m", revision, "invariant")
         await service.batcher.weights_loaded([service.load, load], source)
         service.revision, service.load = revision, load
-        assert await is_scored_anew(1), load
-        assert not await is_scored_anew(1)
+        assert await is_scored_again(1), load
+        assert not await is_scored_again(1)
     service.revision, service.load = "r2", "new"
-    assert await is_scored_anew(2, 2), "a replica that rolls later is not remembered"
-    assert not await is_scored_anew(1), "nor does it end what is"
+    assert await is_scored_again(2, 2), "results of old weights are not cached"
+    assert not await is_scored_again(1), "and they do not clear the cache"
     service.revision, service.load = "r3", "never announced"
-    assert await is_scored_anew(3, 1)
+    assert await is_scored_again(3, 1)
 
 
-async def test_each_adapter_has_its_own_batches_and_its_answers_are_kept_until_it_changes(service):
-    async def ask_all():
-        return await gather(*(service.ask(1, adapter=name) for name in ("", "a", "bb")))
+async def test_each_adapter_has_separate_batches_and_cached_results(service):
+    async def score_all():
+        return await gather(*(service.rewards(1, adapter=name) for name in ("", "a", "bb")))
 
-    assert await ask_all() == await ask_all() == [[1], [101], [201]]
+    assert await score_all() == await score_all() == [[1], [101], [201]]
     assert len(service.batches) == 3
     new = {name: Source(f"m{name}", "r2", "invariant") for name in ("a", "bb")}
     await service.batcher.weights_loaded(["first", "next"], Source("m", "r1", "invariant"), new)
-    await ask_all()
+    await score_all()
     assert len(service.batches) == 6
 
 
-async def test_a_higher_priority_overtakes_what_waits_the_same_question_included(service):
+async def test_a_higher_priority_overtakes_the_queue_including_equal_sequences(service):
     await service.fill()
     calls = (1, 0), (2, 1), (3, 0), (3, 2)
-    await gather(*(service.ask(i, n_tokens=8, priority=priority) for i, priority in calls))
+    await gather(*(service.rewards(i, n_tokens=8, priority=priority) for i, priority in calls))
     assert service.batches == [[3], [2], [1], [3]]
 
 
-async def test_a_full_queue_takes_retries_and_patient_calls_and_keeps_nothing_of_others():
+async def test_a_full_queue_admits_only_retries_and_waiting_calls():
     service = Service(max_queued_tokens=4)
     await service.fill()
-    taken = gather(service.ask(1, 2), service.ask(1, 2), service.ask(3, wait=True))
+    taken = gather(service.rewards(1, 2), service.rewards(1, 2), service.rewards(3, wait=True))
     with pytest.raises(Overloaded):
-        await service.ask(77, 1, at=1)
+        await service.rewards(77, 1, at=1)
     with pytest.raises(InvalidInput):
-        await service.ask(77, priority=10**400)
+        await service.rewards(77, priority=10**400)
     state = await service.batcher.state()
     assert (state.queued_tokens, state.waiting_tokens, state.running_tokens) == (4, 2, 16)
-    assert (await taken, await service.ask(77)) == ([[1, 2], [1, 2], [3]], [77])
+    assert (await taken, await service.rewards(77)) == ([[1, 2], [1, 2], [3]], [77])
     assert service.batches == [[1, 2, 3], [77]]
 
 
-async def test_a_refused_caller_is_told_to_wait_by_the_speed_of_work_even_after_a_quiet_time():
+async def test_retry_after_follows_replica_capacity_even_after_an_idle_period():
     service = Service(max_queued_tokens=8)
-    await service.ask(1, n_tokens=80)
+    await service.rewards(1, n_tokens=80)
     with pytest.raises(Overloaded) as refused:
-        await gather(service.ask(2, 3, 4, 5, n_tokens=80, at=1000), service.ask(6, at=1001))
+        await gather(service.rewards(2, 3, 4, 5, n_tokens=80, at=1000), service.rewards(6, at=1001))
     assert refused.value.retry_after_s == pytest.approx((160 + 2 - 8) / 80)
 
 
-async def test_the_calls_of_a_finished_job_end_and_those_of_others_go_on(service, monkeypatch):
+async def test_only_the_calls_of_a_finished_job_are_cancelled(service, monkeypatch):
     looks = [ConnectionError("no head node now"), *[{"gone"}] * 100]
     monkeypatch.setattr(job_calls, "list_finished_jobs", Mock(side_effect=looks))
-    for i in (1, 2):  # the watch ends with the last call of a job, and begins anew
-        calls = [service.ask(i, job=job, at=60) for job in ("gone", "gone", "alive", None)]
+    for i in (1, 2):  # polling stops after the last call, and must start again
+        calls = [service.rewards(i, job=job, at=60) for job in ("gone", "gone", "alive", None)]
         assert await gather(*calls) == [["cancelled"], ["cancelled"], [i], [i]]
 
 
 # Which replica gets a batch.
 
 
-async def test_a_batch_is_cut_within_the_token_budget_and_only_when_a_replica_has_room():
+async def test_a_batch_is_formed_within_the_budget_once_a_replica_has_capacity():
     service = Service("ab")
-    await gather(*(service.ask(i, at=i) for i in range(9)))
+    await gather(*(service.rewards(i, at=i) for i in range(9)))
     assert service.batches == [[0], [1], [2], [3], [4, 5, 6, 7], [8]]
 
 
 async def test_a_new_replica_is_found_while_the_others_are_full(service):
     await service.fill()
     asyncio.get_running_loop().call_later(1, service.takes_s.update, {"b": 1})
-    assert await service.ask(1, leaves_at=5) == [1]
+    assert await service.rewards(1, cancel_at=5) == [1]
 
 
 async def test_a_slow_replica_gets_less_work_and_holds_nothing_back():
     service = Service(budget=2)
     service.takes_s = {"slow": 9, "fast": 1}
-    assert await service.ask(*range(50), leaves_at=60) == [*range(50)]
-    assert 2 <= service.where.count("slow") < 10
+    assert await service.rewards(*range(50), cancel_at=60) == [*range(50)]
+    assert 2 <= service.targets.count("slow") < 10
 
 
 async def test_responses_go_to_the_replica_that_has_their_prompt_unless_it_is_busy_or_gone():
     service = Service("abc", budget=50)
-    respond = partial(service.ask, 1, prompt_len=5)
+    respond = partial(service.rewards, 1, prompt_len=5)
     for n_tokens in range(6, 18):
         await respond(n_tokens=n_tokens)
     await gather(*(respond(n_tokens=20 + at, at=at) for at in range(3)))
-    (home,) = set(service.where[:13])
-    assert sorted(service.where[12:]) == ["a", "b", "c"]
+    (home,) = set(service.targets[:13])
+    assert sorted(service.targets[12:]) == ["a", "b", "c"]
     del service.takes_s[home]
     assert await respond(n_tokens=30) == [1]
 
@@ -339,7 +342,7 @@ async def test_responses_go_to_the_replica_that_has_their_prompt_unless_it_is_bu
 
 
 @pytest.mark.parametrize(
-    ("mishaps", "retries"),
+    ("next_errors", "retries"),
     [
         pytest.param([ActorDiedError()], 1, id="died"),
         pytest.param([asyncio.CancelledError()], 1, id="cancelled"),
@@ -347,10 +350,10 @@ async def test_responses_go_to_the_replica_that_has_their_prompt_unless_it_is_bu
         pytest.param([Asleep()] * 5, 0, id="asleep"),
     ],
 )
-async def test_a_batch_that_is_lost_through_no_fault_of_its_own_is_sent_again(mishaps, retries):
+async def test_a_batch_that_did_not_cause_its_failure_is_retried(next_errors, retries):
     service = Service("ab", max_attempts=1)
-    service.mishaps += mishaps
-    assert await service.ask(1) == [1]
+    service.next_errors += next_errors
+    assert await service.rewards(1) == [1]
     totals = await service.batcher.totals()
     assert (totals.retries, totals.items, totals.batches) == (retries, 1, 1)
     assert (await service.batcher.state()).running_tokens == 0
@@ -358,18 +361,18 @@ async def test_a_batch_that_is_lost_through_no_fault_of_its_own_is_sent_again(mi
 
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
 @pytest.mark.parametrize(("budget", "poison"), [(2, {1}), (8, {2}), (8, {0, 3}), (8, {0, 1, 2, 3})])
-async def test_what_kills_replicas_fails_alone_and_is_not_tried_again(max_attempts, budget, poison):
+async def test_only_poison_requests_fail_and_they_are_not_tried_again(max_attempts, budget, poison):
     service = Service(budget=budget, takes_s=1, max_attempts=max_attempts)
     service.poison = poison
-    assert await service.ask(*range(6)) == [FAILED if i in poison else i for i in range(6)]
+    assert await service.rewards(*range(6)) == [FAILED if i in poison else i for i in range(6)]
     service.batches.clear()
-    assert await service.ask(6, *poison) == [6, *[FAILED] * len(poison)]
+    assert await service.rewards(6, *poison) == [6, *[FAILED] * len(poison)]
     assert service.batches == [[6]]
 
 
 async def test_nothing_is_sent_to_a_replica_while_it_runs_a_suspect(service):
-    service.mishaps = [ActorDiedError()]
-    assert await gather(service.ask(1), service.ask(2, at=1, leaves_at=9)) == [[1], None]
+    service.next_errors = [ActorDiedError()]
+    assert await gather(service.rewards(1), service.rewards(2, at=1, cancel_at=9)) == [[1], None]
     assert service.batches == [[1], [1]]
 
 
@@ -378,70 +381,73 @@ async def test_two_batchers_on_the_same_replicas_never_blame_a_bystander(max_att
     first = Service("ab", budget=2, takes_s=1, max_attempts=max_attempts)
     first.poison, second = set(range(5)), copy(first)
     second.batcher = batcher.Batcher(first, first.config)
-    found = await gather(first.ask(*range(15)), second.ask(*range(20, 60)))
+    found = await gather(first.rewards(*range(15)), second.rewards(*range(20, 60)))
     assert found == [[*[FAILED] * 5, *range(5, 15)], [*range(20, 60)]]
 
 
-async def test_an_exception_fails_the_item_that_causes_it_and_tells_only_its_class(service):
+async def test_an_exception_fails_only_its_item_and_reveals_only_its_class(service):
     service.raises = {1: RuntimeError("a secret")}
     result = await service.result(0, 1, 2, 3)
-    assert shown(result) == [0, FAILED, 2, 3]
+    assert summarize(result) == [0, FAILED, 2, 3]
     assert "RuntimeError" in str(result.errors[1])
     assert "secret" not in str(result.errors[1])
     assert not result.errors[1].sample_fault
 
 
-async def test_a_replica_that_lacks_its_weights_costs_no_item_while_another_scores():
+async def test_a_replica_without_weights_fails_no_item_while_another_scores():
     service = Service("ab", budget=2, takes_s=0.01)
     service.raises = {"a": NotReady("the weights are lost")}
-    assert await service.ask(*range(40)) == [*range(40)]
-    assert service.where.count("a") < 4, "though it refuses at once, and so is the idlest"
+    assert await service.rewards(*range(40)) == [*range(40)]
+    assert service.targets.count("a") < 4, "although it rejects at once and so looks idle"
     del service.takes_s["b"]
-    assert await service.ask(50, 51, n_tokens=1) == ["not_ready"] * 2
+    assert await service.rewards(50, 51, n_tokens=1) == ["not_ready"] * 2
 
 
-async def test_where_no_replica_can_be_started_everything_that_waits_is_refused():
+async def test_all_queued_items_fail_if_no_replica_can_start():
     service = Service(replicas="", budget=2)
-    service.mishaps = [DeploymentUnavailableError("Replica")]
-    assert await service.ask(0, 1) == ["not_ready"] * 2
+    service.next_errors = [DeploymentUnavailableError("Replica")]
+    assert await service.rewards(0, 1) == ["not_ready"] * 2
 
 
-async def struck(service, at=0):
+async def list_unresponsive(service, at=0):
     await sleep(at)
     return (await service.batcher.state()).struck
 
 
-async def test_what_a_frozen_replica_holds_is_scored_elsewhere_or_after_the_thaw():
+async def test_a_frozen_replicas_batches_are_hedged_or_finish_when_it_recovers():
     service = Service("ab", budget=2, takes_s=0.1)
     service.frozen = {"a"}
-    assert await service.ask(*range(12), leaves_at=5) == [*range(12)], "long before it is late"
-    assert (service.where.count("a"), await struck(service)) == (2, ("a",))
+    assert await service.rewards(*range(12), cancel_at=5) == [*range(12)], "long before it is late"
+    assert (service.targets.count("a"), await list_unresponsive(service)) == (2, ("a",))
     service.frozen = {"a", "b"}
-    waiting = create_task(service.ask(20, 21, 22))
-    assert await struck(service, at=100) == ("a", "b")
+    waiting = create_task(service.rewards(20, 21, 22))
+    assert await list_unresponsive(service, at=100) == ("a", "b")
     service.frozen = {"b"}
-    assert (await waiting, await struck(service)) == ([20, 21, 22], ("b",))
+    assert (await waiting, await list_unresponsive(service)) == ([20, 21, 22], ("b",))
 
 
 @pytest.mark.parametrize(("raises", "by"), [({}, 70), ({"b": RuntimeError()}, 110)])
-async def test_a_late_batch_is_asked_for_elsewhere_too_and_the_first_reward_wins(raises, by):
+async def test_an_overdue_batch_is_hedged_and_the_first_reward_wins(raises, by):
     service = Service(takes_s=100, stuck_after_s=60, max_attempts=1)
-    waiting = create_task(service.ask(1, leaves_at=by))
-    assert await struck(service, at=61) == ("a",)
+    waiting = create_task(service.rewards(1, cancel_at=by))
+    assert await list_unresponsive(service, at=61) == ("a",)
     service.takes_s["b"], service.raises = 1, raises
-    assert (await waiting, service.where) == ([1], ["a", "b"])
-    assert await struck(service, at=50) == ()
+    assert (await waiting, service.targets) == ([1], ["a", "b"])
+    assert await list_unresponsive(service, at=50) == ()
     assert (await service.batcher.totals()).items == 1
 
 
 @pytest.mark.parametrize(("computed_tokens", "late"), [(100, ("a",)), (1, ()), (0, ("a",))])
-async def test_a_batch_is_late_by_the_speed_at_which_its_replica_computes(computed_tokens, late):
-    """Not by the rate at which it drains the queue, of which kept prompts are a part."""
+async def test_the_hedging_delay_follows_the_compute_rate(computed_tokens, late):
+    """The drain rate would be wrong here, because it includes prefix cache hits."""
     service = Service(takes_s=30)
     service.computed_tokens = computed_tokens
-    await service.ask(1, n_tokens=100)
+    await service.rewards(1, n_tokens=100)
     assert (await service.batcher.state()).replica_tokens_per_s == 100
-    assert await gather(service.ask(2, n_tokens=100), struck(service, at=20)) == [[2], late]
+    assert await gather(service.rewards(2, n_tokens=100), list_unresponsive(service, at=20)) == [
+        [2],
+        late,
+    ]
 
 
 async def stays_healthy(service):
@@ -450,12 +456,12 @@ async def stays_healthy(service):
         await sleep(1)
 
 
-async def test_a_batcher_is_unhealthy_only_while_work_waits_beside_an_idle_replica_that_answers():
+async def test_a_batcher_is_unhealthy_only_if_work_waits_for_a_responsive_idle_replica():
     service = Service(budget=2, takes_s=50)
-    await gather(service.ask(1, 2, 3), stays_healthy(service))
+    await gather(service.rewards(1, 2, 3), stays_healthy(service))
     await stays_healthy(service)
     service.takes_s, service.frozen = {}, {"a"}  # Serve's router has lost sight of it
-    waiting = create_task(service.ask(4))
+    waiting = create_task(service.rewards(4))
     await stays_healthy(service)
     service.frozen = set()
     with pytest.raises(RuntimeError, match="queued for an idle replica"):

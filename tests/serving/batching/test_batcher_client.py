@@ -1,4 +1,4 @@
-"""The way to the batcher: which failures are asked again, and that every item ends exactly once."""
+"""The batcher client: which failures are retried, and that every item gets exactly one result."""
 
 import asyncio
 import math
@@ -27,41 +27,46 @@ def score(i):
 
 
 class Batcher:
-    """A handle. script: what happens to each call, the last one to all that follow: an exception,
-    None for no answer ever, or by id what takes the place of a score (None: nothing)."""
+    """A fake batcher handle. `script` has one outcome per call, and the last one repeats.
+
+    An outcome is an exception, None for no response, or a dict of results that replace the scores
+    of these ids. A None in the dict omits the item.
+    """
 
     def __init__(self, *script):
-        self.script, self.asked, self.score_bytes = list(script), [], self
+        self.script, self.requests, self.score_bytes = list(script), [], self
 
-    def remote(self, ask):
+    def remote(self, request):
         self.caller = asyncio.current_task()
-        self.asked.append([int(e.input_ids[0]) for e in from_bytes(ask)[0].encodings()])
+        self.requests.append([int(e.input_ids[0]) for e in from_bytes(request)[0].encodings()])
         now = self.script.pop(0) if len(self.script) > 1 else self.script[0]
-        answer = asyncio.Future()
+        response = asyncio.Future()
         if isinstance(now, BaseException):
-            answer.set_exception(now)
+            response.set_exception(now)
         elif now is not None:
-            scores = [item for i in self.asked[-1] if (item := now.get(i, score(i)))]
-            answer.set_result(to_bytes(BatchResult.from_scores(scores)))
-        return answer
+            scores = [item for i in self.requests[-1] if (item := now.get(i, score(i)))]
+            response.set_result(to_bytes(BatchResult.from_scores(scores)))
+        return response
 
 
 @pytest.fixture
-def ask(monkeypatch):
-    async def ask(batcher, *ids, deadline=None, patient=True, says=""):
-        """Scores, or codes of errors."""
+def submit(monkeypatch):
+    async def submit(batcher, *ids, deadline=None, patient=True, message=""):
+        """Return each item's score or error code."""
         monkeypatch.setattr(app_handle, "serve_controller", lambda: "the one")
         monkeypatch.setattr(serve, "get_deployment_handle", lambda *_, **__: batcher)
-        asked = {i: Encoding(np.full(2, i, np.int32), n_bos=1, retemplated="chatml") for i in ids}
+        encodings = {
+            i: Encoding(np.full(2, i, np.int32), n_bos=1, retemplated="chatml") for i in ids
+        }
         client, found = batcher_client.BatcherClient("app", patient=patient), {}
-        async for i, item in client.results(asked, 0, deadline):
+        async for i, item in client.results(encodings, 0, deadline):
             assert i not in found, "answered twice"
-            assert isinstance(item, Score) or (item.item == i and says in item.message)
+            assert isinstance(item, Score) or (item.item == i and message in item.message)
             assert "secret" not in str(item)
             found[i] = item if isinstance(item, Score) else item.code
         return [found[i] for i in ids]
 
-    return ask
+    return submit
 
 
 def inside_task(cause):
@@ -69,7 +74,7 @@ def inside_task(cause):
 
 
 ID = "ff" * 28
-LOST = [
+RETRYABLE = [
     ray_errors.ActorDiedError(),
     ray_errors.ActorUnavailableError("gone", None),
     ray_errors.ObjectLostError(ID, None, ""),
@@ -86,58 +91,58 @@ LOST = [
     NotReady("starting"),
     FULL,
 ]
-MISTAKES = {
+INTERNAL_ERRORS = {
     "maybe a lost node": (ray_errors.RaySystemError("a secret"), 3),
-    "an answer that says it is incomplete": (batcher_client.IncompleteResponse(), 3),
-    "an answer that lacks an item": ({1: None}, 1),
-    "a bug here": (KeyError("a secret"), 1),
-    "a bug there": (inside_task(ValueError("a secret")), 1),
+    "an incomplete response": (batcher_client.IncompleteResponse(), 3),
+    "a response that lacks an item": ({1: None}, 1),
+    "a bug in the client": (KeyError("a secret"), 1),
+    "a bug in the batcher": (inside_task(ValueError("a secret")), 1),
 }
 
 
-@pytest.mark.parametrize("error", LOST, ids=lambda error: type(error).__name__)
-async def test_what_was_lost_or_refused_is_asked_again_until_it_is_answered(ask, error):
-    told = [error]
+@pytest.mark.parametrize("error", RETRYABLE, ids=lambda error: type(error).__name__)
+async def test_lost_or_rejected_requests_are_retried_until_they_succeed(submit, error):
+    errors = [error]
     if isinstance(error, Exception):
-        told += [inside_task(error), inside_task(inside_task(error))]
-    assert await ask(Batcher(*told * 4, {}), 1, 2) == [score(1), score(2)]
+        errors += [inside_task(error), inside_task(inside_task(error))]
+    assert await submit(Batcher(*errors * 4, {}), 1, 2) == [score(1), score(2)]
 
 
-@pytest.mark.parametrize(("mistake", "n_asked"), MISTAKES.values(), ids=MISTAKES)
-async def test_a_mistake_of_ours_ends_every_item_and_tells_no_details(ask, mistake, n_asked):
-    batcher = Batcher(mistake)
-    assert (await ask(batcher, 1, 2), len(batcher.asked)) == (["internal"] * 2, n_asked)
+@pytest.mark.parametrize(("error", "n_requests"), INTERNAL_ERRORS.values(), ids=INTERNAL_ERRORS)
+async def test_an_internal_error_fails_every_item_and_reveals_no_details(submit, error, n_requests):
+    batcher = Batcher(error)
+    assert (await submit(batcher, 1, 2), len(batcher.requests)) == (["internal"] * 2, n_requests)
 
 
 @pytest.mark.parametrize("seconds", [4.0, 502_403.7, math.inf])
-async def test_a_pause_is_what_the_queue_asks_for_up_to_a_few_seconds(ask, seconds):
+async def test_the_backoff_follows_retry_after_up_to_a_limit(submit, seconds):
     started = time.monotonic()
-    await ask(Batcher(Overloaded("full", retry_after_s=seconds), {}), 1)
+    await submit(Batcher(Overloaded("full", retry_after_s=seconds), {}), 1)
     assert 0.5 <= (time.monotonic() - started) / min(seconds, MAX_RETRY_AFTER_S) <= 1
 
 
-async def test_a_service_may_be_away_for_an_hour(ask):
-    assert await ask(Batcher(*[NotReady("starting") for _ in range(3000)], {}), 1) == [score(1)]
+async def test_retries_continue_through_an_hour_long_outage(submit):
+    assert await submit(Batcher(*[NotReady("starting") for _ in range(3000)], {}), 1) == [score(1)]
 
 
-async def test_an_impatient_caller_is_refused_at_once_but_not_for_a_death(ask):
+async def test_a_client_that_does_not_wait_retries_only_lost_requests(submit):
     batcher = Batcher(ray_errors.ActorDiedError(), FULL, {})
-    assert await ask(batcher, 1, patient=False) == ["overloaded"]
+    assert await submit(batcher, 1, patient=False) == ["overloaded"]
 
 
-async def test_only_the_items_worth_it_are_asked_again(ask):
+async def test_only_items_with_retryable_errors_are_retried(submit):
     batcher = Batcher({2: FULL, 3: NotFinite("NaN")}, {})
-    assert await ask(batcher, 1, 2, 3) == [score(1), score(2), "not_finite"]
-    assert batcher.asked == [[1, 2, 3], [2]]
+    assert await submit(batcher, 1, 2, 3) == [score(1), score(2), "not_finite"]
+    assert batcher.requests == [[1, 2, 3], [2]]
 
 
-@pytest.mark.parametrize(("answer", "why"), [(FULL, "9 tokens wait"), (None, "in time")])
-async def test_at_the_deadline_an_error_says_what_stood_in_the_way(ask, answer, why):
-    found = await ask(Batcher(answer), 1, 2, deadline=time.monotonic() + 5, says=why)
+@pytest.mark.parametrize(("response", "why"), [(FULL, "9 tokens wait"), (None, "in time")])
+async def test_a_deadline_error_includes_the_last_failure(submit, response, why):
+    found = await submit(Batcher(response), 1, 2, deadline=time.monotonic() + 5, message=why)
     assert found == ["deadline_exceeded"] * 2
 
 
-async def test_items_whose_task_is_ended_from_outside_are_answered(ask):
+async def test_every_item_gets_a_result_if_the_submitting_task_is_cancelled(submit):
     batcher = Batcher({2: FULL, 3: FULL}, None)
     asyncio.get_running_loop().call_later(10, lambda: batcher.caller.cancel())
-    assert await ask(batcher, 1, 2, 3) == [score(1), "internal", "internal"]
+    assert await submit(batcher, 1, 2, 3) == [score(1), "internal", "internal"]

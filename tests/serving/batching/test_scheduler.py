@@ -1,4 +1,4 @@
-"""Who gets into the queue, who is first in line, and what rides in one batch."""
+"""The scheduler: admission, queue order, batch contents and prefix affinity."""
 
 import weakref
 from dataclasses import dataclass
@@ -30,7 +30,7 @@ class Request:
 
 
 def request(prompt, n_prompt, n_response, serial=0, adapter="", **options):
-    """Under prompt number `prompt`; its response is its own."""
+    """Return a request with the prompt numbered `prompt` and the response numbered `serial`."""
     ids = np.full(n_prompt + n_response, 1000 + serial, np.int32)
     ids[:n_prompt] = prompt
     return Request(Encoding(ids, n_prompt, adapter=adapter), **options)
@@ -68,7 +68,7 @@ requests = st.builds(
 )
 
 
-class Life(RuleBasedStateMachine):
+class SchedulerMachine(RuleBasedStateMachine):
     """Any history of adds, takes, cancellations and expiries."""
 
     def __init__(self):
@@ -131,7 +131,7 @@ class Life(RuleBasedStateMachine):
             self.waiting.remove(r)
 
     @invariant()
-    def the_queue_is_what_waits(self):
+    def counters_match_the_queued_requests(self):
         assert len(self.scheduler) == len(self.waiting)
         encodings = [r.encoding for r in self.waiting]
         assert self.scheduler.queued_tokens == count_unique_tokens(encodings)
@@ -148,11 +148,11 @@ class Life(RuleBasedStateMachine):
         assert self.scheduler.queued_tokens == len(self.scheduler) == 0
 
 
-TestLife = Life.TestCase
-TestLife.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
+TestSchedulerMachine = SchedulerMachine.TestCase
+TestSchedulerMachine.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
 
 
-def test_what_has_left_is_not_kept_alive():
+def test_removed_requests_are_freed():
     s = scheduler()
     s.add([request(1, 0, 60)], 0.0)
     gone = []
@@ -165,7 +165,7 @@ def test_what_has_left_is_not_kept_alive():
     assert sum(ids() is not None for ids in gone) < 100
 
 
-def test_a_level_of_priority_is_worth_its_seconds_of_waiting():
+def test_one_priority_level_equals_ageing_s_of_waiting():
     s = scheduler()
     old = request(1, 0, 90)
     in_time, too_late = request(2, 0, 90, priority=1), request(3, 0, 90, priority=1)
@@ -178,7 +178,7 @@ def test_a_level_of_priority_is_worth_its_seconds_of_waiting():
     ("waiting", "tokens_per_s", "wait_s"),
     [(500, 100.0, 4.52), (5000, 0.0, 1.0), (5000, 0.001, MAX_RETRY_AFTER_S)],
 )
-def test_overloaded_admits_nothing_and_says_when_to_come_back(waiting, tokens_per_s, wait_s):
+def test_overloaded_admits_nothing_and_sets_retry_after(waiting, tokens_per_s, wait_s):
     s = scheduler(max_queued_tokens=50)
     s.add([request(1, 0, waiting)], 0.0)
     with pytest.raises(Overloaded, match=r"retry in \d+\.\d s") as raised:
@@ -194,7 +194,7 @@ def test_overloaded_admits_nothing_and_says_when_to_come_back(waiting, tokens_pe
         pytest.param([[100]] * 64, True, id="64 times its size of calls that wait"),
     ],
 )
-def test_the_queue_takes_no_more_than(calls, wait):
+def test_admission_limits(calls, wait):
     s, serials = scheduler(max_queued_tokens=100), count()
     for lengths in calls:
         s.add([request(1, 0, n_tokens, next(serials)) for n_tokens in lengths], 0.0, wait=wait)
@@ -204,12 +204,12 @@ def test_the_queue_takes_no_more_than(calls, wait):
 
 # Batches: (prompt, tokens of the prompt, tokens of the response), by their place in line.
 BATCHES = {
-    "responses to one prompt, which is paid for once": (
+    "responses to one prompt, which is counted once": (
         [(1, 40, 10), (2, 40, 30), (1, 40, 10), (1, 40, 10), (1, 40, 10)],
         [[0, 2, 3, 4], [1]],
     ),
     "a whole batch under the prompt that is first": ([(1, 40, 2)] * 30, [list(range(30))]),
-    "nothing beside a request over the budget": (
+    "a request over the budget runs alone": (
         [(1, 0, 60), (2, 0, 500), (3, 0, 50)],
         [[0], [1], [2]],
     ),
@@ -217,11 +217,11 @@ BATCHES = {
         [(1, 500, 40), (2, 0, 20), (1, 500, 40), (1, 500, 40), (1, 500, 40)],
         [[0, 2, 3], [1], [4]],
     ),
-    "what fits past what does not, which is first in the next batch": (
+    "a request that does not fit is skipped and leads the next batch": (
         [(1, 0, 60), (2, 0, 50), (3, 0, 40), (4, 0, 30)],
         [[0, 2], [1, 3]],
     ),
-    "nothing past many that do not fit": (
+    "a batch is closed after too many skipped requests": (
         [(1, 0, 90)] * (MAX_SKIPPED + 1) + [(2, 0, 10)],
         [[0], [1, MAX_SKIPPED + 1], *([i] for i in range(2, MAX_SKIPPED + 1))],
     ),
@@ -229,7 +229,7 @@ BATCHES = {
 
 
 @pytest.mark.parametrize(("line", "batches"), BATCHES.values(), ids=BATCHES)
-def test_a_batch_holds(line, batches):
+def test_batch_contents(line, batches):
     s = scheduler()
     waiting = [request(*lengths, serial) for serial, lengths in enumerate(line)]
     for entered, one in enumerate(waiting):
@@ -237,7 +237,7 @@ def test_a_batch_holds(line, batches):
     assert drain(s) == [[waiting[i] for i in batch] for batch in batches]
 
 
-def test_a_batch_is_of_the_adapter_that_is_first_in_line_and_skips_the_others():
+def test_a_batch_has_only_the_adapter_of_the_first_request():
     s = scheduler()
     mixed = [request(1, 10, 10, i, adapter="ab"[i % 2]) for i in range(2 * MAX_SKIPPED)]
     s.add(mixed, 0.0)
@@ -245,7 +245,7 @@ def test_a_batch_is_of_the_adapter_that_is_first_in_line_and_skips_the_others():
     assert [s.take(held) for _ in range(2)] == [mixed[0:18:2], mixed[1:18:2]]
 
 
-def test_a_prompt_that_the_device_holds_goes_ahead_of_the_line_but_not_of_the_first():
+def test_a_cached_prompt_jumps_the_queue_but_not_the_first_request():
     s = scheduler()
     first, second = request(1, 10, 60, 0), request(2, 10, 30, 1)
     known = request(3, 10, 30, 2)
@@ -256,23 +256,21 @@ def test_a_prompt_that_the_device_holds_goes_ahead_of_the_line_but_not_of_the_fi
 
 
 @given(flood=st.integers(20, 60), n_prompts=st.integers(1, 5), held=st.booleans())
-def test_a_flood_of_what_may_go_out_of_turn_leaves_half_of_each_batch_to_the_line(
-    flood, n_prompts, held
-):
-    """Of responses to the prompts that are first in line, or to some that the device holds."""
+def test_half_of_each_batch_is_filled_in_queue_order(flood, n_prompts, held):
+    """This holds even if many later requests share a prompt with the batch or the cache."""
     s = scheduler()
     line = [request(i, 10, 5) for i in range(n_prompts)]
     line += [request(100 + i, 0, 10) for i in range(20)]
-    mates = [request(200 + i if held else i % n_prompts, 10, 5, i) for i in range(flood)]
+    sharers = [request(200 + i if held else i % n_prompts, 10, 5, i) for i in range(flood)]
     s.add(line, 0.0)
-    s.add(mates, 0.1)
-    batch = s.take(prompts_of(*mates) if held else ())
+    s.add(sharers, 0.1)
+    batch = s.take(prompts_of(*sharers) if held else ())
     assert sum(r.encoding.n_tokens for r in batch if r in line) >= BUDGET // 2 - 10
-    assert any(r in mates for r in batch)
+    assert any(r in sharers for r in batch)
     assert unique_tokens(batch) <= BUDGET
 
 
-def test_without_sharing_every_prompt_is_paid_for():
+def test_without_sharing_every_prompt_is_counted():
     s = Scheduler(SchedulerConfig(), BUDGET, share_prompts=False)
     s.add([request(1, 40, 10, i) for i in range(4)], 0.0)
     assert s.queued_tokens == 200
@@ -288,7 +286,7 @@ def test_the_turns_of_an_episode_are_one_batch():
     assert [set(batch) for batch in drain(s)] == [set(turns)]
 
 
-def test_questions_under_one_system_prompt_pay_for_it_once():
+def test_a_shared_system_prompt_is_counted_once():
     system = np.arange(10 * BLOCK_TOKENS, dtype=np.int32)
     chats = [np.append(system, np.full(40, i, np.int32)) for i in range(8)]
     s = Scheduler(SchedulerConfig(), 1024)

@@ -1,5 +1,4 @@
-"""A replica scores batches one after another, refuses foreign ids, and changes its weights between
-two batches, or keeps the old ones and says why. No Ray."""
+"""The replica, without Ray: scoring, validation, model changes, sleep and exclusive access."""
 
 import asyncio
 import os
@@ -31,7 +30,7 @@ OLD, NEW = [fake_reward([1], "r1")], [fake_reward([1], "r2")]
 
 
 class Backend(SleepBackend):
-    """Tells `device`, a mock, all that it is asked to do. What is named "broken" does not load."""
+    """Records its calls on the mock `device`. A revision or adapter "broken" fails to load."""
 
     def __init__(self, config, device, loads="model"):
         if "broken" in (config.revision, *config.adapters):
@@ -85,18 +84,18 @@ async def score(replica, *items, hold=None):
     return await replica.score(EncodedBatch.from_encodings(items or [item(1)]), hold)
 
 
-async def ask(replica, *items):
-    """Rewards, or codes of errors."""
+async def get_rewards(replica, *items):
+    """Return each item's reward or error code."""
     result = await score(replica, *items)
     return [i.code if isinstance(i, RewardError) else i.reward for i in result.to_items()]
 
 
 @asynccontextmanager
 async def during_a_forward(replica, device, *calls):
-    """Begins `calls` while a batch is on the device, which gets the old weights' reward."""
+    """Start `calls` during a forward pass, and check that its batch uses the old weights."""
     meeting = threading.Barrier(2, timeout=300)
     device.forward.side_effect = lambda _: (meeting.wait(), meeting.wait())
-    running = create_task(ask(replica))
+    running = create_task(get_rewards(replica))
     await asyncio.to_thread(meeting.wait)
     device.forward.side_effect = None
     tasks = [create_task(call) for call in calls]
@@ -120,7 +119,7 @@ async def test_each_item_gets_its_reward_and_ids_of_another_encoder_never_get_on
         (item(), "invalid_input"),
     ]
     items, expected = zip(*cases, strict=True)
-    assert await ask(replica, *items) == list(expected)
+    assert await get_rewards(replica, *items) == list(expected)
 
 
 async def test_a_forward_that_is_stuck_fails_the_health_check(replica, device):
@@ -138,7 +137,7 @@ async def test_only_a_lost_device_ends_the_process(replica, device, error, exits
     device.forward.side_effect, statuses = error, []
     monkeypatch.setattr(os, "_exit", statuses.append)
     with pytest.raises(type(error), match=str(error)):
-        await ask(replica)
+        await get_rewards(replica)
     assert statuses == exits
 
 
@@ -147,7 +146,7 @@ async def test_new_weights_are_loaded_between_two_batches(replica, device):
     async with during_a_forward(replica, device, replica.reconfigure({"revision": "r2"})) as calls:
         assert device.load.call_count == 1
     await gather(*calls)
-    assert await ask(replica) == NEW
+    assert await get_rewards(replica) == NEW
     assert (await score(replica)).load != before.load
 
 
@@ -161,7 +160,7 @@ async def test_no_batch_is_scored_until_the_batchers_know_of_a_load(replica, mon
     monkeypatch.setattr(ReplicaCoordinator, "announce", announce)
     await replica.reconfigure({"revision": "r2"})
     assert [isinstance(outcome, NotBegun) for outcome in outcomes] == [True]
-    assert await ask(replica) == NEW
+    assert await get_rewards(replica) == NEW
 
 
 async def test_a_slow_batch_is_healthy_while_it_makes_progress(replica, device):
@@ -224,16 +223,16 @@ def downloading(device, monkeypatch):
 )
 async def test_the_old_model_serves_during_a_download(downloading, branch, commit, error):
     async with downloading(revision=branch) as replica:
-        assert await ask(replica) == OLD
+        assert await get_rewards(replica) == OLD
     served = await replica.served()
     assert (served.engine.revision, served.info.load_error) == (commit, error)
-    assert await ask(replica) == [fake_reward([1], commit)]
+    assert await get_rewards(replica) == [fake_reward([1], commit)]
 
 
 async def test_a_rollback_supersedes_a_download(downloading, device):
     async with downloading(revision="slow-r2") as replica:
         await replica.reconfigure({})
-    assert (await ask(replica), device.load.call_count) == (OLD, 1)
+    assert (await get_rewards(replica), device.load.call_count) == (OLD, 1)
 
 
 async def test_a_download_that_ends_during_sleep_loads_at_wake_up(downloading, device, set_sleep):
@@ -241,12 +240,12 @@ async def test_a_download_that_ends_during_sleep_loads_at_wake_up(downloading, d
         await set_sleep(replica, 1)
     assert device.load.call_count == 1
     await set_sleep(replica, 0)
-    assert await ask(replica) == NEW
+    assert await get_rewards(replica) == NEW
 
 
 async def test_a_background_load_that_leaves_no_weights_fails_the_health_check(downloading):
     async with downloading(revision="slow-broken", drop_old_first=True) as replica:
-        assert await ask(replica) == OLD
+        assert await get_rewards(replica) == OLD
     with pytest.raises(RuntimeError, match="no such revision"):
         await replica.check_health()
 
@@ -257,7 +256,7 @@ async def test_a_rejected_model_does_not_prevent_waking_up(replica, set_sleep, d
     await replica.reconfigure({"revision": "broken"})
     await set_sleep(replica, 2)
     await set_sleep(replica, 0)
-    assert await ask(replica) == OLD
+    assert await get_rewards(replica) == OLD
     assert "no such revision" in (await replica.info()).load_error
 
 
@@ -267,7 +266,7 @@ async def test_waking_from_host_memory_ignores_files_that_were_not_deployed(
     await set_sleep(replica, 1)
     device.changed.return_value = {""}
     await set_sleep(replica, 0)
-    assert (await ask(replica), device.load.call_count) == (OLD, 1)
+    assert (await get_rewards(replica), device.load.call_count) == (OLD, 1)
 
 
 async def test_the_first_batch_uses_weights_published_during_startup(device, monkeypatch):
@@ -276,7 +275,7 @@ async def test_the_first_batch_uses_weights_published_during_startup(device, mon
     replica = await started(device)
     published = Mock(version="r2", parts=[Mock(id="part")], fetch=lambda _: [{}])
     monkeypatch.setattr(ReplicaCoordinator, "read_published", lambda _: published)
-    assert await ask(replica) == NEW
+    assert await get_rewards(replica) == NEW
 
 
 async def test_scoring_resumes_when_the_published_version_is_readable_again(replica, monkeypatch):
@@ -285,20 +284,20 @@ async def test_scoring_resumes_when_the_published_version_is_readable_again(repl
     )
     await replica.follow()
     with pytest.raises(NotReady, match="down"):
-        await ask(replica)
+        await get_rewards(replica)
     await replica.follow()
-    assert await ask(replica) == OLD
+    assert await get_rewards(replica) == OLD
 
 
-REFUSED = {
+INVALID_CONFIGS = {
     "weights": ({"revision": "broken"}, "no such revision"),
     "an adapter": ({"adapters": {"broken": "y"}}, "no such revision"),
     "a misspelt setting": ({"revison": "r2"}, "revison"),
 }
 
 
-@pytest.mark.parametrize(("weights", "why"), REFUSED.values(), ids=REFUSED)
-async def test_a_load_that_fails_leaves_the_old_weights_and_shows(
+@pytest.mark.parametrize(("weights", "why"), INVALID_CONFIGS.values(), ids=INVALID_CONFIGS)
+async def test_a_failed_load_keeps_the_old_weights_and_is_reported(
     device, weights, why, monkeypatch
 ):
     gauges = Mock()
@@ -308,16 +307,19 @@ async def test_a_load_that_fails_leaves_the_old_weights_and_shows(
     monkeypatch.setattr(module, "_is_inside_serve", lambda: True)
     replica = await started(device, adapters={"a": "x"})
     await replica.reconfigure(weights)
-    assert await ask(replica, item(1), item(1, adapter="a")) == [*OLD, fake_reward([1], "x+r1")]
+    assert await get_rewards(replica, item(1), item(1, adapter="a")) == [
+        *OLD,
+        fake_reward([1], "x+r1"),
+    ]
     assert why in (await replica.info()).load_error
     await replica.check_health()  # sets the gauge again, which Ray would forget
     await replica.reconfigure({"revision": "r2"})
-    assert (await ask(replica), (await replica.info()).load_error) == (NEW, None)
+    assert (await get_rewards(replica), (await replica.info()).load_error) == (NEW, None)
     assert [call.args[0] for call in gauges.reward_weights_refused.mock_calls] == [0, 1, 1, 0]
 
 
-async def test_a_load_that_fails_where_no_weights_are_left_fails_the_replica(replica, device):
-    for weights, why in REFUSED.values():
+async def test_a_failed_load_that_leaves_no_weights_fails_the_replica(replica, device):
+    for weights, why in INVALID_CONFIGS.values():
         with pytest.raises((OSError, ConfigError), match=why):
             await started(device, **weights)
     with pytest.raises(OSError, match="no such revision"):
@@ -326,13 +328,13 @@ async def test_a_load_that_fails_where_no_weights_are_left_fails_the_replica(rep
         await replica.info()
 
 
-async def test_weights_that_do_not_fit_are_refused_with_the_remedy(device, monkeypatch):
+async def test_weights_that_do_not_fit_are_rejected_with_the_remedy(device, monkeypatch):
     device.kind = "cpu"
     replica = await started(device)
     monkeypatch.setattr(loading, "free_bytes", lambda device: 1)
     await replica.reconfigure({"model": "tiny"})
     assert "drop_old_first" in (await replica.info()).load_error
-    assert await ask(replica) == OLD
+    assert await get_rewards(replica) == OLD
     await replica.reconfigure({"model": "tiny", "drop_old_first": True})
     assert (await score(replica)).sources[0].model == "tiny"
     device.load.assert_called_with("model", beside=0)
@@ -352,37 +354,33 @@ async def test_only_what_has_changed_is_loaded_again(device, adapters, other_fil
     assert [source.model for source in result.sources] == ["m", *(f"m:{a}" for a in adapters)]
 
 
-async def test_asleep_it_holds_no_device_and_refuses_batches_until_it_can_wake(
-    replica, device, set_sleep
-):
+async def test_a_sleeping_replica_frees_its_device_and_rejects_batches(replica, device, set_sleep):
     async with during_a_forward(replica, device, set_sleep(replica, 1)) as tasks:
         device.sleep.assert_not_called()
     await gather(*tasks)
     with pytest.raises(Asleep):
-        await ask(replica)
+        await get_rewards(replica)
     device.sleep.assert_called_once_with(True)
     device.wake.side_effect = [MemoryError("the device is in use"), None]
     assert "MemoryError" in (await set_sleep(replica, 0)).problem
     with pytest.raises(Asleep):
-        await ask(replica)
+        await get_rewards(replica)
     await set_sleep(replica, 0)
-    assert (await ask(replica), device.load.call_count) == (OLD, 1)
+    assert (await get_rewards(replica), device.load.call_count) == (OLD, 1)
 
 
 @pytest.mark.parametrize("level", [1, 2])
-async def test_weights_that_are_asked_for_while_it_sleeps_serve_when_it_wakes(
-    replica, level, set_sleep
-):
+async def test_a_model_deployed_during_sleep_serves_after_waking(replica, level, set_sleep):
     served = await replica.served()
     await set_sleep(replica, level, served)
     await replica.reconfigure({"revision": "r2"})
     assert await replica.served() == served
     await set_sleep(replica, 0)
-    assert await ask(replica) == NEW
+    assert await get_rewards(replica) == NEW
 
 
-async def test_a_holders_batch_waits_for_earlier_ones_and_later_ones_wait_for_it(replica, device):
-    calls = replica.hold(), replica.hold(), ask(replica, item(3))
+async def test_an_exclusive_batch_runs_after_earlier_and_before_later_ones(replica, device):
+    calls = replica.hold(), replica.hold(), get_rewards(replica, item(3))
     async with during_a_forward(replica, device, *calls) as (first, second, later):
         assert not first.done()
     token = await first
@@ -392,14 +390,14 @@ async def test_a_holders_batch_waits_for_earlier_ones_and_later_ones_wait_for_it
     assert [call.args[0] for call in device.forward.mock_calls] in ([1, 2, 2, 3], [1, 2, 3, 2])
 
 
-async def test_a_holder_that_gives_up_while_it_waits_lets_the_others_in(replica, device):
+async def test_a_cancelled_hold_does_not_block_other_batches(replica, device):
     async with during_a_forward(replica, device, replica.hold()) as (holding,):
         holding.cancel()
-    assert await asyncio.wait_for(ask(replica), 60) == OLD
+    assert await asyncio.wait_for(get_rewards(replica), 60) == OLD
 
 
-async def test_a_hold_that_is_not_used_is_over_and_blocks_nobody(replica, virtual_time):
-    token, waiting = await replica.hold(), create_task(ask(replica))
+async def test_an_unused_hold_expires(replica, virtual_time):
+    token, waiting = await replica.hold(), create_task(get_rewards(replica))
     await sleep(HOLD_TIMEOUT_S / 2)
     assert not waiting.done()
     assert await asyncio.wait_for(waiting, HOLD_TIMEOUT_S) == OLD
@@ -415,7 +413,7 @@ async def with_engine(checkpoint, **settings):
     return replica
 
 
-async def test_a_replica_tells_what_its_engine_computed_and_keeps(smallest_checkpoint):
+async def test_a_replica_reports_computed_tokens_and_cache_statistics(smallest_checkpoint):
     replica = await with_engine(smallest_checkpoint)
     results = [await score(replica, item(*range(50), i, prompt_len=50)) for i in range(3)]
     assert [result.computed_tokens for result in results] == [51, 1, 1]
@@ -423,7 +421,7 @@ async def test_a_replica_tells_what_its_engine_computed_and_keeps(smallest_check
     assert (kept.hits, kept.misses, kept.hit_tokens) == (2, 1, 100)
 
 
-async def test_a_batch_names_its_arithmetic_and_the_time_of_all_its_forwards(smallest_checkpoint):
+async def test_a_batch_reports_its_arithmetic_and_total_forward_time(smallest_checkpoint):
     many = [item(*ids) for ids in np.random.default_rng(0).integers(5, 200, (16, 400))]
     result = await score(await with_engine(smallest_checkpoint, compute="model"), *many)
     forwards = set(result.forward_s_N)
