@@ -122,8 +122,7 @@ class StreamState:
         """Record that an attempt ended before every item had a result.
 
         Returns:
-            The seconds to wait before the next attempt, and whether to connect to a new actor
-                first.
+            The seconds to wait before the next attempt, and whether that attempt needs a new actor.
         """
         progressed = len(self.missing) < len(self._requested)
         died = not progressed and isinstance(error, ActorDiedError)

@@ -212,8 +212,8 @@ class RewardService(Client):
     ) -> Any:
         """Start a scoring call and return an `ObjectRef` of its results, without waiting for them.
 
-        The arguments are those of `RewardClient.score`, and `more` holds its other keyword
-        arguments. This method remains for programs written against earlier releases.
+        The arguments go to `RewardClient.score`: `items` are the conversations, and `more` holds
+        any further keyword arguments. This method remains for programs of earlier releases.
         """
         return self.client.score.remote(
             items, priority, None, strict, deadline, current_job(), transforms, **(more or {})

@@ -34,8 +34,7 @@ if TYPE_CHECKING:
 URL = "http://127.0.0.1:8000"
 """The default address of `reward-cluster serve`."""
 DEFAULT_TIMEOUT_S = 600.0
-"""Default seconds for which the HTTP clients retry a busy or unresponsive service (`patience_s`).
-"""
+"""The default `patience_s`: seconds for which a client retries a busy or unresponsive service."""
 SCORE_PATH = "/v1/score"
 SLEEP_ROUTE, WAKE_ROUTE, IS_SLEEPING_ROUTE = (
     ("POST", "/sleep"),

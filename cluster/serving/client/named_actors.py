@@ -17,8 +17,7 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
 CONTROL_GROUP = "control"
-"""The Ray concurrency group of methods, such as `shut`, that must not queue behind scoring calls.
-"""
+"""The Ray concurrency group of methods that must not queue behind scoring calls."""
 MAX_PENDING_CALLS = 5000
 """Maximum pending calls per handle. Beyond it, `.remote()` raises PendingCallsLimitExceeded. A
 pending call takes about 55 KiB of the actor's memory, nearly all of it in Ray."""

@@ -27,8 +27,10 @@ from cluster.serving.names import APP
 logger = logging.getLogger(__name__)
 
 HEARTBEAT_INTERVAL_S = 5.0
-IDLE_TIMEOUT_S, BUSY_TIMEOUT_S = 60.0, 600.0
-"""Seconds without a heartbeat after which the actor exits, if it is idle or has calls in flight."""
+IDLE_TIMEOUT_S = 60.0
+"""Seconds without a heartbeat after which an idle actor exits."""
+BUSY_TIMEOUT_S = 600.0
+"""Seconds without a heartbeat after which the actor exits even with calls in flight."""
 TOKENIZER_PACKAGES = ("reward-cluster", "transformers", "tokenizers")
 
 
@@ -63,7 +65,7 @@ class ServiceClient(RewardClient):
         self._is_outdated = environment != self._environment
 
     def _prepare(self) -> None:
-        """Skip building the scorer until the first call, since most services never get one here."""
+        """Defer building the scorer to the first call, since most trainers use another actor."""
 
     def _watch(self, own_handle: Any) -> None:
         while True:

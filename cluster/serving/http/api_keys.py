@@ -32,8 +32,7 @@ from cluster.serving.config_checks import LOOPBACK
 VARIABLE = "REWARD_CLUSTER_KEYS"
 ADMIN_VARIABLE = "REWARD_CLUSTER_ADMIN_KEYS"
 SETTING = "key_digests"
-"""The `user_config` entry of the Ingress that lists the scoring keys as `<salt>:<digest>` in hex.
-"""
+"""The Ingress's `user_config` entry that lists the scoring keys as `<salt>:<digest>` in hex."""
 ADMIN_SETTING = "admin_key_digests"
 """The `user_config` entry of the Ingress that lists the admin keys, in the same format."""
 

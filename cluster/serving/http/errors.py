@@ -46,8 +46,7 @@ STATUS_DESCRIPTIONS = {
 UNREAD_BODY_STATUSES = (408, 413)
 """Statuses whose response closes the connection, since the request body was not read in full."""
 RETRY_AFTER_S = "1"
-"""`Retry-After` for every 503. The time until a replica is ready is unknown, and retries are cheap.
-"""
+"""The `Retry-After` of every 503. It is short, because the real wait is unknown."""
 TRANSIENT_STATUSES = (429, 503, 504)
 """Statuses of transient failures, for which a retry may succeed."""
 
