@@ -1,5 +1,6 @@
 """`reward-cluster bench`: every benchmark runs from the command line and prints its table."""
 
+import gc
 import json
 import shlex
 import subprocess
@@ -177,3 +178,4 @@ def one_service():
 )
 def test_a_benchmark_of_a_service_prints_its_table(bench, one_service, arguments, expected):
     assert expected in bench(arguments)
+    gc.collect()  # An unclosed connection fails this test with a ResourceWarning.

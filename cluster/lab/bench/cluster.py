@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -26,8 +27,8 @@ from cluster.lab.bench.load import (
     ScoreFunction,
     closed_loop,
     make_actor_caller,
-    make_http_caller,
     merge_reports,
+    open_http_caller,
     open_loop,
 )
 from cluster.lab.bench.machine import describe
@@ -41,6 +42,8 @@ TOKEN_ID_LIMIT = 31_000
 IN_FLIGHT = 3
 """The number of concurrent calls while throughput is measured."""
 Log = Callable[[str], None]
+OpenCaller = Callable[[], AbstractAsyncContextManager[ScoreFunction]]
+"""Opens a client interface for the duration of one load test."""
 
 
 @dataclass(frozen=True)
@@ -87,9 +90,9 @@ def bench_cluster(
         port = free_port()
         options = {"ray_actor_options": {"num_cpus": threads}}
         with service(ClusterConfig(engine=config), options, http_port=port) as client:
-            callers = {
-                "client": make_actor_caller(client),
-                "http": make_http_caller(f"http://127.0.0.1:{port}"),
+            callers: dict[str, OpenCaller] = {
+                "client": lambda: nullcontext(make_actor_caller(client)),
+                "http": lambda: open_http_caller(f"http://127.0.0.1:{port}"),
             }
             result = _compare(Engine.load(config), callers, template, rounds, log)
     return {
@@ -101,7 +104,7 @@ def bench_cluster(
 
 
 def _compare(
-    engine: Engine, callers: dict[str, ScoreFunction], template: CallTemplate, rounds: int, log: Log
+    engine: Engine, callers: dict[str, OpenCaller], template: CallTemplate, rounds: int, log: Log
 ) -> dict[str, Any]:
     """Measure the engine alone and the service through each client interface in `callers`.
 
@@ -114,7 +117,7 @@ def _compare(
         log(f"Measuring idle latency through the {name} interface")
         single = [call[:1] for call in next(variants)]
         served[name]["idle_added_ms"] = _median_overhead_ms(
-            asyncio.run(closed_loop(caller, single, 1))
+            _run_load(caller, closed_loop, single, 1)
         )
     engine_rates: list[float] = []
     closed: dict[str, list[LoadReport]] = {name: [] for name in callers}
@@ -123,12 +126,12 @@ def _compare(
         engine_rates.append(_measure_engine(engine, next(variants)))
         for name, caller in callers.items():
             log(f"Round {turn}/{rounds}: measuring throughput through the {name} interface")
-            closed[name].append(asyncio.run(closed_loop(caller, next(variants), IN_FLIGHT)))
+            closed[name].append(_run_load(caller, closed_loop, next(variants), IN_FLIGHT))
     for name, caller in callers.items():
         log(f"Measuring open-loop latency through the {name} interface")
         total = merge_reports(closed[name])
         rate = 0.7 * rounds * len(template.calls) / total.wall_s
-        open_report = asyncio.run(open_loop(caller, next(variants), rate))
+        open_report = _run_load(caller, open_loop, next(variants), rate)
         served[name]["closed"] = total.summary()
         served[name]["open"] = {"calls_per_s": rate, **open_report.summary()}
     ratios = {
@@ -143,6 +146,18 @@ def _compare(
         "ratios_of_rounds": ratios,
         "ratios": {name: statistics.median(each) for name, each in ratios.items()},
     }
+
+
+def _run_load(
+    open_caller: OpenCaller, load: Callable[..., Awaitable[LoadReport]], *arguments: Any
+) -> LoadReport:
+    """Run one load test in a new event loop, and close its connections before the loop ends."""
+
+    async def run() -> LoadReport:
+        async with open_caller() as call:
+            return await load(call, *arguments)
+
+    return asyncio.run(run())
 
 
 def _median_overhead_ms(idle: LoadReport) -> float:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, fields
 from typing import Any
 
@@ -133,11 +134,12 @@ def make_actor_caller(client: Any) -> ScoreFunction:
     return call
 
 
-def make_http_caller(url: str) -> ScoreFunction:
-    """Return a function that posts token ids to `/v1/score`, reusing connections per event loop."""
-    client = AsyncHttpClient(url)
+@asynccontextmanager
+async def open_http_caller(url: str) -> AsyncIterator[ScoreFunction]:
+    """Yield a function that posts token ids to `/v1/score`, and then close its connections."""
+    async with AsyncHttpClient(url) as client:
 
-    async def call(encodings: Sequence[Encoding]) -> list[Any]:
-        return list(await client.score([e.input_ids for e in encodings]))
+        async def call(encodings: Sequence[Encoding]) -> list[Any]:
+            return list(await client.score([e.input_ids for e in encodings]))
 
-    return call
+        yield call
