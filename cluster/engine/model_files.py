@@ -132,8 +132,12 @@ def read_chat_template(setting: str) -> str:
 def config_json(config: EngineConfig) -> dict[str, Any]:
     """Return the content of config.json, which is empty for an adapter."""
     path = file_of(config, "config.json")
+    return _read_json_object(path) if path else {}
+
+
+def _read_json_object(path: Path) -> dict[str, Any]:
     try:
-        return dict(json.loads(path.read_text("utf-8"))) if path else {}
+        return dict(json.loads(path.read_text("utf-8")))
     except (ValueError, TypeError) as error:
         raise ModelRefused(f"{path} is not a JSON object ({error}); correct the file") from None
 
@@ -173,7 +177,7 @@ def base_of(config: EngineConfig) -> EngineConfig | None:
     path = file_of(config, ADAPTER_CONFIG)
     if path is None:
         return None
-    fields = json.loads(path.read_text("utf-8"))
+    fields = _read_json_object(path)
     base = fields.get("base_model_name_or_path")
     if not base:
         raise ModelRefused(

@@ -90,6 +90,9 @@ def add_layer(folder):
 BROKEN = {
     "nowhere/at-all": partial(set_base, name="nowhere/at-all"),
     "does not name its base model": partial(set_base, name=None),
+    "adapter_config.json is not a JSON object": (
+        lambda folder: (folder / "adapter_config.json").write_text('{"base_model')
+    ),
     "does not fit its base": add_layer,
     "save it again": lambda folder: (folder / WEIGHTS).unlink(),
 }
