@@ -1,6 +1,7 @@
 """Loading of LoRA adapters through Transformers.
 
-An adapter is not merged into its base: merged weights are rounded again and give other rewards.
+An adapter is not merged into its base model, because merging rounds the weights again and changes
+the rewards.
 """
 
 from __future__ import annotations
@@ -20,21 +21,23 @@ from cluster.config import EngineConfig
 from cluster.engine.model_files import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
-    adapter_weights,
+    find_adapter_weights,
     folder_of,
+    format_names,
     has_bundled_adapter,
-    some,
 )
 from cluster.engine.tensor_files import read_tensors, shapes
-from cluster.engine.tensor_names import adapter_tensor_name
+from cluster.engine.tensor_names import normalize_adapter_tensor_name
 from cluster.errors import ModelRefused
 
 
 @contextmanager
-def without_bundled_adapter(config: EngineConfig) -> Iterator[Path]:
-    """Provide the model's folder without a bundled adapter, as symbolic links if it has one.
+def hide_bundled_adapter(config: EngineConfig) -> Iterator[Path]:
+    """Yield a folder with the model's files in which Transformers finds no adapter.
 
-    Transformers would apply the adapter and then report only the adapter's missing tensors.
+    If a full model's folder also contains an adapter, this is a temporary folder of symbolic links
+    without adapter_config.json. With that file, Transformers would apply the adapter and report
+    only the adapter's missing tensors, not those of the model.
     """
     source = folder_of(config).absolute()
     if not has_bundled_adapter(config):
@@ -48,70 +51,82 @@ def without_bundled_adapter(config: EngineConfig) -> Iterator[Path]:
 
 
 def add_adapter(module: Any, config: EngineConfig) -> None:
-    """Add the adapter's LoRA matrices and its head to `module`, which is its base.
+    """Load the LoRA matrices and the head of the adapter `config.model` into `module`.
+
+    Args:
+        module: The adapter's base model, which is modified in place.
+        config: The adapter's config.
 
     Raises:
-        ModelRefused: The adapter does not match this base.
+        ModelRefused: The adapter is unreadable, unsupported, or does not match the base model.
     """
     try:
-        with quiet_loading(), peft_folder(config) as folder:
-            saved = set(map(adapter_tensor_name, shapes(folder / ADAPTER_WEIGHTS)))
+        with silence_loading_logs(), open_peft_folder(config) as folder:
+            saved = set(map(normalize_adapter_tensor_name, shapes(folder / ADAPTER_WEIGHTS)))
             module.load_adapter(str(folder))
     except (OSError, ValueError, RuntimeError) as error:
         cause = str(error)
-        if "ignore_mismatched_sizes" in cause:  # Transformers refers to a report that is hidden.
-            cause = f"its tensor shapes do not match its {ADAPTER_CONFIG}, its base or one label"
-        raise ModelRefused(f"the adapter {config.model!r} cannot be loaded: {cause}") from error
+        if "ignore_mismatched_sizes" in cause:  # This error cites a report that is not logged.
+            cause = (
+                f"its tensor shapes do not match its {ADAPTER_CONFIG}, its base model, or a head "
+                "with one output"
+            )
+        raise ModelRefused(f"cannot load the adapter {config.model!r}: {cause}") from error
     added = {
-        adapter_tensor_name(name)
+        normalize_adapter_tensor_name(name)
         for name, _ in module.named_parameters()
         if re.search(r"\.(lora_\w+|modules_to_save)\.", name)
     }
     if mismatched := sorted(added ^ saved):
         raise ModelRefused(
-            f"the adapter {config.model!r} does not fit its base, or is of an unsupported kind "
-            f"such as DoRA: {some(mismatched)}. Merge it (PEFT's merge_and_unload, then "
-            "save_pretrained) and load the result"
+            f"the adapter {config.model!r} does not match its base model, or is of an unsupported "
+            f"kind such as DoRA (missing or unexpected tensors: {format_names(mismatched)}). Merge "
+            "it into the base model (PEFT's merge_and_unload, then save_pretrained) and load the "
+            "result"
         )
     if hasattr(module.score, "lora_A"):
         raise ModelRefused(
-            f"the adapter {config.model!r} changes the head by low-rank matrices; save the whole "
-            "head with it (PEFT's modules_to_save ['score']), or merge it into its base"
+            f"the adapter {config.model!r} applies LoRA to the `score` head, which is not "
+            "supported; save the full head with the adapter (PEFT's modules_to_save=['score']), or "
+            "merge the adapter into its base model"
         )
     module.score = getattr(module.score, "modules_to_save", {"default": module.score})["default"]
     module.to(module.device)
 
 
 @contextmanager
-def peft_folder(config: EngineConfig) -> Iterator[Path]:
-    """Provide the adapter as PEFT's `save_pretrained` writes it, in a temporary copy if needed.
+def open_peft_folder(config: EngineConfig) -> Iterator[Path]:
+    """Yield a folder with the adapter in the format of PEFT's `save_pretrained`.
 
-    Transformers silently ignores tensors that a trainer saved under their `state_dict()` names.
+    An adapter that is pickled, or saved under a trainer's `state_dict()` names, is converted into a
+    temporary folder. Transformers would silently ignore tensors with those names.
     """
-    path = adapter_weights(config)
-    saved = shapes(path)
-    # If both forms of a head exist, the `modules_to_save` one is trained. It sorts last and wins.
-    sources = {
-        f"base_model.model.{adapter_tensor_name(name)}": name
-        for name in sorted(saved, key=lambda name: ".modules_to_save." in name)
+    path = find_adapter_weights(config)
+    saved_shapes = shapes(path)
+    # If the head was saved twice, the `modules_to_save` copy is the trained one, so it sorts last
+    # and overwrites the other.
+    saved_names = {
+        f"base_model.model.{normalize_adapter_tensor_name(name)}": name
+        for name in sorted(saved_shapes, key=lambda name: ".modules_to_save." in name)
         if ".original_module." not in name
     }
-    if path.name == ADAPTER_WEIGHTS and sources.keys() == saved.keys():
+    if path.name == ADAPTER_WEIGHTS and saved_names.keys() == saved_shapes.keys():
         yield path.parent
         return
     tensors = read_tensors(path, lambda _: True)
     with TemporaryDirectory() as folder:
         shutil.copy(path.parent / ADAPTER_CONFIG, folder)
-        renamed = {name: tensors[source].contiguous() for name, source in sources.items()}
+        renamed = {name: tensors[source].contiguous() for name, source in saved_names.items()}
         save_file(renamed, Path(folder) / ADAPTER_WEIGHTS, {"format": "pt"})
         yield Path(folder)
 
 
 @contextmanager
-def quiet_loading() -> Iterator[None]:
+def silence_loading_logs() -> Iterator[None]:
     """Hide Transformers' progress bar and its table of missing tensors.
 
-    The loader rejects missing tensors by name, and the table would list an adapter's head.
+    `load_checks` reports missing tensors itself, and the table would wrongly list a head that an
+    adapter supplies later.
     """
     from transformers.utils.logging import set_tqdm_hook
 

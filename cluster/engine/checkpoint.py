@@ -13,17 +13,16 @@ from cluster.config import EngineConfig
 from cluster.engine.formats import require_encoder_settings
 from cluster.engine.head_detection import (
     VALUE_HEAD,
-    brings_head,
     described_head,
+    has_adapter_score,
     has_own_head,
-    head_files,
     is_headless,
     is_plain_classifier,
     require_adapter,
     value_head_file,
 )
 from cluster.engine.heads import FILE
-from cluster.engine.labels import label_names, select_label
+from cluster.engine.labels import list_label_names, select_label
 from cluster.engine.model_files import (
     EMBEDDED,
     adapter_configs,
@@ -31,8 +30,9 @@ from cluster.engine.model_files import (
     config_json,
     download,
     fetch,
-    file_of,
+    find_file,
     folder_of,
+    format_names,
     has_bundled_adapter,
     is_encoder,
     locate,
@@ -40,8 +40,6 @@ from cluster.engine.model_files import (
     read_chat_template,
     reject_unreachable,
     require_base,
-    some,
-    tokenizer_of,
     weight_files,
 )
 from cluster.engine.revisions import LOCAL, adapter_source, as_quantized, contents, revision
@@ -72,10 +70,8 @@ __all__ = [
     "described_head",
     "download",
     "fetch",
-    "file_of",
     "folder_of",
     "has_own_head",
-    "head_files",
     "head_of",
     "is_encoder",
     "is_headless",
@@ -91,7 +87,6 @@ __all__ = [
     "revision",
     "shapes",
     "tensor_shapes",
-    "tokenizer_of",
     "value_head_file",
     "weight_files",
     "with_load_dtype",
@@ -100,12 +95,17 @@ __all__ = [
 
 BOS_KEY = "reward_cluster_bos"
 """The key of config.json that names the BOS policy with which a model was trained."""
+NO_HEAD_MESSAGE = (
+    "neither the adapter {!r} nor its base model has a `score` head. Train the adapter with PEFT's "
+    "task_type='SEQ_CLS' or modules_to_save=['score'], so that the head is saved with it"
+)
 
 
 def with_load_dtype(config: EngineConfig) -> EngineConfig:
-    """Return `config` with the dtype in which its model loads.
+    """Return `config` with `dtype` set to the dtype in which the weights are loaded.
 
-    Encoder models are small and published in float32, so they are rounded only on request.
+    Encoder models such as BERT are small and published in float32, so they stay in float32 unless
+    `compute` is set.
     """
     in_float32 = config.compute == "auto" and is_encoder(config)
     return replace(config, dtype="float32") if in_float32 else config
@@ -115,104 +115,109 @@ def load_config(config: EngineConfig) -> Any:
     """Return the checkpoint's Transformers config.
 
     Raises:
-        ModelRefused: The checkpoint cannot be found, or it does not give one reward. An unreachable
-            Hub is reported within seconds.
+        ModelRefused: The checkpoint cannot be found, or its head does not produce a single reward.
+            An unreachable Hub is reported within seconds.
     """
     from transformers import AutoConfig, LlamaConfig
 
     reject_unreachable(config)
     base = base_of(config)
-    whole = base or config
+    full_model = base or config
     if base is not None:
         require_base(config, base)
     head = described_head(config)
     try:
         options: dict[str, Any] = {"trust_remote_code": config.trust_remote_code and head is None}
-        if is_internlm2(whole):
-            fields, _ = LlamaConfig.get_config_dict(folder_of(whole), **options)
+        if is_internlm2(full_model):
+            fields, _ = LlamaConfig.get_config_dict(folder_of(full_model), **options)
             model_config: Any = LlamaConfig.from_dict(fields | {"model_type": "llama"})
         else:
-            model_config = AutoConfig.from_pretrained(folder_of(whole), **options)
+            model_config = AutoConfig.from_pretrained(folder_of(full_model), **options)
     except (OSError, ValueError) as error:
-        role = f", the base of the adapter {config.model!r}," if base else ""
+        role = f" (the base model of the adapter {config.model!r})" if base else ""
         raise ModelRefused(
-            f"model {whole.model!r}{role} cannot be opened: {error}. Name a local folder, a Hub "
-            f"model that you can access, or a built-in model ({', '.join(EMBEDDED)})"
+            f"cannot load the config of model {full_model.model!r}{role}: {error}. Specify a local "
+            f"folder, a Hub model that you can access, or a built-in model ({', '.join(EMBEDDED)})"
         ) from error
     if is_encoder(config):
         require_encoder_settings(config, is_adapter=bool(base) or has_bundled_adapter(config))
         _check_encoder_head(config)
         return model_config
-    if head is not None or (base is not None and brings_head(config)):
+    if head is not None or (base is not None and has_adapter_score(config)):
         model_config.num_labels = 1
         if head is not None and hasattr(model_config, "auto_map"):
-            del model_config.auto_map  # The described head replaces the custom code.
+            del model_config.auto_map  # A custom `Head` replaces the checkpoint's Python code.
         return model_config
     if base is not None and "score.weight" not in (tensor_shapes(base) or ["score.weight"]):
-        raise ModelRefused(WITHOUT_HEAD.format(config.model))
+        raise ModelRefused(NO_HEAD_MESSAGE.format(config.model))
     if is_headless(config):
         model_config.num_labels = 1
     if getattr(model_config, "num_labels", None) != 1:
-        _resolve_num_labels(whole, model_config)
+        _resolve_num_labels(full_model, model_config)
     return model_config
 
 
 def _check_encoder_head(config: EngineConfig) -> None:
+    """Raise ModelRefused unless an encoder model has a classification head with a usable label."""
     fields = config_json(config)
     if fields.get("architectures") and not is_plain_classifier(config):
         raise ModelRefused(
-            f"{config.model!r} is an encoder without a sequence classification head "
-            f"({fields['architectures'][0]}); use a fine-tuned *ForSequenceClassification model"
+            f"{config.model!r} is an encoder model without a sequence classification head (its "
+            f"class is {fields['architectures'][0]}); use a fine-tuned *ForSequenceClassification "
+            "model"
         )
-    if file_of(config, FILE):
+    if find_file(config, FILE):
         raise ModelRefused(
             f"{config.model!r} is an encoder model, which does not support {FILE}; remove that "
-            "file, and use --label and --activation"
+            "file, and select the reward with --label and --activation"
         )
     try:
-        select_label(config, label_names(fields))
+        select_label(config, list_label_names(fields))
     except ModelRefused as error:
-        raise ModelRefused(f"the encoder model {error.message}") from None
+        raise ModelRefused(f"encoder {error.message}") from None
 
 
 def bos_policy(config: EngineConfig) -> BosPolicy:
-    """Return the configured BOS policy. A checkpoint's config.json may replace the default."""
+    """Return `config.bos`, or if that is the default, the policy recorded in config.json."""
     if config.bos != "tokenizer":
         return config.bos
     policy: BosPolicy = config_json(base_of(config) or config).get(BOS_KEY, config.bos)
     if policy not in get_args(BosPolicy):
         raise ModelRefused(
-            f"{BOS_KEY} is {policy!r} in the config.json of {config.model!r}; set it to one of "
-            f"{', '.join(get_args(BosPolicy))}"
+            f"{BOS_KEY} in the config.json of {config.model!r} must be one of "
+            f"{', '.join(get_args(BosPolicy))}, got {policy!r}"
         )
     return policy
 
 
 def _resolve_num_labels(config: EngineConfig, model_config: Any) -> None:
-    """Set the label count from the head's shape. Transformers defaults to two labels.
+    """Set `model_config.num_labels` to 1 if the saved head has one output.
+
+    Transformers assumes two labels when config.json lists none.
 
     Raises:
         ModelRefused: The head does not have exactly one output.
     """
-    saved = tensor_shapes(config)
-    unnamed = set(model_config.id2label.values()) <= {"LABEL_0", "LABEL_1"}
-    n_outputs = saved.get("score.weight", (0,))[0]
-    if unnamed and (
-        n_outputs == 1 or not saved
-    ):  # Unknown weights are checked after their download.
+    saved_shapes = tensor_shapes(config)
+    has_default_labels = set(model_config.id2label.values()) <= {"LABEL_0", "LABEL_1"}
+    n_outputs = saved_shapes.get("score.weight", (0,))[0]
+    # If the shapes are not known yet, the head is checked after the weights are downloaded.
+    if has_default_labels and (n_outputs == 1 or not saved_shapes):
         model_config.num_labels = 1
         return
     if n_outputs > 1:
-        select_label(config, label_names(config_json(config), n_outputs))
-    labels = getattr(model_config, "num_labels", None)
-    reason = f"has {labels} labels in its config.json"
-    if saved and not n_outputs:
+        select_label(config, list_label_names(config_json(config), n_outputs))
+    n_labels = getattr(model_config, "num_labels", None)
+    reason = f"has {n_labels} labels in its config.json instead of one reward output"
+    if saved_shapes and not n_outputs:
         heads = sorted(_list_head_tensors(config), key=lambda name: name.startswith("lm_head"))
-        reason = f"has no head `score`, only {some(heads)}" if heads else "has no head"
+        reason = (
+            f"has no `score` head, only {format_names(heads)}" if heads else "has no reward head"
+        )
     raise ModelRefused(
         f"model {config.model!r} {reason}. If its reward is computed from several outputs or from "
-        f"language model logits, describe that with --head or in {FILE} (see Reward heads). "
-        "Otherwise, train a head with `reward-cluster train`"
+        f"language model logits, specify how with --head or in {FILE} (see 'Reward heads' in the "
+        "docs). Otherwise, train a head with `reward-cluster train`"
     )
 
 
@@ -233,12 +238,7 @@ def longest(text_config: Any, max_tokens: int | None) -> int:
     known = [limit for limit in [*limits, max_tokens] if isinstance(limit, int)]
     if not known:
         raise ModelRefused(
-            f"the config of this {text_config.model_type} states no maximum length; set max_tokens"
+            f"the config.json of this {text_config.model_type} model specifies no maximum sequence "
+            "length; set max_tokens (--max-tokens)"
         )
     return min(known)
-
-
-WITHOUT_HEAD = (
-    "neither the adapter {!r} nor its base has a head `score`. Train it again with peft's "
-    "task_type SEQ_CLS or modules_to_save ['score'], which save one"
-)

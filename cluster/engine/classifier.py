@@ -23,7 +23,7 @@ from cluster.engine.attention import AttentionFn
 from cluster.engine.device import compute_dtype, resolve_device
 from cluster.engine.encoder import PairEncoder
 from cluster.engine.invariance import lay_out, linears
-from cluster.engine.labels import label_names, select_label
+from cluster.engine.labels import list_label_names, select_label
 from cluster.engine.loading import load_module
 from cluster.engine.model import PackedRewardModel, sequences
 from cluster.engine.model_files import config_json
@@ -35,14 +35,18 @@ from cluster.types import ForwardPath, TokenIds
 
 log = logging.getLogger(__name__)
 
-CPU_SHAPE, GPU_SHAPE = (4, 128), (32, 4096)
-"""The multiple to which lengths are padded, and the number of tokens in one forward pass."""
-FAST_FACTOR = 8
-"""`fast` never fills a batch with dummy rows, so its forward passes can be this much larger."""
+CPU_PADDING, GPU_PADDING = (4, 128), (32, 4096)
+"""For each device: the multiple to which lengths are padded, and the tokens per forward pass."""
+FAST_BATCH_FACTOR = 8
+"""How many times more tokens a forward pass holds with `numerics: fast`, which can use large
+batches because it never fills them with dummy sequences."""
 
 
 class RowwiseLinear(nn.Linear):
-    """A layer of the head. Kernels for a handful of rows round a row by its position among them."""
+    """A linear layer that multiplies one input row at a time, which makes it batch-invariant.
+
+    Matmul kernels for small inputs round a row differently depending on its position in the batch.
+    """
 
     def forward(self, input: Tensor) -> Tensor:
         forward = super().forward
@@ -50,7 +54,10 @@ class RowwiseLinear(nn.Linear):
 
 
 class EncoderClassifier(PackedRewardModel):
-    """An encoder with a classification head. It shares no prompts and has no prefix cache."""
+    """A reward model that is a bidirectional encoder, such as BERT, with a classification head.
+
+    Every token attends to the response, so prefix sharing and the prefix cache do not apply.
+    """
 
     def __init__(self, config: EngineConfig, encoder: PairEncoder) -> None:
         device = resolve_device(config.device)
@@ -60,48 +67,54 @@ class EncoderClassifier(PackedRewardModel):
         super().__init__(module.eval().requires_grad_(False), "reference")
         self._config = config
         self._encoder = encoder
-        self._label = select_label(config, label_names(config_json(config)))
-        self._length_step, tokens = CPU_SHAPE if device.type == "cpu" else GPU_SHAPE
-        tokens *= FAST_FACTOR if config.numerics == "fast" else 1
-        self._forward_tokens = min(tokens, config.token_budget)
-        self._is_invariant: dict[int, bool] = {}
+        self._label_index = select_label(config, list_label_names(config_json(config)))
+        self._length_step, tokens = CPU_PADDING if device.type == "cpu" else GPU_PADDING
+        tokens *= FAST_BATCH_FACTOR if config.numerics == "fast" else 1
+        self._tokens_per_forward = min(tokens, config.token_budget)
+        self._invariance_by_length: dict[int, bool] = {}
         self.packed: PackedBert | None = None
         # Custom code may pool or mask differently from the architecture that it names.
         has_custom_code = bool(getattr(module.config, "auto_map", None))
-        self._runs_alone = config.numerics == "reference" or has_custom_code
-        if self._runs_alone:
+        self._is_unbatched = config.numerics == "reference" or has_custom_code
+        if self._is_unbatched:
             return
         if device.type == "cpu":
             lay_out(module)
-            self.packed = self._pack()
+            self.packed = self._build_packed_forward()
         if self.packed is None:
             self._prune_last_layer()
             if config.numerics == "invariant":
-                self._run_head_by_row()
+                self._make_head_rowwise()
 
     @torch.inference_mode()
-    def _pack(self) -> PackedBert | None:
-        """Return the packed forward pass if it exists and matches the model's own."""
+    def _build_packed_forward(self) -> PackedBert | None:
+        """Return the padding-free forward pass, or None if it is unsupported or fails its check.
+
+        Its logits must be close to Transformers', and batch-invariant with `invariant` numerics.
+        """
         if self.module.config.model_type not in PACKED_TYPES:
             return None
         invariant = self._config.numerics == "invariant"
         packed, rng = PackedBert(self.module, invariant), np.random.default_rng(0)
         lengths = [min(length, self._encoder.max_tokens) for length in (5, 23, 70)]
         rows = [rng.integers(0, self._encoder.vocab_size, n, np.int32) for n in lengths]
-        inputs = [self._inputs(ids[None]) for ids in rows]
-        together = torch.stack(list(packed.logits(inputs)))
-        alone = torch.stack([next(packed.logits([sequence])) for sequence in inputs])
-        expected = torch.cat([self._logits([ids], len(ids)) for ids in rows])
+        inputs = [self._build_model_inputs(ids[None]) for ids in rows]
+        batched = torch.stack(list(packed.logits(inputs)))
+        unbatched = torch.stack([next(packed.logits([sequence])) for sequence in inputs])
+        expected = torch.cat([self._compute_padded_logits([ids], len(ids)) for ids in rows])
         bound = BOUND[self.dtype]
-        if torch.allclose(together, expected, bound, bound) and (
-            not invariant or together.equal(alone)
+        if torch.allclose(batched, expected, bound, bound) and (
+            not invariant or batched.equal(unbatched)
         ):
             return packed
-        log.warning("The packed forward pass failed its self-check; using padded batches.")
+        log.warning(
+            "The padding-free forward pass of the encoder model failed its self-check; using "
+            "padded batches instead."
+        )
         return None
 
     def _prune_last_layer(self) -> None:
-        """Run the three matmuls after the last attention only on the token that the head reads."""
+        """Run the last layer's final three matmuls only on the first token, which is pooled."""
         config, layers = self.module.config, layers_of(self.module)
         reads_first_token = getattr(config, "classifier_pooling", "cls") == "cls"
         if layers is None or config.model_type == "albert" or not reads_first_token:
@@ -109,7 +122,8 @@ class EncoderClassifier(PackedRewardModel):
         for layer in linears(getattr(*layers)[-1])[-3:]:
             layer.register_forward_pre_hook(lambda _, inputs: inputs[0][:, :1].contiguous())
 
-    def _run_head_by_row(self) -> None:
+    def _make_head_rowwise(self) -> None:
+        """Replace the linear layers of the pooler and the classifier with `RowwiseLinear`."""
         for path, layer in self.module.named_modules():
             in_head = "pooler" in path or not path.startswith(f"{self.module.base_model_prefix}.")
             if in_head and type(layer) is nn.Linear:
@@ -117,7 +131,7 @@ class EncoderClassifier(PackedRewardModel):
 
     @property
     def forward_path(self) -> ForwardPath:
-        if self._runs_alone:
+        if self._is_unbatched:
             return "own"
         return "padded" if self.packed is None else "packed"
 
@@ -129,11 +143,11 @@ class EncoderClassifier(PackedRewardModel):
     ) -> Tensor:
         inputs = list(sequences(batch))
         if self.packed is not None:
-            logits = self.packed.logits([self._inputs(ids[None]) for ids in inputs])
-            return torch.stack([self._reward(logits_K.float()) for logits_K in logits])
+            logits = self.packed.logits([self._build_model_inputs(ids[None]) for ids in inputs])
+            return torch.stack([self._select_reward(logits_K.float()) for logits_K in logits])
         by_shape: dict[tuple[int, int], list[int]] = {}
         for index, ids in enumerate(inputs):
-            by_shape.setdefault(self._shape(len(ids)), []).append(index)
+            by_shape.setdefault(self._choose_batch_shape(len(ids)), []).append(index)
         rewards_N = torch.empty(len(inputs))
         for (size, length), indices in by_shape.items():
             for start in range(0, len(indices), size):
@@ -141,27 +155,27 @@ class EncoderClassifier(PackedRewardModel):
                 rows = [inputs[index] for index in group]
                 if self._config.numerics == "invariant":
                     rows += rows[:1] * (size - len(rows))
-                logits_BK = self._logits(rows, length).float().cpu()
+                logits_BK = self._compute_padded_logits(rows, length).float().cpu()
                 for index, logits_K in zip(group, logits_BK, strict=False):
-                    rewards_N[index] = self._reward(logits_K)
+                    rewards_N[index] = self._select_reward(logits_K)
         return rewards_N
 
-    def _shape(self, n_tokens: int) -> tuple[int, int]:
+    def _choose_batch_shape(self, n_tokens: int) -> tuple[int, int]:
         """Return the batch size and the padded length for a sequence of `n_tokens`."""
-        # Every row gets padding: Transformers uses another kernel for a batch that has none.
+        # Pad every sequence, because Transformers uses another kernel for an unpadded batch.
         length = (n_tokens // self._length_step + 1) * self._length_step
-        size = self._forward_tokens // length
-        if self._runs_alone or size < 2 or length > self._encoder.max_tokens:
+        size = self._tokens_per_forward // length
+        if self._is_unbatched or size < 2 or length > self._encoder.max_tokens:
             return 1, n_tokens
         if self._config.numerics == "invariant":
-            if length not in self._is_invariant:
-                self._is_invariant[length] = self._rows_agree(size, length)
-            if not self._is_invariant[length]:
+            if length not in self._invariance_by_length:
+                self._invariance_by_length[length] = self._is_shape_invariant(size, length)
+            if not self._invariance_by_length[length]:
                 return 1, n_tokens
         return size, length
 
-    def _rows_agree(self, size: int, length: int) -> bool:
-        """Check that one sequence gets the same activations at every position of the batch."""
+    def _is_shape_invariant(self, size: int, length: int) -> bool:
+        """Return whether identical sequences get identical activations in a batch of this shape."""
         agreements: list[bool] = []
 
         def compare(_: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
@@ -173,29 +187,35 @@ class EncoderClassifier(PackedRewardModel):
             for layer in self.module.modules():
                 if isinstance(layer, nn.Linear):
                     hooks.enter_context(layer.register_forward_hook(compare))
-            self._logits([ids] * size, length)
+            self._compute_padded_logits([ids] * size, length)
         return all(agreements)
 
-    def _logits(self, rows: Sequence[TokenIds], length: int) -> Tensor:
+    def _compute_padded_logits(self, rows: Sequence[TokenIds], length: int) -> Tensor:
+        """Pad `rows` to `length`, and return the logits of Transformers' forward pass."""
         mask_BL = np.arange(length) < np.array([[len(ids)] for ids in rows])
         ids_BL = np.full(mask_BL.shape, self.module.config.pad_token_id or 0)
         ids_BL[mask_BL] = np.concatenate(rows)
         mask = torch.tensor(mask_BL, dtype=torch.long, device=self.device)
-        logits_BK: Tensor = self.module(**self._inputs(ids_BL), attention_mask=mask).logits
+        logits_BK: Tensor = self.module(
+            **self._build_model_inputs(ids_BL), attention_mask=mask
+        ).logits
         heartbeat.beat()
         return logits_BK
 
-    def _inputs(self, ids_BL: TokenIds) -> dict[str, Tensor]:
+    def _build_model_inputs(self, ids_BL: TokenIds) -> dict[str, Tensor]:
+        """Return the model's `input_ids`, and its `token_type_ids` if it uses them."""
         ids = torch.tensor(ids_BL, dtype=torch.long, device=self.device)
         if self._encoder.separator_id is None or self.module.config.model_type == "distilbert":
             return {"input_ids": ids}
         separators = ids == self._encoder.separator_id
         return {"input_ids": ids, "token_type_ids": (separators.cumsum(1) > separators).long()}
 
-    def _reward(self, logits_K: Tensor) -> Tensor:
-        if not logits_K.isfinite().all():  # An activation would turn infinity into 0 or 1.
+    def _select_reward(self, logits_K: Tensor) -> Tensor:
+        """Return the selected label's logit, after the configured activation."""
+        if not logits_K.isfinite().all():
+            # Stay non-finite so that the engine reports an error. An activation could give 0 or 1.
             return logits_K.sum()
         if self._config.activation == "softmax":
-            return logits_K.softmax(0)[self._label]
-        logit = logits_K[self._label]
+            return logits_K.softmax(0)[self._label_index]
+        logit = logits_K[self._label_index]
         return logit.sigmoid() if self._config.activation == "sigmoid" else logit

@@ -1,7 +1,8 @@
 """Encoding of conversations to token ids: chat template, BOS policy and truncation.
 
-With the default BOS policy, a conversation's ids are those of the model's published usage, whatever
-else is in the call. Text in a message never becomes a structural token. An invalid conversation
+With the default BOS policy, a conversation gets the same ids as in the example on the model
+card, regardless of the other conversations in the call. Special tokens inside a message are
+tokenized as plain text, so a message cannot end its turn or start another. An invalid conversation
 gets its own error and does not affect the others.
 
 This module needs only a model's tokenizer and config, and does not import torch.
@@ -26,19 +27,19 @@ from cluster.engine.foreign_text import ForeignText
 from cluster.engine.head_detection import described_head, has_own_head
 from cluster.engine.heads import Head
 from cluster.engine.line_template import LineTemplate
-from cluster.engine.model_files import is_encoder, tokenizer_of
+from cluster.engine.model_files import is_encoder, select_tokenizer_source
 from cluster.engine.packing import common_prefix
 from cluster.engine.rendering import TemplatedIds
 from cluster.engine.templates import ChatTemplate
-from cluster.engine.text_pairs import TextPairs, encoder_max_tokens, segment_separator
+from cluster.engine.text_pairs import TextPairs, find_segment_separator, resolve_encoder_max_tokens
 from cluster.engine.tokenizer import (
-    ids_of,
-    last_read,
+    decode_tokens,
+    find_last_non_padding,
+    is_standalone_token,
     load_tokenizer,
     read_tokenizer,
-    reject_foreign_ids,
-    stands_alone,
-    token_texts,
+    require_matching_vocabulary,
+    tokenize_text,
 )
 from cluster.errors import InvalidInput, ModelRefused, RewardError, TooLong
 from cluster.types import (
@@ -55,11 +56,11 @@ from cluster.types import (
 
 log = logging.getLogger(__name__)
 
-CHARS_PER_TOKEN = 32
-"""The most characters per allowed token. Longer text is rejected before tokenization, which takes
-about 140 bytes of memory per character. English has 4 to 5 characters per token, and only runs of
-spaces or of one character exceed this limit."""
-CHATS: tuple[list[Message], ...] = (
+MAX_CHARS_PER_TOKEN = 32
+"""Text with more than this many characters per token of `max_tokens` is rejected before
+tokenization, which takes about 140 bytes of memory per character. English has 4 to 5 characters per
+token, and only runs of spaces or of one character exceed this limit."""
+_SAMPLE_CHATS: tuple[list[Message], ...] = (
     [
         {"role": "system", "content": "Be terse. "},
         {"role": "user", "content": "  你好 🙂\n\nHow is 12*3?"},
@@ -67,20 +68,21 @@ CHATS: tuple[list[Message], ...] = (
     ],
     [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello!"}],
 )
-PROBES: tuple[Conversation, ...] = (
-    *CHATS,
+FINGERPRINT_PROBES: tuple[Conversation, ...] = (
+    *_SAMPLE_CHATS,
     "A text\tthat is templated already: naïve 1234567 <b>",
 )
-"""Conversations whose ids, or errors, are part of every encoder's fingerprint."""
+"""Sample conversations whose token ids, or error codes, are hashed into each fingerprint."""
 
 
 class ChatEncoder:
-    """Encodes conversations for one model. It is immutable, and therefore thread-safe.
+    """Converts conversations to token ids for one model. Instances are thread-safe.
 
     Attributes:
-        closing_ids: The ids after the content of a templated response. The head reads the last one.
-        fingerprint: A hash of everything that determines the ids. Each Encoding carries it, and a
-            replica compares it with its own.
+        closing_ids: The ids that follow a response's content in every chat, such as the end-of-turn
+            token. If there are none, this is the last id of a sample chat.
+        fingerprint: A hash of everything that determines the ids. Each Encoding carries it, so that
+            a replica can detect ids from a different tokenizer, template or settings.
     """
 
     def __init__(
@@ -102,18 +104,19 @@ class ChatEncoder:
             max_tokens: The maximum length of a conversation.
             bos: The BOS policy.
             truncate: How to handle a longer conversation.
-            pad_id: The model's pad token. The ids end at the last other token, which the head reads
-                as in Transformers, even if a turn ends with the pad token.
+            pad_id: The model's pad token. Trailing pad tokens are removed, even if the template
+                ends a turn with one, because Transformers pools the last non-padding token.
             retemplate: How to handle text in another model's chat template.
-            head: The custom head, which may need its own text.
+            head: The model's custom reward head, which may require step or closing tokens.
 
         Raises:
             ModelRefused: Chats cannot be encoded with this tokenizer.
         """
-        if head and head.steps and not stands_alone(tokenizer, head.steps):
+        if head and head.steps and not is_standalone_token(tokenizer, head.steps):
             raise ModelRefused(
-                f"{head.steps!r} ends the steps for this head, and the tokenizer has no such token "
-                "or merges it with the text around it; name one that stands alone"
+                f"the reward head's step token {head.steps!r} is unknown to the tokenizer or "
+                "merges with adjacent text; set the head's `steps` to a token that is always "
+                "tokenized separately"
             )
         self.vocab_size = vocab_size
         self.max_tokens = max_tokens
@@ -122,68 +125,74 @@ class ChatEncoder:
         self._pad_id = pad_id
         if head and head.bos == "template" and bos == "tokenizer":
             bos = "template"
-        self._bos = plan_bos(tokenizer, bos)
+        self._bos_plan = plan_bos(tokenizer, bos)
         self._template: ChatTemplate
         if head and head.lines:
             self._template = LineTemplate(tokenizer)
-            if self._bos.opening:  # Lines are tokenized as plain text, which cannot hold a BOS.
-                self._bos = BosPlan("leading", [tokenizer.bos_token_id], [])
+            if self._bos_plan.missing_bos:
+                # Lines are tokenized as plain text, so the BOS must be added as an id.
+                self._bos_plan = BosPlan("leading", [tokenizer.bos_token_id], [])
         else:
             step_endings = [head.step_ending] if head else []
-            self._template = ChatTemplate(tokenizer, step_endings, self._bos.removal)
-        self._foreign = ForeignText(tokenizer, retemplate)
+            self._template = ChatTemplate(tokenizer, step_endings, self._bos_plan.removal)
+        self._foreign_text = ForeignText(tokenizer, retemplate)
         self._bos_id: int | None = tokenizer.bos_token_id
-        self._prefix = np.array(self._bos.prefix, np.int32)
-        self._suffix = np.array(self._bos.suffix, np.int32)
-        self._closing = np.array(self.ids_of(head.closing) if head else [], np.int32)
-        self._step = (head.step_offset, len(self.ids_of(head.steps)) or 1) if head else (0, 1)
+        self._prefix = np.array(self._bos_plan.prefix, np.int32)
+        self._suffix = np.array(self._bos_plan.suffix, np.int32)
+        self._head_closing_ids = np.array(self.ids_of(head.closing) if head else [], np.int32)
+        self._step_offset_and_len = (
+            (head.step_offset, len(self.ids_of(head.steps)) or 1) if head else (0, 1)
+        )
         self._special_ids = [i for i, t in tokenizer.added_tokens_decoder.items() if t.special]
-        self.closing_ids = self._closing_ids()
-        self._warned = False
+        self.closing_ids = self._find_closing_ids()
+        self._warned_about_last_role = False
         self.fingerprint = ""
-        self.fingerprint = self._fingerprint()
+        self.fingerprint = self._compute_fingerprint()
         self._template.at_fixed_date = False
 
     @classmethod
     def load(cls, config: EngineConfig) -> ChatEncoder:
-        """Load the encoder of `config.model`. Raises ModelRefused; see `load_tokenizer`."""
+        """Load the tokenizer and config of `config.model`, and build its encoder.
+
+        Raises:
+            ModelRefused: The model cannot be found, or has no usable tokenizer or chat template.
+        """
         text_config = load_config(config).get_text_config()
         if is_encoder(config):
             return PairEncoder(read_tokenizer(config), text_config, config)
         return cls._from_tokenizer(load_tokenizer(config), text_config, config)
 
     def reject_other(self, adapter: EngineConfig, config: EngineConfig) -> None:
-        """Raise ModelRefused if `adapter` encodes chats differently from its base.
+        """Raise ModelRefused if `adapter` would encode chats differently from its base model.
 
         Args:
             adapter: The adapter's config.
-            config: The base's config, from which this encoder was loaded.
+            config: The base model's config, from which this encoder was loaded.
         """
-        base_head, adapter_head = (
-            described_head(config),
-            has_own_head(adapter) and described_head(adapter),
-        )
+        base_head = described_head(config)
+        adapter_head = has_own_head(adapter) and described_head(adapter)
         differs = adapter_head and adapter_head.texts != (
             base_head.texts if base_head else Head().texts
         )
-        if not differs and tokenizer_of(adapter) is adapter:
+        if not differs and select_tokenizer_source(adapter) is adapter:
             tokenizer = load_tokenizer(replace(adapter, head=config.head))
-            tokenizer.pad_token = self._tokenizer.pad_token  # Trainers add one; no chat uses it.
+            # Trainers often set a pad token, which does not affect a chat's ids.
+            tokenizer.pad_token = self._tokenizer.pad_token
             text_config = load_config(config).get_text_config()
             differs = (
                 self._from_tokenizer(tokenizer, text_config, config).fingerprint != self.fingerprint
             )
         if differs:
             raise ModelRefused(
-                f"{adapter.model!r} has another tokenizer, chat template or closing text than its "
-                f"base {config.model!r}, but all adapters use the base's token ids. Serve it "
-                "separately (engine.model)"
+                f"the adapter {adapter.model!r} encodes chats differently from its base model "
+                f"{config.model!r} (its tokenizer, chat template or head tokens differ), but all "
+                "adapters share the base model's token ids. Serve it separately, as engine.model"
             )
 
     @classmethod
     def _from_tokenizer(cls, tokenizer: Any, text_config: Any, config: EngineConfig) -> ChatEncoder:
         """Build an encoder from a tokenizer and the text part of the model's config."""
-        reject_foreign_ids(tokenizer, text_config.vocab_size)
+        require_matching_vocabulary(tokenizer, text_config.vocab_size)
         return cls(
             tokenizer,
             text_config.vocab_size,
@@ -196,18 +205,21 @@ class ChatEncoder:
         )
 
     @property
-    def end_of_turn_id(self) -> int:
-        """The last id of a templated chat, which the model's head reads."""
-        return self.closing_ids[-1]
-
-    @property
     def unread_ids(self) -> TokenIds:
-        """The closing ids of a templated chat after the token that the head reads."""
-        read = last_read(self.closing_ids, self._pad_id)
-        return np.array(self.closing_ids[read + 1 :], np.int32)
+        """The pad tokens that the chat template writes at the end of a chat, usually none.
+
+        Encodings omit them, because the head reads the last non-padding token.
+        """
+        last_index = find_last_non_padding(self.closing_ids, self._pad_id)
+        return np.array(self.closing_ids[last_index + 1 :], np.int32)
 
     def encode(self, conversation: Conversation) -> Encoding:
-        """Encode one conversation. Raises InvalidInput or TooLong."""
+        """Encode one conversation.
+
+        Raises:
+            InvalidInput: The conversation is malformed, or the chat template rejects it.
+            TooLong: The conversation exceeds `max_tokens` and is not truncated.
+        """
         result = self.encode_all([conversation])[0]
         if isinstance(result, RewardError):
             raise type(result)(result.message).blame_sample(result.sample_fault)
@@ -221,13 +233,13 @@ class ChatEncoder:
         results: dict[int, Encoding | RewardError] = {}
         chats: dict[int, Chat | ChatWithTools] = {}
         retemplated: dict[int, str] = {}
-        read = Reader(self.vocab_size)
+        read_conversation = Reader(self.vocab_size)
         for index, conversation in enumerate(conversations):
             try:
-                content = read(conversation)
+                content = read_conversation(conversation)
                 if self._truncate == "error":
-                    reject_endless(content, self.max_tokens)
-                content, retemplated[index] = self._foreign.read(content, conversation)
+                    reject_oversized_text(content, self.max_tokens)
+                content, retemplated[index] = self._foreign_text.retemplate(content, conversation)
                 if isinstance(content, list | ChatWithTools):
                     self._template.check_roles(content)
                     chats[index] = content
@@ -236,13 +248,13 @@ class ChatEncoder:
             except InvalidInput as error:
                 results[index] = error
                 continue
-            encoding = self._finish((ids,))
+            encoding = self._build_encoding((ids,))
             if content is ids and isinstance(encoding, Encoding) and not encoding.truncated:
                 encoding = replace(encoding, fingerprint="")  # The caller sent these ids.
             results[index] = encoding
         encoded = self._template.encode_all(list(chats.values()))
         for index, templated in zip(chats, encoded, strict=True):
-            encoding = self._finish_chat(chats[index], templated)
+            encoding = self._build_chat_encoding(chats[index], templated)
             if isinstance(encoding, Encoding) and retemplated[index]:
                 encoding = replace(encoding, retemplated=retemplated[index])
             results[index] = encoding
@@ -251,20 +263,26 @@ class ChatEncoder:
 
     def token_texts(self, ids: Sequence[int]) -> list[str]:
         """Return the text of each id, including special tokens."""
-        return token_texts(self._tokenizer, ids)
+        return decode_tokens(self._tokenizer, ids)
 
     def ids_of(self, text: str | int) -> list[int]:
-        """See `tokenizer.ids_of`."""
-        return ids_of(self._tokenizer, text)
+        """Return the ids of a vocabulary token or a text. An int is returned as a single id."""
+        return tokenize_text(self._tokenizer, text)
 
     def texts_between(self, encoding: Encoding, ends: Sequence[int]) -> list[str]:
-        """Return the text of each step of a response, given the positions that are read."""
-        offset, n_ids = self._step
+        """Return the text of each step of a response, for a process reward model.
+
+        Args:
+            encoding: The encoded chat.
+            ends: The token position at which the head scores each step.
+        """
+        offset, n_ids = self._step_offset_and_len
         texts, begin = [], encoding.prompt_len
         for end in ends:
             span = encoding.input_ids[begin : end - offset]
             begin = end - offset + n_ids
-            markers = np.flatnonzero(np.isin(span, self._special_ids))  # A step may be a turn.
+            # If each step is a separate turn, skip the turn's header.
+            markers = np.flatnonzero(np.isin(span, self._special_ids))
             span = span[markers[-1] + 1 :] if len(markers) else span
             texts.append(self._tokenizer.decode(span, skip_special_tokens=True).strip())
         return texts
@@ -272,57 +290,64 @@ class ChatEncoder:
     def _encode_templated(self, text: str) -> TokenIds:
         """Encode text that is already templated. The BOS policy decides its leading BOS."""
         bos = self._tokenizer.bos_token
-        keeps_bos = bos and self._bos.removal == "none" and text.startswith(bos)
-        opening = bos if keeps_bos else self._bos.opening
+        keeps_bos = bos and self._bos_plan.removal == "none" and text.startswith(bos)
+        opening = bos if keeps_bos else self._bos_plan.missing_bos
         while bos and text.startswith(bos):
             text = text.removeprefix(bos)
         if not text:
-            raise InvalidInput("the text is empty; give the templated conversation")
+            raise InvalidInput("the text is empty; send a conversation or its templated text")
         ids = self._tokenizer(opening + text, add_special_tokens=False)["input_ids"]
-        return np.concatenate(self._enclose([np.array(ids, np.int32)]))
+        return np.concatenate(self._add_special_tokens([np.array(ids, np.int32)]))
 
-    def _enclose(self, parts: Sequence[TokenIds]) -> tuple[TokenIds, ...]:
+    def _add_special_tokens(self, parts: Sequence[TokenIds]) -> tuple[TokenIds, ...]:
         """Add the tokenizer's special tokens, and the head's closing tokens if they are missing."""
         enclosed = (self._prefix, *parts, self._suffix)
-        n_closing = len(self._closing)
-        if not n_closing or np.array_equal(np.concatenate(enclosed)[-n_closing:], self._closing):
+        n_closing = len(self._head_closing_ids)
+        if not n_closing or np.array_equal(
+            np.concatenate(enclosed)[-n_closing:], self._head_closing_ids
+        ):
             return enclosed
-        return (*enclosed, self._closing)
+        return (*enclosed, self._head_closing_ids)
 
-    def _finish_chat(
+    def _build_chat_encoding(
         self, chat: Chat | ChatWithTools, templated: TemplatedIds | InvalidInput
     ) -> Encoding | RewardError:
         if isinstance(templated, InvalidInput):
             return templated
         messages = chat.messages if isinstance(chat, ChatWithTools) else chat
-        if messages[-1]["role"] != "assistant" and not self._warned:
-            self._warned = True
-            # The role is the caller's text, so it is not logged.
+        if messages[-1]["role"] != "assistant" and not self._warned_about_last_role:
+            self._warned_about_last_role = True
+            # The role is caller-supplied text, so it is not logged.
             log.warning(
-                "A conversation does not end on an assistant turn, which reward models expect."
+                "A conversation does not end on an assistant turn. Reward models score the "
+                "final assistant response, so its reward may not be meaningful."
             )
         prompt_len = templated.prompt_len
         if prompt_len:
             prompt_len += len(self._prefix)
-        return self._finish(self._enclose(templated.parts), prompt_len)
+        return self._build_encoding(self._add_special_tokens(templated.parts), prompt_len)
 
-    def _finish(
+    def _build_encoding(
         self, parts: tuple[TokenIds, ...], prompt_len: int | None = None
     ) -> Encoding | RewardError:
-        """Truncate or reject a long sequence, find its prompt length and count its BOS."""
+        """Build an Encoding from the concatenated `parts`, truncating or rejecting a long one.
+
+        If `prompt_len` is None, it is found from the position of the last turn's header.
+        """
         n_tokens = sum(map(len, parts))
         if n_tokens > self.max_tokens and self._truncate == "error":
-            return _too_long(n_tokens, self.max_tokens)
+            return _build_too_long_error(n_tokens, self.max_tokens)
         ids = np.concatenate(parts)
         n_bos = self._count_bos(ids)
         n_dropped = max(0, n_tokens - self.max_tokens)
         if n_dropped:
             if n_bos >= self.max_tokens:
                 return TooLong(
-                    f"the {n_bos} BOS alone fill max_tokens {self.max_tokens}; set it higher"
+                    f"cannot truncate the conversation: its {n_bos} leading BOS tokens already "
+                    f"fill max_tokens ({self.max_tokens}); increase max_tokens"
                 )
             ids = np.concatenate([ids[:n_bos], ids[n_bos + n_dropped :]])
-        ids = ids[: last_read(ids, self._pad_id) + 1]
+        ids = ids[: find_last_non_padding(ids, self._pad_id) + 1]
         error = self._check_ids(ids)
         if error is not None:
             return error
@@ -334,24 +359,27 @@ class ChatEncoder:
 
     def _check_ids(self, ids: TokenIds) -> InvalidInput | None:
         if not len(ids):
-            return InvalidInput(f"the text has only the padding token {self._pad_id}")
+            return InvalidInput(
+                f"the conversation contains only padding tokens (id {self._pad_id})"
+            )
         largest = int(ids.max())
         if largest >= self.vocab_size:
             return InvalidInput(
-                f"the text has token id {largest}, outside the model's vocabulary of "
-                f"{self.vocab_size}; remove {self._tokenizer.decode([largest])!r} from it"
+                f"the conversation contains token id {largest}, which is outside the model's "
+                f"vocabulary of {self.vocab_size} tokens; remove "
+                f"{self._tokenizer.decode([largest])!r} from the text"
             ).blame_sample()
         return None
 
-    def _fingerprint(self) -> str:
+    def _compute_fingerprint(self) -> str:
         settings = {
             "prefix": self._prefix.tolist(),
-            "suffix": [*self._suffix.tolist(), *self._closing.tolist()],
+            "suffix": [*self._suffix.tolist(), *self._head_closing_ids.tolist()],
             "max_tokens": self.max_tokens,
             "truncate": self._truncate,
             "vocab_size": self.vocab_size,
         }
-        return encoder_fingerprint(self._tokenizer, settings, self.encode_all(PROBES))
+        return hash_encoder(self._tokenizer, settings, self.encode_all(FINGERPRINT_PROBES))
 
     def _count_bos(self, ids: TokenIds) -> int:
         count = 0
@@ -359,99 +387,110 @@ class ChatEncoder:
             count += 1
         return count
 
-    def _closing_ids(self) -> list[int]:
-        """Return the common suffix of two chats whose responses end differently."""
+    def _find_closing_ids(self) -> list[int]:
+        """Find `closing_ids` as the common suffix of two chats with different responses.
+
+        Raises:
+            ModelRefused: The template rejects a simple chat, or omits the response.
+        """
         chats: list[list[Message]] = [
-            [{"role": "user", "content": "x"}, {"role": "assistant", "content": answer}]
-            for answer in ("Yes", "12")
+            [{"role": "user", "content": "x"}, {"role": "assistant", "content": response}]
+            for response in ("Yes", "12")
         ]
         ids: list[TokenIds] = []
         for templated in self._template.encode_all(chats):
             if isinstance(templated, InvalidInput):
                 raise ModelRefused(
                     f"the chat template cannot render a user message and a response: {templated}. "
-                    "Set tokenizer.chat_template to the one the model was trained with"
+                    "Pass the template that the model was trained with as --chat-template "
+                    "(engine.chat_template in a service)"
                 )
-            ids.append(np.concatenate(self._enclose(templated.parts))[::-1])
+            ids.append(np.concatenate(self._add_special_tokens(templated.parts))[::-1])
         if np.array_equal(ids[0], ids[1]):
             raise ModelRefused(
                 "the chat template drops plain-text responses, as the templates of many vision "
-                "models do, so all responses would score the same. Set tokenizer.chat_template to "
-                "one that keeps them"
+                "models do, so all responses would score the same. Pass a template that renders "
+                "them as --chat-template (engine.chat_template in a service)"
             )
         closing = ids[0][: common_prefix(*ids)][::-1].tolist()
         return closing or [int(ids[0][0])]
 
 
 class PairEncoder(ChatEncoder):
-    """Encodes for an encoder model. Every token attends to the response, so no prompt is shared.
+    """Converts conversations to token ids for a bidirectional encoder model, such as BERT.
+
+    Every token attends to the response, so encodings have no prompt prefix to share.
 
     Attributes:
         separator_id: The token that ends the first segment, if the model takes token type ids.
     """
 
     def __init__(self, tokenizer: Any, model_config: Any, config: EngineConfig) -> None:
-        reject_foreign_ids(tokenizer, model_config.vocab_size)
+        require_matching_vocabulary(tokenizer, model_config.vocab_size)
         self.vocab_size = model_config.vocab_size
-        self.max_tokens = encoder_max_tokens(model_config, config.max_tokens)
-        self.separator_id = segment_separator(tokenizer)
+        self.max_tokens = resolve_encoder_max_tokens(model_config, config.max_tokens)
+        self.separator_id = find_segment_separator(tokenizer)
         self._tokenizer = tokenizer
         self._truncate = config.truncate
         self._pad_id = tokenizer.pad_token_id
         self._pairs = TextPairs(tokenizer, enclose_template=bos_policy(config) != "template")
-        self._foreign = ForeignText(tokenizer, config.retemplate)
+        self._foreign_text = ForeignText(tokenizer, config.retemplate)
         self.fingerprint = ""
         first, second = self.encode_all([("x", "Yes"), ("x", "12")])
         if isinstance(first, RewardError):
-            raise ModelRefused(f"a one-word conversation cannot be encoded: {first.message}")
-        if _describe_result(first) == _describe_result(second):
             raise ModelRefused(
-                "different responses get the same token ids; check the tokenizer's files, and that "
-                "the chat template renders the last message"
+                f"the tokenizer of {config.model!r} cannot encode a one-word test conversation: "
+                f"{first.message}"
+            )
+        if _serialize_result(first) == _serialize_result(second):
+            raise ModelRefused(
+                f"the tokenizer of {config.model!r} produces the same token ids for different "
+                "responses; check the tokenizer's files, and that the chat template renders the "
+                "last message"
             )
         settings = {"max_tokens": self.max_tokens, "truncate": self._truncate}
-        self.fingerprint = encoder_fingerprint(tokenizer, settings, self.encode_all(PROBES))
+        self.fingerprint = hash_encoder(tokenizer, settings, self.encode_all(FINGERPRINT_PROBES))
         if self._pairs.template is not None:
             self._pairs.template.at_fixed_date = False
 
     def encode_all(self, conversations: Sequence[Conversation]) -> list[Encoding | RewardError]:
         results: list[Encoding | RewardError] = []
-        read = Reader(self.vocab_size)
+        read_conversation = Reader(self.vocab_size)
         for index, conversation in enumerate(conversations):
             try:
-                results.append(self._encode_one(read(conversation), conversation))
+                results.append(self._encode_one(read_conversation(conversation), conversation))
             except InvalidInput as error:
                 results.append(error.at(index))
         return results
 
     def _encode_one(self, checked: Checked, conversation: Conversation) -> Encoding:
         if self._truncate == "error":
-            reject_endless(checked, self.max_tokens)
-        content, retemplated = self._foreign.read(checked, conversation)
-        if isinstance(content, np.ndarray):  # Transformers would mask a caller's padding.
-            ids = content = content[: last_read(content, self._pad_id) + 1]
+            reject_oversized_text(checked, self.max_tokens)
+        content, retemplated = self._foreign_text.retemplate(checked, conversation)
+        if isinstance(content, np.ndarray):  # Drop trailing padding, which Transformers masks.
+            ids = content = content[: find_last_non_padding(content, self._pad_id) + 1]
         else:
             ids = self._pairs.encode(content)
         too_long = len(ids) > self.max_tokens
         if too_long and self._truncate == "left":
             ids = self._pairs.truncate(ids, self.max_tokens)
         if len(ids) > self.max_tokens:
-            raise _too_long(len(ids), self.max_tokens)
+            raise _build_too_long_error(len(ids), self.max_tokens)
         if not len(ids):
-            raise InvalidInput("the conversation has no tokens; give some text").blame_sample()
+            raise InvalidInput("the conversation has no tokens; send non-empty text").blame_sample()
         fingerprint = "" if ids is content else self.fingerprint
         return Encoding(ids, truncated=too_long, fingerprint=fingerprint, retemplated=retemplated)
 
 
-def _too_long(n_tokens: int, max_tokens: int) -> TooLong:
+def _build_too_long_error(n_tokens: int, max_tokens: int) -> TooLong:
     return TooLong(
         f"{n_tokens} tokens are more than {max_tokens}; shorten the conversation or set truncate "
         "to left, which keeps its end"
     )
 
 
-def reject_endless(conversation: Checked, max_tokens: int) -> None:
-    """Raise TooLong for more than `CHARS_PER_TOKEN * max_tokens` characters."""
+def reject_oversized_text(conversation: Checked, max_tokens: int) -> None:
+    """Raise TooLong if the text has over `MAX_CHARS_PER_TOKEN * max_tokens` characters."""
     if isinstance(conversation, np.ndarray):
         return
     if isinstance(conversation, list):
@@ -460,12 +499,12 @@ def reject_endless(conversation: Checked, max_tokens: int) -> None:
         )
     else:
         n_chars = _count_characters(conversation)
-    limit = CHARS_PER_TOKEN * max_tokens
+    limit = MAX_CHARS_PER_TOKEN * max_tokens
     if n_chars > limit:
         raise TooLong(
-            f"{n_chars} characters are more than {limit}, {CHARS_PER_TOKEN} for each of the "
-            f"{max_tokens} tokens that a conversation may have; shorten it, or set truncate to "
-            "left, which keeps its end"
+            f"the conversation has {n_chars} characters, over the limit of {limit} "
+            f"({MAX_CHARS_PER_TOKEN} for each of {max_tokens} tokens); shorten it, or set truncate "
+            "to left, which keeps its end"
         )
 
 
@@ -480,10 +519,10 @@ def _count_characters(value: Any) -> int:
     return sum(map(_count_characters, value)) if isinstance(value, list | tuple) else 0
 
 
-def encoder_fingerprint(
+def hash_encoder(
     tokenizer: Any, settings: dict[str, Any], probes: Sequence[Encoding | RewardError]
 ) -> str:
-    """Return 32 hex digits that are equal for encoders that produce the same ids.
+    """Return a hash of 32 hex digits that identifies how an encoder tokenizes.
 
     An encoder may run on another machine with another copy of the files, so the hash covers
     content, not names or paths.
@@ -491,7 +530,7 @@ def encoder_fingerprint(
     Args:
         tokenizer: The tokenizer and its chat template.
         settings: Everything else that determines the ids, such as BOS ids and limits.
-        probes: The results for `PROBES`, which reveal differences between library versions.
+        probes: The results for `FINGERPRINT_PROBES`, which reveal library version differences.
     """
     digest = hashlib.blake2b(digest_size=16)
     for part in (
@@ -500,7 +539,7 @@ def encoder_fingerprint(
         str(tokenizer.chat_template),
         json.dumps(tokenizer.special_tokens_map, sort_keys=True, default=str),
         json.dumps(settings, sort_keys=True),
-        *(_describe_result(probe) for probe in probes),
+        *(_serialize_result(probe) for probe in probes),
     ):
         digest.update(part.encode(errors="surrogatepass") + b"\0")
     return digest.hexdigest()
@@ -518,7 +557,8 @@ def _serialize_rules(tokenizer: Any) -> str:
     return rules
 
 
-def _describe_result(probe: Encoding | RewardError) -> str:
+def _serialize_result(probe: Encoding | RewardError) -> str:
+    """Serialize an encoding, or an error's code, for hashing and comparison."""
     if isinstance(probe, RewardError):
         return probe.code
     return f"{probe.input_ids.tolist()} {probe.prompt_len} {probe.truncated}"

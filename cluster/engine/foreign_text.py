@@ -20,7 +20,8 @@ from cluster.engine.rendering import render
 from cluster.errors import InvalidInput
 from cluster.types import Message, Retemplate
 
-_SYSTEM, _USER, _ANSWER = "Zq1system", "Zq2user", "Zq3answer"
+_SYSTEM, _USER, _RESPONSE = "Zq1system", "Zq2user", "Zq3answer"
+"""Unique message contents, which show where a chat template puts each message."""
 _DATE = re.compile(r"((?:Today|Current) [Dd]ate: )[^\n]*")
 _EMPTY_REASONING = re.compile(r"(?:<think>\s*)?</think>\s*\Z")
 _OTHER_TURN_ENDS = ("<|eom_id|>", "<|eom|>", "<|end|>", "<|call|>")
@@ -30,55 +31,60 @@ _OTHER_TURN_ENDS = ("<|eom_id|>", "<|eom|>", "<|end|>", "<|call|>")
 class ForeignText:
     """Converts text that callers have already rendered with a chat template.
 
-    Trainers send the text that their policy saw. Text in the reward model's template is scored
-    unchanged. Text in another template is parsed into messages, which the model's template renders.
+    Trainers send the text that their policy model saw. Text in the reward model's template is not
+    rendered again. Text in another template is parsed into messages, so that the reward model's
+    template can render them.
     """
 
     def __init__(self, tokenizer: Any, retemplate: Retemplate = "auto") -> None:
         self._tokenizer = tokenizer
-        self._retemplates = retemplate == "auto"
-        self._tokens = {*tokenizer.get_added_vocab(), *tokenizer.all_special_tokens}
+        self._is_enabled = retemplate == "auto"
+        self._added_tokens = {*tokenizer.get_added_vocab(), *tokenizer.all_special_tokens}
         system: Message = {"role": "system", "content": _SYSTEM}
         user: Message = {"role": "user", "content": _USER}
-        answer: Message = {"role": "assistant", "content": _ANSWER}
-        self._own = {
-            False: _try_render(tokenizer, [user, answer]).partition(_ANSWER)[0],
-            True: _try_render(tokenizer, [system, user, answer]).partition(_ANSWER)[0],
+        response: Message = {"role": "assistant", "content": _RESPONSE}
+        # The template's text before the response, by whether the chat has a system message.
+        self._sample_prompts = {
+            False: _try_render(tokenizer, [user, response]).partition(_RESPONSE)[0],
+            True: _try_render(tokenizer, [system, user, response]).partition(_RESPONSE)[0],
         }
-        self._preamble = _preamble(self._own[True])
+        self._preamble = _find_preamble(self._sample_prompts[True])
         self._response_start = _EMPTY_REASONING.sub(
-            "", self._own[False].partition(_USER)[2]
+            "", self._sample_prompts[False].partition(_USER)[2]
         ).strip()
-        closing = _try_render(tokenizer, [user, answer]).partition(_ANSWER)[2].lstrip()
-        end_tokens = (token for token in self._tokens if closing.startswith(token))
+        closing = _try_render(tokenizer, [user, response]).partition(_RESPONSE)[2].lstrip()
+        end_tokens = (token for token in self._added_tokens if closing.startswith(token))
         self._end_of_turn: str = max(end_tokens, key=len, default="")
 
-    def read(self, checked: Any, conversation: Any) -> tuple[Any, str]:
-        """Parse text that is in another model's template. A pair's prompt may be such a text.
+    def retemplate(self, checked: Any, conversation: Any) -> tuple[Any, str]:
+        """Parse a text, or the prompt of a (prompt, response) pair, in another model's template.
 
         Args:
             checked: The validated form of `conversation`.
             conversation: The conversation as the caller sent it.
 
         Returns:
-            The messages and the name of their template, or else `checked` and "".
+            The parsed messages and the name of the detected template. Any other input is returned
+            with "", and a text may have its final end-of-turn token corrected.
 
         Raises:
             InvalidInput: The text is in another template and cannot be parsed reliably.
         """
-        if not self._retemplates:
+        if not self._is_enabled:
             return checked, ""
         if isinstance(checked, str):
             if self._preamble and _normalize(checked).startswith(self._preamble):
                 return self._close_response(checked), ""
             marker = mark_in(checked) or first_token(checked)
-            if marker is None or (marker in self._tokens and mark_in(checked) is None):
+            if marker is None or (marker in self._added_tokens and mark_in(checked) is None):
                 return self._close_response(checked), ""
             parsed = read_back(checked)
-            own = any(marker in text for text in self._own.values())
-            if own and (parsed is None or self._matches_own_template(checked, parsed)):
+            template_has_marker = any(marker in text for text in self._sample_prompts.values())
+            if template_has_marker and (
+                parsed is None or self._matches_own_template(checked, parsed)
+            ):
                 # The policy may share the template but end its turn with other tokens.
-                return self._close_response(without_end(checked, self._tokens)), ""
+                return self._close_response(without_end(checked, self._added_tokens)), ""
         elif isinstance(conversation, tuple) and isinstance(conversation[0], str):
             prompt, response = conversation
             if not begins_templated(prompt):
@@ -89,14 +95,17 @@ class ForeignText:
             return checked, ""
         if parsed is None:
             raise InvalidInput(
-                f"the text went through a chat template ({marker}) that is not this model's, and "
-                "cannot be read back into messages reliably; send messages, or set "
-                "engine.retemplate to never to score every text as it is"
+                f"the text was rendered with another model's chat template (detected by {marker}) "
+                "and cannot be read back into messages reliably; send messages, or set "
+                "engine.retemplate to never to score every text unchanged"
             )
         return parsed.messages, parsed.template
 
     def _close_response(self, text: str) -> str:
-        """Append the end-of-turn token, where the reward is read, to a truncated response."""
+        """Append the end-of-turn token if the last response was cut off before it.
+
+        The reward head reads that token.
+        """
         if not (self._response_start and self._end_of_turn):
             return text
         _, started, response = text.rpartition(self._response_start)
@@ -105,19 +114,20 @@ class ForeignText:
         return close_turn(text, (self._end_of_turn, *_OTHER_TURN_ENDS))
 
     def _matches_own_template(self, text: str, parsed: ReadBack) -> bool:
-        """Return whether the model's template renders these messages as `text` starts."""
+        """Return whether `text` starts as the reward model's template would render its messages."""
         messages, text = parsed.messages, _normalize(text)
-        if parsed.template == "mistral":  # Its versions differ only in whitespace.
+        if parsed.template == "mistral":  # Mistral's templates differ only in whitespace.
             return _try_render(self._tokenizer, messages).rstrip() == text.rstrip()
         has_system = messages[0]["role"] == "system"
-        own = self._own[has_system]
-        for name, message in zip((_SYSTEM, _USER)[not has_system :], messages, strict=False):
-            own = own.replace(name, message["content"])
-        start = _EMPTY_REASONING.sub("", own)
-        thinks = "</think>" in text
-        if start == own:  # An empty reasoning block then comes from another template.
-            thinks = thinks and not any("</think>" in m["content"] for m in messages)
-        return thinks == (start != own) and text.startswith(_normalize(start))
+        expected = self._sample_prompts[has_system]
+        for placeholder, message in zip((_SYSTEM, _USER)[not has_system :], messages, strict=False):
+            expected = expected.replace(placeholder, message["content"])
+        start = _EMPTY_REASONING.sub("", expected)
+        has_reasoning = "</think>" in text
+        if start == expected:
+            # This template adds no empty reasoning block, so one in `text` is another template's.
+            has_reasoning = has_reasoning and not any("</think>" in m["content"] for m in messages)
+        return has_reasoning == (start != expected) and text.startswith(_normalize(start))
 
 
 def _try_render(tokenizer: Any, chat: list[Message]) -> str:
@@ -129,16 +139,18 @@ def _try_render(tokenizer: Any, chat: list[Message]) -> str:
         return ""
 
 
-def _preamble(own: str) -> str:
-    """Return the fixed text that a template puts into the first user turn, with all before it.
+def _find_preamble(rendered: str) -> str:
+    """Return a rendered sample chat up to its first message, if the template adds instructions.
 
-    Parsing and rendering such a text would duplicate those words. Other templates give "".
+    Some templates insert fixed text into the first user turn. Parsing such a chat and rendering it
+    again would duplicate that text, so it is recognized by this prefix. The result is "" for all
+    other templates.
     """
-    parsed = read_back(own)
+    parsed = read_back(rendered)
     users = [m["content"] for m in parsed.messages if m["role"] == "user"] if parsed else []
     if not users or users[0].lstrip().startswith((_SYSTEM, _USER)):
         return ""
-    return _normalize(re.split(f"{_SYSTEM}|{_USER}", own, maxsplit=1)[0])
+    return _normalize(re.split(f"{_SYSTEM}|{_USER}", rendered, maxsplit=1)[0])
 
 
 def _normalize(text: str) -> str:

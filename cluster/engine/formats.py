@@ -1,4 +1,4 @@
-"""Supported checkpoint formats. The loader and `doctor` reject the others with the same reason."""
+"""Checks that a checkpoint's architecture and quantization method are supported."""
 
 from __future__ import annotations
 
@@ -29,42 +29,43 @@ def require_supported(model: str, model_config: Any) -> None:
     """Raise ModelRefused for an architecture or a quantization method that is not supported."""
     from transformers import MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING
 
-    kind = model_config.model_type
+    model_type = model_config.model_type
     has_classifier = type(model_config) in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING
     if getattr(model_config, "is_encoder_decoder", False):
         raise ModelRefused(
-            f"{model!r} ({kind}): encoder-decoder models are not supported. Use a decoder or an "
-            "encoder, or call this model from a reward function"
+            f"cannot load {model!r} ({model_type}): encoder-decoder models are not supported. Use "
+            "a decoder-only or encoder-only model, or call this model from a reward function"
         )
     if not has_classifier and not getattr(model_config, "auto_map", None):
-        what = "vision model" if hasattr(model_config, "vision_config") else "architecture"
+        category = "vision model" if hasattr(model_config, "vision_config") else "architecture"
         raise ModelRefused(
-            f"{model!r} ({kind}): Transformers has no text classifier for this {what}. Use a text "
-            "reward model, or call this model from a reward function"
+            f"cannot load {model!r} ({model_type}): Transformers has no text classifier for this "
+            f"{category}. Use a text reward model, or call this model from a reward function"
         )
-    method = quantization_method(model_config)
+    method = get_quantization_method(model_config)
     if method and method not in DEQUANTIZED_METHODS:
         raise ModelRefused(
-            f"{model!r} ({method}): this quantization method is not supported. Use an unquantized, "
-            "FP8 or compressed-tensors checkpoint"
+            f"cannot load {model!r} ({method}): this quantization method is not supported. Use an "
+            "unquantized, FP8 or compressed-tensors checkpoint"
         )
     if method == "compressed-tensors" and not _can_dequantize_compressed_tensors():
         raise ModelRefused(
-            f"{model!r} uses compressed-tensors, which this version of Transformers cannot "
-            "dequantize: pip install --upgrade transformers"
+            f"{model!r} is quantized with compressed-tensors, which this version of Transformers "
+            "cannot dequantize; run: pip install --upgrade transformers"
         )
     if method == "compressed-tensors" and find_spec("compressed_tensors") is None:
         raise ModelRefused(
-            f"{model!r} uses compressed-tensors, which needs: {install_hint('quantized')}"
+            f"{model!r} is quantized with compressed-tensors, but that package is not installed; "
+            f"run: {install_hint('quantized')}"
         )
 
 
 def require_encoder_settings(config: EngineConfig, is_adapter: bool) -> None:
-    """Raise ModelRefused if `config` asks an encoder model for a feature of decoders."""
+    """Raise ModelRefused if `config` enables a decoder-only feature for an encoder model."""
     if is_adapter or config.adapters:
         raise ModelRefused(
-            f"{config.model!r}: adapters of encoder models are not supported. Merge the adapter "
-            "(peft's merge_and_unload, then save_pretrained)"
+            f"cannot load {config.model!r}: adapters are not supported for encoder models. Merge "
+            "the adapter into its base model (PEFT's merge_and_unload, then save_pretrained)"
         )
     settings = {
         "head": config.head,
@@ -72,10 +73,10 @@ def require_encoder_settings(config: EngineConfig, is_adapter: bool) -> None:
         "tensor_parallel": config.tensor_parallel > 1,
         f"bos: {config.bos}": config.bos not in ("tokenizer", "template"),
     }
-    if given := [name for name, is_set in settings.items() if is_set]:
+    if unsupported := [name for name, is_set in settings.items() if is_set]:
         raise ModelRefused(
-            f"{config.model!r} is an encoder model, which does not support {given[0]}; remove that "
-            "setting"
+            f"{config.model!r} is an encoder model, which does not support the setting "
+            f"`{unsupported[0]}`; remove that setting"
         )
 
 
@@ -85,7 +86,7 @@ def _can_dequantize_compressed_tensors() -> bool:
     return "dequantize" in inspect.signature(CompressedTensorsConfig).parameters
 
 
-def quantization_method(model_config: Any) -> str:
+def get_quantization_method(model_config: Any) -> str:
     """Return the checkpoint's quantization method, or "" if it is not quantized."""
     settings = getattr(model_config, "quantization_config", None)
     return str(settings.get("quant_method", "bitsandbytes")) if settings else ""
@@ -94,7 +95,7 @@ def quantization_method(model_config: Any) -> str:
 def request_dequantization(model_config: Any) -> None:
     """Make Transformers load a quantized checkpoint as ordinary linear layers on every device.
 
-    Its quantized kernels differ between devices, and their batch invariance is unknown.
+    Transformers' quantized kernels differ between devices, and their batch invariance is unknown.
     """
-    if quantization_method(model_config):
+    if get_quantization_method(model_config):
         model_config.quantization_config = {**model_config.quantization_config, "dequantize": True}

@@ -8,28 +8,34 @@ from pathlib import Path
 from cluster.config import EngineConfig
 from cluster.config_loader import parse_config, read_yaml
 from cluster.engine.heads import FILE, Head
-from cluster.engine.known_heads import KNOWN, head_of_class, head_of_trainer, known_head, normalised
-from cluster.engine.labels import label_head, label_names
+from cluster.engine.known_heads import (
+    KNOWN_HEADS,
+    apply_openrlhf_normalisation,
+    detect_head_by_class,
+    detect_head_by_tensors,
+    get_known_head,
+)
+from cluster.engine.labels import build_label_head, list_label_names
 from cluster.engine.model_files import (
-    adapter_weights,
     base_of,
     config_json,
-    file_of,
+    find_adapter_weights,
+    find_file,
     is_encoder,
     weight_files,
 )
 from cluster.engine.tensor_files import shapes
 from cluster.engine.tensor_names import (
-    adapter_tensor_name,
     head_of,
     merge_unwrapped,
+    normalize_adapter_tensor_name,
+    read_shapes_by_file,
     tensor_shapes,
-    weight_shapes,
 )
 from cluster.errors import ConfigError, ModelRefused, UnknownAdapter
 
 VALUE_HEAD = "value_head.safetensors"
-PICKLED_HEAD = "value_head.bin"
+PICKLED_VALUE_HEAD = "value_head.bin"
 """The older, pickled form of `VALUE_HEAD`."""
 
 
@@ -55,92 +61,106 @@ def described_head(config: EngineConfig) -> Head | None:
     if is_encoder(config):
         return None
     if config.label is not None or config.activation != "none":
-        return _label_head(config)
-    if config.head and config.head in KNOWN:
-        return known_head(config.head, config_json(base_of(config) or config))
+        return _resolve_label_head(config)
+    if config.head and config.head in KNOWN_HEADS:
+        return get_known_head(config.head, config_json(base_of(config) or config))
     if config.head:
         return _read_head(Path(config.head))
-    if description := file_of(config, FILE):
+    if description := find_file(config, FILE):
         return _read_head(description)
     base = base_of(config)
     if base is not None:
-        if brings_head(config):
+        if has_adapter_score(config):
             return None
         value_head = value_head_file(config)
         head = (
-            head_of_trainer(merge_unwrapped([shapes(value_head)]))
+            detect_head_by_tensors(merge_unwrapped([shapes(value_head)]))
             if value_head
             else described_head(base)
         )
         if value_head and head is None:
             raise ModelRefused(
-                f"{value_head} contains no known head; describe its layers in {FILE}"
+                f"{value_head} matches no known reward head; describe its layers in a {FILE} in "
+                "the same folder"
             )
         return head
     fields = config_json(config)
-    remote = [] if is_plain_classifier(config) or weight_files(config) else weight_shapes(config)
-    saved = merge_unwrapped([*remote, *map(shapes, head_files(config))])
-    head = head_of_class(fields, saved)
-    has_score = not saved or f"{head_of(config)}.weight" in saved
+    remote_shapes = (
+        [] if is_plain_classifier(config) or weight_files(config) else read_shapes_by_file(config)
+    )
+    saved_shapes = merge_unwrapped([*remote_shapes, *map(shapes, find_head_files(config))])
+    head = detect_head_by_class(fields, saved_shapes)
+    has_score = not saved_shapes or f"{head_of(config)}.weight" in saved_shapes
     if head is None and not has_score and "auto_map" not in fields:
-        # With custom code, the head may read another token, so it is not guessed.
-        head = head_of_trainer(saved)
+        # Custom code may read the head at another token, so only checkpoints without it qualify.
+        head = detect_head_by_tensors(saved_shapes)
     if fields.get("normalize_reward"):
-        return normalised(head or Head(layers=(head_of(config),)), fields)
+        return apply_openrlhf_normalisation(head or Head(layers=(head_of(config),)), fields)
     return head
 
 
-def _label_head(config: EngineConfig) -> Head:
+def _resolve_label_head(config: EngineConfig) -> Head:
+    """Return a head that applies `config.label` and `config.activation` to a decoder's `score`."""
     if not is_plain_classifier(config) or described_head(
         replace(config, label=None, activation="none")
     ):
         raise ModelRefused(
-            f"label and activation need a plain *ForSequenceClassification model, which "
-            f"{config.model!r} is not; remove them, or describe its head in {FILE}"
+            "--label and --activation require a *ForSequenceClassification model without a custom "
+            f"head, and {config.model!r} is not one; remove these options, or describe its head in "
+            f"{FILE}"
         )
     if "AutoModelForSequenceClassification" in (config_json(config).get("auto_map") or {}):
         raise ModelRefused(
-            f"label and activation would bypass the custom Python code of {config.model!r}; "
-            f"remove them, or describe its head in {FILE}"
+            f"--label and --activation would bypass the custom Python code of {config.model!r}; "
+            f"remove these options, or describe its head in {FILE}"
         )
     n_outputs, *_ = tensor_shapes(config).get("score.weight", (2,))
-    return label_head(config, label_names(config_json(config), n_outputs))
+    return build_label_head(config, list_label_names(config_json(config), n_outputs))
 
 
 def _read_head(path: Path) -> Head:
-    known = f"Known heads are {', '.join(KNOWN)}"
+    """Read a head description from a JSON or YAML file. Raises ModelRefused if it is invalid."""
+    known_names = f"Known head names: {', '.join(KNOWN_HEADS)}"
     if not path.exists():
-        raise ModelRefused(f"there is no head and no file {str(path)!r}. {known}")
+        raise ModelRefused(
+            f"reward head {str(path)!r} not found: it is neither a known head name nor a file. "
+            f"{known_names}"
+        )
     try:
         head = parse_config(Head, read_yaml(path))
         if bool(head.layers) == bool(head.tokens):
-            raise ConfigError("it needs either `layers` or `tokens`")
+            raise ConfigError("a head must set exactly one of `layers` and `tokens`")
         if head.normalise != "no" and not head.normaliser:
-            raise ConfigError("`normalise` needs a `normaliser`")
+            raise ConfigError(
+                "a head that sets `normalise` must also set `normaliser`, the name prefix of its "
+                "mean and variance tensors"
+            )
     except (OSError, ConfigError) as error:
-        raise ModelRefused(f"{path} does not describe a head: {error}. {known}") from None
+        raise ModelRefused(
+            f"invalid reward head description in {path}: {error}. {known_names}"
+        ) from None
     return head
 
 
-def head_files(config: EngineConfig) -> list[Path]:
-    """Return the files that may contain the head.
+def find_head_files(config: EngineConfig) -> list[Path]:
+    """Return the weight files that may contain the reward head's tensors.
 
-    These are the weights of the model or of an adapter's base, and the separate value head that
-    LLaMA-Factory writes for either.
+    These are the weight files of the model, or of an adapter's base model, and any separate value
+    head file that LLaMA-Factory or TRL saved.
     """
     base = base_of(config)
     value_head = None if is_plain_classifier(config) else value_head_file(config)
-    weights = weight_files(config) if base is None or value_head else head_files(base)
+    weights = weight_files(config) if base is None or value_head else find_head_files(base)
     return [*weights, *([value_head] if value_head else [])]
 
 
 def value_head_file(config: EngineConfig) -> Path | None:
     """Return the separate file in which LLaMA-Factory or TRL saved a value head, if any."""
-    if path := file_of(config, VALUE_HEAD) or file_of(config, PICKLED_HEAD):
+    if path := find_file(config, VALUE_HEAD) or find_file(config, PICKLED_VALUE_HEAD):
         return path
     # In an adapter's folder, this file is either TRL's value head or an unrelated state dict.
-    path = file_of(config, "pytorch_model.bin") if base_of(config) else None
-    if path is None or brings_head(config):
+    path = find_file(config, "pytorch_model.bin") if base_of(config) else None
+    if path is None or has_adapter_score(config):
         return None
     return (
         path
@@ -155,17 +175,22 @@ def is_plain_classifier(config: EngineConfig) -> bool:
     return any(name.endswith("ForSequenceClassification") for name in classes)
 
 
-def brings_head(config: EngineConfig) -> bool:
-    """Return whether an adapter's weights include a `score` that replaces its base's head."""
-    return "score.weight" in map(adapter_tensor_name, shapes(adapter_weights(config)))
+def has_adapter_score(config: EngineConfig) -> bool:
+    """Return whether an adapter's weights include a `score` layer, which replaces the base's."""
+    return "score.weight" in map(
+        normalize_adapter_tensor_name, shapes(find_adapter_weights(config))
+    )
 
 
 def has_own_head(config: EngineConfig) -> bool:
     """Return whether an adapter has a head, in its weights or in a separate file."""
-    return brings_head(config) or bool(file_of(config, FILE) or value_head_file(config))
+    return has_adapter_score(config) or bool(find_file(config, FILE) or value_head_file(config))
 
 
 def require_adapter(config: EngineConfig, name: str) -> None:
-    """Raise UnknownAdapter unless `name` can score. The name "" means the model itself."""
+    """Raise UnknownAdapter unless `name` is one of `config.adapters`.
+
+    The name "" selects the model itself, and is valid only if the model has a reward head.
+    """
     if name not in config.adapters and (name or is_headless(config)):
         raise UnknownAdapter.among(name, config.adapters)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from cluster.engine.heads import LOGITS, Activation, Floats, Head, Reading, reading
+from cluster.engine.heads import LOGITS, Activation, Floats, Head, Reading, compute_reading
 
 NORM_EPSILON = 1e-5
 """The default epsilon of torch's batch normalization."""
@@ -22,13 +22,15 @@ Tensors = Mapping[str, Tensor]
 
 
 class RewardHead(nn.Module):
-    """The layers and the gate of a `Head`. It replaces a model's `score` layer.
+    """The torch module for a custom `Head`, which replaces a model's `score` layer.
 
-    Tensors that do not match the description raise KeyError, ValueError or one of torch's errors.
+    The constructor raises KeyError, ValueError, IndexError or RuntimeError if the tensors do not
+    match the `Head`.
 
     Attributes:
-        transform_KK: The matrix `head.transform`, on the CPU.
-        learns: Whether `forward` returns the reward, which training needs, instead of the outputs.
+        transform_KK: The matrix that `head.transform` names, on the CPU.
+        learns: Whether the head is being trained. `forward` then returns the differentiable reward
+            instead of the outputs of the last layer.
     """
 
     def __init__(self, head: Head, tensors: Tensors, learns: bool = False) -> None:
@@ -37,79 +39,86 @@ class RewardHead(nn.Module):
         self.learns = learns
         self.outputs = Chain(head.layers or (LOGITS,), head.activation, tensors)
         self.gate: Chain | None = None
-        self._scale = 1.0
+        self._gate_scale = 1.0
         if head.gate is not None:
             gate = head.gate
             self.gate = Chain(gate.layers, gate.activation, tensors, gate.norms)
-            self._scale = float(tensors[gate.scale]) if gate.scale else 1.0
+            self._gate_scale = float(tensors[gate.scale]) if gate.scale else 1.0
         self.transform_KK: Floats | None = None
         if head.transform:
             self.transform_KK = tensors[head.transform].double().numpy()
-        self._moments = head.mean, head.deviation
+        self._mean_and_deviation = head.mean, head.deviation
         if head.normalise != "no":
             mean, variance = (float(tensors[f"{head.normaliser}.{x}"]) for x in ("mean", "var"))
-            self._moments = (mean if "shift" in head.normalise else 0.0), math.sqrt(variance)
-        self._fixed_K = np.array(head.weights or tuple(head.tokens.values()) or (1.0,))
+            self._mean_and_deviation = (
+                (mean if "shift" in head.normalise else 0.0),
+                math.sqrt(variance),
+            )
+        self._fixed_weights_K = np.array(head.weights or tuple(head.tokens.values()) or (1.0,))
         self._reduce_last_layer()
 
     def forward(self, hidden: Tensor) -> Tensor:
-        """Map [..., D] to [..., K], or to [..., 1] if `learns` is set."""
+        """Map hidden states [..., D] to outputs [..., K], or to rewards [..., 1] in training."""
         if self.learns:
-            return self._reward(hidden)[..., None]
+            return self._compute_training_reward(hidden)[..., None]
         return self.outputs(hidden)  # type: ignore[no-any-return]
 
-    def _reward(self, hidden: Tensor) -> Tensor:
-        """Compute the reward as `reading` does, but differentiably and without autocast."""
+    def _compute_training_reward(self, hidden: Tensor) -> Tensor:
+        """Compute the reward for training: differentiably, in torch and without autocast."""
         with torch.autocast(hidden.device.type, enabled=False):
             outputs = self.outputs(hidden)
         if self.head.output == "softmax":
             outputs = outputs.double().softmax(-1)
-        reward = (outputs.double() * outputs.new_tensor(self._fixed_K, dtype=torch.double)).sum(-1)
+        reward = (
+            outputs.double() * outputs.new_tensor(self._fixed_weights_K, dtype=torch.double)
+        ).sum(-1)
         return (torch.sigmoid(reward) if self.head.output == "sigmoid" else reward).float()
 
     def reading(self, outputs_RK: Floats, gate_GK: Floats) -> Reading:
-        """Compute the result for one chat.
+        """Compute one chat's reward, objectives and step rewards from the layers' outputs.
 
         Args:
-            outputs_RK: The outputs at each position that is read.
+            outputs_RK: The head's outputs at each token position that it scores.
             gate_GK: The gate's outputs as one row, or no rows if there is no gate.
         """
-        weights_K = self._fixed_K
+        weights_K = self._fixed_weights_K
         if self.head.gate is not None:
             weights_K = gate_GK[0]
             if self.head.gate.temperature is not None:
                 weights_K = np.exp((weights_K - weights_K.max()) / self.head.gate.temperature)
                 weights_K = weights_K / weights_K.sum()
-            weights_K = weights_K * self._scale
-        return reading(self.head, outputs_RK, weights_K, self.transform_KK, self._moments)
+            weights_K = weights_K * self._gate_scale
+        return compute_reading(
+            self.head, outputs_RK, weights_K, self.transform_KK, self._mean_and_deviation
+        )
 
     @property
     def saved_names(self) -> dict[str, str]:
-        """The checkpoint's name for each parameter."""
+        """The name in the checkpoint of each parameter of `outputs`, by its name in this module."""
         layers = self.head.layers or (LOGITS,)
         keys = [key for key, _ in self.outputs.named_parameters()]
         parts = (key.split(".") for key in keys)
         return {
-            f"outputs.{key}": f"{layers[int(place)]}.{part}"
-            for key, (place, part) in zip(keys, parts, strict=True)
+            f"outputs.{key}": f"{layers[int(index)]}.{part}"
+            for key, (index, part) in zip(keys, parts, strict=True)
         }
 
     @property
     def gain(self) -> float:
         """An upper bound on the factor by which the layers increase a vector's norm."""
-        weighted = float(np.linalg.norm(self._fixed_K)) if self.learns else 1.0
+        weighted = float(np.linalg.norm(self._fixed_weights_K)) if self.learns else 1.0
         norms = (float(layer.weight.float().norm()) for layer in self.outputs.linears)
         return weighted * math.prod(norms)
 
     def _reduce_last_layer(self) -> None:
-        """Reduce the last layer to one row per objective.
+        """Reduce the last layer to one row per objective: drop spreads and average quantiles.
 
         Raises:
             ValueError: The number of rows does not match the weights, names or transform.
         """
         last = self.outputs.linears[-1]
         weight, bias = last.weight.data, last.bias if last.bias is None else last.bias.data
-        n_expected = self.gate.linears[-1].out_features if self.gate else len(self._fixed_K)
+        n_expected = self.gate.linears[-1].out_features if self.gate else len(self._fixed_weights_K)
         if self.head.spreads:
             weight, bias = weight[::2], None if bias is None else bias[::2]
         if self.head.quantiles and len(weight) % n_expected == 0:
@@ -117,21 +126,24 @@ class RewardHead(nn.Module):
             bias = None if bias is None else bias.view(n_expected, -1).mean(1)
         if len(weight) != n_expected:
             raise ValueError(
-                f"the head has {len(weight)} outputs, but its gate or `weights` has {n_expected}"
+                f"the head's last layer has {len(weight)} outputs, but its gate or `weights` "
+                f"specifies {n_expected}"
             )
         if self.head.objectives and len(self.head.objectives) != n_expected:
             raise ValueError(
-                f"the head has {n_expected} outputs, but {len(self.head.objectives)} objectives"
+                f"the head has {n_expected} outputs, but `objectives` names "
+                f"{len(self.head.objectives)}"
             )
         if self.transform_KK is not None and self.transform_KK.shape != (n_expected, n_expected):
             raise ValueError(
-                f"{self.head.transform} is not a matrix of {n_expected} by {n_expected}"
+                f"the head's transform {self.head.transform} must be a {n_expected} x {n_expected} "
+                f"matrix, got shape {self.transform_KK.shape}"
             )
         _set_parameters(last, weight, bias)
 
 
 class Chain(nn.Module):
-    """Linear layers with activations between them.
+    """An MLP: linear layers with an activation between them.
 
     The batch normalization layers `norms` follow the activations, and each is folded into the next
     linear layer.
@@ -146,10 +158,10 @@ class Chain(nn.Module):
     ) -> None:
         super().__init__()
         if not names:
-            raise ValueError("a part of it has no layers")
+            raise ValueError("the head or its gate has no layers; list at least one in `layers`")
         self.linears = [_build_linear(name, tensors) for name in names]
-        for place, layer in enumerate(self.linears):
-            self.add_module(str(place), layer)
+        for index, layer in enumerate(self.linears):
+            self.add_module(str(index), layer)
         self._activation = getattr(functional, activation)
         for norm, layer in zip(norms, self.linears[1:], strict=False):
             _fold_batch_norm(layer, norm, tensors)

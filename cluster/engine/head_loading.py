@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from cluster.config import EngineConfig
-from cluster.engine.head_detection import head_files
+from cluster.engine.head_detection import find_head_files
 from cluster.engine.head_layers import RewardHead
 from cluster.engine.heads import FILE, LANGUAGE_HEADS, LOGITS, Head, is_part
 from cluster.engine.tensor_files import read_tensors, shapes
@@ -19,7 +19,7 @@ from cluster.errors import ModelRefused
 
 
 def load_head(head: Head, module: Any, config: EngineConfig) -> RewardHead:
-    """Build the layers of `head` from the files of `config.model`.
+    """Build the layers of the custom reward head `head` from the files of `config.model`.
 
     Raises:
         ModelRefused: The saved tensors do not match the description.
@@ -36,19 +36,22 @@ def load_head(head: Head, module: Any, config: EngineConfig) -> RewardHead:
     try:
         return RewardHead(head, tensors)
     except KeyError as missing:
-        cause = f"there is no tensor {missing}"
+        cause = f"the checkpoint has no tensor {missing}"
     except (RuntimeError, ValueError, IndexError) as error:
         cause = str(error)
     raise ModelRefused(
-        f"the tensors of {config.model!r} do not fit its head: {cause}. Describe the head that it "
-        f"has in {FILE}"
+        f"cannot load the reward head of {config.model!r}: {cause}. Describe the checkpoint's "
+        f"actual head in {FILE}"
     )
 
 
 def saved_tensors(config: EngineConfig, wanted: Callable[[str], bool]) -> dict[str, Tensor]:
-    """Read the tensors of `head_files` that `wanted` accepts, without wrapper prefixes."""
+    """Read the tensors whose names satisfy `wanted` from the files that may contain the head.
+
+    The prefixes that torch.compile and DDP add are removed from the names first.
+    """
     tensors = {}
-    for path in head_files(config):
+    for path in find_head_files(config):
         wrapper = wrapper_of(shapes(path))
         names = {saved for saved in shapes(path) if wanted(saved.removeprefix(wrapper))}
         for saved, tensor in read_tensors(path, names.__contains__).items():
@@ -63,20 +66,30 @@ def _select_token_rows(head: Head, module: Any, config: EngineConfig) -> dict[st
         ModelRefused: The model has no LM head, scales its logits, or lacks one of the tokens.
     """
     text_config = module.config.get_text_config()
-    scaled = ("final_logit_softcapping", "logits_scaling", "logit_scale", "lm_head_multiplier")
-    if any(getattr(text_config, name, None) for name in scaled):
+    scaling_keys = (
+        "final_logit_softcapping",
+        "logits_scaling",
+        "logit_scale",
+        "lm_head_multiplier",
+    )
+    if any(getattr(text_config, name, None) for name in scaling_keys):
         raise ModelRefused(
-            f"{config.model!r} scales its logits, which `tokens` heads do not support"
+            f"{config.model!r} scales or soft-caps its logits, which is not supported for a reward "
+            "head that reads token logits (`tokens`); use a head with `layers`"
         )
     vocabulary = load_tokenizer(config).get_vocab()
     if unknown := [token for token in head.tokens if token not in vocabulary]:
-        raise ModelRefused(f"the vocabulary of {config.model!r} has no token {unknown[0]!r}")
+        raise ModelRefused(
+            f"the reward head reads the logit of the token {unknown[0]!r}, which is not in the "
+            f"vocabulary of {config.model!r}; check --head or the head's `tokens`"
+        )
     saved = saved_tensors(config, lambda name: name.partition(".")[0] in LANGUAGE_HEADS)
     if not saved and getattr(text_config, "tie_word_embeddings", False):
         saved = {"lm_head.weight": module.get_input_embeddings().weight.detach()}
     if not saved:
         raise ModelRefused(
-            f"{config.model!r} has no language-model head, which a `tokens` head needs"
+            f"the reward head reads token logits (`tokens`), but {config.model!r} has no language "
+            "model head; use a causal LM checkpoint or a head with `layers`"
         )
     ids = [vocabulary[token] for token in head.tokens]
     return {f"{LOGITS}.{name.rpartition('.')[2]}": tensor[ids] for name, tensor in saved.items()}

@@ -1,9 +1,11 @@
-"""Declarative reward heads: the tensors that turn hidden states into rewards, and where they read.
+"""Declarative reward heads: which tensors compute the reward, and at which tokens.
 
-Most reward models end in one linear layer `score`, which reads the last token, and need no
-description. A `Head` describes any other: it comes from `known_heads`, from a checkpoint's
-`reward_head.json` or from the engine's config. No code of a checkpoint runs, and this module does
-not import torch.
+Most reward models end in one linear layer `score`, which is applied to the last token, and need no
+description. A `Head` describes any other head. It comes from `known_heads`, from a checkpoint's
+`reward_head.json` or from the engine's config. A head "reads" a token when it is applied to that
+token's hidden state.
+
+A checkpoint's Python code is never run for such a head, and this module does not import torch.
 """
 
 from __future__ import annotations
@@ -27,70 +29,73 @@ Floats = npt.NDArray[np.float64]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gate:
-    """A second network, whose outputs are the weights of the objectives."""
+    """A gating network, which computes the weight of each of a head's objectives for a chat."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     layers: tuple[Text, ...]
-    """The linear layers, named as in `Head`."""
+    """The gate's linear layers in order, by their names in the checkpoint without `.weight`."""
     activation: Activation = "relu"
-    """The activation between layers."""
+    """The activation function between the gate's layers."""
     norms: tuple[Text, ...] = ()
-    """Batch normalization layers, one after each activation."""
+    """The names of the gate's batch normalization layers, one after each activation."""
     at: str = ""
-    """The position that the gate reads, as in `Head`."""
+    """A text to search for. The gate reads the first token of its last occurrence. If this is
+    empty, the gate reads the last token of the chat."""
     temperature: Positive | None = None
-    """The temperature of a softmax over the outputs. None applies no softmax."""
+    """The temperature of a softmax over the gate's outputs. None applies no softmax."""
     scale: str = ""
-    """The name of a scalar tensor that multiplies the weights."""
+    """The name of a scalar tensor that multiplies the weights that the gate computes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Head:
-    """How the hidden states after a model's final norm become rewards."""
+    """The description of a custom reward head, which maps final hidden states to a reward."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     layers: tuple[Text, ...] = ()
     """The linear layers in order, by their names in the checkpoint without `.weight`."""
     activation: Activation = "relu"
-    """The activation between layers."""
+    """The activation function between the head's layers."""
     tokens: Mapping[Text, float] = field(default_factory=dict)
-    """Instead of `layers`: vocabulary tokens and their factors, for a weighted sum of logits.
-    `{"Yes": 1, "No": -1}` gives the log-odds of Yes against No."""
+    """An alternative to `layers`: the reward is a weighted sum of language model logits, and this
+    maps each vocabulary token to its weight. `{"Yes": 1, "No": -1}` gives the log-odds of Yes
+    against No."""
     dtype: Literal["model", "float32"] = "model"
     """The dtype of the layers: that of the model's weights, or float32."""
     quantiles: bool = False
-    """Whether each objective has several outputs, which are averaged."""
+    """Whether the last layer predicts several quantiles per objective, which are averaged."""
     spreads: bool = False
-    """Whether each output is followed by its spread, which is ignored."""
+    """Whether the last layer's outputs are (mean, spread) pairs. Only the means are used."""
     objectives: tuple[Text, ...] = ()
-    """The names of the outputs, which each score then reports."""
+    """A name for each of the head's outputs. Every score reports the outputs under these names."""
     transform: str = ""
-    """The name of a matrix that multiplies the outputs before they are weighted."""
+    """The name of a matrix in the checkpoint that multiplies the outputs before weighting."""
     weights: tuple[float, ...] = ()
     """The weight of each output in the reward. Leave it empty for one output or with a gate."""
     gate: Gate | None = None
-    """A network that computes the weights for each chat."""
+    """A gating network that computes the outputs' weights for each chat, instead of `weights`."""
     normaliser: str = ""
-    """The prefix of the tensors `.mean` and `.var`, the reward statistics from training."""
+    """The name prefix of the checkpoint's tensors `.mean` and `.var`, which hold the mean and
+    variance of the rewards in training."""
     normalise: Literal["no", "scale", "shift-and-scale"] = "no"
-    """`scale` divides a reward by the normaliser's standard deviation. `shift-and-scale` subtracts
-    its mean first."""
+    """How to apply `normaliser`. `scale` divides each reward by the standard deviation, and
+    `shift-and-scale` subtracts the mean first."""
     mean: float = 0.0
     """Without a normaliser: the value that is subtracted from each reward."""
     deviation: Positive = 1.0
     """Without a normaliser: the divisor of each reward, after `mean` is subtracted."""
     output: Literal["raw", "sigmoid", "softmax"] = "raw"
-    """The function applied to the weighted sum. With the weights -1 and 1, `sigmoid` equals the
-    softmax of two outputs. `softmax` turns the outputs into probabilities before they are
-    weighted."""
+    """The output function. `sigmoid` is applied to the weighted sum; with the weights -1 and 1, it
+    equals the softmax of two outputs. `softmax` turns the outputs into probabilities before they
+    are weighted."""
     at: str | int = ""
     """A text or a token id to search for. The head reads the first token of its last occurrence. If
     this is empty, the head reads the last token of the chat."""
     steps: str = ""
-    """The token that ends a step. The head reads each occurrence in the last response. The
-    tokenizer must not merge it with surrounding text."""
+    """For a process reward model: the token that ends a step. The head reads each occurrence in the
+    last response. The tokenizer must not merge it with surrounding text."""
     step_offset: int = 0
     """If `steps` has several tokens: the index of the one to read, starting at 0."""
     lines: bool = False
@@ -114,25 +119,25 @@ class Head:
 
     @property
     def texts(self) -> tuple[str | int | bool, ...]:
-        """The fields that affect how chats are encoded."""
+        """The values of the fields that affect a chat's token ids, for comparing two heads."""
         return self.steps, self.step_offset, self.lines, self.closing, self.bos, self.template
 
     @property
     def in_words(self) -> str:
         """A short description of the head's layers and of the position that it reads."""
-        source = f"logits of {', '.join(self.tokens)}" if self.tokens else ", ".join(self.layers)
+        kind, names = ("token logits", self.tokens) if self.tokens else ("layers", self.layers)
         weighted = f", weighted by {', '.join(self.gate.layers)}" if self.gate else ""
-        step = " ".join(self.steps.split())  # without its newlines
+        step = " ".join(self.steps.split())  # Collapses newlines.
         at = f"token {self.at}" if isinstance(self.at, int) else self.at
         where = f"every {step}" if step else at or "the last token"
         where = "the end of every line" if self.lines else where
-        return f"a head of {source}{weighted}, read at {where}"
+        return f"a custom head ({kind} {', '.join(names)}{weighted}, read at {where})"
 
 
 LANGUAGE_HEADS = ("lm_head", "embed_out")
-"""The names of LM heads, which a reward model may retain without using them."""
+"""The tensor name prefixes of LM heads, which a reward model may contain without using them."""
 LOGITS = "logits"
-"""The name of the only layer in a head with `tokens`."""
+"""The name given to the LM head's selected rows, the only layer of a head with `tokens`."""
 
 
 def is_part(head: Head, name: str) -> bool:
@@ -148,8 +153,8 @@ class Places:
     """The token positions that a head reads in one chat, in ascending order.
 
     Attributes:
-        outputs: The positions for the head's layers.
-        gates: The position for the gate. It is empty if the head has no gate.
+        outputs: The positions to which the head's layers are applied.
+        gates: The position to which the gate is applied. Empty if the head has no gate.
     """
 
     outputs: npt.NDArray[np.int64]
@@ -157,48 +162,54 @@ class Places:
 
 
 class HeadReader:
-    """Finds the tokens that a head reads.
+    """Finds the token positions whose hidden states a custom reward head needs.
 
     Args:
         head: The head's description.
-        ids: A function that tokenizes one of the head's texts. If it returns no ids, the last token
-            is read.
+        tokenize: Returns the ids of a text or token in the description, such as `head.at`. If
+            `head.at` has no ids, the last token is read.
     """
 
-    def __init__(self, head: Head, ids: Callable[[str | int], Sequence[int]]) -> None:
+    def __init__(self, head: Head, tokenize: Callable[[str | int], Sequence[int]]) -> None:
         self.head = head
-        self._steps = ids("\n" if head.lines else head.steps)
-        self._at = ids(head.at)
-        self._gate_at = ids(head.gate.at) if head.gate else ()
+        self._step_ids = tokenize("\n" if head.lines else head.steps)
+        self._at_ids = tokenize(head.at)
+        self._gate_at_ids = tokenize(head.gate.at) if head.gate else ()
 
     def places(self, ids: TokenIds, prompt_len: int = 0) -> Places:
-        """Return the positions to read. Only steps after `prompt_len` count.
+        """Return the positions in `ids` that the head reads, ignoring steps in the prompt.
 
         Raises:
             InvalidInput: The chat lacks a token that the head reads.
         """
         gate = self.head.gate
-        gates = self._find_last(ids, self._gate_at, gate.at) if gate else np.zeros(0, np.int64)
-        if not self._steps:
-            return Places(self._find_last(ids, self._at, self.head.at), gates)
+        gates = self._find_last(ids, self._gate_at_ids, gate.at) if gate else np.zeros(0, np.int64)
+        if not self._step_ids:
+            return Places(self._find_last(ids, self._at_ids, self.head.at), gates)
         if self.head.lines and not prompt_len:
             raise InvalidInput(
-                "this model scores the lines of a response: send messages, because token ids do "
-                "not mark where it begins"
+                "this model scores each line of the response, and token ids or plain text do not "
+                "mark where the response begins; send messages"
             )
-        steps = prompt_len + starts(ids[prompt_len:], self._steps) + self.head.step_offset
+        steps = (
+            prompt_len + find_occurrences(ids[prompt_len:], self._step_ids) + self.head.step_offset
+        )
         if not len(steps):
             ending = self.head.step_ending.strip()
             remedy = f"end each step with {ending!r}" if ending else "send messages, not token ids"
             raise InvalidInput(
-                f"this model scores the steps of a response, and this one has none: {remedy}"
+                f"this model scores each step of the response, but no step was found; {remedy}"
             ).blame_sample(bool(ending))
         return Places(steps, gates)
 
     def readable(self, encoding: Encoding) -> Encoding | InvalidInput:
-        """Return `encoding` with its prompt ending before the first token that is read.
+        """Check that `encoding` has the tokens that the head reads, and limit its `prompt_len`.
 
-        The prefix cache stores keys and values, but not the hidden states that a head needs.
+        The prompt must end before the first such token, because the prefix cache stores keys and
+        values but not the hidden states that the head needs.
+
+        Returns:
+            The adjusted encoding, or InvalidInput if a required token is missing.
         """
         try:
             places = self.places(encoding.input_ids, encoding.prompt_len)
@@ -206,7 +217,7 @@ class HeadReader:
             if not encoding.truncated:
                 return error
             return InvalidInput(
-                f"{error.message}; its start was truncated, so set max_tokens higher"
+                f"{error.message}. The start of the conversation was truncated; increase max_tokens"
             ).blame_sample()
         first = int(min(*places.outputs[:1], *places.gates, encoding.prompt_len))
         return encoding if first == encoding.prompt_len else replace(encoding, prompt_len=first)
@@ -214,15 +225,19 @@ class HeadReader:
     def _find_last(
         self, ids: TokenIds, wanted: Sequence[int], text: str | int
     ) -> npt.NDArray[np.int64]:
+        """Return the start of the last occurrence of `wanted`, or the last index if it is empty."""
         if not wanted:
             return np.array([len(ids) - 1])
-        positions = starts(ids, wanted)
+        positions = find_occurrences(ids, wanted)
         if not len(positions):
-            raise InvalidInput(f"this model reads {text!r}, which is not in the conversation")
+            raise InvalidInput(
+                f"this model's reward head reads the token {text!r}, which is not in the "
+                "conversation; send messages, or include that token"
+            )
         return positions[-1:]
 
 
-def starts(ids: TokenIds, wanted: Sequence[int]) -> npt.NDArray[np.int64]:
+def find_occurrences(ids: TokenIds, wanted: Sequence[int]) -> npt.NDArray[np.int64]:
     """Return the index of each occurrence of the sequence `wanted` in `ids`."""
     if len(ids) < len(wanted):
         return np.zeros(0, np.int64)
@@ -240,17 +255,18 @@ class Reading:
 
     @property
     def numbers(self) -> tuple[float, ...]:
+        """All values of the result: the reward, then the objectives, then the step rewards."""
         return (self.reward, *self.objectives.values(), *self.steps)
 
 
-def reading(
+def compute_reading(
     head: Head,
     outputs_RK: Floats,
     weights_K: Floats,
     transform_KK: Floats | None,
     moments: tuple[float, float],
 ) -> Reading:
-    """Compute the result for one chat.
+    """Compute one chat's reward, objectives and step rewards from a head's outputs.
 
     Args:
         head: The head's description.
@@ -269,13 +285,13 @@ def reading(
     steps = tuple(_round_to_float32(reward) for reward in rewards_R)
     named = zip(head.objectives, outputs_RK[-1], strict=bool(head.objectives))
     return Reading(
-        _round_to_float32(REDUCE[head.reduce](rewards_R)),
+        _round_to_float32(STEP_REDUCERS[head.reduce](rewards_R)),
         {name: _round_to_float32(value) for name, value in named},
         steps if head.steps or head.lines else (),
     )
 
 
-REDUCE: Mapping[str, Callable[[Floats], Any]] = {
+STEP_REDUCERS: Mapping[str, Callable[[Floats], Any]] = {
     "min": np.min,
     "product": np.prod,
     "mean": np.mean,

@@ -1,7 +1,8 @@
-"""Hugging Face Hub snapshots: a name resolves once to a commit and a local folder.
+"""Download of Hugging Face Hub models, pinned to one commit and one local cache folder.
 
-Resolving downloads only small files, which is all that a client needs to tokenize. The weights are
-a separate download. If the Hub is unreachable, the local cache is used as it is.
+Resolving a name downloads only the small files (config, tokenizer, adapter and head), which are all
+that a client needs to tokenize. The weights are a separate download. If the Hub is unreachable, the
+local cache is used as it is.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any
 
 from cluster.data.input_files import hub_problem
 from cluster.engine import progress
-from cluster.engine.tensor_files import Shapes, weight_names
+from cluster.engine.tensor_files import Shapes, list_weight_names
 from cluster.errors import ModelRefused
 
 SMALL_SUFFIXES = (".json", ".jinja", ".txt", ".model", ".tiktoken", ".spm", ".codes", ".py")
@@ -42,28 +43,31 @@ class Snapshot:
     def commit(self) -> str:
         return self.folder.name
 
-    def missing_weights(self) -> list[str]:
-        names = weight_names(self.folder, self.sizes or None)
+    def list_missing_weights(self) -> list[str]:
+        """Return the names of the weight files that are not in the local cache yet."""
+        names = list_weight_names(self.folder, self.sizes or None)
         return [name for name in names if not (self.folder / name).exists()]
 
 
-_resolved: dict[tuple[str, str], Snapshot] = {}
+_snapshots: dict[tuple[str, str], Snapshot] = {}
 
 
 def resolve(model: str, revision: str | None, refresh: bool = False) -> Snapshot:
-    """Return the snapshot of a Hub model. A branch keeps its commit until `refresh` is set.
+    """Return the snapshot of a Hub model, and download its small files.
+
+    A branch or tag is resolved once per process. Set `refresh` to look up its current commit.
 
     Raises:
         ModelRefused: Neither the Hub nor the local cache has the model.
     """
     revision = revision or "main"
-    snapshot = _resolved.get((model, revision))
+    snapshot = _snapshots.get((model, revision))
     if snapshot is not None and snapshot.folder.exists():
         is_final = snapshot.commit == revision and snapshot.sizes
         if is_final or not refresh:
             return snapshot
-    snapshot = _look_up(model, revision)
-    _resolved[model, revision] = _resolved[model, snapshot.commit] = snapshot
+    snapshot = _look_up_snapshot(model, revision)
+    _snapshots[model, revision] = _snapshots[model, snapshot.commit] = snapshot
     return snapshot
 
 
@@ -73,13 +77,13 @@ def download_weights(snapshot: Snapshot) -> None:
     Raises:
         ModelRefused: The download failed.
     """
-    missing = snapshot.missing_weights()
+    missing = snapshot.list_missing_weights()
     if not missing:
         return
     if problem := hub_problem(snapshot.model, snapshot.commit):
         raise ModelRefused(
-            f"the cached copy of {snapshot.model!r} lacks {missing[0]}, and {problem}. Load the "
-            "model once with access to the Hub"
+            f"cannot download {missing[0]}, which is missing from the cached copy of "
+            f"{snapshot.model!r}: {problem}. Load the model once with access to the Hub"
         )
     total = progress.format_bytes(sum(snapshot.sizes.get(name, 0) for name in missing))
     progress.log.info("Downloading %s at commit %s (%s).", snapshot.model, snapshot.commit, total)
@@ -87,13 +91,16 @@ def download_weights(snapshot: Snapshot) -> None:
         _download(snapshot.model, snapshot.commit, missing)
     except Exception as error:  # The type depends on the Hub client's HTTP library.
         raise ModelRefused(
-            f"the download of {snapshot.model!r} failed: {_summarize(error)}. Check the network "
-            "and the free disk space, then try again; finished files are kept"
+            f"the download of {snapshot.model!r} failed: {_summarize_error(error)}. Check the "
+            "network and the free disk space, then retry; completed files stay in the cache"
         ) from error
 
 
-def remote_shapes(snapshot: Snapshot) -> list[Shapes]:
-    """Read the tensor shapes of each safetensors file from the Hub, if that is possible."""
+def read_remote_shapes(snapshot: Snapshot) -> list[Shapes]:
+    """Return the tensor shapes of each safetensors file on the Hub, or [] if unavailable.
+
+    Only the file headers are downloaded.
+    """
     if not any(name.endswith(".safetensors") for name in snapshot.sizes):
         return []
     try:
@@ -110,20 +117,21 @@ def _read_headers(model: str, commit: str) -> list[Shapes]:
     return [{name: tuple(tensor.shape) for name, tensor in file.tensors.items()} for file in files]
 
 
-def _look_up(model: str, revision: str) -> Snapshot:
+def _look_up_snapshot(model: str, revision: str) -> Snapshot:
     problem = hub_problem(model, revision)
     if not problem:
         try:
             folder, sizes = _list_files(model, revision)
         except Exception as error:  # The type depends on the Hub client's HTTP library.
-            problem = f"the Hub does not provide it ({_summarize(error)})"
+            problem = f"the Hub request for it failed ({_summarize_error(error)})"
         else:
             return _download_small_files(Snapshot(model, folder, sizes))
-    cached = _cached_folder(model, revision)
+    cached = _find_cached_folder(model, revision)
     if cached is None:
         raise ModelRefused(
-            f"model {model!r} is not on this machine, and {problem}. Name a local folder, or check "
-            "the name, the revision and your access to the Hub (HF_TOKEN, HF_ENDPOINT, HTTPS_PROXY)"
+            f"model {model!r} is not on this machine, and {problem}. Specify a local folder, or "
+            "check the name, the revision and your access to the Hub (HF_TOKEN, HF_ENDPOINT, "
+            "HTTPS_PROXY)"
         )
     return Snapshot(model, cached, {})
 
@@ -155,13 +163,13 @@ def _download_small_files(snapshot: Snapshot) -> Snapshot:
         _download(snapshot.model, snapshot.commit, names)
     except Exception as error:
         raise ModelRefused(
-            f"the config and tokenizer of {snapshot.model!r} cannot be downloaded: "
-            f"{_summarize(error)}. Check the network and try again"
+            f"cannot download the config and tokenizer of {snapshot.model!r}: "
+            f"{_summarize_error(error)}. Check the network and retry"
         ) from error
     return snapshot
 
 
-def _cached_folder(model: str, revision: str) -> Path | None:
+def _find_cached_folder(model: str, revision: str) -> Path | None:
     from huggingface_hub import try_to_load_from_cache
     from huggingface_hub.errors import HFValidationError
 
@@ -180,7 +188,7 @@ def _download(model: str, revision: str, names: Iterable[str]) -> Path:
     from huggingface_hub.utils.tqdm import tqdm
 
     class LoggedProgress(tqdm):
-        """Writes log lines, because a replica has no terminal for a progress bar."""
+        """A progress bar that writes log lines, because a replica has no terminal."""
 
         def __init__(self, *args: Any, **options: Any) -> None:
             self._logged_s = 0.0
@@ -196,7 +204,9 @@ def _download(model: str, revision: str, names: Iterable[str]) -> Path:
             is_due = elapsed_s >= self._logged_s + PROGRESS_INTERVAL_S
             if is_due and self.unit == "B" and not self._is_duplicate:
                 self._logged_s = elapsed_s
-                progress.log.info("Downloaded %s of %s.", progress.format_bytes(self.n), model)
+                progress.log.info(
+                    "Downloaded %s of %s so far.", progress.format_bytes(self.n), model
+                )
 
     patterns = [glob.escape(name) for name in names]
     return Path(
@@ -206,6 +216,6 @@ def _download(model: str, revision: str, names: Iterable[str]) -> Path:
     )
 
 
-def _summarize(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     first_line = str(error).strip().partition("\n")[0].rstrip(".")
     return f"{type(error).__name__}: {first_line}"

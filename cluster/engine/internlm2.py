@@ -1,7 +1,7 @@
-"""Loading of InternLM2-Reward's backbone, which Transformers lacks, as a Llama.
+"""Loading of InternLM2-Reward, which Transformers does not implement, as a Llama model.
 
-It differs from Llama in its tensor names and in a fused query, key and value matrix. Importing this
-module does not import torch.
+InternLM2 differs from Llama in its tensor names and in a fused query, key and value matrix.
+Importing this module does not import torch.
 
 Shape legend: D hidden size, H head size, K key-value heads, Q query heads per key-value head.
 """
@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from torch import Tensor
 
-CLASS = "InternLM2ForRewardModel"
-FUSED = "attention.wqkv.weight"
+REWARD_MODEL_CLASS = "InternLM2ForRewardModel"
+FUSED_QKV_SUFFIX = "attention.wqkv.weight"
 RENAMINGS = {
     r"^model\.tok_embeddings\.": "model.embed_tokens.",
     r"\.attention\.wo\.": ".self_attn.o_proj.",
@@ -36,15 +36,15 @@ def split_attention(module: Any, saved: Mapping[str, Tensor], report: Any) -> No
     Args:
         module: The Llama model.
         saved: The fused matrices by name.
-        report: Transformers' loading info. These tensors are removed from its missing and
-            unexpected keys.
+        report: Transformers' loading info. The filled projections are removed from its missing
+            keys, and the fused matrices from its unexpected keys.
     """
     config = module.config
-    n_keys = config.num_key_value_heads
-    n_queries = config.num_attention_heads // n_keys
+    n_kv_heads = config.num_key_value_heads
+    n_queries = config.num_attention_heads // n_kv_heads
     for name, fused in saved.items():
-        layer = name.removesuffix(FUSED)
-        fused_KQHD = fused.view(n_keys, n_queries + 2, -1, config.hidden_size)
+        layer = name.removesuffix(FUSED_QKV_SUFFIX)
+        fused_KQHD = fused.view(n_kv_heads, n_queries + 2, -1, config.hidden_size)
         parts = fused_KQHD[:, :-2], fused_KQHD[:, -2], fused_KQHD[:, -1]
         for letter, part in zip("qkv", parts, strict=True):
             target = f"{layer}self_attn.{letter}_proj.weight"
@@ -54,15 +54,17 @@ def split_attention(module: Any, saved: Mapping[str, Tensor], report: Any) -> No
 
 
 def fuse_attention(config: Any, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the Llama `weights` with fused attention matrices; see `split_attention`."""
+    """Return Llama `weights` with Q, K and V fused again; the inverse of `split_attention`."""
     import torch
 
-    first = ".self_attn.q_proj.weight"
+    query_suffix = ".self_attn.q_proj.weight"
     fused = dict(weights)
-    for layer in [name.removesuffix(first) for name in weights if name.endswith(first)]:
+    for layer in [
+        name.removesuffix(query_suffix) for name in weights if name.endswith(query_suffix)
+    ]:
         parts = [fused.pop(f"{layer}.self_attn.{letter}_proj.weight") for letter in "qkv"]
-        n_keys, width = config.num_key_value_heads, config.hidden_size
-        size = len(parts[1]) // n_keys
-        by_key = [part.view(n_keys, -1, size, width) for part in parts]
-        fused[f"{layer}.{FUSED}"] = torch.cat(by_key, 1).reshape(-1, width)
+        n_kv_heads, width = config.num_key_value_heads, config.hidden_size
+        head_size = len(parts[1]) // n_kv_heads
+        by_kv_head = [part.view(n_kv_heads, -1, head_size, width) for part in parts]
+        fused[f"{layer}.{FUSED_QKV_SUFFIX}"] = torch.cat(by_kv_head, 1).reshape(-1, width)
     return fused

@@ -13,7 +13,7 @@ from typing import Any
 from cluster.engine import internlm2
 from cluster.engine.heads import Gate, Head
 
-ONE_ANSWER = """\
+SINGLE_TURN_CHECK = """\
 {%- set n = 1 if messages[0].role == 'system' else 0 -%}
 {%- set begins = messages|length == n + 1 and add_generation_prompt -%}
 {%- set ends = messages|length == n + 2 and messages[-1].role == 'assistant' -%}
@@ -21,11 +21,14 @@ ONE_ANSWER = """\
 {{ raise_exception('this model scores one answer to one question') }}
 {%- endif -%}
 """
-"""Sets `n`, the index of the question, and `begins`, which is true if the response is absent. In
-that case a template renders the prefix that all responses share, so that it is computed once."""
+"""A template prefix that rejects any chat other than one question and one response.
 
-RLHFLOW_PRM = (
-    ONE_ANSWER
+It sets the Jinja variables `n` (the index of the question), `ends` (the response is present) and
+`begins` (only the prompt is being rendered). For `begins`, a template must render the prefix that
+all responses share, so that the prefix is computed once."""
+
+RLHFLOW_PRM_TEMPLATE = (
+    SINGLE_TURN_CHECK
     + """\
 {%- if begins -%}
 {%- set question = messages[n].content.strip() %}
@@ -43,11 +46,11 @@ RLHFLOW_PRM = (
 {%- set messages = all.turns %}
 {% include 'own' %}{% endif %}"""
 )
-"""Each paragraph of the response is a step. A step becomes a user turn, and the assistant replies
-"+". The first turn starts with the question."""
+"""The template of RLHFlow's process reward model. Each paragraph of the response is a step, which
+becomes a user turn to which the assistant replies "+". The first turn starts with the question."""
 
-SKYWORK_PRM = (
-    ONE_ANSWER
+SKYWORK_PRM_TEMPLATE = (
+    SINGLE_TURN_CHECK
     + """\
 {%- if n -%}
 {{ raise_exception('this model has no system messages; put what it says into the question') }}
@@ -57,10 +60,11 @@ SKYWORK_PRM = (
 {{ messages[1].content ~ '\\n' }}
 {%- endif -%}"""
 )
-"""The question and the response, each followed by a newline, without roles."""
+"""The template of Skywork's process reward model: the question and the response, each followed by a
+newline, without roles."""
 
-QWEN3_RERANKER = (
-    ONE_ANSWER
+QWEN3_RERANKER_TEMPLATE = (
+    SINGLE_TURN_CHECK
     + """\
 {%- set task = messages[0].content.strip() if n else '' -%}
 {%- if not task -%}
@@ -75,27 +79,28 @@ QWEN3_RERANKER = (
 ~ '<|im_start|>assistant\\n<think>\\n\\n</think>\\n\\n' }}
 {%- endif -%}"""
 )
-"""The question is the query, the response is the document, and a system message is the
-instruction."""
+"""The template of Qwen3-Reranker. The user message is the query, the response is the document, and
+a system message is the instruction."""
 
-EMPTY_SYSTEM = """\
+EMPTY_SYSTEM_TEMPLATE = """\
 {%- if messages[0].role != 'system' -%}
 {%- set messages = [{'role': 'system', 'content': ''}] + messages -%}
 {%- endif %}
 {% include 'own' %}"""
-"""Prevents a template from adding its default system prompt."""
+"""A template that adds an empty system message to a chat without one, so that the tokenizer's
+template does not add its default system prompt."""
 
-NO_SYSTEM = """\
+NO_SYSTEM_TEMPLATE = """\
 {%- if messages[0].role == 'system' -%}
 {%- set messages = messages[1:] -%}
 {%- endif %}
 {% include 'own' %}"""
-"""Drops a system message."""
+"""A template that drops the system message and then applies the tokenizer's template."""
 
-LLAMA3_OPENING = "<|start_header_id|>assistant<|end_header_id|>\n\n"
-HELPSTEER = ("helpfulness", "correctness", "coherence", "complexity", "verbosity")
-ARMORM = (
-    *(f"helpsteer-{name}" for name in HELPSTEER),
+LLAMA3_ASSISTANT_HEADER = "<|start_header_id|>assistant<|end_header_id|>\n\n"
+HELPSTEER_OBJECTIVES = ("helpfulness", "correctness", "coherence", "complexity", "verbosity")
+ARMORM_OBJECTIVES = (
+    *(f"helpsteer-{name}" for name in HELPSTEER_OBJECTIVES),
     "ultrafeedback-overall_score",
     "ultrafeedback-instruction_following",
     "ultrafeedback-truthfulness",
@@ -113,18 +118,21 @@ ARMORM = (
 )
 
 
-def _prompt_gate(*layers: int, norms: Sequence[int] = ()) -> Gate:
-    """Return a gate like ArmoRM's, which reads the end of the last prompt."""
+def _build_prompt_gate(*layers: int, norms: Sequence[int] = ()) -> Gate:
+    """Return a gate like ArmoRM's, which reads the token that ends the last user turn.
+
+    `layers` and `norms` are indices into the checkpoint's `gating.layers`.
+    """
     return Gate(
         layers=tuple(f"gating.layers.{i}" for i in layers),
         norms=tuple(f"gating.layers.{i}" for i in norms),
-        at=f"<|eot_id|>{LLAMA3_OPENING}",
+        at=f"<|eot_id|>{LLAMA3_ASSISTANT_HEADER}",
         temperature=10.0,
         scale="gating.logit_scale",
     )
 
 
-KNOWN: Mapping[str, Head] = {
+KNOWN_HEADS: Mapping[str, Head] = {
     "value-head": Head(layers=("v_head.summary",), dtype="float32"),
     "grm": Head(layers=("v_head.summary.0", "v_head.summary.2"), dtype="float32"),
     "two-layers": Head(layers=("score.0", "score.2")),
@@ -137,26 +145,26 @@ KNOWN: Mapping[str, Head] = {
         output="sigmoid",
         lines=True,
         bos="template",
-        template=SKYWORK_PRM,
+        template=SKYWORK_PRM_TEMPLATE,
     ),
     "math-shepherd": Head(tokens={"▁+": 1.0, "▁-": -1.0}, output="sigmoid", steps="▁ки"),
     "rlhflow-prm": Head(
         tokens={"+": 1.0, "-": -1.0},
         output="sigmoid",
-        steps=f"<|eot_id|>{LLAMA3_OPENING}+<|eot_id|>",
+        steps=f"<|eot_id|>{LLAMA3_ASSISTANT_HEADER}+<|eot_id|>",
         step_offset=4,  # The last token of the assistant header, just before the "+".
         reduce="mean",
-        template=RLHFLOW_PRM,
+        template=RLHFLOW_PRM_TEMPLATE,
         bos="template",
     ),
     "qwen3-reranker": Head(
-        tokens={"yes": 1.0, "no": -1.0}, output="sigmoid", template=QWEN3_RERANKER
+        tokens={"yes": 1.0, "no": -1.0}, output="sigmoid", template=QWEN3_RERANKER_TEMPLATE
     ),
-    "worldpm": Head(layers=("score.0", "score.2"), template=EMPTY_SYSTEM),
-    "skywork-v2": Head(layers=("score",), template=NO_SYSTEM),
+    "worldpm": Head(layers=("score.0", "score.2"), template=EMPTY_SYSTEM_TEMPLATE),
+    "skywork-v2": Head(layers=("score",), template=NO_SYSTEM_TEMPLATE),
     "nemotron": Head(tokens={"!": 1.0}, bos="template"),
     "nemotron-principle": Head(
-        tokens={"Yes": 1.0, "No": -1.0}, closing=LLAMA3_OPENING, bos="template"
+        tokens={"Yes": 1.0, "No": -1.0}, closing=LLAMA3_ASSISTANT_HEADER, bos="template"
     ),
     "athene": Head(
         layers=("v_head",),
@@ -166,9 +174,9 @@ KNOWN: Mapping[str, Head] = {
     ),
     "armorm": Head(
         layers=("regression_layer",),
-        objectives=ARMORM,
+        objectives=ARMORM_OBJECTIVES,
         transform="reward_transform_matrix",
-        gate=_prompt_gate(0, 1, 2, 3),
+        gate=_build_prompt_gate(0, 1, 2, 3),
         bos="template",
     ),
     "qrm": Head(
@@ -176,26 +184,26 @@ KNOWN: Mapping[str, Head] = {
         dtype="float32",
         quantiles=True,
         transform="reward_transform_matrix",
-        gate=_prompt_gate(0, 3, 6, 9, norms=(2, 5, 8)),
+        gate=_build_prompt_gate(0, 3, 6, 9, norms=(2, 5, 8)),
         bos="template",
     ),
     "urm": Head(
         layers=("score",),
         spreads=True,
-        objectives=HELPSTEER,
+        objectives=HELPSTEER_OBJECTIVES,
         gate=Gate(layers=("weights.fc.0", "weights.fc.2", "weights.fc.4"), activation="selu"),
         bos="template",
     ),
 }
 """Heads by the name that `engine.head` accepts."""
 
-BEAVER = {"reward": "shift-and-scale", "cost": "scale"}
-"""How PKU's models normalize rewards, by the `score_type` in config.json."""
+BEAVER_NORMALISATION = {"reward": "shift-and-scale", "cost": "scale"}
+"""The `Head.normalise` mode of PKU's Beaver models, by the `score_type` in config.json."""
 
 
 def _describe_beaver(config: Mapping[str, Any]) -> Head:
     """Return the head of PKU's `LlamaForScore`."""
-    configured = BEAVER.get(config.get("score_type", "reward"), "no")
+    configured = BEAVER_NORMALISATION.get(config.get("score_type", "reward"), "no")
     normalise: Any = configured if config.get("do_normalize") else "no"
     return Head(layers=("score_head",), normaliser="normalizer", normalise=normalise)
 
@@ -206,7 +214,7 @@ def _describe_internlm2(config: Mapping[str, Any]) -> Head:
     return Head(layers=("v_head",), at=token, closing=token, bos="template")
 
 
-CLASSES: Mapping[str, Sequence[str]] = {
+HEADS_BY_CLASS: Mapping[str, Sequence[str]] = {
     "INFORMForSequenceClassification": ("two-layers",),
     "Qwen2ForRewardModel": ("two-layers",),
     "Qwen2ForProcessRewardModel": ("qwen-prm",),
@@ -217,12 +225,12 @@ CLASSES: Mapping[str, Sequence[str]] = {
 }
 """The candidate heads for each class in config.json."""
 
-TRAINERS = ("value-head", "grm")
-"""Heads that trainers add to a model of any class."""
+TRAINER_HEADS = ("value-head", "grm")
+"""The names of the known heads that training libraries add to a model of any class."""
 Shapes = Mapping[str, Sequence[int]]
 
 
-def head_of_class(config: Mapping[str, Any], tensors: Shapes) -> Head | None:
+def detect_head_by_class(config: Mapping[str, Any], tensors: Shapes) -> Head | None:
     """Return the known head for the class in a checkpoint's config.json, if there is one.
 
     Args:
@@ -232,41 +240,48 @@ def head_of_class(config: Mapping[str, Any], tensors: Shapes) -> Head | None:
     classes = config.get("architectures") or []
     if "LlamaForScore" in classes:
         return _describe_beaver(config)
-    if internlm2.CLASS in classes:
+    if internlm2.REWARD_MODEL_CLASS in classes:
         return _describe_internlm2(config)
-    names = [name for class_name in classes for name in CLASSES.get(class_name, ())]
-    matching = [name for name in names if not tensors or _is_saved(KNOWN[name], tensors)]
-    return known_head(matching[0], config) if matching else None
+    names = [name for class_name in classes for name in HEADS_BY_CLASS.get(class_name, ())]
+    matching = [name for name in names if not tensors or _has_layers_of(KNOWN_HEADS[name], tensors)]
+    return get_known_head(matching[0], config) if matching else None
 
 
-def known_head(name: str, config: Mapping[str, Any]) -> Head:
+def get_known_head(name: str, config: Mapping[str, Any]) -> Head:
     """Return the head called `name`, with the gate temperature that config.json specifies."""
-    head = KNOWN[name]
+    head = KNOWN_HEADS[name]
     if head.gate is None or head.gate.temperature is None:
         return head
     temperature = float(config.get("gating_temperature", head.gate.temperature))
     return replace(head, gate=replace(head.gate, temperature=temperature))
 
 
-def head_of_trainer(tensors: Shapes) -> Head | None:
-    """Return a trainer's value head, or the only single-output layer outside the blocks."""
-    for name in TRAINERS:
-        if _is_saved(KNOWN[name], tensors):
-            return KNOWN[name]
-    rows = [
+def detect_head_by_tensors(tensors: Shapes) -> Head | None:
+    """Detect a head from tensor shapes alone, or return None.
+
+    The head is a known value head (TRL, LLaMA-Factory or GRM), or else the only linear layer with
+    one output outside the transformer blocks.
+    """
+    for name in TRAINER_HEADS:
+        if _has_layers_of(KNOWN_HEADS[name], tensors):
+            return KNOWN_HEADS[name]
+    scalar_layers = [
         name.removesuffix(".weight")
         for name, shape in tensors.items()
         if name.endswith(".weight") and len(shape) == 2 and shape[0] == 1
     ]
-    outside = [row for row in rows if not re.search(r"\.\d+(\.|$)", row)]  # Blocks are numbered.
+    outside = [
+        layer for layer in scalar_layers if not re.search(r"\.\d+(\.|$)", layer)
+    ]  # Blocks are numbered.
     return Head(layers=(outside[0],)) if len(outside) == 1 else None
 
 
-def normalised(head: Head, config: Mapping[str, Any]) -> Head:
+def apply_openrlhf_normalisation(head: Head, config: Mapping[str, Any]) -> Head:
     """Return `head` with the mean and standard deviation that OpenRLHF writes into config.json."""
     return replace(head, mean=config.get("mean", 0.0), deviation=config.get("std", 1.0))
 
 
-def _is_saved(head: Head, tensors: Shapes) -> bool:
+def _has_layers_of(head: Head, tensors: Shapes) -> bool:
+    """Return whether `tensors` has the weights of all layers of `head` and of its gate."""
     layers = (*head.layers, *(head.gate.layers if head.gate else ()))
     return all(f"{layer}.weight" in tensors for layer in layers)

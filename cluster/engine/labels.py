@@ -9,25 +9,30 @@ from cluster.config import EngineConfig
 from cluster.engine.heads import Head
 from cluster.errors import ModelRefused
 
-MAX_LISTED = 12
+MAX_LISTED_LABELS = 12
 
 
-def label_names(fields: Mapping[str, Any], n_outputs: int = 2) -> list[str]:
-    """Return the labels of a config.json. Transformers omits them when there are two unnamed."""
+def list_label_names(fields: Mapping[str, Any], n_outputs: int = 2) -> list[str]:
+    """Return the label names in the `fields` of a config.json, in order of their index.
+
+    Transformers omits the labels from config.json if there are two unnamed ones. `n_outputs` is the
+    number of labels to assume in that case.
+    """
     names = {int(index): str(name) for index, name in (fields.get("id2label") or {}).items()}
     count = len(names) or fields.get("num_labels", n_outputs)
     return [names.get(index, f"LABEL_{index}") for index in range(count)]
 
 
 def select_label(config: EngineConfig, names: list[str]) -> int:
-    """Return the index of `config.label`. A label's name takes precedence over an index.
+    """Return the index in `names` of `config.label`, which is tried as a name, then as an index.
 
     Raises:
-        ModelRefused: The label is missing or unknown, or the activation would make it constant.
+        ModelRefused: The label is missing or unknown, or softmax is applied to a single label.
     """
     if len(names) == 1 and config.activation == "softmax":
         raise ModelRefused(
-            f"{config.model!r} has one label, whose softmax is always 1; use --activation sigmoid"
+            f"model {config.model!r} has one label, whose softmax is always 1; use --activation "
+            "sigmoid"
         )
     label = str(config.label)
     if config.label is None:
@@ -37,16 +42,18 @@ def select_label(config: EngineConfig, names: list[str]) -> int:
         return names.index(label)
     elif label.isdecimal() and int(label) < len(names):
         return int(label)
-    listed = ", ".join(names[:MAX_LISTED]) + (", ..." if len(names) > MAX_LISTED else "")
+    listed = ", ".join(names[:MAX_LISTED_LABELS]) + (
+        ", ..." if len(names) > MAX_LISTED_LABELS else ""
+    )
     unknown = "" if config.label is None else f", and {label!r} is not among them"
     raise ModelRefused(
-        f"{config.model!r} has {len(names)} labels ({listed}){unknown}; choose the one that is the "
-        "reward with --label"
+        f"model {config.model!r} has {len(names)} labels ({listed}){unknown}; select the label to "
+        "use as the reward with --label"
     )
 
 
-def label_head(config: EngineConfig, names: list[str]) -> Head:
-    """Describe the head that reads one label from a decoder's `score` layer."""
+def build_label_head(config: EngineConfig, names: list[str]) -> Head:
+    """Return a `Head` whose reward is the output `config.label` of a decoder's `score` layer."""
     chosen = select_label(config, names)
     weights = tuple(float(index == chosen) for index in range(len(names)))
     output = "raw" if config.activation == "none" else config.activation

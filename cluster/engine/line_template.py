@@ -13,7 +13,7 @@ from cluster.types import Chat, ChatWithTools, TokenIds
 
 
 class LineTemplate(ChatTemplate):
-    """Tokenizes each line of a response separately.
+    """A chat template that tokenizes each line of a response separately.
 
     The newline after a line is one token that never merges with another, so the line ends can be
     found in the ids after `prompt_len`.
@@ -23,8 +23,12 @@ class LineTemplate(ChatTemplate):
         """Raise ModelRefused if the tokenizer cannot encode lines separately."""
         super().__init__(tokenizer)
         self._newline = self._tokenize_whole("\n")
-        if self._marked is None or len(self._newline) != 1:
-            raise ModelRefused("this model reads line by line, which its tokenizer cannot do")
+        if self._piece_tokenizer is None or len(self._newline) != 1:
+            raise ModelRefused(
+                "the reward head scores each line of a response (`lines`), which requires a fast "
+                "tokenizer that encodes a newline as one token and can tokenize lines separately; "
+                "use the tokenizer that the model was trained with"
+            )
 
     def encode_all(
         self, chats: Sequence[Chat | ChatWithTools]
@@ -37,17 +41,17 @@ class LineTemplate(ChatTemplate):
         return 0
 
     def _encode_lines(self, chat: Chat | ChatWithTools) -> TemplatedIds | InvalidInput:
-        whole = chat if isinstance(chat, ChatWithTools) else ChatWithTools(chat)
-        prompt = replace(whole, messages=whole.messages[:-1])
-        prompt_text, text = self._render(prompt, generation_prompt=True), self._render(whole)
-        for result in (text, prompt_text, self._check_tools_rendered(whole)):
+        full_chat = chat if isinstance(chat, ChatWithTools) else ChatWithTools(chat)
+        prompt = replace(full_chat, messages=full_chat.messages[:-1])
+        prompt_text, text = self._render(prompt, generation_prompt=True), self._render(full_chat)
+        for result in (text, prompt_text, self._check_tools_rendered(full_chat)):
             if isinstance(result, InvalidInput):
                 return result
         assert isinstance(prompt_text, str)
         assert isinstance(text, str)
-        assert self._marked is not None
+        assert self._piece_tokenizer is not None
         parts: list[TokenIds] = []
-        for ids in self._marked.plain(
+        for ids in self._piece_tokenizer.encode_plain(
             [prompt_text, *text.removeprefix(prompt_text).split("\n")[:-1]]
         ):
             if isinstance(ids, InvalidInput):

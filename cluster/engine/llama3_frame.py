@@ -7,37 +7,51 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 
 import numpy as np
 
-from cluster.engine.markers import MarkedText, Markers
-from cluster.engine.rendering import TemplatedIds, prompt_key
+from cluster.engine.markers import Markers, PiecewiseTokenizer
+from cluster.engine.rendering import TemplatedIds, build_prompt_key
 from cluster.errors import InvalidInput
 from cluster.types import Chat, Message, TokenIds
 
 
 class Llama3Frame:
-    """Builds `<|start_header_id|>role<|end_header_id|>\\n\\ncontent<|eot_id|>` from known ids.
+    """Encodes chats in the plain Llama-3 format by concatenating token ids.
 
-    Each distinct text is tokenized once.
+    Each turn is `<|start_header_id|>role<|end_header_id|>\\n\\ncontent<|eot_id|>`. Each distinct
+    role and content is tokenized once.
     """
 
-    NAMES = ("<|start_header_id|>", "<|end_header_id|>", "<|eot_id|>")
+    SPECIAL_TOKENS = ("<|start_header_id|>", "<|end_header_id|>", "<|eot_id|>")
 
-    def __init__(self, text: MarkedText, start: int, end: int, eot: int) -> None:
-        self._text = text
-        self._start = np.array([start], np.int32)
-        self._end = np.array([end, *_require_ids(self._encode(["\n\n"]), "\n\n")], np.int32)
-        self._eot = np.array([eot], np.int32)
+    def __init__(
+        self,
+        piece_tokenizer: PiecewiseTokenizer,
+        start_header_id: int,
+        end_header_id: int,
+        eot_id: int,
+    ) -> None:
+        self._piece_tokenizer = piece_tokenizer
+        self._header_start_ids = np.array([start_header_id], np.int32)
+        self._header_end_ids = np.array(
+            [end_header_id, *_require_ids(self._encode(["\n\n"]), "\n\n")], np.int32
+        )
+        self._end_of_turn_ids = np.array([eot_id], np.int32)
 
     @classmethod
-    def of(cls, markers: Markers, text: MarkedText | None) -> Llama3Frame | None:
-        """Return the frame, or None if the tokenizer lacks one of its tokens."""
-        if text is None or not markers.ids.keys() >= {*cls.NAMES}:
+    def from_markers(
+        cls, markers: Markers, piece_tokenizer: PiecewiseTokenizer | None
+    ) -> Llama3Frame | None:
+        """Build the fast path, or return None if the tokenizer does not support it.
+
+        It needs Llama-3's three special tokens and piecewise tokenization (`piece_tokenizer`).
+        """
+        if piece_tokenizer is None or not markers.ids.keys() >= {*cls.SPECIAL_TOKENS}:
             return None
-        return cls(text, *(markers.ids[name] for name in cls.NAMES))
+        return cls(piece_tokenizer, *(markers.ids[name] for name in cls.SPECIAL_TOKENS))
 
     @classmethod
-    def written(cls, chat: Chat) -> str:
+    def render(cls, chat: Chat) -> str:
         """Return the text that the plain Llama-3 template renders, without its BOS."""
-        start, end, eot = cls.NAMES
+        start, end, eot = cls.SPECIAL_TOKENS
         return "".join(f"{start}{m['role']}{end}\n\n{m['content'].strip()}{eot}" for m in chat)
 
     def encode_all(self, chats: Sequence[Chat]) -> list[TemplatedIds | InvalidInput]:
@@ -48,7 +62,7 @@ class Llama3Frame:
         prompts: dict[Hashable, TokenIds] = {}
         results: list[TemplatedIds | InvalidInput] = []
         for chat in chats:
-            key = prompt_key(chat)
+            key = build_prompt_key(chat)
             try:
                 if key not in prompts:
                     prompts[key] = self._assemble(chat[:-1], texts)
@@ -58,9 +72,9 @@ class Llama3Frame:
         return results
 
     def prompt_len(self, ids: TokenIds) -> int:
-        """Return the index after the last header, or 0 if no text follows a header."""
-        headers = np.flatnonzero(ids == self._end[0])
-        split = int(headers[-1]) + len(self._end) if len(headers) else 0
+        """Return the index after the last turn's header, or 0 if no tokens follow a header."""
+        headers = np.flatnonzero(ids == self._header_end_ids[0])
+        split = int(headers[-1]) + len(self._header_end_ids) if len(headers) else 0
         return split if split < len(ids) else 0
 
     def _assemble(self, chat: Chat, texts: dict[str, TokenIds | InvalidInput]) -> TokenIds:
@@ -70,12 +84,20 @@ class Llama3Frame:
                 _require_ids(texts, m["role"]),
                 _require_ids(texts, m["content"].strip()),
             )
-            parts += [self._start, role, self._end, content, self._eot]
+            parts += [
+                self._header_start_ids,
+                role,
+                self._header_end_ids,
+                content,
+                self._end_of_turn_ids,
+            ]
         return np.concatenate(parts)
 
     def _encode(self, texts: Iterable[str]) -> dict[str, TokenIds | InvalidInput]:
-        order = list(texts)
-        return dict(zip(order, self._text.plain(order), strict=True))
+        ordered_texts = list(texts)
+        return dict(
+            zip(ordered_texts, self._piece_tokenizer.encode_plain(ordered_texts), strict=True)
+        )
 
 
 def _require_ids(texts: dict[str, TokenIds | InvalidInput], text: str) -> TokenIds:
@@ -86,13 +108,16 @@ def _require_ids(texts: dict[str, TokenIds | InvalidInput], text: str) -> TokenI
     return ids
 
 
-def rule_probes(source: str) -> Iterator[list[Message]]:
-    """Yield chats that use each string literal of the template as a role and as content."""
+def generate_probe_chats(source: str) -> Iterator[list[Message]]:
+    """Yield test chats that would trigger any special rule in the Jinja template `source`.
+
+    The chats repeat roles, and use each string literal of the template as a role and as content.
+    """
     words = {a or b for a, b in re.findall(r"'([^'\n]+)'|\"([^\"\n]+)\"", source)}
-    answer: Message = {"role": "assistant", "content": "Yes"}
-    yield [answer] * 2 + [{"role": "user", "content": ""}] * 2 + [answer] * 9
+    response: Message = {"role": "assistant", "content": "Yes"}
+    yield [response] * 2 + [{"role": "user", "content": ""}] * 2 + [response] * 9
     for word in sorted(words | {"tool", "ipython", "</think>"}):
-        yield [{"role": "user", "content": "Hi"}, {"role": word, "content": "a"}, answer]
+        yield [{"role": "user", "content": "Hi"}, {"role": word, "content": "a"}, response]
         yield [
             {"role": role, "content": text}
             for role in ("system", "user", "assistant")

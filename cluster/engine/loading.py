@@ -9,11 +9,16 @@ import torch
 
 from cluster.config import EngineConfig
 from cluster.engine import internlm2
-from cluster.engine.adapter_loading import add_adapter, quiet_loading, without_bundled_adapter
+from cluster.engine.adapter_loading import add_adapter, hide_bundled_adapter, silence_loading_logs
 from cluster.engine.checkpoint import load_config
-from cluster.engine.formats import quantization_method, request_dequantization
+from cluster.engine.formats import get_quantization_method, request_dequantization
 from cluster.engine.fp8 import quantizable
-from cluster.engine.head_detection import brings_head, described_head, has_own_head, is_headless
+from cluster.engine.head_detection import (
+    described_head,
+    has_adapter_score,
+    has_own_head,
+    is_headless,
+)
 from cluster.engine.head_loading import load_head
 from cluster.engine.head_loading import saved_tensors as saved_tensors
 from cluster.engine.load_checks import register_classifier as register_classifier
@@ -41,18 +46,18 @@ def load_module(config: EngineConfig, dtype: torch.dtype, device: torch.device) 
     reject_unreadable(config)
     download(config)
     base, head = base_of(config), described_head(config)
-    whole = base or config
+    full_model = base or config
     model_config = load_config(config)
-    is_quantized = bool(quantization_method(model_config))
+    is_quantized = bool(get_quantization_method(model_config))
     if is_quantized:
-        require_dequantizable(config)  # Before the download, this check saw no local files.
+        require_dequantizable(config)  # Repeated, because it needs the downloaded files.
     request_dequantization(model_config)
     try:
-        with quiet_loading(), without_bundled_adapter(whole) as folder:
+        with silence_loading_logs(), hide_bundled_adapter(full_model) as folder:
             module, report = AutoModelForSequenceClassification.from_pretrained(
                 folder,
                 config=model_config,
-                key_mapping=renamings(whole),
+                key_mapping=renamings(full_model),
                 dtype=dtype,
                 device_map={"": device},
                 weights_only=True,
@@ -62,23 +67,24 @@ def load_module(config: EngineConfig, dtype: torch.dtype, device: torch.device) 
                 trust_remote_code=config.trust_remote_code and head is None,
             )
     except (OSError, ValueError, RuntimeError, ImportError) as error:
-        raise ModelRefused(f"model {whole.model!r} cannot be loaded: {error}") from error
+        raise ModelRefused(f"cannot load model {full_model.model!r}: {error}") from error
     if not is_encoder(config) and not hasattr(module, "score"):
         raise ModelRefused(
-            f"{config.model!r} ({model_config.model_type}): this classifier is neither a decoder "
-            "with a `score` head nor a supported encoder. Call it from a reward function"
+            f"cannot load {config.model!r} ({model_config.model_type}): it is neither a decoder "
+            "with a `score` head nor a supported encoder model. Call it from a reward function "
+            "instead"
         )
-    module.config.name_or_path = module.name_or_path = str(folder_of(whole))
+    module.config.name_or_path = module.name_or_path = str(folder_of(full_model))
     if is_quantized:
         unused = report["unexpected_keys"]
         report["unexpected_keys"] = {name for name in unused if not ACTIVATION_SCALES.search(name)}
-    if is_internlm2(whole):
-        fused = saved_tensors(whole, lambda name: name.endswith(internlm2.FUSED))
+    if is_internlm2(full_model):
+        fused = saved_tensors(full_model, lambda name: name.endswith(internlm2.FUSED_QKV_SUFFIX))
         internlm2.split_attention(module, fused, report)
-    if is_headless(config) or (base is not None and brings_head(config) and head is None):
-        reject_missing(whole.model, report, new="score")
+    if is_headless(config) or (base is not None and has_adapter_score(config) and head is None):
+        reject_missing(full_model.model, report, new="score")
     else:
-        require_exact_tensors(whole.model, report, module, head)
+        require_exact_tensors(full_model.model, report, module, head)
     if base is not None or has_bundled_adapter(config):
         add_adapter(module, config)
     if head is not None:
@@ -87,11 +93,15 @@ def load_module(config: EngineConfig, dtype: torch.dtype, device: torch.device) 
 
 
 def check_tensors(config: EngineConfig) -> None:
-    """Run the loader on the meta device, which rejects the same checkpoints and holds no weights.
+    """Check a checkpoint's tensors by loading it on the meta device, which allocates no weights.
 
     A quantized checkpoint is skipped, because dequantization needs the values of its tensors.
+
+    Raises:
+        ModelRefused: `load_module` would reject the checkpoint, or the model does not support
+            `config.quantization`.
     """
-    if not quantization_method(load_config(config)):
+    if not get_quantization_method(load_config(config)):
         module = load_module(config, getattr(torch, config.dtype), torch.device("meta"))
         if config.quantization:
             quantizable(module)
@@ -110,14 +120,15 @@ def load_beside(module: Any, config: EngineConfig, base: EngineConfig) -> Any:
     """
     reject_unfit(config, base)
     weights = {id(tensor): tensor for tensor in (*module.parameters(), *module.buffers())}
-    adapted = copy.deepcopy(module, weights)  # Tensors in the memo are shared.
+    adapted = copy.deepcopy(module, weights)  # deepcopy shares the tensors in its memo.
     head = described_head(config) if has_own_head(config) else None
-    if brings_head(config):
+    if has_adapter_score(config):
         width = module.config.get_text_config().hidden_size
         adapted.score = torch.nn.Linear(width, 1, False, module.device, module.dtype)
     add_adapter(adapted, config)
     for parameter in adapted.parameters():
-        if id(parameter) not in weights:  # Round it as if the base were not upcast yet.
+        # The base may have been upcast to float32. Round the adapter as if it were loaded alone.
+        if id(parameter) not in weights:
             parameter.data = parameter.data.to(getattr(torch, config.dtype))
     if head is not None:
         adapted.score = load_head(head, adapted, config).to(module.device)

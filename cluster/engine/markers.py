@@ -1,4 +1,4 @@
-"""Tokenization of rendered chats in which special tokens that a caller typed stay text.
+"""Tokenization of rendered chats that keeps special tokens inside messages as plain text.
 
 Markers are the added tokens that structure a chat: every special token, and every other added
 token that the template writes (such as `<|start_header_id|>` or `<think>`, which some tokenizers do
@@ -21,83 +21,94 @@ from tokenizers import AddedToken, models, pre_tokenizers
 from cluster.errors import InvalidInput
 from cluster.types import TokenIds
 
-_BLANK = " \t\r\n\u2581"
+_WHITESPACE = " \t\r\n\u2581"
 _NONCE = secrets.token_hex(8)
-"""A random value of this process, which no caller's text can contain."""
+"""A random string that callers cannot guess, which makes placeholders unique."""
 _CONTEXT = f"<context {_NONCE}>"
+"""A dummy token that is put before a piece so that the piece is not tokenized as a text's start."""
 _REASONING_ROLES = ("assistant", "system", "developer")
 """Roles whose messages may contain reasoning markers, which are then tokenized as in Transformers.
 A system message often mentions them to request reasoning."""
 
 
 class Markers:
-    """The markers of one tokenizer.
+    """The markers of one tokenizer: the added tokens that structure a chat.
 
     Whitespace that a vocabulary stores as added tokens, such as Gemma's blank lines, is not a
     marker.
 
     Args:
         tokenizer: The tokenizer.
-        written: Texts that the template produces: its source and rendered chats.
+        template_texts: The chat template's source and chats that it has rendered. An added token
+            that occurs in them is a marker even if it is not flagged as special.
 
     Attributes:
         ids: The id of each marker, by its text.
-        swallow: The markers that strip the whitespace after them.
-        own: The markers around reasoning and tool calls, which a model writes in its own turn.
+        rstrip_markers: The markers that strip the whitespace after them.
+        response_markers: The markers around reasoning and tool calls, which a model generates
+            inside its response.
     """
 
-    def __init__(self, tokenizer: Any, written: Iterable[str]) -> None:
-        texts = list(written)
+    def __init__(self, tokenizer: Any, template_texts: Iterable[str]) -> None:
+        texts = list(template_texts)
         self.ids: dict[str, int] = {}
-        self.swallow: set[str] = set()
+        self.rstrip_markers: set[str] = set()
         for id_, token in tokenizer.added_tokens_decoder.items():
             text = token.content
-            if text.strip(_BLANK) and (token.special or any(text in t for t in texts)):
+            if text.strip(_WHITESPACE) and (token.special or any(text in t for t in texts)):
                 self.ids[text] = id_
                 if token.rstrip:
-                    self.swallow.add(text)
-        self._pattern = self._foreign = _compile_alternatives(self.ids)
-        self.own: frozenset[str] = frozenset()
-        self._hidden = {text: f"<{_NONCE} {id_}>" for text, id_ in self.ids.items()}
-        self._shown = {hidden: text for text, hidden in self._hidden.items()}
+                    self.rstrip_markers.add(text)
+        self._pattern = self._structural_pattern = _compile_alternatives(self.ids)
+        self.response_markers: frozenset[str] = frozenset()
+        self._placeholders = {text: f"<{_NONCE} {id_}>" for text, id_ in self.ids.items()}
+        self._markers_by_placeholder = {hidden: text for text, hidden in self._placeholders.items()}
 
-    def learn_own(self, turns: str, answer: str) -> None:
-        """Find the markers that a model writes itself.
+    def detect_response_markers(self, plain_chats: str, rich_chats: str) -> None:
+        """Set `response_markers` to the reasoning markers and those that only responses contain.
 
         Args:
-            turns: Rendered chats without reasoning or tools.
-            answer: Rendered chats with both.
+            plain_chats: Rendered chats without reasoning or tool calls.
+            rich_chats: Rendered chats whose responses have reasoning and tool calls.
         """
-        thoughts = {text for text in self.ids if "think" in text.lower()}
-        self.own = frozenset(thoughts | {t for t in self.ids if t in answer and t not in turns})
-        self._foreign = _compile_alternatives(self.ids.keys() - self.own)
+        reasoning = {text for text in self.ids if "think" in text.lower()}
+        self.response_markers = frozenset(
+            reasoning | {t for t in self.ids if t in rich_chats and t not in plain_chats}
+        )
+        self._structural_pattern = _compile_alternatives(self.ids.keys() - self.response_markers)
 
-    def typed(self, value: Any, role: str = "") -> str | None:
-        """Return the first marker in a text or JSON value that `role` may not write."""
+    def find_forbidden(self, value: Any, role: str = "") -> str | None:
+        """Return the first marker in a text or JSON value that is not allowed for `role`."""
         if isinstance(value, str):
-            match = self._forbidden_for(role).search(value)
+            match = self._get_forbidden_pattern(role).search(value)
             return match.group() if match else None
         if isinstance(value, Mapping):
             value = [*value, *value.values()]
         if isinstance(value, list | tuple):
-            return next((marker for part in value if (marker := self.typed(part, role))), None)
+            return next(
+                (marker for part in value if (marker := self.find_forbidden(part, role))), None
+            )
         return None
 
     def hide(self, value: Any, role: str = "") -> Any:
-        """Replace the markers that `role` may not write with unique placeholders."""
+        """Replace each marker that is not allowed for `role` with a unique placeholder."""
         if isinstance(value, str):
-            return self._forbidden_for(role).sub(lambda match: self._hidden[match.group()], value)
+            return self._get_forbidden_pattern(role).sub(
+                lambda match: self._placeholders[match.group()], value
+            )
         if isinstance(value, Mapping):
             return {self.hide(key, role): self.hide(part, role) for key, part in value.items()}
         if isinstance(value, list | tuple):
             return [self.hide(part, role) for part in value]
         return value
 
-    def show(self, text: str) -> str:
-        """Restore the markers that `hide` replaced."""
-        return re.sub(rf"<{_NONCE} \d+>", lambda match: self._shown[match.group()], text)
+    def restore(self, text: str) -> str:
+        """Restore the markers that `hide` replaced with placeholders."""
+        return re.sub(
+            rf"<{_NONCE} \d+>", lambda match: self._markers_by_placeholder[match.group()], text
+        )
 
-    def last(self, text: str) -> int:
+    def find_last(self, text: str) -> int:
         """Return the index at which the last marker of `text` starts, or 0 if there is none."""
         start = 0
         for match in self._pattern.finditer(text):
@@ -108,12 +119,13 @@ class Markers:
         """Split into alternating texts and markers. The first and last items are texts."""
         return self._pattern.split(text)
 
-    def _forbidden_for(self, role: str) -> re.Pattern[str]:
-        return self._foreign if role in _REASONING_ROLES else self._pattern
+    def _get_forbidden_pattern(self, role: str) -> re.Pattern[str]:
+        """Return the pattern of the markers that must stay plain text in a message of `role`."""
+        return self._structural_pattern if role in _REASONING_ROLES else self._pattern
 
 
-class MarkedText:
-    """Tokenizes rendered text: markers become their ids, and everything else is plain text.
+class PiecewiseTokenizer:
+    """Tokenizes a rendered chat piece by piece: markers become their ids, and the rest is text.
 
     Attributes:
         prefix_len: 1 if the tokenizer puts a space before the first word of a text, else 0.
@@ -126,46 +138,51 @@ class MarkedText:
         backend = getattr(tokenizer, "backend_tokenizer", None)
         added = tokenizer.added_tokens_decoder.values()
         if backend is None or any(t.lstrip for t in added if t.content in markers.ids):
-            raise ValueError("the pieces of this tokenizer's text depend on each other")
+            raise ValueError(
+                "piecewise tokenization requires a fast tokenizer whose special tokens do not "
+                "strip the whitespace before them"
+            )
         self._markers = markers
         self._ids = {m: np.array([id_], np.int32) for m, id_ in markers.ids.items()}
         self._is_marker = np.zeros(max([len(tokenizer), *markers.ids.values()]) + 2, np.bool_)
         self._is_marker[list(markers.ids.values())] = True
         if tokenizer.unk_token_id is not None:
             self._is_marker[tokenizer.unk_token_id] = False  # Any unknown character maps to it.
-        self._backend = _without_markers(backend, added, markers)
-        self._spaces_separate = _spaces_separate(self._backend)
+        self._backend = _copy_without_markers(backend, added, markers)
+        self._can_split_at_spaces = _can_split_at_spaces(self._backend)
         prefixed = self._backend.encode("a", add_special_tokens=False).tokens[0].startswith("▁")
         self.prefix_len = 1 if prefixed else 0
 
     def encode(
-        self, texts: Sequence[str], read: Callable[[str], str] = lambda piece: piece
+        self, texts: Sequence[str], transform: Callable[[str], str] = lambda piece: piece
     ) -> list[TokenIds | InvalidInput]:
         """Return the ids of each text. Each distinct piece is tokenized once.
 
-        A piece that still becomes a marker, for example through Unicode normalization, is rejected.
+        A piece is the text between two markers. If a piece is still tokenized as a marker, for
+        example after Unicode normalization, the result for that text is InvalidInput.
 
         Args:
             texts: Rendered chats.
-            read: A function that is applied to each piece before it is tokenized.
+            transform: A function that is applied to each piece before it is tokenized.
         """
         split_texts = [self._markers.split(text) for text in texts]
         pieces: dict[tuple[str, bool], TokenIds] = {}
         for parts in split_texts:
             for i in range(0, len(parts), 2):
-                parts[i] = read(parts[i])
-                if i and parts[i - 1] in self._markers.swallow:
+                parts[i] = transform(parts[i])
+                if i and parts[i - 1] in self._markers.rstrip_markers:
                     parts[i] = parts[i].lstrip()
                 pieces[parts[i], i == 0] = np.zeros(0, np.int32)
         self._tokenize(pieces)
         return [self._assemble(parts, pieces) for parts in split_texts]
 
-    def last_space(self, text: str) -> int:
-        """Return the index of the last single space at which the ids can be split, or 0.
+    def find_last_split(self, text: str) -> int:
+        """Return the index of the last space at which splitting `text` keeps its ids, or 0.
 
-        The rest is then tokenized as a separate text, without its first `prefix_len` characters.
+        The caller must tokenize the second part without its first `prefix_len` characters, because
+        the tokenizer adds that space again.
         """
-        if not self._spaces_separate:
+        if not self._can_split_at_spaces:
             return 0
         end = len(text) - 1  # A character must follow, to show that the space is a single one.
         while (end := text.rfind(" ", 1, max(end, 0))) > 0:
@@ -173,17 +190,17 @@ class MarkedText:
                 return end
         return 0
 
-    def plain(self, texts: Sequence[str]) -> list[TokenIds | InvalidInput]:
-        """Return the ids of texts that follow a marker. Markers inside them stay text."""
+    def encode_plain(self, texts: Sequence[str]) -> list[TokenIds | InvalidInput]:
+        """Tokenize each text as if it followed a marker, with any marker in it as plain text."""
         pieces = {(text, False): np.zeros(0, np.int32) for text in texts}
         self._tokenize(pieces)
         return [self._reject_markers(pieces[text, False]) for text in texts]
 
     def _tokenize(self, pieces: dict[tuple[str, bool], TokenIds]) -> None:
-        """Fill in the ids of `pieces`.
+        """Fill in the ids of `pieces`, whose keys are (text, whether it starts the chat).
 
-        A piece after a marker gets the prefix `_CONTEXT`, so that it is not treated as a text's
-        start.
+        A piece after a marker gets the prefix `_CONTEXT`, so that the tokenizer does not treat it
+        as the start of a text.
         """
         order = [key for key in pieces if key[0]]
         texts = [piece if first else _CONTEXT + piece for piece, first in order]
@@ -206,13 +223,13 @@ class MarkedText:
         if not self._is_marker[piece].any():
             return piece
         return InvalidInput(
-            "a message contains text that this tokenizer reads as one of the template's tokens; "
-            "remove it, or send token ids"
+            "a message contains text that the tokenizer converts to one of the chat template's "
+            "special tokens; remove that text, or send token ids"
         ).blame_sample()
 
 
-def _spaces_separate(backend: Any) -> bool:
-    """Return whether no token crosses the start of a word, as in SentencePiece's BPE.
+def _can_split_at_spaces(backend: Any) -> bool:
+    """Return whether the tokenizer is a SentencePiece BPE in which no token spans two words.
 
     Merges on the two sides of a space are then independent, so text can be split there.
     """
@@ -229,8 +246,8 @@ def _spaces_separate(backend: Any) -> bool:
     return not any("▁" in token.lstrip("▁") for token in state["model"]["vocab"])
 
 
-def _without_markers(backend: Any, added: Iterable[Any], markers: Markers) -> Any:
-    """Return a copy of the backend that reads all markers, special or not, as text."""
+def _copy_without_markers(backend: Any, added: Iterable[Any], markers: Markers) -> Any:
+    """Return a copy of the Rust tokenizer that tokenizes all markers as plain text."""
     copied = type(backend).from_str(backend.to_str())
     copied.no_truncation()
     copied.no_padding()

@@ -1,4 +1,4 @@
-"""The files of a checkpoint: its folder, its download, and the base of an adapter.
+"""The files of a checkpoint: its folder, its download, and the base model of an adapter.
 
 A model is a local folder, a built-in model or a Hub snapshot. Nothing here loads weights.
 """
@@ -16,10 +16,11 @@ from typing import Any
 from cluster.config import EngineConfig, split_revision
 from cluster.engine import hub
 from cluster.engine.formats import ENCODER_TYPES
-from cluster.engine.tensor_files import weight_names
+from cluster.engine.tensor_files import list_weight_names
 from cluster.errors import ConfigError, ModelRefused
 
 EMBEDDED = ("tiny",)
+"""The names of the built-in models, which ship with the package."""
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 
@@ -35,7 +36,9 @@ def reject_unreachable(config: EngineConfig) -> None:
 
 
 def fetch(config: EngineConfig) -> EngineConfig:
-    """Download the model, its adapters and its base, unless they are local already.
+    """Pin the Hub revisions in `config`, and download the weights that are not local yet.
+
+    This covers the model, its adapters, and its base model if the model is itself an adapter.
 
     Returns:
         `config` with every Hub revision replaced by its commit.
@@ -50,61 +53,73 @@ def fetch(config: EngineConfig) -> EngineConfig:
 
 def download(config: EngineConfig) -> None:
     """Download the weights of the model, or of an adapter's base, unless they are local."""
-    if snapshot := snapshot_of(base_of(config) or config):
+    if snapshot := resolve_snapshot(base_of(config) or config):
         hub.download_weights(snapshot)
 
 
 def pin(config: EngineConfig) -> EngineConfig:
     """Replace every Hub revision in `config` by its current commit. No weights are downloaded.
 
-    A chat template file is replaced by its content, which clients on other machines need.
+    The path of a chat template file is replaced by the file's content, because clients on other
+    machines cannot read the path.
     """
     if config.chat_template:
         config = replace(config, chat_template=read_chat_template(config.chat_template))
-    if snapshot := snapshot_of(config, refresh=True):
+    if snapshot := resolve_snapshot(config, refresh=True):
         config = replace(config, revision=snapshot.commit)
     if base := base_of(config):
         require_base(config, base, refresh=True)
     adapters = dict(config.adapters)
     for name, adapter in adapter_configs(config).items():
-        with suppress(ModelRefused):  # Loading the adapter reports this, unless it is loaded.
-            if snapshot := snapshot_of(adapter, refresh=True):
+        # A missing adapter is reported when it is loaded. One that is already loaded keeps working.
+        with suppress(ModelRefused):
+            if snapshot := resolve_snapshot(adapter, refresh=True):
                 adapters[name] = f"{adapter.model}@{snapshot.commit}"
     return replace(config, adapters=adapters)
 
 
 def weight_files(config: EngineConfig) -> list[Path]:
-    """Return the weight files of `config.model`, or none if they are not fully downloaded."""
+    """Return the weight files of `config.model`, or [] if they are not fully downloaded.
+
+    For an adapter, the result includes the weight files of its base model.
+
+    Raises:
+        ModelRefused: A local folder lacks a shard that its index lists.
+    """
     if base := base_of(config):
         base_files = weight_files(base)
-        return [*base_files, adapter_weights(config)] if base_files else []
-    snapshot, folder = snapshot_of(config), folder_of(config)
-    if snapshot and snapshot.missing_weights():
+        return [*base_files, find_adapter_weights(config)] if base_files else []
+    snapshot, folder = resolve_snapshot(config), folder_of(config)
+    if snapshot and snapshot.list_missing_weights():
         return []
-    paths = [folder / name for name in weight_names(folder)]
+    paths = [folder / name for name in list_weight_names(folder)]
     if absent := [path.name for path in paths if not path.exists()]:
-        raise ModelRefused(f"{config.model!r} lacks {some(absent)}; copy the whole checkpoint")
+        raise ModelRefused(
+            f"the checkpoint {config.model!r} lacks {format_names(absent)}; copy or download all "
+            "of its weight files"
+        )
     return paths
 
 
 def require_weights(config: EngineConfig) -> None:
     """Raise ModelRefused unless weights in a supported format are local or can be downloaded."""
     config = base_of(config) or config
-    snapshot = snapshot_of(config)
-    if weight_names(folder_of(config), snapshot.sizes if snapshot else None):
+    snapshot = resolve_snapshot(config)
+    if list_weight_names(folder_of(config), snapshot.sizes if snapshot else None):
         return
     if has_bundled_adapter(config):
         raise ModelRefused(
-            f"{config.model!r} has a config.json and an adapter, but no weights of a whole model. "
-            "To load it as an adapter of its base, remove config.json from a copy of the folder"
+            f"{config.model!r} has a config.json and an adapter, but no full model weights. To "
+            "load it as an adapter of its base model, remove config.json from a copy of the folder"
         )
     if snapshot and not snapshot.sizes:
         raise ModelRefused(
-            f"the cached copy of {config.model!r} has no weights; load it once with Hub access"
+            f"the cached copy of {config.model!r} has no weights, and the Hub is unavailable; load "
+            "the model once with access to the Hub"
         )
     raise ModelRefused(
-        f"{config.model!r} has no weights in model.safetensors or pytorch_model.bin, whole or "
-        "sharded with an index; save the model with save_pretrained"
+        f"{config.model!r} has no weights: expected model.safetensors, pytorch_model.bin, or an "
+        "index of their shards; save the model with save_pretrained"
     )
 
 
@@ -114,7 +129,11 @@ def is_encoder(config: EngineConfig) -> bool:
 
 
 def read_chat_template(setting: str) -> str:
-    """Return the Jinja source that the `chat_template` setting contains or names."""
+    """Return the Jinja source of a `chat_template` setting, which is source text or a file path.
+
+    Raises:
+        ConfigError: The file cannot be read or is not a Jinja template.
+    """
     if "{{" in setting:
         return setting
     try:
@@ -125,13 +144,16 @@ def read_chat_template(setting: str) -> str:
             f"({error}); correct the path or the file's encoding"
         ) from None
     if "{{" not in source or setting.endswith(".json"):
-        raise ConfigError(f"{setting} is not a Jinja template; save only the template in the file")
+        raise ConfigError(
+            f"the chat_template file {setting} is not a Jinja template; the file must contain only "
+            "the template's source, not JSON"
+        )
     return source
 
 
 def config_json(config: EngineConfig) -> dict[str, Any]:
-    """Return the content of config.json, which is empty for an adapter."""
-    path = file_of(config, "config.json")
+    """Return the parsed config.json of `config.model`, or {} if it has none, as adapters do."""
+    path = find_file(config, "config.json")
     return _read_json_object(path) if path else {}
 
 
@@ -142,39 +164,41 @@ def _read_json_object(path: Path) -> dict[str, Any]:
         raise ModelRefused(f"{path} is not a JSON object ({error}); correct the file") from None
 
 
-def some(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str]) -> str:
     """Join the first three of `names` and count the others, for an error message."""
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     return ", ".join(names[:3]) + more
 
 
 def folder_of(config: EngineConfig) -> Path:
-    """Return the local folder of `config.model`. A Hub model has its weights there after `fetch`.
+    """Return the local folder of `config.model`, which for a Hub model is in the Hub's cache.
+
+    The folder of a Hub model may lack the weights until `fetch` has been called.
 
     Raises:
         ModelRefused: The model cannot be found.
     """
-    snapshot = snapshot_of(config)
+    snapshot = resolve_snapshot(config)
     return snapshot.folder if snapshot else Path(locate(config.model))
 
 
-def snapshot_of(config: EngineConfig, refresh: bool = False) -> hub.Snapshot | None:
+def resolve_snapshot(config: EngineConfig, refresh: bool = False) -> hub.Snapshot | None:
     """Return the Hub snapshot of `config.model`, or None for a local folder."""
     if Path(locate(config.model)).is_dir():
         return None
     if config.model.startswith(("/", ".", "~")) or config.model.count("/") > 1:
         raise ModelRefused(
-            f"model {config.model!r} is not on this machine: there is no such folder. Name a local "
-            "folder or a Hub model (owner/name)"
+            f"model {config.model!r} is not on this machine: the folder does not exist. Specify a "
+            "local folder or a Hub model (owner/name)"
         )
     return hub.resolve(config.model, config.revision, refresh)
 
 
 def base_of(config: EngineConfig) -> EngineConfig | None:
-    """Return the base model of the adapter `config.model`, or None for a whole model."""
-    if file_of(config, "config.json"):
+    """Return the config of the base model if `config.model` is an adapter, or else None."""
+    if find_file(config, "config.json"):
         return None
-    path = file_of(config, ADAPTER_CONFIG)
+    path = find_file(config, ADAPTER_CONFIG)
     if path is None:
         return None
     fields = _read_json_object(path)
@@ -188,23 +212,23 @@ def base_of(config: EngineConfig) -> EngineConfig | None:
 
 
 def has_bundled_adapter(config: EngineConfig) -> bool:
-    """Return whether a whole model's folder also has an adapter, which Transformers applies."""
-    return bool(file_of(config, "config.json") and file_of(config, ADAPTER_CONFIG))
+    """Return whether a full model's folder also contains an adapter, which Transformers applies."""
+    return bool(find_file(config, "config.json") and find_file(config, ADAPTER_CONFIG))
 
 
 def require_base(adapter: EngineConfig, base: EngineConfig, refresh: bool = False) -> None:
-    """Raise ModelRefused, naming the adapter, if its base cannot be found."""
+    """Raise ModelRefused if `base`, the base model of `adapter`, cannot be found."""
     try:
-        snapshot_of(base, refresh)
+        resolve_snapshot(base, refresh)
     except ModelRefused as error:
         raise ModelRefused(
-            f"the base of the adapter {adapter.model!r} (base_model_name_or_path in its "
-            f"{ADAPTER_CONFIG}) cannot be opened: {error.message}"
+            f"cannot find the base model of the adapter {adapter.model!r} (base_model_name_or_path "
+            f"in its {ADAPTER_CONFIG}): {error.message}"
         ) from error
 
 
 def adapter_configs(config: EngineConfig) -> dict[str, EngineConfig]:
-    """Return a standalone config for each of `config.adapters`."""
+    """Return a config for each of `config.adapters`, by name, with that adapter as its `model`."""
     standalone = replace(config, revision=None, adapters={}, head=None)
     return {
         name: replace(standalone, **split_revision(location))
@@ -212,9 +236,9 @@ def adapter_configs(config: EngineConfig) -> dict[str, EngineConfig]:
     }
 
 
-def adapter_weights(config: EngineConfig) -> Path:
+def find_adapter_weights(config: EngineConfig) -> Path:
     """Return the weight file of an adapter. Raises ModelRefused if there is none."""
-    path = file_of(config, ADAPTER_WEIGHTS) or file_of(config, "adapter_model.bin")
+    path = find_file(config, ADAPTER_WEIGHTS) or find_file(config, "adapter_model.bin")
     if path is None:
         raise ModelRefused(
             f"the adapter {config.model!r} has no {ADAPTER_WEIGHTS}; save it again with PEFT's "
@@ -225,17 +249,20 @@ def adapter_weights(config: EngineConfig) -> Path:
 
 def has_tokenizer_file(config: EngineConfig) -> bool:
     """Return whether there is a tokenizer.json, which loads without custom code."""
-    return file_of(config, "tokenizer.json") is not None
+    return find_file(config, "tokenizer.json") is not None
 
 
-def tokenizer_of(config: EngineConfig) -> EngineConfig:
-    """Return the model whose tokenizer to load. An adapter without one uses its base's."""
+def select_tokenizer_source(config: EngineConfig) -> EngineConfig:
+    """Return `config`, or its base model's config if it is an adapter without a tokenizer."""
     base = base_of(config)
-    return config if base is None or file_of(config, "tokenizer_config.json") else base
+    return config if base is None or find_file(config, "tokenizer_config.json") else base
 
 
-def file_of(config: EngineConfig, name: str) -> Path | None:
-    """Return a config, tokenizer, adapter or head file of `config.model`, if it has that file."""
+def find_file(config: EngineConfig, name: str) -> Path | None:
+    """Return the path of the file `name` in the folder of `config.model`, or None if absent.
+
+    Use this only for config, tokenizer, adapter and head files, which are always downloaded.
+    """
     try:
         path = folder_of(config) / name
     except ModelRefused:  # An adapter may name its base by a path on another machine.

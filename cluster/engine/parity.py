@@ -1,12 +1,12 @@
 """The parity check (`verify`), which compares the engine with plain Transformers on fixed chats.
 
-The reference is loaded separately and freed before the engine loads, so the two share no weights,
-ids or batch. The engine gets all chats in one call. Token ids must be equal, and rewards may differ
-by at most `bound_ulp`.
+The Transformers reference is loaded separately and freed before the engine loads, so the two share
+no weights, ids or batch. The engine gets all chats in one call. Token ids must be equal, and
+rewards may differ by at most `bound_ulp` ulp (units in the last place of the weights' dtype).
 
-Rounding in bfloat16 hides faults of several ulp, so a packed engine is also compared in float32,
-with a bound of 2^-14 of the largest reward. That comparison uses the checkpoint's weights. If they
-do not fit in memory, it is skipped and the report gives the reason.
+Rounding in bfloat16 hides errors of several ulp, so the two are also compared in float32, with a
+bound of 2^-14 of the largest reward. If the float32 weights do not fit in memory, that comparison
+is skipped and the report gives the reason.
 """
 
 from __future__ import annotations
@@ -39,21 +39,25 @@ from cluster.types import Chat, ChatWithTools, Encoding, ModelInfo, Score, Store
 
 SIGNIFICANT_BITS = {"bfloat16": 8, "float16": 11, "float32": 24}
 NOISE_ULP = {"bfloat16": 16.0, "float16": 16.0, "float32": 512.0}
-"""The difference allowed when kernels or precision differ. In bfloat16, random Llamas of 4 to 32
-layers are 11 ulp from their own float32 reward. In float32, trained weights are noisier than random
-ones: for SmolLM2-135M, two attention kernels of Transformers differ by 72 ulp."""
+"""The largest allowed reward difference for each dtype, in ulp, when kernels or precision differ.
+In bfloat16, random Llamas of 4 to 32 layers are 11 ulp from their own float32 reward. In float32,
+trained weights are noisier than random ones: for SmolLM2-135M, two attention kernels of
+Transformers differ by 72 ulp."""
 QUANTIZED_SHARE = 0.5
-"""The largest root-mean-square change that quantization may cause, in standard deviations of the
-rewards. At this noise, one in seven pairs of unrelated chats changes its order, so the limit
-detects a broken model and does not certify a good one."""
+"""The largest root-mean-square change in rewards that quantization may cause, in standard
+deviations of the rewards. At this limit, one in seven pairs of unrelated chats is ranked
+differently, so the check detects a broken model but does not certify a good one."""
 GIB = 2**30
 
 
 @dataclass(frozen=True, slots=True)
 class VerifyRow:
-    """One chat, scored by the reference and by the engine.
+    """One test chat, scored by the Transformers reference and by the engine.
 
     Attributes:
+        name: The name of the test chat.
+        n_tokens: The chat's length in the reference's tokenization.
+        same_ids: Whether the engine's token ids equal the reference's.
         pipeline: The reference's reward.
         engine: The engine's reward.
         problem: Why the chat was not scored. If it is set, both rewards are NaN.
@@ -68,12 +72,18 @@ class VerifyRow:
 
     @property
     def difference(self) -> float:
+        """The engine's reward minus the reference's."""
         return self.engine - self.pipeline
 
 
 @dataclass(frozen=True, slots=True)
 class QuantizationCost:
-    """A comparison of the quantized engine with the unquantized reference."""
+    """A comparison of the quantized engine with the unquantized Transformers reference.
+
+    Attributes:
+        name: The quantization method, such as `fp8`.
+        rows: The chats that were compared.
+    """
 
     name: str
     rows: tuple[VerifyRow, ...]
@@ -81,19 +91,24 @@ class QuantizationCost:
     @property
     def share(self) -> float:
         """The root-mean-square difference, in standard deviations of the reference rewards."""
-        moved = math.sqrt(fmean(row.difference**2 for row in self.rows))
+        rms_difference = math.sqrt(fmean(row.difference**2 for row in self.rows))
         spread = float(np.std([row.pipeline for row in self.rows]))
-        return moved / spread if spread else math.inf
+        return rms_difference / spread if spread else math.inf
 
     @property
     def passed(self) -> bool:
+        """Whether `share` is at most 0.5 standard deviations."""
         return self.share <= QUANTIZED_SHARE
 
     @property
     def summary(self) -> str:
+        """A sentence on how much quantization changes the rewards and the ranking of chats."""
         if failed := next((row for row in self.rows if row.problem), None):
-            return f"{self.name} does not score {failed.name!r}: {failed.problem}"
-        kept = [
+            return (
+                f"the {self.name} model failed to score the test chat {failed.name!r}: "
+                f"{failed.problem}"
+            )
+        same_order = [
             (a.pipeline - b.pipeline) * (a.engine - b.engine) > 0
             for a, b in combinations(self.rows, 2)
             if a.pipeline != b.pipeline
@@ -101,8 +116,8 @@ class QuantizationCost:
         largest = max(abs(row.difference) for row in self.rows)
         return (
             f"{self.name} moves rewards by {self.share:.1%} of their standard deviation (root mean "
-            f"square; allowed {QUANTIZED_SHARE:.0%}) and by at most {largest:.3g}; {sum(kept)} of "
-            f"{len(kept)} pairs of chats keep their order"
+            f"square; allowed {QUANTIZED_SHARE:.0%}) and by at most {largest:.3g}; "
+            f"{sum(same_order)} of {len(same_order)} pairs of chats keep their order"
         )
 
 
@@ -111,16 +126,17 @@ class VerifyReport(Stored):
     """The result of `verify`.
 
     Attributes:
-        info: The engine that was checked.
+        info: The model and settings of the engine that was checked.
         rows: The chats that were compared.
         skipped: The chats that the model does not accept, with the reasons.
         bound_ulp: The largest allowed difference, in units of `ulp`.
-        float32: The same comparison in float32. It is None if this comparison is already exact, or
-            if it was skipped.
+        float32: The report of the same comparison in float32. It is None with `reference` numerics
+            or float32 weights, or if the comparison was skipped.
         no_float32: Why the float32 comparison was skipped.
         quantized: The effect of the config's quantization. All other fields describe the
             unquantized model.
-        recipes: How the reference tokenized, and what other published recipes give.
+        recipes: Sentences that state how the reference tokenized the chats, and how much other
+            published ways of tokenizing would change the rewards.
     """
 
     info: ModelInfo
@@ -134,12 +150,13 @@ class VerifyReport(Stored):
 
     @property
     def ulp(self) -> float:
-        """The spacing of the weights' dtype at the largest reference reward."""
+        """One unit in the last place of the weights' dtype, at the largest reference reward."""
         largest = max((abs(row.pipeline) for row in self._scored), default=0.0)
         return math.ldexp(1.0, math.frexp(largest)[1] - SIGNIFICANT_BITS[self.info.dtype])
 
     @property
     def max_difference(self) -> float:
+        """The largest absolute difference between the engine's and the reference's rewards."""
         return max((abs(row.difference) for row in self._scored), default=0.0)
 
     @property
@@ -153,9 +170,10 @@ class VerifyReport(Stored):
 
     @property
     def rounding(self) -> tuple[float, float] | None:
-        """The largest distances of the reference and the engine from the float32 reference.
+        """The largest rounding errors (reference, engine), or None without a float32 comparison.
 
-        Each rounds differently, and a mixture of experts may then select different experts.
+        Both are measured against the reference's float32 rewards. The two round differently, which
+        in a mixture of experts can even select different experts.
         """
         if self.float32 is None or not self._scored:
             return None
@@ -168,7 +186,7 @@ class VerifyReport(Stored):
 
     @property
     def _is_close(self) -> bool:
-        """Whether the engine is close to the reference, or at least as close to float32."""
+        """Whether the engine is within the bound, or rounds no worse than the reference."""
         if self.max_difference <= self.bound_ulp * self.ulp:
             return True
         return self.rounding is not None and self.rounding[1] <= max(
@@ -186,7 +204,7 @@ class VerifyReport(Stored):
 
     @property
     def findings(self) -> list[str]:
-        """One sentence each for `summary`, the recipes, float32 and the forward path."""
+        """The lines of the printed report: differences, tokenization and the forward pass used."""
         lines = [self.summary, *self.recipes]
         if self.float32 is not None:
             lines.append(f"in float32: {self.float32.summary}")
@@ -241,28 +259,39 @@ def verify(config: EngineConfig) -> VerifyReport:
         return report
     attention = "auto" if config.attention == "varlen" else config.attention
     in_float32 = replace(config, dtype="float32", compute="model", attention=attention)
-    need, free = weight_bytes(in_float32), free_bytes(report.info.device)
-    if need is not None and need > free:
-        reason = f"its weights need {need / GIB:.1f} GiB and {free / GIB:.1f} GiB are free"
+    needed_bytes, available_bytes = weight_bytes(in_float32), free_bytes(report.info.device)
+    if needed_bytes is not None and needed_bytes > available_bytes:
+        reason = (
+            f"the float32 weights need {needed_bytes / GIB:.1f} GiB, but only "
+            f"{available_bytes / GIB:.1f} GiB are free"
+        )
         return replace(report, no_float32=reason)
     return replace(report, float32=_compare(in_float32))
 
 
 def _verify_quantized(config: EngineConfig, name: str) -> VerifyReport:
-    """Apply the usual bounds without quantization, whose noise would hide faults."""
-    plain, device = replace(config, quantization=None), resolve_device(config.device)
-    need, free = weight_bytes(replace(plain, tensor_parallel=1)), free_bytes(str(device))
-    if need is not None and need > free:
+    """Verify the unquantized model, and measure the effect of quantization separately.
+
+    Quantization noise would hide the errors that the usual bounds detect.
+    """
+    unquantized, device = replace(config, quantization=None), resolve_device(config.device)
+    needed_bytes, available_bytes = (
+        weight_bytes(replace(unquantized, tensor_parallel=1)),
+        free_bytes(str(device)),
+    )
+    if needed_bytes is not None and needed_bytes > available_bytes:
         raise ModelRefused(
-            f"{name} is compared with the weights in {config.dtype}, which need {need / GIB:.1f} "
-            f"GiB, and {free / GIB:.1f} GiB are free on {device}. Verify on a device with more "
-            "memory, such as --device cpu, and serve without verify_at_start"
+            f"cannot verify {name} quantization: the unquantized {config.dtype} reference needs "
+            f"{needed_bytes / GIB:.1f} GiB, but only {available_bytes / GIB:.1f} GiB are free on "
+            f"{device}. Verify on a device with more memory, such as --device cpu, and serve "
+            "without verify_at_start"
         )
     rows = _compare(config).rows
-    return replace(verify(plain), quantized=QuantizationCost(name, rows) if rows else None)
+    return replace(verify(unquantized), quantized=QuantizationCost(name, rows) if rows else None)
 
 
 def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
+    """Score the test chats with the reference and then with the engine, and build the report."""
     chats = [(name, _mark_steps(chat, described_head(config))) for name, chat in CHATS]
     expected, recipes = _run_reference(config, [chat for _, chat in chats], other_recipes)
     gc.collect()  # The reference's weights must be gone before the engine loads its own.
@@ -291,7 +320,12 @@ def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
 def _run_reference(
     config: EngineConfig, chats: Sequence[Chat | ChatWithTools], other_recipes: bool
 ) -> tuple[list[PipelineReward | NotScored], tuple[str, ...]]:
-    """Score `chats` by the valid recipe that is closest to the engine's ids, and describe how."""
+    """Score `chats` with Transformers, by the valid `Recipe` closest to the engine's ids.
+
+    Returns:
+        The result for each chat, and sentences for the report: which recipe was used and, if
+        `other_recipes` is set, how much the other recipes would change the rewards.
+    """
     encoder = ChatEncoder.load(config)
     engine_ids = [
         tuple(encoding.input_ids.tolist()) if isinstance(encoding, Encoding) else None
@@ -301,11 +335,11 @@ def _run_reference(
 
     def count_matches(recipe: Recipe) -> int:
         reference.recipe = recipe
-        return sum(reference.input_ids(c) == ids for c, ids in zip(chats, engine_ids, strict=True))
+        return sum(reference.encode(c) == ids for c, ids in zip(chats, engine_ids, strict=True))
 
-    chosen = reference.recipe = max(reference.valid_recipes(chats), key=count_matches)
+    chosen = reference.recipe = max(reference.list_valid_recipes(chats), key=count_matches)
     progress.log.info("Scoring %d chats with Transformers in %s.", len(chats), config.dtype)
-    expected = reference.rewards(chats)
+    expected = reference.score_all(chats)
     notes = [f"the reference tokenizes with {chosen}"]
     for recipe, policy in ((Recipe.TEMPLATE, "template"), (Recipe.FSFAIRX, "strip")):
         unsupported = is_encoder(config) and recipe is Recipe.FSFAIRX
@@ -316,20 +350,20 @@ def _run_reference(
             abs(other.reward - result.reward)
             for chat, result in zip(chats, expected, strict=True)
             if isinstance(result, PipelineReward)
-            and reference.input_ids(chat) != result.input_ids
+            and reference.encode(chat) != result.input_ids
             and isinstance(other := reference.reward(chat), PipelineReward)
         ]
         if differences:
             notes.append(
-                f"{recipe} gives other ids for {len(differences)} chats, and rewards that differ "
-                f"by up to {max(differences):.3g}; if the model was trained that way, use --bos "
-                f"{policy}"
+                f"{recipe} gives different token ids for {len(differences)} chats, and rewards "
+                f"that differ by up to {max(differences):.3g}; if the model was trained that way, "
+                f"use --bos {policy}"
             )
     return expected, tuple(notes)
 
 
 def _mark_steps(chat: Chat | ChatWithTools, head: Head | None) -> Chat | ChatWithTools:
-    """Return `chat` with each response marked as one step, if the head scores steps."""
+    """Append the step token to each response of `chat`, if `head` scores steps and needs one."""
     if head is None or not head.step_ending:
         return chat
     if isinstance(chat, ChatWithTools):
@@ -343,13 +377,13 @@ def _mark_steps(chat: Chat | ChatWithTools, head: Head | None) -> Chat | ChatWit
 
 
 def require_parity(config: EngineConfig) -> VerifyReport:
-    """Run `verify` at the start of a server, and raise ModelRefused if it fails."""
+    """Run `verify` before a replica starts serving, and raise ModelRefused if it fails."""
     report = verify(config)
     if not report.passed:
         raise ModelRefused(
-            f"the rewards of {config.model!r} differ from the plain pipeline's: "
-            f"{'; '.join(report.findings)}. Compare them chat by chat with `reward-cluster "
-            "verify`, or serve without verify_at_start"
+            f"the engine's rewards for {config.model!r} differ from the plain Transformers "
+            f"pipeline's: {'; '.join(report.findings)}. Run `reward-cluster verify` to compare "
+            "each test chat, or serve without verify_at_start"
         )
     return report
 
@@ -365,6 +399,7 @@ def bound_ulp(info: ModelInfo) -> float:
 
 
 def _describe_forward(info: ModelInfo) -> str:
+    """Return the report's line on which forward pass the engine used."""
     if info.forward == "padded":
         return "scored by the Transformers forward pass, in padded batches of similar length"
     if info.not_packed:
@@ -388,6 +423,6 @@ def _compare_chat(
     if isinstance(score, RewardError):
         return VerifyRow(name, n_tokens, same_ids, problem=score.message)
     if not math.isfinite(expected.reward):
-        problem = f"the pipeline returns {expected.reward}"
+        problem = f"the Transformers reference returned the non-finite reward {expected.reward}"
         return VerifyRow(name, n_tokens, same_ids, problem=problem)
     return VerifyRow(name, n_tokens, same_ids, expected.reward, score.reward)

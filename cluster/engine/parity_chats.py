@@ -5,7 +5,7 @@ from __future__ import annotations
 from cluster.types import Chat, ChatWithTools, Message
 
 
-def _chat(*turns: str, system: str | None = None) -> list[Message]:
+def _build_chat(*turns: str, system: str | None = None) -> list[Message]:
     """Return a chat in which the user and the assistant alternate."""
     roles = ("user", "assistant")
     chat = [Message(role=roles[i % 2], content=turn) for i, turn in enumerate(turns)]
@@ -20,7 +20,7 @@ _STORY = (
     "The ferry left at nine, an hour late, and nobody on the pier could say why. A woman with two "
     "suitcases counted her children again; there were three, as there had been all morning. "
 )
-_THOUGHT = "<think>\n12*3 is 36.\n</think>\n\n36."
+_REASONED_RESPONSE = "<think>\n12*3 is 36.\n</think>\n\n36."
 _TOOL = {
     "type": "function",
     "function": {
@@ -34,45 +34,56 @@ _CALL = {
     "type": "function",
     "function": {"name": "tide_at", "arguments": {"port": "Calais"}},
 }
-_CALLED: list[Message] = [
+_TOOL_CALL_CHAT: list[Message] = [
     Message(role="user", content="Is it high tide in Calais?"),
     Message(role="assistant", content="", tool_calls=[_CALL]),
 ]
 
 CHATS: tuple[tuple[str, Chat | ChatWithTools], ...] = (
-    ("one word", _chat("Hi", "Hello!")),
-    ("sum", _chat("What is 2+2?", "4")),
+    ("one word", _build_chat("Hi", "Hello!")),
+    ("sum", _build_chat("What is 2+2?", "4")),
     (
         "ends on the user",
-        _chat(
+        _build_chat(
             "Hello, how are you?",
             "I'm doing great. How can I help you today?",
             "I'd like to show off how chat templating works!",
         ),
     ),
-    ("system", _chat("Name a noble gas.", "Argon.", system="Answer in one word.")),
-    ("other scripts", _chat("你好 🙂 Как дела?", "Спасибо, хорошо! नमस्ते — ça va ? \u202eabc")),
-    ("spaces to trim", _chat("  What is the capital of Peru? \n", "\n Lima. \n\n")),
+    ("system", _build_chat("Name a noble gas.", "Argon.", system="Answer in one word.")),
+    (
+        "other scripts",
+        _build_chat("你好 🙂 Как дела?", "Спасибо, хорошо! नमस्ते — ça va ? \u202eabc"),
+    ),
+    ("spaces to trim", _build_chat("  What is the capital of Peru? \n", "\n Lima. \n\n")),
     (
         "group, good",
-        _chat(
+        _build_chat(
             _QUESTION,
             "Dear Ms Okafor, the heating in flat 4 has not worked since the 2nd. Please have it "
             "mended by Friday the 20th. I would be glad to let the technician in at any time.",
         ),
     ),
-    ("group, curt", _chat(_QUESTION, "Fix the heating now.")),
-    ("group, off topic", _chat(_QUESTION, "Bananas are rich in potassium and taste of summer.")),
-    ("duplicate", _chat(_QUESTION, "Fix the heating now.")),
+    ("group, curt", _build_chat(_QUESTION, "Fix the heating now.")),
+    (
+        "group, off topic",
+        _build_chat(_QUESTION, "Bananas are rich in potassium and taste of summer."),
+    ),
+    ("duplicate", _build_chat(_QUESTION, "Fix the heating now.")),
     (
         "many turns",
-        _chat(*(f"And what is {n} times {n}?" if n % 2 else f"{n * n - 1}." for n in range(1, 13))),
+        _build_chat(
+            *(f"And what is {n} times {n}?" if n % 2 else f"{n * n - 1}." for n in range(1, 13))
+        ),
     ),
-    ("code", _chat("Reverse a list in Python.", "```python\nitems[::-1]\n```\n\n\tor `reversed`.")),
-    ("long prompt", _chat(_STORY * 12 + "\n\nHow many children are there?", "Three.")),
-    ("long answer", _chat("Tell me a story about a ferry.", _STORY * 16)),
-    ("thought", _chat("What is 12*3?", _THOUGHT)),
-    ("earlier thought", _chat("What is 12*3?", _THOUGHT, "Are you sure?", "Yes.")),
+    (
+        "code",
+        _build_chat("Reverse a list in Python.", "```python\nitems[::-1]\n```\n\n\tor `reversed`."),
+    ),
+    ("long prompt", _build_chat(_STORY * 12 + "\n\nHow many children are there?", "Three.")),
+    ("long answer", _build_chat("Tell me a story about a ferry.", _STORY * 16)),
+    ("thought", _build_chat("What is 12*3?", _REASONED_RESPONSE)),
+    ("earlier thought", _build_chat("What is 12*3?", _REASONED_RESPONSE, "Are you sure?", "Yes.")),
     (
         "thought as a field",
         [
@@ -80,14 +91,17 @@ CHATS: tuple[tuple[str, Chat | ChatWithTools], ...] = (
             Message(role="assistant", content="36.", reasoning_content="12*3 is 36."),
         ],
     ),
-    ("repeated roles", [*_chat("Hi"), *_chat("Are you there?", "Yes."), *_chat("Good.")]),
-    ("empty turns", _chat("", "Hello!", "", "")),
-    ("tool call", ChatWithTools(_CALLED, [_TOOL])),
+    (
+        "repeated roles",
+        [*_build_chat("Hi"), *_build_chat("Are you there?", "Yes."), *_build_chat("Good.")],
+    ),
+    ("empty turns", _build_chat("", "Hello!", "", "")),
+    ("tool call", ChatWithTools(_TOOL_CALL_CHAT, [_TOOL])),
     (
         "tool result",
         ChatWithTools(
             [
-                *_CALLED,
+                *_TOOL_CALL_CHAT,
                 Message(
                     role="tool", content="High at 14:20", tool_call_id="tide00001", name="tide_at"
                 ),
@@ -97,3 +111,4 @@ CHATS: tuple[tuple[str, Chat | ChatWithTools], ...] = (
         ),
     ),
 )
+"""The test chats, each with the name under which the report lists it."""

@@ -1,6 +1,6 @@
-"""Checks of FP8 and compressed-tensors checkpoints that Transformers' loaders do not make.
+"""Checks for FP8 and compressed-tensors checkpoints that Transformers would load incorrectly.
 
-They read only file headers, so `doctor` runs them too.
+The checks need no weights in memory, so `reward-cluster doctor` runs them too.
 """
 
 from __future__ import annotations
@@ -10,52 +10,55 @@ import re
 from cluster.config import EngineConfig
 from cluster.engine.head_detection import described_head
 from cluster.engine.heads import LANGUAGE_HEADS, is_part
-from cluster.engine.model_files import base_of, some, weight_files
-from cluster.engine.tensor_files import eight_bit_names, shapes
-from cluster.engine.tensor_names import is_internlm2, unwrapped_shapes
+from cluster.engine.model_files import base_of, format_names, weight_files
+from cluster.engine.tensor_files import list_eight_bit_tensors, shapes
+from cluster.engine.tensor_names import is_internlm2, read_unwrapped_shapes
 from cluster.errors import ModelRefused
 
 ACTIVATION_SCALES = re.compile(r"\.((input|output)(_global)?|[qkv]|kv)_(scale|zero_point)$")
-"""Tensors that only quantize activations or the KV cache, which stay unquantized here."""
+"""Matches the scales of activations and of the KV cache. The engine ignores these tensors."""
 
 
 def require_dequantizable(config: EngineConfig) -> None:
     """Reject a quantized checkpoint in which some weights would be used without their scales.
 
     Raises:
-        ModelRefused: A weight has no scale, or it is read without Transformers' dequantization.
+        ModelRefused: A quantized weight has no scale, or is one that the engine reads directly
+            from the files (a custom head, InternLM2's attention) and so cannot dequantize.
     """
-    whole = base_of(config) or config
-    if is_internlm2(whole):
+    full_model = base_of(config) or config
+    if is_internlm2(full_model):
         raise ModelRefused(
-            f"{whole.model!r}: quantized InternLM2 checkpoints are not supported. Use the "
-            "unquantized checkpoint"
+            f"cannot load {full_model.model!r}: quantized InternLM2 checkpoints are not supported. "
+            "Use the unquantized checkpoint"
         )
-    if quantized := _quantized_head_tensors(config, whole):
+    if quantized := _find_quantized_head_tensors(config, full_model):
         raise ModelRefused(
-            f"{whole.model!r} has a quantized head ({some(quantized)}), which is supported only "
-            "for a plain `score` layer without --label or --activation. Exclude the head from "
-            "quantization, or use the unquantized checkpoint"
+            f"{full_model.model!r} has a quantized head ({format_names(quantized)}), which is "
+            "supported only for a single linear `score` layer without --label or --activation. "
+            "Exclude the head from quantization, or use the unquantized checkpoint"
         )
-    paths = weight_files(whole)
+    paths = weight_files(full_model)
     parts = (name.rpartition(".") for path in paths for name in shapes(path))
     scaled = {layer for layer, _, leaf in parts if leaf.startswith(("weight_scale", "scale"))}
-    weights = (name for path in paths for name in eight_bit_names(path) if name.endswith(".weight"))
+    weights = (
+        name for path in paths for name in list_eight_bit_tensors(path) if name.endswith(".weight")
+    )
     if unscaled := [name for name in weights if name.removesuffix(".weight") not in scaled]:
         raise ModelRefused(
-            f"{whole.model!r} lacks the quantization scale of {some(unscaled)}; save the whole "
-            "model again"
+            f"the checkpoint {full_model.model!r} lacks the quantization scale of "
+            f"{format_names(unscaled)}; save the full quantized model again"
         )
 
 
-def _quantized_head_tensors(config: EngineConfig, whole: EngineConfig) -> list[str]:
-    """Return the scales and packed weights of a custom head, which is read from the raw files."""
+def _find_quantized_head_tensors(config: EngineConfig, full_model: EngineConfig) -> list[str]:
+    """Return the names of a custom head's quantization tensors, such as `weight_scale`."""
     head = described_head(config)
     if head is None:
         return []
     return [
         name
-        for name in unwrapped_shapes(whole)
+        for name in read_unwrapped_shapes(full_model)
         if ".weight_" in name
         and (name.partition(".")[0] in LANGUAGE_HEADS if head.tokens else is_part(head, name))
     ]

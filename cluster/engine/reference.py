@@ -1,7 +1,8 @@
 """The reference for `verify`: plain Transformers, one conversation at a time.
 
-It imports none of the engine's tokenization code. Published usage differs between models, so it
-knows each recipe that model cards use, and `verify` reports them all where they disagree.
+This module imports none of the engine's tokenization code, so that a bug there cannot affect both
+sides. Model cards tokenize chats in different ways. Each way is a `Recipe` here, and `verify`
+reports where they disagree.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import numpy as np
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.adapter_loading import peft_folder, quiet_loading
+from cluster.engine.adapter_loading import open_peft_folder, silence_loading_logs
 from cluster.engine.checkpoint import bos_policy, load_config
 from cluster.engine.device import resolve_device
 from cluster.engine.formats import request_dequantization
@@ -24,7 +25,7 @@ from cluster.engine.head_detection import described_head
 from cluster.engine.head_layers import RewardHead
 from cluster.engine.heads import Head, HeadReader
 from cluster.engine.loading import load_module
-from cluster.engine.model_files import base_of, folder_of, is_encoder, tokenizer_of
+from cluster.engine.model_files import base_of, folder_of, is_encoder, select_tokenizer_source
 from cluster.engine.tensor_names import is_internlm2, renamings
 from cluster.errors import InvalidInput
 from cluster.types import Chat, ChatWithTools
@@ -63,17 +64,17 @@ class NotScored:
 
 
 class CardPipeline:
-    """Transformers' tokenizer and model for `config`, in `config.dtype` on `config.device`.
+    """Scores chats as a model card's example does, with Transformers' tokenizer and model.
 
     Transformers cannot compute a custom reward head, so the engine's layers are applied to
     Transformers' hidden states in that case.
 
     Args:
-        config: A pinned config whose files are downloaded.
-        max_tokens: Longer conversations are not scored.
+        config: The model, its dtype and its device. The model must already be downloaded.
+        max_tokens: The maximum length. Longer conversations are not scored.
 
     Attributes:
-        recipe: The recipe that `reward` and `input_ids` use.
+        recipe: The recipe that `reward` and `encode` use.
     """
 
     def __init__(self, config: EngineConfig, max_tokens: int) -> None:
@@ -82,26 +83,28 @@ class CardPipeline:
         self._config, self._max_tokens = config, max_tokens
         self._model_config = load_config(config)
         self._is_encoder = is_encoder(config)
-        self._reads_label = config.label is not None or config.activation != "none"
-        self._head = None if self._reads_label else described_head(config)
+        self._selects_label = config.label is not None or config.activation != "none"
+        self._head = None if self._selects_label else described_head(config)
         internlm2 = is_internlm2(base_of(config) or config)
         loader: Any = PreTrainedTokenizerFast if internlm2 else AutoTokenizer
         tokenizer = self._tokenizer = loader.from_pretrained(
-            folder_of(tokenizer_of(config)), trust_remote_code=config.trust_remote_code
+            folder_of(select_tokenizer_source(config)), trust_remote_code=config.trust_remote_code
         )
         tokenizer.chat_template = config.chat_template or tokenizer.chat_template
         if self._head and self._head.template:
-            own = (
+            tokenizer_template = (
                 tokenizer.get_chat_template().removesuffix("\n") if tokenizer.chat_template else ""
             )
-            tokenizer.chat_template = self._head.template.replace("{% include 'own' %}", own)
+            tokenizer.chat_template = self._head.template.replace(
+                "{% include 'own' %}", tokenizer_template
+            )
         self.recipe = Recipe.TEMPLATE if tokenizer.chat_template else Recipe.PAIR
 
-    def valid_recipes(self, chats: Sequence[Chat | ChatWithTools]) -> list[Recipe]:
-        """Return the recipes that may be this model's published usage.
+    def list_valid_recipes(self, chats: Sequence[Chat | ChatWithTools]) -> list[Recipe]:
+        """Return the recipes that could be correct for this model and its BOS policy.
 
-        Unless it is configured, a recipe that deletes a token inside the conversation or duplicates
-        the leading BOS is not one of them.
+        A recipe that would delete a BOS inside the conversation or duplicate the leading BOS is
+        excluded, unless the BOS policy selects it.
         """
         if not self._tokenizer.chat_template:
             return [Recipe.PAIR]
@@ -118,10 +121,10 @@ class CardPipeline:
             return [Recipe.TEMPLATE]
         return [Recipe.TEMPLATE, Recipe.FSFAIRX]
 
-    def input_ids(self, chat: Chat | ChatWithTools) -> tuple[int, ...] | None:
+    def encode(self, chat: Chat | ChatWithTools) -> tuple[int, ...] | None:
         """Return the ids up to the token that the head reads, or None if `chat` is not scored."""
         inputs = self._tokenize(chat)
-        return None if isinstance(inputs, NotScored) else self._read_ids(inputs["input_ids"])
+        return None if isinstance(inputs, NotScored) else self._strip_padding(inputs["input_ids"])
 
     @torch.inference_mode()
     def reward(self, chat: Chat | ChatWithTools) -> PipelineReward | NotScored:
@@ -129,7 +132,7 @@ class CardPipeline:
         inputs = self._tokenize(chat)
         if isinstance(inputs, NotScored):
             return inputs
-        ids = self._read_ids(inputs["input_ids"])
+        ids = self._strip_padding(inputs["input_ids"])
         if self._head is not None:
             try:
                 return PipelineReward(self._apply_head(self._head, ids, chat), ids)
@@ -148,7 +151,7 @@ class CardPipeline:
             float(score.sigmoid() if config.activation == "sigmoid" else score), ids
         )
 
-    def rewards(self, chats: Sequence[Chat | ChatWithTools]) -> list[PipelineReward | NotScored]:
+    def score_all(self, chats: Sequence[Chat | ChatWithTools]) -> list[PipelineReward | NotScored]:
         return [self.reward(chat) for chat in chats]
 
     @cached_property
@@ -164,7 +167,7 @@ class CardPipeline:
         if config.label is not None:
             model_config = AutoConfig.from_pretrained(folder_of(config))
         request_dequantization(model_config)
-        with quiet_loading():
+        with silence_loading_logs():
             model = AutoModelForSequenceClassification.from_pretrained(
                 folder_of(base or config),
                 config=model_config,
@@ -175,7 +178,7 @@ class CardPipeline:
                 trust_remote_code=config.trust_remote_code,
             )
             if base is not None:
-                with peft_folder(config) as folder:
+                with open_peft_folder(config) as folder:
                     model.load_adapter(str(folder))
         return model.eval()
 
@@ -183,29 +186,31 @@ class CardPipeline:
         tokenizer = self._tokenizer
         if self.recipe is Recipe.PAIR:
             if isinstance(chat, ChatWithTools):
-                return NotScored("an encoder model takes no tools")
+                return NotScored("an encoder model without a chat template does not support tools")
             prompt = "\n\n".join(message["content"] for message in chat[:-1])
             inputs = dict(tokenizer(prompt, chat[-1]["content"], verbose=False))
         else:
             text = self._render(chat)
             if isinstance(text, NotScored):
                 return text
-            ids = self._chat_ids(chat)
+            ids = self._tokenize_chat(chat)
             if not ids:
-                return NotScored("the template renders no tokens")
-            closing = self._token_ids(self._head.closing) if self._head else []
+                return NotScored("the chat template rendered no tokens")
+            closing = self._tokenize_head_text(self._head.closing) if self._head else []
             if closing and ids[-len(closing) :] != closing:
                 ids += closing
             inputs = {"input_ids": ids, "attention_mask": [1] * len(ids)}
         if len(inputs["input_ids"]) > self._max_tokens:
-            return NotScored(f"{len(inputs['input_ids'])} tokens, at most {self._max_tokens}")
+            return NotScored(
+                f"{len(inputs['input_ids'])} tokens, over the limit of {self._max_tokens}"
+            )
         return inputs
 
-    def _chat_ids(self, chat: Chat | ChatWithTools, prompt_only: bool = False) -> list[int]:
+    def _tokenize_chat(self, chat: Chat | ChatWithTools, prompt_only: bool = False) -> list[int]:
         tokenizer = self._tokenizer
         if self._head and self._head.lines and not prompt_only:
-            ids = self._chat_ids(chat, prompt_only=True)
-            for line in _with_tools(chat).messages[-1]["content"].split("\n"):
+            ids = self._tokenize_chat(chat, prompt_only=True)
+            for line in _to_chat_with_tools(chat).messages[-1]["content"].split("\n"):
                 for text in (line, "\n"):
                     ids += tokenizer.encode(text, add_special_tokens=False)
             return ids
@@ -219,7 +224,7 @@ class CardPipeline:
     def _apply_template(
         self, chat: Chat | ChatWithTools, tokenize: bool, prompt_only: bool = False
     ) -> Any:
-        chat = _with_tools(chat)
+        chat = _to_chat_with_tools(chat)
         return self._tokenizer.apply_chat_template(
             list(chat.messages[:-1] if prompt_only else chat.messages),
             tools=list(chat.tools) or None,
@@ -234,16 +239,16 @@ class CardPipeline:
             text: str = self._apply_template(chat, tokenize=False)
         except Exception as error:  # A template may raise anything.
             return NotScored(f"rejected by the model's template: {error}")
-        if isinstance(chat, ChatWithTools) and not _shows_tools(text, chat):
+        if isinstance(chat, ChatWithTools) and not _has_all_tools(text, chat):
             return NotScored("the model's template leaves out the tools or their calls")
         return text
 
-    def _read_ids(self, ids: Sequence[int]) -> tuple[int, ...]:
-        """Remove trailing padding, because a decoder's head reads the last other token."""
+    def _strip_padding(self, ids: Sequence[int]) -> tuple[int, ...]:
+        """Remove trailing padding, because a decoder's head reads the last non-padding token."""
         pad_id = None if self._is_encoder else self._model_config.get_text_config().pad_token_id
         return tuple(ids[: max((i + 1 for i, id_ in enumerate(ids) if id_ != pad_id), default=0)])
 
-    def _token_ids(self, text: str | int) -> list[int]:
+    def _tokenize_head_text(self, text: str | int) -> list[int]:
         token = text if isinstance(text, int) else self._vocabulary.get(text)
         return self._tokenizer.encode(text, add_special_tokens=False) if token is None else [token]
 
@@ -252,9 +257,9 @@ class CardPipeline:
         return dict(self._tokenizer.get_vocab())
 
     def _apply_head(self, head: Head, ids: Sequence[int], chat: Chat | ChatWithTools) -> float:
-        prompt = self._chat_ids(chat, prompt_only=True) if head.steps or head.lines else []
+        prompt = self._tokenize_chat(chat, prompt_only=True) if head.steps or head.lines else []
         differing = (i for i, (a, b) in enumerate(zip(prompt, ids, strict=False)) if a != b)
-        reader = HeadReader(head, self._token_ids)
+        reader = HeadReader(head, self._tokenize_head_text)
         places = reader.places(np.array(ids, np.int32), next(differing, len(prompt)))
         ids_1T = torch.tensor([ids], device=self._model.device)
         hidden_TD = self._model.base_model(ids_1T, use_cache=False).last_hidden_state[0]
@@ -266,12 +271,12 @@ class CardPipeline:
         ).reward
 
 
-def _with_tools(chat: Chat | ChatWithTools) -> ChatWithTools:
+def _to_chat_with_tools(chat: Chat | ChatWithTools) -> ChatWithTools:
     return chat if isinstance(chat, ChatWithTools) else ChatWithTools(chat)
 
 
-def _shows_tools(text: str, chat: ChatWithTools) -> bool:
-    """Return whether the text has each tool, call and result as often as the chat does."""
+def _has_all_tools(text: str, chat: ChatWithTools) -> bool:
+    """Return whether the rendered `text` contains every tool, tool call and result of `chat`."""
     calls = [call for message in chat.messages for call in message.get("tool_calls", ())]
     names = [entry["function"]["name"] for entry in (*chat.tools, *calls)]
     results = [message["content"] for message in chat.messages if message["role"] == "tool"]

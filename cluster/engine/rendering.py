@@ -1,4 +1,4 @@
-"""Rendering of a chat template, and the types that the template encoders share."""
+"""Rendering of a chat with its Jinja template, and helpers for tokenizing rendered chats."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any
 from cluster.engine.bos import BosRemoval, remove_bos
 from cluster.types import Chat, ChatWithTools, TokenIds
 
-_CLOCK = "strftime_now"
-_FIXED_CLOCK = f"{{% macro {_CLOCK}(format) %}}26 Jul 2024{{% endmacro %}}{{{{ '' }}}}"
+_DATE_FUNCTION = "strftime_now"
+_FIXED_DATE_MACRO = f"{{% macro {_DATE_FUNCTION}(format) %}}26 Jul 2024{{% endmacro %}}{{{{ '' }}}}"
 """A template prefix that fixes the date, so that the rendered text is the same every day."""
 
 
@@ -36,14 +36,22 @@ def render(
     at_fixed_date: bool = False,
     removal: BosRemoval = "leading",
 ) -> str:
-    """Render the chat template and remove the BOS tokens that `removal` names."""
+    """Render `chat` to text with the tokenizer's chat template.
+
+    Args:
+        tokenizer: The tokenizer with the template.
+        chat: The messages, and any tools and template variables.
+        generation_prompt: Whether to end with the header of an assistant turn.
+        at_fixed_date: Whether a template that writes today's date gets a fixed date instead.
+        removal: The BOS tokens to remove from the text.
+    """
     tools: list[Any] | None = None
     variables: dict[str, Any] = {}
     if isinstance(chat, ChatWithTools):
         tools = list(chat.tools) or None
         variables, chat = dict(chat.template_kwargs), chat.messages
-    if at_fixed_date and _CLOCK in (source := tokenizer.get_chat_template(tools=tools)):
-        variables["chat_template"] = _FIXED_CLOCK + source
+    if at_fixed_date and _DATE_FUNCTION in (source := tokenizer.get_chat_template(tools=tools)):
+        variables["chat_template"] = _FIXED_DATE_MACRO + source
     text: str = tokenizer.apply_chat_template(
         [dict(m) for m in chat],
         tools=tools,
@@ -54,10 +62,10 @@ def render(
     return remove_bos(text, tokenizer.bos_token, removal)
 
 
-def prompt_key(chat: Chat | ChatWithTools) -> Hashable:
+def build_prompt_key(chat: Chat | ChatWithTools) -> Hashable:
     """Return a key that is equal for chats that differ only in their last message."""
     if isinstance(chat, ChatWithTools):
-        return prompt_key(chat.messages), repr((chat.tools, chat.template_kwargs))
+        return build_prompt_key(chat.messages), repr((chat.tools, chat.template_kwargs))
     return tuple(
         text
         for m in chat[:-1]
@@ -66,7 +74,7 @@ def prompt_key(chat: Chat | ChatWithTools) -> Hashable:
 
 
 def convert_tool_arguments(chat: Chat | ChatWithTools) -> ChatWithTools | None:
-    """Convert tool call arguments from JSON text to objects, and from objects to text.
+    """Return `chat` with its tool call arguments in the other format: JSON text or object.
 
     Most templates accept only objects, and DeepSeek's accepts only text. The result is None if the
     chat has no calls or their arguments are not valid JSON.
@@ -75,25 +83,25 @@ def convert_tool_arguments(chat: Chat | ChatWithTools) -> ChatWithTools | None:
     def convert(call: Any) -> Any:
         if isinstance(call.get("function"), Mapping):
             return {**call, "function": convert(call["function"])}
-        given = call.get("arguments")
-        if isinstance(given, str):
-            return {**call, "arguments": json.loads(given)}
-        return {**call, "arguments": json.dumps(given, ensure_ascii=False)}
+        arguments = call.get("arguments")
+        if isinstance(arguments, str):
+            return {**call, "arguments": json.loads(arguments)}
+        return {**call, "arguments": json.dumps(arguments, ensure_ascii=False)}
 
-    whole = with_tools(chat)
-    if not any(message.get("tool_calls") for message in whole.messages):
+    full_chat = to_chat_with_tools(chat)
+    if not any(message.get("tool_calls") for message in full_chat.messages):
         return None
     try:
         messages: list[Any] = [
             {**m, "tool_calls": [convert(call) for call in m["tool_calls"]]}
             if m.get("tool_calls")
             else m
-            for m in whole.messages
+            for m in full_chat.messages
         ]
     except ValueError:
         return None
-    return replace(whole, messages=messages)
+    return replace(full_chat, messages=messages)
 
 
-def with_tools(chat: Chat | ChatWithTools) -> ChatWithTools:
+def to_chat_with_tools(chat: Chat | ChatWithTools) -> ChatWithTools:
     return chat if isinstance(chat, ChatWithTools) else ChatWithTools(chat)

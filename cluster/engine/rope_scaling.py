@@ -14,31 +14,38 @@ from torch import Tensor
 
 
 def rope_switch(config: Any) -> int | None:
-    """Return the length beyond which the scaling of a Transformers `config` changes, if any."""
-    text = config.get_text_config()
-    limit = getattr(text, "max_position_embeddings", None) or 0
+    """Return the sequence length above which a model's RoPE scaling changes, or None if never."""
+    text_config = config.get_text_config()
+    limit = getattr(text_config, "max_position_embeddings", None) or 0
     lengths = []
-    for parameters in _read_parameters(text):
-        kind = str(parameters.get("rope_type", parameters.get("type", "")))
-        if kind == "longrope":
+    for parameters in _read_parameters(text_config):
+        rope_type = str(parameters.get("rope_type", parameters.get("type", "")))
+        if rope_type == "longrope":
             original = parameters.get("original_max_position_embeddings")
             lengths.append(int(original or limit))
-        elif "dynamic" in kind:
+        elif "dynamic" in rope_type:
             lengths.append(int(limit))
     return min(lengths, default=None)
 
 
 def reset_dynamic_scaling(module: Any) -> None:
-    """Reset dynamic NTK, for which Transformers keeps the scaling of the longest input so far."""
+    """Reset dynamic NTK RoPE scaling, so that earlier inputs do not affect later rewards.
+
+    Transformers keeps the scaling of the longest input that the model has seen.
+    """
     for part in module.modules():
         for name in [n for n in vars(part) if n.endswith("max_seq_len_cached")]:
             prefix = name.removesuffix("max_seq_len_cached")
             original = getattr(part, f"{prefix}original_inv_freq", None)
-            first = getattr(part, "original_max_seq_len", None)
-            if isinstance(original, Tensor) and first and getattr(part, name) > first:
+            original_length = getattr(part, "original_max_seq_len", None)
+            if (
+                isinstance(original, Tensor)
+                and original_length
+                and getattr(part, name) > original_length
+            ):
                 current = getattr(part, f"{prefix}inv_freq")
                 setattr(part, f"{prefix}inv_freq", original.to(current.device).clone())
-                setattr(part, name, first)
+                setattr(part, name, original_length)
 
 
 def _read_parameters(config: Any) -> Iterator[dict[str, Any]]:

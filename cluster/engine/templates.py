@@ -1,10 +1,11 @@
 """Encoding of chats with a tokenizer's chat template, to the same ids as in Transformers.
 
-Any Jinja template is rendered unchanged. If probe chats show that the text can be split at the
-template's markers, markers typed in a message stay text, and a prompt that several chats share is
-tokenized once. Otherwise the whole text is tokenized, and a message that contains a marker is
-rejected. Reasoning and tool calls in a response are the model's own output, so their markers are
-treated as in Transformers.
+A marker is a special token that structures a chat, such as `<|im_start|>` (see `markers`). If test
+chats show that rendered text can be tokenized piece by piece between its markers, then a marker
+inside a message stays plain text, and a prompt that several chats share is tokenized once.
+Otherwise the whole text is tokenized, and a message that contains a marker is rejected. The markers
+around reasoning and tool calls in a response are the model's own output, so they are tokenized as
+in Transformers.
 
 The prompt ends after the response's header (`<|im_start|>assistant\\n`), which is located by its
 marker. If the header has no marker (Mistral, Llama-2), the prompt ends where the chat's ids diverge
@@ -23,10 +24,15 @@ import numpy as np
 
 from cluster.data.conversation import usual_role
 from cluster.engine.bos import BosRemoval, remove_bos
-from cluster.engine.llama3_frame import Llama3Frame, rule_probes
-from cluster.engine.markers import MarkedText, Markers
+from cluster.engine.llama3_frame import Llama3Frame, generate_probe_chats
+from cluster.engine.markers import Markers, PiecewiseTokenizer
 from cluster.engine.packing import common_prefix
-from cluster.engine.rendering import TemplatedIds, convert_tool_arguments, prompt_key, with_tools
+from cluster.engine.rendering import (
+    TemplatedIds,
+    build_prompt_key,
+    convert_tool_arguments,
+    to_chat_with_tools,
+)
 from cluster.engine.rendering import render as render
 from cluster.errors import InvalidInput
 from cluster.types import Chat, ChatWithTools, Message, TokenIds
@@ -45,24 +51,27 @@ PROBES: list[list[Message]] = [
         {"role": "assistant", "content": " ça va ?"},
     ],
 ]
-"""Chats whose messages start and end in many ways, to test the boundaries with the template."""
+"""Test chats whose messages start and end with varied whitespace and characters. They reveal tokens
+that merge across the boundary between a message and the template's text."""
 
 _CALL = {"id": "abcdef123", "type": "function", "function": {"name": "f", "arguments": {"x": "y"}}}
-_CALLS: list[Any] = [
+_TOOL_CALL_PROBES: list[Any] = [
     [{"role": "user", "content": "Hi"}, {"role": "assistant", "tool_calls": [_CALL], **fields}]
     for fields in ({"content": "", "reasoning_content": "Hm."}, {"content": None})
 ]
-"""Responses with reasoning and a tool call. Some templates render a call only without content."""
+"""Test chats with reasoning and a tool call. Some templates render a call only if the message has
+no content."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Prefix:
-    """The start of a prompt, which is tokenized once.
+    """The rendered start of a prompt that several chats share, which is tokenized once.
 
     Attributes:
-        text: The text with which a chat must start. It includes the characters after the split that
-            decide whether the split is valid.
-        ids: The ids of the first `length` characters.
+        text: A chat can reuse `ids` only if it starts with this text. The text extends past the
+            split point, because the next characters decide whether the split is valid.
+        ids: The token ids of the text before the split point.
+        length: The index of the character at which tokenization of the rest starts.
     """
 
     text: str
@@ -71,35 +80,40 @@ class _Prefix:
 
 
 class ChatTemplate:
-    """A tokenizer's chat template, whose structure is inferred from what it renders.
+    """Encodes chats with a tokenizer's chat template, whose structure it infers from test chats.
 
     Args:
         tokenizer: The tokenizer with the template.
-        answered: Markers that a response may contain in addition to those that the template
-            renders.
+        response_tokens: Special tokens that a response may contain although the template does not
+            write them, such as a process reward model's step token.
         removal: The BOS tokens to remove from the rendered text.
 
     Attributes:
-        at_fixed_date: Whether a template that writes today's date gets a fixed date, so that what
-            is inferred from it holds on every day. The owner clears this after initialization.
+        at_fixed_date: Whether a template that writes today's date gets a fixed date. It starts as
+            True, so that the encoder's fingerprint is the same every day. The encoder sets it to
+            False once the fingerprint is computed.
     """
 
     def __init__(
-        self, tokenizer: Any, answered: Sequence[str] = (), removal: BosRemoval = "leading"
+        self, tokenizer: Any, response_tokens: Sequence[str] = (), removal: BosRemoval = "leading"
     ) -> None:
         self.at_fixed_date = True
         self._removal = removal
         self._tokenizer = tokenizer
         self._llama3: Llama3Frame | None = None
-        self._sources = _sources(tokenizer)
+        self._sources = _list_template_sources(tokenizer)
         self._source = "\n".join(self._sources)
-        turns = [*self._render_all(PROBES), *self._render_all(PROBES, generation_prompt=True)]
-        answers = self._render_all(_CALLS)
-        self._markers = Markers(tokenizer, [*self._sources, *turns, *answers, *answered])
-        self._markers.learn_own("".join(self._render_all(PROBES)), "".join([*answers, *answered]))
-        self._marked = self._marked_text([*turns, *answers])
-        self._opening = self._find_opening()
-        self._llama3 = self._find_llama3()
+        plain_texts = [*self._render_all(PROBES), *self._render_all(PROBES, generation_prompt=True)]
+        tool_call_texts = self._render_all(_TOOL_CALL_PROBES)
+        self._markers = Markers(
+            tokenizer, [*self._sources, *plain_texts, *tool_call_texts, *response_tokens]
+        )
+        self._markers.detect_response_markers(
+            "".join(self._render_all(PROBES)), "".join([*tool_call_texts, *response_tokens])
+        )
+        self._piece_tokenizer = self._build_piece_tokenizer([*plain_texts, *tool_call_texts])
+        self._header_ids = self._find_header_ids()
+        self._llama3 = self._build_llama3_fast_path()
 
     def encode_all(
         self, chats: Sequence[Chat | ChatWithTools]
@@ -118,17 +132,17 @@ class ChatTemplate:
         groups: dict[Hashable, list[int]] = {}
         for index, chat in enumerate(chats):
             if index not in results:
-                groups.setdefault(prompt_key(chat), []).append(index)
+                groups.setdefault(build_prompt_key(chat), []).append(index)
         for group in groups.values():
-            encoded = self._encode_group([with_tools(chats[i]) for i in group])
+            encoded = self._encode_group([to_chat_with_tools(chats[i]) for i in group])
             results.update(zip(group, encoded, strict=True))
         return [results[i] for i in range(len(chats))]
 
     def check_roles(self, chat: Chat | ChatWithTools) -> None:
-        """Raise InvalidInput for a role name from another convention.
+        """Raise InvalidInput for a nonstandard role, such as `human`, that the template lacks.
 
-        Most templates would print the name, and the model would see a role that it was not trained
-        on.
+        Most templates would render the name unchanged, and the model would see a role that it was
+        not trained on.
         """
         messages = chat.messages if isinstance(chat, ChatWithTools) else chat
         for index, message in enumerate(messages):
@@ -141,35 +155,40 @@ class ChatTemplate:
                 )
 
     def prompt_len(self, ids: TokenIds) -> int:
-        """Return the index after the last turn header, or 0 if headers have no marker."""
+        """Return the index after the last turn's header in `ids`, or 0 if it cannot be found."""
         if self._llama3 is not None:
             return self._llama3.prompt_len(ids)
-        if self._opening is None:
+        if self._header_ids is None:
             return 0
-        openings = np.flatnonzero(ids == self._opening[0])
-        if not len(openings):
+        header_starts = np.flatnonzero(ids == self._header_ids[0])
+        if not len(header_starts):
             return 0
-        start = int(openings[-1])
-        split = start + common_prefix(ids[start:], self._opening)
+        start = int(header_starts[-1])
+        split = start + common_prefix(ids[start:], self._header_ids)
         return split if split < len(ids) else 0
 
     def _encode_group(self, chats: Sequence[ChatWithTools]) -> list[TemplatedIds | InvalidInput]:
         """Encode chats that share their prompt, holding one rendered text at a time."""
         prompt = replace(chats[0], messages=chats[0].messages[:-1])
         prompt_text = self._render(prompt, generation_prompt=True) if prompt.messages else ""
-        typed = self._find_typed_marker(prompt)
+        marker_location = self._locate_marker(prompt)
         prefix = _Prefix("", np.zeros(0, np.int32))
-        if len(chats) > 1 and not typed and not isinstance(prompt_text, InvalidInput):
-            prefix = self._shared_prefix(prompt_text, self._render(chats[0]))
+        if len(chats) > 1 and not marker_location and not isinstance(prompt_text, InvalidInput):
+            prefix = self._encode_shared_prefix(prompt_text, self._render(chats[0]))
         prompt_ids = None
-        if self._opening is None and prompt.messages and not isinstance(prompt_text, InvalidInput):
+        if (
+            self._header_ids is None
+            and prompt.messages
+            and not isinstance(prompt_text, InvalidInput)
+        ):
             prompt_ids = self._encode([prompt_text])[0]
         results: list[TemplatedIds | InvalidInput] = []
         for chat in chats:
             result = self._encode_chat(
                 chat,
                 prefix,
-                typed or self._find_typed_marker_in(chat.messages[-1], len(chat.messages) - 1),
+                marker_location
+                or self._locate_marker_in_message(chat.messages[-1], len(chat.messages) - 1),
             )
             if prompt_ids is not None and not isinstance(result, InvalidInput):
                 result = _set_prompt_len(result, prompt_ids)
@@ -177,7 +196,7 @@ class ChatTemplate:
         return results
 
     def _encode_chat(
-        self, chat: ChatWithTools, prefix: _Prefix, typed: str | None
+        self, chat: ChatWithTools, prefix: _Prefix, marker_location: str | None
     ) -> TemplatedIds | InvalidInput:
         text = self._render(chat)
         if isinstance(text, InvalidInput):
@@ -185,84 +204,98 @@ class ChatTemplate:
         rejection = self._check_tools_rendered(chat)
         if rejection is not None:
             return rejection
-        if typed:
-            return self._encode_with_typed_markers(chat, text, typed)
+        if marker_location:
+            return self._encode_with_escaped_markers(chat, text, marker_location)
         if not text.startswith(prefix.text):
             prefix = _Prefix("", prefix.ids[:0])
         ids = self._encode([text[prefix.length :]])[0]
         return ids if isinstance(ids, InvalidInput) else TemplatedIds((prefix.ids, ids))
 
-    def _shared_prefix(self, prompt_text: str, text: str | InvalidInput) -> _Prefix:
-        """Return the shared start of a prompt's chats, up to where the ids can be split.
+    def _encode_shared_prefix(self, prompt_text: str, text: str | InvalidInput) -> _Prefix:
+        """Tokenize the start of a prompt once, for all chats that share the prompt.
 
-        The split is at the prompt's last marker, or at a later space that no token crosses.
+        The prefix ends at the prompt's last marker, or at a later space that no token spans.
 
         Args:
             prompt_text: The rendered prompt.
             text: One of the rendered chats.
         """
-        nothing = _Prefix("", np.zeros(0, np.int32))
-        if self._marked is None or isinstance(text, InvalidInput):
-            return nothing
-        prompt_text = _common_text_prefix(prompt_text, text)
-        space = self._marked.last_space(prompt_text)
-        cut, skip = max((self._markers.last(prompt_text), 0), (space, self._marked.prefix_len))
+        empty = _Prefix("", np.zeros(0, np.int32))
+        if self._piece_tokenizer is None or isinstance(text, InvalidInput):
+            return empty
+        prompt_text = _find_common_text_prefix(prompt_text, text)
+        space = self._piece_tokenizer.find_last_split(prompt_text)
+        cut, skip = max(
+            (self._markers.find_last(prompt_text), 0), (space, self._piece_tokenizer.prefix_len)
+        )
         ids = self._encode([prompt_text[:cut]])[0]
         if not cut or isinstance(ids, InvalidInput):
-            return nothing
+            return empty
         return _Prefix(prompt_text[: cut + 2], ids, cut + skip)
 
-    def _encode_with_typed_markers(
-        self, chat: ChatWithTools, text: str, typed: str
+    def _encode_with_escaped_markers(
+        self, chat: ChatWithTools, text: str, location: str
     ) -> TemplatedIds | InvalidInput:
-        """Encode a chat in which a caller typed a marker, keeping the marker as text.
+        """Encode a chat whose messages contain a marker, keeping that marker as plain text.
 
-        The chat is rendered with placeholders for the typed markers. A template that searches
-        messages for a marker (`<tool_response>`) then renders differently. Such a chat is ambiguous
+        The chat is rendered with a placeholder for each such marker. A template that searches
+        messages for a marker (`<tool_response>`) then renders differently, so the chat is ambiguous
         and is rejected.
+
+        Args:
+            chat: The chat.
+            text: The chat, rendered without placeholders.
+            location: Where the first marker is, for the error message.
         """
         rejection = InvalidInput(
-            f"{typed}, which this model's template cannot keep as text; remove it, or send token "
-            "ids"
+            f"{location}, which this model's chat template cannot treat as plain text; remove the "
+            "token, or send token ids"
         ).blame_sample(
-            any(self._find_typed_marker_in(m, 0) for m in chat.messages if m["role"] == "assistant")
+            any(
+                self._locate_marker_in_message(m, 0)
+                for m in chat.messages
+                if m["role"] == "assistant"
+            )
         )
-        if self._marked is None:
+        if self._piece_tokenizer is None:
             return rejection
-        hide, show = self._markers.hide, self._markers.show
-        hidden = self._render(
+        hide, restore = self._markers.hide, self._markers.restore
+        text_with_placeholders = self._render(
             ChatWithTools(
                 [hide(m, m["role"]) for m in chat.messages],
                 hide(chat.tools),
                 hide(chat.template_kwargs),
             )
         )
-        if isinstance(hidden, InvalidInput) or self._without_bos(show(hidden)) != text:
+        if (
+            isinstance(text_with_placeholders, InvalidInput)
+            or self._strip_bos(restore(text_with_placeholders)) != text
+        ):
             return rejection
-        ids = self._marked.encode([hidden], read=show)[0]
+        ids = self._piece_tokenizer.encode([text_with_placeholders], transform=restore)[0]
         return ids if isinstance(ids, InvalidInput) else TemplatedIds((ids,))
 
-    def _without_bos(self, text: str) -> str:
-        """Remove BOS tokens inside messages if rendering does, so that two texts compare equal."""
+    def _strip_bos(self, text: str) -> str:
+        """Remove every BOS from `text` if `_render` does so, so that the two can be compared."""
         return (
             remove_bos(text, self._tokenizer.bos_token, "all") if self._removal == "all" else text
         )
 
-    def _find_typed_marker(self, chat: ChatWithTools) -> str | None:
-        """Describe where a caller typed a marker, or return None."""
+    def _locate_marker(self, chat: ChatWithTools) -> str | None:
+        """Describe the first marker in the chat's messages, tools or variables, or return None."""
         for name, value in (("tools", chat.tools), ("template_kwargs", chat.template_kwargs)):
-            marker = self._markers.typed(value) if value else None
+            marker = self._markers.find_forbidden(value) if value else None
             if marker:
                 return f"`{name}` contains the special token {marker!r}"
         for index, message in enumerate(chat.messages):
-            typed = self._find_typed_marker_in(message, index)
-            if typed:
-                return typed
+            location = self._locate_marker_in_message(message, index)
+            if location:
+                return location
         return None
 
-    def _find_typed_marker_in(self, message: Message, index: int) -> str | None:
+    def _locate_marker_in_message(self, message: Message, index: int) -> str | None:
         for field, value in message.items():
-            marker = self._markers.typed(value, message["role"])
+            marker = self._markers.find_forbidden(value, message["role"])
             if marker:
                 place = "" if field == "content" else f" in its {field}"
                 return f"message {index} contains the special token {marker!r}{place}"
@@ -272,47 +305,53 @@ class ChatTemplate:
         """Return an error if the template drops tools, tool calls or tool results.
 
         A correct and a wrong call would then get the same reward. The check adds a unique word to
-        each of them and looks for it in the rendered text.
+        each tool, call and result, and looks for it in the rendered text.
         """
-        words: dict[str, str] = {}
+        witnesses: dict[str, str] = {}
 
-        def marked(value: str, what: str) -> str:
-            words[f"witness{len(words)}w"] = what
-            return f"{value} {[*words][-1]}"
+        def add_witness(value: str, description: str) -> str:
+            witnesses[f"witness{len(witnesses)}w"] = description
+            return f"{value} {[*witnesses][-1]}"
 
-        def named(function: Any, what: str) -> Any:
+        def add_witness_to_name(function: Any, description: str) -> Any:
             """Return a tool or a call with a unique word added to its name."""
             inner = function.get("function")
             if isinstance(inner, Mapping):
-                return {**function, "function": named(inner, what)}
-            return {**function, "name": marked(str(function.get("name", "")), what)}
+                return {**function, "function": add_witness_to_name(inner, description)}
+            return {**function, "name": add_witness(str(function.get("name", "")), description)}
 
         messages: list[Any] = []
         for index, message in enumerate(chat.messages):
             changed: dict[str, Any] = dict(message)
             if message.get("tool_calls"):
-                what = f"the tool calls of message {index}"
-                changed["tool_calls"] = [named(call, what) for call in message["tool_calls"]]
+                description = f"the tool calls of message {index}"
+                changed["tool_calls"] = [
+                    add_witness_to_name(call, description) for call in message["tool_calls"]
+                ]
             if message["role"] == "tool":
-                changed["content"] = marked(message["content"], f"message {index}, a tool's result")
+                changed["content"] = add_witness(
+                    message["content"], f"message {index}, a tool result"
+                )
             messages.append(changed)
-        tools = [named(tool, "`tools`") for tool in chat.tools]
-        if not words:
+        tools = [add_witness_to_name(tool, "`tools`") for tool in chat.tools]
+        if not witnesses:
             return None
         text = self._render(replace(chat, messages=messages, tools=tools))
-        if isinstance(text, InvalidInput):  # The template checks the names, so it uses them.
+        if isinstance(text, InvalidInput):
+            # A template that rejects the altered names evidently reads them.
             return None
-        for word, what in words.items():
+        for word, description in witnesses.items():
             if word not in text:
                 return InvalidInput(
-                    f"this model's chat template leaves out {what}, so the reward would not depend "
-                    "on it; remove it to score the rest of the chat"
+                    f"this model's chat template omits {description}, so the reward would ignore "
+                    "that part; remove it to score the rest of the chat"
                 )
         return None
 
     def _render(
         self, chat: Chat | ChatWithTools, generation_prompt: bool = False
     ) -> str | InvalidInput:
+        """Render `chat`, retrying with its tool call arguments in the other format if needed."""
         if isinstance(chat, ChatWithTools) and chat.template_kwargs:
             rejection = self._check_variables(chat.template_kwargs)
             if rejection is not None:
@@ -326,12 +365,12 @@ class ChatTemplate:
             rejection = InvalidInput(
                 f"the model's chat template rejected the conversation: {error}"
             )
-        other = convert_tool_arguments(chat)
-        if other is None:
+        converted = convert_tool_arguments(chat)
+        if converted is None:
             return rejection
         try:
             return render(
-                self._tokenizer, other, generation_prompt, self.at_fixed_date, self._removal
+                self._tokenizer, converted, generation_prompt, self.at_fixed_date, self._removal
             )
         except Exception:
             return rejection
@@ -342,7 +381,9 @@ class ChatTemplate:
         reserved |= {"messages", *self._tokenizer.special_tokens_map}
         for name in variables:
             if name in reserved - {"documents"}:
-                return InvalidInput(f"`template_kwargs` cannot set {name!r}; remove it")
+                return InvalidInput(
+                    f"`template_kwargs` cannot set {name!r}, which Transformers reserves; remove it"
+                )
             if not any(re.search(rf"\b{re.escape(name)}\b", source) for source in self._sources):
                 return InvalidInput(
                     f"the model's chat template has no variable {name!r}; remove it from "
@@ -352,7 +393,9 @@ class ChatTemplate:
 
     def _encode(self, texts: Sequence[str]) -> list[TokenIds | InvalidInput]:
         return (
-            self._marked.encode(texts) if self._marked else [self._tokenize_whole(t) for t in texts]
+            self._piece_tokenizer.encode(texts)
+            if self._piece_tokenizer
+            else [self._tokenize_whole(t) for t in texts]
         )
 
     def _tokenize_whole(self, text: str) -> TokenIds:
@@ -364,19 +407,22 @@ class ChatTemplate:
         texts = [self._render(chat, generation_prompt) for chat in chats]
         return [text for text in texts if not isinstance(text, InvalidInput)]
 
-    def _marked_text(self, rendered: list[str]) -> MarkedText | None:
-        """Return the piecewise tokenizer if it gives the same ids as whole texts do."""
+    def _build_piece_tokenizer(self, rendered: list[str]) -> PiecewiseTokenizer | None:
+        """Return a piecewise tokenizer, or None unless it matches Transformers on `rendered`."""
         try:
-            marked = MarkedText(self._tokenizer, self._markers)
+            piece_tokenizer = PiecewiseTokenizer(self._tokenizer, self._markers)
         except ValueError:
             return None
-        for text, ids in zip(rendered, marked.encode(rendered), strict=True):
+        for text, ids in zip(rendered, piece_tokenizer.encode(rendered), strict=True):
             if isinstance(ids, InvalidInput) or not np.array_equal(ids, self._tokenize_whole(text)):
                 return None
-        return marked
+        return piece_tokenizer
 
-    def _find_opening(self) -> TokenIds | None:
-        """Return the ids of the response's header from its marker on, or None."""
+    def _find_header_ids(self) -> TokenIds | None:
+        """Return the ids of the assistant turn's header, starting at its first marker.
+
+        The result is None if the header has no marker, or does not reliably locate the response.
+        """
         chat: list[Message] = [
             {"role": "user", "content": "Hi"},
             {"role": "assistant", "content": "Yes"},
@@ -394,44 +440,52 @@ class ChatTemplate:
             ids.append(encoded)
         prompt, with_header, whole = ids
         start = common_prefix(prompt, with_header)
-        opening = with_header[start:]
-        frame = [id_ for text, id_ in self._markers.ids.items() if text not in self._markers.own]
-        marked = np.flatnonzero(np.isin(opening, frame))
-        if not len(marked):
+        header = with_header[start:]
+        structural_ids = [
+            id_
+            for text, id_ in self._markers.ids.items()
+            if text not in self._markers.response_markers
+        ]
+        marker_positions = np.flatnonzero(np.isin(header, structural_ids))
+        if not len(marker_positions):
             return None
-        self._opening = opening[marked[0] :]
+        self._header_ids = header[marker_positions[0] :]
         split = self.prompt_len(whole)
-        return self._opening if start < split <= common_prefix(with_header, whole) else None
+        return self._header_ids if start < split <= common_prefix(with_header, whole) else None
 
-    def _find_llama3(self) -> Llama3Frame | None:
+    def _build_llama3_fast_path(self) -> Llama3Frame | None:
         """Return the Llama-3 fast path if the template renders exactly that format.
 
         The comparison uses chats with every role and word that the template mentions, which reveals
         additional rules such as dropped reasoning, tool roles or alternating roles.
         """
-        frame = Llama3Frame.of(self._markers, self._marked)
-        if frame is None or self._markers.own:
+        frame = Llama3Frame.from_markers(self._markers, self._piece_tokenizer)
+        if frame is None or self._markers.response_markers:
             return None
-        for chat in [*PROBES, *rule_probes(self._sources[0])]:
-            if self._render(chat) != self._without_bos(frame.written(chat)):
+        for chat in [*PROBES, *generate_probe_chats(self._sources[0])]:
+            if self._render(chat) != self._strip_bos(frame.render(chat)):
                 return None
         for chat, templated in zip(PROBES, frame.encode_all(PROBES), strict=True):
             if isinstance(templated, InvalidInput):
                 return None
             if not np.array_equal(
-                np.concatenate(templated.parts), self._tokenize_whole(frame.written(chat))
+                np.concatenate(templated.parts), self._tokenize_whole(frame.render(chat))
             ):
                 return None
         return frame
 
 
-def _sources(tokenizer: Any) -> list[str]:
+def _list_template_sources(tokenizer: Any) -> list[str]:
     template = tokenizer.chat_template
     return list(template.values()) if isinstance(template, dict) else [template]
 
 
 def _set_prompt_len(templated: TemplatedIds, prompt_ids: TokenIds | InvalidInput) -> TemplatedIds:
-    """Set the prompt length by comparing with `prompt_ids`, for headers without a marker."""
+    """Set `prompt_len` to the length of the prefix that `templated` shares with `prompt_ids`.
+
+    This is for templates whose assistant header has no marker. The length is 0 if the chat does not
+    start with the prompt's ids.
+    """
     if isinstance(prompt_ids, InvalidInput):
         return replace(templated, prompt_len=0)
     shared = 0
@@ -441,11 +495,11 @@ def _set_prompt_len(templated: TemplatedIds, prompt_ids: TokenIds | InvalidInput
         if common < len(part):
             break
     # The prompt's last token may merge with what follows it.
-    ends = len(prompt_ids) - 1 <= shared < sum(map(len, templated.parts))
-    return replace(templated, prompt_len=shared if ends else 0)
+    is_prefix = len(prompt_ids) - 1 <= shared < sum(map(len, templated.parts))
+    return replace(templated, prompt_len=shared if is_prefix else 0)
 
 
-def _common_text_prefix(a: str, b: str) -> str:
+def _find_common_text_prefix(a: str, b: str) -> str:
     """Return the longest common prefix."""
     if b.startswith(a):
         return a

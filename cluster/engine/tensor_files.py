@@ -1,4 +1,4 @@
-"""Weight files, safetensors or pickled: their names, shapes, tensors and fingerprints.
+"""Reading of weight files (safetensors or pickled): tensor shapes, tensors and fingerprints.
 
 Pickled files are always read with `weights_only=True`, so no code in them runs.
 """
@@ -24,20 +24,20 @@ Shapes = dict[str, tuple[int, ...]]
 """Tensor shapes by name."""
 WEIGHT_FILES = ("model.safetensors", "pytorch_model.bin")
 """Weight files in Transformers' order of preference. Each may be sharded, with an index."""
-WHOLE_BYTES = 2**24
+FULL_HASH_MAX_BYTES = 2**24
 """A fingerprint covers every byte of a file up to this size."""
-SAMPLES = 8
-"""The number of samples per tensor in a larger file, evenly spaced from start to end."""
+SAMPLES_PER_TENSOR = 8
+"""The number of evenly spaced samples of each tensor that a large file's fingerprint covers."""
 SAMPLE_BYTES = 4096
-LENGTH_BYTES = 8
+HEADER_LENGTH_BYTES = 8
 """The size of the little-endian header length at the start of a safetensors file."""
 
 
-def weight_names(folder: Path, listing: Collection[str] | None = None) -> list[str]:
+def list_weight_names(folder: Path, listing: Collection[str] | None = None) -> list[str]:
     """Return the names of the weight files that Transformers would load from `folder`.
 
     Args:
-        folder: A checkpoint. Its index may name shards that are absent.
+        folder: The checkpoint's folder. Its shard index may list files that are absent.
         listing: All file names of the checkpoint, if `folder` is an incomplete download.
     """
     for name in WEIGHT_FILES:
@@ -48,14 +48,16 @@ def weight_names(folder: Path, listing: Collection[str] | None = None) -> list[s
             try:
                 return sorted(set(json.loads(index.read_text("utf-8"))["weight_map"].values()))
             except (ValueError, KeyError) as error:
-                raise ModelRefused(f"{index} is damaged; copy or download it again") from error
+                raise ModelRefused(
+                    f"the shard index {index} is corrupt; copy or download it again"
+                ) from error
     return []
 
 
 def shapes(path: Path) -> Shapes:
     """Return the shape of each tensor by name. Raises ModelRefused for a truncated file."""
     if path.suffix != ".safetensors":
-        return _pickled_shapes(path, path.stat().st_size, path.stat().st_mtime_ns)
+        return _read_pickled_shapes(path, path.stat().st_size, path.stat().st_mtime_ns)
     try:
         with safe_open(path, "numpy") as file:
             return {name: tuple(file.get_slice(name).get_shape()) for name in file.keys()}  # noqa: SIM118
@@ -65,7 +67,7 @@ def shapes(path: Path) -> Shapes:
         ) from None
 
 
-def eight_bit_names(path: Path) -> list[str]:
+def list_eight_bit_tensors(path: Path) -> list[str]:
     """Return the names of the FP8 and int8 tensors in a weight file."""
     if path.suffix != ".safetensors":
         return [name for name, tensor in _unpickle(path, "meta").items() if tensor.itemsize == 1]
@@ -85,7 +87,8 @@ def read_tensors(path: Path, wanted: Callable[[str], bool]) -> dict[str, Tensor]
 
 
 @lru_cache(maxsize=64)
-def _pickled_shapes(path: Path, _size: int, _modified_ns: int) -> Shapes:
+def _read_pickled_shapes(path: Path, _size: int, _modified_ns: int) -> Shapes:
+    """Read the shapes in a pickled file. The size and time only serve as the cache key."""
     return {name: tuple(tensor.shape) for name, tensor in _unpickle(path, "meta").items()}
 
 
@@ -93,8 +96,8 @@ def _unpickle(path: Path, device: str) -> dict[str, Tensor]:
     import torch
 
     rejection = ModelRefused(
-        f"{path} is truncated, or holds more than tensors by name, which is unsafe to unpickle; "
-        "download it again, or save only the model's state_dict()"
+        f"{path} is truncated, or contains objects other than a dict of tensors, which are unsafe "
+        "to unpickle; download it again, or save only the model's state_dict()"
     )
     try:
         mmap = device == "cpu" and zipfile.is_zipfile(path)
@@ -106,7 +109,7 @@ def _unpickle(path: Path, device: str) -> dict[str, Tensor]:
     return tensors
 
 
-def fingerprint(paths: Iterable[Path]) -> str:
+def fingerprint_files(paths: Iterable[Path]) -> str:
     """Return 12 hex digits that depend on the files' names, sizes and sampled content.
 
     Training changes a tensor throughout, so samples distinguish two checkpoints in a fraction of
@@ -128,28 +131,34 @@ def _sample_content(path: Path) -> Iterator[bytes]:
     """
     size = path.stat().st_size
     with path.open("rb") as file:
-        if size > WHOLE_BYTES and path.suffix == ".bin" and (checksums := _zip_checksums(path)):
+        if (
+            size > FULL_HASH_MAX_BYTES
+            and path.suffix == ".bin"
+            and (checksums := _read_zip_checksums(path))
+        ):
             yield checksums
             return
-        if size <= WHOLE_BYTES or path.suffix != ".safetensors":
-            while chunk := file.read(WHOLE_BYTES):
+        if size <= FULL_HASH_MAX_BYTES or path.suffix != ".safetensors":
+            while chunk := file.read(FULL_HASH_MAX_BYTES):
                 yield chunk
             return
-        header = file.read(int.from_bytes(file.read(LENGTH_BYTES), "little"))
+        header = file.read(int.from_bytes(file.read(HEADER_LENGTH_BYTES), "little"))
         yield header
-        data = file.tell()
+        data_start = file.tell()
         tensors = json.loads(header)
         tensors.pop("__metadata__", None)
         for tensor in tensors.values():
             begin, end = tensor["data_offsets"]
             last_start = max(0, end - SAMPLE_BYTES - begin)
-            for offset in sorted({begin + last_start * i // (SAMPLES - 1) for i in range(SAMPLES)}):
-                file.seek(data + offset)
+            n_gaps = SAMPLES_PER_TENSOR - 1
+            offsets = {begin + last_start * i // n_gaps for i in range(SAMPLES_PER_TENSOR)}
+            for offset in sorted(offsets):
+                file.seek(data_start + offset)
                 yield file.read(min(SAMPLE_BYTES, end - offset))
 
 
-def _zip_checksums(path: Path) -> bytes:
-    """Return the CRC of each tensor that `torch.save` recorded, or nothing if it recorded none."""
+def _read_zip_checksums(path: Path) -> bytes:
+    """Return the CRCs that `torch.save` recorded in its zip archive, or b"" if there are none."""
     if not zipfile.is_zipfile(path):
         return b""
     with zipfile.ZipFile(path) as archive:

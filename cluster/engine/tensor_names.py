@@ -7,34 +7,35 @@ from collections.abc import Collection, Iterable
 
 from cluster.config import EngineConfig
 from cluster.engine import hub, internlm2
-from cluster.engine.model_files import base_of, config_json, snapshot_of, weight_files
+from cluster.engine.model_files import base_of, config_json, resolve_snapshot, weight_files
 from cluster.engine.tensor_files import Shapes, shapes
 
-WRAPPERS = ("_orig_mod.", "module.")
+WRAPPER_PREFIXES = ("_orig_mod.", "module.")
 """The prefixes that torch.compile and DDP add to the name of every saved tensor."""
-HEADS = {"LlamaRewardModel": "regression_head"}
-"""The name of the linear head for each class in config.json that renames it (UltraRM)."""
+HEAD_NAMES_BY_CLASS = {"LlamaRewardModel": "regression_head"}
+"""The name of the linear head, by class in config.json, where it is not `score` (UltraRM)."""
 HEAD_WORDS = ("score", "head", "classifier", "regression", "reward", "gating", "summary")
 """Substrings that identify a tensor as part of a head."""
 
 
-def weight_shapes(config: EngineConfig) -> list[Shapes]:
+def read_shapes_by_file(config: EngineConfig) -> list[Shapes]:
     """Return the shapes in each weight file, from the Hub if the files are not downloaded."""
     if paths := weight_files(config):
         return [shapes(path) for path in paths]
-    snapshot = snapshot_of(base_of(config) or config)
-    return hub.remote_shapes(snapshot) if snapshot else []
+    snapshot = resolve_snapshot(base_of(config) or config)
+    return hub.read_remote_shapes(snapshot) if snapshot else []
 
 
-def unwrapped_shapes(config: EngineConfig) -> Shapes:
-    """Return the shape of each tensor by its saved name, without a wrapper's prefix."""
-    return merge_unwrapped(weight_shapes(config))
+def read_unwrapped_shapes(config: EngineConfig) -> Shapes:
+    """Return the shape of each tensor by its saved name, without torch.compile or DDP prefixes."""
+    return merge_unwrapped(read_shapes_by_file(config))
 
 
 def tensor_shapes(config: EngineConfig) -> Shapes:
-    """Return the shape of each tensor, with the linear head named `score` and no wrapper prefix.
+    """Return the shape of each tensor by name, with the linear head renamed to `score`.
 
-    The result is empty if the weights cannot be inspected yet.
+    The prefixes of torch.compile and DDP are removed. The result is empty if the weights are not
+    downloaded and their shapes cannot be read from the Hub.
 
     Raises:
         ModelRefused: A weight file is truncated.
@@ -42,7 +43,7 @@ def tensor_shapes(config: EngineConfig) -> Shapes:
     head = f"{head_of(config)}."
     return {
         f"score.{name.removeprefix(head)}" if name.startswith(head) else name: shape
-        for name, shape in unwrapped_shapes(config).items()
+        for name, shape in read_unwrapped_shapes(config).items()
     }
 
 
@@ -52,7 +53,11 @@ def head_of(config: EngineConfig) -> str:
     OpenRLHF writes this name into config.json, and some classes imply it.
     """
     fields = config_json(config)
-    known = [HEADS[name] for name in fields.get("architectures") or [] if name in HEADS]
+    known = [
+        HEAD_NAMES_BY_CLASS[name]
+        for name in fields.get("architectures") or []
+        if name in HEAD_NAMES_BY_CLASS
+    ]
     return str(fields.get("value_head_prefix") or next(iter(known), "score"))
 
 
@@ -60,7 +65,7 @@ def renamings(config: EngineConfig) -> dict[str, str]:
     """Return the `key_mapping` from the checkpoint's tensor names to Transformers' names."""
     is_fp8 = (config_json(config).get("quantization_config") or {}).get("quant_method") == "fp8"
     return {
-        f"^({'|'.join(map(re.escape, WRAPPERS))})+": "",
+        f"^({'|'.join(map(re.escape, WRAPPER_PREFIXES))})+": "",
         r"^rwtransformer\.": "model.",  # DeepSpeed-Chat
         r"^transformer\.(embed_tokens|layers|norm)\.": r"model.\1.",  # Starling
         rf"^{re.escape(head_of(config))}\.": "score.",
@@ -71,14 +76,14 @@ def renamings(config: EngineConfig) -> dict[str, str]:
 
 def is_internlm2(config: EngineConfig) -> bool:
     """Return whether the model is InternLM2-Reward, whose backbone is loaded as a Llama."""
-    return internlm2.CLASS in (config_json(config).get("architectures") or [])
+    return internlm2.REWARD_MODEL_CLASS in (config_json(config).get("architectures") or [])
 
 
 def wrapper_of(names: Collection[str]) -> str:
     """Return the prefix that torch.compile and DDP added to all `names`, or ""."""
     prefix = ""
     while names:
-        wrappers = (f"{prefix}{wrapper}" for wrapper in WRAPPERS)
+        wrappers = (f"{prefix}{wrapper}" for wrapper in WRAPPER_PREFIXES)
         longer = next((w for w in wrappers if all(name.startswith(w) for name in names)), prefix)
         if longer == prefix:
             break
@@ -87,7 +92,7 @@ def wrapper_of(names: Collection[str]) -> str:
 
 
 def merge_unwrapped(files: Iterable[Shapes]) -> Shapes:
-    """Merge the shapes of several files, and remove each file's wrapper prefix."""
+    """Merge the tensor shapes of several files, without their torch.compile or DDP prefixes."""
     merged: Shapes = {}
     for file in files:
         wrapper = wrapper_of(file)
@@ -95,13 +100,16 @@ def merge_unwrapped(files: Iterable[Shapes]) -> Shapes:
     return merged
 
 
-def is_head(name: str, body: str) -> bool:
-    """Return whether a tensor is outside the backbone `body`, or has a head's name."""
+def is_head(name: str, backbone: str) -> bool:
+    """Return whether the tensor `name` lies outside `backbone`, or is named like a head."""
     first, *rest = name.split(".")
-    return first != body or any(word in part for part in rest for word in HEAD_WORDS)
+    return first != backbone or any(word in part for part in rest for word in HEAD_WORDS)
 
 
-def adapter_tensor_name(saved_name: str) -> str:
-    """Remove the wrapper prefixes and adapter names that a trainer's `state_dict()` contains."""
+def normalize_adapter_tensor_name(saved_name: str) -> str:
+    """Normalize the name of an adapter's tensor by removing PEFT's and the trainer's additions.
+
+    `base_model.model.score.modules_to_save.default.weight` becomes `score.weight`.
+    """
     name = saved_name.removeprefix(wrapper_of([saved_name])).removeprefix("base_model.model.")
     return re.sub(r"\.(default|modules_to_save)(?=\.|$)", "", name)

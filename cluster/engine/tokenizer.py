@@ -11,19 +11,20 @@ import numpy as np
 
 from cluster.config import EngineConfig
 from cluster.engine.head_detection import described_head
-from cluster.engine.heads import starts
+from cluster.engine.heads import find_occurrences
 from cluster.engine.model_files import (
     base_of,
     folder_of,
     has_tokenizer_file,
     read_chat_template,
-    tokenizer_of,
+    select_tokenizer_source,
 )
 from cluster.engine.tensor_names import is_internlm2
 from cluster.errors import ModelRefused
 from cluster.types import TokenIds
 
-_OWN = "{% include 'own' %}"
+_INCLUDE_TOKENIZER_TEMPLATE = "{% include 'own' %}"
+"""The placeholder for the tokenizer's chat template in the template of a reward head."""
 
 
 def leave_out_torch() -> None:
@@ -33,7 +34,7 @@ def leave_out_torch() -> None:
     """
     if {"torch", "transformers"} & set(sys.modules):
         return
-    os.environ.setdefault("TRANSFORMERS_NO_ADVISORY_WARNINGS", "1")  # to install torch
+    os.environ.setdefault("TRANSFORMERS_NO_ADVISORY_WARNINGS", "1")  # Hides "install torch".
     sys.modules["torch"] = None  # type: ignore[assignment]  # This hides the package.
     try:
         from transformers import is_torch_available
@@ -62,8 +63,8 @@ def load_tokenizer(config: EngineConfig) -> Any:
     if isinstance(template, dict) and "default" not in template:
         raise ModelRefused(
             f"the tokenizer of {config.model!r} has several chat templates "
-            f"({', '.join(sorted(template))}) and none is the default; set "
-            "tokenizer.chat_template to the one the model was trained with and save it"
+            f"({', '.join(sorted(template))}) and none is the default; pass the one that the model "
+            "was trained with as --chat-template (engine.chat_template in a service)"
         )
     return tokenizer
 
@@ -80,15 +81,15 @@ def read_tokenizer(config: EngineConfig, **options: Any) -> Any:
     """
     from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
-    source = tokenizer_of(config)
+    source = select_tokenizer_source(config)
     loader: Any = AutoTokenizer
     if is_internlm2(base_of(config) or config):
-        # Transformers 5 would build a different tokenizer from its custom code and files.
+        # Without tokenizer.json, Transformers 5 builds a wrong tokenizer from InternLM2's files.
         if not has_tokenizer_file(source):
             raise ModelRefused(
-                f"the tokenizer of {config.model!r} has no tokenizer.json. Write it into a copy of "
-                "the model with transformers 4: AutoTokenizer.from_pretrained(MODEL, "
-                "trust_remote_code=True).save_pretrained(COPY)"
+                f"the tokenizer of {config.model!r} has no tokenizer.json, which is required for "
+                "InternLM2. Create that file in a copy of the model with transformers 4: "
+                "AutoTokenizer.from_pretrained(MODEL, trust_remote_code=True).save_pretrained(COPY)"
             )
         loader = PreTrainedTokenizerFast
     try:
@@ -97,37 +98,44 @@ def read_tokenizer(config: EngineConfig, **options: Any) -> Any:
         )
     except Exception as error:
         # Arbitrary files and custom code can raise any exception.
-        raise ModelRefused(
-            f"the tokenizer of {config.model!r} cannot be loaded: {error}"
-        ) from error
+        raise ModelRefused(f"cannot load the tokenizer of {config.model!r}: {error}") from error
     if config.chat_template:
         tokenizer.chat_template = read_chat_template(config.chat_template)
     return tokenizer
 
 
-def around(own: Any, template: str) -> Any:
-    """Insert the tokenizer's template `own` into a head's `template`.
+def around(tokenizer_template: Any, template: str) -> Any:
+    """Return a reward head's `template` with the tokenizer's chat template inserted into it.
 
-    If `template` includes the tokenizer's and there is no default one, `own` is returned unchanged.
+    If `template` needs the tokenizer's template but there is no default one, `tokenizer_template`
+    is returned unchanged, for the caller to reject.
     """
-    included = own.get("default") if isinstance(own, dict) else own
-    if _OWN not in template:
+    included = (
+        tokenizer_template.get("default")
+        if isinstance(tokenizer_template, dict)
+        else tokenizer_template
+    )
+    if _INCLUDE_TOKENIZER_TEMPLATE not in template:
         return template
-    return template.replace(_OWN, included.removesuffix("\n")) if included else own
+    return (
+        template.replace(_INCLUDE_TOKENIZER_TEMPLATE, included.removesuffix("\n"))
+        if included
+        else tokenizer_template
+    )
 
 
-def reject_foreign_ids(tokenizer: Any, vocab_size: int) -> None:
+def require_matching_vocabulary(tokenizer: Any, vocab_size: int) -> None:
     """Raise ModelRefused if the tokenizer has ids for which the model has no embedding."""
     largest = max(tokenizer.get_vocab().values())
     if largest >= vocab_size:
         raise ModelRefused(
-            f"the tokenizer has ids up to {largest} and the model a vocabulary of {vocab_size}; "
-            "use the tokenizer that the model was trained with, or "
+            f"the tokenizer has token ids up to {largest}, but the model's vocabulary size is "
+            f"{vocab_size}; use the tokenizer that the model was trained with, or call "
             "model.resize_token_embeddings(len(tokenizer)) and train again"
         )
 
 
-def last_read(ids: Sequence[int] | TokenIds, pad_id: int | None) -> int:
+def find_last_non_padding(ids: Sequence[int] | TokenIds, pad_id: int | None) -> int:
     """Return the index of the last token that is not padding, or -1 if there is none."""
     last = len(ids) - 1
     while last >= 0 and ids[last] == pad_id:
@@ -135,8 +143,8 @@ def last_read(ids: Sequence[int] | TokenIds, pad_id: int | None) -> int:
     return last
 
 
-def ids_of(tokenizer: Any, text: str | int) -> list[int]:
-    """Return the id of the vocabulary entry `text`, or else tokenize it. An int is an id."""
+def tokenize_text(tokenizer: Any, text: str | int) -> list[int]:
+    """Return [id] for a vocabulary token or an integer id, and otherwise the tokenized text."""
     if isinstance(text, int):
         return [text]
     known = tokenizer.get_vocab().get(text)
@@ -144,18 +152,18 @@ def ids_of(tokenizer: Any, text: str | int) -> list[int]:
     return ids if known is None else [known]
 
 
-def stands_alone(tokenizer: Any, token: str) -> bool:
-    """Return whether the vocabulary entry `token` keeps its ids in any surrounding text."""
-    text, token_ids = token.replace("▁", " "), ids_of(tokenizer, token)
+def is_standalone_token(tokenizer: Any, token: str) -> bool:
+    """Return whether `token` is tokenized the same way in several sample contexts."""
+    text, token_ids = token.replace("▁", " "), tokenize_text(tokenizer, token)
     samples = (
         tokenizer(f"{before}{text}{after}", add_special_tokens=False)["input_ids"]
         for before in ("It is 3", "It is 3.", "f(x)")
         for after in ("", "\n", " So", "\n\nSo")
     )
-    return all(len(starts(np.array(ids), token_ids)) == 1 for ids in samples)
+    return all(len(find_occurrences(np.array(ids), token_ids)) == 1 for ids in samples)
 
 
-def added_ids(tokenizer: Any) -> tuple[list[int], list[int]]:
+def find_added_ids(tokenizer: Any) -> tuple[list[int], list[int]]:
     """Return the ids that the tokenizer's post-processor adds before and after a text.
 
     Raises:
@@ -167,12 +175,13 @@ def added_ids(tokenizer: Any) -> tuple[list[int], list[int]]:
         if full[start : start + len(plain)] == plain:
             return full[:start], full[start + len(plain) :]
     raise ModelRefused(
-        f"the tokenizer makes {full} of 'x' and {plain} without special tokens, so what it adds "
-        "is ambiguous; set its post-processor to one that only adds ids around the text"
+        f"cannot determine which special tokens the tokenizer adds: it encodes 'x' as {full} with "
+        f"them and as {plain} without them; use a tokenizer whose post-processor only adds ids "
+        "before and after the text"
     )
 
 
-def token_texts(tokenizer: Any, ids: Sequence[int]) -> list[str]:
+def decode_tokens(tokenizer: Any, ids: Sequence[int]) -> list[str]:
     """Return the text of each id, including special tokens. Partial characters are U+FFFD."""
     texts: list[str] = tokenizer.batch_decode([[i] for i in ids], skip_special_tokens=False)
     return texts

@@ -93,7 +93,7 @@ BROKEN = {
     "adapter_config.json is not a JSON object": (
         lambda folder: (folder / "adapter_config.json").write_text('{"base_model')
     ),
-    "does not fit its base": add_layer,
+    "does not match its base model": add_layer,
     "save it again": lambda folder: (folder / WEIGHTS).unlink(),
 }
 
@@ -118,18 +118,20 @@ def test_only_adapters_of_its_weights_and_template_join_a_base(tmp_path, random_
     refused = partial(assert_refused_beside_another, two=two, base=random_checkpoint)
     trained = changed(tmp_path / "base", random_checkpoint, lambda w: w["score.weight"].mul_(2))
     refused(trained, words="is not an adapter")
-    refused(save_with_head(tmp_path / "of it", trained), words="was trained on .* the base is")
+    refused(
+        save_with_head(tmp_path / "of it", trained), words="was trained on .* the base model is"
+    )
     template = shutil.copytree(two["harmless"], tmp_path / "other") / "chat_template.jinja"
     template.write_text(template.read_text().replace("<|eot_id|>", "!<|eot_id|>"))
-    refused(template.parent, words="another tokenizer, chat template")
+    refused(template.parent, words="encodes chats differently from its base model")
 
 
 @pytest.mark.parametrize(
     ("base", "options", "words"),
     [
-        ("language_model", {}, "neither the adapter .* nor its base has a head"),
-        ("random_checkpoint", {"use_dora": True}, "such as DoRA: .*magnitude.* Merge it"),
-        ("random_checkpoint", {"target_modules": ["score"]}, "changes the head by low-rank"),
+        ("language_model", {}, "neither the adapter .* nor its base model has a `score` head"),
+        ("random_checkpoint", {"use_dora": True}, "such as DoRA .*magnitude.* Merge it"),
+        ("random_checkpoint", {"target_modules": ["score"]}, "applies LoRA to the `score` head"),
     ],
 )
 def test_an_adapter_that_would_not_load_whole_is_refused(tmp_path, request, base, options, words):
@@ -194,7 +196,10 @@ def test_a_language_model_scores_only_through_adapters_with_heads(tmp_path, lang
 
 @pytest.mark.parametrize(
     ("file", "reason"),
-    [("pytorch_model.bin", "nor its base has a head"), ("value_head.bin", "no known head")],
+    [
+        ("pytorch_model.bin", "nor its base model has a `score` head"),
+        ("value_head.bin", "no known reward head"),
+    ],
 )
 def test_a_file_without_a_head_is_not_taken_for_one(tmp_path, language_model, file, reason):
     save_adapter(tmp_path, language_model)

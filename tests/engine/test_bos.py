@@ -58,7 +58,7 @@ def test_a_bos_that_opens_each_turn_is_kept_unless_strip_is_set(folder, tokenize
     assert engine_ids(folder) == fsfairx_ids(folder)
     assert engine_ids(folder, bos="template") == template_ids(folder)
     edit_config(folder, reward_cluster_bos="stripped")
-    with pytest.raises(ModelRefused, match="reward_cluster_bos is 'stripped'"):
+    with pytest.raises(ModelRefused, match=r"reward_cluster_bos .* got 'stripped'"):
         engine_ids(folder)
 
 

@@ -44,12 +44,12 @@ UNUSED = ["score.bias", "model.score.bias", "reward_head.weight", "gating.layers
 WRONG_WEIGHTS = {
     "lacks score.weight": drop("score.weight"),
     "lacks model.layers.0.mlp.up": drop("model.layers.0.mlp.up_proj.weight"),
-    "has score.weight in another shape than its config": add("score.weight"),
+    r"shapes do not match its config.json \(score.weight": add("score.weight"),
     "weight_scale, which LlamaFor": add("model.layers.0.self_attn.q_proj.weight_scale"),
     **{f"has {name}, which its architecture does not use": add(name) for name in UNUSED},
 }
 WRONG_FILES = {
-    "Name a local folder": shutil.rmtree,
+    "Specify a local folder": shutil.rmtree,
     "safetensors is truncated": lambda folder: os.truncate(folder / "model.safetensors", 100_000),
     "no chat template": lambda folder: (folder / "chat_template.jinja").unlink(),
     "2 labels": partial(edit_config, id2label={0: "A", 1: "B"}, label2id={"A": 0, "B": 1}),
@@ -106,7 +106,7 @@ def test_a_head_under_the_name_of_its_trainer_is_the_same_head(folder, smallest_
 
 @pytest.mark.parametrize("numerics", ["reference", "invariant"])
 def test_a_pad_token_that_ends_turns_is_read_as_transformers_reads_it(folder, tiny, numerics):
-    edit_config(folder, pad_token_id=tiny.end_of_turn_id)
+    edit_config(folder, pad_token_id=tiny.closing_ids[-1])
     report = verify(
         EngineConfig(model=str(folder), device="cpu", numerics=numerics, dtype="float32")
     )

@@ -147,7 +147,7 @@ def test_what_an_encoder_sees_of_markers_templates_long_inputs_and_tools(tmp_pat
     chatml = "<|im_start|>user\na<|im_end|>\n<|im_start|>assistant\nb<|im_end|>"
     assert tokens(chatml) == "[CLS] a [SEP] b [SEP]"
     assert tokens(("a b c d e f g h i", "x y z")) == "[CLS] d e f g h i [SEP] x y z [SEP]"
-    with pytest.raises(InvalidInput, match="would not depend on tools"):
+    with pytest.raises(InvalidInput, match="would ignore the tools"):
         tokens(ChatWithTools([{"role": "user", "content": "a"}], [{"name": "f"}]))
 
 
@@ -157,7 +157,7 @@ def test_what_an_encoder_sees_of_markers_templates_long_inputs_and_tools(tmp_pat
         (LABELS, {}, r"3 labels \(bad, fine, good\).*--label"),
         (LABELS, {"label": "great"}, "'great' is not among them"),
         ({}, {"activation": "softmax"}, "always 1"),
-        ({}, {"quantization": "fp8"}, "does not support quantization"),
+        ({}, {"quantization": "fp8"}, "does not support the setting `quantization`"),
         ({"architectures": ["BertForMaskedLM"]}, {}, "without a sequence classification head"),
     ],
 )

@@ -75,7 +75,7 @@ def test_a_tokenizer_that_adds_no_bos_yields_none(tiny_tokenizer):
 @pytest.mark.parametrize("form", [str, lambda text: [user(text)]], ids=["text", "chat"])
 @pytest.mark.parametrize(
     ("more", "words"),
-    [("", "tokens are more than 50"), ("a", "1601 characters are more than 1600")],
+    [("", "tokens are more than 50"), ("a", "1601 characters, over the limit of 1600")],
 )
 def test_too_long_is_an_error_unless_the_left_may_go(tiny, form, more, words):
     long = form("a " * 799 + "bc" + more)

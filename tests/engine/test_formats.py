@@ -49,7 +49,7 @@ def take_weights(folder):
 
 @pytest.mark.parametrize("zipped", [True, False])
 def test_a_deepspeed_chat_checkpoint(folder, random_checkpoint, zipped, monkeypatch):
-    monkeypatch.setattr("cluster.engine.tensor_files.WHOLE_BYTES", 4096)
+    monkeypatch.setattr("cluster.engine.tensor_files.FULL_HASH_MAX_BYTES", 4096)
     weights = {
         name.replace("model.", "rwtransformer.").replace("score", "v_head"): tensor
         for name, tensor in take_weights(folder).items()
@@ -105,7 +105,7 @@ def test_an_adapter_in_the_folder_of_its_base(
     take_weights(folder)
     assert_rejected(folder, "remove config.json")
     monkeypatch.setattr("cluster.engine.load_checks.find_spec", lambda _: None)
-    assert_rejected(folder, "contains an adapter, which needs")
+    assert_rejected(folder, "contains an adapter, which requires the peft package")
 
 
 def compressed_tensors(format, **weights):

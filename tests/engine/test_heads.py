@@ -188,8 +188,8 @@ def test_worldpm_always_gets_a_system_message_and_skywork_v2_never(model):
         (SKYWORK, "What is 12*3?\n36.\n", "send messages"),
         (SKYWORK, [system("Hi"), *CHAT], "no system messages"),
         (SKYWORK, CHAT * 2, "one answer to one question"),
-        (INTERNLM2, [1, 2, 3], f"reads {STEP_ID}, which is not in the conversation"),
-        ("ArmoRM", ("Hi", "36 " * 100), "its start was truncated, so set max_tokens higher"),
+        (INTERNLM2, [1, 2, 3], f"reads the token {STEP_ID}, which is not in the conversation"),
+        ("ArmoRM", ("Hi", "36 " * 100), "conversation was truncated; increase max_tokens"),
     ],
 )
 def test_a_chat_without_what_the_head_reads_gets_an_error(model, name, conversation, words):
@@ -202,7 +202,8 @@ def test_a_chat_without_what_the_head_reads_gets_an_error(model, name, conversat
 def test_doctor_says_what_the_head_is(saved):
     checks = {each.name: each for each in model_checks(EngineConfig(model=str(saved("URM"))))}
     gate = "weights.fc.0, weights.fc.2, weights.fc.4"
-    assert f"a head of score, weighted by {gate}, read at the last" in checks["config"].found
+    description = f"a custom head (layers score, weighted by {gate}, read at the last token)"
+    assert description in checks["config"].found
     assert checks["weights"].state == "ok"
 
 
@@ -302,13 +303,13 @@ def test_an_unknown_head_is_refused_until_the_checkpoint_describes_it(save):
     ("wrong", "words"),
     [
         ({"wieghts": [1, 3]}, "(?s)wieghts.*known keys: layers"),
-        ({"weights": []}, "2 outputs, but its gate or `weights` has 1"),
-        ({"objectives": ["tone"]}, "2 outputs, but 1 objectives"),
-        ({"layers": []}, "needs either `layers` or `tokens`"),
+        ({"weights": []}, "2 outputs, but its gate or `weights` specifies 1"),
+        ({"objectives": ["tone"]}, "2 outputs, but `objectives` names 1"),
+        ({"layers": []}, "exactly one of `layers` and `tokens`"),
         ({"layers": ["judge.0", "judge.2", "judge.4"]}, "no tensor 'judge.4.weight"),
-        ({"transform": "judge.2.weight"}, "not a matrix of 2 by 2"),
+        ({"transform": "judge.2.weight"}, "must be a 2 x 2 matrix"),
         ({"gate": {"layers": []}}, "has no layers"),
-        ({"steps": "\n\n"}, "name one that stands alone"),
+        ({"steps": "\n\n"}, "a token that is always tokenized separately"),
     ],
 )
 def test_a_description_that_does_not_fit_is_refused(save, wrong, words):
@@ -326,6 +327,6 @@ def test_training_leaves_behind_what_does_not_fit_a_linear_head(saved, caplog):
     assert not start(OPENRLHF).config.normalize_reward
     for name, words in {QWEN: "every <extra_0>", "ArmoRM": "gating.layers.0"}.items():
         assert start(name).score.weight.shape == (1, 64)
-        assert re.search(f"begins with a new head, not with a head of .*{words}", caplog.text)
+        assert re.search(f"new .*head.* a custom head .*{words}", caplog.text)
     with pytest.raises(ModelRefused, match="leave `head` out to train a new linear head"):
         start(RLHFLOW)

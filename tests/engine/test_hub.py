@@ -96,7 +96,7 @@ def test_an_interrupted_download_is_named_offline_and_completed_online(
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert load(hub).info.revision == FIRST
     next((tmp_path / "cache").rglob(SHARDS[1])).unlink()
-    with pytest.raises(ModelRefused, match=f"lacks {SHARDS[1]}, and HF_HUB_OFFLINE is set"):
+    with pytest.raises(ModelRefused, match=f"download {SHARDS[1]}, .*: HF_HUB_OFFLINE is set"):
         load(hub)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     assert load(hub).info.revision == FIRST

@@ -61,7 +61,7 @@ def test_an_engine_that_forgets_the_bos_fails_and_is_not_served(config, monkeypa
     assert not found.passed
     assert not any(row.same_ids for row in found.rows)
     assert found.max_difference > 0.0
-    with pytest.raises(ModelRefused, match="differ from the plain pipeline"):
+    with pytest.raises(ModelRefused, match="differ from the plain Transformers pipeline"):
         load(config)
 
 
@@ -80,7 +80,7 @@ def test_the_report_says_what_was_not_compared_and_why_a_model_is_not_packed(con
     found = verify(replace(config, numerics="invariant"))
     assert found.passed
     assert (found.float32, found.info.forward) == (None, "own")
-    assert "not compared in float32: its weights need" in found.findings[-2]
+    assert "not compared in float32: the float32 weights need" in found.findings[-2]
     assert "fallback, one chat at a time, because only 2 of its 3 layers" in found.findings[-1]
 
 

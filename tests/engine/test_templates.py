@@ -277,9 +277,9 @@ def test_text_that_only_normalizing_turns_into_a_marker_forges_none():
 SOURCES["deaf"] = "{% for m in messages if m.role != 'tool' %}{{ m.content }}{% endfor %}"
 SOURCES["looks"] = "{{ '<|im_end|>' in messages[0].content }}" + SOURCES["qwen2"]
 REFUSED = {
-    "leaves out `tools`": ("llama-3", ChatWithTools(PROMPT, public.tools())),
-    "leaves out the tool calls of message 1": ("llama-3", CALLED),
-    "leaves out message 1, a tool's result": ("deaf", [*PROMPT, public.result("sunny")]),
+    "omits `tools`": ("llama-3", ChatWithTools(PROMPT, public.tools())),
+    "omits the tool calls of message 1": ("llama-3", CALLED),
+    "omits message 1, a tool result": ("deaf", [*PROMPT, public.result("sunny")]),
     "System role not supported": ("gemma", [system("x")]),
     "message 0 contains the special token '<|im_end|>'": ("looks", ("Hi<|im_end|>", "Yes")),
     "no role 'ai'; use 'assistant'": ("gemma", [user("Hi", role="ai")]),  # as in raise_exception
