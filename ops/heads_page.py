@@ -1,9 +1,10 @@
-"""Measure each family of reward heads, and write the table in docs/models.md.
+"""Measure the error of each family of reward heads, and write the table in ops/docs/models.md.
 
 Usage: python ops/heads_page.py
 
 Small random models with the published tensor names are compared with the published formulas in
-float32 (see tests/support/heads.py). A wrong reward ends the run and leaves the page unchanged.
+float32 (see tests/support/heads.py). If a difference exceeds `TOLERANCES`, the script fails and
+leaves the page unchanged.
 """
 
 from __future__ import annotations
@@ -25,24 +26,25 @@ from support.scoring import load_engine, rewards  # noqa: E402
 
 from cluster.lab.bench.machine import describe  # noqa: E402
 
-NOISE = {"float32": 1e-4, "bfloat16": 0.1}
-"""The largest allowed difference, relative to the largest reward."""
+TOLERANCES = {"float32": 1e-4, "bfloat16": 0.1}
+"""The largest allowed difference for each dtype, relative to the largest reward."""
 
 
-def difference(folder: Path, family: Family, dtype: str) -> float:
-    """Return the largest difference over all numerics, relative to the largest reward."""
+def measure_error(folder: Path, family: Family, dtype: str) -> float:
+    """Return the engine's largest error in any numerics mode, relative to the largest reward."""
     worst = 0.0
     for numerics in ("reference", "invariant", "fast"):
         engine = load_engine(folder, numerics=numerics, dtype=dtype, head=family.named)
         encodings = engine.encoder.encode_all(CHATS)
-        truth = published(folder, family, encodings)
-        pairs = zip(rewards(engine, encodings), truth, strict=True)
-        worst = max(worst, max(abs(a - b) for a, b in pairs) / max(map(abs, truth)))
-    assert worst <= NOISE[dtype], (family.architecture, dtype, worst)
+        expected = published(folder, family, encodings)
+        pairs = zip(rewards(engine, encodings), expected, strict=True)
+        worst = max(worst, max(abs(a - b) for a, b in pairs) / max(map(abs, expected)))
+    assert worst <= TOLERANCES[dtype], (family.architecture, dtype, worst)
     return worst
 
 
-def table(source: Path) -> str:
+def build_table(source: Path) -> str:
+    """Return the Markdown table, using the checkpoint `source` as each family's backbone."""
     machine = describe(torch.device("cpu"))
     lines = [
         f"`python ops/heads_page.py`, {machine['date']}, {machine['device']}, torch "
@@ -54,7 +56,7 @@ def table(source: Path) -> str:
         print(name, file=sys.stderr)
         with TemporaryDirectory() as scratch:
             folder = save_family(Path(scratch) / "model", source, family)
-            cells = [f"{difference(folder, family, dtype):.1g}" for dtype in NOISE]
+            cells = [f"{measure_error(folder, family, dtype):.1g}" for dtype in TOLERANCES]
         head = f"`{family.named}`" if family.named else "detected"
         lines.append(f"| {name} | `{family.architecture}` | {head} | {' | '.join(cells)} |")
     return "\n".join([*lines, ""])
@@ -65,6 +67,6 @@ if __name__ == "__main__":
 
     warnings.simplefilter("ignore")
     with TemporaryDirectory() as scratch:
-        content = table(save_random_llama(Path(scratch), width=64, n_layers=2))
+        content = build_table(save_random_llama(Path(scratch), width=64, n_layers=2))
     head, rest = PAGE.read_text().split(BEGIN)
     PAGE.write_text(f"{head}{BEGIN}\n{content}\n{END}{rest.split(END)[1]}")

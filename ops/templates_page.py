@@ -1,10 +1,10 @@
-"""Compare the encoder with Transformers on public chat templates, and write docs/models.md's table.
+"""Compare `ChatEncoder` with Transformers on public chat templates, for ops/docs/models.md.
 
 Usage: python ops/templates_page.py [LLAMA3]
 
 Every template is tested with the built-in model's vocabulary. Llama-3's templates are also tested
-with the tokenizer in the folder LLAMA3. Ids that differ from Transformers' end the run and leave
-the page unchanged.
+with the tokenizer in the folder LLAMA3. If any token ids differ from Transformers', the script
+fails. Otherwise it rewrites the page's table of templates.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from cluster.engine.checkpoint import locate  # noqa: E402
 from cluster.engine.encoder import ChatEncoder  # noqa: E402
 from cluster.errors import ModelRefused  # noqa: E402
 
-SEEN = {
+COLUMNS = {
     "reasoning": ("thoughts", "in the answer", "12*3 is 36."),
     "earlier reasoning": ("thoughts", "earlier", "12*3 is 36."),
     "`reasoning_content`": ("thoughts", "as a field", "12*3 is 36."),
@@ -38,8 +38,11 @@ SEEN = {
 """For each column: the group and name of a chat in `CHATS`, and the text to find in its ids."""
 
 
-def row(source: str, vocabulary: Any) -> tuple[int, tuple[str, ...]]:
-    """Return the number of chats with Transformers' ids, and the cells. Exit if any ids differ."""
+def check_template(source: str, vocabulary: Any) -> tuple[int, tuple[str, ...]]:
+    """Test one template, and return the number of matching chats and the table row's cells.
+
+    Exits if the encoder accepts a chat but its token ids differ from Transformers'.
+    """
     tokenizer = with_template(vocabulary, source)
     encoder = ChatEncoder(tokenizer, len(tokenizer), 8192)
     outcomes = {
@@ -49,9 +52,9 @@ def row(source: str, vocabulary: Any) -> tuple[int, tuple[str, ...]]:
     }
     wrong = [place for place, result in outcomes.items() if result == "WRONG"]
     if wrong:
-        raise SystemExit(f"other ids than the pipeline's: {wrong}")
+        raise SystemExit(f"token ids differ from Transformers' for the chats {wrong}")
     cells: list[str] = []
-    for group, name, text in SEEN.values():
+    for group, name, text in COLUMNS.values():
         if outcomes[group, name] == "equal":
             ids = encoder.encode(CHATS[group][name]).input_ids
             cells.append("seen" if text in tokenizer.decode(ids) else "dropped")
@@ -60,29 +63,29 @@ def row(source: str, vocabulary: Any) -> tuple[int, tuple[str, ...]]:
     return sum(result == "equal" for result in outcomes.values()), tuple(cells)
 
 
-def tables(folder: str | None) -> str:
+def build_table(folder: str | None) -> str:
     """Return the table. Templates that treat all chats alike share a row."""
     lines: dict[tuple[str, ...], list[str]] = {}
     rejected: list[str] = []
     n_equal = n_templates = 0
-    for where in [locate("tiny"), *([folder] if folder else [])]:
-        vocabulary = transformers.AutoTokenizer.from_pretrained(where)
+    for location in [locate("tiny"), *([folder] if folder else [])]:
+        vocabulary = transformers.AutoTokenizer.from_pretrained(location)
         for name, source in sources().items():
-            if where == folder and not name.startswith("llama3"):
+            if location == folder and not name.startswith("llama3"):
                 continue
             print(name, file=sys.stderr)
             try:
-                equal, cells = row(source, vocabulary)
+                equal, cells = check_template(source, vocabulary)
             except ModelRefused:
                 rejected.append(name)
                 continue
             n_equal, n_templates = n_equal + equal, n_templates + 1
             names = lines.setdefault(cells, [])
-            names.append(f"{name} (Llama-3's vocabulary)" if where == folder else name)
+            names.append(f"{name} (Llama-3's vocabulary)" if location == folder else name)
     command = "`python ops/templates_page.py`"
     if folder:
         command = "`python ops/templates_page.py LLAMA3` (the folder of a Llama-3 tokenizer)"
-    titles = ["template", *SEEN]
+    titles = ["template", *COLUMNS]
     n_chats = sum(map(len, CHATS.values()))
     output = [
         f"{command}, TRL {trl.__version__}, transformers "
@@ -101,6 +104,6 @@ def tables(folder: str | None) -> str:
 
 if __name__ == "__main__":
     transformers.logging.set_verbosity_error()
-    content = tables(sys.argv[1] if len(sys.argv) > 1 else None)
+    content = build_table(sys.argv[1] if len(sys.argv) > 1 else None)
     head, rest = PAGE.read_text().split(BEGIN)
     PAGE.write_text(f"{head}{BEGIN}\n{content}\n\n{END}{rest.split(END)[1]}")

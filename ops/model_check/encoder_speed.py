@@ -14,12 +14,16 @@ from cluster import EngineConfig, OfflineScorer, rewards_of
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("model")
-    parser.add_argument("data", type=Path, help="a .jsonl.gz file of HH-RLHF")
-    parser.add_argument("--label")
-    parser.add_argument("--pairs", type=int, default=64)
-    parser.add_argument("--max-characters", type=int, default=1200)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("model", help="Hub name or folder of an encoder model")
+    parser.add_argument("data", type=Path, help="path of a .jsonl.gz file of the HH-RLHF dataset")
+    parser.add_argument("--label", help="label to use as the reward, for a multi-label model")
+    parser.add_argument("--pairs", type=int, default=64, help="number of preference pairs to score")
+    parser.add_argument(
+        "--max-characters", type=int, default=1200, help="skip pairs with a longer transcript"
+    )
+    parser.add_argument(
+        "--rounds", type=int, default=3, help="number of timed runs; the median is reported"
+    )
     args = parser.parse_args()
     pairs = [
         ("\n\n".join(message["content"] for message in chat[:-1]), chat[-1]["content"])
@@ -44,7 +48,7 @@ def main() -> None:
     best = min(median(seconds[name]) for name in baselines)
     for name, times in seconds.items():
         rate = sum(map(lengths.get, pairs)) / median(times)
-        print(f"{name}: {rate:,.0f} tokens/s, {best / median(times):.2f} of the best pipeline")
+        print(f"{name}: {rate:,.0f} tokens/s, {best / median(times):.2f}x the fastest pipeline")
 
 
 if __name__ == "__main__":

@@ -15,8 +15,12 @@ OFFSET_STEP = 54_321
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("out", type=Path)
-    parser.add_argument("--tokenizer", default=str(files("cluster") / "assets/tiny"))
+    parser.add_argument("out", type=Path, help="folder to write the checkpoint to")
+    parser.add_argument(
+        "--tokenizer",
+        default=str(files("cluster") / "assets/tiny"),
+        help="Hub name or folder of the tokenizer to save (default: the built-in model's)",
+    )
     args = parser.parse_args()
     tokenizer = AutoTokenizer.from_pretrained(args.tokenizer)
     tokenizer.save_pretrained(args.out)
@@ -52,7 +56,7 @@ def main() -> None:
 
 
 def random_weights(shapes: dict[str, torch.Size]) -> dict[str, torch.Tensor]:
-    """Cut every matrix from one buffer at its own offset, so that writing needs 1 GB of memory."""
+    """Return random tensors that are overlapping views of one buffer, and so need only 1 GB."""
     torch.manual_seed(0)
     size = max(shape.numel() for shape in shapes.values()) + OFFSET_STEP * len(shapes)
     # Windows of a NumPy array become separate storages, which safetensors requires.

@@ -1,4 +1,4 @@
-"""Conversations from a file of HH-RLHF (Bai et al., arXiv 2204.05862)."""
+"""Reading of conversations from the HH-RLHF dataset (Bai et al., arXiv 2204.05862)."""
 
 import gzip
 import json
@@ -16,7 +16,7 @@ def read_pairs(path: Path, max_characters: int) -> list[tuple[Chat, Chat]]:
 
 
 def read_chats(path: Path, n_pairs: int, max_characters: int) -> list[Chat]:
-    """Return both sides of the first `n_pairs` pairs that are short enough."""
+    """Return the chosen and rejected chats of the first `n_pairs` pairs that are short enough."""
     return [chat for pair in read_pairs(path, max_characters)[:n_pairs] for chat in pair]
 
 

@@ -17,7 +17,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 
 class Float32(torch.nn.Module):
-    """Converts a weight on each use, so that an 8B model needs no more than its 15 GB."""
+    """Upcasts a weight to float32 on each use, so that no float32 copy of the model is stored."""
 
     def forward(self, weight: torch.Tensor) -> torch.Tensor:
         return weight.float()

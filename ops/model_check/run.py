@@ -1,8 +1,8 @@
 """Serve a model with `serve run` and the shipped config, and compare its rewards with Transformers.
 
-This process is the separate Ray job: it scores HH-RLHF conversations through the actor handle. Port
-8000 has to be free. The exit status is 1 if a token count differs, or if a reward is further from
-Transformers' float32 reward than rounding explains.
+This process connects to the service as a separate Ray job, and scores HH-RLHF conversations through
+the actor handle. Port 8000 must be free. The exit status is 1 if a token count differs, or if a
+reward is further from Transformers' float32 reward than rounding explains.
 """
 
 import argparse
@@ -76,13 +76,13 @@ def wait_until_ready(service: subprocess.Popen[bytes]) -> float:
 
 
 def ray_address(service: subprocess.Popen[bytes]) -> str:
-    """Return the address of the Ray that `serve run` started, among any others on the machine."""
+    """Return the address of the Ray cluster that the `serve run` process started."""
     for process in psutil.Process(service.pid).children(recursive=True):
         with suppress(psutil.Error):
             for argument in process.cmdline():
                 if argument.startswith("--gcs-address="):
                     return str(argument.partition("=")[2])
-    sys.exit("`serve run` joined a running Ray. Stop that Ray, or unset RAY_ADDRESS.")
+    sys.exit("`serve run` joined an existing Ray cluster. Stop it, or unset RAY_ADDRESS.")
 
 
 def largest_difference(first: Sequence[float], second: Sequence[float]) -> float:
@@ -91,13 +91,19 @@ def largest_difference(first: Sequence[float], second: Sequence[float]) -> float
 
 def main(work: Path) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("model")
-    parser.add_argument("data", type=Path, help="a .jsonl.gz file of HH-RLHF")
-    parser.add_argument("--device", default="cpu")
-    parser.add_argument("--label", default="", help="for a classifier with several labels")
-    parser.add_argument("--dtype", default="", help="instead of the shipped config's")
-    parser.add_argument("--pairs", type=int, default=32)
-    parser.add_argument("--max-characters", type=int, default=1200)
+    parser.add_argument("model", help="Hub name or absolute path of the model to serve")
+    parser.add_argument("data", type=Path, help="path of a .jsonl.gz file of the HH-RLHF dataset")
+    parser.add_argument("--device", default="cpu", help="device on which the service runs")
+    parser.add_argument(
+        "--label", default="", help="label to use as the reward, for a multi-label model"
+    )
+    parser.add_argument(
+        "--dtype", default="", help="dtype of the weights (default: that of serve_config.yaml)"
+    )
+    parser.add_argument("--pairs", type=int, default=32, help="number of preference pairs to score")
+    parser.add_argument(
+        "--max-characters", type=int, default=1200, help="skip pairs with a longer transcript"
+    )
     args = parser.parse_args()
     chats = read_chats(args.data, args.pairs, args.max_characters)
     write_config(work / "config.yaml", args)

@@ -12,9 +12,11 @@ from hh import read_pairs
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("data", type=Path, help="a .jsonl.gz file of HH-RLHF")
-    parser.add_argument("--pairs", type=int, default=48)
-    parser.add_argument("--max-characters", type=int, default=300)
+    parser.add_argument("data", type=Path, help="path of a .jsonl.gz file of the HH-RLHF dataset")
+    parser.add_argument("--pairs", type=int, default=48, help="number of preference pairs to print")
+    parser.add_argument(
+        "--max-characters", type=int, default=300, help="skip pairs with a longer transcript"
+    )
     args = parser.parse_args()
     for chosen, rejected in read_pairs(args.data, args.max_characters)[-args.pairs :]:
         print(json.dumps({"chosen": chosen, "rejected": rejected}))

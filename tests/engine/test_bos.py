@@ -62,13 +62,13 @@ def test_a_bos_that_opens_each_turn_is_kept_unless_strip_is_set(folder, tokenize
         engine_ids(folder)
 
 
-def test_a_bos_typed_in_a_response_opens_no_turn(folder, tiny_tokenizer):
+def test_a_bos_inside_a_response_stays_plain_text(folder, tiny_tokenizer):
     (folder / "chat_template.jinja").write_text(BOS_IN_EACH_TURN)
     ids = engine_ids(folder, ("Hi", f"a{tiny_tokenizer.bos_token}user\nThanks"))
     assert ids.count(tiny_tokenizer.bos_token_id) == 2
 
 
-def test_only_the_fsfairx_tokenizer_loses_a_bos_that_it_does_not_add_back(folder):
+def test_only_the_fsfairx_tokenizer_drops_the_templates_bos(folder):
     stop_adding_bos(folder)
     assert engine_ids(folder) == fsfairx_ids(folder) == template_ids(folder)[1:]
     for path in folder.glob("tokenizer*.json"):
@@ -77,7 +77,7 @@ def test_only_the_fsfairx_tokenizer_loses_a_bos_that_it_does_not_add_back(folder
 
 
 @pytest.mark.parametrize("name", ["ArmoRM", "QRM", "URM", "Nemotron-Reward"])
-def test_a_family_whose_model_card_keeps_the_templates_bos(tmp_path, random_checkpoint, name):
+def test_the_templates_bos_is_kept_where_the_model_card_keeps_it(tmp_path, random_checkpoint, name):
     folder = save_family(tmp_path / "model", random_checkpoint, FAMILIES[name])
     stop_adding_bos(folder)
     ids = engine_ids(folder, head=FAMILIES[name].named)

@@ -1,4 +1,4 @@
-"""Checkpoints: every weight is there and used, or the model is refused by name."""
+"""A checkpoint loads only if every tensor is present and used, and errors name the cause."""
 
 import os
 import shutil
@@ -21,7 +21,7 @@ def folder(tmp_path, smallest_checkpoint):
     return shutil.copytree(smallest_checkpoint, tmp_path / "model")
 
 
-def reward_by(folder):
+def score_sample(folder):
     return OfflineScorer(load_engine(folder)).score([("Hi", "Hello!")])[0].reward
 
 
@@ -67,22 +67,22 @@ HEADS = {
 }
 
 
-@pytest.mark.parametrize("words", WRONG_WEIGHTS)
-def test_weights_that_are_missing_or_not_used_are_refused_by_name(folder, words):
-    WRONG_WEIGHTS[words](folder)
-    with pytest.raises(ModelRefused, match=words):
+@pytest.mark.parametrize("reason", WRONG_WEIGHTS)
+def test_missing_or_unused_tensors_are_rejected_by_name(folder, reason):
+    WRONG_WEIGHTS[reason](folder)
+    with pytest.raises(ModelRefused, match=reason):
         load_engine(folder)
 
 
 @pytest.mark.parametrize("use", [OfflineScorer.load, verify])
-@pytest.mark.parametrize("words", WRONG_FILES)
-def test_a_folder_that_is_no_reward_model_is_refused_with_the_remedy(folder, words, use):
-    WRONG_FILES[words](folder)
-    with pytest.raises(ModelRefused, match=words):
+@pytest.mark.parametrize("reason", WRONG_FILES)
+def test_an_invalid_checkpoint_is_rejected_with_a_remedy(folder, reason, use):
+    WRONG_FILES[reason](folder)
+    with pytest.raises(ModelRefused, match=reason):
         use(EngineConfig(model=str(folder)))
 
 
-def test_a_tokenizer_with_more_ids_than_the_model_is_refused(folder, tiny_tokenizer):
+def test_a_tokenizer_with_more_ids_than_the_model_is_rejected(folder, tiny_tokenizer):
     tokenizer = deepcopy(tiny_tokenizer)
     tokenizer.add_tokens(["<one more>"])
     tokenizer.save_pretrained(folder)
@@ -91,17 +91,21 @@ def test_a_tokenizer_with_more_ids_than_the_model_is_refused(folder, tiny_tokeni
 
 
 @pytest.mark.parametrize("change", HARMLESS)
-def test_what_other_tools_save_is_the_same_model(folder, smallest_checkpoint, change):
+def test_harmless_differences_in_saved_files_do_not_change_rewards(
+    folder, smallest_checkpoint, change
+):
     HARMLESS[change](folder)
-    assert reward_by(folder) == reward_by(smallest_checkpoint)
+    assert score_sample(folder) == score_sample(smallest_checkpoint)
 
 
 @pytest.mark.parametrize("name", HEADS)
-def test_a_head_under_the_name_of_its_trainer_is_the_same_head(folder, smallest_checkpoint, name):
+def test_a_head_saved_under_a_trainers_name_gives_the_same_reward(
+    folder, smallest_checkpoint, name
+):
     rename("score", name)(folder)
     edit_config(folder, id2label=..., label2id=..., **HEADS[name])
     assert verify(EngineConfig(model=str(folder))).passed
-    assert reward_by(folder) == reward_by(smallest_checkpoint)
+    assert score_sample(folder) == score_sample(smallest_checkpoint)
 
 
 @pytest.mark.parametrize("numerics", ["reference", "invariant"])
@@ -114,8 +118,8 @@ def test_a_pad_token_that_ends_turns_is_read_as_transformers_reads_it(folder, ti
     assert len({row.pipeline for row in report.rows}) > 5
 
 
-@pytest.mark.parametrize(("size", "whole"), [(2**16, True), (2**22, False)])
-def test_a_revision_follows_all_of_a_small_file_and_samples_of_a_large_one(tmp_path, size, whole):
+@pytest.mark.parametrize(("size", "hashed_fully"), [(2**16, True), (2**22, False)])
+def test_a_revision_hashes_a_small_file_fully_and_samples_a_large_one(tmp_path, size, hashed_fully):
     def revision(name, trained):
         weights = {"small": torch.ones(3, 2), "large": torch.zeros(size)}
         weights["large"][trained] = 1
@@ -126,4 +130,4 @@ def test_a_revision_follows_all_of_a_small_file_and_samples_of_a_large_one(tmp_p
     first = revision("model", [])
     assert revision("copy", []) == first
     assert revision("middle third", slice(size // 3, 2 * size // 3)) != first
-    assert (revision("one value between samples", size // 2) != first) == whole
+    assert (revision("one value between samples", size // 2) != first) == hashed_fully

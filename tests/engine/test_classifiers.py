@@ -16,7 +16,7 @@ from cluster.doctor import model_checks
 from cluster.errors import InvalidInput, ModelRefused, TooLong
 from cluster.types import Packed
 
-RELATIVE = {
+RELATIVE_POSITIONS = {
     "relative_attention": True,
     "position_biased_input": False,
     "pos_att_type": ["p2c", "c2p"],
@@ -25,8 +25,8 @@ RELATIVE = {
 ENCODERS = {
     "Albert": {"embedding_size": 32},
     "Bert": {},
-    "Deberta": RELATIVE,
-    "DebertaV2": {**RELATIVE, "position_buckets": 16, "share_att_key": True},
+    "Deberta": RELATIVE_POSITIONS,
+    "DebertaV2": {**RELATIVE_POSITIONS, "position_buckets": 16, "share_att_key": True},
     "DistilBert": {"hidden_dim": 64},
     "Electra": {"embedding_size": 32},
     "ModernBert": {"local_attention": 16},
@@ -96,7 +96,7 @@ def test_pairs_and_texts_match_the_pipeline_in_any_batch(tmp_path, family, field
     assert (fits.n_tokens, type(too_long)) == (engine.info.max_tokens, TooLong)
 
 
-def test_a_shape_whose_rows_differ_runs_one_sequence_at_a_time(tmp_path):
+def test_a_batch_shape_that_is_not_invariant_runs_unbatched(tmp_path):
     engine = load_engine(save_encoder(tmp_path, "Electra"))
     encodings = engine.encoder.encode_all([" a" * 40, " b" * 40])
     engine.model.module.electra.embeddings.register_forward_hook(
@@ -137,7 +137,7 @@ def test_a_template_chooses_the_text_that_a_classifier_sees(tmp_path):
         load_engine(folder, chat_template="{{ messages[0].content }}")
 
 
-def test_what_an_encoder_sees_of_markers_templates_long_inputs_and_tools(tmp_path):
+def test_encoder_inputs_with_special_tokens_templates_truncation_and_tools(tmp_path):
     encoder = load_engine(save_encoder(tmp_path), truncate="left", max_tokens=12).encoder
 
     def tokens(conversation):
@@ -164,10 +164,10 @@ def test_what_an_encoder_sees_of_markers_templates_long_inputs_and_tools(tmp_pat
 def test_doctor_and_the_loader_give_the_same_reason(tmp_path, fields, settings, reason):
     folder = save_encoder(tmp_path, **fields)
     edit_config(tmp_path, **fields)
-    with pytest.raises(ModelRefused, match=reason) as refusal:
+    with pytest.raises(ModelRefused, match=reason) as raised:
         load_engine(folder, **settings)
     *_, last = model_checks(EngineConfig(model=folder, **settings))
-    assert (last.state, last.found) == ("problem", str(refusal.value))
+    assert (last.state, last.found) == ("problem", str(raised.value))
 
 
 def test_weights_from_a_training_job_replace_the_loaded_ones(tmp_path):
@@ -190,7 +190,7 @@ def test_an_activation_does_not_bypass_custom_code(tmp_path):
         load_engine(tmp_path, activation="sigmoid", trust_remote_code=True)
 
 
-def test_a_head_description_beside_an_encoder_is_not_ignored(tmp_path):
+def test_a_head_description_for_an_encoder_is_rejected(tmp_path):
     (tmp_path / "reward_head.json").write_text('{"layers": ["classifier"], "weights": [-1]}')
     with pytest.raises(ModelRefused, match="does not support reward_head"):
         load_engine(save_encoder(tmp_path))

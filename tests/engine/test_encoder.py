@@ -1,4 +1,4 @@
-"""The encoder takes every form of a conversation, and names what it cut, counted or refused."""
+"""`ChatEncoder` accepts every form of a conversation, and reports truncation and errors."""
 
 import copy
 import json
@@ -29,20 +29,24 @@ def ids_of(conversation):
     return encoder().encode(conversation).input_ids.tolist()
 
 
-def test_every_form_of_one_chat_is_one_encoding(tiny, tiny_tokenizer):
+def test_every_form_of_a_chat_has_the_same_encoding(tiny, tiny_tokenizer):
     text = tiny_tokenizer.apply_chat_template(CHAT, tokenize=False)
     ids = tiny_tokenizer.apply_chat_template(CHAT).input_ids
-    begun = tiny_tokenizer.apply_chat_template(CHAT[:1], add_generation_prompt=True).input_ids
+    prompt_ids = tiny_tokenizer.apply_chat_template(CHAT[:1], add_generation_prompt=True).input_ids
     cell = np.array(CHAT, object)  # as pandas reads Parquet
     parts = [user([{"type": "text", "text": "Hi", "cache_control": None}, TEXT])]
     pairs = [(prompt, "Hello!") for prompt in ("Hi\nyou", CHAT[:1], cell[:1], parts)]
-    padded = [text + end for end in ("<|endoftext|><|endoftext|>", "</s>")]  # by another policy
-    for found in tiny.encode_all([CHAT, cell, *pairs, text, *padded, ids, np.array(ids)]):
-        assert (found.input_ids.tolist(), found.prompt_len, found.n_bos) == (ids, len(begun), 1)
+    padded = [text + end for end in ("<|endoftext|><|endoftext|>", "</s>")]  # by a policy model
+    for encoding in tiny.encode_all([CHAT, cell, *pairs, text, *padded, ids, np.array(ids)]):
+        assert (encoding.input_ids.tolist(), encoding.prompt_len, encoding.n_bos) == (
+            ids,
+            len(prompt_ids),
+            1,
+        )
 
 
 @pytest.mark.parametrize(
-    ("given", "read"),
+    ("given", "expected"),
     [
         ({"from": "gpt", "value": "x"}, answer("x")),
         (user("x", weight=1, images=[]), user("x")),
@@ -52,18 +56,22 @@ def test_every_form_of_one_chat_is_one_encoding(tiny, tiny_tokenizer):
         (SimpleNamespace(role="user", content="x", tool_calls=None), user("x")),
     ],
 )
-def test_a_template_gets_the_fields_that_templates_render(tiny_tokenizer, given, read):
+def test_a_template_gets_the_fields_that_templates_render(tiny_tokenizer, given, expected):
     tokenizer = with_template(tiny_tokenizer, "{{ messages | tojson }}")
-    found = ChatEncoder(tokenizer, len(tokenizer), 500).encode([given])
-    [rendered] = json.loads(tokenizer.decode(found.input_ids[1:]))
+    encoding = ChatEncoder(tokenizer, len(tokenizer), 500).encode([given])
+    [rendered] = json.loads(tokenizer.decode(encoding.input_ids[1:]))
     rendered.pop("thinking", None)  # transformers' own copy of `reasoning_content`
-    assert rendered == read
+    assert rendered == expected
 
 
 @pytest.mark.parametrize(("policy", "n_bos"), [("tokenizer", 1), ("one", 1), ("none", 0)])
-def test_the_bos_policy_decides_and_is_counted(tiny_tokenizer, policy, n_bos):
-    for found in encoder(bos=policy).encode_all([CHAT, "<|begin_of_text|><|begin_of_text|>Hi"]):
-        assert found.n_bos == found.input_ids.tolist().count(tiny_tokenizer.bos_token_id) == n_bos
+def test_the_bos_policy_sets_the_number_of_bos_tokens(tiny_tokenizer, policy, n_bos):
+    for encoding in encoder(bos=policy).encode_all([CHAT, "<|begin_of_text|><|begin_of_text|>Hi"]):
+        assert (
+            encoding.n_bos
+            == encoding.input_ids.tolist().count(tiny_tokenizer.bos_token_id)
+            == n_bos
+        )
 
 
 def test_a_tokenizer_that_adds_no_bos_yields_none(tiny_tokenizer):
@@ -74,20 +82,20 @@ def test_a_tokenizer_that_adds_no_bos_yields_none(tiny_tokenizer):
 
 @pytest.mark.parametrize("form", [str, lambda text: [user(text)]], ids=["text", "chat"])
 @pytest.mark.parametrize(
-    ("more", "words"),
+    ("extra", "reason"),
     [("", "tokens are more than 50"), ("a", "1601 characters, over the limit of 1600")],
 )
-def test_too_long_is_an_error_unless_the_left_may_go(tiny, form, more, words):
-    long = form("a " * 799 + "bc" + more)
-    with pytest.raises(TooLong, match=f"{words}.*truncate"):
+def test_a_long_conversation_is_an_error_unless_truncation_is_enabled(tiny, form, extra, reason):
+    long = form("a " * 799 + "bc" + extra)
+    with pytest.raises(TooLong, match=f"{reason}.*truncate"):
         encoder(max_tokens=50).encode(long)
-    full, cut = tiny.encode(long), encoder(max_tokens=50, truncate="left").encode(long)
-    assert (full.truncated, cut.truncated, cut.n_bos) == (False, True, 1)
-    assert cut.input_ids.tolist() == [*full.input_ids[:1], *full.input_ids[-49:]]
+    full, truncated = tiny.encode(long), encoder(max_tokens=50, truncate="left").encode(long)
+    assert (full.truncated, truncated.truncated, truncated.n_bos) == (False, True, 1)
+    assert truncated.input_ids.tolist() == [*full.input_ids[:1], *full.input_ids[-49:]]
 
 
 @pytest.mark.parametrize(
-    ("conversation", "complaint"),
+    ("conversation", "fragment"),
     [
         ([], "empty"),
         ("", "empty"),
@@ -122,15 +130,15 @@ def test_too_long_is_an_error_unless_the_left_may_go(tiny, form, more, words):
     ],
     ids=repr,
 )
-def test_a_bad_conversation_is_named_and_harms_no_other(tiny, conversation, complaint):
+def test_an_invalid_conversation_gets_its_own_error(tiny, conversation, fragment):
     first, error, last = tiny.encode_all([CHAT, conversation, CHAT])
     assert (type(first), type(error), type(last)) == (Encoding, InvalidInput, Encoding)
     assert error.item == 1
-    assert complaint in error.message
+    assert fragment in error.message
 
 
-def test_conversations_made_when_they_are_asked_for_keep_their_prompts(tiny):
-    """Each lives for a moment, so that many have had the same address in memory."""
+def test_lazily_created_conversations_keep_their_prompts(tiny):
+    """Short-lived objects reuse memory addresses, so prompts must not be cached by `id`."""
 
     class Lazy(Sequence):
         def __len__(self):
@@ -141,8 +149,8 @@ def test_conversations_made_when_they_are_asked_for_keep_their_prompts(tiny):
                 raise IndexError
             return ({"role": "user", "content": f"question {i}"},), "answer"
 
-    made, kept = tiny.encode_all(Lazy()), tiny.encode_all(list(Lazy()))
-    assert [one.input_ids.tolist() for one in made] == [one.input_ids.tolist() for one in kept]
+    lazy, eager = tiny.encode_all(Lazy()), tiny.encode_all(list(Lazy()))
+    assert [one.input_ids.tolist() for one in lazy] == [one.input_ids.tolist() for one in eager]
 
 
 MISTRAL = "You are Mistral Medium 3.5, a Large Language Model (LLM) created by Mistral AI, in\nx"
@@ -157,16 +165,18 @@ MISTRAL = "You are Mistral Medium 3.5, a Large Language Model (LLM) created by M
         "<s>\n\nHuman: Hi\n\nAssistant: Ho",
         "### Human: Hi\n### Assistant: Ho",
         "### Instruction:\nHi\n\n### Response:\nHo</s>",
-        # What a template says by itself is no message.
+        # Text that the template inserts is not a message.
         f"<s>[SYSTEM_PROMPT]{MISTRAL}[/SYSTEM_PROMPT][INST]Hi[/INST]Ho</s>",
         '<s>[MODEL_SETTINGS]{"reasoning_effort": "high"}[/MODEL_SETTINGS][INST]Hi[/INST]Ho</s>',
     ],
 )
-def test_generated_text_is_read_back_as_its_messages(text):
+def test_text_in_another_template_is_parsed_into_messages(text):
     assert ids_of(text) == ids_of(("Hi", "Ho"))
     for opening in ("[/INST]", "\nAssistant:", "ASSISTANT:"):
-        prompt, asked, response = text.partition(opening)
-        assert not asked or ids_of((prompt + asked, response.removesuffix("</s>"))) == ids_of(text)
+        prompt, separator, response = text.partition(opening)
+        assert not separator or ids_of(
+            (prompt + separator, response.removesuffix("</s>"))
+        ) == ids_of(text)
 
 
 @pytest.mark.parametrize(
@@ -191,18 +201,18 @@ def test_generated_text_is_read_back_as_its_messages(text):
         ("user\n\nHi?assistant\n\n", "Ho"),
     ],
 )
-def test_what_cannot_be_read_for_certain_is_refused_with_the_setting(text):
+def test_ambiguous_templated_text_is_rejected_unless_retemplate_is_never(text):
     with pytest.raises(InvalidInput, match=r"send messages, or set engine\.retemplate to never"):
         ids_of(text)
     assert encoder(retemplate="never").encode(text).n_tokens > 1
 
 
-def test_only_another_models_text_is_read_back_and_its_template_named(tiny, tiny_tokenizer):
+def test_only_text_in_another_template_is_retemplated(tiny, tiny_tokenizer):
     assert tiny.encode(CHATML).retemplated == "chatml"
     quoting = [user("What is <|im_start|>?"), answer("A token.")]
     own = tiny_tokenizer.apply_chat_template(quoting, tokenize=False)
     others = [own, [user(CHATML), answer("Ho")], ([user(CHATML)], "Ho"), ("Hi " + CHATML, "Ho")]
-    assert {found.retemplated for found in tiny.encode_all(others)} == {""}
+    assert {encoding.retemplated for encoding in tiny.encode_all(others)} == {""}
     assert ids_of(own) == ids_of(quoting)
     for text in ("USER: Hi", "<|endoftext|>USER: Hi"):
         assert ids_of(text) == tiny_tokenizer.encode(text)

@@ -34,10 +34,10 @@ def assert_scores_as(folder, original):
 
 
 def assert_rejected(folder, reason, **settings):
-    with pytest.raises(ModelRefused, match=reason) as refusal:
+    with pytest.raises(ModelRefused, match=reason) as raised:
         load_engine(folder, **settings)
     *_, last = model_checks(EngineConfig(model=str(folder), **settings))
-    assert (last.state, last.found) == ("problem", str(refusal.value))
+    assert (last.state, last.found) == ("problem", str(raised.value))
     return last.found
 
 
@@ -48,7 +48,7 @@ def take_weights(folder):
 
 
 @pytest.mark.parametrize("zipped", [True, False])
-def test_a_deepspeed_chat_checkpoint(folder, random_checkpoint, zipped, monkeypatch):
+def test_a_deepspeed_chat_checkpoint_loads(folder, random_checkpoint, zipped, monkeypatch):
     monkeypatch.setattr("cluster.engine.tensor_files.FULL_HASH_MAX_BYTES", 4096)
     weights = {
         name.replace("model.", "rwtransformer.").replace("score", "v_head"): tensor
@@ -62,7 +62,7 @@ def test_a_deepspeed_chat_checkpoint(folder, random_checkpoint, zipped, monkeypa
     assert load_engine(folder).info.revision != revision
 
 
-def test_pickled_shards(folder, random_checkpoint):
+def test_pickled_shards_load_and_none_may_be_missing(folder, random_checkpoint):
     weights = take_weights(folder)
     files = {name: f"pytorch_model-{i}.bin" for i, name in enumerate(weights)}
     for name, file in files.items():
@@ -76,7 +76,7 @@ def test_pickled_shards(folder, random_checkpoint):
 
 
 @pytest.mark.parametrize("file", ["adapter_model.safetensors", "adapter_model.bin"])
-def test_an_adapter_under_the_names_of_a_trainers_state_dict(tmp_path, random_checkpoint, file):
+def test_an_adapter_saved_as_a_trainers_state_dict_loads(tmp_path, random_checkpoint, file):
     peft = pytest.importorskip("peft")
     original = save_adapter(tmp_path / "peft", random_checkpoint, task_type="SEQ_CLS")
     model = peft.AutoPeftModelForSequenceClassification.from_pretrained(original)
@@ -92,7 +92,7 @@ def test_an_adapter_under_the_names_of_a_trainers_state_dict(tmp_path, random_ch
 
 
 @pytest.mark.parametrize("task_type", [None, "SEQ_CLS"])
-def test_an_adapter_in_the_folder_of_its_base(
+def test_an_adapter_in_the_folder_of_its_base_is_applied(
     folder, tmp_path, random_checkpoint, task_type, monkeypatch
 ):
     pytest.importorskip("peft")

@@ -1,4 +1,4 @@
-"""Described heads: each family reads its published text and scores by its published formula."""
+"""Custom reward heads: each model family gets its published input and reward formula."""
 
 import json
 import pickle
@@ -42,7 +42,7 @@ def saved(save):
 
 @pytest.fixture(scope="module")
 def model(saved):
-    """A family's scorer, and its tokenizer as transformers loads it."""
+    """Return a cached loader of a family's scorer and its Transformers tokenizer."""
 
     @cache
     def load(name, **settings):
@@ -59,7 +59,7 @@ def assert_scores_as(family, folder, original=None, body=None, **settings):
     assert rewards(engine, encodings) == pytest.approx(expected, abs=2e-4)
 
 
-def ids_by(scorer, *conversations):
+def encode_ids(scorer, *conversations):
     return [encoding.input_ids.tolist() for encoding in scorer.encode(list(conversations))]
 
 
@@ -85,7 +85,7 @@ def test_a_family_passes_verify(saved, name):
 
 
 @pytest.mark.parametrize("name", [*PRMS, INTERNLM2, "INF-ORM", "Qwen3-Reranker", "ArmoRM"])
-def test_bits_depend_on_neither_the_batch_nor_a_kept_prompt(saved, name):
+def test_rewards_are_batch_invariant_with_and_without_the_prefix_cache(saved, name):
     engine = load_engine(saved(name), head=FAMILIES[name].named, min_shared_tokens=1)
     encodings = engine.encoder.encode_all(CHATS)
     together, hits = rewards(engine, encodings), engine.prompt_stats.hits
@@ -104,7 +104,7 @@ def test_a_score_names_its_objectives(saved, model):
     assert values == pytest.approx(expected, abs=1e-4)
 
 
-def test_the_steps_of_the_last_answer_have_their_text_place_and_reward(saved, model):
+def test_each_step_of_the_last_response_has_its_text_position_and_reward(saved, model):
     scorer, _ = model(QWEN, dtype="float32")
     chat = [system("End each step with <extra_0>."), *CHATS[0], *CHATS[1]]
     [encoding], [score] = scorer.encode([chat]), scorer.score([chat])
@@ -116,29 +116,33 @@ def test_the_steps_of_the_last_answer_have_their_text_place_and_reward(saved, mo
 
 
 def test_rlhflow_gets_a_turn_for_each_step(model):
-    scorer, tokenizer = model(RLHFLOW, numerics="reference")  # ids have no prompt to share
+    scorer, tokenizer = model(RLHFLOW, numerics="reference")  # Avoids prefix sharing.
     chat = [system("Add up.\n\n+"), user("Is it 3?\n\n+"), answer("1 and 2.\n\n + \n\nSo:\nyes.")]
     stepped = chat[:1]
     for step in ("Is it 3?\n\n+ 1 and 2.", "+", "So:\nyes."):
         stepped += [user(step), answer("+")]
     ids = tokenizer.apply_chat_template(stepped).input_ids
-    assert ids_by(scorer, chat, tokenizer.apply_chat_template(chat, tokenize=False)) == [ids] * 2
-    score, of_ids = scorer.score([chat, ids])
+    assert (
+        encode_ids(scorer, chat, tokenizer.apply_chat_template(chat, tokenize=False)) == [ids] * 2
+    )
+    score, score_from_ids = scorer.score([chat, ids])
     assert [step.text for step in score.steps] == ["1 and 2.", "+", "So:\nyes."]
     assert tokenizer.decode([ids[step.position + 1] for step in score.steps]) == "+++"
-    assert score.reward == of_ids.reward
+    assert score.reward == score_from_ids.reward
 
 
 def test_skywork_gets_each_line_tokenized_by_itself(model):
     scorer, tokenizer = model(SKYWORK)
-    asked, said = pair = "Is it 3?\n\nSay. ", "1 and 2.\n\n So:\nyes <|eot_id|>."
+    question, response = pair = "Is it 3?\n\nSay. ", "1 and 2.\n\n So:\nyes <|eot_id|>."
     as_text = {"add_special_tokens": False, "split_special_tokens": True}
-    ids, ends = tokenizer.encode(f"{asked}\n"), []
-    for line in said.split("\n"):
+    ids, ends = tokenizer.encode(f"{question}\n"), []
+    for line in response.split("\n"):
         ids += tokenizer.encode(line, **as_text) + tokenizer.encode("\n", **as_text)
         ends.append(len(ids) - 1)
-    chatml = f"<|im_start|>user\n{asked}<|im_end|>\n<|im_start|>assistant\n{said}<|im_end|>\n"
-    assert ids_by(scorer, pair, chatml) == [ids] * 2
+    chatml = (
+        f"<|im_start|>user\n{question}<|im_end|>\n<|im_start|>assistant\n{response}<|im_end|>\n"
+    )
+    assert encode_ids(scorer, pair, chatml) == [ids] * 2
     sent = pickle.dumps(EncodedBatch.from_encodings(scorer.encode([pair])))
     [score] = scorer.score_encoded(pickle.loads(sent).encodings())
     assert [step.position for step in score.steps] == ends
@@ -146,15 +150,15 @@ def test_skywork_gets_each_line_tokenized_by_itself(model):
     assert score.reward == min(step.reward for step in score.steps)
 
 
-def test_internlm2_gets_its_reward_token_behind_the_chat_once(model):
+def test_internlm2_gets_its_reward_token_appended_once(model):
     scorer, tokenizer = model(INTERNLM2)
     ids = [*tokenizer.apply_chat_template(CHAT).input_ids, STEP_ID]
     text = tokenizer.apply_chat_template(CHAT, tokenize=False)
-    assert ids_by(scorer, CHAT, text, f"{text}<extra_0>", ids) == [ids] * 4
+    assert encode_ids(scorer, CHAT, text, f"{text}<extra_0>", ids) == [ids] * 4
 
 
 @pytest.mark.parametrize("task", [None, "Find sums."])
-def test_a_reranker_gets_query_and_document_between_its_own_words(model, task):
+def test_a_reranker_gets_the_query_and_document_in_its_prompt_format(model, task):
     scorer, tokenizer = model("Qwen3-Reranker")
     default = "Given a web search query, retrieve relevant passages that answer the query"
     chat = [*([system(task)] if task else []), user("12*3?"), answer("  36, as\nknown.\n")]
@@ -166,7 +170,7 @@ def test_a_reranker_gets_query_and_document_between_its_own_words(model, task):
         "<|im_end|>\n<|im_start|>assistant\n<think>\n\n</think>\n\n",
     ]
     ids = sum(tokenizer(parts, add_special_tokens=False).input_ids, [tokenizer.bos_token_id])
-    assert ids_by(scorer, chat, "".join(parts)) == [ids] * 2
+    assert encode_ids(scorer, chat, "".join(parts)) == [ids] * 2
     assert tokenizer.decode(ids[: scorer.encode([chat])[0].prompt_len]).endswith("<Document>:")
 
 
@@ -174,11 +178,11 @@ def test_worldpm_always_gets_a_system_message_and_skywork_v2_never(model):
     terse, empty = [system("Be terse."), *CHAT], [system(""), *CHAT]
     for name, seen in {"WorldPM": [empty, terse], "Skywork-Reward-V2": [CHAT, CHAT]}.items():
         scorer, tokenizer = model(name)
-        assert ids_by(scorer, CHAT, terse) == tokenizer.apply_chat_template(seen).input_ids
+        assert encode_ids(scorer, CHAT, terse) == tokenizer.apply_chat_template(seen).input_ids
 
 
 @pytest.mark.parametrize(
-    ("name", "conversation", "words"),
+    ("name", "conversation", "reason"),
     [
         (QWEN, CHATS[0] + CHAT, "end each step with '<extra_0>'"),
         (RLHFLOW, [QUESTION], "one answer to one question"),
@@ -192,14 +196,16 @@ def test_worldpm_always_gets_a_system_message_and_skywork_v2_never(model):
         ("ArmoRM", ("Hi", "36 " * 100), "conversation was truncated; increase max_tokens"),
     ],
 )
-def test_a_chat_without_what_the_head_reads_gets_an_error(model, name, conversation, words):
+def test_a_chat_without_the_tokens_that_the_head_reads_gets_an_error(
+    model, name, conversation, reason
+):
     scorer, _ = model(name, max_tokens=100, truncate="left")
     good, bad = scorer.score([CHATS[0], conversation])
     assert (type(good.reward), type(bad), bad.item) == (float, InvalidInput, 1)
-    assert words in bad.message
+    assert reason in bad.message
 
 
-def test_doctor_says_what_the_head_is(saved):
+def test_doctor_describes_the_head(saved):
     checks = {each.name: each for each in model_checks(EngineConfig(model=str(saved("URM"))))}
     gate = "weights.fc.0, weights.fc.2, weights.fc.4"
     description = f"a custom head (layers score, weighted by {gate}, read at the last token)"
@@ -208,39 +214,39 @@ def test_doctor_says_what_the_head_is(saved):
 
 
 @pytest.mark.parametrize(
-    ("fields", "words"),
+    ("fields", "reason"),
     [
         ({}, "without a reward head.*`nemotron`"),
         ({"id2label": ..., "label2id": ...}, "only lm_head.weight. If .* --head"),
     ],
 )
-def test_a_language_model_is_refused_unless_its_logits_are_named(save, fields, words):
+def test_a_language_model_is_rejected_unless_a_head_selects_its_logits(save, fields, reason):
     folder = save(PLAIN._replace(fields=fields))
-    with pytest.raises(ModelRefused, match=words):
+    with pytest.raises(ModelRefused, match=reason):
         load_engine(folder)
     assert_scores_as(FAMILIES["Nemotron-Reward"], folder)
 
 
-def test_a_known_tensor_that_the_checkpoints_code_may_read_otherwise_is_refused(save):
+def test_a_known_head_in_a_checkpoint_with_custom_code_is_rejected(save):
     with pytest.raises(ModelRefused, match="Python code from the checkpoint"):
         load_engine(save(FAMILIES[TRL]._replace(fields={"auto_map": {"AutoModel": "own.Model"}})))
 
 
-def test_internlm2_as_published_is_told_how_to_get_a_tokenizer(save):
+def test_internlm2_without_tokenizer_json_is_rejected_with_a_remedy(save):
     folder = save(FAMILIES[INTERNLM2])
     (folder / "tokenizer.json").unlink()
     with pytest.raises(ModelRefused, match=r"no tokenizer\.json.*with transformers 4"):
         load_engine(folder, trust_remote_code=True)
 
 
-def test_openrlhf_normalises_only_where_its_config_asks(save):
+def test_openrlhf_normalises_only_if_its_config_enables_it(save):
     folder = save(FAMILIES[OPENRLHF])
     edit_weights(folder, lambda weights: weights.pop("lm_head.weight"))
     edit_config(folder, normalize_reward=False)  # as its trainer saves it, with mean and std
     assert_scores_as(FAMILIES[OPENRLHF]._replace(formula=heads.row("value_head")), folder)
 
 
-def rewards_by(folder):
+def score_chats(folder):
     return [score.reward for score in OfflineScorer(load_engine(folder)).score(CHATS)]
 
 
@@ -248,13 +254,13 @@ def rewards_by(folder):
     ("wrapper", "body"),
     [("", "rwtransformer."), ("", "transformer."), ("", ""), ("_orig_mod.module.", "model.")],
 )
-def test_a_body_may_have_the_name_that_its_trainer_gave_it(save, saved, wrapper, body):
+def test_a_backbone_saved_under_a_trainers_prefix_loads(save, saved, wrapper, body):
     plain, folder = saved("DeepSpeed-Chat"), save(FAMILIES["DeepSpeed-Chat"])
     weights = load_file(plain / "model.safetensors")
     del weights["lm_head.weight"]
     renamed = {wrapper + name.replace("model.", body): each for name, each in weights.items()}
     save_file(renamed, folder / "model.safetensors", {"format": "pt"})
-    assert rewards_by(folder) == rewards_by(plain)
+    assert score_chats(folder) == score_chats(plain)
 
 
 @pytest.mark.parametrize("file", ["pytorch_model.bin", "value_head.bin"])
@@ -264,10 +270,10 @@ def test_a_pickled_head_scores_as_in_safetensors(save, saved, file):
         weights = load_file(saved(TRL) / "model.safetensors")
         (folder / "model.safetensors").unlink()
     torch.save(weights, folder / file)
-    assert rewards_by(folder) == rewards_by(saved(TRL))
+    assert score_chats(folder) == score_chats(saved(TRL))
 
 
-def test_an_adapter_of_llama_factory_has_its_head_in_a_file_beside_it(tmp_path, save):
+def test_a_llama_factory_adapter_uses_its_value_head_file(tmp_path, save):
     peft, base = pytest.importorskip("peft"), save(PLAIN)
     save_adapter(tmp_path, base, auto=AutoModelForCausalLM, task_type="CAUSAL_LM")
     save_file(SUMMARY, tmp_path / "value_head.safetensors")
@@ -276,9 +282,9 @@ def test_an_adapter_of_llama_factory_has_its_head_in_a_file_beside_it(tmp_path, 
 
 
 @pytest.mark.parametrize(("name", "task"), [(TRL, "SEQ_CLS"), (TRL, None), ("ArmoRM", None)])
-def test_an_adapter_has_its_own_head_else_that_of_its_base(tmp_path, saved, name, task):
+def test_an_adapter_uses_its_own_head_or_else_the_base_head(tmp_path, saved, name, task):
     pytest.importorskip("peft")
-    save_adapter(tmp_path, saved(name), task_type=task, lora_alpha=0)  # the body stays as it is
+    save_adapter(tmp_path, saved(name), task_type=task, lora_alpha=0)  # LoRA has no effect.
     family = FAMILIES[name]
     if task:
         own = load_file(tmp_path / "adapter_model.safetensors")["base_model.model.score.weight"]
@@ -287,20 +293,24 @@ def test_an_adapter_has_its_own_head_else_that_of_its_base(tmp_path, saved, name
 
 
 JUDGE = heads.Family("LlamaForOurTask", heads.two_layers("judge", 2), None)
-DESCRIBED = {"layers": ["judge.0", "judge.2"], "objectives": ["tone", "truth"], "weights": [1, 3]}
+HEAD_DESCRIPTION = {
+    "layers": ["judge.0", "judge.2"],
+    "objectives": ["tone", "truth"],
+    "weights": [1, 3],
+}
 
 
-def test_an_unknown_head_is_refused_until_the_checkpoint_describes_it(save):
+def test_an_unknown_head_is_rejected_until_the_checkpoint_describes_it(save):
     folder = save(JUDGE)
     with pytest.raises(ModelRefused, match=r"judge\.0\.bias, judge\.0\.weight.*reward_head\.json"):
         load_engine(folder)
-    (folder / "reward_head.json").write_text(json.dumps(DESCRIBED))
+    (folder / "reward_head.json").write_text(json.dumps(HEAD_DESCRIPTION))
     [score] = OfflineScorer(load_engine(folder)).score([CHAT])
     assert score.reward == pytest.approx(score.objectives["tone"] + 3 * score.objectives["truth"])
 
 
 @pytest.mark.parametrize(
-    ("wrong", "words"),
+    ("wrong", "reason"),
     [
         ({"wieghts": [1, 3]}, "(?s)wieghts.*known keys: layers"),
         ({"weights": []}, "2 outputs, but its gate or `weights` specifies 1"),
@@ -312,21 +322,21 @@ def test_an_unknown_head_is_refused_until_the_checkpoint_describes_it(save):
         ({"steps": "\n\n"}, "a token that is always tokenized separately"),
     ],
 )
-def test_a_description_that_does_not_fit_is_refused(save, wrong, words):
+def test_an_invalid_head_description_is_rejected(save, wrong, reason):
     folder = save(JUDGE)
-    (folder / "reward_head.json").write_text(json.dumps(DESCRIBED | wrong))
-    with pytest.raises(ModelRefused, match=words):
+    (folder / "reward_head.json").write_text(json.dumps(HEAD_DESCRIPTION | wrong))
+    with pytest.raises(ModelRefused, match=reason):
         load_engine(folder)
 
 
-def test_training_leaves_behind_what_does_not_fit_a_linear_head(saved, caplog):
+def test_training_replaces_a_head_that_it_cannot_train(saved, caplog):
     def start(name):
         config = TrainConfig(model=str(saved(name)), head=FAMILIES[name].named)
         return load_starting_model(config).model.module
 
     assert not start(OPENRLHF).config.normalize_reward
-    for name, words in {QWEN: "every <extra_0>", "ArmoRM": "gating.layers.0"}.items():
+    for name, reason in {QWEN: "every <extra_0>", "ArmoRM": "gating.layers.0"}.items():
         assert start(name).score.weight.shape == (1, 64)
-        assert re.search(f"new .*head.* a custom head .*{words}", caplog.text)
+        assert re.search(f"new .*head.* a custom head .*{reason}", caplog.text)
     with pytest.raises(ModelRefused, match="leave `head` out to train a new linear head"):
         start(RLHFLOW)

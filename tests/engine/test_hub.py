@@ -1,4 +1,4 @@
-"""A Hub name resolves to one commit and one folder, whatever part of it is cached."""
+"""A Hub name resolves to one commit and one folder, however much of the model is cached."""
 
 import json
 import logging
@@ -37,7 +37,7 @@ def hub(tmp_path, monkeypatch):
 
 
 def publish(source, folder):
-    """Copy a checkpoint in two shards, with files that no load needs."""
+    """Copy a checkpoint as two shards, and add files that must not be downloaded."""
     shutil.copytree(source, folder, ignore=shutil.ignore_patterns("model.safetensors"))
     weights = load_file(source / "model.safetensors")
     index = {"metadata": {}, "weight_map": {n: SHARDS[i % 2] for i, n in enumerate(weights)}}
@@ -84,7 +84,7 @@ def test_a_new_load_follows_the_branch_unless_it_is_pinned(hub, tmp_path, random
     assert (pinned.revision, pinned.max_tokens) == (FIRST, 2048)
 
 
-def test_an_interrupted_download_is_named_offline_and_completed_online(
+def test_an_interrupted_download_is_reported_offline_and_completed_online(
     hub, tmp_path, random_checkpoint, monkeypatch, caplog
 ):
     monkeypatch.setattr("cluster.engine.hub.PROGRESS_INTERVAL_S", 0)

@@ -1,4 +1,4 @@
-"""`verify` holds the engine to the model card's pipeline, and sees what is wrong."""
+"""`verify` compares the engine with plain Transformers, and detects injected faults."""
 
 import shutil
 from dataclasses import replace
@@ -20,72 +20,72 @@ def config(random_checkpoint):
     return EngineConfig(model=str(random_checkpoint), device="cpu", numerics="reference")
 
 
-def skipped(found):
-    return [name.split(" (")[0] for name in found.skipped]
+def skipped(result):
+    return [name.split(" (")[0] for name in result.skipped]
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32"])
-def test_reference_has_the_pipelines_bits_whatever_bos_and_head_dtype_are_set(config, dtype):
-    found = verify(replace(config, dtype=dtype, bos="none", head_dtype="float32"))
-    assert (found.passed, found.max_difference, found.bound_ulp) == (True, 0.0, 0.0)
-    assert skipped(found) == ["tool call", "tool result"]  # which Llama-3's template leaves out
-    assert [row.name for row in found.rows] + skipped(found) == list(dict(parity.CHATS))
-    rewards = [row.pipeline for row in found.rows]
-    assert max(rewards) - min(rewards) > 16 * found.ulp
+def test_reference_numerics_match_bitwise_with_any_bos_and_head_dtype(config, dtype):
+    result = verify(replace(config, dtype=dtype, bos="none", head_dtype="float32"))
+    assert (result.passed, result.max_difference, result.bound_ulp) == (True, 0.0, 0.0)
+    assert skipped(result) == ["tool call", "tool result"]  # Llama-3's template omits tools.
+    assert [row.name for row in result.rows] + skipped(result) == list(dict(parity.CHATS))
+    rewards = [row.pipeline for row in result.rows]
+    assert max(rewards) - min(rewards) > 16 * result.ulp
 
 
 @pytest.mark.parametrize("numerics", ["invariant", "fast"])
 def test_a_fault_below_the_noise_of_bfloat16_is_seen_in_float32(config, monkeypatch, numerics):
     config = replace(config, numerics=numerics)
-    right, head = verify(config), PackedRewardModel.head
-    assert right.passed
-    assert "checked at load" in right.findings[-1]
+    correct, head = verify(config), PackedRewardModel.head
+    assert correct.passed
+    assert "checked at load" in correct.findings[-1]
     monkeypatch.setattr(self_checks.packing, "difference", lambda *_: None)
-    monkeypatch.setattr(PackedRewardModel, "head", lambda *args: head(*args) + 3 * right.ulp)
-    found = verify(config)
-    assert found.max_difference <= found.bound_ulp * found.ulp
-    assert not found.float32.passed
-    assert not found.passed
+    monkeypatch.setattr(PackedRewardModel, "head", lambda *args: head(*args) + 3 * correct.ulp)
+    result = verify(config)
+    assert result.max_difference <= result.bound_ulp * result.ulp
+    assert not result.float32.passed
+    assert not result.passed
 
 
-def test_an_engine_that_forgets_the_bos_fails_and_is_not_served(config, monkeypatch):
+def test_an_engine_that_drops_the_bos_fails_and_is_not_served(config, monkeypatch):
     config, encode = replace(config, verify_at_start=True), OfflineScorer.encode
     load = backend_factory("engine", FakeGpuConfig())
     assert load(config).info.model == config.model
 
-    def forgetful(self, chats):
+    def encode_without_bos(self, chats):
         return [replace(one, input_ids=one.input_ids[1:]) for one in encode(self, chats)]
 
-    monkeypatch.setattr(OfflineScorer, "encode", forgetful)
-    found = verify(config)
-    assert not found.passed
-    assert not any(row.same_ids for row in found.rows)
-    assert found.max_difference > 0.0
+    monkeypatch.setattr(OfflineScorer, "encode", encode_without_bos)
+    result = verify(config)
+    assert not result.passed
+    assert not any(row.same_ids for row in result.rows)
+    assert result.max_difference > 0.0
     with pytest.raises(ModelRefused, match="differ from the plain Transformers pipeline"):
         load(config)
 
 
-def test_chats_that_the_model_does_not_take_are_left_out_by_name(config, tmp_path):
+def test_chats_that_the_model_rejects_are_listed_as_skipped(config, tmp_path):
     template = shutil.copytree(config.model, tmp_path / "model") / "chat_template.jinja"
-    refusal = "{% if messages[0].role == 'system' %}{{ raise_exception('no system') }}{% endif %}"
-    template.write_text(refusal + template.read_text())
-    found = verify(replace(config, model=str(template.parent), max_tokens=400))
-    assert found.passed
-    assert skipped(found) == ["system", "long prompt", "long answer", "tool call", "tool result"]
+    rejection = "{% if messages[0].role == 'system' %}{{ raise_exception('no system') }}{% endif %}"
+    template.write_text(rejection + template.read_text())
+    result = verify(replace(config, model=str(template.parent), max_tokens=400))
+    assert result.passed
+    assert skipped(result) == ["system", "long prompt", "long answer", "tool call", "tool result"]
 
 
-def test_the_report_says_what_was_not_compared_and_why_a_model_is_not_packed(config, monkeypatch):
+def test_the_report_explains_a_skipped_comparison_and_the_fallback(config, monkeypatch):
     monkeypatch.setattr(self_checks.packing, "n_layers", lambda module: 3)
     monkeypatch.setattr(parity, "free_bytes", lambda _: 0)
-    found = verify(replace(config, numerics="invariant"))
-    assert found.passed
-    assert (found.float32, found.info.forward) == (None, "own")
-    assert "not compared in float32: the float32 weights need" in found.findings[-2]
-    assert "fallback, one chat at a time, because only 2 of its 3 layers" in found.findings[-1]
+    result = verify(replace(config, numerics="invariant"))
+    assert result.passed
+    assert (result.float32, result.info.forward) == (None, "own")
+    assert "not compared in float32: the float32 weights need" in result.findings[-2]
+    assert "fallback, one chat at a time, because only 2 of its 3 layers" in result.findings[-1]
 
 
 def report(*pairs, exact=None, numerics="fast", same_ids=True, problem=None, **model):
-    """Of chats with these rewards by the pipeline and by the engine."""
+    """Build a report from (reference reward, engine reward) pairs."""
     info = model_info(numerics=numerics, **model)
     rows = tuple(parity.VerifyRow("a", 5, same_ids, *pair, problem) for pair in pairs)
     float32 = report((exact, exact), dtype="float32") if exact else None
@@ -110,7 +110,7 @@ FAILING = {
 
 
 def test_a_check_passes_if_every_chat_has_its_ids_and_a_reward_within_the_bound():
-    assert [name for name, found in (PASSING | FAILING).items() if found.passed] == list(PASSING)
+    assert [name for name, result in (PASSING | FAILING).items() if result.passed] == list(PASSING)
 
 
 def test_on_a_gpu_reference_may_differ_from_the_pipeline_by_rounding():
