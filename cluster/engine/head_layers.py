@@ -131,8 +131,8 @@ class RewardHead(nn.Module):
             )
         if self.head.objectives and len(self.head.objectives) != n_expected:
             raise ValueError(
-                f"the head has {n_expected} outputs, but `objectives` names "
-                f"{len(self.head.objectives)}"
+                f"the head has {n_expected} outputs, but `objectives` has "
+                f"{len(self.head.objectives)} names"
             )
         if self.transform_KK is not None and self.transform_KK.shape != (n_expected, n_expected):
             raise ValueError(

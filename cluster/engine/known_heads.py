@@ -270,9 +270,8 @@ def detect_head_by_tensors(tensors: Shapes) -> Head | None:
         for name, shape in tensors.items()
         if name.endswith(".weight") and len(shape) == 2 and shape[0] == 1
     ]
-    outside = [
-        layer for layer in scalar_layers if not re.search(r"\.\d+(\.|$)", layer)
-    ]  # Blocks are numbered.
+    # Layers inside a transformer block have the block's number in their name.
+    outside = [layer for layer in scalar_layers if not re.search(r"\.\d+(\.|$)", layer)]
     return Head(layers=(outside[0],)) if len(outside) == 1 else None
 
 

@@ -343,8 +343,8 @@ class ChatTemplate:
         for word, description in witnesses.items():
             if word not in text:
                 return InvalidInput(
-                    f"this model's chat template omits {description}, so the reward would ignore "
-                    "that part; remove it to score the rest of the chat"
+                    f"this model's chat template leaves out {description}, so the reward would "
+                    "ignore that part; remove it to score the rest of the chat"
                 )
         return None
 

@@ -314,7 +314,7 @@ def test_an_unknown_head_is_rejected_until_the_checkpoint_describes_it(save):
     [
         ({"wieghts": [1, 3]}, "(?s)wieghts.*known keys: layers"),
         ({"weights": []}, "2 outputs, but its gate or `weights` specifies 1"),
-        ({"objectives": ["tone"]}, "2 outputs, but `objectives` names 1"),
+        ({"objectives": ["tone"]}, "2 outputs, but `objectives` has 1 names"),
         ({"layers": []}, "exactly one of `layers` and `tokens`"),
         ({"layers": ["judge.0", "judge.2", "judge.4"]}, "no tensor 'judge.4.weight"),
         ({"transform": "judge.2.weight"}, "must be a 2 x 2 matrix"),

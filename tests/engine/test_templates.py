@@ -200,10 +200,8 @@ def test_a_response_lies_between_the_generation_prompt_and_the_closing_ids(name)
     text = text.removeprefix(tokenizer.bos_token or "").removesuffix("<think>\n")
     prompt_ids, encoding = tokenizer.encode(text, add_special_tokens=False), encoder.encode(CHAT)
     ids, added = encoding.input_ids.tolist(), tokenizer.added_tokens_decoder
-    assert ids[encoding.n_bos : encoding.prompt_len] in (
-        prompt_ids,
-        prompt_ids[:-1],
-    )  # the last one may merge
+    # The prompt's last token may merge with the response.
+    assert ids[encoding.n_bos : encoding.prompt_len] in (prompt_ids, prompt_ids[:-1])
     special = [i for i in ids[encoding.prompt_len :] if i in added and added[i].special]
     assert special[0] in encoder.closing_ids
 
@@ -300,9 +298,12 @@ SOURCES["drops tool results"] = (
 )
 SOURCES["searches messages"] = "{{ '<|im_end|>' in messages[0].content }}" + SOURCES["qwen2"]
 REJECTED = {
-    "omits `tools`": ("llama-3", ChatWithTools(PROMPT, public.tools())),
-    "omits the tool calls of message 1": ("llama-3", CALLED),
-    "omits message 1, a tool result": ("drops tool results", [*PROMPT, public.result("sunny")]),
+    "leaves out `tools`": ("llama-3", ChatWithTools(PROMPT, public.tools())),
+    "leaves out the tool calls of message 1": ("llama-3", CALLED),
+    "leaves out message 1, a tool result": (
+        "drops tool results",
+        [*PROMPT, public.result("sunny")],
+    ),
     "System role not supported": ("gemma", [system("x")]),
     "message 0 contains the special token '<|im_end|>'": (
         "searches messages",
