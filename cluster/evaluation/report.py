@@ -138,7 +138,7 @@ def notes(evaluation: Evaluation) -> list[str]:
             f"the benchmark's rules exclude {evaluation.n_left_out} of {evaluation.n_rows} rows"
         )
     if skipped := evaluation.skipped_files:
-        lines.append(f"skipped {len(skipped)} files with duplicate items, such as {skipped[0]}")
+        lines.append(f"files skipped as duplicates: {len(skipped)}, such as {skipped[0]}")
     if len({one.scoring_version for one in evaluation.models}) > 1:
         versions = ", ".join(f"{one.name} has {one.scoring_version}" for one in evaluation.models)
         lines.append(f"the models' rewards have different scoring versions: {versions}")

@@ -225,9 +225,8 @@ def _check_rows(suite: Suite, sources: Sequence[str]) -> None:
     first = list(islice(parse_rows(suite.rows(_read_rows(sources)), suite), FIRST_ROWS))
     refused = [one for one in first if isinstance(one, Refusal)]
     if refused and len(refused) == len(first):
-        which = "" if len(first) < FIRST_ROWS else "first "
         raise InvalidInput(
-            f"none of the {which}{len(first)} rows is valid input for {suite.title}; "
+            f"found no valid input row for {suite.title} ({len(first)} checked); "
             f"{refused[0].source}, line {refused[0].number}: {refused[0].error.message}"
         )
 
@@ -355,8 +354,8 @@ def _build_model_result(
     if not judged:
         reason = f"; first error: {refused[0]}" if refused else ""
         raise InvalidInput(
-            f"none of the {len(verdicts)} rows of {suite.title} could be evaluated with model "
-            f"{one.name}{reason}"
+            f"no row of {suite.title} could be evaluated with model {one.name} "
+            f"({len(verdicts)} read){reason}"
         )
     return ModelResult(
         one.name,

@@ -408,7 +408,7 @@ FAILING_RUNS = [
         [pair("long", 1)],
         {},
         InvalidInput,
-        "none of the 1 rows .* model fake.*line 1: chosen: 9 tok",
+        "no row .* model fake .1 read.*line 1: chosen: 9 tok",
     ),
     ([*ROWS, pair("wait", 1)], {}, NotReady, "no replica"),
     ([*ROWS, "{oops"], {"strict": True}, InvalidInput, "line 9: not JSON.*strict"),
