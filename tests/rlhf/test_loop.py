@@ -320,4 +320,4 @@ def test_a_stage_started_by_two_processes_resumes_in_one(train, settings):
 def test_a_reward_model_and_a_service_are_mutually_exclusive(name):
     done = CliRunner().invoke(main, [name, "--app", "reward", "--reward.model", "tiny"])
     assert done.exit_code == 2
-    assert "leave out reward" in done.output
+    assert "remove the config's `reward` section" in done.output
