@@ -115,7 +115,10 @@ def record(row: Mapping[str, Any], steps: Sequence[TransformConfig]) -> dict[str
     fields = next((names for names in _FIELDS if all(name in row for name in names)), None)
     if fields is None:
         return dict(row)
-    raw = row["rewards"] if fields == ("rewards",) else [row[name] for name in fields]
+    # `rewards` is a list, and so is `rejected_reward` if the row has several rejected responses.
+    *singles, last = (row[name] for name in fields)
+    ends_with_list = isinstance(last, list | tuple)
+    raw = [*singles, *last] if ends_with_list else [*singles, last]
     scored = [i for i, reward in enumerate(raw) if reward is not None]
     transformed: list[float | None] = [None] * len(raw)
     if scored:
@@ -123,7 +126,8 @@ def record(row: Mapping[str, Any], steps: Sequence[TransformConfig]) -> dict[str
         values = apply_by_group([raw[i] for i in scored], group, steps).tolist()
         for i, value in zip(scored, values, strict=True):
             transformed[i] = value
-    columns = [transformed] if fields == ("rewards",) else transformed
+    n_singles = len(singles)
+    columns = [*transformed[:n_singles], transformed[n_singles:]] if ends_with_list else transformed
     new_fields = {f"transformed_{n}": value for n, value in zip(fields, columns, strict=True)}
     return {**row, **new_fields, "transforms": [asdict(step) for step in steps]}
 

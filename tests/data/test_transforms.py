@@ -83,6 +83,10 @@ PAIR = {"chosen_reward": 9.0, "rejected_reward": 2.0, "rewards": [7.0]}  # and a
 RECORDS = [
     ({"rewards": [9.0, None, 2.0]}, {"transformed_rewards": [2.0, None, -2.0]}),
     (PAIR, {"transformed_chosen_reward": 2.0, "transformed_rejected_reward": -2.0}),
+    (
+        {"chosen_reward": 4.0, "rejected_reward": [2.0, 0.0]},
+        {"transformed_chosen_reward": 3.0, "transformed_rejected_reward": [0.0, -3.0]},
+    ),
     ({"reward": -4.0}, {"transformed_reward": 0.0}),
     ({"error": {}}, {}),
 ]
