@@ -13,7 +13,6 @@ from cluster.data.formats import Columns
 from cluster.data.jsonl import BrokenRow, Row, to_json_line
 from cluster.data.reader import parse_text, read_texts
 from cluster.data.results import Scorer, raise_retryable
-from cluster.data.transforms import record
 from cluster.errors import RewardError
 from cluster.offline.score_file import score_rows
 from cluster.offline.scorers import DEFAULT_TIMEOUT_S, check_identity, check_plan, scorer
@@ -147,15 +146,17 @@ class _Worker:
     def annotate(self, block: Sequence[Text]) -> list[Annotated]:
         """Score the rows of one block."""
         scored = score_rows(
-            map(_row, block), self._score_and_check, columns=self._columns, fields=self._fields
+            map(_row, block),
+            self._score_and_check,
+            columns=self._columns,
+            fields=self._fields,
+            transforms=self._transforms,
         )
         rows = list(scored)
         n_tokens, self._n_tokens = self._n_tokens, 0
         return [
             Annotated(
-                to_json_line(
-                    record(row.value, self._transforms) if self._transforms else row.value
-                ),
+                to_json_line(row.value),
                 list(row.rewards),
                 [f"line {row.number}: {error.message} [{error.code}]" for error in row.errors],
                 row.error is not None,

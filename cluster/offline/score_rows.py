@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
+from cluster.config import TransformConfig
 from cluster.data.fields import get_field
 from cluster.data.formats import Columns, RowQuery, ask_of, reference_columns
 from cluster.data.jsonl import (
@@ -18,6 +19,7 @@ from cluster.data.jsonl import (
     without_report,
 )
 from cluster.data.results import call_groups, or_error
+from cluster.data.transforms import record
 from cluster.errors import InvalidInput, RewardError
 from cluster.types import Component, Score, Step
 
@@ -32,6 +34,8 @@ _PARTS = {
 DETAIL_COLUMNS = (_TRUNCATED, *_PARTS)
 _TURNS = "reward_turns"
 _DETAILS_AND_ERRORS = (_TRUNCATED, _UNSCORED, _TURNS, *_PARTS)
+_REWARD_COLUMNS = ("reward", "rewards", "chosen_reward", "rejected_reward")
+_TRANSFORMED_COLUMNS = frozenset(f"transformed_{name}" for name in _REWARD_COLUMNS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +68,7 @@ def score_rows(
     window: int = 1024,
     columns: Columns | None = None,
     fields: Sequence[str] = (),
+    transforms: Sequence[TransformConfig] = (),
 ) -> Iterator[ScoredRow]:
     """Yield every row once, in order, with either its rewards or an `error`.
 
@@ -78,6 +83,7 @@ def score_rows(
         window: The approximate number of conversations per call, which bounds memory use.
         columns: The dataset's column for each field.
         fields: The columns to pass to `score` as per-sample `fields`.
+        transforms: Transforms to apply to each row's new rewards, which form one group.
     """
     pending: list[tuple[Row | BrokenRow, RowQuery | RewardError]] = []
     references: set[str] = set()
@@ -93,9 +99,9 @@ def score_rows(
         pending.append((row, query))
         n_conversations += len(query.conversations) if isinstance(query, RowQuery) else 0
         if n_conversations >= window or len(pending) >= window:
-            yield from _score_window(pending, score, fields, references)
+            yield from _score_window(pending, score, fields, references, transforms)
             pending, n_conversations = [], 0
-    yield from _score_window(pending, score, fields, references)
+    yield from _score_window(pending, score, fields, references, transforms)
 
 
 def _reject_reference(
@@ -114,6 +120,7 @@ def _score_window(
     score: Callable[..., Sequence[Score | RewardError]],
     fields: Sequence[str],
     references: set[str],
+    transforms: Sequence[TransformConfig],
 ) -> Iterator[ScoredRow]:
     pending = [(row, _reject_reference(query, references)) for row, query in pending]
     groups = [query.conversations if isinstance(query, RowQuery) else () for _, query in pending]
@@ -132,22 +139,23 @@ def _score_window(
     for (row, query), results in zip(pending, call_groups(groups, score), strict=True):
         if isinstance(row, BrokenRow) or isinstance(query, RewardError):
             assert isinstance(query, RewardError)
-            yield _add_error(row, query, None, ())
+            yield _add_error(row, query, None, _REWARD_COLUMNS)
         else:
-            yield _add_rewards(row, query, results)
+            yield _add_rewards(row, query, results, transforms)
 
 
-def _add_rewards(row: Row, query: RowQuery, results: Sequence[Score | RewardError]) -> ScoredRow:
+def _add_rewards(
+    row: Row,
+    query: RowQuery,
+    results: Sequence[Score | RewardError],
+    transforms: Sequence[TransformConfig],
+) -> ScoredRow:
     labelled = list(zip(query.fields, results, strict=True))
     failed = [(field, result) for field, result in labelled if isinstance(result, RewardError)]
     if failed and (query.keys != ("rewards",) or len(failed) == len(results)):
         field, error = failed[0]
         return _add_error(row, error, field, query.keys)
-    kept = {
-        key: value
-        for key, value in without_report(row.value).items()
-        if key not in _DETAILS_AND_ERRORS
-    }
+    kept = _drop_earlier_results(without_report(row.value))
     answers = query.answers([r.reward if isinstance(r, Score) else None for r in results])
     if any(isinstance(r, Score) and r.truncated for r in results):
         answers[_TRUNCATED] = True
@@ -160,6 +168,8 @@ def _add_rewards(row: Row, query: RowQuery, results: Sequence[Score | RewardErro
         answers[_TURNS] = turns if len(turns) > 1 or query.keys == ("rewards",) else turns[0]
     if failed:
         answers[_UNSCORED] = [make_report(row.number, error, field) for field, error in failed]
+    if transforms:
+        answers = record(answers, transforms)
     unscored = tuple(named(f, e) for f, e in failed)
     rewards = tuple(r.reward for r in results if isinstance(r, Score))
     return ScoredRow(row.number, kept | answers, None, unscored, rewards)
@@ -178,6 +188,16 @@ def _add_error(
 ) -> ScoredRow:
     """Add the error to the row, and remove the rewards of any earlier run."""
     value = {"text": row.text} if isinstance(row, BrokenRow) else row.value
-    kept = {key: kept for key, kept in value.items() if key not in (*stale, *_DETAILS_AND_ERRORS)}
+    kept = _drop_earlier_results(value, stale)
     report = make_report(row.number, error, field)
     return ScoredRow(row.number, with_report(kept, report), named(field, error))
+
+
+def _drop_earlier_results(
+    row: Mapping[str, Any], reward_columns: Sequence[str] = ()
+) -> dict[str, Any]:
+    """Return `row` without `reward_columns` and the columns that a run adds next to rewards."""
+    stale = {*reward_columns, *_DETAILS_AND_ERRORS}
+    if not _TRANSFORMED_COLUMNS.isdisjoint(row):  # otherwise `transforms` is the dataset's column
+        stale |= {*_TRANSFORMED_COLUMNS, "transforms"}
+    return {key: value for key, value in row.items() if key not in stale}

@@ -1,0 +1,41 @@
+"""Scoring rows again never leaves a reward of the earlier run in them."""
+
+import pytest
+from support.http import made_score
+
+from cluster.config import TransformConfig
+from cluster.data.jsonl import Row
+from cluster.errors import TooLong
+from cluster.offline.score_rows import score_rows
+
+GROUP = {"prompt": "Hi", "responses": ["a", "b"]}
+EARLIER_RESULTS = {
+    "rewards": [9.0, 7.0],
+    "transformed_rewards": [1.0, -1.0],
+    "transforms": [{"name": "centre", "parameters": {}}],
+}
+RESULTS = (made_score(1.0), made_score(5.0))
+
+
+def score_row(row, results=RESULTS, **options):
+    [scored] = score_rows([Row(1, row)], lambda _: results, **options)
+    return scored.value
+
+
+def test_new_rewards_do_not_keep_the_transformed_rewards_of_an_earlier_run():
+    assert score_row(GROUP | EARLIER_RESULTS) == GROUP | {"rewards": [1.0, 5.0]}
+
+
+@pytest.mark.parametrize("extra", [{}, {"context": "It rains."}], ids=["too long", "ambiguous"])
+def test_a_failed_row_does_not_keep_the_rewards_of_an_earlier_run(extra):
+    row = score_row(GROUP | extra | EARLIER_RESULTS, [TooLong("too long")] * 2)
+    assert row.keys() == {*GROUP, *extra, "error"}
+
+
+def test_a_dataset_keeps_its_own_transforms_column():
+    assert score_row(GROUP | {"transforms": "rotate"})["transforms"] == "rotate"
+
+
+def test_transforms_apply_to_the_new_rewards_and_not_to_other_reward_columns():
+    row = GROUP | {"chosen_reward": 9.0, "rejected_reward": 0.0}
+    assert score_row(row, transforms=[TransformConfig("centre")])["transformed_rewards"] == [-2, 2]
