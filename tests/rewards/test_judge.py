@@ -249,6 +249,11 @@ async def test_every_form_of_reasoning_gives_the_same_prompt(server):
     assert list(map(prompt_of, server.asked)) == ["hm|abc", "abc|"]
 
 
+async def test_only_full_text_shows_the_judge_the_text_before_a_lone_closing_tag(server):
+    await judge(server, prompt="{{ response }}|{{ parsed.full_text }}").of("rude</think>polite")
+    assert prompt_of(server.asked[0]) == "polite|<think>rude</think>polite"
+
+
 @pytest.mark.parametrize("null", [None, float("nan")])
 async def test_a_null_field_can_be_tested_but_not_printed(server, null):
     for expression in (
