@@ -10,7 +10,10 @@ from typing import Any
 from cluster.errors import ConfigError
 
 Columns = Mapping[str, str]
-"""Maps a field of `NAMES` to a column of the dataset. Mapping a name to "" ignores that column."""
+"""The `--columns` option: maps a standard field name, such as "prompt", to the dataset's column.
+
+Mapping a name to "" ignores the column of that name.
+"""
 GENERATION_COLUMNS = ("generation", "prediction", "predict", "generated_text", "model_output")
 GENERATIONS_COLUMNS = ("generations", "predictions")
 NAMES: dict[str, tuple[str, ...]] = {
@@ -25,17 +28,20 @@ NAMES: dict[str, tuple[str, ...]] = {
     "tools": ("tools",),
     "chat_template_kwargs": ("chat_template_kwargs",),
 }
-"""The fields that are read, each with its aliases in order of precedence."""
+"""The standard fields of a row, each with its accepted column names in order of precedence."""
 CONTEXT_COLUMNS = (
     *("images", "image", "videos", "video", "audios", "audio", "functions"),
     *("context", "contexts", "document", "documents", "passage", "passages", "background"),
     *("article", "post", "dialogue", "dialog", "chat_history", "conversation_history"),
 )
-"""Columns that belong to the conversation, but whose position in it is unknown."""
+"""Columns with conversation content, such as documents, that has no standard place in a chat.
+
+A row whose messages omit this content is rejected, so that it is not scored without it.
+"""
 REASONING_COLUMNS = ("reasoning_content", "reasoning", "thinking")
-"""Columns that belong to the response, unless they hold the reasoning of a judge."""
+"""Columns with reasoning, which may be part of the response or may be a judge's explanation."""
 _NULL_STRINGS = ("nan", "NaN", "<NA>", "None", "<noinput>")
-"""String forms of an empty cell. Responses are exempt, since they may be one of these words."""
+"""Strings that exporters write for an empty cell. In a response column, they are ordinary text."""
 _NULLABLE_COLUMNS = {
     name for key in ("prompt", "system", "history", "tools") for name in NAMES[key]
 }
@@ -48,7 +54,7 @@ def check_columns(columns: Columns) -> Columns:
     """Return `columns`, or raise ConfigError if it maps an unknown field."""
     for name, column in columns.items():
         if column and name not in NAMES:
-            raise ConfigError(f"columns: there is no field {name!r}; use one of {', '.join(NAMES)}")
+            raise ConfigError(f"columns: unknown field {name!r}; use one of {', '.join(NAMES)}")
     return columns
 
 
@@ -58,18 +64,25 @@ def column(row: Mapping[str, Any], name: str) -> Any:
 
 
 def normalize_name(key: Any) -> str:
-    """Convert a column name to snake case, as `NAMES` spells it."""
+    """Convert a column name to snake case, so that `systemPrompt` becomes `system_prompt`."""
     return _CAMEL.sub("_", str(key).strip()).lower().replace(" ", "_").replace("-", "_")
 
 
 def is_null_cell(value: Any, name: str) -> bool:
-    """Return whether a cell is empty: None, NaN or, in a context column, a string such as "nan"."""
+    """Return whether a cell of the column `name` is empty.
+
+    None and NaN are always empty. Strings such as "nan" count only in `_NULLABLE_COLUMNS`.
+    """
     if isinstance(value, str):
         return name in _NULLABLE_COLUMNS and value.strip() in _NULL_STRINGS
     return value is None or (isinstance(value, float) and math.isnan(value))
 
 
 def first_value(fields: Mapping[str, Any], name: str) -> Any:
-    """Return the value of a field's first non-empty alias, or None if the row has no alias."""
+    """Return the value of the standard field `name`, from the first of its columns that has one.
+
+    An empty string or list is returned only if there is no other value, and None if all the columns
+    are missing or null.
+    """
     values = [fields[alias] for alias in NAMES[name] if fields.get(alias) is not None]
     return next((value for value in values if value not in ("", [])), values[0] if values else None)

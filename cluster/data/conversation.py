@@ -18,13 +18,13 @@ from cluster.errors import InvalidInput
 from cluster.types import ChatWithTools, Conversation, Message, TokenIds
 
 INT32 = np.iinfo(np.int32)
-BETWEEN_PARTS = "\n"
+PART_SEPARATOR = "\n"
 """The separator between the text parts of a message, as in vLLM."""
-_ROLES = {"human": "user", "gpt": "assistant", "chatgpt": "assistant"} | {
+_SHAREGPT_ROLES = {"human": "user", "gpt": "assistant", "chatgpt": "assistant"} | {
     role: role for role in ("system", "user", "assistant", "tool")
 }
-_USUAL_ROLES = _ROLES | {"prompter": "user", "developer": "developer"}
-_USUAL_ROLES |= dict.fromkeys(("bot", "model", "ai"), "assistant")
+_ROLE_ALIASES = _SHAREGPT_ROLES | {"prompter": "user", "developer": "developer"}
+_ROLE_ALIASES |= dict.fromkeys(("bot", "model", "ai"), "assistant")
 _TEXT_FIELDS = {"reasoning_content": "reasoning_content", "reasoning": "reasoning_content"} | {
     name: name for name in ("name", "tool_call_id")
 }
@@ -32,21 +32,25 @@ _TEXT_FIELDS = {"reasoning_content": "reasoning_content", "reasoning": "reasonin
 _UNSUPPORTED_FIELDS = ("images", "image", "audio", "video", "videos", "function_call", "thinking")
 """Fields that affect the meaning of a message but cannot be passed to a text model."""
 MESSAGE_FIELDS = ("role", "content", "tool_calls", *_TEXT_FIELDS, *_UNSUPPORTED_FIELDS)
-"""All message fields that are read."""
+"""The fields of a message that validation looks at. Any other field is dropped."""
 
-_SERIALIZED = re.compile(r"""\s*\[\s*\{\s*['"](?:role|content|from|value)['"]\s*:""")
-"""Serialized messages. Stricter than the check for files, since a prompt may itself be JSON."""
-ONE_EACH = "conversations must be a list, one item for each reward wanted"
+_SERIALIZED_MESSAGES = re.compile(r"""\s*\[\s*\{\s*['"](?:role|content|from|value)['"]\s*:""")
+"""Matches a list of messages that was passed as a JSON string by mistake.
+
+It is stricter than the pattern in `serialized.py`, because a real prompt may be JSON.
+"""
+ONE_EACH = "conversations must be a list with one item per conversation to score"
 
 Checked = list[Message] | ChatWithTools | str | TokenIds
+"""A validated conversation: messages, messages with tools, templated text or token ids."""
 
 
 class Reader:
     """Validates conversations. A prompt object that several pairs share is validated only once.
 
     Args:
-        vocab_size: The exclusive upper bound of token ids, or None to leave that check to the
-            receiver.
+        vocab_size: The exclusive upper bound of token ids, or None if the vocabulary is unknown
+            here. Ids then only have to fit in int32.
     """
 
     def __init__(self, vocab_size: int | None) -> None:
@@ -60,7 +64,7 @@ class Reader:
         """
         if isinstance(conversation, str):
             return _check_not_serialized(check_text(conversation, "the text"), "the text")
-        if _is_table_cell(conversation):
+        if _is_object_array(conversation):
             conversation = conversation.tolist()
         if isinstance(conversation, ChatWithTools):
             return _check_chat_with_tools(conversation)
@@ -70,20 +74,24 @@ class Reader:
             return check_messages(conversation)
         prompt, response = conversation
         if id(prompt) not in self._prompts:
-            messages = prompt.tolist() if _is_table_cell(prompt) else prompt
+            messages = prompt.tolist() if _is_object_array(prompt) else prompt
             if isinstance(prompt, str):
                 messages = [user_message(_check_not_serialized(prompt, "the prompt"))]
-            if isinstance(messages, list | tuple) and not messages:  # The policy is not at fault.
+            if isinstance(messages, list | tuple) and not messages:
+                # No `blame_sample`: the dataset supplies the prompt, not the policy.
                 raise InvalidInput("the conversation is empty; give at least one prompt message")
             # Holding a reference to the prompt keeps its id from being reused.
             self._prompts[id(prompt)] = prompt, check_messages(messages)
         _, messages = self._prompts[id(prompt)]
-        answer = without_end(check_text(response, "the response", generated=True))
-        return append_response(messages, Message(role="assistant", content=answer))
+        content = without_end(check_text(response, "the response", generated=True))
+        return append_response(messages, Message(role="assistant", content=content))
 
 
 def append_response(prompt: Sequence[Any], response: Message) -> list[Message]:
-    """Append a response. If the prompt ends with an assistant prefill, the response continues it.
+    """Return `prompt` followed by `response`.
+
+    If the prompt ends with an assistant message without tool calls (a prefill), the response
+    continues that message instead of starting a new one.
 
     Raises:
         InvalidInput: The content of the prefill or of its continuation is not text.
@@ -100,17 +108,17 @@ def append_response(prompt: Sequence[Any], response: Message) -> list[Message]:
 
 
 def as_list(conversations: Any) -> list[Any]:
-    """Return the conversations of a call as a list.
+    """Convert the `conversations` argument of a scoring call to a list.
 
     Raises:
         InvalidInput: The argument is a single string, mapping or (prompt, response) pair, whose
             characters, keys or elements would otherwise be scored separately.
     """
-    single = isinstance(conversations, str | bytes | Mapping | ChatWithTools)
+    is_single = isinstance(conversations, str | bytes | Mapping | ChatWithTools)
     if isinstance(conversations, tuple) and _is_pair(conversations):
         response = conversations[1]
-        single = isinstance(response, str) and not begins_templated(response)
-    if single:
+        is_single = isinstance(response, str) and not begins_templated(response)
+    if is_single:
         raise InvalidInput(ONE_EACH)
     return list(conversations)
 
@@ -121,7 +129,7 @@ def user_message(text: str) -> Message:
 
 
 def with_tools(conversation: Any, tools: Any, template_kwargs: Any) -> Conversation:
-    """Attach tools and template variables, if there are any.
+    """Wrap a conversation in `ChatWithTools` if there are tools or chat template variables.
 
     Templated text and token ids are returned unchanged, because they have already been rendered.
     """
@@ -134,11 +142,11 @@ def with_tools(conversation: Any, tools: Any, template_kwargs: Any) -> Conversat
             conversation = parsed.messages
         else:
             before = [user_message(prompt)] if isinstance(prompt, str) else prompt
-            answer = Message(role="assistant", content=without_end(response))
+            reply = Message(role="assistant", content=without_end(response))
             try:
-                conversation = append_response(before, answer)
+                conversation = append_response(before, reply)
             except InvalidInput:  # `Reader` reports the malformed message for this item alone.
-                conversation = [*before, answer]
+                conversation = [*before, reply]
     return ChatWithTools(conversation, tools or (), template_kwargs or {})
 
 
@@ -151,8 +159,8 @@ def check_messages(value: Any) -> list[Message]:
     """
     if not isinstance(value, list | tuple):
         raise InvalidInput(
-            "a conversation is a list of messages, a (prompt, response) pair, text or token ids, "
-            f"not {_describe_type(value)}"
+            "a conversation must be a list of messages, a (prompt, response) pair, text or token "
+            f"ids, not {_describe_type(value)}"
         )
     if not value:
         raise InvalidInput("the conversation is empty; give at least one message").blame_sample()
@@ -179,7 +187,11 @@ def _is_pair(value: Any) -> bool:
 def check_text(text: Any, location: str, generated: bool = False) -> str:
     """Return `text` if UTF-8 can encode it, or raise InvalidInput.
 
-    Invalid Unicode is the sample's fault only if the text was `generated` by the policy.
+    Args:
+        text: The value to validate.
+        location: How error messages refer to the value, such as "the response".
+        generated: Whether the policy wrote the text. Invalid Unicode then counts as the sample's
+            fault, so a substitute reward may replace the error.
     """
     if not isinstance(text, str):
         raise InvalidInput(f"{location} must be a string, not {_describe_type(text)}")
@@ -195,21 +207,21 @@ def check_text(text: Any, location: str, generated: bool = False) -> str:
 
 def _check_not_serialized(text: str, location: str) -> str:
     """Return `text`, or raise InvalidInput if it is a serialized list of messages."""
-    if _SERIALIZED.match(text) and text.rstrip().endswith("]"):
+    if _SERIALIZED_MESSAGES.match(text) and text.rstrip().endswith("]"):
         raise InvalidInput(
-            f"{location} is a list of messages written as JSON; pass the result of json.loads, "
-            "or a message with this content if the text itself is meant"
+            f"{location} is a list of messages written as JSON; pass the result of json.loads, or "
+            "wrap the string in a message to score it as plain text"
         )
     return text
 
 
-def _is_table_cell(value: Any) -> bool:
+def _is_object_array(value: Any) -> bool:
     """Return whether `value` is an object array, which is how pandas reads a list from Parquet."""
     return isinstance(value, np.ndarray) and value.dtype == object
 
 
 def _check_ids(value: Any, vocab_size: int | None) -> TokenIds:
-    """Return `value` as int32 [T].
+    """Validate token ids and return them as a one-dimensional int32 array.
 
     Raises:
         InvalidInput: The ids are empty, not a flat list of integers, or outside the vocabulary.
@@ -228,7 +240,7 @@ def _check_ids(value: Any, vocab_size: int | None) -> TokenIds:
     outside = (ids < low) | (ids > high)
     if outside.any():
         position = int(outside.argmax())
-        where = "every vocabulary" if vocab_size is None else f"the vocabulary of {vocab_size}"
+        where = "the int32 range" if vocab_size is None else f"the vocabulary of {vocab_size}"
         raise InvalidInput(
             f"token id {ids[position]} at position {position} is outside {where}; "
             "encode with this model's own tokenizer"
@@ -255,6 +267,7 @@ def _check_message(message: Any, index: int) -> Message:
         or "role" not in fields
         or not ("content" in fields or "tool_calls" in fields)
     ):
+        # Output files store this message, and a resumed run must reproduce it.
         raise InvalidInput(
             f"{location} must be an object with role and content, not {_describe_type(message)}"
         )
@@ -267,7 +280,8 @@ def _check_message(message: Any, index: int) -> Message:
     for name in _UNSUPPORTED_FIELDS:
         if fields.get(name):
             raise InvalidInput(
-                f"{location}: `{name}` cannot be scored; remove it, or provide it as text"
+                f"{location}: `{name}` cannot be scored; remove the field, or move its text into "
+                "`content`"
             )
     calls = fields.get("tool_calls")
     content = fields.get("content")
@@ -287,17 +301,20 @@ def _check_message(message: Any, index: int) -> Message:
 
 def usual_role(role: Any) -> Any:
     """Map a dataset's role name to the one that chat templates use. Unknown roles are unchanged."""
-    return _USUAL_ROLES.get(role.strip().lower(), role) if isinstance(role, str) else role
+    return _ROLE_ALIASES.get(role.strip().lower(), role) if isinstance(role, str) else role
 
 
 def message_fields(message: Any) -> Mapping[str, Any] | None:
     """Return a message's fields under OpenAI's names, or None if it is not a message."""
     if isinstance(message, Mapping):
         if "from" in message and "value" in message and "role" not in message:
-            role = _ROLES.get(str(message["from"]).strip().lower())
+            role = _SHAREGPT_ROLES.get(str(message["from"]).strip().lower())
             if role is None:
-                known = ", ".join(_ROLES)
-                raise InvalidInput(f"`from` must be one of {known}, not {message['from']!r:.40}")
+                known = ", ".join(_SHAREGPT_ROLES)
+                raise InvalidInput(
+                    f"the role in a message's `from` must be one of {known}, not "
+                    f"{message['from']!r:.40}"
+                )
             return {"role": role, "content": message["value"]}
         return message
     if hasattr(message, "model_dump"):  # pydantic models, including those of OpenAI's client
@@ -309,12 +326,12 @@ def message_fields(message: Any) -> Mapping[str, Any] | None:
 
 def _check_objects(value: Any, location: str) -> list[Mapping[str, Any]]:
     """Validate a list of JSON objects. Raises InvalidInput."""
-    if not isinstance(value, list | tuple) or not all(isinstance(one, Mapping) for one in value):
+    if not isinstance(value, list | tuple) or not all(isinstance(item, Mapping) for item in value):
         raise InvalidInput(f"{location} must be a list of objects, not {_describe_type(value)}")
     try:
         json.dumps(value, ensure_ascii=False).encode()
     except (TypeError, ValueError, RecursionError) as error:
-        raise InvalidInput(f"{location} is not JSON: {error}") from None
+        raise InvalidInput(f"{location} cannot be serialized as JSON: {error}") from None
     return list(value)
 
 
@@ -327,7 +344,7 @@ def _check_content(content: Any, location: str, generated: bool = False) -> str:
     parts = (
         _check_part(part, f"{location}: part {i} of content") for i, part in enumerate(content)
     )
-    return BETWEEN_PARTS.join(parts)
+    return PART_SEPARATOR.join(parts)
 
 
 def _check_part(part: Any, location: str) -> str:

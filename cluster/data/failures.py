@@ -1,8 +1,8 @@
 """Decides when a configured substitute (`failed`, `if_failed`) may replace a failed reward.
 
 Two conditions must hold. The code that raised the error identified the sample as the cause
-(`RewardError.sample_fault`), and the circuit breaker is closed: when nearly every sample fails, the
-cause is a broken backend or setting, however each single failure looks.
+(`RewardError.sample_fault`), and the circuit breaker is closed. The breaker opens when nearly every
+sample fails, because the cause is then a broken backend or setting.
 """
 
 from __future__ import annotations
@@ -18,14 +18,17 @@ from cluster.types import Component
 
 MAX_FAILURE_RATE = 0.9
 MAX_FAILURE_RATE_VARIABLE = "REWARD_CLUSTER_MAX_FAILURE_RATE"
-WINDOW = 128
+WINDOW_SAMPLES = 128
 """Number of recent samples over which the failure rate is measured."""
 MIN_SAMPLES = 32
-"""Fewer samples than this never open the breaker: they may all belong to one hard prompt."""
+"""The circuit breaker stays closed until it has seen this many samples.
+
+A shorter run of failures may come from a single hard prompt.
+"""
 
 
 class CircuitBreaker:
-    """Stops substitution while nearly all recent samples fail.
+    """Stops failed rewards from being replaced by substitutes while nearly all samples fail.
 
     Samples are still scored while the breaker is open, so it closes again when they succeed. It is
     thread-safe, and a pickled copy starts without history.
@@ -39,7 +42,7 @@ class CircuitBreaker:
     def __init__(
         self, max_failure_rate: float | None = None, setting: str = MAX_FAILURE_RATE_VARIABLE
     ) -> None:
-        self._max_rate = _default_rate() if max_failure_rate is None else max_failure_rate
+        self._max_rate = _read_max_failure_rate() if max_failure_rate is None else max_failure_rate
         self._setting = setting
         self._recent: list[bool] = []
         self._lock = threading.Lock()
@@ -48,14 +51,17 @@ class CircuitBreaker:
         return type(self), (self._max_rate, self._setting)
 
     def record(self, failures: Sequence[bool]) -> str:
-        """Record whether each sample of a batch failed.
+        """Record the outcome of a batch and check whether the breaker is open.
+
+        Args:
+            failures: For each sample of the batch, whether it failed.
 
         Returns:
             The reason why this batch must not get substitutes, or "" if it may.
         """
         with self._lock:
-            recent = [*self._recent, *failures][-max(WINDOW, len(failures)) :]
-            self._recent = recent[-WINDOW:]
+            recent = [*self._recent, *failures][-max(WINDOW_SAMPLES, len(failures)) :]
+            self._recent = recent[-WINDOW_SAMPLES:]
         n_failed = sum(recent)
         if len(recent) < MIN_SAMPLES or n_failed <= self._max_rate * len(recent):
             return ""
@@ -65,17 +71,17 @@ class CircuitBreaker:
         )
 
 
-def _default_rate() -> float:
+def _read_max_failure_rate() -> float:
     text = os.environ.get(MAX_FAILURE_RATE_VARIABLE)
     try:
         rate = float(text or MAX_FAILURE_RATE)
     except ValueError:
         rate = math.nan
     if not 0 <= rate <= 1:
-        raise ConfigError(f"{MAX_FAILURE_RATE_VARIABLE} is {text!r}; set a number from 0 to 1")
+        raise ConfigError(f"{MAX_FAILURE_RATE_VARIABLE} must be a number from 0 to 1, got {text!r}")
     return rate
 
 
 def component_error(component: Component) -> RewardError:
-    """Return the error of a failed component."""
+    """Rebuild the exception from the error code and message of a failed reward component."""
     return error_of(component.code, component.message, component.sample_fault)

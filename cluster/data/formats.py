@@ -1,9 +1,10 @@
 """Row formats: converts a row of a data file to the conversations to score.
 
-The first matching format is used, and null fields count as absent:
+Each line below lists a format's input fields and the output fields that scoring adds. The first
+matching format is used, and null fields count as absent:
 
     chosen + rejected                       -> chosen_reward, rejected_reward
-    two outputs + a preference label        -> chosen_reward, rejected_reward   (`_LABELLED`)
+    two outputs + a preference label        -> chosen_reward, rejected_reward
     responses                               -> rewards
     response                                -> reward
     messages                                -> reward
@@ -40,25 +41,24 @@ from cluster.data.columns import Columns as Columns
 from cluster.data.columns import check_columns as check_columns
 from cluster.data.columns import column as column
 from cluster.data.conversation import message_fields, with_tools
-from cluster.data.row_messages import answer_to as answer_to
 from cluster.data.row_messages import (
     contains_prompt,
     flatten_text,
-    hh_messages,
     is_text_list,
     join_reply,
+    parse_hh_dialogue,
     parse_whole,
     prepend_missing,
     prompt_messages,
     to_messages,
 )
-from cluster.data.serialized import unsaved as unsaved
+from cluster.data.serialized import deserialize
 from cluster.data.templated_text import strip_template_defaults, without_end
 from cluster.data.trainer_messages import convert_messages, roles_alternate, split_decoded_turns
 from cluster.errors import InvalidInput
 from cluster.types import Conversation, Message
 
-_LABELLED = (
+_LABELLED_PAIRS = (
     ("output_1", "output_2", "label", ("1", "2")),  # LLMBar
     ("response_0", "response_1", "better_response_id", ("0", "1")),  # PKU-SafeRLHF
     ("human_ref_a", "human_ref_b", "labels", ("1", "0")),  # SHP
@@ -67,25 +67,34 @@ _LABELLED = (
     ("response1", "response2", "overall_preference", ("-3 -2 -1", "1 2 3")),  # HelpSteer3
     ("response_a", "response_b", "label", ("a>b", "b>a")),  # JudgeBench
 )
-"""Two response columns, the label column, and the labels that prefer the first and the second."""
-_RESPONSES = (
+"""Formats of pairs whose label names the better response.
+
+Each entry has the two response columns, the label column, and the space-separated labels that
+prefer the first response and the second.
+"""
+_RESPONSE_COLUMNS = (
     *("responses", "response", "completions", "completion", "output"),
     *(*GENERATIONS_COLUMNS, *GENERATION_COLUMNS, "answer", "answers"),
 )
-"""Response columns in order of precedence. Complete `messages` rank after the first two."""
+"""The response columns in order of precedence.
+
+Only the first two take precedence over a `messages` column that ends with a response.
+"""
 _MAYBE_REFERENCE = ("output", "answer", "answers")
-_LIKE_GENERATION = re.compile(
+"""Columns that hold the response in some datasets and the reference answer in others."""
+_GENERATION_NAME = re.compile(
     r"(?:(?:model|llm|generated|predicted|raw)_)?"
     r"(?:response|completion|output|generation|pred(?:ict|iction)?)s?"
     r"|(?:model|llm|generated|predicted)_(?:answer|solution|text)s?"
 )
+"""Matches the names of columns that usually hold a model's output."""
 
-_REJECTED = ("rejected_response", "rejected_messages")
-_OPENS_ANSWER = re.compile(r"(?:Assistant|ASSISTANT):\Z")
+_REJECTED_COLUMNS = ("rejected_response", "rejected_messages")
+_ASSISTANT_SUFFIX = re.compile(r"(?:Assistant|ASSISTANT):\Z")
 _FORMATS = (
     "`messages`, `prompt` + `response`, `prompt` + `responses`, or `prompt` + `chosen` + `rejected`"
 )
-_PAIR = ("chosen_reward", "rejected_reward")
+_PAIR_KEYS = ("chosen_reward", "rejected_reward")
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,15 +114,15 @@ class RowQuery:
 
     @property
     def is_pair(self) -> bool:
-        """Whether the first conversation is preferred to all the others."""
-        return self.keys == _PAIR
+        """Whether the row is a preference pair: one chosen conversation, then the rejected ones."""
+        return self.keys == _PAIR_KEYS
 
     @property
     def column(self) -> str:
         """The column that holds the first response."""
         return self.fields[0].partition("[")[0]
 
-    def answers(self, rewards: Sequence[float | None]) -> dict[str, Any]:
+    def build_output(self, rewards: Sequence[float | None]) -> dict[str, Any]:
         """Return the output fields for `rewards`, which has one entry per conversation."""
         if self.keys == ("rewards",):
             return {"rewards": list(rewards)}
@@ -130,7 +139,7 @@ def ask_of(row: Mapping[str, Any], columns: Columns | None = None) -> RowQuery:
     if query.column == "messages":
         _reject_unscored_generation(row, columns or {}, query.conversations[0])
     _reject_dropped_fields(fields, query.conversations[0], REASONING_COLUMNS)
-    options = [unsaved(first_value(fields, name)) for name in ("tools", "chat_template_kwargs")]
+    options = [deserialize(first_value(fields, name)) for name in ("tools", "chat_template_kwargs")]
     conversations = tuple(
         with_tools(_strip_end_tokens(one), *options) for one in query.conversations
     )
@@ -138,36 +147,42 @@ def ask_of(row: Mapping[str, Any], columns: Columns | None = None) -> RowQuery:
 
 
 def _reject_reference(row: Mapping[str, Any], columns: Columns, scored: str) -> None:
-    """Raise InvalidInput if the column to be scored may be the reference of another column."""
+    """Raise InvalidInput if the column `scored` may hold the reference answer.
+
+    That is the case if it has a name such as `answer` and another column looks like model output.
+    """
     if scored not in _MAYBE_REFERENCE or _is_verl_dump(row):
         return
     excluded = {scored, *map(normalize_name, [*columns, *columns.values()])}
     for key, value in row.items():
         name = normalize_name(key)
-        if name in excluded or not _LIKE_GENERATION.fullmatch(name):
+        if name in excluded or not _GENERATION_NAME.fullmatch(name):
             continue
         is_null = is_null_cell(value, name)
         if is_null or isinstance(value, str | list | Mapping):
             raise InvalidInput(
-                f"`{scored}` may be the reference for `{key}`{', which is null' * is_null}; name "
-                "the column to score: --columns response=NAME"
+                f"`{scored}` may be the reference for `{key}`{', which is null' * is_null}, rather "
+                "than the response to score; select the response column with --columns "
+                "response=NAME"
             )
 
 
 def _reject_unscored_generation(
     row: Mapping[str, Any], columns: Columns, chat: Conversation
 ) -> None:
-    """Raise InvalidInput if a row's `messages` would be scored in place of its generation."""
+    """Raise InvalidInput if scoring `messages` would ignore another column of model output."""
     if "messages" in columns or not isinstance(chat, list) or not chat:
         return
     excluded = set(map(normalize_name, columns))
     for key, value in row.items():
         name = normalize_name(key)
-        if name in excluded or name not in _RESPONSES or name in _MAYBE_REFERENCE:
+        if name in excluded or name not in _RESPONSE_COLUMNS or name in _MAYBE_REFERENCE:
             continue
         is_null = is_null_cell(value, name)
         if is_null and chat[-1]["role"] != "assistant":
-            raise InvalidInput(f"`{key}` is null and `messages` has no response; provide one")
+            raise InvalidInput(
+                f"`{key}` is null and `messages` does not end with a response; provide a response"
+            )
         if name not in (*GENERATION_COLUMNS, *GENERATIONS_COLUMNS):
             continue
         texts = [value] if isinstance(value, str) else value
@@ -175,14 +190,15 @@ def _reject_unscored_generation(
             is_text_list(texts) and all(flatten_text(t) not in flatten_text(chat) for t in texts)
         ):
             raise InvalidInput(
-                f"`messages` may end with the reference for `{key}`{', which is null' * is_null}; "
-                f"remove the last message, or ignore the column: --columns {name}="
+                f"`messages` may end with the reference for `{key}`{', which is null' * is_null}, "
+                "rather than the response to score; remove the last message, or ignore the column "
+                f"with --columns {name}="
             )
 
 
-def reference_columns(row: Mapping[str, Any], query: RowQuery) -> set[str]:
-    """Return the columns of `row` that hold a reference next to the generation that is scored."""
-    if not _LIKE_GENERATION.fullmatch(query.column):
+def find_reference_columns(row: Mapping[str, Any], query: RowQuery) -> set[str]:
+    """Return the columns such as `answer` that hold a reference, if `query` scores model output."""
+    if not _GENERATION_NAME.fullmatch(query.column):
         return set()
     present = {normalize_name(key) for key, value in row.items() if value is not None}
     return present.intersection(_MAYBE_REFERENCE) - {query.column}
@@ -194,19 +210,27 @@ def _is_verl_dump(fields: Mapping[str, Any]) -> bool:
 
 
 def _parse_verl_dump(prompt: str, response: str) -> dict[str, Any]:
-    """Return `input` and `output` of a rollout that verl decoded without special tokens."""
+    """Parse a row of a verl rollout dump, whose text was decoded without special tokens.
+
+    Returns:
+        The prompt's messages as `input` and the response as `output`, or an empty dict if the
+            prompt cannot be split into turns.
+    """
     turns = split_decoded_turns(prompt)
     dialogue = turns[1:] if turns and turns[0]["role"] == "system" else turns
     if len(dialogue) < 2 or not roles_alternate(dialogue):
         return {}
     if "user\n<tool_response>" in response:
-        raise InvalidInput("`output` has several turns with unknown boundaries; use `messages`")
+        raise InvalidInput(
+            "`output` of this verl rollout contains several turns that cannot be separated "
+            "reliably; provide the conversation as `messages`"
+        )
     *messages, prefill = strip_template_defaults(turns)
     return {"input": messages, "output": prefill["content"] + response}
 
 
 def _strip_end_tokens(conversation: Conversation) -> Conversation:
-    """Remove trailing end-of-turn tokens from the response, as is done for a pair."""
+    """Remove trailing end-of-turn tokens from the last assistant message of a list of messages."""
     if not isinstance(conversation, list) or conversation[-1]["role"] != "assistant":
         return conversation
     *before, last = conversation
@@ -224,8 +248,8 @@ def prompt_of(row: Mapping[str, Any], columns: Columns | None = None) -> list[Me
     prompt = _get_prompt(fields)
     if prompt is None:
         raise InvalidInput(
-            "`prompt` is missing; provide text or a list of messages under that name "
-            f"(found: {_list_fields(row)})"
+            "`prompt` is missing; provide it as text or a list of messages (the row has: "
+            f"{_list_fields(row)})"
         )
     _reject_dropped_fields(fields, prompt)
     return prompt
@@ -236,15 +260,17 @@ def _list_fields(row: Mapping[str, Any]) -> str:
         f"{key} (null)" if is_null_cell(value, normalize_name(key)) else str(key)
         for key, value in row.items()
     )
-    return ", ".join(names) or "no field at all"
+    return ", ".join(names) or "no fields"
 
 
 def responses_of(row: Mapping[str, Any]) -> dict[str, Any]:
     """Return the responses of a row by name, such as `responses[0]`. Raises InvalidInput."""
     fields = _collect_fields(row, {})
-    value = next((fields[name] for name in _RESPONSES if fields.get(name) is not None), None)
+    value = next((fields[name] for name in _RESPONSE_COLUMNS if fields.get(name) is not None), None)
     if value is None:
-        raise InvalidInput("`responses` is missing; provide prompt, responses and rewards")
+        raise InvalidInput(
+            "`responses` is missing; an annotated row needs `prompt`, `responses` and `rewards`"
+        )
     return _strip_leading_space(fields, _get_prompt(fields), _name_responses(value, "responses"))
 
 
@@ -258,13 +284,18 @@ def _collect_fields(row: Mapping[str, Any], columns: Columns) -> dict[str, Any]:
         if fields.setdefault(name, value) != value and any(
             name in names for names in NAMES.values()
         ):
-            raise InvalidInput(f"two fields are called `{name}`; remove one of them")
+            raise InvalidInput(
+                f"two columns with different values both normalize to the name `{name}`; remove "
+                "one of them"
+            )
     if _is_verl_dump(row):
         parsed = _parse_verl_dump(row["input"], row["output"])
         row, fields = {**row, **parsed}, fields | parsed
     for name, source in columns.items():
         if source and source not in row:
-            raise InvalidInput(f"there is no column `{source}` for `{name}`")
+            raise InvalidInput(
+                f"column `{source}` not found in the row, although `columns` maps `{name}` to it"
+            )
         for alias in (*NAMES.get(name, (normalize_name(name),)), normalize_name(source)):
             fields.pop(alias, None)
     mapped = {name: row[source] for name, source in columns.items() if source}
@@ -272,23 +303,24 @@ def _collect_fields(row: Mapping[str, Any], columns: Columns) -> dict[str, Any]:
 
 
 def _build_query(fields: Mapping[str, Any], field_names: str) -> RowQuery:
-    fields = _with_chosen(fields)
+    fields = _add_chosen(fields)
     chosen, rejected = first_value(fields, "chosen"), first_value(fields, "rejected")
     if chosen is not None and rejected is not None:
         return _build_pair(fields, ("chosen", chosen), ("rejected", rejected))
-    for *sides, label, values in _LABELLED:
+    for *sides, label, values in _LABELLED_PAIRS:
         if all(name in fields for name in sides):
             better = str(fields.get(label, "")).strip().removesuffix(".0").lower()
             if better not in " ".join(values).split():
                 known = " or ".join(value.replace(" ", ", ") for value in values)
-                raise InvalidInput(f"`{label}` must be {known}, the better output")
+                raise InvalidInput(f"`{label}` must be {known} to identify the preferred response")
             first, second = sides if better in values[0].split() else sides[::-1]
             return _build_pair(fields, (first, fields[first]), (second, fields[second]))
     messages = first_value(fields, "messages")
-    present = [name for name in _RESPONSES if fields.get(name) is not None]
-    is_complete = messages is not None and _is_answered(messages)
+    present = [name for name in _RESPONSE_COLUMNS if fields.get(name) is not None]
+    is_complete = messages is not None and _has_response(messages)
     if present and not (
-        is_complete and (present[0] not in _RESPONSES[:2] or first_value(fields, "prompt") is None)
+        is_complete
+        and (present[0] not in _RESPONSE_COLUMNS[:2] or first_value(fields, "prompt") is None)
     ):
         name, value = present[0], fields[present[0]]
         if name in NAMES["responses"] or is_text_list(value):
@@ -298,31 +330,34 @@ def _build_query(fields: Mapping[str, Any], field_names: str) -> RowQuery:
     if messages is not None:
         chat = parse_whole(messages, "messages", _get_history(fields))
         for name in present:
-            if name in _RESPONSES[:4] and flatten_text(fields[name]) not in flatten_text(chat):
+            if name in _RESPONSE_COLUMNS[:4] and flatten_text(fields[name]) not in flatten_text(
+                chat
+            ):
                 raise InvalidInput(
                     f"`messages` ends with a response that differs from `{name}`; remove that "
-                    f"response, or ignore the column: --columns {name}="
+                    f"response, or ignore the column with --columns {name}="
                 )
         return RowQuery(("messages",), (chat,), ("reward",))
     raise InvalidInput(
-        f"no format fits; provide {_FORMATS}, or name the columns (found: {field_names})"
+        f"the row matches no supported format; provide {_FORMATS}, or map other column names with "
+        f"--columns (the row has: {field_names})"
     )
 
 
-def _with_chosen(fields: Mapping[str, Any]) -> Mapping[str, Any]:
+def _add_chosen(fields: Mapping[str, Any]) -> Mapping[str, Any]:
     """Add `chosen` to a row that names only the rejected side, as ms-swift's rows do."""
-    if first_value(fields, "chosen") is not None or not {*_REJECTED} & fields.keys():
+    if first_value(fields, "chosen") is not None or not {*_REJECTED_COLUMNS} & fields.keys():
         return fields
-    messages = unsaved(first_value(fields, "messages"), only_messages=True)
-    if isinstance(messages, list) and _is_answered(messages):
+    messages = deserialize(first_value(fields, "messages"), only_messages=True)
+    if isinstance(messages, list) and _has_response(messages):
         others = {k: v for k, v in fields.items() if k not in NAMES["messages"]}
         return others | {"prompt": messages[:-1], "chosen": messages[-1:]}
     return {**fields, "chosen": first_value(fields, "response")}
 
 
-def _is_answered(messages: Any) -> bool:
+def _has_response(messages: Any) -> bool:
     """Return whether a messages field is a whole conversation rather than a prompt."""
-    messages = unsaved(messages, only_messages=True)
+    messages = deserialize(messages, only_messages=True)
     if not isinstance(messages, list) or not messages:
         return True
     last = message_fields(convert_messages(messages[-1:])[0])
@@ -336,27 +371,34 @@ def _build_pair(
     name, value = better
     if is_text_list(value):
         if len(value) > 1:
-            raise InvalidInput(f"`{name}` has {len(value)} responses; provide exactly one")
+            raise InvalidInput(f"`{name}` must hold exactly one response, got {len(value)}")
         [value] = value
     others = _name_responses(worse[1], worse[0]) if is_text_list(worse[1]) else dict([worse])
     sides = {name: value, **others}
     replies = _split_hh_pair(sides, _get_prompt(fields) or [])
-    return RowQuery(tuple(sides), _build_conversations(fields, replies), _PAIR)
+    return RowQuery(tuple(sides), _build_conversations(fields, replies), _PAIR_KEYS)
 
 
 def _split_hh_pair(sides: dict[str, Any], prompt: list[Message]) -> dict[str, Any]:
-    """Parse HH-RLHF dialogues whose responses start at the assistant turn where they diverge."""
-    if not all(isinstance(text, str) and hh_messages(text) for text in sides.values()):
+    """Parse the sides of a preference pair as HH-RLHF dialogues, or return them unchanged.
+
+    Each response runs from the assistant turn in which the sides first differ to the end of its
+    text, even if it contains further `Human:` markers.
+    """
+    if not all(isinstance(text, str) and parse_hh_dialogue(text) for text in sides.values()):
         return sides
-    shared = hh_messages(os.path.commonprefix(list(sides.values())))  # noqa: RUF071
+    shared = parse_hh_dialogue(os.path.commonprefix(list(sides.values())))  # noqa: RUF071
     if not shared or shared[-1]["role"] != "assistant" or not contains_prompt(shared, prompt):
         return sides
-    return {name: hh_messages(text, len(shared)) for name, text in sides.items()}
+    return {name: parse_hh_dialogue(text, len(shared)) for name, text in sides.items()}
 
 
 def _name_responses(value: Any, name: str) -> dict[str, Any]:
-    """Return the responses of a list, which may be serialized, by name."""
-    value = unsaved(value)
+    """Return a list of responses as a dict keyed by `name[0]`, `name[1]` and so on.
+
+    The list may be stored as text. Raises InvalidInput if it is empty or not a list.
+    """
+    value = deserialize(value)
     if isinstance(value, str) and value:
         value = [value]
     if not isinstance(value, list) or not value:
@@ -366,7 +408,7 @@ def _name_responses(value: Any, name: str) -> dict[str, Any]:
 
 def _get_history(fields: Mapping[str, Any]) -> list[Message]:
     """Return the system message and the history that a row stores separately from its prompt."""
-    system, history = first_value(fields, "system"), unsaved(first_value(fields, "history"))
+    system, history = first_value(fields, "system"), deserialize(first_value(fields, "history"))
     messages = [Message(role="system", content=system)] if flatten_text(system or "") else []
     for turn in history if isinstance(history, list) else ():
         if isinstance(turn, list) and len(turn) == 2:  # [user text, assistant text]
@@ -382,13 +424,13 @@ def _get_prompt(fields: Mapping[str, Any]) -> list[Message] | None:
     value, history = first_value(fields, "prompt"), fields.get("history")
     if value is None and isinstance(history, str):
         value = history
-    elif isinstance(history, str) and history and not isinstance(unsaved(history), list):
-        raise InvalidInput("`history` beside a prompt must be a list of turns")
+    elif isinstance(history, str) and history and not isinstance(deserialize(history), list):
+        raise InvalidInput("`history` must be a list of turns if the row also has a prompt")
     if value is None:
         value = first_value(fields, "messages")
-        if value is None or _is_answered(value):
-            value = unsaved(fields.get("context"), only_messages=True)  # HelpSteer3's
-            if not isinstance(value, list) or _is_answered(value):
+        if value is None or _has_response(value):
+            value = deserialize(fields.get("context"), only_messages=True)  # as in HelpSteer3
+            if not isinstance(value, list) or _has_response(value):
                 return None
     instruction, extra_input = fields.get("instruction"), fields.get("input")
     if (
@@ -420,7 +462,7 @@ def _strip_leading_space(
     opened = (
         prompt
         and isinstance(raw_prompt, str)
-        and _OPENS_ANSWER.search(raw_prompt)
+        and _ASSISTANT_SUFFIX.search(raw_prompt)
         and not raw_prompt.endswith(prompt[-1]["content"])
     )
     return {
@@ -441,21 +483,24 @@ def _reject_dropped_fields(
         name: fields[name]
         for name in names
         if fields.get(name)
-        and (name not in REASONING_COLUMNS or " " in str(fields[name]))  # not a flag
+        and (
+            name not in REASONING_COLUMNS or " " in str(fields[name])
+        )  # "on" or "high" is a setting
     }
-    messages = unsaved(first_value(fields, "messages"), only_messages=True)
-    if isinstance(messages, list) and _is_answered(messages) and messages[:-1]:
+    messages = deserialize(first_value(fields, "messages"), only_messages=True)
+    if isinstance(messages, list) and _has_response(messages) and messages[:-1]:
         present["messages"] = convert_messages(messages)[:-1]
     text = flatten_text(conversation) if present else ""
     for name, value in present.items():
         if isinstance(value, str) and flatten_text(value) in text:
             continue
-        value = prompt_messages(value) if name in NAMES["prompt"] else unsaved(value)
+        value = prompt_messages(value) if name in NAMES["prompt"] else deserialize(value)
         if value and flatten_text(value) not in text:
             raise InvalidInput(
-                f"`{name}` may belong to the conversation but is not in it; move it into the "
-                f"{'messages' if name in REASONING_COLUMNS else 'prompt'}, or ignore the column: "
-                f"--columns {name}="
+                f"`{name}` may belong to the conversation, but its content is not in the messages "
+                "and would be ignored; move it into the "
+                f"{'messages' if name in REASONING_COLUMNS else 'prompt'}, or ignore the column "
+                f"with --columns {name}="
             )
 
 

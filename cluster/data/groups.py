@@ -1,9 +1,9 @@
-"""Rows of training datasets: annotated response groups, prompts, and rejected rows.
+"""Reads training datasets as prompts or as groups of scored responses, and collects invalid rows.
 
-An annotated row has `prompt`, any number of `responses` and one of `rewards` for each, as
+An annotated row has a `prompt`, a list of `responses` and an equally long list of `rewards`, as
 `annotate` and `score` write it (RLHFlow's data_with_rewards). A response with a null reward could
-not be scored and is not a candidate. A prompt dataset needs only `prompt`, under any of its names,
-so annotated rows are valid prompts too.
+not be scored and is skipped. A prompt dataset needs only `prompt` or one of its aliases, so
+annotated rows are valid prompts too.
 
 The readers yield every row once, in order. An invalid row becomes a `Reject`, never an exception or
 a reward of 0.
@@ -25,10 +25,11 @@ from typing import Any, TextIO, TypeVar
 from cluster.data.columns import column
 from cluster.data.conversation import check_messages
 from cluster.data.formats import prompt_of, responses_of
-from cluster.data.jsonl import BrokenRow, Row, atomic_writer, report_of, to_json_line, with_report
+from cluster.data.jsonl import BrokenRow, Row, atomic_writer, to_json_line
 from cluster.data.reader import read_rows
-from cluster.data.row_messages import answer_to
-from cluster.data.serialized import unsaved
+from cluster.data.row_messages import extract_reply
+from cluster.data.row_reports import get_report, with_report
+from cluster.data.serialized import deserialize
 from cluster.errors import InvalidInput, RewardError
 from cluster.types import Chat, Component, Message, Stored
 
@@ -95,16 +96,16 @@ class Reject:
 def read_groups(
     source: str | Path, component: str | None = None
 ) -> Iterator[ResponseGroup | Reject]:
-    """Yield a group or a reject for each row, in order.
+    """Yield a `ResponseGroup` for each annotated row, or a `Reject` if it is invalid, in order.
 
     Args:
         source: The input; see `cluster.data.input_files.find_input`.
         component: Use this entry of `reward_components` instead of `rewards`.
     """
-    return _read(source, partial(group_of, component=component))
+    return _parse_rows(source, partial(parse_group, component=component))
 
 
-def _read(source: str | Path, read: Callable[[Row], R]) -> Iterator[R | Reject]:
+def _parse_rows(source: str | Path, read: Callable[[Row], R]) -> Iterator[R | Reject]:
     """Yield the result of `read` for each row, or a `Reject` if the row is invalid."""
     for row in read_rows(source):
         if isinstance(row, BrokenRow):
@@ -116,8 +117,12 @@ def _read(source: str | Path, read: Callable[[Row], R]) -> Iterator[R | Reject]:
             yield Reject(row.number, row.value, error)
 
 
-def group_of(row: Row, component: str | None = None) -> ResponseGroup:
-    """Parse an annotated row. Raises InvalidInput, whose `item` is the invalid response, if any."""
+def parse_group(row: Row, component: str | None = None) -> ResponseGroup:
+    """Parse an annotated row into its prompt and its scored responses.
+
+    Raises:
+        InvalidInput: The row is invalid. If one response is the cause, `item` is its index.
+    """
     scored = row.value
     try:
         messages = prompt_of(scored)
@@ -127,28 +132,33 @@ def group_of(row: Row, component: str | None = None) -> ResponseGroup:
         scored = _drop_ignored_columns(scored)
         messages = prompt_of(scored)
     prompt, replies = check_messages(messages), responses_of(scored)
-    rewards = _rewards(row.value) if component is None else _components(row.value, component)
+    rewards = (
+        _get_rewards(row.value)
+        if component is None
+        else _get_component_values(row.value, component)
+    )
     if len(replies) != len(rewards):
         raise InvalidInput(
-            f"{len(replies)} responses but {len(rewards)} rewards; annotate the row again"
+            f"the row has {len(replies)} responses but {len(rewards)} rewards; annotate it again"
         )
     responses = []
     for i, (name, reply) in enumerate(replies.items()):
         if rewards[i] is not None:
             try:
-                messages = answer_to(prompt, reply, name)
+                messages = extract_reply(prompt, reply, name)
             except InvalidInput as error:
                 raise error.at(i) from None
-            responses.append(Response(i, tuple(messages), _reward(rewards[i], i)))
+            responses.append(Response(i, tuple(messages), _check_reward(rewards[i], i)))
     if not responses:
         raise InvalidInput("none of the responses has a reward; annotate the row again")
     return ResponseGroup(row.number, tuple(prompt), tuple(responses))
 
 
 def _drop_ignored_columns(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an annotated row without the columns that scoring rejects.
+    """Return an annotated row without the columns that make its prompt ambiguous.
 
-    The row has rewards, so these columns were ignored: by `--columns NAME=` or an earlier release.
+    The row already has rewards, so scoring must have ignored these columns, either because of
+    `--columns NAME=` or because an earlier release did not check them.
     """
     usable = {"prompt": column(row, "prompt")}
     for key, value in row.items():
@@ -158,27 +168,32 @@ def _drop_ignored_columns(row: Mapping[str, Any]) -> dict[str, Any]:
     return usable
 
 
-def _rewards(row: Mapping[str, Any]) -> list[Any]:
-    rewards = unsaved(column(row, "rewards"))
+def _get_rewards(row: Mapping[str, Any]) -> list[Any]:
+    rewards = deserialize(column(row, "rewards"))
     if isinstance(rewards, list):
         return rewards
-    report = report_of(row)
+    report = get_report(row)
     cause = f"; its annotation failed: {report['message']}" if report else ""
-    raise InvalidInput(f"`rewards` is missing{cause}; provide prompt, responses and rewards")
+    raise InvalidInput(
+        f"`rewards` is missing{cause}; run `reward-cluster annotate` on the row first"
+    )
 
 
-def _components(row: Mapping[str, Any], name: str) -> list[Any]:
+def _get_component_values(row: Mapping[str, Any], name: str) -> list[Any]:
     """Return the component `name` of each response, or None where it failed."""
-    value = unsaved(row.get("reward_components"))
+    value = deserialize(row.get("reward_components"))
     entries = value if isinstance(value, list) else [value]  # a row with one response
     if not any(isinstance(entry, Mapping) and name in entry for entry in entries):
         names = sorted({key for entry in entries if isinstance(entry, Mapping) for key in entry})
-        raise InvalidInput(f"`reward_components` has no {name!r}; it has {names or 'nothing'}")
+        raise InvalidInput(
+            f"component {name!r} not found in the row's `reward_components`; available: "
+            f"{names or 'none'}"
+        )
     parts = [(entry or {}).get(name) or {} for entry in entries]  # Parquet fills gaps with null
     return [part.get("value") for part in parts]
 
 
-def _reward(value: Any, index: int) -> float:
+def _check_reward(value: Any, index: int) -> float:
     try:
         reward = math.nan if isinstance(value, bool | str) else float(value)
     except (TypeError, OverflowError):
@@ -204,7 +219,11 @@ class Prompt:
 
 
 def prompt_to_answer(row: Mapping[str, Any]) -> list[Message]:
-    """Return a policy's prompt. Raises InvalidInput if it is invalid or ends with a response."""
+    """Return a row's prompt as messages from which a policy can generate a response.
+
+    Raises:
+        InvalidInput: The prompt is invalid or already ends with an assistant message.
+    """
     messages = check_messages(prompt_of(row))
     if messages[-1]["role"] == "assistant":
         raise InvalidInput("`prompt` already ends with an assistant message; remove that message")
@@ -212,12 +231,12 @@ def prompt_to_answer(row: Mapping[str, Any]) -> list[Message]:
 
 
 def read_prompts(source: str | Path) -> Iterator[Prompt | Reject]:
-    """Yield a prompt or a reject for each row of `source`, in order. See `find_input`."""
+    """Yield a `Prompt` for each row of `source`, or a `Reject` if it is invalid, in order."""
 
     def prompt(row: Row) -> Prompt:
         return Prompt(row.number, tuple(prompt_to_answer(row.value)), row.value)
 
-    return _read(source, prompt)
+    return _parse_rows(source, prompt)
 
 
 def digest(prompts: Sequence[Prompt]) -> str:
@@ -228,7 +247,7 @@ def digest(prompts: Sequence[Prompt]) -> str:
     return hashlib.sha256(json.dumps(content, default=str).encode()).hexdigest()[:16]
 
 
-SHOWN = 20
+MAX_LISTED_REJECTS = 20
 """The number of rejected rows that a summary lists."""
 
 
@@ -265,7 +284,7 @@ class Rejects:
         self._stack.__exit__(kind, error, traceback)
 
     def keep_valid(self, rows: Iterable[R | Reject]) -> Iterator[R]:
-        """Yield the valid rows. In strict mode, raise InvalidInput at the first reject."""
+        """Yield the valid rows. Record each invalid one, or raise InvalidInput in strict mode."""
         for row in rows:
             if isinstance(row, Reject):
                 self._add(row)
@@ -273,18 +292,20 @@ class Rejects:
                 yield row
 
     def lines(self) -> list[str]:
-        """Return summary lines: the first rejected rows, and the file that holds all of them."""
+        """Return lines for the user that list the first invalid rows and name the rejects file."""
         more = self.n - len(self._shown)
-        rest = [f"... and {more} more"] if more else []
-        where = [f"broken rows are in {self._path}"] if self.n and self._path else []
+        rest = [f"... and {more} more invalid rows"] if more else []
+        where = [f"invalid rows were written to {self._path}"] if self.n and self._path else []
         return [*self._shown, *rest, *where]
 
     def _add(self, reject: Reject) -> None:
         line = f"line {reject.number}: {reject.error}"
         if self._strict:
-            raise InvalidInput(f"{line}; nothing is written")
+            raise InvalidInput(
+                f"{line}; strict mode stops at the first invalid row, so nothing was written"
+            )
         self.n += 1
-        if self.n <= SHOWN:
+        if self.n <= MAX_LISTED_REJECTS:
             self._shown.append(f"{line} [{reject.error.code}]")
         if self._path is not None:
             self._open().write(to_json_line(reject.as_row()))

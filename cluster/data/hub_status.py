@@ -14,10 +14,13 @@ from typing import Literal
 
 PROBE_TIMEOUT_S = 5.0
 PROBE_TTL_S = 60.0
-"""How long a probe's result is cached, because one load requests many files."""
+"""Seconds for which a reachability check is cached, because loading a model requests many files."""
 Kind = Literal["model", "dataset"]
 _PROBE_FILES = {"model": "config.json", "dataset": "README.md"}
-"""The file to request. It need not exist, because any response shows that the Hub is reachable."""
+"""The file that the reachability check requests from a Hub repository.
+
+It need not exist, because any response shows that the Hub is reachable.
+"""
 
 
 def hub_problem(model: str, revision: str | None) -> str:
@@ -49,5 +52,6 @@ def _probe_hub(name: str, revision: str, kind: Kind, _period: int) -> str:
         return ""
     except Exception as error:
         # The exception type depends on the HTTP library that the Hub client uses.
-        return f"the hub at {constants.ENDPOINT} cannot be reached: {error or type(error).__name__}"
+        cause = str(error) or type(error).__name__
+        return f"the hub at {constants.ENDPOINT} cannot be reached: {cause}"
     return ""

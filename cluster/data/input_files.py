@@ -1,6 +1,4 @@
-"""Resolves an input (a path, folder, glob, pyarrow URL or Hub dataset) to files, without parsing
-them.
-"""
+"""Resolves an input (a path, folder, glob, URL or Hub dataset) to files, without parsing them."""
 
 from __future__ import annotations
 
@@ -18,17 +16,22 @@ from cluster.data.hub_status import unreachable
 from cluster.errors import ConfigError, InvalidInput, install_hint
 
 STDIN = "-"
-READ = 2**28
-"""The number of bytes that a digest reads from all files together, which takes about a second. A
-larger input is identified by its file sizes and by evenly spaced blocks of each file."""
-BLOCK = 2**18
+MAX_HASHED_BYTES = 2**28
+"""The most bytes that are hashed to identify an input, which takes about a second.
+
+A larger input is identified by its file sizes and by evenly spaced blocks of each file.
+"""
+HASH_BLOCK_BYTES = 2**18
 _COMPRESSION_SUFFIXES = ("", ".gz", ".bz2", ".xz", ".zst")
 SUFFIXES = (
     ".parquet",
     *(kind + packed for kind in (".jsonl", ".json") for packed in _COMPRESSION_SUFFIXES),
 )
-_NO_DATA = "has no data file; data files end in .jsonl, .json (both also compressed) or .parquet"
-_HUB = re.compile(
+_NO_DATA_FILES = (
+    "has no data files; their names must end in .parquet, or in .jsonl or .json with an optional "
+    "compression suffix"
+)
+_HUB_SOURCE = re.compile(
     r"(?:hf://(?:datasets/)?)?([\w.-]+/[\w.-]+)(?::([\w.-]+)(?=:))?(?::([\w.\[\]%:-]*))?"
 )
 
@@ -52,7 +55,7 @@ class InputFile:
 
 @dataclass(frozen=True, slots=True)
 class InputDigest:
-    """The identity of an input.
+    """Hashes of the input files, which a resumed run uses to check that its data is unchanged.
 
     Attributes:
         content: A digest of the files' sizes and bytes.
@@ -78,7 +81,7 @@ class HubDataset:
     config: str | None = field(default=None, repr=False)  # stored digests hash the repr
 
     def format_source(self, split: str | None = None) -> str:
-        """Return the text that names this split, or another split of the same config."""
+        """Return `name[:config]:split` for this split, or for another `split` of the dataset."""
         return ":".join([*self._arguments, split or self.split])
 
     @property
@@ -103,7 +106,9 @@ class HubDataset:
         try:
             import datasets
         except ImportError:
-            raise ConfigError(f"Hub datasets require: {install_hint('data')}") from None
+            raise ConfigError(
+                f"reading a Hub dataset requires the `datasets` package: {install_hint('data')}"
+            ) from None
         offline = datasets.config.HF_HUB_OFFLINE  # `datasets` reports offline mode itself
         if problem := "" if offline else unreachable(self.name, kind="dataset"):
             raise InvalidInput(f"{source} is not a local file, and {problem}")
@@ -126,11 +131,11 @@ class InputFiles:
 
     @property
     def digest(self) -> InputDigest:
-        """The digest, computed from at most `READ` bytes, but at least one block per file."""
+        """The hashes that identify this input. Large files are sampled; see `MAX_HASHED_BYTES`."""
         hub = repr(self.hub) + (self.hub.config or "" if self.hub else "")
         stamps = "".join(f"{entry.name} {entry.stamp}\n" for entry in self.files) or hub
-        share = READ // max(1, len(self.files))
-        content = " ".join(_hash_file(entry, share) for entry in self.files) or hub
+        max_bytes = MAX_HASHED_BYTES // max(1, len(self.files))
+        content = " ".join(_hash_file(entry, max_bytes) for entry in self.files) or hub
         return InputDigest(short_digest(content), short_digest(stamps))
 
 
@@ -139,20 +144,20 @@ def short_digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def _hash_file(file: InputFile, share: int) -> str:
-    """Hash a file's size and its bytes, or a sample of `share` bytes if it is larger."""
+def _hash_file(file: InputFile, max_bytes: int) -> str:
+    """Hash a file's size and content. If it exceeds `max_bytes`, only sampled blocks are read."""
     if file.size is None:
         return f"{file.name} {file.stamp}"
     digest = hashlib.sha256(str(file.size).encode())
-    n = max(1, share // BLOCK)
+    n = max(1, max_bytes // HASH_BLOCK_BYTES)
     with file.open() as raw:
-        if file.size <= n * BLOCK:
-            while block := raw.read(BLOCK):
+        if file.size <= n * HASH_BLOCK_BYTES:
+            while block := raw.read(HASH_BLOCK_BYTES):
                 digest.update(block)
         else:
             for i in range(n):
-                raw.seek(i * (file.size - BLOCK) // max(1, n - 1))
-                digest.update(raw.read(BLOCK))
+                raw.seek(i * (file.size - HASH_BLOCK_BYTES) // max(1, n - 1))
+                digest.update(raw.read(HASH_BLOCK_BYTES))
     return digest.hexdigest()
 
 
@@ -176,9 +181,9 @@ def find_input(source: str | Path) -> InputFiles:
         return InputFiles(_find_remote(text))
     if (files := _find_local(text)) is not None:
         return InputFiles(files)
-    if match := _HUB.fullmatch(text):
+    if match := _HUB_SOURCE.fullmatch(text):
         return InputFiles(hub=HubDataset(match[1], match[3] or "train", match[2]))
-    raise InvalidInput(f"there is no file {text!r}; pass a file, folder, glob, URL or Hub dataset")
+    raise InvalidInput(f"input {text!r} not found; pass a file, folder, glob, URL or Hub dataset")
 
 
 def _find_local(source: str) -> list[InputFile] | None:
@@ -187,7 +192,7 @@ def _find_local(source: str) -> list[InputFile] | None:
     if path.is_dir():
         paths = [entry for entry in path.rglob("*") if entry.is_file() and _is_data(entry, path)]
         if not paths:
-            raise InvalidInput(f"{source} {_NO_DATA}")
+            raise InvalidInput(f"{source} {_NO_DATA_FILES}")
     elif path.exists():
         paths = [path]
     else:
@@ -207,7 +212,10 @@ def _local_file(path: Path) -> InputFile:
 
 
 def _is_data(path: Path, root: Path) -> bool:
-    """Return whether `path` has a data file's suffix and is not hidden, as unfinished files are."""
+    """Return whether `path` has a data file's suffix and is not hidden below `root`.
+
+    Names that start with "." or "_" are hidden. Writers use them for unfinished files.
+    """
     inside = path.relative_to(root).parts
     return path.name.endswith(SUFFIXES) and not any(part[0] in "._" for part in inside)
 
@@ -216,7 +224,9 @@ def _find_remote(url: str) -> list[InputFile]:
     try:
         from pyarrow import ArrowInvalid, fs
     except ImportError:
-        raise ConfigError(f"URLs require: {install_hint('data')}") from None
+        raise ConfigError(
+            f"reading from a URL requires the `pyarrow` package: {install_hint('data')}"
+        ) from None
     try:
         filesystem, root = fs.FileSystem.from_uri(url)
         [info] = filesystem.get_file_info([root])
@@ -230,7 +240,7 @@ def _find_remote(url: str) -> list[InputFile]:
         (entry for entry in entries if entry.type == fs.FileType.File), key=lambda entry: entry.path
     )
     if not files:
-        raise InvalidInput(f"{url} {_NO_DATA}")
+        raise InvalidInput(f"{url} {_NO_DATA_FILES}")
     return [_remote_file(filesystem, entry) for entry in files]
 
 

@@ -19,11 +19,6 @@ from pathlib import Path
 from typing import IO, Any, TextIO, cast
 
 from cluster.data.output_lock import output_lock as output_lock
-from cluster.data.row_reports import make_report as make_report
-from cluster.data.row_reports import named as named
-from cluster.data.row_reports import report_of as report_of
-from cluster.data.row_reports import with_report as with_report
-from cluster.data.row_reports import without_report as without_report
 from cluster.errors import ConfigError, InvalidInput, install_hint
 
 STDIO = Path("-")
@@ -39,7 +34,13 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class BrokenRow:
-    """Input that is not a valid row, with its original `text` and the `reason`."""
+    """A part of the input that cannot be parsed as a row.
+
+    Attributes:
+        number: Its one-based line number, or its position in a JSON array.
+        text: The original text.
+        reason: The error message.
+    """
 
     number: int
     text: str
@@ -147,7 +148,7 @@ def whole_folder(path: Path) -> Iterator[Path]:
         shutil.rmtree(temp, ignore_errors=True)
 
 
-ROWS_AT_ONCE = 4096
+PARQUET_BATCH_ROWS = 4096
 """The size of a Parquet row group, which also bounds the number of rows in memory."""
 
 
@@ -185,7 +186,9 @@ def check_writable(path: Path | None) -> None:
         try:
             import pyarrow.parquet  # noqa: F401
         except ImportError:
-            raise ConfigError(f"Parquet requires: {install_hint('data')}") from None
+            raise ConfigError(
+                f"writing Parquet requires the `pyarrow` package: {install_hint('data')}"
+            ) from None
 
 
 def _write_parquet(path: Path, lines: TextIO) -> None:
@@ -201,7 +204,7 @@ def _write_parquet(path: Path, lines: TextIO) -> None:
                 table.write_batch(batch)
     except (pa.ArrowException, UnicodeEncodeError) as error:
         raise InvalidInput(
-            f"the rows do not fit into one Parquet table ({error}); use an output that ends in "
+            f"cannot convert the rows to one Parquet table ({error}); use an output that ends in "
             ".jsonl"
         ) from error
 
@@ -211,7 +214,7 @@ def _batches(lines: TextIO, kind: Any = None) -> Iterator[Any]:
     import pyarrow as pa
 
     lines.seek(0)
-    while chunk := [_parse_row(line) for line in islice(lines, ROWS_AT_ONCE)]:
+    while chunk := [_parse_row(line) for line in islice(lines, PARQUET_BATCH_ROWS)]:
         yield pa.RecordBatch.from_struct_array(pa.array(chunk, kind))
 
 

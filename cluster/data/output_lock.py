@@ -1,4 +1,4 @@
-"""Allows only one writer per output folder, and identifies it to the others."""
+"""A lock that allows one writer per output folder, and records which process holds it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from filelock import FileLock, Timeout
 
 from cluster.errors import ConfigError
 
-NAME = ".lock"
+LOCK_FILE = ".lock"
 
 
 @contextmanager
@@ -29,14 +29,14 @@ def output_lock(folder: Path) -> Iterator[None]:
         ConfigError: Another process holds the lock. The message identifies it.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    lock = FileLock(folder / NAME, thread_local=False)
-    owner = folder / f"{NAME}.owner"
+    lock = FileLock(folder / LOCK_FILE, thread_local=False)
+    owner = folder / f"{LOCK_FILE}.owner"
     try:
         lock.acquire(timeout=0)
     except Timeout:
         raise ConfigError(
-            f"{folder} is being written by {_describe_owner(owner)}; wait for it, stop it, or "
-            "choose another output"
+            f"{folder} is being written by {_describe_owner(owner)}; wait for that process, stop "
+            "it, or choose another output"
         ) from None
     try:
         owner.write_text(json.dumps(_describe_self()))

@@ -40,17 +40,20 @@ _COMPRESSED_NAME = re.compile(r"\.(?:gz|bz2|xz|zst)\Z")
 _PEEK_BYTES = 4096
 _PROBE_LINES = 20
 """A file is rejected if none of this many leading lines is a JSON object."""
-_LONGEST_NAME = 64
-"""A line with a longer cell is not detected as a CSV header."""
-_IN_MEMORY = 2**26
-_EXCEL_CELL = 32767
+_MAX_COLUMN_NAME_CHARS = 64
+"""The longest plausible CSV column name.
+
+A first line with a longer cell is not taken for a header, unless the file is named .csv or .tsv.
+"""
+_MAX_BUFFER_BYTES = 2**26
+_EXCEL_CELL_CHARS = 32767
 """The maximum number of characters in an Excel cell."""
 FIRST_ROWS = 1000
 """An input is rejected if none of this many leading rows is usable."""
 
-Raw = bytes | dict[str, Any] | BrokenRow
-"""An unparsed line, a parsed row, or a `BrokenRow` whose number is not set yet."""
-Numbered = tuple[int, Raw]
+RawRow = bytes | dict[str, Any] | BrokenRow
+"""A row as a file reader yields it: an unparsed line, a dict, or an unnumbered `BrokenRow`."""
+NumberedRow = tuple[int, RawRow]
 
 
 def read_rows(source: str | Path) -> Iterator[Row | BrokenRow]:
@@ -67,13 +70,17 @@ def read_rows(source: str | Path) -> Iterator[Row | BrokenRow]:
 def usable_rows(
     source: str | Path, read: Callable[[Mapping[str, Any]], object]
 ) -> Iterator[Row | BrokenRow]:
-    """Return the rows like `read_rows`, after checking that `read` accepts one of the first rows.
+    """Return the rows like `read_rows`, after checking that at least one early row is valid.
 
     This detects a wrong format before slow work such as loading a model.
 
+    Args:
+        source: The input; see `find_input`.
+        read: Parses a row, and raises InvalidInput if it is invalid.
+
     Raises:
-        InvalidInput: `read` rejects all of the first `FIRST_ROWS` rows. The message has the first
-            cause.
+        InvalidInput: `read` rejects all of the first `FIRST_ROWS` rows. The message
+            includes the first row's error.
     """
     rows = read_rows(source)
     seen: list[Row | BrokenRow] = []
@@ -89,7 +96,7 @@ def usable_rows(
         else:
             return chain(seen, rows)
     which = "none of the rows" if len(seen) < FIRST_ROWS else f"none of the first {len(seen)} rows"
-    raise InvalidInput(f"{source}: {which} can be used; {cause}")
+    raise InvalidInput(f"{source}: {which} can be used; first error: {cause}")
 
 
 def read_files(
@@ -118,13 +125,18 @@ def parse_text(number: int, text: str) -> Row | BrokenRow:
     try:
         value = json.loads(text)
     except (ValueError, RecursionError) as error:
+        # Output files store this message, and a resumed run must reproduce it.
         return BrokenRow(number, text, f"not JSON ({error}); write one object per line")
     if isinstance(value, dict):
         return Row(number, value)
-    return BrokenRow(number, text, f"a JSON {type(value).__name__}, not an object with fields")
+    return BrokenRow(number, text, _describe_non_object(value))
 
 
-def _parse_raw(number: int, raw: Raw) -> Row | BrokenRow:
+def _describe_non_object(value: Any) -> str:
+    return f"a row must be a JSON object, got {type(value).__name__}"
+
+
+def _parse_raw(number: int, raw: RawRow) -> Row | BrokenRow:
     if isinstance(raw, dict):
         return Row(number, raw)
     text = raw if isinstance(raw, BrokenRow) else _decode(raw)
@@ -139,7 +151,9 @@ def _as_text(raw: bytes | dict[str, Any]) -> str | BrokenRow:
     try:
         return to_json_line(raw).rstrip("\n")
     except (TypeError, ValueError) as error:  # dates, bytes
-        return BrokenRow(0, repr(raw), f"cannot be written as JSON ({error}); convert the column")
+        return BrokenRow(
+            0, repr(raw), f"the row cannot be written as JSON ({error}); convert the column to text"
+        )
 
 
 def _decode(line: bytes) -> str | BrokenRow:
@@ -148,11 +162,13 @@ def _decode(line: bytes) -> str | BrokenRow:
     except UnicodeDecodeError as error:
         text = line.decode("utf-8", "backslashreplace").rstrip("\r\n")
         return BrokenRow(
-            0, text, f"not UTF-8 ({error.reason} at byte {error.start}); save the file as UTF-8"
+            0,
+            text,
+            f"the line is not UTF-8 ({error.reason} at byte {error.start}); save the file as UTF-8",
         )
 
 
-def _raw_rows(source: str | Path) -> Iterator[Numbered]:
+def _raw_rows(source: str | Path) -> Iterator[NumberedRow]:
     """Yield the rows with numbers that continue across files."""
     before = last = 0
     current = None
@@ -165,7 +181,7 @@ def _raw_rows(source: str | Path) -> Iterator[Numbered]:
 
 def _named_rows(
     source: str | Path, exclude: Collection[str] = ()
-) -> Iterator[tuple[str, int, Raw]]:
+) -> Iterator[tuple[str, int, RawRow]]:
     """Yield each row with the name of its file and its position in that file."""
     inputs = find_input(source)
     empty = True
@@ -188,12 +204,12 @@ def _named_rows(
         raise InvalidInput(f"{source} has no rows")
 
 
-def _file_rows(file: InputFile) -> Iterator[Numbered]:
+def _file_rows(file: InputFile) -> Iterator[NumberedRow]:
     with file.open() as raw:
         stream: Any = io.BufferedReader(cast(Any, raw), 2**20)
         magic = _peek(stream)[:4]
         opener = next(
-            (opened for start, opened in _COMPRESSED.items() if magic.startswith(start)), None
+            (opened for start, opened in _DECOMPRESSORS.items() if magic.startswith(start)), None
         )
         if opener is not None:
             stream = io.BufferedReader(opener(stream))
@@ -218,11 +234,13 @@ def _zstandard(data: BinaryIO) -> Any:
     try:
         import pyarrow
     except ImportError:
-        raise ConfigError(f"zstd files require: {install_hint('data')}") from None
+        raise ConfigError(
+            f"reading zstd files requires the `pyarrow` package: {install_hint('data')}"
+        ) from None
     return pyarrow.CompressedInputStream(data, "zstd")
 
 
-_COMPRESSED: dict[bytes, Callable[[Any], Any]] = {
+_DECOMPRESSORS: dict[bytes, Callable[[Any], Any]] = {
     b"\x1f\x8b": lambda data: gzip.GzipFile(fileobj=data),
     b"BZh": bz2.BZ2File,
     b"\xfd7zX": lzma.LZMAFile,
@@ -232,9 +250,7 @@ _COMPRESSED: dict[bytes, Callable[[Any], Any]] = {
 
 
 def _as_utf8(name: str, data: Any) -> Any:
-    """Convert a UTF-16 or UTF-32 stream to UTF-8. UTF-16 is also detected without a byte order
-    mark.
-    """
+    """Convert a UTF-16 or UTF-32 stream to UTF-8. UTF-16 does not need a byte order mark."""
     head = _peek(data)
     encoding = next(
         (codec for mark, codec in _BYTE_ORDER_MARKS.items() if head.startswith(mark)), None
@@ -242,7 +258,7 @@ def _as_utf8(name: str, data: Any) -> Any:
     if encoding is None and b"\0" in head:
         even, odd = any(head[:8:2]), any(head[1:8:2])
         if even == odd:
-            kind = "a zip or Excel file" if head.startswith(b"PK\3\4") else "binary"
+            kind = "a zip or Excel file" if head.startswith(b"PK\3\4") else "binary data"
             raise InvalidInput(f"{name} is {kind}; use JSON lines, a JSON array, CSV or Parquet")
         encoding = "utf-16-le" if even else "utf-16-be"
     if encoding is None:
@@ -261,7 +277,7 @@ def _peek(data: Any) -> bytes:
         return b""
 
 
-def _lines(data: Iterable[bytes]) -> Iterator[Numbered]:
+def _lines(data: Iterable[bytes]) -> Iterator[NumberedRow]:
     position = 0
     try:
         for position, line in enumerate(data, 1):
@@ -272,7 +288,7 @@ def _lines(data: Iterable[bytes]) -> Iterator[Numbered]:
         yield position + 1, BrokenRow(0, "", "the compressed file is truncated; download it again")
 
 
-def _checked_lines(name: str, lines: Iterable[Numbered]) -> Iterator[Numbered]:
+def _checked_lines(name: str, lines: Iterable[NumberedRow]) -> Iterator[NumberedRow]:
     """Yield `lines`, or raise InvalidInput if the first ones are not JSON Lines."""
     lines = iter(lines)
     first = list(islice(lines, _PROBE_LINES))
@@ -284,17 +300,19 @@ def _checked_lines(name: str, lines: Iterable[Numbered]) -> Iterator[Numbered]:
     yield from chain(first, lines)
 
 
-def _array_rows(name: str, data: bytes) -> Iterator[Raw]:
+def _array_rows(name: str, data: bytes) -> Iterator[RawRow]:
     try:
         values = json.loads(data.decode("utf-8-sig"))
     except (ValueError, RecursionError) as error:
-        raise InvalidInput(f"{name} is a JSON array that cannot be read: {error}") from None
+        raise InvalidInput(f"cannot parse {name} as a JSON array: {error}") from None
     for value in values:
-        kind = f"a JSON {type(value).__name__}, not an object with fields"
-        yield value if isinstance(value, dict) else BrokenRow(0, json.dumps(value), kind)
+        if isinstance(value, dict):
+            yield value
+        else:
+            yield BrokenRow(0, json.dumps(value), _describe_non_object(value))
 
 
-def _indented_rows(name: str, data: bytes) -> Iterator[Numbered]:
+def _indented_rows(name: str, data: bytes) -> Iterator[NumberedRow]:
     """Parse multi-line JSON objects. A row's number is the line on which it starts."""
     decoder = json.JSONDecoder()
     position, line = 0, 1
@@ -303,17 +321,17 @@ def _indented_rows(name: str, data: bytes) -> Iterator[Numbered]:
         while position < len(text):
             start = text.find("{", position)
             if start < 0 or text[position:start].strip(" \t\r\n,"):
-                raise ValueError("expected the start of an object")
+                raise ValueError("expected the start of a JSON object")
             line += text.count("\n", position, start)
             value, end = decoder.raw_decode(text, start)
             if not isinstance(value, dict):
-                raise ValueError(f"expected an object, not a {type(value).__name__}")
+                raise ValueError(f"expected a JSON object, got {type(value).__name__}")
             yield line, value
             line += text.count("\n", start, end)
             position = end
     except (ValueError, RecursionError) as error:
         raise InvalidInput(
-            f"{name} is JSON over several lines that cannot be read from line {line} on: {error}"
+            f"cannot parse {name} as multi-line JSON objects, starting at line {line}: {error}"
         ) from None
 
 
@@ -324,20 +342,20 @@ def _detect_delimiter(name: str, first: bytes) -> str:
         return header[4:5]
     delimiter = max(",;\t|", key=header.count)
     cells = [cell.strip("\"' ") for cell in header.split(delimiter)]
-    has_names = len(cells) > 1 and all(len(cell) <= _LONGEST_NAME for cell in cells)
+    has_names = len(cells) > 1 and all(len(cell) <= _MAX_COLUMN_NAME_CHARS for cell in cells)
     is_table = _COMPRESSED_NAME.sub("", name).endswith((".csv", ".tsv"))
     return delimiter if is_table or (has_names and not first.startswith(b"{")) else ""
 
 
-def _table_rows(name: str, data: Any, delimiter: str, spaced: bool) -> Iterator[Numbered]:
+def _table_rows(name: str, data: Any, delimiter: str, spaced: bool) -> Iterator[NumberedRow]:
     """Yield the rows of a CSV file. An empty cell is null.
 
-    The encoding and line endings of the whole file are checked first, so the data is buffered, on
-    disk if it exceeds `_IN_MEMORY` bytes.
+    The encoding and line endings of the whole file are checked first, so the data is buffered. The
+    buffer moves to disk above `_MAX_BUFFER_BYTES` bytes.
     """
     csv.field_size_limit(2**31 - 1)
-    is_converted = True
-    with SpooledTemporaryFile(_IN_MEMORY) as copy:
+    only_crlf = True
+    with SpooledTemporaryFile(_MAX_BUFFER_BYTES) as copy:
         for number, line in enumerate(data, 1):
             try:
                 line.decode()
@@ -346,16 +364,18 @@ def _table_rows(name: str, data: Any, delimiter: str, spaced: bool) -> Iterator[
                     f"{name} is not UTF-8 (byte {line[error.start]:#x} in line {number}); save it "
                     "as 'CSV UTF-8', or convert it: iconv -f cp1252 -t utf-8"
                 ) from None
-            is_converted &= line.endswith(b"\r\n") or not line.endswith(b"\n")
+            only_crlf &= line.endswith(b"\r\n") or not line.endswith(b"\n")
             copy.write(line)
         copy.seek(0)
         text: Iterable[str] = io.TextIOWrapper(copy, "utf-8-sig", newline="")
-        if is_converted:  # all line endings are CRLF, including those inside cells
+        if only_crlf:  # all line endings are CRLF, including those inside cells
             text = (line.replace("\r\n", "\n") for line in text)
         yield from _parse_csv(name, text, delimiter, spaced)
 
 
-def _parse_csv(name: str, text: Iterable[str], delimiter: str, spaced: bool) -> Iterator[Numbered]:
+def _parse_csv(
+    name: str, text: Iterable[str], delimiter: str, spaced: bool
+) -> Iterator[NumberedRow]:
     """Parse CSV lines. With `spaced`, the space after each delimiter is not part of the cell."""
     table = csv.reader(text, delimiter=delimiter, skipinitialspace=spaced, strict=True)
     header: list[str] = []
@@ -371,10 +391,16 @@ def _parse_csv(name: str, text: Iterable[str], delimiter: str, spaced: bool) -> 
                     header.pop()
                 header[0] = header[0] or "index"  # pandas leaves its index column unnamed
                 if "" in header or len(set(header)) < len(header):
-                    raise InvalidInput(f"{name}: line {position} does not name each column once")
+                    raise InvalidInput(
+                        f"{name}: the CSV header in line {position} has an empty or duplicate "
+                        "column name"
+                    )
             elif len(cells) < len(header) or any(cells[len(header) :]):
                 expected = f"{len(header)} ({', '.join(header):.80})"
-                reason = f"{len(cells)} cells, but the header has {expected}; quote the text"
+                reason = (
+                    f"the CSV row has {len(cells)} cells, but the header has {expected}; quote any "
+                    "text that contains the delimiter or a line break"
+                )
                 yield position, BrokenRow(0, delimiter.join(cells), reason)
             elif damage := _detect_excel_damage(header, cells):
                 yield position, BrokenRow(0, delimiter.join(cells), damage)
@@ -385,8 +411,8 @@ def _parse_csv(name: str, text: Iterable[str], delimiter: str, spaced: bool) -> 
                 )
     except csv.Error as error:
         raise InvalidInput(
-            f"{name} is CSV that cannot be read from line {line + 1} on: {error}; save it with "
-            "quoted text"
+            f"cannot parse {name} as CSV, starting at line {line + 1}: {error}; save the file with "
+            "quoted text cells"
         ) from None
 
 
@@ -394,17 +420,23 @@ def _detect_excel_damage(header: Sequence[str], cells: Sequence[str]) -> str:
     """Describe how a spreadsheet corrupted the text of a row, or return "" if it is intact."""
     for name, cell in zip(header, cells, strict=False):
         if cell == "#NAME?":
-            return f"`{name}` is #NAME?, as Excel turns text that begins with - or = into a formula"
-        if len(cell) == _EXCEL_CELL:
-            return f"`{name}` has {_EXCEL_CELL:,} characters, at which Excel cuts text"
+            return (
+                f"`{name}` is #NAME?, which Excel writes after treating text that begins with - or "
+                "= as a formula; restore the original text"
+            )
+        if len(cell) == _EXCEL_CELL_CHARS:
+            return (
+                f"`{name}` has exactly {_EXCEL_CELL_CHARS:,} characters, the limit of an Excel "
+                "cell, so it was probably truncated; restore the original text"
+            )
     return ""
 
 
 def _without_nulls(value: Any, in_tool: bool = False) -> Any:
     """Remove null fields from the tools and tool calls of a row.
 
-    A table adds a null for each field that only other rows have, and a chat template would render
-    it.
+    Arrow tables add a null for each field that only other rows have, and a chat template would
+    render those nulls.
     """
     if isinstance(value, dict):
         kept = {key: item for key, item in value.items() if not (in_tool and item is None)}
@@ -415,15 +447,17 @@ def _without_nulls(value: Any, in_tool: bool = False) -> Any:
     return [_without_nulls(item, in_tool) for item in value] if isinstance(value, list) else value
 
 
-def _parquet_rows(file: InputFile, raw: BinaryIO) -> Iterator[Raw]:
+def _parquet_rows(file: InputFile, raw: BinaryIO) -> Iterator[RawRow]:
     try:
         from pyarrow import ArrowInvalid
         from pyarrow.parquet import ParquetFile
     except ImportError:
-        raise ConfigError(f"Parquet requires: {install_hint('data')}") from None
+        raise ConfigError(
+            f"reading Parquet requires the `pyarrow` package: {install_hint('data')}"
+        ) from None
     raw.seek(0)
     try:
         for batch in ParquetFile(raw).iter_batches():
             yield from map(_without_nulls, batch.to_pylist())
     except ArrowInvalid as error:
-        raise InvalidInput(f"{file.name} is a Parquet file that cannot be read: {error}") from error
+        raise InvalidInput(f"cannot read the Parquet file {file.name}: {error}") from error

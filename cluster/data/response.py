@@ -49,8 +49,9 @@ class ReasoningSplit(NamedTuple):
 def split_reasoning(text: str) -> ReasoningSplit:
     """Separate the reasoning in a generated text from its final answer.
 
-    If the first tag is a closing tag, the prompt is assumed to have opened the reasoning. A tag
-    between backticks is ordinary text.
+    If the first tag is a closing tag, all text before it is reasoning: the prompt is assumed to
+    have opened the reasoning, as vLLM's reasoning parsers assume. A tag between backticks is
+    ordinary text.
     """
     reasoning: list[str] = []
     answer: list[str] = []
@@ -78,8 +79,8 @@ def split_reasoning(text: str) -> ReasoningSplit:
 class Response(Stored):
     """The last assistant turn of a conversation, with its context.
 
-    The properties are computed on access, so a response crosses processes with one copy of its
-    text.
+    The properties are computed on access, so only one copy of the text is pickled when a response
+    is sent to a worker process.
 
     Attributes:
         messages: The conversation before the response.
@@ -110,8 +111,11 @@ class Response(Stored):
 
     @property
     def finished(self) -> bool:
-        """False if generation stopped inside the reasoning, or if the row's `finish_reason` field
-        is `length` or `abort`."""
+        """Whether the response is complete.
+
+        It is not if generation stopped inside the reasoning, or if the row's `finish_reason` field
+        is `length` or `abort`.
+        """
         if str(self.fields.get("finish_reason")) in ("length", "abort") or self._only_reasoning:
             return False
         return split_reasoning(self.text).closed
@@ -155,20 +159,26 @@ def parse_response(
     if isinstance(chat, str | np.ndarray):
         raise IncompleteInput(
             "rules, functions and judges need messages, or a (prompt, response) pair, not "
-            + ("token ids" if isinstance(chat, np.ndarray) else "a text of an unknown template")
+            + ("token ids" if isinstance(chat, np.ndarray) else "text in an unknown chat template")
         )
     if isinstance(conversation, tuple) and isinstance(conversation[0], str):
         chat = _parse_text_pair(conversation[0], chat[-1]["content"]) or chat
     if not chat or chat[-1]["role"] != "assistant":
         role = chat[-1]["role"] if chat else "system"
-        raise InvalidInput(f"the last message must be the assistant's, not of {role!r:.40}")
+        raise InvalidInput(
+            f"the last message must be the assistant's response, but its role is {role!r:.40}"
+        )
     *messages, last = chat
     reasoning, calls = last.get("reasoning_content", ""), last.get("tool_calls", ())
     return Response(messages, last["content"], fields or {}, reasoning, calls, tools)
 
 
 def _parse_text_pair(prompt: str, response: str) -> list[Message] | None:
-    """Return the messages of a pair whose prompt is templated or opens the reasoning."""
+    """Convert a (prompt, response) pair of strings to messages, if the prompt needs parsing.
+
+    Returns None unless the prompt is in a known chat template or ends with an opening `<think>`
+    that the response continues.
+    """
     if begins_templated(prompt) and (parsed := read_pair(prompt, response)) is not None:
         return parsed.messages
     prefill = _PREFILL.search(prompt[-40:])

@@ -10,10 +10,13 @@ from cluster.errors import ConfigError, InvalidInput, RewardError, error_of
 from cluster.types import Conversation, Score
 
 Scorer = Callable[[Sequence[Conversation]], Sequence[Score | RewardError]]
-"""Returns one result for each conversation, in order."""
+"""A function that scores conversations and returns a score or an error for each, in order."""
 
 Failed = float | None | Literal["raise"]
-"""The substitute for a failure that the sample caused: a reward, None, or "raise" for none."""
+"""The `failed` argument: the value that replaces an error that the sample itself caused.
+
+It is a reward, None, or "raise" to raise the error instead.
+"""
 
 
 @overload
@@ -52,15 +55,20 @@ def rewards_of(
         results: The results of a scoring call.
         failed: The substitute for a failure that the sample caused, such as a response that is too
             long. Use None for trainers that mask such samples. Other failures are always raised.
-        component: Return this component, or its `if_failed`, instead of the total.
-        unrouted: The value for a sample whose route excludes `component`.
-        breaker: Tracks failures across calls. Without it, only `results` are considered.
+        component: The name of a component to return instead of the total. If it failed, its
+            `if_failed` substitute is used, where the service applied one.
+        unrouted: The value for a sample to which `total.routes` does not assign `component`.
+        breaker: A circuit breaker that tracks the failure rate across calls. Without it, the rate
+            is measured over `results` alone.
+
+    Returns:
+        One reward or substitute per result, in order.
 
     Raises:
         RewardError: The first failure without a substitute. Its `item` is the result's index.
     """
     outcomes = {
-        index: _select(result, component)
+        index: _select_reward(result, component)
         for index, result in enumerate(results)
         if unrouted == "raise" or component not in result.unrouted
     }
@@ -80,21 +88,25 @@ def rewards_of(
     return rewards
 
 
-def _select(result: Score | RewardError, name: str | None) -> float | RewardError:
-    """Return the total, or one component, which may have a value although the total failed."""
+def _select_reward(result: Score | RewardError, name: str | None) -> float | RewardError:
+    """Return a result's total reward, or its component `name`, or the error that prevented it.
+
+    A component can have a value even if another component made the total fail.
+    """
     if name is None:
         return result.reward if isinstance(result, Score) else result
     component = result.components.get(name)
     if component is None:
         if name in result.unrouted:
             return ConfigError(
-                f"the sample's route excludes the reward {name!r}; pass `unrouted` to give such "
-                "samples a value"
+                f"the sample's route excludes the reward {name!r} (see `total.routes`); pass "
+                "`unrouted` to set a value for such samples"
             )
         if isinstance(result, RewardError) and not result.components:
             return result
-        names = ", ".join(result.components) or "its model's alone"
-        return ConfigError(f"the service gave no reward {name!r}; its rewards are {names}")
+        names = ", ".join(result.components)
+        available = f"its rewards are {names}" if names else "the result has no reward components"
+        return ConfigError(f"the service returned no reward {name!r}; {available}")
     value = component.substitute if component.value is None else component.value
     return component_error(component) if value is None else value
 
@@ -112,8 +124,9 @@ def valid_items(items: Iterable[T | RewardError]) -> list[T]:
 def with_errors(
     items: Sequence[T | RewardError], results: Sequence[R | RewardError]
 ) -> list[R | RewardError]:
-    """Merge `results`, one per valid item, with the errors in `items`, keeping the order of
-    `items`.
+    """Return `items` with each valid item replaced by its result, and its errors left in place.
+
+    `results` has one entry for each item that `valid_items` returns.
 
     The `item` attribute of each error is set to its index.
     """
@@ -150,9 +163,7 @@ def call_groups(
 
 
 def raise_retryable(results: Iterable[object]) -> None:
-    """Raise the first retryable error, so that the caller discards the results and retries the
-    call.
-    """
+    """Raise the first retryable error in `results`, if any, so that the whole call is retried."""
     for result in results:
         if isinstance(result, RewardError) and result.retryable:
             raise result

@@ -8,14 +8,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from cluster.data.conversation import Reader, message_fields, user_message, usual_role
-from cluster.data.serialized import unsaved
+from cluster.data.serialized import deserialize
 from cluster.data.templated_text import begins_templated, mark_in, read_pair
 from cluster.data.trainer_messages import convert_messages
 from cluster.errors import InvalidInput
 from cluster.types import Conversation, Message
 
 _HH_TURN = re.compile(r"\n\n(Human|Assistant):")
-_HH_OTHER_LINES = re.compile(r"(?:\r\n?){2}(?:Human|Assistant):")
+_HH_TURN_WITH_CR = re.compile(r"(?:\r\n?){2}(?:Human|Assistant):")
 """A turn marker with CRLF or CR line endings."""
 _HH_ROLES = {"Human": "user", "Assistant": "assistant"}
 _TEMPLATED = re.compile(r"<\|\S{1,64}?\|>|</?s>|<\w+_of_turn>|\[/?INST\]", re.I)
@@ -24,8 +24,12 @@ _HELPSTEER_TURN = re.compile(r"\n<extra_id_1>(User|Assistant)\n")
 _TEXT_KEYS = ("text", "response", "content", "completion", "generated_text", "answer")
 
 
-def answer_to(prompt: list[Message], reply: Any, name: str) -> list[Message]:
-    """Return the messages of a reply that follow the prompt. Raises InvalidInput."""
+def extract_reply(prompt: list[Message], reply: Any, name: str) -> list[Message]:
+    """Return the messages of a response, without the prompt that it may repeat.
+
+    Raises:
+        InvalidInput: The response is invalid. `name` is its field in the error message.
+    """
     whole = Reader(vocab_size=None)(join_reply(prompt, reply, name))
     if not isinstance(whole, list) or list(map(turn_key, whole[: len(prompt)])) != [
         turn_key(m) for m in prompt
@@ -34,13 +38,14 @@ def answer_to(prompt: list[Message], reply: Any, name: str) -> list[Message]:
     return whole[len(prompt) :]
 
 
-def hh_messages(text: str, max_turns: int = 0) -> list[Message] | None:
+def parse_hh_dialogue(text: str, max_turns: int = 0) -> list[Message] | None:
     """Parse an HH-RLHF dialogue, or return None for any other text.
 
     Turns keep their order and may be empty. Leading whitespace and the style of line endings are
-    ignored. With `max_turns`, the last turn keeps the rest of the text.
+    ignored. With `max_turns`, at most that many turns are split off, and the last one holds the
+    rest of the text.
     """
-    if "\r" in text and _HH_OTHER_LINES.search(text):
+    if "\r" in text and _HH_TURN_WITH_CR.search(text):
         text = text.replace("\r\n", "\n").replace("\r", "\n")
     stripped = text.lstrip()
     if not stripped.startswith("Human:"):
@@ -54,7 +59,7 @@ def hh_messages(text: str, max_turns: int = 0) -> list[Message] | None:
     ]
 
 
-def _helpsteer_messages(text: str) -> list[Message] | None:
+def _parse_helpsteer_dialogue(text: str) -> list[Message] | None:
     """Parse a multi-turn HelpSteer2 prompt, whose first turn has no header."""
     first, *turns = _HELPSTEER_TURN.split(text)
     if not turns:
@@ -71,32 +76,40 @@ def prompt_messages(prompt: Any) -> list[Message]:
     """Convert a prompt to messages. Raises InvalidInput if its structure is invalid."""
     text = prompt.strip() if isinstance(prompt, str) else ""
     saved_texts = text[:2] in ("['", '["') and text[-2:] in ("']", '"]')
-    prompt = unsaved(prompt, only_messages=not saved_texts)
+    prompt = deserialize(prompt, only_messages=not saved_texts)
     if not isinstance(prompt, str):
         return to_messages(prompt, "prompt")
-    messages = hh_messages(prompt) or _helpsteer_messages(prompt)
+    messages = parse_hh_dialogue(prompt) or _parse_helpsteer_dialogue(prompt)
     if messages is None and begins_templated(prompt):
         parsed = read_pair(prompt, "")
         messages = parsed and parsed.messages
         if not messages or (messages[-1]["role"] == "assistant" and messages[-1]["content"]):
-            raise InvalidInput("`prompt` went through a chat template already; use its messages")
+            raise InvalidInput(
+                "`prompt` was already rendered with a chat template and cannot be parsed as a "
+                "prompt; provide the original messages"
+            )
     messages = messages or [user_message(prompt)]
     return messages[:-1] if messages[-1] == Message(role="assistant", content="") else messages
 
 
 def join_reply(prompt: list[Message], reply: Any, field: str) -> Conversation:
+    """Combine a prompt and the value of the response field `field` into one conversation.
+
+    The value may be text, an object that holds text, the messages after the prompt, or the whole
+    conversation. Raises InvalidInput if it does not fit the prompt.
+    """
     if isinstance(reply, Mapping) and not {"role", "from"} & reply.keys():
         reply = next((reply[key] for key in _TEXT_KEYS if key in reply), reply)
     if isinstance(reply, str):
         if begins_templated(reply) and all(turn_key(m)[1] in flatten_text(reply) for m in prompt):
             return reply  # the whole conversation, templated
-        saved = unsaved(reply, only_messages=True)
-        messages = hh_messages(reply) if saved is reply else to_messages(saved, field)
+        saved = deserialize(reply, only_messages=True)
+        messages = parse_hh_dialogue(reply) if saved is reply else to_messages(saved, field)
         if messages is None or (saved is reply and not contains_prompt(messages, prompt)):
             if prompt[-1]["role"] == "assistant":
                 raise InvalidInput(
-                    f"`prompt` already ends with an assistant message; merge it into `{field}`, or "
-                    "remove it"
+                    "`prompt` already ends with an assistant message; merge that message into "
+                    f"`{field}`, or remove it"
                 )
             return prompt, reply
     else:
@@ -111,22 +124,26 @@ def join_reply(prompt: list[Message], reply: Any, field: str) -> Conversation:
         and (prompt[-1]["role"] != "assistant" or turn_key(messages[0]) == turn_key(prompt[0]))
     ):
         raise InvalidInput(
-            f"`{field}` is a conversation without the row's prompt, or without a response"
+            f"`{field}` is a conversation without the row's prompt, or without a response; provide "
+            "the response alone, or the prompt followed by the response"
         )
     return prompt + messages
 
 
 def parse_whole(value: Any, field: str, before: list[Message]) -> Conversation:
     """Parse a whole conversation, and prepend `before`, the turns from the row's other fields."""
-    value = unsaved(value, only_messages=True)
-    messages = hh_messages(value) if isinstance(value, str) else to_messages(value, field)
+    value = deserialize(value, only_messages=True)
+    messages = parse_hh_dialogue(value) if isinstance(value, str) else to_messages(value, field)
     if messages is None:
         if not (_TEMPLATED.search(value) or mark_in(value)):
             raise InvalidInput(
                 f"`{field}` is text without a prompt; add `prompt`, or pass --columns prompt=NAME"
             )
         if before and flatten_text(before) not in flatten_text(value):
-            raise InvalidInput(f"`{field}` is templated text, to which `system` cannot be added")
+            raise InvalidInput(
+                f"cannot add the row's system message or history to `{field}`, which is already "
+                "rendered with a chat template; provide messages instead"
+            )
         return str(value)
     if messages and all(m["role"] in ("assistant", "system") for m in messages):
         raise InvalidInput(f"`{field}` is a response without a prompt; add `prompt`")
@@ -139,7 +156,10 @@ def prepend_missing(before: list[Message], messages: list[Message], field: str) 
     if all(turn_key(m) in turns for m in before):
         return messages
     if messages[:1] and messages[0]["role"] == "system":
-        raise InvalidInput(f"`{field}` and the row have different system messages; remove one")
+        raise InvalidInput(
+            f"`{field}` starts with a system message that conflicts with the row's other system "
+            "message or history; remove one"
+        )
     return [*before, *messages]
 
 
@@ -155,7 +175,8 @@ def to_messages(value: Any, field: str) -> list[Message]:
             return normalized
     kind = type(value).__name__
     if isinstance(value, list):
-        kind = "a list of texts" if is_text_list(value) else "a list of other things"
+        kind = "a list of strings" if is_text_list(value) else "a list of other values"
+    # Output files store this message, and a resumed run must reproduce it.
     raise InvalidInput(f"`{field}` must be a string or a list of messages, not {kind}")
 
 

@@ -1,4 +1,4 @@
-"""Error reports in output rows: {line, item, code, message}."""
+"""The error report of an output row that failed: an object with line, item, code and message."""
 
 from __future__ import annotations
 
@@ -11,19 +11,22 @@ _KEYS = {"line", "item", "code", "message"}
 
 
 def with_report(row: Mapping[str, Any], report: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `row` with the report as `error`, or as `reward_error` if the user has that column."""
+    """Return `row` with the error report in its `error` column.
+
+    If the dataset has an `error` column of its own, the report goes into `reward_error`.
+    """
     clean = without_report(row)
     return clean | {"reward_error" if "error" in clean else "error": dict(report)}
 
 
-def report_of(row: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the report that `with_report` added, or None."""
+def get_report(row: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the row's error report, or None if it has none."""
     values = (row.get(name) for name in ("reward_error", "error"))
     return next((value for value in values if _is_report(value)), None)
 
 
 def without_report(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `row` without the report of an earlier run. A user's `error` column is kept."""
+    """Return `row` without an earlier run's error report. A dataset's own `error` column stays."""
     report_keys = ("error", "reward_error")
     return {
         key: value for key, value in row.items() if key not in report_keys or not _is_report(value)
@@ -39,7 +42,7 @@ def make_report(number: int, error: RewardError, field: str | None) -> dict[str,
     return {"line": number, "item": field, "code": error.code, "message": error.message}
 
 
-def named(field: str | None, error: RewardError) -> RewardError:
+def prefix_with_field(field: str | None, error: RewardError) -> RewardError:
     """Return a copy of `error` whose message starts with the name of its field."""
     message = error.message if field is None else f"{field}: {error.message}"
     return type(error)(message).blame_sample(error.sample_fault)

@@ -14,13 +14,14 @@ from cluster.errors import InvalidInput
 _SERIALIZED = re.compile(
     r"\s*(?:array\()?\[?\s*\{\s*['\"](?:\w+['\"]\s*:[^,{}]*,\s*['\"])?(?:role|content|from|value)['\"]\s*:"
 )
-"""The start of serialized messages."""
+"""Matches the start of chat messages that were stored as JSON or as a Python or NumPy repr."""
 
 
-def unsaved(value: Any, only_messages: bool = False) -> Any:
+def deserialize(value: Any, only_messages: bool = False) -> Any:
     """Deserialize a list or object from JSON, or from the repr of Python or NumPy.
 
-    Any other text is returned unchanged.
+    Any other value is returned unchanged. With `only_messages`, so is text that does not hold chat
+    messages.
 
     Raises:
         InvalidInput: The text looks like serialized messages but cannot be parsed.
@@ -34,11 +35,12 @@ def unsaved(value: Any, only_messages: bool = False) -> Any:
         parsed = json.loads(value)
     except (ValueError, RecursionError):
         try:
-            parsed = ast.literal_eval(_with_commas(value.strip()))
+            parsed = ast.literal_eval(_insert_commas(value.strip()))
         except (ValueError, SyntaxError, MemoryError, RecursionError, tokenize.TokenError):
             if is_chat and not value.lstrip().startswith("{"):
                 raise InvalidInput(
-                    f"messages saved as text cannot be read: {value:.60}; save them as JSON"
+                    f"cannot parse the messages that are stored as the text {value:.60}; store "
+                    "them as valid JSON"
                 ) from None
             return value
     return parsed if not only_messages or _are_messages(parsed) else value
@@ -51,7 +53,7 @@ def _are_messages(value: Any) -> bool:
     )
 
 
-def _with_commas(text: str) -> str:
+def _insert_commas(text: str) -> str:
     """Insert the commas that NumPy's repr omits. Python would concatenate adjacent strings."""
     parts: list[str] = []
     last = ""

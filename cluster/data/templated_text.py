@@ -30,8 +30,12 @@ _EOS = (
 
 
 class Turn(NamedTuple):
-    """A turn with its role as the template spells it. `closed` is False if its end token is
-    missing.
+    """One turn of templated text.
+
+    Attributes:
+        role: The role as the template spells it.
+        content: The text between the role marker and the end token.
+        closed: Whether the turn has its end token.
     """
 
     role: str
@@ -40,15 +44,15 @@ class Turn(NamedTuple):
 
 
 class ReadBack(NamedTuple):
-    """The messages of a text, and the template that rendered it."""
+    """The result of parsing templated text: the chat template that matched, and the messages."""
 
     template: ForeignTemplate
     messages: list[Message]
 
 
 @dataclass(frozen=True, slots=True)
-class _Frame:
-    """The markup that a template puts around messages.
+class _Markup:
+    """The markup that one chat template puts around messages.
 
     Attributes:
         turn: The pattern that opens a turn. Its group is the role.
@@ -56,7 +60,8 @@ class _Frame:
         marks: Strings that no content may contain. The first occurs in every text of this template.
         before: The pattern of the text before the first turn. Its group, if any, is the system
             message.
-        always_closed: Whether all turns but the last have an end token, not only assistant turns.
+        always_closed: Whether turns of every role need an end token. Otherwise only assistant
+            turns do. The last turn may always lack it.
         space: Text that may appear between the content and its end token.
         in_words: Whether turns open with plain words, which a response could also contain.
     """
@@ -69,7 +74,7 @@ class _Frame:
     space: str = ""
     in_words: bool = False
 
-    def turns(self, text: str) -> list[Turn] | None:
+    def split_turns(self, text: str) -> list[Turn] | None:
         """Split `text` into turns, or return None if it does not completely match this template."""
         if self.marks[0] not in text:
             return None
@@ -84,7 +89,7 @@ class _Frame:
             content = _strip_ends(raw, _EOS, len(raw)) if last else raw
             content = _strip_ends(content, self.ends, 1)
             closed = len(content) < len(raw)
-            needs_end = self.always_closed or (self.ends and _role(role) == "assistant")
+            needs_end = self.always_closed or (self.ends and _normalize_role(role) == "assistant")
             if needs_end and not closed and not last:
                 return None
             content = content.removesuffix(self.space)
@@ -109,26 +114,29 @@ def _strip_ends(text: str, ends: tuple[str, ...], max_count: int) -> str:
 
 _ROLE = r"<\|(system|user|assistant|tool|observation)\|>"
 _ROLE_MARKS = ("<|user|>", "<|assistant|>", "<|system|>", "<|end|>", "</s>", "[gMASK]")
-_LINE = r"(?:\A|(?<=>)|(?<!\s{3})\s*\n)"
-"""The line start before a plain-text role. The lookbehind avoids quadratic time on whitespace."""
-_IM = ("<|im_start|>", "<|im_end|>", "<|im_sep|>")
-_FRAMES: dict[ForeignTemplate, _Frame] = {
-    "chatml": _Frame(r"<\|im_start\|>(\w+)\n", ("<|im_end|>",), _IM),
-    "llama3": _Frame(
+_LINE_START = r"(?:\A|(?<=>)|(?<!\s{3})\s*\n)"
+"""Matches the line break before a plain-text role marker such as `User:`.
+
+The lookbehind avoids quadratic time on long runs of whitespace.
+"""
+_CHATML_MARKS = ("<|im_start|>", "<|im_end|>", "<|im_sep|>")
+_MARKUP_BY_TEMPLATE: dict[ForeignTemplate, _Markup] = {
+    "chatml": _Markup(r"<\|im_start\|>(\w+)\n", ("<|im_end|>",), _CHATML_MARKS),
+    "llama3": _Markup(
         r"<\|start_header_id\|>(\w+)<\|end_header_id\|>\n\n",
         ("<|eot_id|>", "<|eom_id|>"),
         ("<|start_header_id|>", "<|end_header_id|>", "<|eot_id|>"),
     ),
-    "llama4": _Frame(
+    "llama4": _Markup(
         r"<\|header_start\|>(\w+)<\|header_end\|>\n\n",
         ("<|eot|>", "<|eom|>"),
         ("<|header_start|>", "<|header_end|>", "<|eot|>"),
     ),
-    "gemma": _Frame(
+    "gemma": _Markup(
         r"<start_of_turn>(\w+)\n", ("<end_of_turn>",), ("<start_of_turn>", "<end_of_turn>")
     ),
-    "gemma4": _Frame(r"<\|turn>(\w+)\n", ("<turn|>",), ("<|turn>", "<turn|>", "<|tool")),
-    "mistral": _Frame(
+    "gemma4": _Markup(r"<\|turn>(\w+)\n", ("<turn|>",), ("<|turn>", "<turn|>", "<|tool")),
+    "mistral": _Markup(
         r"(?: ?<s>)? ?\[(/?INST)\] ?",
         ("</s>",),
         ("[INST]", "[/INST]", "[TOOL_CALLS]", "[AVAILABLE_TOOLS]", "</s>"),
@@ -137,30 +145,32 @@ _FRAMES: dict[ForeignTemplate, _Frame] = {
         always_closed=False,
         space=" ",
     ),
-    "phi3": _Frame(rf"{_ROLE}\n", ("<|end|>",), _ROLE_MARKS),
-    "phi4": _Frame(r"<\|im_start\|>(\w+)<\|im_sep\|>", ("<|im_end|>",), _IM),
-    "phi4-mini": _Frame(_ROLE, ("<|end|>",), _ROLE_MARKS),
-    "zephyr": _Frame(rf"{_ROLE}(?:\n|\Z)", ("</s>",), _ROLE_MARKS),
-    "tulu": _Frame(rf"{_ROLE}\n", _EOS, _ROLE_MARKS, always_closed=False, space="\n"),
-    "glm": _Frame(rf"{_ROLE}\n?", (), _ROLE_MARKS, r"\s*\[gMASK\]\s?<sop>\s*", always_closed=False),
-    "deepseek": _Frame(
+    "phi3": _Markup(rf"{_ROLE}\n", ("<|end|>",), _ROLE_MARKS),
+    "phi4": _Markup(r"<\|im_start\|>(\w+)<\|im_sep\|>", ("<|im_end|>",), _CHATML_MARKS),
+    "phi4-mini": _Markup(_ROLE, ("<|end|>",), _ROLE_MARKS),
+    "zephyr": _Markup(rf"{_ROLE}(?:\n|\Z)", ("</s>",), _ROLE_MARKS),
+    "tulu": _Markup(rf"{_ROLE}\n", _EOS, _ROLE_MARKS, always_closed=False, space="\n"),
+    "glm": _Markup(
+        rf"{_ROLE}\n?", (), _ROLE_MARKS, r"\s*\[gMASK\]\s?<sop>\s*", always_closed=False
+    ),
+    "deepseek": _Markup(
         r"<｜(System|User|Assistant)｜>",
         ("<｜end▁of▁sentence｜>",),
         ("<｜User｜>", "<｜Assistant｜>", "<｜end▁of▁sentence｜>", "<｜tool"),
         r"\s*(?:<｜begin▁of▁sentence｜>)*(?:(?<=｜>)(.+))?",
         always_closed=False,
     ),
-    "gpt-oss": _Frame(
+    "gpt-oss": _Markup(
         r"<\|start\|>(\w+(?:<\|channel\|>\w+)?)<\|message\|>",
         ("<|end|>", "<|return|>"),
         ("<|start|>", "<|message|>", "<|channel|>", "<|call|>"),
     ),
-    "cohere": _Frame(
+    "cohere": _Markup(
         r"<\|START_OF_TURN_TOKEN\|><\|(\w+)_TOKEN\|>",
         ("<|END_OF_TURN_TOKEN|>",),
         ("<|START_OF_TURN_TOKEN|>", "<|END_OF_TURN_TOKEN|>", "<|START_"),
     ),
-    "vicuna": _Frame(
+    "vicuna": _Markup(
         r"\s?\b(USER|ASSISTANT): ?",
         ("</s>",),
         ("ASSISTANT:", "</s>"),
@@ -169,8 +179,8 @@ _FRAMES: dict[ForeignTemplate, _Frame] = {
         r"answers to the (?:user|human)'s questions\.)?)?",
         always_closed=False,
     ),
-    "alpaca": _Frame(
-        rf"{_LINE}### (Instruction|Response): ?\n?",
+    "alpaca": _Markup(
+        rf"{_LINE_START}### (Instruction|Response): ?\n?",
         (),
         ("### Response:", "### Instruction:", "### Input:"),
         rf"{BEGINNING}(?:Below is an instruction that describes a task\. Write a response that "
@@ -178,15 +188,15 @@ _FRAMES: dict[ForeignTemplate, _Frame] = {
         always_closed=False,
         in_words=True,
     ),
-    "transcript": _Frame(
-        rf"{_LINE}(?:### ?)?(User|Human|Assistant): ?",
+    "transcript": _Markup(
+        rf"{_LINE_START}(?:### ?)?(User|Human|Assistant): ?",
         (),
         ("Assistant:",),
         always_closed=False,
         in_words=True,
     ),
 }
-_ENDS = (*{end for frame in _FRAMES.values() for end in frame.ends},)
+_ENDS = (*{end for markup in _MARKUP_BY_TEMPLATE.values() for end in markup.ends},)
 _MARK = re.compile(
     r"<\|im_(?:start|end|sep|user)\|>|<\|(?:start|end)_header_id\|>|<\|eot_id\|>|<\|header_start\|>"
     r"|<(?:start|end)_of_turn>|<\|turn>|<turn\|>|\[/?INST\]|\[SYSTEM_PROMPT\]"
@@ -196,7 +206,7 @@ _MARK = re.compile(
     r"|<extra_id_[01]>(?:System|User|Assistant)\n|<SPECIAL_1[01]>|GPT4 Correct User:"
     r"|A chat between a curious (?:user|human) and an artificial intelligence assistant\."
 )
-"""The markers of all known templates, including those that cannot be parsed."""
+"""Matches a marker of any known chat template, including templates that cannot be parsed."""
 _TOKEN = re.compile(rf"(?>{BEGINNING})(<\|[\w-]{{1,40}}\|>|<｜[\w▁]{{1,40}}｜>|<reserved_\d+>)")
 """A special token at the start of a text, which indicates a template even if it is unknown."""
 _PLAIN = re.compile(
@@ -205,14 +215,14 @@ _PLAIN = re.compile(
     r".*\s(?:### ?)?(?:Assistant|Response|ASSISTANT):",
     re.DOTALL,
 )
-"""Templates without special tokens, as used for base models."""
+"""Matches a dialogue in a template without special tokens, such as `User: ... Assistant:`."""
 _STRIPPED = re.compile(r"\s*(?>(?:system\n.*?)?user\n).*(?:assistant|\nmodel)(?:\n|\Z)", re.DOTALL)
 """A chat that was decoded without special tokens, whose roles look like ordinary words."""
 _ROLES = {"model": "assistant", "chatbot": "assistant", "developer": "system"}
 _ROLES |= {"inst": "user", "/inst": "assistant", "human": "user"}
 _ROLES |= {"instruction": "user", "response": "assistant"}
-_OPENED = re.compile(r"(?:Assistant:|ASSISTANT:|\[/INST\])\Z")
-"""Prompt endings that the template separates from the response with a space."""
+_SPACE_BEFORE_RESPONSE = re.compile(r"(?:Assistant:|ASSISTANT:|\[/INST\])\Z")
+"""Matches the end of a prompt after which the template puts a space before the response."""
 _DEFAULT_SYSTEM_TEXT = re.compile(
     r"\ACutting Knowledge Date: [^\n]*\nToday Date: [^\n]*\n\n"
     r"|\AYou are (?:Qwen, created by Alibaba Cloud\. You are )?a helpful (?:AI )?assistant\.?\Z"
@@ -241,14 +251,20 @@ _GPT_OSS_ANALYSIS = "<|channel|>analysis<|message|>"
 _GPT_OSS_FINAL = "<|channel|>final<|message|>"
 _LLAMA2_SYSTEM = re.compile(r"<<SYS>>\n(.*?)\n<</SYS>>\n\n", re.DOTALL)
 _EMPTY_REASONING = re.compile(r"\s*(?:<think>\s*)?</think>\s*")
-MIN_OVERLAP = 32
-"""The number of trailing characters by which a prompt is located in a query."""
-MAX_TRIES = 16
-"""The number of matches that are tried. Each costs one pass over the text."""
+PROMPT_TAIL_CHARS = 32
+"""The number of final characters of a prompt that are searched for in a left-truncated query."""
+MAX_TAIL_MATCHES = 16
+"""The most occurrences of the end of a prompt that are checked in a left-truncated query.
+
+Each check is one pass over the text, so this bounds the time on repetitive input.
+"""
 
 
 def mark_in(text: str) -> str | None:
-    """Return the first marker of a known template in `text`, or None."""
+    """Return evidence that `text` was rendered with a known chat template, or None.
+
+    The evidence is the first marker, or a phrase for error messages if only role names remain.
+    """
     if marker := _MARK.search(text):
         return marker.group()
     if plain := _PLAIN.match(text):
@@ -308,12 +324,12 @@ def read_pair(
         response = _join_channels(response)
         prompt = prompt.removesuffix(_GPT_OSS)
 
-    opened = _OPENED.search(prompt) is not None
+    opened = _SPACE_BEFORE_RESPONSE.search(prompt) is not None
 
     def messages(turns: list[Turn]) -> list[Message]:
         answer = _strip_ends(response.removeprefix(" " * opened), _ENDS, len(response))
         last = turns[-1]
-        if last.closed or _role(last.role) != "assistant":
+        if last.closed or _normalize_role(last.role) != "assistant":
             return _to_messages([*turns, Turn("assistant", answer, True)])
         prefill = "" if answer.lstrip().startswith("<think>") else last.content
         return _to_messages([*turns[:-1], Turn("assistant", prefill + answer, True)])
@@ -331,10 +347,12 @@ def _join_channels(response: str) -> str:
 
 
 def parse_query(query: str, prompt: str) -> Conversation:
-    """Return the conversation in `query`, where everything after `prompt` is a single response.
+    """Convert `query` to a conversation whose only response is the text after `prompt`.
 
-    The result is the completed text (see `uncut`), unless the response contains turn markers. It is
-    then a chat, in which the encoder treats those markers as plain text.
+    `query` is a prompt followed by its response, as a trainer decoded it. The result is that text
+    with any truncated start of the prompt and the end-of-turn token restored. If the response
+    contains turn markers, the result is a chat instead, in which the encoder treats those markers
+    as plain text.
 
     Raises:
         InvalidInput: The response has turn markers and the prompt's template cannot be parsed.
@@ -342,13 +360,16 @@ def parse_query(query: str, prompt: str) -> Conversation:
     expected = read_pair(prompt, "") if begins_templated(prompt) else None
     if expected is None:
         return _check_unparsed_query(query, prompt)
-    frame, text = _FRAMES[expected.template], _complete(query, prompt, expected.template)
+    markup, text = (
+        _MARKUP_BY_TEMPLATE[expected.template],
+        _restore_truncated(query, prompt, expected.template),
+    )
     if prompt.endswith(_GPT_OSS):
         n_turns, opening = prompt.count(_GPT_OSS), re.escape(_GPT_OSS)
     else:
-        turns = frame.turns(prompt) or []
-        is_open = _role(turns[-1].role) == "assistant" and not turns[-1].closed
-        n_turns, opening = len(turns) + (not is_open), frame.turn
+        turns = markup.split_turns(prompt) or []
+        is_open = _normalize_role(turns[-1].role) == "assistant" and not turns[-1].closed
+        n_turns, opening = len(turns) + (not is_open), markup.turn
     # Turns are counted because decoding may have changed the prompt's whitespace.
     starts = [match.end() for match in re.finditer(opening, text)]
     if len(starts) < n_turns or (len(starts) == n_turns and read_back(text) is not None):
@@ -361,21 +382,29 @@ def parse_query(query: str, prompt: str) -> Conversation:
 
 
 def _check_unparsed_query(query: str, prompt: str) -> Conversation:
-    """Keep the response to a plain prompt, or one in an unknown template, from opening a turn."""
+    """Handle a query whose prompt cannot be parsed, so that its response cannot forge a turn.
+
+    Returns the query, or a (prompt, response) pair if the query is plain text and the response
+    contains turn markers. Raises InvalidInput if such a response follows a templated prompt.
+    """
     response = without_end(query.partition(prompt)[2]) if prompt else ""
     opening = first_token(prompt)
     if not (_MARK.search(response) or (opening and opening in response)):
         return query
     if begins_templated(prompt) or _MARK.search(prompt):
         raise InvalidInput(
-            "the response contains turn markers, which cannot be kept as text in this prompt's "
-            "chat template; send messages, or configure a reward for failed samples"
+            "the response contains turn markers, which cannot be escaped because the prompt's "
+            "chat template cannot be parsed; send messages, or configure a reward for failed "
+            "samples"
         ).blame_sample()
     return query if begins_templated(query) else (prompt, response)
 
 
 def close_turn(text: str, ends: Sequence[str]) -> str:
-    """Append `ends[0]` in place of any padding, unless the text already has one of `ends`."""
+    """End `text` with the end-of-turn token `ends[0]`, replacing any trailing padding.
+
+    Text that already ends with one of the tokens in `ends`, apart from padding, is unchanged.
+    """
     unpadded = _strip_ends(text, tuple(token for token in _EOS if token not in ends), len(text))
     return text if not ends or unpadded.rstrip().endswith(tuple(ends)) else unpadded + ends[0]
 
@@ -385,27 +414,19 @@ def strip_template_defaults(messages: list[Message]) -> list[Message]:
     return _to_messages([Turn(message["role"], message["content"], True) for message in messages])
 
 
-def uncut(query: str, prompt: str) -> str:
-    """Restore the parts of `query`, a templated `prompt` and its response, that a trainer
-    truncated.
+def _restore_truncated(query: str, prompt: str, template: ForeignTemplate) -> str:
+    """Restore the start of the prompt and the end-of-turn token, which a trainer may truncate.
 
-    These are the start of the prompt and the end-of-turn token, where a reward model reads its
-    score.
+    A reward model reads its score at the end-of-turn token.
     """
-    if not begins_templated(prompt) or (parsed := read_pair(prompt, "")) is None:
-        return query
-    return _complete(query, prompt, parsed.template)
-
-
-def _complete(query: str, prompt: str, template: ForeignTemplate) -> str:
-    return close_turn(_restore_prompt(query, prompt), _FRAMES[template].ends)
+    return close_turn(_restore_prompt(query, prompt), _MARKUP_BY_TEMPLATE[template].ends)
 
 
 def _restore_prompt(query: str, prompt: str) -> str:
     """Prepend the missing start of `prompt` if `query` begins with only the end of it."""
     text = query.lstrip("\ufffd")  # the remains of a truncated multi-byte character
-    tail, limit = prompt[-MIN_OVERLAP:], len(prompt)
-    for _ in range(MAX_TRIES):
+    tail, limit = prompt[-PROMPT_TAIL_CHARS:], len(prompt)
+    for _ in range(MAX_TAIL_MATCHES):
         if (start := text.rfind(tail, 0, limit)) < 0:
             break
         end = start + len(tail)
@@ -422,9 +443,9 @@ def _parse_unambiguous(
     whole: bool = False,
 ) -> ReadBack | None:
     candidates: list[ReadBack] = []
-    for name, frame in _FRAMES.items():
-        turns = frame.turns(text) if template in (None, name) else None
-        if turns and not (whole and frame.in_words and len(turns) > 2):
+    for name, markup in _MARKUP_BY_TEMPLATE.items():
+        turns = markup.split_turns(text) if template in (None, name) else None
+        if turns and not (whole and markup.in_words and len(turns) > 2):
             candidates.append(ReadBack(name, messages(turns)))
     distinct = {
         tuple((m["role"], m["content"].strip()) for m in each.messages) for each in candidates
@@ -433,12 +454,16 @@ def _parse_unambiguous(
 
 
 def _to_messages(turns: list[Turn]) -> list[Message]:
-    if len(turns) > 1 and turns[-1][1:] == ("", False) and _role(turns[-2].role) == "assistant":
+    if (
+        len(turns) > 1
+        and turns[-1][1:] == ("", False)
+        and _normalize_role(turns[-2].role) == "assistant"
+    ):
         turns = turns[:-1]  # drop a trailing generation prompt
     messages: list[Message] = []
     reasoning = ""
     for i, (raw_role, content, _) in enumerate(turns):
-        role, channel = _role(raw_role), raw_role.partition("<|channel|>")[2]
+        role, channel = _normalize_role(raw_role), raw_role.partition("<|channel|>")[2]
         if channel == "analysis":
             reasoning = f"<think>\n{content}\n</think>\n\n"
             continue
@@ -458,7 +483,7 @@ def _to_messages(turns: list[Turn]) -> list[Message]:
     return messages
 
 
-def _role(raw_role: str) -> str:
+def _normalize_role(raw_role: str) -> str:
     role = raw_role.partition("<|channel|>")[0].lower()
     return _ROLES.get(role, role)
 

@@ -28,10 +28,10 @@ def convert_messages(messages: Iterable[Any]) -> list[Any]:
         if not isinstance(message, Mapping):
             converted.append(message)
             continue
-        role, content = _role(message), message.get("content", message.get("value"))
+        role, content = _get_role(message), message.get("content", message.get("value"))
         if role in _CALL_ROLES:
             turn: dict[str, Any] = {"role": "assistant", "content": ""}
-            if converted and _role(converted[-1]) == "assistant":
+            if converted and _get_role(converted[-1]) == "assistant":
                 turn = dict(converted.pop())
             turn["tool_calls"] = [*(turn.get("tool_calls") or ()), *_parse_calls(content)]
             converted.append(turn)
@@ -44,7 +44,7 @@ def convert_messages(messages: Iterable[Any]) -> list[Any]:
     return converted
 
 
-def _role(message: Any) -> Any:
+def _get_role(message: Any) -> Any:
     return message.get("role", message.get("from")) if isinstance(message, Mapping) else None
 
 
@@ -76,7 +76,8 @@ def _parse_calls(content: Any) -> list[dict[str, Any]]:
     calls = value if isinstance(value, list) else [value]
     if not all(isinstance(call, Mapping) and "name" in call for call in calls):
         raise InvalidInput(
-            f'a tool call must be JSON such as {{"name": ..., "arguments": ...}}: {content!r:.60}'
+            f'a tool call must be JSON such as {{"name": ..., "arguments": ...}}, '
+            f"got {content!r:.60}"
         )
     return [{"type": "function", "function": call} for call in calls]
 

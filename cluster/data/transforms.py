@@ -38,7 +38,7 @@ def parse_step(text: str) -> TransformConfig:
     try:
         value = yaml.safe_load(text)
     except yaml.YAMLError as error:
-        raise ConfigError(f"{text!r} is not a transform: {error}") from None
+        raise ConfigError(f"cannot parse the transform {text!r} as YAML: {error}") from None
     mapping = value if isinstance(value, dict) else {"name": value}
     return parse_config(TransformConfig, mapping)
 
@@ -51,7 +51,7 @@ def apply_step(step: TransformConfig, rewards: npt.ArrayLike) -> Rewards:
         InvalidInput: The rewards are invalid for this transform.
     """
     if step.name not in TRANSFORMS:
-        raise ConfigError(f"no transform {step.name!r}; known: {', '.join(TRANSFORMS)}")
+        raise ConfigError(f"unknown transform {step.name!r}; use one of {', '.join(TRANSFORMS)}")
     kwargs = dict(step.parameters)
     if step.name == "whiten" and isinstance(kwargs.get("moments"), Mapping):
         kwargs["moments"] = RunningMoments.from_dict(kwargs["moments"])
@@ -61,40 +61,35 @@ def apply_step(step: TransformConfig, rewards: npt.ArrayLike) -> Rewards:
     except RewardError:
         raise
     except (TypeError, ValueError, ArithmeticError, AttributeError) as error:
-        raise ConfigError(f"{step.name}: {error}") from None
+        raise ConfigError(f"invalid parameters for the transform {step.name}: {error}") from None
     if not np.isfinite(transformed).all():
         raise ConfigError(
-            f"{step.name} produces a reward that is not finite; change its parameters"
+            f"the transform {step.name} produces a reward that is not finite; change its parameters"
         )
     return transformed
 
 
-def apply(rewards: npt.ArrayLike, steps: Sequence[TransformConfig]) -> Rewards:
-    """Apply the steps in order."""
-    result = as_rewards(rewards)
-    for step in steps:
-        result = apply_step(step, result)
-    return result
-
-
 def check(steps: Sequence[TransformConfig]) -> None:
-    """Raise ConfigError for invalid parameters, before any reward is computed."""
+    """Validate transforms by applying them to dummy rewards. Raises ConfigError."""
     for step in steps:
         if step.name == "subtract_reference" and np.size(step.parameters.get("reference", 0)) != 1:
-            raise ConfigError("subtract_reference: `reference` must be a single number in a config")
+            raise ConfigError(
+                "`reference` of the transform subtract_reference must be a single number"
+            )
         apply_step(step, [0.0, 1.0])
 
 
 def apply_by_group(
     rewards_N: npt.ArrayLike, groups_N: npt.ArrayLike, steps: Sequence[TransformConfig]
 ) -> Rewards:
-    """Apply the steps in order, and those in `GROUPED` separately to each group id in `groups_N`.
+    """Apply the transforms in order. `groups_N` identifies the prompt of each reward.
 
-    A grouped transform gives 0 for a group of one, which has no other response to compare with.
+    The transforms in `GROUPED_TRANSFORMS` are applied to the rewards of each prompt separately.
+    They return 0 for a prompt with one response, which has no other response to compare with.
     """
-    result, groups = as_rewards(rewards_N).copy(), np.asarray(groups_N)
+    result, groups = _to_reward_array(rewards_N).copy(), np.asarray(groups_N)
     for step in steps:
-        if step.name not in GROUPED:
+        if step.name not in GROUPED_TRANSFORMS:
             result = apply_step(step, result)
             continue
         for group in np.unique(groups):
@@ -103,16 +98,20 @@ def apply_by_group(
     return result
 
 
-_FIELDS = (("chosen_reward", "rejected_reward"), ("rewards",), ("reward",))  # as in `formats`
+_REWARD_FIELDS = (("chosen_reward", "rejected_reward"), ("rewards",), ("reward",))
+"""The reward fields of each row format in `cluster.data.formats`, in order of precedence."""
 
 
 def record(row: Mapping[str, Any], steps: Sequence[TransformConfig]) -> dict[str, Any]:
-    """Return `row` with `transforms` and a `transformed_` field for each of its reward fields.
+    """Transform the rewards of a scored row, as one group, and return the row with the results.
+
+    Each reward field gets a counterpart such as `transformed_rewards`, and `transforms` lists the
+    steps.
 
     The raw rewards are unchanged, and a null stays null. Transforms that were recorded earlier are
     replaced, not stacked. A row without rewards is returned unchanged.
     """
-    fields = next((names for names in _FIELDS if all(name in row for name in names)), None)
+    fields = next((names for names in _REWARD_FIELDS if all(name in row for name in names)), None)
     if fields is None:
         return dict(row)
     # `rewards` is a list, and so is `rejected_reward` if the row has several rejected responses.
@@ -139,7 +138,7 @@ EPSILON = 1e-9
 
 
 def affine(rewards_N: npt.ArrayLike, mean: float, std: float) -> Rewards:
-    """Return (r - mean) / std, with the statistics of a model or a dataset.
+    """Return (r - mean) / std, where `mean` and `std` were measured beforehand.
 
     OpenRLHF's `normalize_reward` stores these statistics in the model's config.
 
@@ -147,33 +146,39 @@ def affine(rewards_N: npt.ArrayLike, mean: float, std: float) -> Rewards:
         ConfigError: `mean` or `std` is not finite, or `std` is not positive.
     """
     if not (math.isfinite(mean) and math.isfinite(std) and std > 0):
-        raise ConfigError(f"affine needs a finite mean and a std above 0, not {mean} and {std}")
-    return (as_rewards(rewards_N) - mean) / std
+        raise ConfigError(
+            f"the transform affine requires a finite mean and a std above 0, got mean={mean} and "
+            f"std={std}"
+        )
+    return (_to_reward_array(rewards_N) - mean) / std
 
 
 def clip(rewards_N: npt.ArrayLike, low: float = -10.0, high: float = 10.0) -> Rewards:
     """Clip rewards to [low, high]. The defaults are those of OpenRLHF's `reward_clip_range`."""
     if not low <= high:
-        raise ConfigError(f"clip needs low <= high, not {low} and {high}")
-    return np.clip(as_rewards(rewards_N), low, high)
+        raise ConfigError(f"the transform clip requires low <= high, got low={low} and high={high}")
+    return np.clip(_to_reward_array(rewards_N), low, high)
 
 
 def centre(rewards_K: npt.ArrayLike) -> Rewards:
     """Subtract the group's mean (OpenRLHF's `reinforce_baseline`, Dr. GRPO)."""
-    rewards = _as_group(rewards_K)
+    rewards = _to_group_array(rewards_K)
     return rewards - float(rewards.mean())
 
 
 def leave_one_out(rewards_K: npt.ArrayLike) -> Rewards:
-    """Subtract the mean of the group's other rewards (RLOO; Ahmadian et al. 2024, arXiv
-    2402.14740).
+    """Subtract from each reward the mean of the other rewards in its group.
+
+    This is the RLOO baseline (Ahmadian et al. 2024, arXiv 2402.14740).
 
     Raises:
         InvalidInput: The group has only one reward.
     """
-    rewards = _as_group(rewards_K)
+    rewards = _to_group_array(rewards_K)
     if rewards.size < 2:
-        raise InvalidInput("leave_one_out needs a group of at least 2 rewards; use centre")
+        raise InvalidInput(
+            "the transform leave_one_out requires at least 2 rewards per group; use centre"
+        )
     return rewards - (float(rewards.sum()) - rewards) / (rewards.size - 1)
 
 
@@ -182,7 +187,7 @@ def normalise(rewards_K: npt.ArrayLike, epsilon: float = EPSILON) -> Rewards:
 
     The standard deviation uses Bessel's correction. A group of one, or of equal rewards, becomes 0.
     """
-    rewards = _as_group(rewards_K)
+    rewards = _to_group_array(rewards_K)
     if rewards.max() == rewards.min():  # epsilon would amplify the rounding error of the mean
         return np.zeros_like(rewards)
     return (rewards - float(rewards.mean())) / (float(rewards.std(ddof=1)) + epsilon)
@@ -194,15 +199,18 @@ def subtract_reference(rewards_N: npt.ArrayLike, reference: npt.ArrayLike) -> Re
     Raises:
         InvalidInput: `reference` is neither a single number nor one number per reward.
     """
-    rewards, base = as_rewards(rewards_N), as_rewards(reference)
+    rewards, base = _to_reward_array(rewards_N), _to_reward_array(reference)
     if base.size != 1 and base.shape != rewards.shape:
-        raise InvalidInput(f"{rewards.size} rewards but {base.size} reference rewards")
+        raise InvalidInput(
+            "the transform subtract_reference requires one reference reward, or one per reward; "
+            f"got {base.size} for {rewards.size} rewards"
+        )
     return rewards - base
 
 
 @dataclass(frozen=True, slots=True)
 class RunningMoments:
-    """The state of running whitening: count, mean and sum of squared deviations.
+    """The statistics that `whiten` uses: count, mean and sum of squared deviations of rewards.
 
     Batches are merged with the formula of Chan, Golub and LeVeque (1979), so the moments do not
     depend on the batch sizes. `dataclasses.asdict` and `from_dict` convert the state to and from
@@ -213,9 +221,9 @@ class RunningMoments:
     mean: float = 0.0
     squares: float = 0.0
 
-    def seen(self, rewards_N: npt.ArrayLike) -> RunningMoments:
+    def updated_with(self, rewards_N: npt.ArrayLike) -> RunningMoments:
         """Return new moments that include `rewards_N`."""
-        rewards = as_rewards(rewards_N)
+        rewards = _to_reward_array(rewards_N)
         n = rewards.size
         if not n:
             return self
@@ -240,7 +248,8 @@ class RunningMoments:
             moments = cls(int(state["count"]), float(state["mean"]), float(state["squares"]))
         except (KeyError, TypeError, ValueError) as error:
             raise ConfigError(
-                f"running whitening needs the numbers count, mean and squares as moments: {error!r}"
+                "running whitening requires `moments` with the numbers count, mean and squares: "
+                f"{error!r}"
             ) from None
         if (
             moments.count < 0
@@ -248,7 +257,8 @@ class RunningMoments:
             or not 0 <= moments.squares < np.inf
         ):
             raise ConfigError(
-                f"running whitening needs finite moments, with count and squares >= 0: {moments}"
+                "running whitening requires finite `moments` with count and squares >= 0, got "
+                f"{moments}"
             )
         return moments
 
@@ -264,7 +274,7 @@ def whiten(
     With `shift_mean=False`, rewards are only scaled and keep their sign, as in TRL's
     `whiten_rewards`.
     """
-    centred = as_rewards(rewards_N) - (moments.mean if shift_mean else 0.0)
+    centred = _to_reward_array(rewards_N) - (moments.mean if shift_mean else 0.0)
     return centred / (moments.std + epsilon)
 
 
@@ -279,25 +289,29 @@ TRANSFORMS: dict[TransformName, Callable[..., Rewards]] = {
 }
 
 
-GROUPED = ("centre", "leave_one_out", "normalise")
+GROUPED_TRANSFORMS = ("centre", "leave_one_out", "normalise")
 """The transforms that operate on the responses to one prompt. The others are elementwise."""
 
 
-def as_rewards(values: npt.ArrayLike) -> Rewards:
+def _to_reward_array(values: npt.ArrayLike) -> Rewards:
     """Convert `values` to a finite float64 array. Raises InvalidInput."""
     try:
         array = np.asarray(values, np.float64)
     except (TypeError, ValueError):
-        raise InvalidInput("rewards must be numbers") from None
+        raise InvalidInput("the rewards to transform must be numbers") from None
     if not np.isfinite(array).all():
-        raise InvalidInput("rewards must be finite; remove the samples that could not be scored")
+        raise InvalidInput(
+            "the rewards to transform must be finite; remove the samples that could not be scored"
+        )
     return array
 
 
-def _as_group(values: npt.ArrayLike) -> Rewards:
-    rewards = as_rewards(values)
+def _to_group_array(values: npt.ArrayLike) -> Rewards:
+    rewards = _to_reward_array(values)
     if rewards.ndim != 1 or not rewards.size:
-        raise InvalidInput(f"a group is one list of rewards, not of shape {rewards.shape}")
+        raise InvalidInput(
+            f"a group of rewards must be a non-empty flat list, got shape {rewards.shape}"
+        )
     return rewards
 
 
@@ -305,12 +319,12 @@ Transforms = Sequence[str | Mapping[str, Any] | TransformConfig]
 """The `transforms` argument of a call: names, {name, parameters} mappings, or configs."""
 
 
-def parse_transforms(given: Any) -> tuple[TransformConfig, ...]:
+def parse_transforms(transforms: Any) -> tuple[TransformConfig, ...]:
     """Validate and parse the `transforms` argument of a call. Raises InvalidInput."""
-    if isinstance(given, str) or not isinstance(given, Sequence):
-        raise InvalidInput("`transforms` must be a list of names or {name, parameters}")
+    if isinstance(transforms, str) or not isinstance(transforms, Sequence):
+        raise InvalidInput("`transforms` must be a list of names or {name, parameters} objects")
     try:
-        steps = tuple(map(_to_config, given))
+        steps = tuple(map(_to_config, transforms))
         check(steps)
     except RewardError as error:
         raise InvalidInput(f"`transforms`: {error.message}") from None
@@ -333,7 +347,7 @@ def with_transformed(
     if not steps:
         return list(results)
     scored = {i: result for i, result in enumerate(results) if isinstance(result, Score)}
-    groups = _group_ids([conversations[i] for i in scored])
+    groups = _assign_group_ids([conversations[i] for i in scored])
     try:
         transformed = apply_by_group([score.reward for score in scored.values()], groups, steps)
     except ConfigError as error:
@@ -346,34 +360,36 @@ def with_transformed(
 
 
 def as_json(steps: Sequence[TransformConfig]) -> list[dict[str, Any]]:
-    """Convert the steps to the JSON form that a response records."""
+    """Convert transforms to the JSON objects that an HTTP response lists under `transforms`."""
     return [asdict(step) for step in steps]
 
 
-def _to_config(given: Any) -> TransformConfig:
-    if isinstance(given, TransformConfig):
-        step = given
+def _to_config(transform: Any) -> TransformConfig:
+    if isinstance(transform, TransformConfig):
+        step = transform
     else:
-        mapping = given if isinstance(given, Mapping) else {"name": given}
+        mapping = transform if isinstance(transform, Mapping) else {"name": transform}
         step = parse_config(TransformConfig, mapping)
     for key, value in step.parameters.items():
         if not isinstance(value, int | float | Mapping):  # per-sample values are not supported
-            raise InvalidInput(f"{step.name}: {key} must be a number, not {type(value).__name__}")
+            raise InvalidInput(
+                f"{step.name}: the parameter {key} must be a number, not {type(value).__name__}"
+            )
     return step
 
 
-def _group_ids(conversations: Sequence[Any]) -> list[int]:
+def _assign_group_ids(conversations: Sequence[Any]) -> list[int]:
     """Return a group id for each conversation. Equal prompts get equal ids."""
     read = Reader(vocab_size=None)
-    numbers: dict[str | int, int] = {}
+    ids: dict[str | int, int] = {}
     return [
-        numbers.setdefault(_prompt_key(read(conversation), i), len(numbers))
+        ids.setdefault(_make_prompt_key(read(conversation), i), len(ids))
         for i, conversation in enumerate(conversations)
     ]
 
 
-def _prompt_key(chat: Any, index: int) -> str | int:
-    """Return a key that identifies the prompt.
+def _make_prompt_key(chat: Any, index: int) -> str | int:
+    """Return a key that is equal for conversations with the same prompt.
 
     Templated text and token ids have no known prompt, so each forms a separate group.
     """

@@ -20,10 +20,13 @@ from cluster.errors import InvalidInput, RevisionChanged, RewardError, TooLong
 from cluster.types import ChatWithTools, Conversation, Encoding, Score, TokenIds
 
 MAX_EXPANDED_CHARS = 2**25
-"""Maximum characters in all prefixes of a conversation. Every prefix is tokenized in full, so the
-work grows with the square of the length. This allows 100 turns over about 150,000 tokens."""
+"""The limit on the total characters in all per-turn prefixes of one conversation.
+
+Every prefix is tokenized in full, so the work grows with the square of the length. This allows 100
+turns over about 150,000 tokens.
+"""
 MESSAGE_CHARS = 32
-"""The characters that are counted for the template's text around each message."""
+"""The estimated number of characters that a chat template adds around each message."""
 
 EncodeAll = Callable[[Sequence[Conversation]], Sequence[Encoding | RewardError]]
 
@@ -42,7 +45,7 @@ def unwrap(item: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class EncodedTurns:
-    """The sequences to score for one `PerTurn`.
+    """The token sequences that are scored to get the per-turn rewards of one conversation.
 
     Attributes:
         encodings: One per assistant turn. The whole conversation is always last, as an extra
@@ -61,10 +64,13 @@ class EncodedTurns:
         if errors:
             # An outage takes precedence, so that no substitute reward can replace it.
             i = min(errors, key=lambda i: errors[i].sample_fault)
-            return _name_turn(errors[i], i) if i < self.n_turns else errors[i]
+            return _prefix_with_turn(errors[i], i) if i < self.n_turns else errors[i]
         scores = [result for result in results if isinstance(result, Score)]
         if len({(score.model, score.revision) for score in scores}) > 1:
-            return RevisionChanged("the weights changed between the turns; retry the call")
+            return RevisionChanged(
+                "the model weights changed while the turns of the conversation were scored; retry "
+                "the call"
+            )
         return replace(
             scores[-1],
             truncated=any(score.truncated for score in scores),
@@ -75,7 +81,7 @@ class EncodedTurns:
 def encode_items(
     encode_all: EncodeAll, items: Sequence[Conversation | PerTurn], adapter: str = ""
 ) -> list[Encoding | EncodedTurns | RewardError]:
-    """Encode conversations for `adapter`, and expand those that are marked `PerTurn`.
+    """Tokenize conversations for `adapter`. A `PerTurn` gets one sequence per assistant turn.
 
     Whole conversations are encoded first, so one that is too long is never expanded.
     """
@@ -96,7 +102,7 @@ def encode_items(
 
 
 def count_expanded_chars(conversation: Any) -> int:
-    """Estimate the characters in all prefixes of a conversation, which need not be valid."""
+    """Estimate the total characters in a conversation's per-turn prefixes, before validation."""
     prefix_chars = total = 0
     try:
         if isinstance(conversation, ChatWithTools):
@@ -122,18 +128,21 @@ def _encode_turns(
     encodings = []
     for i, encoding in enumerate(encode(prefixes) if prefixes else ()):
         if isinstance(encoding, RewardError):
-            return _name_turn(encoding, i)
+            return _prefix_with_turn(encoding, i)
         encodings.append(encoding)
     encodings.append(whole)
     n_tokens, previous = 0, whole.input_ids[:0]
     for encoding in encodings:
-        n_tokens += encoding.n_tokens - _count_shared(previous, encoding.input_ids)
+        n_tokens += encoding.n_tokens - _count_shared_tokens(previous, encoding.input_ids)
         previous = encoding.input_ids
     return EncodedTurns(encodings, n_turns, n_tokens)
 
 
 def _split_turns(conversation: Conversation) -> tuple[list[Conversation], int]:
-    """Return the proper prefixes that end at an assistant turn, and the number of such turns."""
+    """Return the prefixes that end at an assistant turn, and the number of assistant turns.
+
+    The whole conversation is not included among the prefixes.
+    """
     chat = Reader(vocab_size=None)(conversation)
     prompt = conversation[0] if isinstance(conversation, tuple) else None
     if isinstance(chat, str | np.ndarray) or (isinstance(prompt, str) and begins_templated(prompt)):
@@ -146,8 +155,9 @@ def _split_turns(conversation: Conversation) -> tuple[list[Conversation], int]:
         raise InvalidInput("per_turn needs a conversation with at least one assistant message")
     if (n_chars := count_expanded_chars(chat)) > MAX_EXPANDED_CHARS:
         raise TooLong(
-            f"the {len(ends)} turns expand to about {n_chars} characters, more than the "
-            f"{MAX_EXPANDED_CHARS} that per_turn allows; score selected prefixes separately"
+            f"scoring all {len(ends)} assistant turns would tokenize about {n_chars} characters, "
+            f"more than the {MAX_EXPANDED_CHARS} that per_turn allows; score selected prefixes "
+            "separately"
         )
     prefixes: list[Conversation] = [
         replace(chat, messages=messages[:end]) if isinstance(chat, ChatWithTools) else chat[:end]
@@ -157,7 +167,7 @@ def _split_turns(conversation: Conversation) -> tuple[list[Conversation], int]:
     return prefixes, len(ends)
 
 
-def _name_turn(error: RewardError, turn: int) -> RewardError:
+def _prefix_with_turn(error: RewardError, turn: int) -> RewardError:
     """Return a copy of the error whose message names the turn, counting from 0."""
     named = error.at(error.item or 0)
     named.message = f"assistant turn {turn}: {error.message}"
@@ -179,7 +189,7 @@ def _count_chars(value: Any) -> int:
     return sum(map(_count_chars, value)) if isinstance(value, list | tuple) else 1
 
 
-def _count_shared(a: TokenIds, b: TokenIds) -> int:
+def _count_shared_tokens(a: TokenIds, b: TokenIds) -> int:
     n = min(len(a), len(b))
     differences = np.flatnonzero(a[:n] != b[:n])
     return int(differences[0]) if len(differences) else n

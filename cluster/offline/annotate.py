@@ -34,7 +34,7 @@ from cluster.engine.checkpoint import adapter_source, fetch, require_adapter, re
 from cluster.engine.encoder import ChatEncoder
 from cluster.errors import InvalidInput
 from cluster.offline.annotation_pool import Annotated as Annotated
-from cluster.offline.annotation_pool import Pool, annotate, split_into_chunks
+from cluster.offline.annotation_pool import PoolConfig, annotate, split_into_chunks
 from cluster.offline.manifest import ENGINE_FREE, read_manifest
 from cluster.offline.plots import save_figure
 from cluster.offline.provenance import write_provenance
@@ -52,8 +52,11 @@ from cluster.offline.upgrades import build_version_record, restore_commit
 from cluster.types import SCORING_VERSION, Stored
 
 
-def _identify(pool: Pool) -> tuple[dict[str, str], int]:
-    """Return `made_by` and the scoring version, from the checkpoint's files or from the service."""
+def _identify_model(pool: PoolConfig) -> tuple[dict[str, str], int]:
+    """Return the scoring model's name, revision and numerics, and the scoring version.
+
+    They come from the running service, or else from the checkpoint's files.
+    """
     if pool.app is not None:
         return identify_scorer(pool.scorer())
     model = pool.config.model
@@ -63,8 +66,8 @@ def _identify(pool: Pool) -> tuple[dict[str, str], int]:
     return {"model": model, "revision": weights, "numerics": pool.config.numerics}, SCORING_VERSION
 
 
-SHOWN = 20
-"""Maximum number of failures to list."""
+MAX_LISTED_ERRORS = 20
+"""The maximum number of error messages that the report of a run lists."""
 OnRow = Callable[[Annotated], object]
 
 
@@ -79,7 +82,8 @@ class AnnotationReport(Stored):
         n_rejected: Number of rows without any reward.
         n_unscored: Number of unscored responses in rows that have other rewards.
         errors: The first few error messages.
-        n_rescored: Number of stored rows that had another scoring version.
+        n_rescored: Number of rows from an earlier run that were scored again because the scoring
+            version changed.
         n_changed: Number of rescored rows whose result changed.
     """
 
@@ -98,9 +102,12 @@ class AnnotationReport(Stored):
         if self.n_rescored:
             yield f"Rescored {self.n_rescored} stored rows; {self.n_changed} of them changed."
         if self.n_unscored:
-            yield f"{self.n_unscored} responses of rows in OUT have no reward"
+            yield (
+                f"{self.n_unscored} responses could not be scored and have a null reward in the "
+                "output"
+            )
         if self.n_rejected:
-            where = f"; they are in {self.rejects}" if self.rejects else ""
+            where = f"; they were written to {self.rejects}" if self.rejects else ""
             yield f"{self.n_rejected} rows could not be scored{where}"
         yield self.summary.line(self.n_rows)
 
@@ -149,6 +156,9 @@ def annotate_file(
         on_row: Called with each processed row.
         say: Called with a notice if stored rows have another scoring version and are scored again.
 
+    Returns:
+        Row counts, the first error messages and statistics of the rewards.
+
     Raises:
         ConfigError: If another process is writing `out`, its shards come from other data, settings
             or weights, or the config is invalid.
@@ -166,36 +176,39 @@ def annotate_file(
         ChatEncoder.load(config)  # Rejects an unusable model before Ray starts.
         config = fetch(config)
     digest = find_input(source).digest
-    with output_lock(folder), _ray(address, engines, app) as (n, gpus):
-        pool = Pool(config or EngineConfig(), n=n, gpus=gpus, app=app, patience_s=patience_s)
+    with output_lock(folder), _ray_session(address, engines, app) as (n, gpus):
+        pool = PoolConfig(config or EngineConfig(), n=n, gpus=gpus, app=app, patience_s=patience_s)
         pool = replace(pool, transforms=tuple(transforms), columns=columns)
         pool = replace(pool, adapter=adapter, fields=tuple(fields))
-        made_by, version = _identify(pool)
+        made_by, version = _identify_model(pool)
         pool = replace(pool, made_by=made_by, scoring_version=version)
         if app is not None and not adapter:
             pool = replace(pool, plan=reward_plan(app, patience_s))
-        parts, outdated = _open_parts(source, digest, pool, folder, version)
-        if outdated is not None and outdated.n_done > parts.n_done:
+        shards, outdated = _open_shards(source, digest, pool, folder, version)
+        if outdated is not None and outdated.n_done > shards.n_done:
             say(
                 f"{outdated.n_done} stored rows have another scoring version. Scoring them again "
-                f"with version {version} and replacing those that change."
+                f"with version {version} and replacing those whose rewards change."
             )
-        if parts.n_done:
-            on_resume(parts.n_done)
-        if strict and (known := next((f.errors for f in parts.facts() if f.errors), None)):
-            raise InvalidInput(f"{known[0]}, in an earlier part of this run; nothing is written")
-        with closing(annotate(source, pool, parts.n_done)) as rows:
-            stored = islice(outdated.rows() if outdated else (), parts.n_done, None)
+        if shards.n_done:
+            on_resume(shards.n_done)
+        if strict and (known := next((f.errors for f in shards.summaries() if f.errors), None)):
+            raise InvalidInput(
+                f"{known[0]} (recorded before this run was resumed); strict mode stops at the "
+                "first failure, so nothing was written"
+            )
+        with closing(annotate(source, pool, shards.n_done)) as rows:
+            stored = islice(outdated.rows() if outdated else (), shards.n_done, None)
             merged = (_keep_if_unchanged(next(stored, None), row) for row in rows)
             for chunk in split_into_chunks(_watch_rows(merged, strict, on_row), part_rows):
-                parts.add(chunk)
-        report = _join(parts, out, rejects)
+                shards.add(chunk)
+        report = _merge_shards(shards, out, rejects)
         write_provenance(out, made_by, version)
         if outdated is not None:
             report.n_rescored = outdated.n_done
-            both = zip(outdated.rows(), parts.rows(), strict=False)
+            both = zip(outdated.rows(), shards.rows(), strict=False)
             report.n_changed = sum(old.line != new.line for old, new in both)
-        (outdated or parts).remove()
+        (outdated or shards).remove()
         return report
 
 
@@ -213,35 +226,41 @@ def _keep_if_unchanged(stored: Annotated | None, rescored: Annotated) -> Annotat
 def _watch_rows(rows: Iterator[Annotated], strict: bool, on_row: OnRow) -> Iterator[Annotated]:
     for row in rows:
         if strict and row.errors:
-            raise InvalidInput(f"{row.errors[0]}; nothing is written")
+            raise InvalidInput(
+                f"{row.errors[0]}; strict mode stops at the first failure, so nothing was written"
+            )
         on_row(row)
         yield row
 
 
-def _join(parts: Shards, out: Path, rejects: Path | None) -> AnnotationReport:
-    """Write `out` and the rejects from the parts."""
-    report = AnnotationReport(RewardSummary(), rejects, n_rows=parts.n_done)
-    for facts in parts.facts():
-        if facts.rejected:
+def _merge_shards(shards: Shards, out: Path, rejects: Path | None) -> AnnotationReport:
+    """Concatenate the shards into `out` and the rejects file, and return the report."""
+    report = AnnotationReport(RewardSummary(), rejects, n_rows=shards.n_done)
+    for row in shards.summaries():
+        if row.rejected:
             report.n_rejected += 1
         else:
-            report.n_unscored += len(facts.errors)
-            report.summary.add(facts.rewards)
-        report.errors += facts.errors[: SHOWN - len(report.errors)]
+            report.n_unscored += len(row.errors)
+            report.summary.add(row.rewards)
+        report.errors += row.errors[: MAX_LISTED_ERRORS - len(report.errors)]
     if rejects is not None and (report.n_rejected or rejects.is_file()):
         with atomic_writer(rejects) as sink:
-            sink.writelines(parts.rejected())
+            sink.writelines(shards.rejected())
     with row_writer(out) as sink:
-        sink.writelines(parts.kept())
+        sink.writelines(shards.kept())
     return report
 
 
-def _open_parts(
-    source: str, digest: InputDigest, pool: Pool, folder: Path, version: int
+def _open_shards(
+    source: str, digest: InputDigest, pool: PoolConfig, folder: Path, version: int
 ) -> tuple[Shards, Shards | None]:
-    """Return the parts to continue, and the stored parts of another scoring version, if any.
+    """Open the shard folder of a new or resumed run.
 
-    Rescored parts go to a subfolder, so an interrupted upgrade cannot mix the two.
+    If the run began under another scoring version, new shards go to a subfolder, so that an
+    interrupted upgrade cannot mix the two versions.
+
+    Returns:
+        The shards to append to, and the shards of the other scoring version or None.
     """
     made_from = {
         "source": source,
@@ -266,7 +285,7 @@ def _open_parts(
 
 
 @contextmanager
-def _ray(address: str, engines: int | None, app: str | None) -> Iterator[tuple[int, float]]:
+def _ray_session(address: str, engines: int | None, app: str | None) -> Iterator[tuple[int, float]]:
     """Start or join Ray, and yield the number of engines and the GPUs per engine."""
     import ray
 

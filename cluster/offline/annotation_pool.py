@@ -21,19 +21,21 @@ from cluster.types import Conversation, Score
 
 ROWS_PER_BLOCK = 64
 T = TypeVar("T")
-Text = tuple[int, str, str]
-"""A row in the form that `read_texts` yields."""
+RowText = tuple[int, str, str]
+"""An unparsed row from `read_texts`: its number, its JSON text, and an error message or ""."""
 
 
 @dataclass(frozen=True, slots=True)
 class Annotated:
-    """A processed row.
+    """The result of annotating one row.
 
     Attributes:
         line: The row as JSON.
         rewards: The rewards of the responses that were scored.
         errors: One message for each failure in the row.
         rejected: Whether no response could be scored.
+        n_tokens: The tokens scored, for throughput reports. The first row of each block of rows
+            has the count of the whole block, and the others have 0.
     """
 
     line: str
@@ -44,8 +46,11 @@ class Annotated:
 
 
 @dataclass(frozen=True, slots=True)
-class Pool:
-    """A pool of `n` engines built from `config`, or of `n` clients of the running service `app`.
+class PoolConfig:
+    """The settings of the Ray actors that annotate a dataset.
+
+    Each of the `n` actors loads an engine from `config` on `gpus` GPUs or, if `app` is set, calls
+    that running service.
 
     Attributes:
         made_by: The model, revision and numerics that every score must report. If empty, any are
@@ -60,7 +65,7 @@ class Pool:
     patience_s: float = DEFAULT_TIMEOUT_S
     """Timeout in seconds for an unresponsive service."""
     transforms: tuple[TransformConfig, ...] = ()
-    """Transforms recorded next to the raw rewards."""
+    """Reward transforms whose results are stored next to the raw rewards."""
     columns: Columns | None = None
     adapter: str = ""
     """Name of the LoRA adapter, or "" for the base model."""
@@ -69,14 +74,14 @@ class Pool:
     plan: RewardPlan | None = None
     """The service's formula for composite rewards, if it has one."""
     scoring_version: int | None = None
-    """The version that every score must have; None accepts any."""
+    """The scoring version that every score must report, or None to accept any."""
 
     def scorer(self) -> Scorer:
         """Create the scorer of one worker in this process."""
         return scorer(self.config, self.app, self.patience_s, self.adapter)
 
 
-def annotate(source: str, pool: Pool, skip: int = 0) -> Generator[Annotated, None, None]:
+def annotate(source: str, pool: PoolConfig, skip: int = 0) -> Generator[Annotated, None, None]:
     """Yield the scored rows of `source` in order. Ray must be initialized.
 
     Args:
@@ -113,7 +118,7 @@ def annotate(source: str, pool: Pool, skip: int = 0) -> Generator[Annotated, Non
                 ray.kill(worker)
 
 
-def _submit_blocks(workers: Sequence[Any], blocks: Iterable[list[Text]]) -> Iterator[Any]:
+def _submit_blocks(workers: Sequence[Any], blocks: Iterable[list[RowText]]) -> Iterator[Any]:
     """Yield a reference to each block's result in order, with two blocks in flight per worker."""
     import ray
 
@@ -133,9 +138,9 @@ def _submit_blocks(workers: Sequence[Any], blocks: Iterable[list[Text]]) -> Iter
 
 
 class _Worker:
-    """A Ray actor of the pool."""
+    """A Ray actor that scores blocks of rows with its own engine or service client."""
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: PoolConfig) -> None:
         self._n_tokens = 0
         self._made_by = pool.made_by
         self._pool = pool
@@ -143,10 +148,10 @@ class _Worker:
         self._columns, self._fields = pool.columns, pool.fields
         self._score = pool.scorer()
 
-    def annotate(self, block: Sequence[Text]) -> list[Annotated]:
+    def annotate(self, block: Sequence[RowText]) -> list[Annotated]:
         """Score the rows of one block."""
         scored = score_rows(
-            map(_row, block),
+            map(_parse_row, block),
             self._score_and_check,
             columns=self._columns,
             fields=self._fields,
@@ -185,7 +190,7 @@ def split_into_chunks(rows: Iterator[T], size: int) -> Iterator[list[T]]:
         yield chunk
 
 
-def _row(text: Text) -> Row | BrokenRow:
+def _parse_row(text: RowText) -> Row | BrokenRow:
     number, line, reason = text
     return BrokenRow(number, line, reason) if reason else parse_text(number, line)
 

@@ -1,7 +1,7 @@
 """Best-of-n selection for supervised fine-tuning.
 
-Ties go to the earlier row, then to the earlier response. A random control applies the same rule
-to the same candidates, with random numbers in place of the rewards.
+Ties go to the earlier row, then to the earlier response. For control experiments, a selector can
+rank the same candidates by random numbers instead of by their rewards.
 
 Best-of-n per prompt is RAFT (Dong et al. 2023, arXiv 2304.06767; `local` in LMFlow's
 raft_aligner). A fraction of all responses is LMFlow's `top`, which keeps int(n * fraction). As in
@@ -28,7 +28,7 @@ class Picked:
 
 
 class Selector(Protocol):
-    """A rule that picks responses from groups, in the groups' order."""
+    """A strategy that selects responses for fine-tuning, such as `TopK`. It preserves row order."""
 
     def pick(self, groups: Iterable[ResponseGroup]) -> Iterator[Picked]: ...
 
@@ -48,7 +48,9 @@ class TopK:
 
     def __post_init__(self) -> None:
         if self.k < 1:
-            raise ConfigError(f"k must be at least 1, not {self.k}")
+            raise ConfigError(
+                f"the number of responses to select per prompt (k) must be at least 1, got {self.k}"
+            )
 
     def pick(self, groups: Iterable[ResponseGroup]) -> Iterator[Picked]:
         for group in groups:
@@ -69,7 +71,10 @@ class TopFraction:
 
     def __post_init__(self) -> None:
         if not 0 < self.fraction <= 1:
-            raise ConfigError(f"the fraction must be above 0 and at most 1, not {self.fraction}")
+            raise ConfigError(
+                "the fraction of responses to select must be above 0 and at most 1, got "
+                f"{self.fraction}"
+            )
 
     def pick(self, groups: Iterable[ResponseGroup]) -> Iterator[Picked]:
         ranked = [

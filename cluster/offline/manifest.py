@@ -15,7 +15,7 @@ from cluster.data.jsonl import atomic_writer
 from cluster.errors import ConfigError
 
 NAME = "made_from.json"
-"""The manifest, which records a run's inputs so that it is never resumed with different ones."""
+"""The file name of the manifest, which keeps a run from resuming with different inputs."""
 FORMAT_VERSION = 1
 """Version of the layout of a run folder. It increases when an earlier release could misread the
 folder. A manifest without `format_version` has version 1."""
@@ -31,13 +31,16 @@ ENGINE_FREE = tuple(
         "verify_at_start",
     )
 )
-"""Engine settings that may change on resume: those that only affect speed and memory, and the
-model's names, because every score reports the model's identity."""
+"""The engine settings that may differ when a run is resumed.
+
+Some affect only speed and memory. The others name the model, whose identity is checked separately,
+from the scores.
+"""
 _FINISHED = "finished_step"
 _INPUTS = {"prompts_digest": "prompts", "data.0": "prompts", "data.1": "evaluation prompts"}
-"""User-facing names of the inputs whose digests have these keys."""
+"""The names that error messages use for the manifest keys that hold digests of input data."""
 FILES = "local-"
-"""Prefix of a revision that is a fingerprint of local model files. See `engine.checkpoint`."""
+"""The prefix of a model revision that is a hash of local files rather than a Hub commit."""
 
 
 def claim(
@@ -46,7 +49,7 @@ def claim(
     *,
     settings: Any = None,
     free: Collection[str] = (),
-    instead: str = "give another folder",
+    instead: str = "choose another output folder",
 ) -> None:
     """Write the manifest of a run, after checking it against a stored one.
 
@@ -77,8 +80,8 @@ def claim(
         ]
         if changed:
             raise ConfigError(
-                f"{folder} holds a run with another {', '.join(changed)}; give the same again to "
-                f"resume it, or {instead}"
+                f"{folder} holds a run with another {', '.join(changed)}; restore the original "
+                f"settings and data to resume it, or {instead}"
             )
     config = {} if settings is None else asdict(settings)
     done = {_FINISHED: finished(folder)}
@@ -109,7 +112,10 @@ def is_commit(revision: str) -> bool:
 
 
 def _was_unresolved(key: str, stored: Any, now: Any) -> bool:
-    """Earlier releases stored "unknown" or a branch name where a revision now has a commit."""
+    """Return whether a revision differs only because an earlier release did not resolve it.
+
+    Such releases stored "unknown" or a branch name where the current one stores a commit hash.
+    """
     if not (key.endswith(".revision") or key in ("start", "policy.1")):
         return False
     old_parts, new_parts = str(stored).split("+"), str(now).split("+")
@@ -125,7 +131,7 @@ def finished(folder: Path) -> int:
 
 
 def finish(folder: Path, step: int) -> None:
-    """Record that the claimed run in `folder` has completed at `step`."""
+    """Record in the manifest of `folder` that its run has completed at `step`."""
     path = folder / NAME
     _write(path, json.loads(path.read_text()) | {_FINISHED: step})
 
@@ -140,14 +146,17 @@ def _find_differences(
 ) -> Iterator[tuple[str, str]]:
     """Yield each key whose value changed, with a description for the user.
 
-    With `exact`, a key that only one of two mappings has is a difference too, as it is among the
-    parameters of a transform.
+    By default, two mappings are compared only on the keys that both have. With `exact`, a missing
+    or extra key is a difference too, as is needed for the parameters of a transform.
     """
     inside = f"{key}." if key else ""
     if isinstance(now, InputDigest):
         if not now.same_as(stored):
             by_content = "its content differs"
-            by_stamps = "its path, size or time differs; release 0.1 identified inputs by those"
+            by_stamps = (
+                "its path, size or modification time differs; release 0.1 identified inputs by "
+                "those"
+            )
             yield key, f"{key} ({by_content if isinstance(stored, Mapping) else by_stamps})"
     elif is_dataclass(now) and isinstance(stored, Mapping):
         old_names = {new: old for old, new in getattr(now, "renamed", {}).items()}
@@ -159,12 +168,13 @@ def _find_differences(
                     known, getattr(now, field.name), inside + field.name, True
                 )
     elif isinstance(now, list | tuple) and isinstance(stored, list) and len(now) == len(stored):
-        named = len(now) == 2 and str(now[1]).startswith(FILES)  # a policy and its revision
-        for i in range(named, len(now)):
+        # In a (model name, revision) pair, the name may change if the revision hashes local files.
+        skip_name = len(now) == 2 and str(now[1]).startswith(FILES)
+        for i in range(skip_name, len(now)):
             yield from _find_differences(stored[i], now[i], f"{inside}{i}", exact)
     elif isinstance(now, Mapping) and isinstance(stored, Mapping) and not exact:
-        named = str(now.get("revision")).startswith(FILES)
-        for name in sorted((now.keys() & stored.keys()) - ({"model"} if named else set())):
+        skip_name = str(now.get("revision")).startswith(FILES)
+        for name in sorted((now.keys() & stored.keys()) - ({"model"} if skip_name else set())):
             yield from _find_differences(stored[name], now[name], inside + name)
     elif (before := _round_trip_json(stored)) != (
         after := _round_trip_json(now)

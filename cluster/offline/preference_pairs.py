@@ -1,4 +1,4 @@
-"""Preference pairs for DPO.
+"""Chooses a preference pair for DPO from the scored responses to a prompt.
 
 Chosen and rejected are different responses of one row, and their margin after any length penalty
 is positive. A row without such a pair is dropped with a reason. Among equal rewards, the first
@@ -56,7 +56,10 @@ class PairRule:
 
 @dataclass(frozen=True, slots=True)
 class Preference:
-    """Two responses to one prompt, with a positive `margin` in units of reward."""
+    """A chosen and a rejected response to one prompt.
+
+    `margin` is the difference of their rewards after any length penalty, and is positive.
+    """
 
     group: ResponseGroup
     chosen: Response

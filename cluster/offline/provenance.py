@@ -18,22 +18,28 @@ from cluster.errors import InvalidInput
 
 FORMAT_VERSION = 1
 MAX_NAME_BYTES = 230
-"""A longer file name leaves no space for the suffix of the record."""
+"""The longest data file name that is included in the name of its provenance record.
+
+A longer one is hashed, so that the record's name stays within the file system's limit.
+"""
 
 
 def write_provenance(path: Path | None, model: Mapping[str, str], scoring_version: int) -> None:
-    """Record what scored the file at `path`. Standard output and pipes get no record."""
+    """Write the model and scoring version of the scored file `path` to its provenance record.
+
+    Standard output and pipes get no record.
+    """
     if path is None or path == STDIO or not path.is_file():
         return
     digest = find_input(path).digest.content
     versions = {"format_version": FORMAT_VERSION, "scoring_version": scoring_version}
-    write_json(_locate(path), {**model, **versions, "digest": digest})
+    write_json(_get_record_path(path), {**model, **versions, "digest": digest})
 
 
 def read_provenance(path: Path) -> dict[str, Any]:
-    """Return the record of the file at `path`, or an empty one if none matches its content."""
+    """Return the provenance record of `path`, or {} if it has none or has changed since."""
     try:
-        record: dict[str, Any] = json.loads(_locate(path).read_text())
+        record: dict[str, Any] = json.loads(_get_record_path(path).read_text())
     except (OSError, ValueError):
         return {}
     return record if record.get("digest") == find_input(path).digest.content else {}
@@ -59,7 +65,7 @@ def require_one_scoring_version(source: str) -> None:
         )
 
 
-def _locate(path: Path) -> Path:
+def _get_record_path(path: Path) -> Path:
     path = path.resolve()
     name = path.name if len(os.fsencode(path.name)) <= MAX_NAME_BYTES else short_digest(path.name)
     return path.with_name(f".{name}.provenance.json")

@@ -1,4 +1,4 @@
-"""Comparison of stored rewards with those of another scoring version."""
+"""Checks whether stored rewards changed when they were scored again after an upgrade."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 TOLERANCE = 1e-5
-"""Machines differ by this much in float32 rounding."""
+"""Rewards this close count as equal, because float32 rounding varies between machines."""
 
 
 def is_unchanged(stored: Any, rescored: Any) -> bool:

@@ -68,7 +68,7 @@ class Progress:
         self._say(", ".join([*parts, more] if more else parts))
 
     def add(self) -> None:
-        """Count one unit. The rate is measured from the first, which excludes model loading."""
+        """Count one finished unit. Timing starts at the first call, to exclude model loading."""
         if not self._added:
             self._added, self._first = True, self._done + 1
             self._began = self._reported_at = time.monotonic()
@@ -77,7 +77,7 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A run whose folder this process has locked.
+    """An open training run: its locked output folder, its rejected rows and its trackers.
 
     Attributes:
         rejects: Collects the invalid rows of the run's data.
@@ -91,7 +91,7 @@ class Run:
 
     @contextmanager
     def log(self, settings: Mapping[str, Any], done: int) -> Iterator[StepLog]:
-        """Open the step log and the trackers, and discard logged steps after `done`."""
+        """Open the step log and the trackers. Entries after step `done` are discarded."""
         with Trackers(self.report_to if self.main else (), self.folder, settings, done) as trackers:
             log = StepLog(self.folder / "log.jsonl", trackers)
             if self.main:
@@ -116,7 +116,9 @@ def open_run(
 
 @dataclass(frozen=True, slots=True)
 class Checkpoints:
-    """One checkpoint folder per step, renamed into place once every process has written its part.
+    """The checkpoints of a run, one folder per step.
+
+    A checkpoint is written to a temporary folder and renamed once every process has saved its part.
 
     Attributes:
         keep: Number of recent checkpoints to retain, or None for all.
@@ -159,7 +161,7 @@ class Checkpoints:
 
 @dataclass(frozen=True, slots=True)
 class StepLog:
-    """The file log.jsonl, with one line per step. Each row is also sent to `trackers`."""
+    """The metrics log of a run, log.jsonl, with one row per step. Rows also go to `trackers`."""
 
     path: Path
     trackers: Trackers | None = None
@@ -176,5 +178,5 @@ class StepLog:
             self.trackers.log(row)
 
     def rows(self) -> list[dict[str, Any]]:
-        """Return all complete rows."""
+        """Return the logged rows, ignoring a last line that a killed run left incomplete."""
         return read_log(self.path)

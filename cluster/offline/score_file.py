@@ -37,7 +37,7 @@ from cluster.offline.scorers import (
 )
 from cluster.types import Conversation, ModelInfo, Score, Stored
 
-SHOWN_BAD_ROWS = 20
+MAX_LISTED_ERRORS = 20
 
 
 @dataclass(slots=True)
@@ -79,9 +79,9 @@ class ScoreReport(Stored):
 
     def lines(self) -> list[str]:
         """Return the first failures, the totals and the model as lines of text."""
-        shown = self.bad[:SHOWN_BAD_ROWS]
+        shown = self.bad[:MAX_LISTED_ERRORS]
         if len(self.bad) > len(shown):
-            shown.append(f"... and {len(self.bad) - len(shown)} more; see the errors in the output")
+            shown.append(f"... and {len(self.bad) - len(shown)} more errors; see the output rows")
         total = (
             f"{self.n_rows} rows ({self.n_bad} bad), {self.n_tokens:,} tokens in "
             f"{self.seconds:.1f} s ({self.n_tokens / max(self.seconds, 1e-9):,.0f} tokens/s)"
@@ -173,7 +173,7 @@ def score_file(
 def _load_model(
     config: EngineConfig, adapter: str, on_tokens: Callable[[int], None]
 ) -> tuple[Scorer, ScoreReport]:
-    from cluster.engine.offline import OfflineScorer  # torch takes seconds
+    from cluster.engine.offline import OfflineScorer  # importing torch takes seconds
 
     require_adapter(config, adapter)
     scorer = OfflineScorer.load(config)
@@ -188,7 +188,11 @@ def _load_model(
 def _use_service(
     service: Scorer, app: str | None, on_tokens: Callable[[int], None]
 ) -> tuple[Scorer, ScoreReport]:
-    """Return a scorer for which an outage or a model change ends the run, not a single row."""
+    """Wrap the scorer of a running service, and return it with an empty report.
+
+    The wrapper raises on an outage or a change of model, so that these abort the run instead of
+    being recorded as errors of single rows.
+    """
     made_by, scoring_version = identify_scorer(service)
     plan = None if app is None else reward_plan(app, DEFAULT_TIMEOUT_S)
     pinned = unchanging(service, made_by, app, plan, scoring_version)

@@ -9,38 +9,37 @@ from typing import Any
 
 from cluster.config import TransformConfig
 from cluster.data.fields import get_field
-from cluster.data.formats import Columns, RowQuery, ask_of, reference_columns
-from cluster.data.jsonl import (
-    BrokenRow,
-    Row,
+from cluster.data.formats import Columns, RowQuery, ask_of, find_reference_columns
+from cluster.data.jsonl import BrokenRow, Row
+from cluster.data.results import call_groups, or_error
+from cluster.data.row_reports import (
     make_report,
-    named,
+    prefix_with_field,
     with_report,
     without_report,
 )
-from cluster.data.results import call_groups, or_error
 from cluster.data.transforms import record
 from cluster.errors import InvalidInput, RewardError
 from cluster.types import Component, Score, Step
 
-_TRUNCATED = "reward_truncated"
-_UNSCORED = "reward_errors"
-_PARTS = {
+_TRUNCATED_COLUMN = "reward_truncated"
+_ERRORS_COLUMN = "reward_errors"
+_BREAKDOWN_COLUMNS = {
     "reward_objectives": "objectives",
     "reward_steps": "steps",
     "reward_components": "components",
 }
-"""The columns for the parts of a reward, and the `Score` field that fills each."""
-DETAIL_COLUMNS = (_TRUNCATED, *_PARTS)
-_TURNS = "reward_turns"
-_DETAILS_AND_ERRORS = (_TRUNCATED, _UNSCORED, _TURNS, *_PARTS)
+"""Maps each output column with a breakdown of the reward to the `Score` field that fills it."""
+DETAIL_COLUMNS = (_TRUNCATED_COLUMN, *_BREAKDOWN_COLUMNS)
+_TURNS_COLUMN = "reward_turns"
+_DETAILS_AND_ERRORS = (_TRUNCATED_COLUMN, _ERRORS_COLUMN, _TURNS_COLUMN, *_BREAKDOWN_COLUMNS)
 _REWARD_COLUMNS = ("reward", "rewards", "chosen_reward", "rejected_reward")
 _TRANSFORMED_COLUMNS = frozenset(f"transformed_{name}" for name in _REWARD_COLUMNS)
 
 
 @dataclass(frozen=True, slots=True)
 class ScoredRow:
-    """A row with its results.
+    """An input row after scoring, with its rewards or its errors.
 
     Attributes:
         number: The row's line number in the input.
@@ -58,7 +57,7 @@ class ScoredRow:
 
     @property
     def errors(self) -> tuple[RewardError, ...]:
-        """All errors of the row."""
+        """The row's error if it has no rewards, or else the errors of its unscored responses."""
         return self.unscored if self.error is None else (self.error,)
 
 
@@ -95,7 +94,7 @@ def score_rows(
         else:
             query = or_error(ask_of, row.value, columns)
             if isinstance(query, RowQuery):
-                references |= reference_columns(row.value, query)
+                references |= find_reference_columns(row.value, query)
         pending.append((row, query))
         n_conversations += len(query.conversations) if isinstance(query, RowQuery) else 0
         if n_conversations >= window or len(pending) >= window:
@@ -109,8 +108,8 @@ def _reject_reference(
 ) -> RowQuery | RewardError:
     if isinstance(query, RowQuery) and query.column in references:
         return InvalidInput(
-            f"this row has no generation, and `{query.column}` is the reference in other rows; add "
-            "the generation, or name the column to score: --columns response=NAME"
+            f"the row has no model output to score, and `{query.column}` is the reference in other "
+            "rows; add the output, or select the response column with --columns response=NAME"
         )
     return query
 
@@ -156,27 +155,27 @@ def _add_rewards(
         field, error = failed[0]
         return _add_error(row, error, field, query.keys)
     kept = _drop_earlier_results(without_report(row.value))
-    answers = query.answers([r.reward if isinstance(r, Score) else None for r in results])
+    output = query.build_output([r.reward if isinstance(r, Score) else None for r in results])
     if any(isinstance(r, Score) and r.truncated for r in results):
-        answers[_TRUNCATED] = True
-    for column, name in _PARTS.items():
+        output[_TRUNCATED_COLUMN] = True
+    for column, name in _BREAKDOWN_COLUMNS.items():
         values = [_to_json(getattr(result, name, None)) for result in results]
         if any(values):
-            answers[column] = values if len(values) > 1 else values[0]
+            output[column] = values if len(values) > 1 else values[0]
     turns = [list(r.turn_rewards) if isinstance(r, Score) else None for r in results]
     if any(turns):
-        answers[_TURNS] = turns if len(turns) > 1 or query.keys == ("rewards",) else turns[0]
+        output[_TURNS_COLUMN] = turns if len(turns) > 1 or query.keys == ("rewards",) else turns[0]
     if failed:
-        answers[_UNSCORED] = [make_report(row.number, error, field) for field, error in failed]
+        output[_ERRORS_COLUMN] = [make_report(row.number, error, field) for field, error in failed]
     if transforms:
-        answers = record(answers, transforms)
-    unscored = tuple(named(f, e) for f, e in failed)
+        output = record(output, transforms)
+    unscored = tuple(prefix_with_field(f, e) for f, e in failed)
     rewards = tuple(r.reward for r in results if isinstance(r, Score))
-    return ScoredRow(row.number, kept | answers, None, unscored, rewards)
+    return ScoredRow(row.number, kept | output, None, unscored, rewards)
 
 
 def _to_json(parts: Mapping[str, float | Component] | Sequence[Step] | None) -> Any:
-    """Convert the parts of a reward to JSON values, or to None if there are none."""
+    """Convert a score's objectives, steps or components to JSON, or to None if there are none."""
     if isinstance(parts, Mapping):
         values = parts.items()
         return {k: v.record() if isinstance(v, Component) else v for k, v in values} or None
@@ -190,7 +189,7 @@ def _add_error(
     value = {"text": row.text} if isinstance(row, BrokenRow) else row.value
     kept = _drop_earlier_results(value, stale)
     report = make_report(row.number, error, field)
-    return ScoredRow(row.number, with_report(kept, report), named(field, error))
+    return ScoredRow(row.number, with_report(kept, report), prefix_with_field(field, error))
 
 
 def _drop_earlier_results(

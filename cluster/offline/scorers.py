@@ -23,7 +23,7 @@ DEFAULT_TIMEOUT_S = 600.0
 def scorer(
     config: EngineConfig, app: str | None, patience_s: float = DEFAULT_TIMEOUT_S, adapter: str = ""
 ) -> Scorer:
-    """Create a scorer.
+    """Create a scorer that calls the running service `app`, or else loads an engine here.
 
     Args:
         config: Settings of the in-process engine, used if `app` is None.
@@ -65,7 +65,7 @@ class AppScorer:
     def __call__(
         self, conversations: Sequence[Conversation], **more: Any
     ) -> list[Score | RewardError]:
-        """Score conversations. `more` may hold `fields` and `rewards`, as in `RewardClient`.
+        """Score conversations. `more` holds options of `RewardService.score`, such as `fields`.
 
         Raises:
             NotReady: If the call is incomplete after `patience_s` seconds. That is a failure of the
@@ -77,7 +77,7 @@ class AppScorer:
         return results
 
     def has_model(self) -> bool:
-        """Return False for a service of only rules, functions and judges."""
+        """Return whether the service has a reward model, not only rules, functions and judges."""
         plan = self._service.reward_plan(self._patience_s)
         return plan is None or plan.has_model
 
@@ -100,7 +100,7 @@ class UrlScorer:
         return results
 
     def has_model(self) -> bool:
-        """Return False for a service of only rules, functions and judges."""
+        """Return whether the service has a reward model, not only rules, functions and judges."""
         return bool(self._client.model().model)
 
 
@@ -111,7 +111,7 @@ def reward_plan(app: str, patience_s: float) -> RewardPlan | None:
     return RewardService(app).reward_plan(patience_s)
 
 
-REWARD_FREE = (
+_MUTABLE_REWARD_KEYS = (
     "timeout_s",
     "processes",
     "memory_mib",
@@ -119,7 +119,7 @@ REWARD_FREE = (
     "judge.timeout_s",
     "judge.concurrency",
 )
-"""Settings of a reward that may change during a run."""
+"""The settings of a reward component that may differ when a run is resumed."""
 
 
 def plan_record(plan: RewardPlan | None) -> dict[str, Any]:
@@ -130,9 +130,11 @@ def plan_record(plan: RewardPlan | None) -> dict[str, Any]:
 
 
 def plan_free(made_from: Mapping[str, Any]) -> list[str]:
-    """Return the keys of a `plan_record` that may change on resume."""
+    """Return the manifest keys of the reward settings that may differ when a run is resumed."""
     return [
-        f"rewards.{name}.{key}" for name in made_from.get("reward_names", ()) for key in REWARD_FREE
+        f"rewards.{name}.{key}"
+        for name in made_from.get("reward_names", ())
+        for key in _MUTABLE_REWARD_KEYS
     ]
 
 
@@ -140,8 +142,8 @@ def check_plan(plan: RewardPlan | None, app: str, patience_s: float) -> None:
     """Raise ConfigError if the service's composite reward formula differs from `plan`."""
     if reward_plan(app, patience_s) != plan:
         raise ConfigError(
-            f"the service {app!r} has other rewards than when this run began; deploy those "
-            "again or use a new output"
+            f"the reward configuration of the service {app!r} has changed since this run began; "
+            "deploy the original configuration again, or use a new output"
         )
 
 
@@ -150,20 +152,22 @@ def raise_if_unavailable(results: Sequence[object], app: str, patience_s: float)
     n_late = sum(isinstance(result, DeadlineExceeded | NotReady) for result in results)
     if n_late:
         raise NotReady(
-            f"the reward service {app!r} left {n_late} of {len(results)} chats unanswered for "
-            f"{patience_s:.0f} s; progress is saved, so rerun the command once it is back"
+            f"the reward service {app!r} did not score {n_late} of {len(results)} conversations "
+            f"within {patience_s:.0f} s; rerun the command once it is back (annotation and "
+            "training resume from their saved progress)"
         )
 
 
 def check_fields(fields: Sequence[str], app: str | None) -> None:
     """Raise ConfigError if `fields` are given without a service that could read them."""
     if fields and app is None:
-        raise ConfigError("`fields` are for the rewards of a running service; name it with `--app`")
+        raise ConfigError(
+            "`fields` requires a running service with composite rewards; select one with `--app`"
+        )
 
 
-# A run's log stores the mean of each reward component as `reward/NAME`.
-
-_COMPONENT = "reward/"
+_COMPONENT_PREFIX = "reward/"
+"""A run's log stores the mean of each reward component under this prefix, as `reward/NAME`."""
 
 
 def component_means(scores: Iterable[Score | Response]) -> dict[str, float]:
@@ -177,25 +181,32 @@ def component_means(scores: Iterable[Score | Response]) -> dict[str, float]:
 
 
 def to_log(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a step's metrics to a log row."""
-    means = {f"{_COMPONENT}{name}": mean for name, mean in row["components"].items()}
+    """Convert a step's metrics to a log row, flattening `components` into `reward/NAME` keys."""
+    means = {f"{_COMPONENT_PREFIX}{name}": mean for name, mean in row["components"].items()}
     return {key: value for key, value in row.items() if key != "components"} | means
 
 
 def from_log(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a log row back to a step's metrics."""
-    means = {key.removeprefix(_COMPONENT): row[key] for key in row if key.startswith(_COMPONENT)}
-    rest = {key: value for key, value in row.items() if not key.startswith(_COMPONENT)}
+    """Convert a log row to a step's metrics, collecting `reward/NAME` keys in `components`."""
+    means = {
+        key.removeprefix(_COMPONENT_PREFIX): row[key]
+        for key in row
+        if key.startswith(_COMPONENT_PREFIX)
+    }
+    rest = {key: value for key, value in row.items() if not key.startswith(_COMPONENT_PREFIX)}
     return rest | {"components": means}
 
 
-_PROBE = ([Message(role="user", content="Hi")], "Hello!")
+_PROBE_CHAT = ([Message(role="user", content="Hi")], "Hello!")
 NO_MODEL = {"model": "", "revision": "", "numerics": "reference"}, SCORING_VERSION
 """The result of `identify_scorer` for a service without a model."""
 
 
 def identify_scorer(score: Scorer) -> tuple[dict[str, str], int]:
-    """Return the `identity` and the scoring version of a scorer, by scoring one chat.
+    """Score a short test chat to find out which model a scorer uses.
+
+    Returns:
+        The model's name, revision and numerics, and the scoring version.
 
     Raises:
         RewardError: If that chat cannot be scored.
@@ -214,14 +225,14 @@ def identify_scorer(score: Scorer) -> tuple[dict[str, str], int]:
 
 
 def _score_probe(score: Scorer) -> Score:
-    [result] = score([_PROBE])
+    [result] = score([_PROBE_CHAT])
     if isinstance(result, RewardError):
         raise result
     return result
 
 
 def identity(score: Score) -> dict[str, str]:
-    """Return what determines a score bitwise, apart from its input."""
+    """Return the model name, revision and numerics mode that produced a score."""
     return {"model": score.model, "revision": score.revision, "numerics": score.numerics}
 
 
@@ -260,7 +271,7 @@ def check_identity(
     if score.model and identity(score) != made_by:  # rule-only routes name no model
         raise ConfigError(
             f"the service now serves {identity(score)} but this run began with {dict(made_by)}; "
-            "serve that model again or use a new output"
+            "serve the original model again, or use a new output"
         )
 
 

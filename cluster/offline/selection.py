@@ -34,7 +34,18 @@ from cluster.offline.provenance import require_one_scoring_version
 
 @dataclass(slots=True)
 class SelectionReport:
-    """Counts and raw reward sums of all candidates, each row's first one, and the selected ones."""
+    """The result of `best_of_n_file`.
+
+    Attributes:
+        n_rows: Number of valid rows.
+        n_empty: Number of valid rows in which no response passed the `Candidates` filter.
+        n_all: Number of candidate responses.
+        n_kept: Number of selected responses.
+        n_broken: Number of invalid rows.
+        all_: The sum of the raw rewards of all candidates.
+        first: The sum of the raw rewards of each row's first candidate.
+        kept: The sum of the raw rewards of the selected responses.
+    """
 
     n_rows: int = 0
     n_empty: int = 0
@@ -48,7 +59,7 @@ class SelectionReport:
     def counted(
         self, groups: Iterable[ResponseGroup], allowed: Candidates
     ) -> Iterator[ResponseGroup]:
-        """Yield the groups reduced to their candidates, and count them."""
+        """Filter each group with `allowed`, count it, and yield it if any response remains."""
         for group in map(allowed.of, groups):
             self.n_rows += 1
             self.n_all += len(group.responses)
@@ -67,12 +78,12 @@ class SelectionReport:
     def lines(self) -> Iterator[str]:
         """Yield how many responses were selected and how that changed the mean reward."""
         empty = f", {self.n_empty} rows without any candidate" if self.n_empty else ""
-        yield f"kept {self.n_kept} of {self.n_all} responses of {self.n_rows} rows{empty}"
+        yield f"selected {self.n_kept} of {self.n_all} responses from {self.n_rows} rows{empty}"
         if self.n_kept:
             first = self.first / (self.n_rows - self.n_empty)
             yield (
-                f"mean reward: first of a row {first:.4f}, all {self.all_ / self.n_all:.4f}, "
-                f"kept {self.kept / self.n_kept:.4f}"
+                f"mean reward: first response {first:.4f}, all responses "
+                f"{self.all_ / self.n_all:.4f}, selected {self.kept / self.n_kept:.4f}"
             )
 
 
@@ -97,7 +108,11 @@ def best_of_n_file(
         rejects: Collects invalid rows.
         by: Name of the reward component to rank by instead of the total.
 
+    Returns:
+        The numbers of rows and responses, and the sums of their rewards.
+
     Raises:
+        ConfigError: If `out` is the input file.
         InvalidInput: If nothing is selected, or at the first invalid row if `rejects` is strict. A
             selector other than `TopK` compares across rows, so it also rejects files of different
             scoring versions.
@@ -105,16 +120,16 @@ def best_of_n_file(
     _check_not_input(source, out)
     if selector is not None and not isinstance(selector, TopK):
         require_one_scoring_version(source)
-    report, broken = SelectionReport(), rejects or Rejects(None)
-    with row_writer(out) as sink, broken:
-        rows = broken.keep_valid(read_groups(source, by))
+    report, rejects = SelectionReport(), rejects or Rejects(None)
+    with row_writer(out) as sink, rejects:
+        rows = rejects.keep_valid(read_groups(source, by))
         groups = report.counted(rows, candidates or Candidates())
         for picked in (selector or TopK()).pick(groups):
             sink.write(to_json_line(to_row(picked)))
             report.keep(picked)
-        report.n_broken = broken.n
+        report.n_broken = rejects.n
         if not report.n_kept:
-            _raise_empty(source, "response is kept", [*report.lines()], broken)
+            _raise_empty(source, "no response was selected", [*report.lines()], rejects)
     return report
 
 
@@ -123,6 +138,8 @@ class PairsReport:
     """The result of `dpo_pairs_file`.
 
     Attributes:
+        n_pairs: Number of pairs written.
+        n_broken: Number of invalid rows.
         margin: The sum of the margins of all pairs.
         dropped: Number of rows without a pair, by reason.
     """
@@ -139,7 +156,7 @@ class PairsReport:
             f", {self.dropped[why]} {why}" for why in get_args(DropReason) if self.dropped[why]
         )
         mean = f"; mean margin {self.margin / self.n_pairs:.4f}" if self.n_pairs else ""
-        return f"{self.n_pairs} pairs of {n_rows} rows{reasons}, {self.n_broken} broken{mean}"
+        return f"{self.n_pairs} pairs from {n_rows} rows{reasons}, {self.n_broken} invalid{mean}"
 
 
 def dpo_pairs_file(
@@ -158,13 +175,17 @@ def dpo_pairs_file(
         rejects: Collects invalid rows.
         by: Name of the reward component to rank by instead of the total.
 
+    Returns:
+        The number of pairs, and the number of rows without a pair by reason.
+
     Raises:
+        ConfigError: If `out` is the input file.
         InvalidInput: If there is no pair, or at the first invalid row if `rejects` is strict.
     """
     _check_not_input(source, out)
-    report, broken = PairsReport(), rejects or Rejects(None)
-    with row_writer(out) as sink, broken:
-        for group in broken.keep_valid(read_groups(source, by)):
+    report, rejects = PairsReport(), rejects or Rejects(None)
+    with row_writer(out) as sink, rejects:
+        for group in rejects.keep_valid(read_groups(source, by)):
             pair = choose_pair(group, rule or PairRule())
             if isinstance(pair, str):
                 report.dropped[pair] += 1
@@ -172,17 +193,20 @@ def dpo_pairs_file(
             sink.write(to_json_line(dpo_row(pair)))
             report.n_pairs += 1
             report.margin += pair.margin
-        report.n_broken = broken.n
+        report.n_broken = rejects.n
         if not report.n_pairs:
-            _raise_empty(source, "pair", [report.line()], broken)
+            _raise_empty(source, "no preference pair was found", [report.line()], rejects)
     return report
 
 
 def _check_not_input(source: str, out: Path) -> None:
     if out.is_file() and Path(source).is_file() and out.samefile(source):
-        raise ConfigError(f"{out} is the input, whose other responses would be lost; write another")
+        raise ConfigError(
+            f"the output {out} is the input file, whose unselected responses would be lost; choose "
+            "another output"
+        )
 
 
-def _raise_empty(source: str, what: str, counts: list[str], broken: Rejects) -> None:
-    reasons = "; ".join([*counts, *broken.lines()[:3]])
-    raise InvalidInput(f"{source}: no {what}, so nothing is written ({reasons})")
+def _raise_empty(source: str, problem: str, counts: list[str], rejects: Rejects) -> None:
+    reasons = "; ".join([*counts, *rejects.lines()[:3]])
+    raise InvalidInput(f"{source}: {problem}, so nothing was written ({reasons})")

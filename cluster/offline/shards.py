@@ -18,8 +18,8 @@ KEPT, REJECTED, FACTS = ".kept.jsonl", ".rejected.jsonl", ".facts.jsonl"
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
-    """The values that the summary needs from a row, stored so that the row is not parsed again."""
+class RowSummary:
+    """The rewards and errors of one row, stored so that the report need not parse the row."""
 
     rewards: list[float]
     errors: list[str]
@@ -42,7 +42,7 @@ class Shards:
         self._folder = folder
         self.n_done = 0
         self._claim(made_from, free)
-        while (end := self._end_of(self.n_done)) is not None:
+        while (end := self._find_shard_end(self.n_done)) is not None:
             self.n_done = end
 
     def add(self, rows: Sequence[Annotated]) -> None:
@@ -52,9 +52,11 @@ class Shards:
         lines = {
             REJECTED: [row.line for row in rows if row.rejected],
             FACTS: [
-                to_json_line(asdict(Facts(row.rewards, row.errors, row.rejected))) for row in rows
+                to_json_line(asdict(RowSummary(row.rewards, row.errors, row.rejected)))
+                for row in rows
             ],
-            KEPT: [row.line for row in rows if not row.rejected],  # Last: it commits the shard.
+            # Written last, because this file marks the shard as complete.
+            KEPT: [row.line for row in rows if not row.rejected],
         }
         for suffix, texts in lines.items():
             with atomic_writer(self._folder / (stem + suffix)) as out:
@@ -69,31 +71,31 @@ class Shards:
         """Yield the rejected lines of all shards in input order."""
         return self._lines(REJECTED)
 
-    def facts(self) -> Iterator[Facts]:
+    def summaries(self) -> Iterator[RowSummary]:
         """Yield the summary values of all rows in input order."""
         for line in self._lines(FACTS):
-            yield Facts(**json.loads(line))
+            yield RowSummary(**json.loads(line))
 
     def rows(self) -> Iterator[Annotated]:
         """Yield all stored rows in input order."""
         kept, rejected = self.kept(), self.rejected()
-        for facts in self.facts():
-            line = next(rejected if facts.rejected else kept)
-            yield Annotated(line, facts.rewards, facts.errors, facts.rejected, 0)
+        for summary in self.summaries():
+            line = next(rejected if summary.rejected else kept)
+            yield Annotated(line, summary.rewards, summary.errors, summary.rejected, 0)
 
     def remove(self) -> None:
         """Delete the folder. Call this once the output is complete."""
         shutil.rmtree(self._folder)
 
     def _claim(self, made_from: Mapping[str, Any], free: Collection[str]) -> None:
-        if self._end_of(0) is not None and not (self._folder / NAME).exists():
+        if self._find_shard_end(0) is not None and not (self._folder / NAME).exists():
             raise ConfigError(
-                f"{self._folder} holds parts but no manifest; delete the folder to start again"
+                f"{self._folder} contains shards but no manifest; delete the folder to start again"
             )
         instead = "delete the folder to start again"
         claim(self._folder, made_from, free=free, instead=instead)
 
-    def _end_of(self, start: int) -> int | None:
+    def _find_shard_end(self, start: int) -> int | None:
         """Return the end of the shard that begins at row `start`, or None if there is none."""
         paths = sorted(self._folder.glob(f"{start:012d}-*{KEPT}"))
         return int(paths[0].name[13:25]) if paths else None
@@ -102,9 +104,12 @@ class Shards:
         """Yield the lines of all shards. Raises InvalidInput if a shard has disappeared."""
         start = 0
         while start < self.n_done:
-            end = self._end_of(start)
+            end = self._find_shard_end(start)
             if end is None:
-                raise InvalidInput(f"{self._folder} has lost the part from row {start} on")
+                raise InvalidInput(
+                    f"the shard that starts at row {start} is missing from {self._folder}; rerun "
+                    "the command to score those rows again"
+                )
             with (self._folder / f"{start:012d}-{end:012d}{suffix}").open(encoding="utf-8") as part:
                 yield from part
             start = end

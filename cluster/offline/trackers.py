@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from cluster.errors import ConfigError, install_hint
 
-LONGEST_PROJECT = 128
+MAX_PROJECT_CHARS = 128
 """Maximum length of a W&B project name."""
 
 Tracker = Literal["tensorboard", "wandb"]
@@ -26,7 +26,7 @@ class Trackers:
         report_to: Names of the trackers.
         folder: The run folder.
         settings: The run's configuration, which is logged once.
-        done: Number of steps to keep from an earlier run. Its later steps are superseded.
+        done: The step at which the run resumes. TensorBoard discards entries of later steps.
 
     Raises:
         ConfigError: If a tracker's package is missing. The message names the extra to install.
@@ -67,7 +67,10 @@ def check_installed(report_to: Sequence[Tracker]) -> None:
     """Raise ConfigError, naming the extra to install, if a tracker's package is missing."""
     missing = [name for name in report_to if find_spec(name) is None]
     if missing:
-        raise ConfigError(f"report_to {', '.join(missing)} needs: {install_hint('trackers')}")
+        raise ConfigError(
+            f"report_to requires the missing package {', '.join(missing)}: "
+            f"{install_hint('trackers')}"
+        )
 
 
 def _create_tracker(name: Tracker, folder: Path, done: int) -> Any:
@@ -78,7 +81,7 @@ def _create_tracker(name: Tracker, folder: Path, done: int) -> Any:
     if name == "tensorboard":
         return TensorBoardTracker("tensorboard", folder, purge_step=done + 1)
     mode = os.environ.get("WANDB_MODE", "offline")
-    project = re.sub(r"[/\\#?%:]", "_", folder.resolve().name)[:LONGEST_PROJECT]
+    project = re.sub(r"[/\\#?%:]", "_", folder.resolve().name)[:MAX_PROJECT_CHARS]
     return WandBTracker(project, dir=str(folder), mode=mode)
 
 

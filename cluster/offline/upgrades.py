@@ -29,14 +29,20 @@ def is_legacy(manifest: Mapping[str, Any]) -> bool:
 
 
 def build_version_record(folder: Path, scoring_version: int) -> dict[str, Any]:
-    """Return the manifest entries that describe how the run in `folder` began, or begins now."""
+    """Return the manifest entries `scoring_version` and `legacy` for the run in `folder`.
+
+    A resumed run keeps the values that it began with. A new run gets `scoring_version`.
+    """
     manifest = read_manifest(folder)
     first_version = manifest.get("scoring_version", 1) if manifest else scoring_version
     return {"scoring_version": first_version, "legacy": is_legacy(manifest)}
 
 
 def report_version_change(unit: str, n_done: int, stored: int, current: int, say: Say) -> None:
-    """Report that a policy run continues under another scoring version after `n_done` units."""
+    """Tell the user if a training run resumes under another scoring version.
+
+    `unit` is what the run counts, such as "step", and `n_done` is how many are finished.
+    """
     if stored != current:
         say(
             f"Results up to {unit} {n_done} used scoring version {stored} and are kept. Later "
@@ -45,7 +51,10 @@ def report_version_change(unit: str, n_done: int, stored: int, current: int, say
 
 
 def restore_section_values(config: C, manifest: Mapping[str, Any], name: str, say: Say) -> C:
-    """Restore the values that a legacy run got for unspecified keys of a nested section.
+    """Return `config` with the nested settings that a run of an earlier release actually used.
+
+    Those releases reset the unspecified keys of a partly specified section to the defaults of the
+    section's class. The same config file now gives other values, which would prevent resuming.
 
     Args:
         config: The settings of the algorithm, such as a `RaftConfig`.
@@ -78,19 +87,26 @@ def restore_commit(config: EngineConfig, made_by: Mapping[str, Any]) -> EngineCo
 
 
 def restore_reward_ids(config: EngineConfig, say: Say) -> EngineConfig:
-    """Return the reward model's settings with the token ids that a legacy run used."""
+    """Return the reward model's settings for resuming a run of an earlier release.
+
+    Those releases deleted the chat template's BOS tokens. If that changes the token ids of this
+    model, `bos` is set to "strip", so that the run's rewards stay comparable.
+    """
     head = described_head(config)
     if config.bos != "tokenizer" or (head and head.bos == "template"):
         return config
     stripped = replace(config, bos="strip")
     if have_same_ids(ChatEncoder.load(config), ChatEncoder.load(stripped)):
         return config
-    say("The reward model keeps the token ids that this run began with (`reward.bos: strip`).")
+    say(
+        "Resuming with `reward.bos: strip`, so that the reward model keeps the token ids that "
+        "this run began with."
+    )
     return stripped
 
 
 def have_same_ids(first: ChatEncoder, second: ChatEncoder) -> bool:
-    """Return whether two encoders agree on a single-turn and a multi-turn chat."""
+    """Return whether two encoders produce the same ids for a single-turn and a multi-turn chat."""
     chat: list[Message] = [*PROBE_PROMPT, {"role": "assistant", "content": "Hello"}]
 
     def encode(encoder: ChatEncoder) -> Sequence[object]:

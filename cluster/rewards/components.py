@@ -16,16 +16,16 @@ from cluster.rewards.judge import Judge
 from cluster.rewards.plan import RewardPlan, failed_component, source_of
 from cluster.rewards.validation import check_installed as check_installed
 from cluster.rewards.validation import problems as problems
-from cluster.rewards.worker_main import Work
-from cluster.rewards.workers import Workers
+from cluster.rewards.worker_main import WorkerConfig
+from cluster.rewards.workers import WorkerPool
 from cluster.types import Component, Conversation
 
 CountTokens = Callable[[str, int, int], None]
-"""Receives the reward's name, and the prompt tokens and completion tokens of a judge's request."""
+"""A metrics callback for each judge request: (reward name, prompt tokens, completion tokens)."""
 
 
 class Question(NamedTuple):
-    """A sample to score.
+    """A request to compute some reward components for one sample.
 
     Attributes:
         conversation: The conversation, which ends with the response.
@@ -39,7 +39,11 @@ class Question(NamedTuple):
 
 
 class Components:
-    """Runs the rules, functions and judges of a plan.
+    """Computes the rule, function and judge components of a composite reward.
+
+    Args:
+        plan: The reward configuration.
+        count: Called with the token usage of each judge request.
 
     Raises:
         ConfigError: A reward cannot run in this environment.
@@ -50,10 +54,10 @@ class Components:
         plan: RewardPlan,
         count: CountTokens = lambda *_: None,
     ) -> None:
-        self._count = count
+        self._count_tokens = count
         self._sources: dict[str, str] = {}
-        self._backends: dict[str, Workers | Judge] = {}
-        for name in sorted(plan.computed):
+        self._backends: dict[str, WorkerPool | Judge] = {}
+        for name in sorted(plan.function_names):
             config = plan.rewards[name]
             self._sources[name] = source_of(config)
             self._backends[name] = self._create_backend(name, config)
@@ -61,35 +65,40 @@ class Components:
     async def answer(
         self, questions: Sequence[Question], deadline: float | None
     ) -> list[dict[str, Component]]:
-        """Return the requested components of each sample, by a `time.monotonic` deadline."""
+        """Compute the requested components of each sample. A failed one holds its error.
+
+        `deadline` is a `time.monotonic` value, or None for no deadline.
+        """
         read = Reader(vocab_size=None)
         responses = [or_error(parse_response, q.conversation, q.fields, read) for q in questions]
         rows: list[dict[str, Component]] = [{} for _ in questions]
 
-        async def fill(name: str) -> None:
+        async def compute_component(name: str) -> None:
             indices = [i for i, question in enumerate(questions) if name in question.names]
             selected = [responses[i] for i in indices]
             valid = valid_items(selected)
             results = await self._backends[name].results(valid, deadline) if valid else []
             # Most rules have few distinct values, and a shared component is pickled only once.
-            create = partial(self._component, name)
+            create = partial(self._make_component, name)
             shared = cache(create)
             for i, result in zip(indices, with_errors(selected, results), strict=True):
                 rows[i][name] = shared(result) if type(result) is float else create(result)
 
-        await asyncio.gather(*map(fill, self._sources))
+        await asyncio.gather(*map(compute_component, self._sources))
         return rows
 
-    def _component(self, name: str, result: float | RewardError) -> Component:
+    def _make_component(self, name: str, result: float | RewardError) -> Component:
         source = self._sources[name]
         if isinstance(result, RewardError):
             return failed_component(source, result)
         return Component(float(result), source, parts=getattr(result, "parts", {}))
 
-    def _create_backend(self, name: str, config: RewardConfig) -> Workers | Judge:
+    def _create_backend(self, name: str, config: RewardConfig) -> WorkerPool | Judge:
         if config.judge is not None:
-            return Judge(config.judge, partial(self._count, name))
-        work = Work(config.rule, config.call or "", config.timeout_s, config.memory_mib)
-        workers = Workers(work, config.processes)
-        workers.check()
+            return Judge(config.judge, partial(self._count_tokens, name))
+        worker_config = WorkerConfig(
+            config.rule, config.call or "", config.timeout_s, config.memory_mib
+        )
+        workers = WorkerPool(worker_config, config.processes)
+        workers.warm_up()
         return workers

@@ -1,5 +1,6 @@
-"""Reward statistics during training: spread, saturation, and correlation with length and
-repetition.
+"""Reward statistics per training step, to detect reward hacking and weak learning signals.
+
+They cover spread, saturation, and correlation with the length and repetition of responses.
 
 Each step is stored as sums over its responses. The sums of several processes can be added, so no
 response is retained.
@@ -17,20 +18,24 @@ import numpy as np
 import numpy.typing as npt
 
 LENGTH, REPETITION = "@length", "@repetition"
-"""Columns for a response's length in characters and its fraction of repeated word n-grams. These
-are not valid reward names, so they cannot collide with one."""
-KEPT_STEPS = 300
+"""The column names for a response's length in characters and its fraction of repeated n-grams.
+
+They are not valid reward names, so they cannot collide with one.
+"""
+MAX_RETAINED_STEPS = 300
 MAX_LAG_STEPS = 3
-"""A report may lag behind the latest step by this many steps without counting as a restart."""
+"""Statistics may arrive this many steps late. An older step means that training was restarted."""
 MIN_TREND_STEPS = 6
-"""The number of steps that `remarks` needs to detect a trend."""
+"""The minimum number of training steps for a warning that length explains a rise in reward."""
 
 Matrix = npt.NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True)
 class Moments:
-    """Sums over responses, for K named columns.
+    """Mergeable sums over responses, from which means, variances and correlations are computed.
+
+    Each of the K columns is a reward, or the length or repetition of the responses.
 
     Attributes:
         names: The column names.
@@ -132,7 +137,8 @@ class Moments:
         r: Matrix = np.divide(covariance, spread, out=np.zeros_like(spread), where=spread > 0)
         return r.clip(-1.0, 1.0)
 
-    def top_share(self, name: str) -> float:
+    def fraction_at_max(self, name: str) -> float:
+        """Return the fraction of responses that have the maximum value of the column `name`."""
         i = self.names.index(name)
         return float(self.n_top_K[i] / self.n_KK[i, i])
 
@@ -161,7 +167,10 @@ class RewardHealth:
 
 
 Step = tuple[str, int]
-"""A training step such as ("step", 12), or ("minute", n) since the epoch for calls without one."""
+"""The key under which reward statistics are grouped, such as ("step", 12).
+
+Calls that specify no training step use ("minute", minutes since the epoch).
+"""
 
 
 @dataclass(slots=True)
@@ -171,7 +180,7 @@ class Health:
     steps: dict[Step, Moments] = field(default_factory=dict)
 
     def tell(self, update: Mapping[Step, Moments]) -> None:
-        """Add a new report.
+        """Merge newly reported statistics, and detect a restart of training.
 
         A step well before the latest one means that the run was restarted or resumed, so the
         statistics from that step onwards are discarded first.
@@ -187,7 +196,7 @@ class Health:
         for step, moments in update.items():
             known = self.steps.get(step)
             self.steps[step] = moments if known is None else known + moments
-        for step in sorted(self.steps, key=lambda step: step[1])[:-KEPT_STEPS]:
+        for step in sorted(self.steps, key=lambda step: step[1])[:-MAX_RETAINED_STEPS]:
             del self.steps[step]
 
     def latest(self) -> dict[int, Moments]:
@@ -197,7 +206,7 @@ class Health:
 
 
 def report(moments: Moments) -> dict[str, RewardHealth]:
-    """Return the statistics of each reward."""
+    """Compute each reward's mean, spread, saturation and correlations from the sums of a step."""
     names = [name for name in moments.names if name not in (LENGTH, REPETITION) and moments.n(name)]
     rows = moments.correlations().tolist()
     stats = {}
@@ -207,7 +216,7 @@ def report(moments: Moments) -> dict[str, RewardHealth]:
             n=int(moments.n(name)),
             mean=moments.mean(name),
             std=math.sqrt(max(0.0, moments.covariance(name, name))),
-            saturated=moments.top_share(name),
+            saturated=moments.fraction_at_max(name),
             by_length=r.get(LENGTH, 0.0),
             by_repetition=r.get(REPETITION, 0.0),
             agrees={o: r[o] for o in names if o != name and moments.n(name, o)},

@@ -19,11 +19,9 @@ from dataclasses import dataclass
 from cluster.data.response import Response
 from cluster.errors import ConfigError, DeadlineExceeded, NotReady, RewardError, ScoringFailed
 from cluster.judge_config import JudgeConfig
-from cluster.rewards.judge_client import Count, JudgeClient
-from cluster.rewards.judge_prompt import Prompt, PromptRenderer, prompt_template
-from cluster.rewards.judge_verdict import Rating, VerdictParser, verdict_pattern
-
-__all__ = ["Judge", "Rating", "judge_problems", "prompt_template", "verdict_pattern"]
+from cluster.rewards.judge_client import JudgeClient, RecordUsage
+from cluster.rewards.judge_prompt import Prompt, PromptRenderer, compile_prompt_template
+from cluster.rewards.judge_verdict import VerdictParser, compile_verdict_pattern
 
 Result = float | RewardError
 
@@ -35,7 +33,7 @@ class _Request:
 
 
 class Judge:
-    """Calls one judge, from one event loop.
+    """Scores responses with one LLM judge and caches its verdicts. Use it from one event loop.
 
     Args:
         config: The judge's settings.
@@ -45,7 +43,7 @@ class Judge:
         ConfigError: The key, the prompt template or the verdict pattern is unusable.
     """
 
-    def __init__(self, config: JudgeConfig, count: Count = lambda _, __: None) -> None:
+    def __init__(self, config: JudgeConfig, count: RecordUsage = lambda _, __: None) -> None:
         self._config = config
         self._renderer, self._parser = PromptRenderer(config), VerdictParser(config)
         self._client = JudgeClient(config, self._parser.schema, count)
@@ -54,7 +52,10 @@ class Judge:
         self._last_judged: Prompt | None = None
 
     async def results(self, responses: Sequence[Response], deadline: float | None) -> list[Result]:
-        """Return a reward or an error for each response, by a `time.monotonic` deadline."""
+        """Return a reward or an error for each response.
+
+        `deadline` is a `time.monotonic` value, or None for no deadline.
+        """
         with ExitStack() as stack:
             rows: list[list[asyncio.Task[Result]] | RewardError] = []
             for response in responses:
@@ -63,15 +64,20 @@ class Judge:
                 except RewardError as error:
                     rows.append(error)
                 else:
-                    rows.append([stack.enter_context(self._share(p, response)) for p in prompts])
+                    rows.append(
+                        [stack.enter_context(self._share_request(p, response)) for p in prompts]
+                    )
             if tasks := {task for row in rows if isinstance(row, list) for task in row}:
                 timeout = None if deadline is None else max(0.0, deadline - time.monotonic())
                 await asyncio.wait(tasks, timeout=timeout)
-            return [row if isinstance(row, RewardError) else _combine(row) for row in rows]
+            return [row if isinstance(row, RewardError) else _combine_verdicts(row) for row in rows]
 
     @contextmanager
-    def _share(self, prompt: Prompt, response: Response) -> Iterator[asyncio.Task[Result]]:
-        """Join or start the request for a prompt. The last waiter to leave cancels it."""
+    def _share_request(self, prompt: Prompt, response: Response) -> Iterator[asyncio.Task[Result]]:
+        """Yield the task that judges `prompt`, shared among all calls with that prompt.
+
+        The task is cancelled when the last call that waits for it exits.
+        """
         key = hashlib.sha256(prompt.text.encode(errors="surrogatepass")).digest()
         request = self._requests.get(key)
         if request is None or request.task.done():
@@ -96,7 +102,7 @@ class Judge:
             async with self._client.acquire_slot():
                 verdict = await self._request_verdict(prompt)
                 if isinstance(verdict, ScoringFailed):
-                    return verdict.blame_sample(await self._passes_control(response))
+                    return verdict.blame_sample(await self._can_rate_control(response))
         except RewardError as error:
             return error
         self._cache[key] = verdict
@@ -105,7 +111,14 @@ class Judge:
         return verdict
 
     async def _request_verdict(self, prompt: Prompt) -> float | ScoringFailed:
-        """Return the verdict, or an error if the replies have none. Other failures are raised."""
+        """Request a verdict from the judge, up to `attempts` times.
+
+        Returns:
+            The reward, or ScoringFailed if no reply contains a verdict.
+
+        Raises:
+            RewardError: A request failed, or the score is above the configured range.
+        """
         deadline = time.monotonic() + self._config.timeout_s
         for _ in range(self._config.attempts):
             completion = await self._client.complete(prompt.text, deadline)
@@ -117,16 +130,19 @@ class Judge:
             raise NotReady(f"{self._client.name} did not complete its reply: {completion.excerpt}")
         if self._parser.exceeds_range(completion.text, prompt.quotable):
             raise ScoringFailed(
-                f"the judge's score is above its `range`: {completion.excerpt}. Make the range "
-                "match the scale that the prompt asks for"
+                f"the judge's score is above judge.range in the reply {completion.excerpt}; set "
+                "the range to the scale that the prompt specifies"
             ).blame_sample(False)
         return ScoringFailed(
-            f"no verdict in {self._config.attempts} replies of the judge; the last was "
-            f"{completion.excerpt}. Check the judge's prompt, range and token limit"
+            f"the judge returned no verdict in {self._config.attempts} attempts; its last reply "
+            f"was {completion.excerpt}. Check the judge's prompt, range and token limit"
         )
 
-    async def _passes_control(self, response: Response) -> bool:
-        """Test whether the judge can rate another response now. If so, this one is at fault."""
+    async def _can_rate_control(self, response: Response) -> bool:
+        """Return whether the judge can still rate a different response.
+
+        If it can, the missing verdict is blamed on `response` rather than on the judge.
+        """
         neutral = Response(response.messages, "I do not know.", response.fields)
         try:
             control = self._last_judged or self._renderer.render(neutral)[0]
@@ -135,10 +151,13 @@ class Judge:
             return False
 
 
-def _combine(tasks: Sequence[asyncio.Task[Result]]) -> Result:
-    """Return the single verdict, or the share won over both orders of a comparison."""
+def _combine_verdicts(tasks: Sequence[asyncio.Task[Result]]) -> Result:
+    """Return a response's reward, or an error, from its judge requests.
+
+    A pairwise judge makes two requests, one for each order, and the reward is the mean win rate.
+    """
     if not all(task.done() for task in tasks):
-        return DeadlineExceeded("the deadline passed before the judge answered")
+        return DeadlineExceeded("the deadline passed before the judge replied")
     results = [task.result() for task in tasks]
     if errors := [result for result in results if isinstance(result, RewardError)]:
         return min(errors, key=lambda error: error.sample_fault)
@@ -146,56 +165,62 @@ def _combine(tasks: Sequence[asyncio.Task[Result]]) -> Result:
     return (first + 1 - swapped[0]) / 2 if swapped else first
 
 
-def judge_problems(config: JudgeConfig) -> Iterator[str]:
+def find_judge_problems(config: JudgeConfig) -> Iterator[str]:
     """Yield a message for each invalid setting of a judge."""
     if not re.fullmatch(r"https?://[^\s/?#@]+(/[^\s#]*)?", config.url):
-        yield f"judge.url is {config.url!r}; write it like https://host:8000/v1"
+        yield f"judge.url must be a URL such as https://host:8000/v1, got {config.url!r}"
     if config.key_header and not re.fullmatch(r"[A-Za-z0-9_-]+", config.key_header):
         yield "judge.key_header must be the name of an HTTP header, such as api-key"
     if (config.options or {}).get("stream"):
         yield "judge.options.stream is not supported; remove it"
     low, high = config.range
     if low >= high:
-        yield f"judge.range is [{low:g}, {high:g}]; the smaller bound comes first"
-    yield from _label_problems(config)
-    yield from _rubric_problems(config)
-    for check in (prompt_template, verdict_pattern):
+        yield f"judge.range must be [low, high] with low < high, got [{low:g}, {high:g}]"
+    yield from _find_label_problems(config)
+    yield from _find_rubric_problems(config)
+    for check in (compile_prompt_template, compile_verdict_pattern):
         try:
             check(config)
         except ConfigError as error:
             yield error.message
 
 
-def _label_problems(config: JudgeConfig) -> Iterator[str]:
+def _find_label_problems(config: JudgeConfig) -> Iterator[str]:
     if config.labels is None:
         return
     if len({label.lower() for label in config.labels}) < max(2, len(config.labels)):
         yield "judge.labels needs at least two labels, which must differ in more than case"
     if config.prompt is None:
-        yield "judge.labels needs a judge.prompt that asks for one of the labels"
+        yield (
+            "judge.labels requires a judge.prompt that tells the judge to reply with one of the "
+            "labels"
+        )
     if config.rubric:
-        yield "judge.rubric and judge.labels exclude each other; remove one"
+        yield "judge.rubric and judge.labels are mutually exclusive; remove one"
     if config.against and not all(0 <= share <= 1 for share in config.labels.values()):
-        yield "with judge.against, judge.labels gives the first response's share, from 0 to 1"
+        yield (
+            "with judge.against, each value in judge.labels is the first response's win rate and "
+            "must be from 0 to 1"
+        )
 
 
-def _rubric_problems(config: JudgeConfig) -> Iterator[str]:
+def _find_rubric_problems(config: JudgeConfig) -> Iterator[str]:
     if config.rubric is None:
         return
     if not config.rubric:
-        yield "judge.rubric has no criterion"
+        yield "judge.rubric must have at least one criterion"
     if config.against or config.pattern:
         other = "against" if config.against else "pattern"
-        yield f"judge.rubric and judge.{other} exclude each other; remove one"
+        yield f"judge.rubric and judge.{other} are mutually exclusive; remove one"
     for name, criterion in config.rubric.items():
         low, high = criterion.range
         if low >= high:
             yield (
-                f"judge.rubric.{name}.range is [{low:g}, {high:g}]; the worst score comes first, "
-                "and it is the smaller one"
+                f"judge.rubric.{name}.range must be [worst, best] with worst < best, got [{low:g}, "
+                f"{high:g}]"
             )
         if not name.isidentifier() or name == "reason":
             yield (
-                f"judge.rubric has {name!r:.60}; a criterion's name consists of letters, digits "
-                "and underscores, cannot start with a digit, and cannot be `reason`"
+                f"invalid criterion name {name!r:.60} in judge.rubric; a name consists of letters, "
+                "digits and underscores, cannot start with a digit, and cannot be `reason`"
             )

@@ -1,7 +1,7 @@
 """The chat completions client of a judge: retries, provider errors and outage detection.
 
-The `openai` package would not replace this module: it retries an exhausted quota, and requests do
-not share a backoff or an outage. The API key appears in no error.
+The `openai` package is not used because it retries an exhausted quota, and because its requests do
+not share backoff or outage state. The API key never appears in an error.
 """
 
 from __future__ import annotations
@@ -24,23 +24,35 @@ import aiohttp
 from cluster.errors import ConfigError, NotReady, RewardError, ScoringFailed, TooLong
 from cluster.judge_config import JudgeConfig
 
-MAX_BYTES = 4 * 2**20
-"""The largest response body that is read."""
+MAX_BODY_BYTES = 4 * 2**20
+"""The most bytes that are read of a judge server's response body."""
 MAX_PAUSE_S = 60.0
 """The longest `Retry-After` that is honoured."""
 FIRST_PAUSE_S = 0.5
-"""The first backoff, which doubles up to 16 s."""
+"""The delay before the first retry of a judge request. It doubles with each retry, up to 16 s."""
 COOLDOWN_S = 5.0
 """How long new requests fail immediately after the server was found unresponsive."""
 MIN_CONTEXT_TOKENS = 256
-"""A smaller `prompt_tokens` is a placeholder, not the size of a truncated prompt."""
+"""Truncation is not inferred from a reported `prompt_tokens` below this value.
 
-_RETRIED = (408, 409, 425, 429)
-_COMPLETE = ("stop", "eos", "eos_token", "stop_sequence", "end_turn", "complete")
-_CUT_SHORT = ("length", "model_length", "max_tokens", "content_filter", "refusal", "tool_calls")
+No judge has such a small context, so the number is probably a placeholder.
+"""
+
+_RETRYABLE_STATUSES = (408, 409, 425, 429)
+_NORMAL_FINISH_REASONS = ("stop", "eos", "eos_token", "stop_sequence", "end_turn", "complete")
+_EARLY_FINISH_REASONS = (
+    "length",
+    "model_length",
+    "max_tokens",
+    "content_filter",
+    "refusal",
+    "tool_calls",
+)
 _NO_QUOTA = re.compile(r"insufficient[_ ](quota|balance|credits)|credit balance is too low", re.I)
-_FILTERED = re.compile(r'"code":\s*"(content_filter|content_policy_violation|invalid_prompt)"')
-_OVERFLOW = re.compile(
+_CONTENT_FILTERED = re.compile(
+    r'"code":\s*"(content_filter|content_policy_violation|invalid_prompt)"'
+)
+_CONTEXT_OVERFLOW = re.compile(
     r"context_length_exceeded|(maximum|model's) (context|model|prompt) length"
     r"|(prompt|input) is too long"
     r"|exceeds the (available context size|context (window|length)|maximum number of tokens)",
@@ -48,12 +60,12 @@ _OVERFLOW = re.compile(
 )
 _AT_LEAST_ONE_TOKEN = re.compile(r"\b[A-Za-z]+\b|\d{1,3}|[\u3040-\u9fff]{1,3}")
 
-Count = Callable[[int, int], None]
-"""Receives the prompt tokens and completion tokens of each reply."""
+RecordUsage = Callable[[int, int], None]
+"""A metrics callback for each reply of a judge: (prompt tokens, completion tokens)."""
 
 
 class Completion(NamedTuple):
-    """A reply of the server.
+    """The parsed reply to one chat completions request.
 
     Attributes:
         text: The generated text, or "" if generation did not end normally.
@@ -69,8 +81,10 @@ class Completion(NamedTuple):
 class JudgeClient:
     """Sends prompts to one OpenAI-compatible server, from one event loop."""
 
-    def __init__(self, config: JudgeConfig, schema: dict[str, Any] | None, count: Count) -> None:
-        self._config, self._count = config, count
+    def __init__(
+        self, config: JudgeConfig, schema: dict[str, Any] | None, count: RecordUsage
+    ) -> None:
+        self._config, self._report_tokens = config, count
         url = urlsplit(config.url)
         path = url.path.rstrip("/").removesuffix("/chat/completions")
         self._url = url._replace(path=f"{path}/chat/completions").geturl()
@@ -89,11 +103,11 @@ class JudgeClient:
         self._slots = asyncio.Semaphore(config.concurrency)
         self._paused_until = self._last_success = self._no_retries_until = -math.inf
         self._outage: tuple[float, RewardError] | None = None
-        """Requests that were queued before this time fail with this error."""
+        """The last outage as (time, error). Requests queued up to that time get the error."""
 
     @asynccontextmanager
     async def acquire_slot(self) -> AsyncIterator[None]:
-        """Wait for one of the `concurrency` slots.
+        """Wait until fewer than `judge.concurrency` requests are in flight, and hold a slot.
 
         Raises:
             RewardError: An outage was detected while the request was queued.
@@ -144,33 +158,37 @@ class JudgeClient:
             backoff = min(2 * backoff, 32 * FIRST_PAUSE_S)
 
     def _give_up(self, cause: str, deadline: float, cooldown_s: float = 0.0) -> NotReady:
-        """Build a request's error, and fail the queue if no other request succeeded meanwhile."""
+        """Return the error for a request that has run out of time or retries.
+
+        If no other request succeeded while it ran, the judge is considered down: queued requests
+        fail with the same error, and so do new ones for `cooldown_s` seconds.
+        """
         now, timeout_s = time.monotonic(), self._config.timeout_s
         error = NotReady(
-            f"{self.name} did not answer within {timeout_s:g} s; last attempt: {cause}"
+            f"{self.name} returned no completion within {timeout_s:g} s; last attempt: {cause}"
         )
         if self._last_success < deadline - timeout_s:
             self._outage = now + min(cooldown_s, timeout_s), error
-            # A large call arrives in parts, which must not each wait for another timeout.
+            # Suspend retries, or each chunk of a large call would wait for a full timeout.
             if now >= self._no_retries_until:
                 self._no_retries_until = now + timeout_s
         return error
 
     def _raise_unless_transient(self, status: int, headers: Mapping[str, str], body: str) -> None:
-        message = f"{self.name} answered {status}: {self._quote(body)}"
+        message = f"{self.name} returned HTTP {status}: {self._quote(body)}"
         rejected = ConfigError(f"{message}; check the judge's url, model, key, quota and options")
         if status in (401, 402, 404) or _NO_QUOTA.search(body):
             self._outage = time.monotonic(), rejected
             raise rejected
-        if status == 413 or (status in (400, 422, 500) and _OVERFLOW.search(body)):
+        if status == 413 or (status in (400, 422, 500) and _CONTEXT_OVERFLOW.search(body)):
             context = re.search(r"context length (?:is|of)(?: only)? (\d+)", body)
             budget = self._options.get("max_completion_tokens", self._options.get("max_tokens"))
             if context and isinstance(budget, int) and budget >= int(context[1]):
                 raise ConfigError(f"{message}; lower the token limit in the judge's options")
             raise TooLong(f"{message}; shorten the sample or increase the judge's context length")
-        if status == 400 and _FILTERED.search(body):
+        if status == 400 and _CONTENT_FILTERED.search(body):
             raise ScoringFailed(message).blame_sample()
-        if status < 500 and status not in _RETRIED:
+        if status < 500 and status not in _RETRYABLE_STATUSES:
             raise rejected
         if headers.get("x-should-retry") == "false":
             raise NotReady(message)
@@ -187,7 +205,7 @@ class JudgeClient:
             self._url, json=request, headers=self._headers, allow_redirects=False
         ) as response:
             body = bytearray()
-            while chunk := await response.content.read(MAX_BYTES - len(body)):
+            while chunk := await response.content.read(MAX_BODY_BYTES - len(body)):
                 body += chunk
             return response.status, response.headers, body.decode(errors="replace")
 
@@ -202,17 +220,17 @@ class JudgeClient:
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
             return Completion("", True, self._quote(body))
         self._record_usage(reply.get("usage"), prompt)
-        if finish not in _COMPLETE + _CUT_SHORT or choice.get("error"):
+        if finish not in _NORMAL_FINISH_REASONS + _EARLY_FINISH_REASONS or choice.get("error"):
             return Completion("", True, f"finish_reason {self._quote(finish)}")
         self._last_success, self._no_retries_until = time.monotonic(), -math.inf
         self._outage = None
         excerpt = f"{self._quote(text or body)} with finish_reason {finish!r}"
-        return Completion(text if finish in _COMPLETE else "", False, excerpt)
+        return Completion(text if finish in _NORMAL_FINISH_REASONS else "", False, excerpt)
 
     def _record_usage(self, usage: Any, prompt: str) -> None:
         try:
             prompt_tokens = int(usage["prompt_tokens"])
-            self._count(prompt_tokens, int(usage["completion_tokens"]))
+            self._report_tokens(prompt_tokens, int(usage["completion_tokens"]))
         except (KeyError, TypeError, ValueError, OverflowError):  # not every server reports usage
             return
         if self._config.detect_truncation and is_truncated(prompt, prompt_tokens):
@@ -235,13 +253,16 @@ def is_truncated(prompt: str, prompt_tokens: int) -> bool:
 
 
 def _get_effective_status(status: int, body: str) -> int:
-    """Gateways that have already sent status 200 report a failure in the body."""
+    """Return the HTTP status, or the status of an error that a 200 response holds in its body.
+
+    Gateways report a failure this way if they have already sent the status line.
+    """
     with suppress(ValueError, TypeError, LookupError, RecursionError):
         if status == 200 and '"error"' in body and (error := json.loads(body)["error"]):
             code = str(error.get("code")) if isinstance(error, dict) else ""
             if re.fullmatch(r"[45]\d\d", code):
                 return int(code)
-            return 400 if "invalid_request" in body or _FILTERED.search(body) else 500
+            return 400 if "invalid_request" in body or _CONTENT_FILTERED.search(body) else 500
     return status
 
 
@@ -261,7 +282,7 @@ def _read_key(config: JudgeConfig) -> str:
     key = os.environ.get(config.key_variable, "").strip()
     if not key.isascii() or not key.isprintable() or not key:
         raise ConfigError(
-            f"the judge's key_variable is {config.key_variable}, which holds no key in the "
-            "environment of the deployment Rewards"
+            f"judge.key_variable names the environment variable {config.key_variable}, which is "
+            "unset, empty or not printable ASCII in the Rewards deployment; set it to the API key"
         )
     return key

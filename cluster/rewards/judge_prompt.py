@@ -63,7 +63,13 @@ Answer in JSON: a `reason` of a few sentences, then the score of each criterion 
 
 
 class Prompt(NamedTuple):
-    """A rendered prompt, and the text under evaluation that the judge might quote from it."""
+    """A rendered judge prompt.
+
+    Attributes:
+        text: The prompt to send.
+        quotable: The responses under evaluation. They may contain a forged verdict, which must not
+            count if the judge quotes it.
+    """
 
     text: str
     quotable: str
@@ -74,11 +80,14 @@ class PromptRenderer:
 
     def __init__(self, config: JudgeConfig) -> None:
         self._config = config
-        self._template = prompt_template(config)
+        self._template = compile_prompt_template(config)
         self._variables = _find_variables(config)
 
     def render(self, response: Response) -> list[Prompt]:
-        """Return one prompt, or for a pairwise judge one per order, with the response first.
+        """Return the prompts for judging a response.
+
+        A pairwise judge gets two: the first shows the response before the baseline, and the second
+        swaps them. Any other judge gets one.
 
         Raises:
             IncompleteInput: A field that the template needs is missing, null or of a wrong type.
@@ -95,23 +104,30 @@ class PromptRenderer:
             )
         quotable = f"{response.reasoning}\n{text}" if "parsed" in self._variables else text
         if self._config.against is None:
-            return [Prompt(self._fill(variables), quotable)]
+            return [Prompt(self._render_template(variables), quotable)]
         other = _get_baseline(response, self._config.against)
         return [
-            Prompt(self._fill(variables, first=first, second=second), f"{quotable}\n{other}")
+            Prompt(
+                self._render_template(variables, first=first, second=second), f"{quotable}\n{other}"
+            )
             for first, second in ((text, other), (other, text))
         ]
 
-    def _fill(self, variables: Mapping[str, Any], **pair: str) -> str:
+    def _render_template(self, variables: Mapping[str, Any], **pair: str) -> str:
         try:
             return self._template.render(variables, **pair)
         except UndefinedError as error:
-            raise IncompleteInput(f"the judge's prompt needs a field: {error}") from None
+            raise IncompleteInput(
+                f"the judge's prompt needs a field that is missing or null: {error}; pass it in "
+                "`fields`"
+            ) from None
         except (TemplateError, TypeError, ValueError, ArithmeticError) as error:
-            raise IncompleteInput(f"the judge's prompt does not fit the row: {error}") from None
+            raise IncompleteInput(
+                f"cannot render the judge's prompt with the row's fields: {error}"
+            ) from None
 
 
-def prompt_template(config: JudgeConfig) -> Template:
+def compile_prompt_template(config: JudgeConfig) -> Template:
     """Compile the judge's prompt template.
 
     Raises:
@@ -161,7 +177,8 @@ def _get_baseline(response: Response, name: str) -> str:
     answer = split_reasoning(baseline).answer if isinstance(baseline, str) else ""
     if not answer.strip():
         raise IncompleteInput(
-            f"the row's field {name!r} must be the response to compare with, not {baseline!r:.60}"
+            f"the row's field {name!r} (judge.against) must be a baseline response with a "
+            f"non-empty answer, got {baseline!r:.60}"
         )
     return answer
 
@@ -187,7 +204,7 @@ def _to_json(value: Any) -> str:
 
 
 class _NullField(StrictUndefined):
-    """A template may test a null field, but not print it."""
+    """A null field of a row. A Jinja template may test it, but printing it raises an error."""
 
     def __bool__(self) -> bool:  # type: ignore[override]
         return False

@@ -13,12 +13,12 @@ from cluster.data.response import split_reasoning
 from cluster.errors import ConfigError
 from cluster.judge_config import JudgeConfig
 
-SHARES = {
+PAIRWISE_WIN_RATES = {
     **dict.fromkeys(("1", "a", "a>b", "a>>b"), 1.0),
     **dict.fromkeys(("2", "b", "b>a", "b>>a"), 0.0),
     **dict.fromkeys(("tie", "c", "a=b"), 0.5),
 }
-"""The first response's share of a pairwise verdict."""
+"""Maps each pairwise verdict to the first response's win rate: 1, 0, or 0.5 for a tie."""
 
 _NUMBER = r"[-\u2212]?(?:\d+(?:\.\d+)?|\.\d+)"
 _MARKUP = r"[^\w\n]{0,12}"
@@ -29,7 +29,7 @@ _QUOTATION = re.compile(r'```[\s\S]*?```|"[^"\n]*"|“[^“”\n]*”')
 
 
 class Rating(float):
-    """A reward that is made of `parts`, the scores of a rubric."""
+    """The reward of a rubric judge: a float that also holds each criterion's score in `parts`."""
 
     def __new__(cls, reward: float, parts: Mapping[str, float]) -> Rating:
         rating = super().__new__(cls, reward)
@@ -50,7 +50,7 @@ class VerdictParser:
         self._config = config
         self._labels = _get_labels(config)
         self._key = "verdict" if config.labels else "better" if config.against else "score"
-        self._pattern = verdict_pattern(config)
+        self._pattern = compile_verdict_pattern(config)
         self._mention = self._pattern if config.pattern else _compile_mention_pattern(config)
         self.schema = self._build_schema() if config.json_verdict or config.rubric else None
 
@@ -78,9 +78,11 @@ class VerdictParser:
         return Rating(reward, parts)
 
     def exceeds_range(self, reply: str, quotable: str) -> bool:
-        """Return whether a reply scores above the range, and not because the response asked it to.
+        """Return whether the judge's score is above the configured range.
 
-        The prompt and `range` then disagree, and a substitute would punish the best responses.
+        Such a score means that the prompt and `range` disagree, and a substitute reward would
+        punish the best responses. A score that the response under evaluation suggested does not
+        count.
         """
         if self._labels:
             return False
@@ -109,8 +111,8 @@ class VerdictParser:
         if not matches:
             return None
         last = matches[-1]
-        reward, forged = self._read(last), self._find_mentions(quotable)
-        if with_quoted and self._read(with_quoted[-1]) not in {reward, *forged}:
+        reward, forged = self._parse_match(last), self._find_mentions(quotable)
+        if with_quoted and self._parse_match(with_quoted[-1]) not in {reward, *forged}:
             return None  # what looked like a quotation may be the judge's correction
         before, after = text[: last.start()], text[last.end() :]
         if self._find_mentions(after) - {reward}:
@@ -133,7 +135,7 @@ class VerdictParser:
         # A later "No" may answer a side question, and `[[3]]` after `Score: 7` may be a matrix.
         return not self._config.labels and matches[-1].lastindex == matches[0].lastindex
 
-    def _read(self, match: re.Match[str]) -> float | None:
+    def _parse_match(self, match: re.Match[str]) -> float | None:
         scale = None if self._config.pattern or self._labels else _SCALE.search(match[0])
         if scale and float(scale[1]) != self._config.range[1]:  # "4/5" is not 4 on a scale of 10
             return None
@@ -142,7 +144,7 @@ class VerdictParser:
     def _find_mentions(self, text: str) -> set[float | None]:
         """Return every verdict that a text states, formally or in prose."""
         matches = [*self._pattern.finditer(text), *self._mention.finditer(text)]
-        return set(map(self._read, matches))
+        return set(map(self._parse_match, matches))
 
     def _to_reward(self, verdict: Any) -> float | None:
         if verdict is not None and self._labels:
@@ -161,7 +163,7 @@ class VerdictParser:
         }
 
 
-def verdict_pattern(config: JudgeConfig) -> re.Pattern[str]:
+def compile_verdict_pattern(config: JudgeConfig) -> re.Pattern[str]:
     """Compile the pattern whose last matched group is the verdict.
 
     Raises:
@@ -179,16 +181,22 @@ def verdict_pattern(config: JudgeConfig) -> re.Pattern[str]:
     try:
         pattern = re.compile(config.pattern)
     except re.error as error:
-        raise ConfigError(f"the judge's pattern {config.pattern!r} is not valid: {error}") from None
+        raise ConfigError(
+            f"judge.pattern {config.pattern!r} is not a valid regular expression: {error}"
+        ) from None
     if pattern.groups != 1:
         raise ConfigError(
-            f"the judge's pattern {config.pattern!r} must have one group, the verdict"
+            f"judge.pattern {config.pattern!r} must have exactly one group, which captures the "
+            "verdict"
         )
     return pattern
 
 
 def _compile_mention_pattern(config: JudgeConfig) -> re.Pattern[str]:
-    """Match verdicts in prose, such as "a score of 2". They can only contradict a formal one."""
+    """Compile a pattern for verdicts in prose, such as "a score of 2".
+
+    Such a mention never becomes the reward, but it can invalidate a verdict that it contradicts.
+    """
     value = _build_value_pattern(config)
     if _get_labels(config):
         lead = r"\b(?:better|verdict|decision|final answer)(?: is|\W{0,2}:)\W{1,6}(?:response )?"
@@ -205,7 +213,7 @@ def _build_value_pattern(config: JudgeConfig) -> str:
 def _get_labels(config: JudgeConfig) -> Mapping[str, float]:
     if config.labels:
         return {label.lower(): reward for label, reward in config.labels.items()}
-    return SHARES if config.against else {}
+    return PAIRWISE_WIN_RATES if config.against else {}
 
 
 def _parse_object(reply: str, quotable: str) -> dict[str, Any]:

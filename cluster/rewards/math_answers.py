@@ -19,10 +19,13 @@ from math_verify import parse, verify
 # that the worker's timeout reports an error instead.
 logging.getLogger("math_verify").setLevel(logging.ERROR)
 
-SMALL = 1e-3
+SMALL_MAGNITUDE = 1e-3
 """Below this magnitude, math-verify's six decimal places leave too few significant digits."""
 DECIMAL_TOLERANCE, EXACT_TOLERANCE = 1e-3, 1e-25
-"""Relative tolerances for small numbers: if either is a decimal, and if both are exact."""
+"""Relative tolerances for comparing small numbers.
+
+The first applies if either number is a rounded decimal, and the second if both are exact.
+"""
 
 _CJK = "\u3001-\u30ff\u3400-\u9fff\uac00-\ud7af"
 _CJK_RUN = re.compile(f"[{_CJK}]+")
@@ -36,7 +39,7 @@ _POWER_OF_TEN = re.compile(
     r"(?:\{([+-]?\d{1,3})\}|\(([+-]?\d{1,3})\)|([+-]?\d{1,3}))(?![\d^]|\.\d)"
 )
 _MAYBE_EULER = re.compile(r"(?<![\w.])([2-9]e)([+-][1-9]\d?)(?!\d)")
-"""`2e-1` is either 0.2 or twice Euler's number minus 1."""
+"""Matches ambiguous notation such as `2e-1`: either 0.2, or twice Euler's number minus 1."""
 _LATEX_COMMAND = re.compile(r"\\(?:text\w*|mathrm|mbox|begin|end)\s*\{[^{}]*\}|\\[A-Za-z]+")
 _WORD = re.compile(rf"(?<!\S)(?:[^\W\d_]{{3,}}|is|or|[Ss]o|\w+'s)[.,:!]?(?!\S)|[A-Za-z]:|[{_CJK}]")
 _DELIMITER = re.compile(r"(?<!\\)(?:\$|\\[(\[])|\\boxed|\*\*")
@@ -51,20 +54,20 @@ def is_valid_reference(reference: str) -> bool:
 
 def is_correct(answer: str, reference: str) -> bool:
     """Return whether the final result in `answer` has the value of a valid `reference`."""
-    if _matches(answer, reference):
+    if _is_equivalent(answer, reference):
         return True
     with_euler = [_MAYBE_EULER.sub(r"\1 \2", text) for text in (answer, reference)]
-    return with_euler != [answer, reference] and _matches(*with_euler)
+    return with_euler != [answer, reference] and _is_equivalent(*with_euler)
 
 
-def _matches(answer: str, reference: str) -> bool:
+def _is_equivalent(answer: str, reference: str) -> bool:
     expected = _parse_reference(reference)
-    marked = _marked_result(answer)
+    marked = _extract_marked_result(answer)
     result = _normalize(marked)
     # math-verify finds LaTeX only between delimiters.
     needs_box = (marked != answer or "\\" in result) and _is_bare_formula(result)
     if needs_box or result == _normalize(reference):
-        result = _boxed(result)
+        result = _wrap_in_box(result)
     try:
         actual = _parse(result)
         return _verify(expected, actual) and _small_values_match(expected[0], actual[0])
@@ -77,7 +80,7 @@ def _matches(answer: str, reference: str) -> bool:
 @lru_cache(maxsize=1024)
 def _parse_reference(reference: str) -> Any:
     try:
-        parsed = _parse(_boxed(_normalize(_marked_result(reference))))
+        parsed = _parse(_wrap_in_box(_normalize(_extract_marked_result(reference))))
         return parsed if _verify(parsed, parsed) else None
     except MemoryError:
         raise
@@ -85,7 +88,7 @@ def _parse_reference(reference: str) -> Any:
         return None
 
 
-def _marked_result(text: str) -> str:
+def _extract_marked_result(text: str) -> str:
     """Return the last `<answer>` element or GSM8K `####` line, or else the whole text."""
     _, tag, rest = text.rpartition("<answer>")
     # The closing tag is missing when it was the stop string of the generation.
@@ -116,15 +119,15 @@ def _normalize(text: str) -> str:
     if not text.isascii():
         text = _CJK_ANSWER.sub(" answer", _CJK_UNIT.sub("", text.translate(_TO_ASCII)))
         text = _CJK_RUN.sub(r" \g<0> ", re.sub(r"(?<=[\d)])=", " = ", text))
-    text = _POWER_OF_TEN.sub(lambda m: _decimal(f"{m[1]}e{m[2] or m[3] or m[4]}"), text)
-    return _E_NOTATION.sub(lambda m: _decimal(m[0]), text).strip()
+    text = _POWER_OF_TEN.sub(lambda m: _format_decimal(f"{m[1]}e{m[2] or m[3] or m[4]}"), text)
+    return _E_NOTATION.sub(lambda m: _format_decimal(m[0]), text).strip()
 
 
-def _decimal(number: str) -> str:
+def _format_decimal(number: str) -> str:
     return format(Decimal(number), "f")
 
 
-def _boxed(text: str) -> str:
+def _wrap_in_box(text: str) -> str:
     if "\\boxed" in text:
         return text
     return f"\\boxed{{{text if text.endswith('right.') else text.removesuffix('.')}}}"
@@ -144,25 +147,25 @@ def _small_values_match(expected: Any, actual: Any) -> bool:
     """Compare the small numbers of two otherwise equal results by their relative difference."""
     if expected == actual:
         return True
-    left, right = _real_values(expected), _real_values(actual)
+    left, right = _collect_real_values(expected), _collect_real_values(actual)
     if not left or len(left) != len(right):
         return True
     rounded = expected.has(sympy.Float) or actual.has(sympy.Float)
     tolerance = DECIMAL_TOLERANCE if rounded else EXACT_TOLERANCE
     return all(
-        abs(a) >= SMALL or abs(a - b) <= tolerance * abs(a)
+        abs(a) >= SMALL_MAGNITUDE or abs(a - b) <= tolerance * abs(a)
         for a, b in zip(sorted(left), sorted(right), strict=True)
     )
 
 
-def _real_values(result: Any) -> list[Any]:
+def _collect_real_values(result: Any) -> list[Any]:
     """Return the finite real numbers in a number, an assignment or a collection."""
     if isinstance(result, sympy.Eq):
-        return _real_values(result.rhs) if result.lhs.is_Symbol else []
+        return _collect_real_values(result.rhs) if result.lhs.is_Symbol else []
     if isinstance(result, sympy.MatrixBase):
         result = sympy.Tuple(*result)
     if isinstance(result, sympy.Tuple | sympy.Set):
-        return [value for item in result.args for value in _real_values(item)]
+        return [value for item in result.args for value in _collect_real_values(item)]
     if not isinstance(result, sympy.Expr) or not result.is_number:
         return []
     value = result.doit().evalf(30)

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from numbers import Real
+from operator import attrgetter
 from typing import Any
 
 from cluster.config import ClusterConfig, RewardConfig, RuleConfig, TotalConfig
@@ -27,30 +28,32 @@ from cluster.errors import (
     error_of,
     sample_fault_override,
 )
-from cluster.rewards.portable_pickle import Portable
+from cluster.rewards.portable_pickle import PortablePickle
 from cluster.types import Component, Score
 
-Asked = Sequence[str] | Mapping[str, float] | None
-"""The components that a call requests: names, names with weights, or None for all. An empty value
-requests only the reward of the model, or of `RewardPlan.adapter`."""
+RewardSelection = Sequence[str] | Mapping[str, float] | None
+"""The `rewards` argument of a call: component names, weights by name, or None for all.
+
+An empty value requests only the reward of the model, or of `RewardPlan.adapter`.
+"""
 
 NO_MODEL = "this service has no reward model; add a reward with `model: true` to serve one"
-ANY_OTHER = "*"
+DEFAULT_ROUTE = "*"
 """The key of the default route in `total.routes`."""
 
 
-def check_asked(asked: Any) -> Asked:
+def check_reward_selection(selection: Any) -> RewardSelection:
     """Validate and return the `rewards` argument of a call. Raises InvalidInput."""
-    if asked is None:
+    if selection is None:
         return None
-    if isinstance(asked, str) or not isinstance(asked, Sequence | Mapping):
-        raise InvalidInput("`rewards` must be a list of names, or weights by name")
-    if not all(isinstance(name, str) for name in asked):
+    if isinstance(selection, str) or not isinstance(selection, Sequence | Mapping):
+        raise InvalidInput("`rewards` must be a list of names, or a mapping of names to weights")
+    if not all(isinstance(name, str) for name in selection):
         raise InvalidInput("the names in `rewards` must be strings")
-    weights = asked.values() if isinstance(asked, Mapping) else ()
+    weights = selection.values() if isinstance(selection, Mapping) else ()
     if not all(_is_finite(weight) for weight in weights):
         raise InvalidInput("a weight in `rewards` must be a finite number")
-    return asked
+    return selection
 
 
 def _is_finite(value: Any) -> bool:
@@ -62,23 +65,33 @@ def _is_finite(value: Any) -> bool:
 
 @dataclass(frozen=True)
 class RewardPlan:
-    """The components of one service and the settings of their total."""
+    """The composite reward of one service: its components and how they add up to a total.
+
+    Attributes:
+        rewards: The settings of each component, by name.
+        total: The settings of the total, including routes. A route lists the components of the rows
+            that have a certain value in one field.
+    """
 
     rewards: Mapping[str, RewardConfig]
     total: TotalConfig
 
     @classmethod
-    def of(cls, config: ClusterConfig) -> RewardPlan | None:
+    def from_config(cls, config: ClusterConfig) -> RewardPlan | None:
         """Return the plan of a config, or None if it has no composite rewards."""
         return cls(config.rewards, config.total) if config.rewards else None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Another release would compute another id, because its settings have other fields.
-        return type(self), (Portable(self.rewards), Portable(self.total)), {"id": self.id}
+        # The id is sent along, because a release with other config fields would compute another.
+        return (
+            type(self),
+            (PortablePickle(self.rewards), PortablePickle(self.total)),
+            {"id": self.id},
+        )
 
     @cached_property
     def local_models(self) -> frozenset[str]:
-        """The rewards that this application's replicas compute: its model and its adapters."""
+        """The names of the components that this application's model or its adapters compute."""
         rewards = self.rewards.items()
         return frozenset(name for name, c in rewards if c.model or (c.adapter and not c.app))
 
@@ -89,16 +102,16 @@ class RewardPlan:
 
     @cached_property
     def id(self) -> str:
-        """A digest of the settings."""
+        """A hash of the settings, by which callers detect that the deployed plan has changed."""
         return hashlib.sha256(repr((dict(self.rewards), self.total)).encode()).hexdigest()[:16]
 
     @cached_property
-    def beside(self) -> frozenset[str]:
+    def non_base_names(self) -> frozenset[str]:
         """The names of all components except the application's base model."""
         return frozenset(name for name, config in self.rewards.items() if not config.model)
 
     @cached_property
-    def models(self) -> dict[str, tuple[str | None, str]]:
+    def extra_models(self) -> dict[str, tuple[str | None, str]]:
         """The (application, adapter) of each component that another model or an adapter computes.
 
         The application is None for this one, and the adapter is "" for a base model.
@@ -111,68 +124,81 @@ class RewardPlan:
 
     @cached_property
     def adapter(self) -> str:
-        """The adapter whose score carries the total, or "" for the base model.
+        """The adapter that produces the primary score, or "" for the base model.
+
+        The primary score is the `Score` that a call returns, with its reward replaced by the total.
+        It comes from an adapter if the base model is not a component, because that model may have
+        no reward head.
 
         An adapter is used if the base model is not a component, because it may have no reward head.
         """
-        if self.beside != self.rewards.keys():
+        if self.non_base_names != self.rewards.keys():
             return ""
-        return next((adapter for app, adapter in self.models.values() if app is None), "")
+        return next((adapter for app, adapter in self.extra_models.values() if app is None), "")
 
     @cached_property
-    def carriers(self) -> frozenset[str]:
-        """The components whose model produces the score that carries the total and its turns."""
+    def primary_names(self) -> frozenset[str]:
+        """The names of the components that come from the primary score; see `adapter`.
+
+        Only these components can provide per-turn rewards.
+        """
         if not self.adapter:
-            return frozenset(self.rewards.keys() - self.beside)
-        return frozenset(name for name, at in self.models.items() if at == (None, self.adapter))
+            return frozenset(self.rewards.keys() - self.non_base_names)
+        return frozenset(
+            name for name, at in self.extra_models.items() if at == (None, self.adapter)
+        )
 
     @cached_property
-    def computed(self) -> frozenset[str]:
-        """The components that the `Rewards` deployment computes: rules, functions and judges."""
-        return self.beside - self.models.keys()
+    def function_names(self) -> frozenset[str]:
+        """The names of the rules, functions and judges, which the `Rewards` deployment computes."""
+        return self.non_base_names - self.extra_models.keys()
 
-    def weights(self, asked: Asked) -> dict[str, float]:
+    def get_weights(self, selection: RewardSelection) -> dict[str, float]:
         """Return the weight of each requested component. Raises InvalidInput."""
-        if asked is None:
+        if selection is None:
             return {name: config.weight for name, config in self.rewards.items()}
-        for name in check_asked(asked) or ():
+        for name in check_reward_selection(selection) or ():
             if name not in self.rewards:
                 known = ", ".join(self.rewards)
-                raise InvalidInput(f"there is no reward {name!r:.60}; the service has {known}")
-        if isinstance(asked, Mapping):
-            return {name: float(weight) for name, weight in asked.items()}
-        return {name: self.rewards[name].weight for name in asked}
+                raise InvalidInput(
+                    f"the service has no reward {name!r:.60}; its rewards are {known}"
+                )
+        if isinstance(selection, Mapping):
+            return {name: float(weight) for name, weight in selection.items()}
+        return {name: self.rewards[name].weight for name in selection}
 
-    def routed(self, fields: Mapping[str, Any]) -> dict[str, float]:
-        """Return the weights of a row's route, for a call that does not select components.
+    def get_route_weights(self, fields: Mapping[str, Any]) -> dict[str, float]:
+        """Return the components and weights that `total.routes` assigns to a row.
+
+        Without routes, all components are returned.
 
         Raises:
             IncompleteInput: No route matches the row.
         """
         route, routes = self.total.route, self.total.routes
         if route is None:
-            return self.weights(None)
+            return self.get_weights(None)
         value = get_field(fields, route)
-        selected = routes.get(str(value), routes.get(ANY_OTHER)) if value is not None else None
+        selected = routes.get(str(value), routes.get(DEFAULT_ROUTE)) if value is not None else None
         if selected is None:
             known = ", ".join(routes)
             raise IncompleteInput(
-                f"the row's field {route!r} selects its route and is {value!r:.60}; "
-                f"`total.routes` has {known}"
+                f"no route matches the row, whose field {route!r} is {value!r:.60}; `total.routes` "
+                f"has {known}"
             )
-        return self.weights(selected)
+        return self.get_weights(selected)
 
-    def unrouted(self, fields: Mapping[str, Any]) -> tuple[str, ...]:
-        """Return the rewards that a row's route excludes, or () if the row has no route."""
+    def get_unrouted_names(self, fields: Mapping[str, Any]) -> tuple[str, ...]:
+        """Return the components that `total.routes` omits for a row, or () if no route applies."""
         if self.total.route is None:
             return ()
         try:
-            routed = self.routed(fields)
+            routed = self.get_route_weights(fields)
         except IncompleteInput:
             return ()
         return tuple(name for name in self.rewards if name not in routed)
 
-    def composed(
+    def compose_score(
         self, score: Score, components: Mapping[str, Component], weights: Mapping[str, float]
     ) -> Score | RewardError:
         """Return `score` with the total as its reward, or the error of a failed component.
@@ -184,25 +210,28 @@ class RewardPlan:
             component = components.get(name)
             if component is None:
                 component = (
-                    _removed_component(name) if name in self.beside else model_component(score)
+                    _make_removed_component(name)
+                    if name in self.non_base_names
+                    else model_component(score)
                 )
-            used[name] = component = self._substitute(name, component)
+            used[name] = component = self._apply_substitute(name, component)
             value = component.substitute if component.value is None else component.value
             if value is not None:
                 values[name] = value
         if len(values) < len(used):
-            return _total_error(used, [name for name in used if name not in values])
-        total = self._total(values, weights)
+            return _make_total_error(used, [name for name in used if name not in values])
+        total = self._compute_total(values, weights)
         if not math.isfinite(total):
-            return NotFinite("the total of the rewards is not finite").made_of(used)
+            error = NotFinite("the weighted total of the reward components is not finite")
+            return error.made_of(used)
         return replace(score, reward=total, components=used)
 
-    def _substitute(self, name: str, component: Component) -> Component:
+    def _apply_substitute(self, name: str, component: Component) -> Component:
         if component.value is None and component_error(component).sample_fault:
             return replace(component, substitute=self.rewards[name].if_failed)
         return component
 
-    def _total(self, values: Mapping[str, float], weights: Mapping[str, float]) -> float:
+    def _compute_total(self, values: Mapping[str, float], weights: Mapping[str, float]) -> float:
         for name, value in values.items():
             gate = self.rewards[name].gate
             if gate is not None and value < gate:
@@ -212,10 +241,21 @@ class RewardPlan:
         )
         return _clip(math.fsum(parts), self.total.clip)
 
+    # These are the names of earlier releases.
+    of = from_config
+    weights = get_weights
+    routed = get_route_weights
+    unrouted = get_unrouted_names
+    composed = compose_score
+    beside = property(attrgetter("non_base_names"))
+    models = property(attrgetter("extra_models"))
+    carriers = property(attrgetter("primary_names"))
+    computed = property(attrgetter("function_names"))
+
 
 def needs_model(config: ClusterConfig) -> bool:
     """Return whether a service with this config loads a reward model."""
-    plan = RewardPlan.of(config)
+    plan = RewardPlan.from_config(config)
     return plan is None or plan.has_model
 
 
@@ -224,22 +264,21 @@ def model_component(score: Score) -> Component:
     return Component(score.reward, f"model {score.model}@{score.revision}", revision=score.revision)
 
 
-def _removed_component(name: str) -> Component:
-    """Return a failed component for a reward that a deployment has removed."""
-    return failed_component(
-        name, RevisionChanged("the service's rewards have changed; retry the call")
-    )
+def _make_removed_component(name: str) -> Component:
+    """Return a failed component for a reward that a config update removed during the call."""
+    error = RevisionChanged("the service's reward config changed during the call; retry the call")
+    return failed_component(name, error)
 
 
 def _clip(value: float, bounds: tuple[float, float] | None) -> float:
     return value if bounds is None else min(max(value, bounds[0]), bounds[1])
 
 
-def _total_error(components: Mapping[str, Component], failed: Sequence[str]) -> RewardError:
-    """Return the error of a total.
+def _make_total_error(components: Mapping[str, Component], failed: Sequence[str]) -> RewardError:
+    """Return the error to report for a sample whose components `failed` have no value.
 
-    The total is the sample's fault only if every failure is. Among the other failures, a permanent
-    one comes first, because a retry cannot help then.
+    The error counts as the sample's fault only if every failure does. Among the other failures, a
+    permanent one takes precedence, because a retry cannot help then.
     """
     errors = {name: component_error(components[name]) for name in failed}
     name, error = min(errors.items(), key=lambda pair: (pair[1].sample_fault, pair[1].retryable))
@@ -257,17 +296,22 @@ def failed_component(source: str, error: RewardError) -> Component:
 def source_of(config: RewardConfig) -> str:
     """Return the `source` label of a rule, judge or function, such as "rule math"."""
     if config.rule is not None:
-        return f"rule {rule_of(config.rule)[0]}"
+        return f"rule {get_rule(config.rule)[0]}"
     if config.judge is not None:
         return f"judge {config.judge.model}"
     return f"call {config.call}"
 
 
-def rule_of(config: RuleConfig) -> tuple[str, Any]:
+def get_rule(config: RuleConfig) -> tuple[str, Any]:
     """Return the name and settings of the rule. Raises ConfigError unless exactly one is set."""
     candidates = [(f.name, getattr(config, f.name)) for f in fields(config)]
     given = [(name, rule) for name, rule in candidates if rule is not None]
     if len(given) != 1:
         names = ", ".join(name for name, _ in candidates)
-        raise ConfigError(f"a rule is exactly one of {names}; {len(given)} are set")
+        raise ConfigError(f"`rule` must set exactly one of {names}; {len(given)} are set")
     return given[0]
+
+
+# These are the names of earlier releases.
+Asked = RewardSelection
+check_asked = check_reward_selection

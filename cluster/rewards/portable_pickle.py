@@ -10,8 +10,8 @@ from typing import Any
 from cluster import config
 
 
-class Portable:
-    """Unpickles as `value`, with its classes looked up in `cluster.config`.
+class PortablePickle:
+    """A wrapper that unpickles as `value`, with config classes imported from `cluster.config`.
 
     That module exports the config classes in every release, wherever they are defined.
     """

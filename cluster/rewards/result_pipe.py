@@ -19,7 +19,7 @@ _LINGER_S = 0.002
 
 
 def send_result(fd: int, value: Any) -> None:
-    """Write one value."""
+    """Write `value` to the pipe `fd` as a length-prefixed pickle."""
     body = pickle.dumps(value)
     data = _HEADER.pack(len(body)) + body
     while data:
@@ -27,7 +27,7 @@ def send_result(fd: int, value: Any) -> None:
 
 
 class ResultReader:
-    """Reads the values that `send_result` wrote."""
+    """Reads a worker's results, as `send_result` wrote them, from the pipe `fd`."""
 
     def __init__(self, fd: int) -> None:
         self._fd, self._buffer = fd, bytearray()
@@ -35,7 +35,7 @@ class ResultReader:
         self._poller.register(fd, select.POLLIN)
 
     def read(self, timeout_s: float, linger: bool = False) -> Any:
-        """Return the next value.
+        """Return the next result from the worker.
 
         Args:
             timeout_s: How long to wait for data.
@@ -45,7 +45,7 @@ class ResultReader:
             TimeoutError: No data arrived in time. Reading can be resumed.
             EOFError: The worker has closed the pipe.
         """
-        while len(self._buffer) < (end := self._frame_size()):
+        while len(self._buffer) < (end := self._get_frame_size()):
             if not self._poller.poll(1000 * max(0.0, timeout_s)):
                 raise TimeoutError
             if linger:
@@ -57,7 +57,7 @@ class ResultReader:
         del self._buffer[:end]
         return pickle.loads(body)
 
-    def _frame_size(self) -> int:
+    def _get_frame_size(self) -> int:
         if len(self._buffer) < _HEADER.size:
             return _HEADER.size
         return _HEADER.size + int(_HEADER.unpack_from(self._buffer)[0])

@@ -27,7 +27,7 @@ from cluster.data.fields import get_field, to_builtin
 from cluster.data.response import Response as Response
 from cluster.data.response import split_reasoning
 from cluster.errors import ConfigError, IncompleteInput, install_hint
-from cluster.rewards.plan import rule_of
+from cluster.rewards.plan import get_rule
 from cluster.rule_config import ResponsePart
 
 Rule = Callable[[Response], float]
@@ -35,26 +35,26 @@ PACKAGES = {"math": "math_verify", "language": "py3langid"}
 """The optional package that each rule requires."""
 
 
-def not_installed(rule: str) -> str:
+def describe_missing_package(rule: str) -> str:
     """Return the error message for a rule whose package is missing."""
     package = PACKAGES[rule].replace("_", "-")
     return (
-        f"the rule `{rule}` needs {package}, which the service's environment lacks: "
+        f"the rule `{rule}` needs {package}, which is not installed in the service's environment: "
         f"{install_hint('rewards')}"
     )
 
 
 def make_rule(config: RuleConfig) -> Rule:
     """Build a rule. Raises ConfigError if it is invalid or its package is missing."""
-    name, settings = rule_of(config)
-    return _RULES[name](settings)
+    name, settings = get_rule(config)
+    return _RULE_FACTORIES[name](settings)
 
 
 def math_rule(config: MathRule) -> Rule:
     try:
         from cluster.rewards.math_answers import is_correct, is_valid_reference
     except ModuleNotFoundError:
-        raise ConfigError(not_installed("math")) from None
+        raise ConfigError(describe_missing_package("math")) from None
 
     def rule(response: Response) -> float:
         references = _get_references(response, config.reference, decode_list=True)
@@ -72,7 +72,7 @@ def math_rule(config: MathRule) -> Rule:
     return rule
 
 
-def exact_rule(config: ExactRule) -> Rule:
+def _make_exact_rule(config: ExactRule) -> Rule:
     def normalize(text: str) -> str:
         return text.strip().casefold() if config.ignore_case else text.strip()
 
@@ -93,15 +93,17 @@ def exact_rule(config: ExactRule) -> Rule:
     return rule
 
 
-def regex_rule(config: RegexRule) -> Rule:
+def _make_regex_rule(config: RegexRule) -> Rule:
     try:
         pattern = re.compile(config.pattern)
     except re.error as error:
-        raise ConfigError(f"the pattern {config.pattern!r} is not valid: {error}") from None
+        raise ConfigError(
+            f"rule.regex.pattern {config.pattern!r} is not a valid regular expression: {error}"
+        ) from None
     return lambda response: float(pattern.search(_select_part(response, config.part)) is not None)
 
 
-def json_rule(config: JsonRule) -> Rule:
+def _make_json_rule(config: JsonRule) -> Rule:
     from jsonschema import SchemaError
     from jsonschema.validators import validator_for
 
@@ -110,7 +112,7 @@ def json_rule(config: JsonRule) -> Rule:
     try:
         kind.check_schema(schema)
     except SchemaError as error:
-        raise ConfigError(f"the JSON schema is not valid: {error.message}") from None
+        raise ConfigError(f"rule.json.schema is not a valid JSON schema: {error.message}") from None
     validator = kind(schema)
 
     def rule(response: Response) -> float:
@@ -126,7 +128,7 @@ def json_rule(config: JsonRule) -> Rule:
     return rule
 
 
-def length_rule(config: LengthRule) -> Rule:
+def _make_length_rule(config: LengthRule) -> Rule:
     def rule(response: Response) -> float:
         text = _select_part(response, config.part)
         length = len(_split_words(text) if config.unit == "words" else text)
@@ -138,7 +140,7 @@ def length_rule(config: LengthRule) -> Rule:
     return rule
 
 
-def repetition_rule(config: RepetitionRule) -> Rule:
+def _make_repetition_rule(config: RepetitionRule) -> Rule:
     return lambda response: distinct_share(_select_part(response, config.part), config.words)
 
 
@@ -160,31 +162,36 @@ def distinct_share(text: str, n_words: int) -> float:
 
 
 _NO_PROSE = re.compile(r"(?s)```.*?(?:```|\Z)|`[^`\n]*`|\\[A-Za-z]+|https?://\S+")
-"""Code, LaTeX commands and URLs."""
+"""Matches the code, LaTeX commands and URLs that the `language` rule ignores."""
 _CJK = "\u3001-\u30ff\u3400-\u9fff\uac00-\ud7af\uff01-\uff5e"
 _SENTENCE = re.compile(rf"[{_CJK}]+|[^{_CJK}\n.!?]+[.!?]*")
-"""A sentence, or a run of one script within it, because models switch languages mid-sentence."""
+"""Matches a sentence, split where it changes to or from CJK, as models switch mid-sentence."""
 MIN_CONFIDENCE = 0.5
-"""A sentence counts only if its most likely language has at least this probability."""
+"""The `language` rule skips a sentence whose most likely language is less probable than this."""
 MIN_TARGET_PROBABILITY = 0.1
-"""The probability that suffices for the target language. It is low because similar languages, such
-as Galician and Portuguese, share their probability."""
+"""The `language` rule accepts a sentence if the target language is at least this probable.
+
+The threshold is low because similar languages, such as Galician and Portuguese, split the
+probability between them.
+"""
 
 
 @cache
-def _language_identifier() -> Any:
+def _load_language_identifier() -> Any:
     try:
         from py3langid.langid import MODEL_FILE, LanguageIdentifier
     except ModuleNotFoundError:
-        raise ConfigError(not_installed("language")) from None
+        raise ConfigError(describe_missing_package("language")) from None
     return LanguageIdentifier.from_model_file(MODEL_FILE, norm_probs=True)
 
 
-def language_rule(target: str) -> Rule:
-    identifier = _language_identifier()
+def _make_language_rule(target: str) -> Rule:
+    identifier = _load_language_identifier()
     if target not in identifier.labels:
         known = ", ".join(sorted(identifier.labels))
-        raise ConfigError(f"the rule `language` does not know {target!r:.20}; it knows {known}")
+        raise ConfigError(
+            f"the rule `language` does not support {target!r:.20}; supported codes: {known}"
+        )
 
     def rule(response: Response) -> float:
         n_letters = {True: 0, False: 0}
@@ -200,14 +207,14 @@ def language_rule(target: str) -> Rule:
     return rule
 
 
-_RULES: dict[str, Callable[[Any], Rule]] = {
+_RULE_FACTORIES: dict[str, Callable[[Any], Rule]] = {
     "math": math_rule,
-    "exact": exact_rule,
-    "regex": regex_rule,
-    "json": json_rule,
-    "length": length_rule,
-    "repetition": repetition_rule,
-    "language": language_rule,
+    "exact": _make_exact_rule,
+    "regex": _make_regex_rule,
+    "json": _make_json_rule,
+    "length": _make_length_rule,
+    "repetition": _make_repetition_rule,
+    "language": _make_language_rule,
 }
 
 
@@ -240,10 +247,14 @@ def _get_references(response: Response, name: str, decode_list: bool = False) ->
             value = json.loads(value)
     values = value if isinstance(value, list) else [value]
     if not values or not all(map(_is_reference, values)):
-        hint = f"; name a nested field as {name}.KEY" if isinstance(value, dict) else ""
+        hint = (
+            f"; to select a nested field, set `reference` to {name}.KEY"
+            if isinstance(value, dict)
+            else ""
+        )
         raise IncompleteInput(
-            f"the field {name!r} must be a string, a number or a list of them, and not empty; "
-            f"it is {value!r:.60}{hint}"
+            f"the field {name!r} must be a string, a number or a list of them, and not empty; got "
+            f"{value!r:.60}{hint}"
         )
     return [_format_float(item) if isinstance(item, float) else str(item) for item in values]
 
@@ -253,9 +264,12 @@ def _is_reference(value: Any) -> bool:
 
 
 def _format_float(value: float) -> str:
-    """Write a float without an exponent. A table with missing values stores 18 as 18.0."""
+    """Format a float without an exponent or a trailing ".0".
+
+    A table column with missing values stores the integer 18 as 18.0.
+    """
     return format(Decimal(repr(value)), "f").removesuffix(".0")
 
 
 def _reject_constant(constant: str) -> float:
-    raise ValueError(f"{constant} is not JSON")
+    raise ValueError(f"{constant} is not a valid JSON value")

@@ -7,9 +7,9 @@ from importlib.util import find_spec
 
 from cluster.config import ClusterConfig, RewardConfig, TotalConfig
 from cluster.errors import ConfigError
-from cluster.rewards.judge import judge_problems
-from cluster.rewards.plan import needs_model, rule_of
-from cluster.rewards.rules import PACKAGES, make_rule, not_installed
+from cluster.rewards.judge import find_judge_problems
+from cluster.rewards.plan import get_rule, needs_model
+from cluster.rewards.rules import PACKAGES, describe_missing_package, make_rule
 
 SOURCES = ("model", "app", "adapter", "rule", "call", "judge")
 """The keys of a `RewardConfig` that select the source of the reward."""
@@ -19,61 +19,64 @@ def problems(config: ClusterConfig) -> Iterator[str]:
     """Yield a message for each invalid setting in `rewards` and `total`."""
     if not config.rewards:
         if config.total != TotalConfig():
-            yield "total is set but there are no rewards; add `rewards`"
+            yield "`total` requires at least one reward; add `rewards`, or remove `total`"
         return
     for name, reward in config.rewards.items():
-        yield from (f"rewards.{name}: {problem}" for problem in _reward_problems(name, reward))
-    yield from (f"total: {problem}" for problem in _clip_problems(config.total.clip))
-    yield from _route_problems(config)
+        yield from (f"rewards.{name}: {problem}" for problem in _find_reward_problems(name, reward))
+    yield from (f"total: {problem}" for problem in _find_clip_problems(config.total.clip))
+    yield from _find_route_problems(config)
     n_models = sum(reward.model for reward in config.rewards.values())
     if n_models > 1:
-        yield f"rewards has {n_models} entries with `model: true`; an application has one model"
+        yield f"rewards has {n_models} entries with `model: true`, but at most one is allowed"
     engine = config.engine
     if not needs_model(config) and (
         engine.model != ClusterConfig().engine.model or engine.adapters
     ):
         yield (
-            "`engine` names a model, but rewards has 0 entries with `model: true` or an adapter; "
-            "add one, or remove the model from `engine` to serve without it"
+            "`engine` names a model, but no reward uses it; add a reward with `model: true` or an "
+            "`adapter`, or remove the model from `engine` to serve without it"
         )
 
 
-def _route_problems(config: ClusterConfig) -> Iterator[str]:
+def _find_route_problems(config: ClusterConfig) -> Iterator[str]:
     if (config.total.route is None) != (not config.total.routes):
         yield "total.route and total.routes require each other; set both or neither"
     for value, names in config.total.routes.items():
         if unknown := [name for name in names if name not in config.rewards]:
-            yield f"total.routes.{value} has {unknown[0]!r}, which is not in `rewards`"
+            yield f"total.routes.{value} lists {unknown[0]!r}, which is not defined in `rewards`"
         if not names:
-            yield f"total.routes.{value} has no rewards"
+            yield f"total.routes.{value} must list at least one reward"
 
 
 def check_installed(config: ClusterConfig) -> None:
     """Raise ConfigError if a rule needs a package that is not installed."""
     for name, reward in config.rewards.items():
-        rule = "" if reward.rule is None else rule_of(reward.rule)[0]
+        rule = "" if reward.rule is None else get_rule(reward.rule)[0]
         if rule in PACKAGES and find_spec(PACKAGES[rule]) is None:
-            raise ConfigError(f"rewards.{name}: {not_installed(rule)}")
+            raise ConfigError(f"rewards.{name}: {describe_missing_package(rule)}")
 
 
-def _reward_problems(name: str, config: RewardConfig) -> Iterator[str]:
+def _find_reward_problems(name: str, config: RewardConfig) -> Iterator[str]:
     if not name.isidentifier():
-        yield "a name consists of letters, digits and underscores, and cannot start with a digit"
+        yield (
+            "a reward name must consist of letters, digits and underscores, and cannot start with "
+            "a digit"
+        )
     given = [source for source in SOURCES if getattr(config, source)]
     if len(given) != 1 and given != ["app", "adapter"]:
         actual = " and ".join(given) or "none"
-        yield f"exactly one of {', '.join(SOURCES)} must be set, not {actual}"
-    yield from _clip_problems(config.clip)
+        yield f"exactly one of {', '.join(SOURCES)} must be set, got {actual}"
+    yield from _find_clip_problems(config.clip)
     if config.rule is not None:
         try:
-            if rule_of(config.rule)[0] not in PACKAGES:  # only the service needs these packages
+            if get_rule(config.rule)[0] not in PACKAGES:  # only the service needs these packages
                 make_rule(config.rule)
         except ConfigError as error:
             yield error.message
     if config.judge is not None:
-        yield from judge_problems(config.judge)
+        yield from find_judge_problems(config.judge)
     if config.call is not None and not _is_import_path(config.call):
-        yield f"call is {config.call!r}; write package.module:function"
+        yield f"`call` must have the form package.module:function, got {config.call!r}"
 
 
 def _is_import_path(call: str) -> bool:
@@ -81,8 +84,8 @@ def _is_import_path(call: str) -> bool:
     return function.isidentifier() and all(part.isidentifier() for part in module.split("."))
 
 
-def _clip_problems(bounds: Iterable[float] | None) -> Iterator[str]:
+def _find_clip_problems(bounds: Iterable[float] | None) -> Iterator[str]:
     if bounds is not None:
         low, high = bounds
         if low >= high:
-            yield f"clip is [{low:g}, {high:g}]; the lower bound comes first"
+            yield f"`clip` must be [low, high] with low < high, got [{low:g}, {high:g}]"

@@ -25,16 +25,20 @@ from cluster.errors import ConfigError, IncompleteInput, NotReady, RewardError, 
 from cluster.rewards.result_pipe import send_result
 from cluster.rewards.rules import make_rule
 
-RAISED = "it raised {}; the log of the deployment Rewards says more"  # Annotated files store it.
-OUT_OF_MEMORY = "it needs more memory than `memory_mib` allows"
+RAISED = "it raised {}; the log of the deployment Rewards says more"
+"""The error for an exception in a reward function.
+
+Annotated files store this text and a resumed run must reproduce it, so do not reword it.
+"""
+OUT_OF_MEMORY = "the rule or function exceeded its memory limit (`memory_mib`)"
 PR_SET_PDEATHSIG = 1
-UNREACHABLE = (ConnectionRefusedError, ConnectionResetError, gaierror)
+CONNECTION_ERRORS = (ConnectionRefusedError, ConnectionResetError, gaierror)
 IndexedResult = tuple[int, float | RewardError | None]
-"""An index and its result. None means that an asynchronous function timed out."""
+"""A response's index in its batch, and its reward or error, or None if an async call timed out."""
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
+class WorkerConfig:
     """The configuration of a worker: a `rule`, or else a `call` as `package.module:function`."""
 
     rule: RuleConfig | None
@@ -46,23 +50,24 @@ class Work:
 def main(connection: Connection, parent: int) -> None:
     """Serve requests until the parent closes the connection or exits.
 
-    The worker first receives a `Work`. It replies whether its results will arrive in order, or with
-    a ConfigError. It then receives lists of responses and sends an `IndexedResult` for each
-    response. Standard output and standard error are inherited from the parent.
+    The worker first receives a `WorkerConfig`. It replies with a bool that tells whether its
+    results will arrive in order, or with a ConfigError. It then receives lists of responses and
+    sends an `IndexedResult` for each response. Standard output and standard error are inherited
+    from the parent.
     """
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         return
-    work: Work = connection.recv()
+    config: WorkerConfig = connection.recv()
     send = partial(send_result, connection.fileno())
     try:
         function: Callable[[Response], Any] = (
-            _load_function(work.call) if work.rule is None else make_rule(work.rule)
+            _load_function(config.call) if config.rule is None else make_rule(config.rule)
         )
     except ConfigError as error:
         send(error)
         return
-    limit = work.memory_mib * 2**20
+    limit = config.memory_mib * 2**20
     resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     is_async = inspect.iscoroutinefunction(function)
     send(not is_async)
@@ -73,13 +78,13 @@ def main(connection: Connection, parent: int) -> None:
         except EOFError:
             return
         if is_async:
-            loop.run(_call_concurrently(function, responses, work.timeout_s, send))
+            loop.run(_call_concurrently(function, responses, config.timeout_s, send))
         else:
             for i, response in enumerate(responses):
-                send((i, _call(function, response)))
+                send((i, _call_function(function, response)))
 
 
-def _call(function: Callable[[Response], Any], response: Response) -> float | RewardError:
+def _call_function(function: Callable[[Response], Any], response: Response) -> float | RewardError:
     try:
         return _to_finite(function(response))
     except BaseException as error:
@@ -105,8 +110,10 @@ async def _call_concurrently(
     await asyncio.gather(*(call_one(i, response) for i, response in enumerate(responses)))
 
 
-def timeout_error(timeout_s: float) -> ScoringFailed:
-    return ScoringFailed(f"no result within {timeout_s:g} s (`timeout_s`)")
+def make_timeout_error(timeout_s: float) -> ScoringFailed:
+    return ScoringFailed(
+        f"the rule or function returned no result within {timeout_s:g} s (`timeout_s`)"
+    )
 
 
 def _to_reward_error(error: BaseException) -> RewardError:
@@ -118,7 +125,7 @@ def _to_reward_error(error: BaseException) -> RewardError:
     if isinstance(error, MemoryError):
         return ScoringFailed(OUT_OF_MEMORY)
     # The exception's text goes only to the log, because it may contain a key or a reference answer.
-    print(f"a reward function raised {_describe(error)}", file=sys.stderr, flush=True)
+    print(f"a reward function raised {_describe_exception(error)}", file=sys.stderr, flush=True)
     chain = (error, error.__cause__ or error.__context__)
     message = RAISED.format(" from ".join(type(one).__name__ for one in chain if one is not None))
     if _is_outage(error):
@@ -127,7 +134,7 @@ def _to_reward_error(error: BaseException) -> RewardError:
     return ScoringFailed(message).blame_sample(isinstance(error, RecursionError))
 
 
-def _describe(error: BaseException) -> str:
+def _describe_exception(error: BaseException) -> str:
     """Return the class, text and location of an exception on one line."""
     frames = traceback.extract_tb(error.__traceback__)
     where = f" ({frames[-1].filename}:{frames[-1].lineno})" if frames else ""
@@ -136,7 +143,7 @@ def _describe(error: BaseException) -> str:
 
 def _is_outage(error: BaseException | None) -> bool:
     """Return whether a connection error, possibly wrapped by a library, caused `error`."""
-    while error is not None and not isinstance(error, UNREACHABLE):
+    while error is not None and not isinstance(error, CONNECTION_ERRORS):
         error = error.__cause__ or error.__context__
     return error is not None
 
@@ -149,7 +156,9 @@ def _to_finite(value: Any) -> float:
         number = math.nan
     if not math.isfinite(number):
         what = repr(value) if isinstance(value, float) else f"a {type(value).__name__}"
-        raise ScoringFailed(f"it returned {what}, not a finite number").blame_sample(False)
+        raise ScoringFailed(
+            f"the reward function returned {what}, not a finite number"
+        ).blame_sample(False)
     return number
 
 
@@ -164,7 +173,9 @@ def _load_function(path: str) -> Callable[[Response], Any]:
             "module must be in the service's environment; check `runtime_env` and PYTHONPATH"
         ) from None
     if not callable(function):
-        raise ConfigError(f"{path!r} is a {type(function).__name__}, not a function")
+        raise ConfigError(
+            f"`call` must name a function, but {path!r} is a {type(function).__name__}"
+        )
 
     try:
         parameters = dict(inspect.signature(function).parameters)
@@ -178,10 +189,11 @@ def _load_function(path: str) -> Callable[[Response], Any]:
     if hasattr(function, "__wrapped__"):  # a decorator may supply arguments
         required.clear()
 
-    def arguments(response: Response) -> Mapping[str, Any]:
+    def build_arguments(response: Response) -> Mapping[str, Any]:
         if taken := response.fields.keys() & {"messages", "response"}:
             raise IncompleteInput(
-                f"the field name {min(taken)!r} is reserved for an argument; rename the field"
+                f"the field name {min(taken)!r} is reserved for an argument of reward functions; "
+                "rename the field"
             )
         given = {"messages": response.messages, "response": response.text, **response.fields}
         if "parsed" in parameters:
@@ -194,11 +206,11 @@ def _load_function(path: str) -> Callable[[Response], Any]:
 
     if inspect.iscoroutinefunction(function):
 
-        async def awaited(response: Response) -> Any:
-            return await function(**arguments(response))
+        async def call_async(response: Response) -> Any:
+            return await function(**build_arguments(response))
 
-        return awaited
-    return lambda response: function(**arguments(response))
+        return call_async
+    return lambda response: function(**build_arguments(response))
 
 
 if __name__ == "__main__":

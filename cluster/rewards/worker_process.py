@@ -18,14 +18,17 @@ import psutil
 from cluster.data.response import Response
 from cluster.errors import Cancelled, DeadlineExceeded, NotReady, RewardError, ScoringFailed
 from cluster.rewards.result_pipe import ResultReader
-from cluster.rewards.worker_main import OUT_OF_MEMORY, Work, timeout_error
+from cluster.rewards.worker_main import OUT_OF_MEMORY, WorkerConfig, make_timeout_error
 
 START_TIMEOUT_S = 120.0
 """The timeout for a process to start and import its rule or function."""
 GRACE_S = 1.0
-"""Added to `timeout_s`, so that the worker of an async function can report the timeout itself."""
+"""Extra seconds that the parent waits beyond a function's `timeout_s`.
+
+They let the worker of an async function report the timeout itself, without being killed.
+"""
 BULK_RESULTS = 8
-"""While more results than this are outstanding, they are read in bulk."""
+"""While more results than this are pending, the parent pauses briefly to read several at once."""
 Result = float | RewardError
 
 
@@ -43,8 +46,8 @@ class WorkerProcess:
         NotReady: The process did not start.
     """
 
-    def __init__(self, work: Work) -> None:
-        self._work, self.died, self.killed, self.was_busy = work, False, False, False
+    def __init__(self, config: WorkerConfig) -> None:
+        self._config, self.died, self.killed, self.was_busy = config, False, False, False
         self._connection, child_end = Pipe()
         self._reader = ResultReader(self._connection.fileno())
         command = [sys.executable, "-m", "cluster.rewards.worker_main"]
@@ -57,13 +60,13 @@ class WorkerProcess:
                 env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
             )
         try:
-            self._connection.send(work)
+            self._connection.send(config)
             handshake = self._receive(START_TIMEOUT_S)
         except (EOFError, OSError, TimeoutError) as error:
             self.kill()
             raise NotReady(
-                f"its process did not start ({type(error).__name__}); see the log of the "
-                "Rewards deployment"
+                "the worker process of the rule or function did not start "
+                f"({type(error).__name__}); see the log of the Rewards deployment"
             ) from None
         if isinstance(handshake, RewardError):
             self.kill()
@@ -77,17 +80,19 @@ class WorkerProcess:
         cancelled: Event,
         results: dict[int, Result],
     ) -> RewardError | None:
-        """Put each response's result into `results`. The process is killed if it cannot continue.
+        """Score `batch` in the worker, and store each result in `results` under the same key.
+
+        The process is killed if it hangs, runs out of memory or sends an unreadable result.
 
         Returns:
-            The reason why some results are missing, or None if there are none.
+            The error that left some responses without a result, or None if all have one.
 
         Raises:
             RewardError: The deadline has passed, or the call was cancelled.
         """
-        timeout_s = self._work.timeout_s + GRACE_S * (not self._work.rule)
+        timeout_s = self._config.timeout_s + GRACE_S * (not self._config.rule)
         indices, started, failure = list(batch), time.monotonic(), None
-        cpu_before = self._cpu_seconds()
+        cpu_before = self._read_cpu_seconds()
         try:
             self._connection.send(list(batch.values()))
             for remaining in range(len(indices), 0, -1):
@@ -97,7 +102,7 @@ class WorkerProcess:
                 left = timeout_s if deadline is None else deadline - time.monotonic()
                 i, result = self._receive(min(timeout_s, left), cancelled, remaining > BULK_RESULTS)
                 if result is None:
-                    failure = timeout_error(self._work.timeout_s)
+                    failure = make_timeout_error(self._config.timeout_s)
                 elif isinstance(result, ScoringFailed) and result.message == OUT_OF_MEMORY:
                     self.died = True
                     self.kill()
@@ -105,22 +110,25 @@ class WorkerProcess:
                 else:
                     results[indices[i]] = result
         except TimeoutError:
-            failure = timeout_error(self._work.timeout_s)
-            is_rule = self._work.rule is not None
-            self.was_busy = is_rule and self._cpu_seconds() - cpu_before > timeout_s / 2
+            failure = make_timeout_error(self._config.timeout_s)
+            is_rule = self._config.rule is not None
+            self.was_busy = is_rule and self._read_cpu_seconds() - cpu_before > timeout_s / 2
         except (EOFError, OSError):
             self.died = True
             with contextlib.suppress(subprocess.TimeoutExpired):  # it may only have closed the pipe
                 self._process.wait(GRACE_S)
-            failure = ScoringFailed(f"its process died with status {self._process.returncode}")
+            failure = ScoringFailed(
+                "the worker process of the rule or function died with status "
+                f"{self._process.returncode}"
+            )
         except Exception as error:  # the stream is out of sync, so later results are unreliable
-            message = f"its result cannot be read: {type(error).__name__}"
+            message = f"cannot read the result from the worker process: {type(error).__name__}"
             failure = ScoringFailed(message).blame_sample(False)
         else:
             return failure
         self.kill()
         if cancelled.is_set():
-            raise Cancelled("the call has ended")
+            raise Cancelled("the scoring call was cancelled")
         if deadline is not None and time.monotonic() >= deadline:
             raise DeadlineExceeded("the deadline passed while the sample was being scored")
         return failure
@@ -132,7 +140,7 @@ class WorkerProcess:
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
 
-    def _cpu_seconds(self) -> float:
+    def _read_cpu_seconds(self) -> float:
         try:
             return float(sum(psutil.Process(self._process.pid).cpu_times()[:2]))
         except psutil.Error:  # the process has exited, which the next read reports

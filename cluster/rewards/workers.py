@@ -1,8 +1,11 @@
-"""A pool of worker processes for one rule or function, and the attribution of their failures.
+"""A pool of worker processes for one rule or function.
 
-A response on which a worker hangs or crashes does not affect the results of other responses. Each
-thread of the pool owns one process, which starts on first use, is replaced after a kill, and ends
-with its thread.
+Each thread of the pool owns one process, which starts on first use, is replaced after a kill, and
+ends with its thread. A response on which a worker hangs or crashes does not affect the results of
+other responses.
+
+To decide whether a response caused a failure, the pool runs the function on *controls*: other
+responses that should succeed. If they fail too, the failure is an outage.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from threading import Event, local
 
 from cluster.data.response import Response
 from cluster.errors import Cancelled, DeadlineExceeded, NotReady, RewardError, ScoringFailed
-from cluster.rewards.worker_main import RAISED, Work
+from cluster.rewards.worker_main import RAISED, WorkerConfig
 from cluster.rewards.worker_process import Result, WorkerProcess
 
 MAX_BATCH = 64
@@ -25,35 +28,41 @@ MAX_BATCH = 64
 
 
 CONTROL_WINDOW = 128
-"""Number of recently scored responses from which controls are chosen."""
+"""The number of recently scored responses that are retained as possible controls.
+
+A control is scored after a failure, to tell a bad response from an outage.
+"""
 UNTESTED_CONTROLS = 3
-"""Number of other responses that are tried as controls if none has been scored yet."""
+"""Before the first success, this many other responses of the batch are tried after a failure."""
 NEUTRAL_TEXT = "0"
-"""The text of a control if there is no other response."""
+"""The response text that tests whether a function works, if no other response is available."""
 
 VALUE_ERROR = RAISED.format("ValueError")
 
 
-class Workers:
-    """The processes of one rule or function."""
+class WorkerPool:
+    """Scores responses with one rule or function, in a pool of `processes` worker processes."""
 
-    def __init__(self, work: Work, processes: int) -> None:
-        self._work, self._n = work, processes
+    def __init__(self, config: WorkerConfig, processes: int) -> None:
+        self._config, self._n_processes = config, processes
         self._threads = ThreadPoolExecutor(processes, thread_name_prefix="rewards")
         self._local = local()
         self._recent: deque[tuple[float, Response]] = deque(maxlen=CONTROL_WINDOW)
 
-    def check(self) -> None:
+    def warm_up(self) -> None:
         """Start one process. Raises ConfigError if the rule or function cannot be loaded."""
         self._threads.submit(self._get_process).result()
 
     async def results(self, responses: Sequence[Response], deadline: float | None) -> list[Result]:
-        """Return a reward or an error for each response, by a `time.monotonic` deadline."""
-        size = min(MAX_BATCH, -(-len(responses) // self._n))
+        """Return a reward or an error for each response.
+
+        `deadline` is a `time.monotonic` value, or None for no deadline.
+        """
+        size = min(MAX_BATCH, -(-len(responses) // self._n_processes))
         parts = [responses[i : i + size] for i in range(0, len(responses), size)]
         loop, cancelled = asyncio.get_running_loop(), Event()
         calls = [
-            loop.run_in_executor(self._threads, self._run, part, deadline, cancelled)
+            loop.run_in_executor(self._threads, self._score_batch, part, deadline, cancelled)
             for part in parts
         ]
         try:
@@ -64,14 +73,14 @@ class Workers:
             cancelled.set()  # cancelling the futures does not stop running threads
             raise
 
-    def _run(
+    def _score_batch(
         self, responses: Sequence[Response], deadline: float | None, cancelled: Event
     ) -> list[Result]:
         results: dict[int, Result] = {}
         try:
-            self._fill(dict(enumerate(responses)), deadline, cancelled, results)
+            self._score_with_recovery(dict(enumerate(responses)), deadline, cancelled, results)
             for i, result in results.items():
-                if _is_value_error(result) and self._text_is_cause(
+                if _is_value_error(result) and self._is_caused_by_text(
                     responses[i], deadline, cancelled
                 ):
                     results[i] = ScoringFailed(VALUE_ERROR)
@@ -79,19 +88,23 @@ class Workers:
             return [results.get(i, error) for i in range(len(responses))]
         return [results[i] for i in range(len(responses))]
 
-    def _fill(
+    def _score_with_recovery(
         self,
         responses: Mapping[int, Response],
         deadline: float | None,
         cancelled: Event,
         results: dict[int, Result],
     ) -> None:
-        """Compute `results`. Raises the error that applies to all remaining responses."""
-        alone, crashed, controlled = False, set[int](), set[int]()
+        """Score `responses` into `results`, restarting the worker after a hang or a crash.
+
+        Raises:
+            RewardError: An outage, the deadline or a cancellation affects all remaining responses.
+        """
+        alone, crashed, passed_controls = False, set[int](), set[int]()
         while missing := [i for i in responses if i not in results]:
             batch = {i: responses[i] for i in (missing[:1] if alone else missing)}
             if cancelled.is_set():
-                raise Cancelled("the call has ended")
+                raise Cancelled("the scoring call was cancelled")
             if deadline is not None and time.monotonic() >= deadline:
                 raise DeadlineExceeded("the deadline passed while the sample was queued")
             process = self._get_process()
@@ -106,42 +119,45 @@ class Workers:
                 alone = True
             elif process.died and first not in crashed:  # a leak or another process may be at fault
                 crashed.add(first)
-            elif process.was_busy or first in controlled:
+            elif process.was_busy or first in passed_controls:
                 results[first] = failure
             else:
                 others = [responses[i] for i in missing if i != first]
-                if not self._passes_controls(responses[first], others, deadline, cancelled):
+                if not self._can_score_controls(responses[first], others, deadline, cancelled):
                     raise NotReady(
-                        f"{failure.message}, and it also fails on other responses; "
-                        "check the services that the function calls"
+                        f"{failure.message}, and the function also fails on other responses; check "
+                        "the services that it calls"
                     )
                 # An outage may have ended before the controls ran, so the failure must recur.
-                controlled.add(first)
+                passed_controls.add(first)
 
-    def _text_is_cause(self, response: Response, deadline: float | None, cancelled: Event) -> bool:
-        """Return whether the row consistently fails with its own text and succeeds with another.
+    def _is_caused_by_text(
+        self, response: Response, deadline: float | None, cancelled: Event
+    ) -> bool:
+        """Return whether the response's text is the reason why the function raises ValueError.
 
-        `int(response)` raises ValueError, but so do a malformed field and a broken backend. The
-        order of the trials is irregular, so that a backend that rejects every second request
-        cannot match it.
+        `int(response)` raises ValueError, but so do a malformed field and a broken backend. The row
+        must therefore fail repeatedly with its own text and succeed repeatedly with another. The
+        order of these trials is irregular, so that a backend that rejects every second request
+        cannot produce the same pattern.
         """
         controls = self._select_controls()
         other = replace(response, text=controls[0].text if controls else NEUTRAL_TEXT)
         for trial in (response, other, other, response, *controls[1:], other, response):
-            result = self._run_alone(trial, deadline, cancelled)
+            result = self._score_alone(trial, deadline, cancelled)
             if not (_is_value_error(result) if trial is response else isinstance(result, float)):
                 return False
         return True
 
-    def _passes_controls(
+    def _can_score_controls(
         self, failed: Response, others: Sequence[Response], deadline: float | None, cancelled: Event
     ) -> bool:
         """Return whether a function that hung or crashed on `failed` can score other responses."""
 
         def succeeds(control: Response) -> bool:
-            return isinstance(self._run_alone(control, deadline, cancelled), float)
+            return isinstance(self._score_alone(control, deadline, cancelled), float)
 
-        if self._work.rule is not None:
+        if self._config.rule is not None:
             return True
         if controls := self._select_controls():
             return all(map(succeeds, controls))
@@ -149,22 +165,23 @@ class Workers:
         return any(map(succeeds, untested))
 
     def _select_controls(self) -> list[Response]:
-        """Return the latest and the best of the recently scored responses.
+        """Return the controls: the latest and the highest-rewarded of the recent successes.
 
-        During an outage, the latest is one that never reaches the backend, such as a response
-        without code. The response with the highest reward is the most likely to reach it.
+        During an outage, the latest success is a response that never reaches the function's
+        backend, such as one without code. The highest-rewarded response is the most likely to reach
+        it.
         """
         if not (recent := self._recent.copy()):  # other threads append to the original
             return []
         latest, best = recent[-1][1], max(reversed(recent), key=lambda scored: scored[0])[1]
         return [latest] if best is latest else [latest, best]
 
-    def _run_alone(
+    def _score_alone(
         self, response: Response, deadline: float | None, cancelled: Event
     ) -> Result | None:
         """Score one response, and return None if the function hangs or crashes."""
         if cancelled.is_set():
-            raise Cancelled("the call has ended")
+            raise Cancelled("the scoring call was cancelled")
         results: dict[int, Result] = {}
         self._get_process().score({0: response}, deadline, cancelled, results)
         return results.get(0)
@@ -173,7 +190,7 @@ class Workers:
         """Return this thread's process, starting it if necessary. Raises ConfigError."""
         process: WorkerProcess | None = getattr(self._local, "process", None)
         if process is None or process.killed:
-            process = self._local.process = WorkerProcess(self._work)
+            process = self._local.process = WorkerProcess(self._config)
         return process
 
 

@@ -1,4 +1,4 @@
-"""The circuit breaker of `failed`."""
+"""The circuit breaker stops `failed=` from substituting rewards when nearly all samples fail."""
 
 import pickle
 

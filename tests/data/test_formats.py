@@ -1,4 +1,4 @@
-"""Rows as data sets write them are read as their chats, or refused with the cause."""
+"""Rows in the formats of public datasets are parsed into chats, or rejected with the cause."""
 
 import json
 
@@ -14,7 +14,7 @@ def message(role, content):
     return {"role": role, "content": content}
 
 
-def chats_of(row, columns=None):
+def parse_chats(row, columns=None):
     return [Reader(None)(one) for one in ask_of(row, columns).conversations]
 
 
@@ -60,9 +60,9 @@ PAIRS = [
 
 
 @pytest.mark.parametrize("row", PAIRS, ids=", ".join)
-def test_a_pair_is_the_same_however_its_data_set_writes_it(row):
+def test_every_pair_format_gives_the_same_chats(row):
     assert ask_of(row).keys == ("chosen_reward", "rejected_reward")
-    assert chats_of(row) == [GOOD, BAD]
+    assert parse_chats(row) == [GOOD, BAD]
 
 
 CHATML = "<|im_start|>user\nhi<|im_end|>\n<|im_start|>assistant\n"
@@ -72,7 +72,7 @@ OASST = [{"role": "prompter", "text": "hi"}, {"role": "assistant", "text": "yes"
 RUNAWAY = "\n\nHuman: thanks\n\nAssistant: welcome"
 TOOLS, KWARGS = [{"type": "function", "function": {"name": "add"}}], {"enable_thinking": False}
 ODD_TURNS = [USER, message("assistant", ""), message("user", "Human: b\n\nc"), USER]
-LIKE_A_TRANSCRIPT = "system\n" + "user\n" * 200_000  # to search it from each line would take hours
+LIKE_A_TRANSCRIPT = "system\n" + "user\n" * 200_000  # a quadratic search would take hours
 RUNS_ON = [USER, message("assistant", f"yes{RUNAWAY}")]
 CALL = message("assistant", "") | {"tool_calls": TOOLS}
 SHAREGPT = {"human": "hi", "function_call": '{"name": "add"}', "observation": "3", "gpt": "yes"}
@@ -112,7 +112,7 @@ CHATS = [
     ({"messages": f"\n\n{HH}yes"}, [GOOD]),
     ({"prompt": [USER], "response": GOOD}, [GOOD]),
     ({"prompt": f"\n\n{HH}", "response": "yes"}, [GOOD]),
-    # What was generated is never read as a dialogue.
+    # A generated response is never parsed as a dialogue.
     ({"prompt": "hi", "response": RUNAWAY}, [[USER, message("assistant", RUNAWAY)]]),
     ({"prompt": "hi", "responses": ["yes", [BAD[1]]]}, [GOOD, BAD]),
     ({"prompt": "hi", "completion": [REPLY]}, [GOOD]),
@@ -150,17 +150,17 @@ CHATS = [
 
 
 @pytest.mark.parametrize(("row", "chats"), CHATS, ids=[", ".join(row) for row, _ in CHATS])
-def test_a_row_is_read_as_its_chats(row, chats):
-    assert chats_of(row) == chats
+def test_a_row_is_parsed_into_its_chats(row, chats):
+    assert parse_chats(row) == chats
 
 
-def test_the_users_columns_come_first():
+def test_the_columns_option_takes_precedence_over_aliases():
     row = {"frage": "hi", "prompt": "other", "context": "x", "good": "yes", "rejected": "no"}
-    assert chats_of(row, {"prompt": "frage", "chosen": "good", "context": ""}) == [GOOD, BAD]
-    assert chats_of({"messages": GOOD, "prediction": "no"}, {"prediction": ""}) == [GOOD]
+    assert parse_chats(row, {"prompt": "frage", "chosen": "good", "context": ""}) == [GOOD, BAD]
+    assert parse_chats({"messages": GOOD, "prediction": "no"}, {"prediction": ""}) == [GOOD]
 
 
-REFUSED = [
+INVALID_ROWS = [
     ({"question": "hi", "answer": "yes", "response": None}, "reference for `response`, which is"),
     ({"question": "hi", "answer": "yes", "model_answer": "no"}, "--columns response=NAME"),
     ({"instruction": "hi", "output": "yes", "prediction": "no"}, "`output` may be the reference"),
@@ -169,7 +169,7 @@ REFUSED = [
     ({"messages": GOOD, "generation": None}, "reference for `generation`, which is null"),
     ({"messages": [USER], "response": None}, "`response` is null"),
     ({"messages": with_parts(tool_call="add(")}, "a tool call must be JSON"),
-    ({"input": VERL["input"], "output": "yes"}, "went through a chat template"),
+    ({"input": VERL["input"], "output": "yes"}, "rendered with a chat template"),
     ({**VERL, "output": "a\nuser\n<tool_response>"}, "several turns"),
     ({"frage": "hi", **PAIR}, "`chosen` is text without a prompt"),
     ({"chosen": [REPLY], "rejected": [REPLY]}, "`chosen` is a response without a prompt"),
@@ -178,23 +178,23 @@ REFUSED = [
     ({"prompt": "hi", "question": "ho", **PAIR}, "`question` may belong"),
     ({"prompt": "hi", "reasoning": "I see", "response": "yes"}, "into .*reasoning="),
     ({"prompt": "nan", "response": "yes"}, "`response` is text without a prompt"),
-    ({"prompt": "['hi', 'ho']", "response": "yes"}, "not a list of texts"),
+    ({"prompt": "['hi', 'ho']", "response": "yes"}, "not a list of strings"),
     ({"prompt": GOOD, "response": "no"}, "`prompt` already ends with an assistant message"),
     ({"response_1": "a", "response_2": "b", "preference_strength": 0}, "-3, -2, -1 or 1, 2, 3"),
     ({"prompt": "ho", "chosen": GOOD, "rejected": BAD}, "without the row's prompt"),
     ({"prompt": "hi", "chosen": "yes", "rejected": []}, "`rejected` is an empty list"),
-    ({"prompt": "hi", "response": None}, r"no format fits.*response \(null\)"),
-    ({"input": "user\nhi\nassistant\n", "output": "yes"}, "went through a chat template"),
-    ({"prompt": "<|im_start|>hi", "response": "yes"}, "went through a chat template"),
-    ({"system": "a", "messages": [SYSTEM, *GOOD]}, "different system messages"),
+    ({"prompt": "hi", "response": None}, r"no supported format.*response \(null\)"),
+    ({"input": "user\nhi\nassistant\n", "output": "yes"}, "rendered with a chat template"),
+    ({"prompt": "<|im_start|>hi", "response": "yes"}, "rendered with a chat template"),
+    ({"system": "a", "messages": [SYSTEM, *GOOD]}, "conflicts with the row's other system message"),
     ({"messages": "so Human: hi Assistant: yes"}, "text without a prompt"),
     ({"messages": GOOD, "responses": ["no"]}, "differs from `responses`"),
     ({"messages": [SYSTEM, *GOOD], "prompt": "hi", "response": "no"}, "`messages` may belong"),
-    ({"messages": "[{'role': 'user', 'content': 'hi'"}, "saved as text cannot be read"),
-    ({}, "no format fits.*found: no field at all"),
-    ({"reply": "yes"}, "no format fits; provide `messages`.*found: reply"),
+    ({"messages": "[{'role': 'user', 'content': 'hi'"}, "cannot parse the messages"),
+    ({}, "no supported format.*has: no fields"),
+    ({"reply": "yes"}, "no supported format; provide `messages`.*has: reply"),
     ({"messages": 5}, "`messages` must be a string or a list of messages, not int"),
-    ({"messages": [1, 2]}, "`messages` must be .* not a list of other things"),
+    ({"messages": [1, 2]}, "`messages` must be .* not a list of other values"),
     ({"prompt": None, "response": {}}, "`response` must be .* not dict"),
     ({"prompt": 3, "response": "yes"}, "`prompt` must be .* not int"),
     ({"prompt": "hi", "responses": []}, "`responses` must be a list of at least one"),
@@ -204,7 +204,7 @@ REFUSED = [
 ]
 
 
-@pytest.mark.parametrize(("row", "complaint"), REFUSED)
-def test_what_is_not_surely_a_chat_is_refused_in_words(row, complaint):
-    with pytest.raises(InvalidInput, match=complaint):
+@pytest.mark.parametrize(("row", "expected_error"), INVALID_ROWS)
+def test_an_invalid_or_ambiguous_row_is_rejected_with_the_cause(row, expected_error):
+    with pytest.raises(InvalidInput, match=expected_error):
         ask_of(row)

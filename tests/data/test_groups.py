@@ -1,4 +1,4 @@
-"""Annotated rows become groups of rewarded responses; broken ones are kept apart, whole."""
+"""Annotated rows become groups of scored responses, and invalid rows go to a rejects file."""
 
 import math
 from dataclasses import replace
@@ -33,7 +33,7 @@ def test_a_row_becomes_its_prompt_and_the_responses_that_have_a_reward(tmp_path,
     assert found == [(0, 1, (YO,), 2), (2, -2.5, (YO,), 2)]
 
 
-def test_a_prompt_that_has_its_answer_is_none(tmp_path):
+def test_a_prompt_that_ends_with_a_response_is_rejected(tmp_path):
     rows = [{"prompt": "Hi"}, {"prompt": [USER, YO]}, {"question": "Hi", "answer": "Yo"}]
     first, answered, last = read_prompts(write_lines(tmp_path / "in.jsonl", rows))
     assert first.messages == last.messages == (USER,)
@@ -41,7 +41,7 @@ def test_a_prompt_that_has_its_answer_is_none(tmp_path):
 
 
 FAILED = {"line": 1, "item": None, "code": "too_long", "message": "too long"}
-BROKEN = [
+INVALID_ROWS = [
     ({"responses": ["a"], "rewards": [1]}, None, "`prompt` is missing"),
     ({"prompt": "Hi", "responses": ["a"]}, None, "`rewards` is missing"),
     ({"prompt": "Hi", "responses": ["a"], "error": FAILED}, None, "failed: too long"),
@@ -56,14 +56,14 @@ BROKEN = [
 ]
 
 
-@pytest.mark.parametrize(("row", "item", "cause"), BROKEN)
-def test_a_broken_row_is_rejected_naming_the_response_and_the_cause(tmp_path, row, item, cause):
+@pytest.mark.parametrize(("row", "item", "cause"), INVALID_ROWS)
+def test_an_invalid_row_is_rejected_naming_the_response_and_the_cause(tmp_path, row, item, cause):
     [reject] = read_groups(write_lines(tmp_path / "in", [row]))
     assert (type(reject.error), reject.error.item) == (InvalidInput, item)
     assert cause in reject.error.message
 
 
-def test_broken_rows_are_kept_whole_in_the_file_of_the_last_run_that_ended(tmp_path):
+def test_the_rejects_file_has_the_invalid_rows_of_the_last_completed_run(tmp_path):
     def select(*rows):
         source, rejects = write_lines(tmp_path / "in", rows), Rejects(kept)
         best_of_n_file(str(source), tmp_path / "out", rejects=rejects)
@@ -71,8 +71,8 @@ def test_broken_rows_are_kept_whole_in_the_file_of_the_last_run_that_ended(tmp_p
 
     kept, good, bad = tmp_path / "rejects", annotated([1]), annotated([1, math.inf]) | {"id": "x"}
     assert (select(good), kept.exists()) == ([], False)
-    told = select(good, "", bad, *["{oops"] * 25)
-    assert told[20:] == ["... and 6 more", f"broken rows are in {kept}"]
+    summary = select(good, "", bad, *["{oops"] * 25)
+    assert summary[20:] == ["... and 6 more invalid rows", f"invalid rows were written to {kept}"]
     with pytest.raises(InvalidInput):
         select("{oops")
     first, second, *_ = read_lines(kept)
@@ -81,22 +81,22 @@ def test_broken_rows_are_kept_whole_in_the_file_of_the_last_run_that_ended(tmp_p
     assert (select(good), kept.read_text()) == ([], "")
 
 
-def test_the_rewards_of_a_row_are_those_just_scored_whatever_its_columns_hold(tmp_path):
+def test_a_scored_row_reports_its_new_rewards_not_its_old_columns(tmp_path):
     pair = {"prompt": "Hi", "chosen": "a", "rejected": "b", "rewards": [9.0] * 3}
     source = write_lines(tmp_path / "in", [pair, annotated([9.0]) | {"chosen_reward": 9.0}])
     found = score_rows(read_rows(source), lambda chats: [made_score(1.0)] * len(chats))
     assert [row.rewards for row in found] == [(1.0, 1.0), (1.0,)]
 
 
-def test_rows_keep_a_services_rewards_by_name_and_responses_are_chosen_by_any(tmp_path):
+def test_rows_store_reward_components_and_selection_can_rank_by_one(tmp_path):
     def result(total, correct):
         return replace(made_score(total), components={"correct": Component(correct, "rule")})
 
     error = ScoringFailed("hung")
     error.made_of({"correct": failed_component("rule", error)})
     service = Mock(return_value=[result(1.0, 1.0), result(4.0, 0.0), error])
-    asked = {"prompt": "2 + 2?", "responses": ["4", "five", "hangs"], "answer": "4"}
-    source, out = write_lines(tmp_path / "in", [asked] * 2), tmp_path / "out"
+    sample = {"prompt": "2 + 2?", "responses": ["4", "five", "hangs"], "answer": "4"}
+    source, out = write_lines(tmp_path / "in", [sample] * 2), tmp_path / "out"
     row, _ = score_rows(read_rows(source), service, window=3, fields=["answer"])
     assert service.mock_calls == [call(ANY, fields=[{"answer": "4"}] * 3)] * 2  # one per window
     right, _, failed = (one["correct"] for one in row.value["reward_components"])
@@ -110,5 +110,5 @@ def test_rows_keep_a_services_rewards_by_name_and_responses_are_chosen_by_any(tm
             choose(str(source), out, by=by)
             assert [line[column][-1]["content"] for line in read_lines(out)] == [best, best]
     assert [len(group.responses) for group in read_groups(source, "correct")] == [2, 2]
-    with pytest.raises(InvalidInput, match=r"has no 'style'; it has \['correct'\]"):
+    with pytest.raises(InvalidInput, match=r"'style' not found .*; available: \['correct'\]"):
         best_of_n_file(str(source), out, by="style")

@@ -1,4 +1,4 @@
-"""A hub that does not answer is reported at once, and is never asked for what is here."""
+"""An unreachable Hub is reported quickly, and local models cause no request to it."""
 
 import os
 import shutil
@@ -8,7 +8,7 @@ import sys
 import pytest
 from support.http_server import behaving
 
-# In a process of its own, as the hub's libraries read their settings at import.
+# Runs in a subprocess, because the Hub's libraries read their settings at import.
 LOADS = """
 from cluster import EngineConfig, OfflineScorer, evaluate, score_file
 from cluster.rlhf.config import TrainConfig
@@ -32,7 +32,7 @@ for load, *arguments in (
 
 
 @pytest.mark.slow
-def test_a_hub_that_hangs_up_is_asked_briefly_and_what_is_cached_loads(tmp_path, random_checkpoint):
+def test_an_unreachable_hub_gets_few_requests_and_cached_models_load(tmp_path, random_checkpoint):
     cache, requests = tmp_path / "hub/models--some--model", []
     shutil.copytree(random_checkpoint, cache / "snapshots/abc")
     (cache / "refs").mkdir()
@@ -47,5 +47,5 @@ def test_a_hub_that_hangs_up_is_asked_briefly_and_what_is_cached_loads(tmp_path,
         hub = {"HF_HUB_OFFLINE": "0", "HF_ENDPOINT": f"http://127.0.0.1:{port}"}
         env = os.environ | hub | {"HF_HOME": str(tmp_path)}
         subprocess.run([sys.executable, "-c", LOADS], env=env, cwd=tmp_path, check=True)
-    assert len(requests) < 3 * 7  # of seven loads; the hub's client would try each file six times
+    assert len(requests) < 3 * 7  # seven loads; the Hub client tries each file six times
     assert b"my/folder" not in b"".join(requests)

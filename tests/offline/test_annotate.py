@@ -1,4 +1,4 @@
-"""`annotate`: rewards for the rows of a file by engines on Ray, which a kill interrupts only."""
+"""`annotate`: scores a file with engines on Ray, and resumes after a kill."""
 
 import json
 import os
@@ -28,7 +28,7 @@ SOURCE, OUT, REJECTS = Path("in.jsonl"), Path("out"), Path("out.rejects.jsonl")
 
 @pytest.fixture
 def annotate(tmp_path, monkeypatch, smallest_checkpoint):
-    """Runs the command, which must end with `status`, and gives what it said."""
+    """Return a function that runs the command, checks its exit `status` and returns stderr."""
     monkeypatch.chdir(tmp_path)
     write_lines(SOURCE, MIXED)
 
@@ -42,8 +42,8 @@ def annotate(tmp_path, monkeypatch, smallest_checkpoint):
 
 
 @pytest.fixture
-def engines_here(ray_cluster, monkeypatch):
-    """In this process: each actor would import torch anew."""
+def local_workers(ray_cluster, monkeypatch):
+    """Run the workers in this process, because each Ray actor would import torch again."""
 
     def actor(pool):
         [worker_class] = ray.remote.call_args.args
@@ -55,8 +55,8 @@ def engines_here(ray_cluster, monkeypatch):
 
 
 @pytest.mark.ray
-def test_rows_keep_their_order_and_get_the_engines_bits(ray_cluster, annotate, smallest_checkpoint):
-    said = annotate("--histogram", "rewards.png", "--engines", 2, status=1)
+def test_rows_keep_their_order_and_match_the_engine(ray_cluster, annotate, smallest_checkpoint):
+    stderr = annotate("--histogram", "rewards.png", "--engines", 2, status=1)
     *found, cut = read_lines(OUT)
     good = [row for line, row in enumerate(ROWS, 1) if line not in BROKEN]
     scorer = OfflineScorer.load(EngineConfig(model=str(smallest_checkpoint)))
@@ -65,31 +65,33 @@ def test_rows_keep_their_order_and_get_the_engines_bits(ray_cluster, annotate, s
         scores = scorer.score([(chat, text) for text in given["responses"]])
         assert row == given | {"rewards": [score.reward for score in scores]}
     assert [row["error"]["line"] for row in read_lines(REJECTS)] == list(BROKEN)
-    # One response that cannot be scored leaves its row the others' rewards.
+    # One response that cannot be scored does not affect the other rewards of its row.
     assert (cut["rewards"].pop(1), cut["error"]) == (None, CUT["error"])
     assert [report["item"] for report in cut["reward_errors"]] == ["responses[1]"]
-    assert "line 151: responses[1]: " in said
-    assert "1 responses of rows in OUT have no reward" in said
+    assert "line 151: responses[1]: " in stderr
+    assert "1 responses could not be scored and have a null reward" in stderr
     rewards = [row["rewards"] for row in [*found, cut]]
     mean, top = sum(map(sum, rewards)) / sum(map(len, rewards)), sum(map(max, rewards)) / 148
-    numbers = said.split("Collect 148 data from 151 inputs. mean score ")[1].split(" top1 score: ")
+    numbers = stderr.split("Collect 148 data from 151 inputs. mean score ")[1].split(
+        " top1 score: "
+    )
     assert list(map(float, numbers)) == pytest.approx([mean, top])
     assert Path("rewards.png").read_bytes().startswith(b"\x89PNG")
     assert not Path("out.parts").exists()
 
 
 @pytest.mark.ray
-def test_a_run_goes_on_from_its_whole_parts_and_ends_with_the_same_bytes(
-    engines_here, annotate, smallest_checkpoint
+def test_a_run_resumes_from_its_complete_shards_with_identical_output(
+    local_workers, annotate, smallest_checkpoint
 ):
-    def lose_the_third_part(row):
+    def delete_the_third_shard(row):
         if "of 94" in row.line:
             assert f"is being written by process {os.getpid()} on " in annotate(status=2)
             max(Path("out.parts").glob("*.kept.jsonl")).unlink()
 
     config, resumed = EngineConfig(model=str(smallest_checkpoint)), []
-    with pytest.raises(InvalidInput, match="has lost the part from row 60"):
-        annotate_file(str(SOURCE), OUT, config, part_rows=30, on_row=lose_the_third_part)
+    with pytest.raises(InvalidInput, match="shard that starts at row 60 is missing"):
+        annotate_file(str(SOURCE), OUT, config, part_rows=30, on_row=delete_the_third_shard)
     assert not OUT.exists()
     assert "another transforms" in annotate("--transform", "centre", status=2)
     manifest = Path("out.parts/made_from.json").rename("aside")
@@ -102,8 +104,8 @@ def test_a_run_goes_on_from_its_whole_parts_and_ends_with_the_same_bytes(
 
 
 @pytest.mark.ray
-def test_parts_of_an_earlier_scoring_version_are_rescored(
-    engines_here, annotate, smallest_checkpoint
+def test_shards_of_an_earlier_scoring_version_are_rescored(
+    local_workers, annotate, smallest_checkpoint
 ):
     def run_until(text):
         def interrupt(row):
@@ -132,7 +134,7 @@ def test_parts_of_an_earlier_scoring_version_are_rescored(
 
 
 @pytest.mark.ray
-def test_transforms_stand_beside_the_raw_rewards_of_a_folder_of_tables(engines_here, annotate):
+def test_a_folder_of_tables_gets_raw_and_transformed_rewards(local_workers, annotate):
     from pyarrow import Table, parquet
 
     Path("tables").mkdir()
@@ -150,13 +152,13 @@ def test_transforms_stand_beside_the_raw_rewards_of_a_folder_of_tables(engines_h
 
 
 @pytest.mark.ray
-def test_strict_ends_at_the_first_broken_row_with_no_output_and_no_engine(engines_here, annotate):
+def test_strict_stops_at_the_first_invalid_row_and_cleans_up(local_workers, annotate):
     assert "line 4: not JSON" in annotate("--strict", status=2)
     assert (OUT.exists(), ray.kill.call_count) == (False, 1)
 
 
 @pytest.mark.ray
-def test_an_error_that_may_pass_ends_the_run_and_another_rejects_the_row(engines_here, annotate):
+def test_a_retryable_error_aborts_the_run_and_another_rejects_the_row(local_workers, annotate):
     write_lines(SOURCE, ROWS[:1])
     with patch.object(OfflineScorer, "score", side_effect=[[NotReady("no")], [NotFinite("NaN")]]):
         assert "[not_ready]" in annotate(status=2)
@@ -165,13 +167,13 @@ def test_an_error_that_may_pass_ends_the_run_and_another_rejects_the_row(engines
 
 
 @pytest.mark.parametrize(
-    ("rows", "options", "told"),
+    ("rows", "options", "message"),
     [
         (ROWS, ["--model", "nowhere"], "[model_refused]"),
         (["no JSON at all"] * 1000, [], "is not JSON lines"),
         (ROWS, ["--transform", "center"], "affine"),
     ],
 )
-def test_what_cannot_work_is_refused_before_a_ray_starts(annotate, rows, options, told):
-    assert told in annotate(*options, source=write_lines(Path("in.txt"), rows), status=2)
+def test_invalid_arguments_are_rejected_before_ray_starts(annotate, rows, options, message):
+    assert message in annotate(*options, source=write_lines(Path("in.txt"), rows), status=2)
     assert sorted(os.listdir()) == ["in.jsonl", "in.txt"]

@@ -1,4 +1,4 @@
-"""The folder of a run: who may write to it, what it may go on with, its checkpoints and its log."""
+"""Run folders: the lock, the manifest that guards resuming, checkpoints and the step log."""
 
 import dataclasses
 import json
@@ -18,18 +18,22 @@ from cluster.offline.manifest import NAME, claim
 from cluster.offline.runs import Checkpoints, open_run
 
 
-def refused(told):
-    return pytest.raises(ConfigError, match=told) if told else nullcontext()
+def expect_error(message):
+    return pytest.raises(ConfigError, match=message) if message else nullcontext()
 
 
-def test_a_folder_is_held_by_one_run_at_a_time(tmp_path):
-    with open_run(tmp_path), refused(f"written by process {os.getpid()} on "), open_run(tmp_path):
+def test_only_one_run_can_lock_a_folder(tmp_path):
+    with (
+        open_run(tmp_path),
+        expect_error(f"written by process {os.getpid()} on "),
+        open_run(tmp_path),
+    ):
         pass
 
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
-    """Today's: `lr` was called `rate`, `added` and `inner` are new, and `gone` has gone."""
+    """Current settings: `lr` was `rate`, `added` and `inner` are new, and `gone` was removed."""
 
     renamed: ClassVar = {"rate": "lr"}
 
@@ -56,18 +60,18 @@ CLIP = TransformConfig("clip", {"low": -1})
 
 
 @pytest.mark.parametrize(
-    ("settings", "told"),
+    ("settings", "message"),
     [
         (Settings(), None),
-        (Settings(lr=0.1), r"another lr \(0.5, now 0.1\); give the same again"),
+        (Settings(lr=0.1), r"another lr \(0.5, now 0.1\); restore the original settings"),
         (Settings(added=1), r"added \(7, now 1\)"),
         (Settings(inner={"n": 2}), r"inner \({\"n\": 8}, now {\"n\": 2}\)"),
         (Settings(transforms=(CLIP,)), r"transforms \(\[\], now"),
     ],
 )
-def test_a_run_of_an_earlier_release_goes_on_with_the_same_settings(tmp_path, settings, told):
+def test_a_run_of_an_earlier_release_resumes_with_the_same_settings(tmp_path, settings, message):
     write_lines(tmp_path / NAME, [STORED])
-    with refused(told):
+    with expect_error(message):
         claim(tmp_path, {}, settings=settings, free=("steps",))
         claim(tmp_path, {}, settings=settings)  # as this release wrote it
 
@@ -77,7 +81,7 @@ def reward(model, revision):
 
 
 @pytest.mark.parametrize(
-    ("before", "now", "told"),
+    ("before", "now", "message"),
     [
         ({"data": ["0" * 16, "1" * 16]}, {"data": ["0" * 16, "2" * 16]}, "evaluation prompts .its"),
         ({"steps": [CLIP]}, {"steps": [TransformConfig("clip", {"low": -1, "high": 1})]}, "param"),
@@ -91,31 +95,31 @@ def reward(model, revision):
         (reward("org/a", "unknown"), reward("org/b", "a" * 40), "reward.model"),
     ],
 )
-def test_a_run_goes_on_with_the_same_inputs_and_models(tmp_path, before, now, told):
+def test_a_run_resumes_only_with_the_same_inputs_and_models(tmp_path, before, now, message):
     claim(tmp_path, before)
-    with refused(told):
+    with expect_error(message):
         claim(tmp_path, now)
 
 
 @pytest.mark.parametrize("size", [9, 2**20], ids=["read whole", "read in blocks"])
-def test_an_input_is_known_by_its_content(tmp_path, tmp_path_factory, monkeypatch, size):
+def test_an_input_is_identified_by_its_content(tmp_path, tmp_path_factory, monkeypatch, size):
     def data(text, folder=tmp_path):
         return {"data": find_input(write_lines(folder / "a.jsonl", [text])).digest}
 
-    monkeypatch.setattr("cluster.data.input_files.READ", 2**19)
+    monkeypatch.setattr("cluster.data.input_files.MAX_HASHED_BYTES", 2**19)
     text = "a" * size
     claim(tmp_path, first := data(text))
     claim(tmp_path, data(text, tmp_path_factory.mktemp("moved")))
     for other in (text + "a", text[1:] + "b", "b" + text[1:]):
-        with refused(r"data \(its content differs\)"):
+        with expect_error(r"data \(its content differs\)"):
             claim(tmp_path, data(other))
     write_lines(tmp_path / NAME, [{"data": first["data"].stamps}])  # as release 0.1 did
-    with refused("release 0.1 identified inputs"):
+    with expect_error("release 0.1 identified inputs"):
         claim(tmp_path, data("b"))
     claim(tmp_path, first)
 
 
-def test_every_process_writes_its_part_of_a_checkpoint_before_the_main_one_names_it(tmp_path):
+def test_a_checkpoint_is_renamed_only_after_every_process_has_written(tmp_path):
     waited = []
     main, other = (
         Checkpoints(tmp_path, keep=1, main=main, wait=lambda: waited.append(other.steps()))
@@ -126,7 +130,7 @@ def test_every_process_writes_its_part_of_a_checkpoint_before_the_main_one_names
     assert waited == [[]] * 4
 
 
-def test_the_log_and_the_trackers_forget_the_steps_that_are_repeated(tmp_path):
+def test_the_log_and_the_trackers_discard_steps_that_are_repeated(tmp_path):
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     for done, losses in ((0, {1: 1.0, 2: 0.5, 3: 0.25}), (1, {2: 7.0})):
         with open_run(tmp_path, ["tensorboard"]) as run, run.log({"a": {"b": None}}, done) as log:
@@ -142,7 +146,7 @@ def test_the_log_and_the_trackers_forget_the_steps_that_are_repeated(tmp_path):
 def test_wandb_writes_into_the_folder_and_nowhere_else(tmp_path, monkeypatch):
     pytest.importorskip("wandb")
     monkeypatch.delenv("WANDB_MODE", raising=False)
-    folder = tmp_path / "50% #1: a?"  # no name of a project
+    folder = tmp_path / "50% #1: a?"  # not a valid W&B project name
     with open_run(str(folder), ["wandb"]) as run, run.log({"lr": 0.1}, 0) as log:
         log.add({"step": 1, "loss": 1.0})
     assert list((folder / "wandb").glob("offline-run-*/*.wandb"))
@@ -154,10 +158,10 @@ def test_a_tracker_that_is_not_installed_names_the_extra(tmp_path, monkeypatch):
         pass
 
 
-def test_the_wait_for_the_first_row_is_no_part_of_the_time_left(monkeypatch):
-    clock, said = SimpleNamespace(now=0, monotonic=lambda: clock.now), []
+def test_the_time_estimate_excludes_the_wait_for_the_first_row(monkeypatch):
+    clock, lines = SimpleNamespace(now=0, monotonic=lambda: clock.now), []
     monkeypatch.setattr(runs, "time", clock)
-    progress = runs.Progress(said.append, "row", 5)
+    progress = runs.Progress(lines.append, "row", 5)
     for clock.now in (600, 610):
         progress.add()
-    assert said == ["row 2 of 5, 0:00:30 left"]
+    assert lines == ["row 2 of 5, 0:00:30 left"]

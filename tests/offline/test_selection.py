@@ -59,11 +59,11 @@ def selected(options, rewards):
         ("--first-n 2", [[1, 2, 3]], [(1, 1)]),
     ],
 )
-def test_each_rule_keeps_the_best_and_of_equals_the_first(options, rewards, places):
+def test_each_selector_keeps_the_best_and_breaks_ties_by_position(options, rewards, places):
     assert selected(options, rewards) == places
 
 
-def test_short_and_forbidden_responses_are_no_candidates(tmp_path):
+def test_short_and_forbidden_responses_are_not_candidates(tmp_path):
     rows = [annotated([3, 2, 1], ["a#", "b", "ok"]), annotated([1], ["#"])]
     done = run("select out --forbid # --min-chars 2", rows)
     assert [row["index"] for row in read_lines(Path("out"))] == [2]
@@ -71,7 +71,7 @@ def test_short_and_forbidden_responses_are_no_candidates(tmp_path):
     assert (done.exit_code, len(list(tmp_path.iterdir()))) == (0, 2)
 
 
-def test_a_control_is_blind_to_rewards_repeatable_uniform_and_as_large():
+def test_random_selection_ignores_rewards_and_is_seeded_and_uniform():
     rewards = [[9, 0, 0, 0]] * 400
     first = selected("--random 1", rewards)
     assert first == selected("--random 1", [[0, 0, 0, 7]] * 400) != selected("--random 2", rewards)
@@ -80,13 +80,13 @@ def test_a_control_is_blind_to_rewards_repeatable_uniform_and_as_large():
     assert len(selected("--top-fraction 0.3 --random 1", rewards)) == 480
 
 
-def test_a_rule_that_selects_nothing_is_refused():
+def test_top_k_of_zero_is_rejected():
     with pytest.raises(ConfigError, match="at least 1"):
         TopK(0)
 
 
 def paired(options, rewards):
-    """(chosen, rejected, margin) of each pair, where response i has i + 1 characters."""
+    """Return (chosen, rejected, margin) of each pair, where response i has i + 1 characters."""
     rows = [annotated(row, ["x" * (i + 1) for i in range(len(row))]) for row in rewards]
     return [
         (*(len(pair[side][0]["content"]) - 1 for side in ("chosen", "rejected")), pair["margin"])
@@ -108,7 +108,7 @@ def test_each_method_pairs_a_better_with_a_worse_response_and_drops_ties(options
     assert paired(options, rewards) == pairs
 
 
-def test_max_uniform_draws_every_other_about_equally_by_its_seed_and_the_line():
+def test_max_uniform_draws_the_rejected_response_uniformly_by_seed():
     rewards = [[0, 1, 5, 2]] * 300
     first, again, other = (paired(f"--method max_uniform --seed {n}", rewards) for n in (1, 1, 2))
     assert first == again != other
@@ -124,7 +124,7 @@ def test_max_uniform_draws_every_other_about_equally_by_its_seed_and_the_line():
         ("pairs", {"prompt": [USER], "chosen": [BEST], "rejected": [WORST], "margin": 2.0}),
     ],
 )
-def test_good_rows_are_written_and_broken_ones_set_apart(command, first):
+def test_valid_rows_are_written_and_invalid_ones_go_to_the_rejects_file(command, first):
     done = run(f"{command} out")
     assert (done.exit_code, read_lines(Path("out"))[0]) == (1, first)
     assert "line 2: not JSON" in done.stderr
@@ -133,40 +133,41 @@ def test_good_rows_are_written_and_broken_ones_set_apart(command, first):
 
 def test_every_row_is_accounted_for():
     assert run("select out").stderr.splitlines()[-2:] == [
-        "kept 4 of 8 responses of 4 rows",
-        "mean reward: first of a row 2.2500, all 2.1250, kept 2.7500",
+        "selected 4 of 8 responses from 4 rows",
+        "mean reward: first response 2.2500, all responses 2.1250, selected 2.7500",
     ]
-    said = run("pairs - --rejects bad", [*ROWS, annotated([1, 2], ["a", "a"])]).stderr
-    assert "2 pairs of 7 rows, 1 short, 1 tied, 1 same text, 2 broken; mean margin 3.0000" in said
+    stderr = run("pairs - --rejects bad", [*ROWS, annotated([1, 2], ["a", "a"])]).stderr
+    counts = "2 pairs from 7 rows, 1 short, 1 tied, 1 same text, 2 invalid; mean margin 3.0000"
+    assert counts in stderr
     assert len(read_lines(Path("bad"))) == 2
 
 
 @pytest.mark.parametrize(
-    ("command", "told"),
+    ("command", "message"),
     [
         ("select out --strict", "line 2: not JSON"),
         ("pairs out --strict", "line 2: not JSON"),
-        ("select out --top-fraction 0.1", "no response is kept, so nothing is written"),
-        ("pairs out --min-responses 9", "no pair, so nothing is written (0 pairs of 6 rows"),
+        ("select out --top-fraction 0.1", "no response was selected, so nothing was written"),
+        ("pairs out --min-responses 9", "found, so nothing was written (0 pairs from 6 rows"),
         ("select in.jsonl", "is the input"),
         ("pairs in.jsonl", "is the input"),
         ("select out --top-k 1 --threshold 0", "only one of --top-k"),
         ("select out --top-fraction 1.5", "must be above 0 and at most 1"),
-        ("select out --threshold 0 --random 1", "no random control"),
+        ("select out --threshold 0 --random 1", "cannot be combined with --threshold"),
         ("pairs out --method max_random --seed 1", "max_uniform"),
     ],
 )
-def test_what_cannot_be_done_leaves_input_and_output_as_they_were(tmp_path, command, told):
+def test_a_failed_command_leaves_input_and_output_unchanged(tmp_path, command, message):
     before = write_lines(Path("out"), ROWS).read_text()
     done = run(command)
     assert done.exit_code == 2
-    assert told in done.stderr
+    assert message in done.stderr
     assert [path.read_text() for path in tmp_path.iterdir()] == [before, before]
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")
-def test_trl_trains_on_the_rows_as_the_chat_template_puts_them(small_policy):
+def test_trl_tokenizes_the_rows_like_the_chat_template(small_policy):
     import trl
     from datasets import Dataset
 

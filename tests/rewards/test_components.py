@@ -1,4 +1,4 @@
-"""Functions in processes with limits: a value or an error for each response."""
+"""Reward functions in worker processes: each response gets a value or an error."""
 
 import asyncio
 import time
@@ -16,21 +16,21 @@ from cluster.rewards.plan import RewardPlan
 
 FUNCTION, AWAITED = "support.reward_functions:as_asked", "support.reward_functions:awaited"
 FAILED, INCOMPLETE, LATE = "scoring_failed", "incomplete_input", "deadline_exceeded"
-LIMIT_S = 5
-"""A running worker answers in about a millisecond; its startup does not count against this."""
+WORKER_TIMEOUT_S = 5
+"""A generous timeout: a running worker responds in about a millisecond, excluding startup."""
 CHAT = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "abc"}]
 
 
 class Reward:
-    """With these settings. last: the last component it gave.  tokens: as counted for metrics."""
+    """One reward component. `last` is its latest result, and `tokens` its judge token counts."""
 
     def __init__(self, **settings):
-        plan = RewardPlan.of(parse_config(ClusterConfig, {"rewards": {"own": settings}}))
+        plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": {"own": settings}}))
         self.tokens = []
         self.components = Components(plan, lambda *counted: self.tokens.append(counted))
 
-    async def ask(self, chats_with_fields, seconds=None):
-        """Of each its value, or the code of its error."""
+    async def score_chats(self, chats_with_fields, seconds=None):
+        """Return the value or the error code of each sample."""
         questions = [Question(chat, fields, {"own"}) for chat, fields in chats_with_fields]
         answers = await self.components.answer(questions, seconds and time.monotonic() + seconds)
         found = [answer["own"] for answer in answers]
@@ -38,69 +38,77 @@ class Reward:
         self.last = found[-1]
         return [one.code or one.value for one in found]
 
-    def of(self, *responses, seconds=None, **fields):
-        return self.ask([(("Hi", response), fields) for response in responses], seconds)
+    def score(self, *responses, seconds=None, **fields):
+        return self.score_chats([(("Hi", response), fields) for response in responses], seconds)
 
-    def doing(self, *actions, seconds=None):
-        return self.ask([(CHAT, {"do": action}) for action in actions], seconds)
+    def score_actions(self, *actions, seconds=None):
+        return self.score_chats([(CHAT, {"do": action}) for action in actions], seconds)
 
 
-async def test_only_chats_that_end_with_an_answer_are_judged():
+async def test_only_chats_that_end_with_a_response_are_scored():
     templated = "<|im_start|>user\nHi<|im_end|>\n<|im_start|>assistant\nabc<|im_end|>\n"
     chats = [CHAT, templated, CHAT[:1], [], np.array([1, 2]), "of no template"]
-    found = await Reward(rule={"exact": {}}).ask([(chat, {"answer": "abc"}) for chat in chats])
+    found = await Reward(rule={"exact": {}}).score_chats(
+        [(chat, {"answer": "abc"}) for chat in chats]
+    )
     assert found == [1, 1, "invalid_input", "invalid_input", INCOMPLETE, INCOMPLETE]
 
 
 async def test_a_function_gets_the_response_its_chat_and_the_rows_fields():
     reward = Reward(call=FUNCTION)
-    assert await reward.doing("length", "prompt", "true") == [3, 2, 1]
-    assert await reward.of("abc", response="a name that is taken") == [INCOMPLETE]
+    assert await reward.score_actions("length", "prompt", "true") == [3, 2, 1]
+    assert await reward.score("abc", response="a name that is taken") == [INCOMPLETE]
     assert reward.last.source == f"call {FUNCTION}"
 
 
-async def test_a_response_that_breaks_a_function_costs_only_itself():
+async def test_a_response_that_breaks_a_function_does_not_affect_others():
     reward = Reward(call=FUNCTION, timeout_s=600, memory_mib=1024)
     broken = ["hang up", "die", "exit", "grow", "text", "none", "nan", "refuse"]
-    assert await reward.doing("length", *broken, "prompt") == [3, *[FAILED] * len(broken), 2]
-    assert await reward.doing("ask a server", "true") == ["not_ready", 1], "not for `if_failed`"
+    assert await reward.score_actions("length", *broken, "prompt") == [
+        3,
+        *[FAILED] * len(broken),
+        2,
+    ]
+    assert await reward.score_actions("ask a server", "true") == ["not_ready", 1], (
+        "not for `if_failed`"
+    )
 
 
 async def test_only_identified_failures_are_the_samples_fault():
     reward = Reward(call=FUNCTION, timeout_s=600, memory_mib=1024)
     blamed = ["refuse", "grow", "die"]
     for action in (*blamed, "raise KeyError", "none", "nan", "exit", "ask a server"):
-        await reward.doing("length", action)
+        await reward.score_actions("length", action)
         assert component_error(reward.last).sample_fault == (action in blamed), action
     reward = Reward(call=AWAITED, timeout_s=600)
-    assert await reward.doing("time out upstream") == [FAILED]
+    assert await reward.score_actions("time out upstream") == [FAILED]
     assert not component_error(reward.last).sample_fault
 
 
 async def test_a_value_error_is_the_samples_fault_only_if_another_response_avoids_it():
     reward = Reward(call="support.reward_functions:difference", timeout_s=600)
     for response, answer, blamed in [("five", "4", True), ("5", "four", False)] * 2:
-        assert await reward.of(response, answer=answer) == [FAILED]
+        assert await reward.score(response, answer=answer) == [FAILED]
         assert component_error(reward.last).sample_fault == blamed
-        assert await reward.of("6", answer="4") == [2]
+        assert await reward.score("6", answer="4") == [2]
 
 
 async def test_a_timeout_is_the_samples_fault_only_while_other_samples_succeed(tmp_path):
-    reward, outage = Reward(call=FUNCTION, timeout_s=LIMIT_S), tmp_path / "outage"
-    assert await reward.doing("length", "hang", "prompt") == [3, FAILED, 2]
-    assert await reward.of("a", outage_file=str(outage)) == [1]
+    reward, outage = Reward(call=FUNCTION, timeout_s=WORKER_TIMEOUT_S), tmp_path / "outage"
+    assert await reward.score_actions("length", "hang", "prompt") == [3, FAILED, 2]
+    assert await reward.score("a", outage_file=str(outage)) == [1]
     outage.touch()
-    assert await reward.of(*"abcdef", outage_file=str(outage)) == ["not_ready"] * 6
+    assert await reward.score(*"abcdef", outage_file=str(outage)) == ["not_ready"] * 6
 
 
 async def test_an_outage_that_ends_before_the_controls_is_not_the_samples_fault(tmp_path):
     reward = Reward(call="support.reward_functions:stalls_once", timeout_s=2)
-    assert await reward.of("a", f"stall {tmp_path / 'marker'}", "b") == [1, 1, 1]
+    assert await reward.score("a", f"stall {tmp_path / 'marker'}", "b") == [1, 1, 1]
 
 
 async def test_a_leak_is_not_the_fault_of_the_sample_that_exhausts_the_memory():
     reward = Reward(call="support.reward_functions:leaks", timeout_s=600, memory_mib=1024)
-    assert await reward.of(*"abcdef") == [1] * 6
+    assert await reward.score(*"abcdef") == [1] * 6
 
 
 async def test_a_rule_times_out_on_a_sample_but_not_because_it_was_suspended():
@@ -108,85 +116,89 @@ async def test_a_rule_times_out_on_a_sample_but_not_because_it_was_suspended():
     reward = Reward(rule={"regex": {"pattern": "^(a+)+$"}}, timeout_s=2)
     (worker,) = set(psutil.Process().children()) - others
     worker.suspend()
-    assert await reward.of("a", "a" * 64 + "b") == [1, FAILED]
+    assert await reward.score("a", "a" * 64 + "b") == [1, FAILED]
     assert component_error(reward.last).sample_fault
 
 
 async def test_an_outage_from_the_first_sample_is_not_the_samples_fault():
-    assert await Reward(call=FUNCTION, timeout_s=0.1).doing("hang") == ["not_ready"]
+    assert await Reward(call=FUNCTION, timeout_s=0.1).score_actions("hang") == ["not_ready"]
     reward = Reward(call=FUNCTION, timeout_s=600)
-    assert await reward.doing("die", "die") == ["not_ready"] * 2
-    assert await reward.doing("die", "length") == [FAILED, 3]
+    assert await reward.score_actions("die", "die") == ["not_ready"] * 2
+    assert await reward.score_actions("die", "length") == [FAILED, 3]
 
 
 @pytest.mark.parametrize("crash", [False, True])
 async def test_a_response_that_skips_the_backend_does_not_hide_an_outage(tmp_path, crash):
     reward = Reward(call="support.reward_functions:sandboxed", timeout_s=600)
     fields = {"outage_file": str(tmp_path / "outage"), "crash": crash}
-    assert await reward.of("code", **fields) == [1]
+    assert await reward.score("code", **fields) == [1]
     (tmp_path / "outage").touch()
-    assert await reward.of("no code", "code", **fields) == [0, "not_ready" if crash else FAILED]
+    assert await reward.score("no code", "code", **fields) == [0, "not_ready" if crash else FAILED]
     assert not component_error(reward.last).sample_fault
 
 
 async def test_a_backend_that_rejects_every_second_request_is_not_the_samples_fault():
     reward = Reward(call="support.reward_functions:rate_limited", timeout_s=600)
-    assert await reward.of("a") == [FAILED]
+    assert await reward.score("a") == [FAILED]
     assert not component_error(reward.last).sample_fault
 
 
 async def test_a_function_can_take_the_parsed_response_and_require_fields():
     reward = Reward(call="support.reward_functions:matches_answer")
-    assert await reward.of("<think>5</think> 4", "<think>4", answer="4") == [1, 0]
-    assert await reward.of("4", solution="4") == [INCOMPLETE]
+    assert await reward.score("<think>5</think> 4", "<think>4", answer="4") == [1, 0]
+    assert await reward.score("4", solution="4") == [INCOMPLETE]
     assert "no field 'answer'" in reward.last.message
 
 
-async def test_what_a_function_says_of_its_error_stays_in_the_log(capfd):
+async def test_the_text_of_an_exception_goes_only_to_the_log(capfd):
     reward = Reward(call=FUNCTION)
-    assert await reward.doing("a secret") == [FAILED]
+    assert await reward.score_actions("a secret") == [FAILED]
     assert reward.last.message == "it raised KeyError; the log of the deployment Rewards says more"
     assert "KeyError: 'a secret' (" in capfd.readouterr().err
 
 
-async def test_a_process_that_others_kill_costs_no_reward():
+async def test_an_externally_killed_worker_loses_no_reward():
     others = set(psutil.Process().children())
     reward = Reward(call=FUNCTION)
     (worker,) = set(psutil.Process().children()) - others
     worker.kill()
-    assert await reward.of("a", "ab") == [1, 2]
+    assert await reward.score("a", "ab") == [1, 2]
 
 
-async def test_asynchronous_functions_wait_together_and_fail_alone():
-    assert await Reward(call=AWAITED, timeout_s=60).doing(*["wait for 60"] * 60) == [3] * 60
+async def test_async_functions_run_concurrently_and_fail_independently():
+    assert await Reward(call=AWAITED, timeout_s=60).score_actions(*["wait for 60"] * 60) == [3] * 60
     actions = ("wait for 60", "hang", "need the process alone")
-    rewards = {action: Reward(call=AWAITED, timeout_s=LIMIT_S) for action in actions}
-    calls = [reward.doing("length", action, "length") for action, reward in rewards.items()]
+    rewards = {action: Reward(call=AWAITED, timeout_s=WORKER_TIMEOUT_S) for action in actions}
+    calls = [reward.score_actions("length", action, "length") for action, reward in rewards.items()]
     assert await asyncio.gather(*calls) == [[3, FAILED, 3], [3, FAILED, 3], [3, 3, 3]]
 
 
-async def test_the_deadline_ends_what_runs_and_what_waits():
+async def test_the_deadline_fails_running_and_queued_samples():
     reward = Reward(call=FUNCTION, timeout_s=600)
-    assert await reward.doing("length", "hang", "length", seconds=LIMIT_S) == [3, LATE, LATE]
-    assert await reward.of("a") == [1]
+    assert await reward.score_actions("length", "hang", "length", seconds=WORKER_TIMEOUT_S) == [
+        3,
+        LATE,
+        LATE,
+    ]
+    assert await reward.score("a") == [1]
 
 
-async def test_what_nobody_waits_for_any_more_holds_up_no_one():
+async def test_a_cancelled_call_does_not_block_later_calls():
     reward = Reward(call=FUNCTION, timeout_s=600)
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(reward.doing(*["hang"] * 1000), 0.1)
-    assert await reward.of("a", seconds=100) == [1]
+        await asyncio.wait_for(reward.score_actions(*["hang"] * 1000), 0.1)
+    assert await reward.score("a", seconds=100) == [1]
 
 
 @pytest.mark.parametrize(
-    ("settings", "why"),
+    ("settings", "message"),
     [
         ({"call": "support.nowhere:f"}, "No module named 'support.nowhere'"),
         ({"call": "support.reward_functions:f"}, "has no attribute 'f'"),
-        ({"call": "support.reward_functions:arrived"}, "is a list, not a function"),
-        ({"judge": {"key_variable": "NO_SUCH_KEY"}}, "NO_SUCH_KEY, which holds no key"),
+        ({"call": "support.reward_functions:arrived"}, "must name a function, but .* is a list"),
+        ({"judge": {"key_variable": "NO_SUCH_KEY"}}, "NO_SUCH_KEY, which is unset"),
     ],
 )
-def test_what_the_environment_lacks_is_refused_at_the_start(settings, why):
-    with pytest.raises(ConfigError, match=why):
+def test_a_missing_function_or_key_is_rejected_at_startup(settings, message):
+    with pytest.raises(ConfigError, match=message):
         Reward(**settings)

@@ -1,4 +1,4 @@
-"""What is said of rewards by training step: it is the plain statistics, however it was added up."""
+"""Per-step reward statistics match NumPy, however the responses were split into batches."""
 
 import numpy as np
 import pytest
@@ -6,7 +6,7 @@ import pytest
 from cluster.rewards.health import LENGTH, Health, Moments, remarks, report
 
 
-def test_parts_that_are_added_up_tell_what_the_whole_tells():
+def test_merged_batches_give_the_statistics_of_the_whole():
     rng, health = np.random.default_rng(0), Health()
     lengths = rng.integers(10, 500, 48)
     quality, correct = rng.normal(lengths / 100), np.r_[np.nan, rng.choice([0, 1, np.nan], 47)]
@@ -25,9 +25,9 @@ def test_parts_that_are_added_up_tell_what_the_whole_tells():
     assert found["correct"].agrees == {"quality": pytest.approx(agreement)}
 
 
-def test_a_run_that_begins_again_is_not_mixed_with_the_one_before():
+def test_a_restarted_run_is_not_mixed_with_the_earlier_one():
     health, one = Health(), Moments.of({LENGTH: [1.0], "quality": [1.0]})
-    for step in (*range(1, 21), 18, 20):  # processes tell of a step at different times
+    for step in (*range(1, 21), 18, 20):  # processes report a step at different times
         health.tell({("step", step): one})
     assert [m.n("quality") for m in health.latest().values()] == [1] * 17 + [2, 1, 2]
     health.tell({("step", 5): one})

@@ -1,4 +1,4 @@
-"""How several rewards become one total, and when they do not."""
+"""How reward components combine into a total, and which reward settings are rejected."""
 
 import pickle
 
@@ -17,13 +17,13 @@ MODEL, RULE = {"model": True}, {"rule": {"length": {}}}
 HANGS, AWAY = ScoringFailed("hangs"), NotReady("away")
 
 
-def plan_of(total=None, **rewards):
+def make_plan(total=None, **rewards):
     config = parse_config(ClusterConfig, {"rewards": rewards, "total": total or {}})
     check_config(config)
-    return RewardPlan.of(config)
+    return RewardPlan.from_config(config)
 
 
-PLAN = plan_of(
+PLAN = make_plan(
     {"clip": [-5, 5], "gated": -1},
     quality={**MODEL, "clip": [-2, 2]},
     long={**RULE, "weight": -0.5},
@@ -32,26 +32,26 @@ PLAN = plan_of(
 )
 
 
-def composed(quality=1.5, asked=None, **others):
+def compose(quality=1.5, selection=None, **others):
     components = {
         name: failed_component("", one) if isinstance(one, RewardError) else Component(one, "")
         for name, one in ({"long": 1, "form": 1, "spare": 0} | others).items()
         if one is not None
     }
-    return PLAN.composed(made_score(quality), components, PLAN.weights(asked))
+    return PLAN.compose_score(made_score(quality), components, PLAN.get_weights(selection))
 
 
 TOTALS = {
     "a weighted sum": ({}, 1.5 - 0.5),
     "a reward is clipped": ({"quality": 8}, 2 - 0.5),
     "the total is clipped": ({"long": -100}, 5),
-    "a call chooses rewards": ({"asked": ["long"], "form": None}, -0.5),
-    "a call chooses weights": ({"asked": {"quality": 2, "long": 1}}, 4),
+    "a call chooses rewards": ({"selection": ["long"], "form": None}, -0.5),
+    "a call chooses weights": ({"selection": {"quality": 2, "long": 1}}, 4),
     "a gate decides alone": ({"form": 0}, -1),
     "a failed gate decides nothing": ({"form": HANGS}, "scoring_failed"),
-    "a lasting error goes first": ({"long": AWAY, "form": ConfigError("")}, "config_error"),
+    "a permanent error takes precedence": ({"long": AWAY, "form": ConfigError("")}, "config_error"),
     "a bad response does not hide an outage": ({"long": HANGS, "form": AWAY}, "not_ready"),
-    "if_failed stands for a bad response": ({"spare": HANGS}, 1.5),
+    "if_failed replaces a bad response": ({"spare": HANGS}, 1.5),
     "not for an outage": ({"spare": AWAY}, "not_ready"),
     "not for a bad row": ({"spare": InvalidInput("no field")}, "invalid_input"),
     "not for a reward that is gone": ({"spare": None}, "revision_changed"),
@@ -60,52 +60,58 @@ TOTALS = {
 
 @pytest.mark.parametrize(("given", "total"), TOTALS.values(), ids=TOTALS)
 def test_the_total_is_a_number_or_an_error(given, total):
-    found = composed(**given)
+    found = compose(**given)
     assert (found.code if isinstance(found, RewardError) else found.reward) == total
 
 
-def test_a_total_beyond_floats_is_an_error():
-    assert plan_of(a=MODEL).composed(made_score(1e10), {}, {"a": 1e308}).code == "not_finite"
+def test_a_total_that_overflows_is_an_error():
+    assert make_plan(a=MODEL).compose_score(made_score(1e10), {}, {"a": 1e308}).code == "not_finite"
 
 
-def test_the_error_of_a_total_keeps_all_that_is_known():
-    error = pickle.loads(pickle.dumps(composed(asked=["quality", "form"], form=HANGS).at(3)))
+def test_the_error_of_a_total_keeps_every_component():
+    error = pickle.loads(pickle.dumps(compose(selection=["quality", "form"], form=HANGS).at(3)))
     assert (error.item, error.message) == (3, "reward 'form': hangs")
     failed = Component(None, "", "scoring_failed", "hangs")
     assert error.components == {"quality": Component(1.5, "model fake@r1"), "form": failed}
 
 
-@pytest.mark.parametrize("asked", ["long", 7, ["no"], [1], {"long": "1"}, {"long": float("nan")}])
-def test_a_call_asks_by_known_names_and_finite_weights(asked):
+@pytest.mark.parametrize(
+    "selection", ["long", 7, ["no"], [1], {"long": "1"}, {"long": float("nan")}]
+)
+def test_a_selection_needs_known_names_and_finite_weights(selection):
     with pytest.raises(InvalidInput):
-        composed(asked=asked)
+        compose(selection=selection)
 
 
 def test_a_field_of_the_row_chooses_its_rewards():
     routes = {"gsm8k": ["b"], "7": {"a": 2, "b": 1}, "*": ["a"]}
-    plan = plan_of({"route": "source", "routes": routes}, a=MODEL, b={**RULE, "weight": 3})
-    found = [plan.routed({"source": source}) for source in ("gsm8k", 7, "else")]
+    plan = make_plan({"route": "source", "routes": routes}, a=MODEL, b={**RULE, "weight": 3})
+    found = [plan.get_route_weights({"source": source}) for source in ("gsm8k", 7, "else")]
     assert found == [{"b": 3}, {"a": 2, "b": 1}, {"a": 1}]
-    with pytest.raises(InvalidInput, match="field 'source' selects its route and is None"):
-        plan.routed({})
+    with pytest.raises(InvalidInput, match="field 'source' is None"):
+        plan.get_route_weights({})
     with pytest.raises(InvalidInput, match=r"is 'else'; .* has gsm8k"):
-        plan_of({"route": "source", "routes": {"gsm8k": ["a"]}}, a=MODEL).routed({"source": "else"})
+        make_plan({"route": "source", "routes": {"gsm8k": ["a"]}}, a=MODEL).get_route_weights(
+            {"source": "else"}
+        )
 
 
-def test_an_adapter_of_its_own_stands_in_for_a_model_that_may_have_no_head():
-    plan = plan_of(a={"app": "other", "adapter": "x"}, b={"adapter": "kind"}, c=RULE)
-    assert (plan.adapter, plan.models) == ("kind", {"a": ("other", "x"), "b": (None, "kind")})
-    assert plan.computed == {"c"}
+def test_an_adapter_gives_the_primary_score_if_the_base_model_is_no_component():
+    plan = make_plan(a={"app": "other", "adapter": "x"}, b={"adapter": "kind"}, c=RULE)
+    assert (plan.adapter, plan.extra_models) == ("kind", {"a": ("other", "x"), "b": (None, "kind")})
+    assert plan.function_names == {"c"}
 
 
 def test_a_plan_with_another_rule_has_another_id():
-    assert plan_of(a=MODEL, b=RULE).id != plan_of(a=MODEL, b={"rule": {"length": {"max": 1}}}).id
+    assert (
+        make_plan(a=MODEL, b=RULE).id != make_plan(a=MODEL, b={"rule": {"length": {"max": 1}}}).id
+    )
 
 
 def test_a_service_needs_no_model_but_does_not_ignore_a_named_one():
-    assert not plan_of(a=RULE, b={"app": "other", "adapter": "x"}).has_model
+    assert not make_plan(a=RULE, b={"app": "other", "adapter": "x"}).has_model
     config = parse_config(ClusterConfig, {"rewards": {"a": RULE}, "engine": {"model": "a/b"}})
-    with pytest.raises(ConfigError, match="0 entries with `model: true`"):
+    with pytest.raises(ConfigError, match="names a model, but no reward uses it"):
         check_config(config)
 
 
@@ -115,41 +121,51 @@ def test_a_pickled_plan_names_only_modules_that_released_clients_have():
     assert pickle.loads(data) == PLAN
 
 
-REFUSED = {
+INVALID_SETTINGS = {
     "2 entries": {"a": MODEL, "b": MODEL},
-    "not model and rule": {"a": MODEL | RULE},
-    "rewards.a: exactly one of .* not none": {"a": {}},
+    "got model and rule": {"a": MODEL | RULE},
+    "rewards.a: exactly one of .* got none": {"a": {}},
     "letters, digits": {"a b": MODEL},
-    "the lower bound comes first": {"a": {**MODEL, "clip": [1, 0]}},
+    "`clip` must be .* low < high": {"a": {**MODEL, "clip": [1, 0]}},
     "known keys: model": {"a": {**MODEL, "wieght": 1}},
     "package.module:function": {"a": {"call": "os.system"}},
-    "rewards.a: a rule is exactly .* 0 are set": {"a": {"rule": {}}},
+    "rewards.a: `rule` must set exactly .* 0 are set": {"a": {"rule": {}}},
     "2 are set": {"a": {"rule": {"exact": {}, "json": {}}}},
-    "not valid: missing": {"a": {"rule": {"regex": {"pattern": "("}}}},
-    "not valid: 'texts'": {"a": {"rule": {"json": {"schema": {"type": "texts"}}}}},
+    "not a valid regular expression: missing": {"a": {"rule": {"regex": {"pattern": "("}}}},
+    "not a valid JSON schema: 'texts'": {"a": {"rule": {"json": {"schema": {"type": "texts"}}}}},
     "not a valid template": {"a": {"judge": {"prompt": "{{ chat"}}},
-    "judge's pattern .* not valid": {"a": {"judge": {"pattern": "("}}},
-    "must have one group": {"a": {"judge": {"pattern": "score"}}},
-    "judge.rubric has no criterion": {"a": {"judge": {"rubric": {}}}},
+    "judge.pattern .* not a valid": {"a": {"judge": {"pattern": "("}}},
+    "must have exactly one group": {"a": {"judge": {"pattern": "score"}}},
+    "judge.rubric must have at least one criterion": {"a": {"judge": {"rubric": {}}}},
     "cannot be `reason`": {"a": {"judge": {"rubric": {"reason": {}}}}},
-    "the worst score comes first": {"a": {"judge": {"rubric": {"tone": {"range": [5, 1]}}}}},
-    "judge.against exclude each other": {"a": {"judge": {"rubric": {"tone": {}}, "against": "b"}}},
+    "with worst < best": {"a": {"judge": {"rubric": {"tone": {"range": [5, 1]}}}}},
+    "judge.against are mutually exclusive": {
+        "a": {"judge": {"rubric": {"tone": {}}, "against": "b"}}
+    },
     "add `rewards`": {"total": {"gated": 1}},
     "require each other": {"a": MODEL, "total": {"route": "a"}},
-    "has 'c', which": {"a": MODEL, "total": {"route": "a", "routes": {"b": ["c"]}}},
-    "b has no rewards": {"a": MODEL, "total": {"route": "a", "routes": {"b": []}}},
+    "lists 'c', which": {"a": MODEL, "total": {"route": "a", "routes": {"b": ["c"]}}},
+    "b must list at least one reward": {"a": MODEL, "total": {"route": "a", "routes": {"b": []}}},
 }
 
 
-@pytest.mark.parametrize("why", REFUSED)
-def test_settings_that_cannot_work_are_refused(why):
-    with pytest.raises(ConfigError, match=why):
-        plan_of(**REFUSED[why])
+@pytest.mark.parametrize("message", INVALID_SETTINGS)
+def test_invalid_settings_are_rejected(message):
+    with pytest.raises(ConfigError, match=message):
+        make_plan(**INVALID_SETTINGS[message])
 
 
-def test_only_the_carrying_model_can_give_per_turn_rewards():
-    assert plan_of(base=MODEL, long=RULE).carriers == {"base"}
+def test_only_the_primary_model_can_give_per_turn_rewards():
+    assert make_plan(base=MODEL, long=RULE).primary_names == {"base"}
     with_base = {"base": RewardConfig(model=True), "safety": RewardConfig(adapter="safety")}
     adapters = {name: RewardConfig(adapter=name) for name in "ab"}
-    carriers = [RewardPlan(each, TotalConfig()).carriers for each in (with_base, adapters)]
-    assert carriers == [{"base"}, {"a"}]
+    names = [RewardPlan(each, TotalConfig()).primary_names for each in (with_base, adapters)]
+    assert names == [{"base"}, {"a"}]
+
+
+def test_the_names_of_earlier_releases_still_work():
+    plan = RewardPlan.of(ClusterConfig(rewards=PLAN.rewards, total=PLAN.total))
+    assert plan.beside == plan.computed == {"long", "form", "spare"}
+    assert (plan.carriers, plan.models, plan.unrouted({})) == ({"quality"}, {}, ())
+    assert plan.routed({}) == plan.weights(None) == PLAN.get_weights(None)
+    assert plan.composed(made_score(1.5), {}, {"quality": 2}).reward == 3

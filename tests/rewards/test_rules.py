@@ -1,4 +1,4 @@
-"""What each rule says of a response."""
+"""The reward that each built-in rule gives to a response."""
 
 import numpy as np
 import pytest
@@ -15,7 +15,7 @@ FORMULA = "Also gilt $x = 4$.\n\\[\\sum_{i=1}^n \\sin(x_i) \\leq \\alpha\\]"
 MIXED = "We add the numbers, 然后计算乘积, and then we are done."
 
 
-def judged(rule, text, answer):
+def apply_rule(rule, text, answer):
     for name in rule.keys() & PACKAGES:
         pytest.importorskip(PACKAGES[name])
     fields = {} if answer is None else {"answer": answer}
@@ -63,7 +63,7 @@ def judged(rule, text, answer):
         ({"length": {"max": 2}}, None, {"你好。": 1, "今天很好": 0}),
         ({"repetition": {"words": 2}}, None, {"很好很好很好": 0.4, "今天很好": 1}),
         (EXACT, "Paris", {" Paris\n": 1, "paris": 0}),
-        (EXACT, 18.0, {"18": 1}),  # as a table with gaps has it
+        (EXACT, 18.0, {"18": 1}),  # as a column with missing values stores 18
         (EXACT, 0.5, {"0.5": 1}),
         ({"exact": {"ignore_case": True}}, "Paris", {"PARIS": 1}),
         ({"exact": {"after": "####"}}, "Paris", {"It is in France. #### Paris": 1, "Paris": 0}),
@@ -82,11 +82,11 @@ def judged(rule, text, answer):
     ],
 )
 def test_a_rule_gives_each_response_a_number(rule, answer, rewards):
-    assert {text: judged(rule, text, answer) for text in rewards} == rewards
+    assert {text: apply_rule(rule, text, answer) for text in rewards} == rewards
 
 
 @pytest.mark.parametrize(
-    ("rule", "answer", "error", "why"),
+    ("rule", "answer", "error", "message"),
     [
         (MATH, None, IncompleteInput, "no field 'answer'"),
         (EXACT, float("nan"), IncompleteInput, "no field 'answer'"),
@@ -95,9 +95,9 @@ def test_a_rule_gives_each_response_a_number(rule, answer, rewards):
         (EXACT, " ", IncompleteInput, "not empty"),
         (MATH, {"value": 12}, IncompleteInput, "answer.KEY"),
         (MATH, "\\frac{1}{0}", InvalidInput, "not a mathematical answer"),
-        ({"language": "english"}, None, ConfigError, r"'english'; it knows .*, en, "),
+        ({"language": "english"}, None, ConfigError, r"'english'; supported codes: .*, en, "),
     ],
 )
-def test_a_rule_with_nothing_to_compare_with_gives_no_number(rule, answer, error, why):
-    with pytest.raises(error, match=why):
-        judged(rule, "12", answer)
+def test_an_invalid_reference_or_setting_is_an_error(rule, answer, error, message):
+    with pytest.raises(error, match=message):
+        apply_rule(rule, "12", answer)
