@@ -37,6 +37,7 @@ from cluster.offline.annotation_pool import Annotated as Annotated
 from cluster.offline.annotation_pool import PoolConfig, annotate, split_into_chunks
 from cluster.offline.manifest import ENGINE_FREE, read_manifest
 from cluster.offline.plots import save_figure
+from cluster.offline.plurals import format_count
 from cluster.offline.provenance import write_provenance
 from cluster.offline.rescoring import is_unchanged
 from cluster.offline.score_file import DETAIL_COLUMNS
@@ -103,12 +104,12 @@ class AnnotationReport(Stored):
             yield f"Rescored {self.n_rescored} stored rows; {self.n_changed} of them changed."
         if self.n_unscored:
             yield (
-                f"{self.n_unscored} responses could not be scored and have a null reward in the "
-                "output"
+                f"{format_count(self.n_unscored, 'response')} could not be scored and got a null "
+                "reward in the output"
             )
         if self.n_rejected:
-            where = f"; they were written to {self.rejects}" if self.rejects else ""
-            yield f"{self.n_rejected} rows could not be scored{where}"
+            where = f"; see {self.rejects}" if self.rejects else ""
+            yield f"{format_count(self.n_rejected, 'row')} could not be scored{where}"
         yield self.summary.line(self.n_rows)
 
 

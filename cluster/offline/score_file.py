@@ -23,6 +23,7 @@ from cluster.data.reader import usable_rows
 from cluster.data.results import Scorer, raise_retryable
 from cluster.engine.checkpoint import require_adapter
 from cluster.errors import ConfigError, RewardError
+from cluster.offline.plurals import format_count
 from cluster.offline.provenance import write_provenance
 from cluster.offline.score_rows import DETAIL_COLUMNS as DETAIL_COLUMNS
 from cluster.offline.score_rows import ScoredRow as ScoredRow
@@ -83,11 +84,13 @@ class ScoreReport(Stored):
         if len(self.bad) > len(shown):
             shown.append(f"... and {len(self.bad) - len(shown)} more errors; see the output rows")
         total = (
-            f"{self.n_rows} rows ({self.n_bad} bad), {self.n_tokens:,} tokens in "
+            f"{format_count(self.n_rows, 'row')} ({self.n_bad} bad), {self.n_tokens:,} tokens in "
             f"{self.seconds:.1f} s ({self.n_tokens / max(self.seconds, 1e-9):,.0f} tokens/s)"
         )
         if self.n_pairs:
-            total += f"; chosen above rejected in {self.n_right} of {self.n_pairs} pairs"
+            total += (
+                f"; chosen above rejected in {self.n_right} of {format_count(self.n_pairs, 'pair')}"
+            )
         made_by = asdict(self.info) if self.info else self.made_by
         model = (
             "{model} @ {revision}, {numerics}".format_map(made_by)

@@ -23,6 +23,7 @@ from cluster.offline.best_of_n import TopFraction as TopFraction
 from cluster.offline.best_of_n import TopK as TopK
 from cluster.offline.best_of_n import sft_chat as sft_chat
 from cluster.offline.best_of_n import sft_completion as sft_completion
+from cluster.offline.plurals import format_count
 from cluster.offline.preference_pairs import DropReason as DropReason
 from cluster.offline.preference_pairs import PairMethod as PairMethod
 from cluster.offline.preference_pairs import PairRule as PairRule
@@ -77,8 +78,13 @@ class SelectionReport:
 
     def lines(self) -> Iterator[str]:
         """Yield how many responses were selected and how that changed the mean reward."""
-        empty = f", {self.n_empty} rows without any candidate" if self.n_empty else ""
-        yield f"selected {self.n_kept} of {self.n_all} responses from {self.n_rows} rows{empty}"
+        empty = (
+            f", {format_count(self.n_empty, 'row')} without any candidate" if self.n_empty else ""
+        )
+        yield (
+            f"selected {self.n_kept} of {format_count(self.n_all, 'response')} from "
+            f"{format_count(self.n_rows, 'row')}{empty}"
+        )
         if self.n_kept:
             first = self.first / (self.n_rows - self.n_empty)
             yield (
@@ -156,7 +162,10 @@ class PairsReport:
             f", {self.dropped[why]} {why}" for why in get_args(DropReason) if self.dropped[why]
         )
         mean = f"; mean margin {self.margin / self.n_pairs:.4f}" if self.n_pairs else ""
-        return f"{self.n_pairs} pairs from {n_rows} rows{reasons}, {self.n_broken} invalid{mean}"
+        return (
+            f"{format_count(self.n_pairs, 'pair')} from {format_count(n_rows, 'row')}{reasons}, "
+            f"{self.n_broken} invalid{mean}"
+        )
 
 
 def dpo_pairs_file(

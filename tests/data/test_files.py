@@ -100,7 +100,7 @@ def test_read_texts_skips_rows_and_reports_those_that_are_not_json():
     (*_, no_json), *valid, (*_, no_text) = read_texts(".", skip=1)
     assert valid == [(3, '{"a": null}', ""), (5, '{"a":1}', "")]
     assert no_json.endswith("bytes is not JSON serializable); convert the column to text")
-    assert no_text.startswith("not UTF-8")
+    assert no_text.startswith("the line is not UTF-8")
 
 
 def test_row_numbers_continue_across_the_sorted_files_of_a_folder(tmp_path):

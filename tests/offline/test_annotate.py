@@ -69,7 +69,7 @@ def test_rows_keep_their_order_and_match_the_engine(ray_cluster, annotate, small
     assert (cut["rewards"].pop(1), cut["error"]) == (None, CUT["error"])
     assert [report["item"] for report in cut["reward_errors"]] == ["responses[1]"]
     assert "line 151: responses[1]: " in stderr
-    assert "1 responses could not be scored and have a null reward" in stderr
+    assert "1 response could not be scored and got a null reward" in stderr
     rewards = [row["rewards"] for row in [*found, cut]]
     mean, top = sum(map(sum, rewards)) / sum(map(len, rewards)), sum(map(max, rewards)) / 148
     numbers = stderr.split("Collect 148 data from 151 inputs. mean score ")[1].split(

@@ -67,7 +67,7 @@ def test_short_and_forbidden_responses_are_not_candidates(tmp_path):
     rows = [annotated([3, 2, 1], ["a#", "b", "ok"]), annotated([1], ["#"])]
     done = run("select out --forbid # --min-chars 2", rows)
     assert [row["index"] for row in read_lines(Path("out"))] == [2]
-    assert "1 rows without any candidate" in done.stderr
+    assert "1 row without any candidate" in done.stderr
     assert (done.exit_code, len(list(tmp_path.iterdir()))) == (0, 2)
 
 
