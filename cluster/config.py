@@ -140,7 +140,7 @@ class EngineConfig(Stored):
     probability of the label."""
 
 
-def conflicts(config: EngineConfig) -> Iterator[str]:
+def find_conflicts(config: EngineConfig) -> Iterator[str]:
     """Yield an error message for each unsupported combination of engine settings."""
     if (config.label is not None or config.activation != "none") and (
         config.head or config.adapters

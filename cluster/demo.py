@@ -19,10 +19,10 @@ from rich.table import Table
 
 from cluster.config import ClusterConfig, EngineConfig
 from cluster.data.conversation import check_messages
-from cluster.data.formats import prompt_of, responses_of
+from cluster.data.formats import parse_prompt, parse_responses
 from cluster.data.jsonl import BrokenRow
 from cluster.data.reader import read_rows
-from cluster.engine.checkpoint import EMBEDDED
+from cluster.engine.checkpoint import BUILT_IN_MODELS
 from cluster.errors import InvalidInput, RewardError
 from cluster.serving.deployment.foreground import wait_until_signalled
 from cluster.serving.deployment.local_cluster import local_service
@@ -73,7 +73,7 @@ def run_demo(
         console.print(summarize_results(results, seconds))
         if any(group.expected is not None for group in groups):
             console.print(describe_agreement(groups, results))
-        if engine.model in EMBEDDED:
+        if engine.model in BUILT_IN_MODELS:
             console.print(TEST_MODEL_NOTE, highlight=False)
         console.print(NEXT_STEPS, highlight=False, soft_wrap=True)
         if http_port is None:
@@ -120,7 +120,7 @@ def read_demo_groups(source: Path) -> Iterator[DemoGroup]:
 
 
 def _parse_group(row: Mapping[str, Any]) -> DemoGroup:
-    prompt, responses = check_messages(prompt_of(row)), list(responses_of(row).values())
+    prompt, responses = check_messages(parse_prompt(row)), list(parse_responses(row).values())
     if not all(isinstance(each, str) for each in responses):
         raise InvalidInput("`responses` must be a list of strings")
     return DemoGroup(prompt, responses, _parse_expected(row, len(responses)))

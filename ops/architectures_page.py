@@ -27,7 +27,7 @@ sys.path.insert(0, str(ROOT / "tests"))
 from support.architectures import SMALL, proven_engines, save_random  # noqa: E402
 
 from cluster.errors import ModelRefused  # noqa: E402
-from cluster.lab.bench.machine import describe  # noqa: E402
+from cluster.lab.bench.machine import describe_machine  # noqa: E402
 
 THREADS = 1
 """The torch thread count. The test models are too small to benefit from a second thread."""
@@ -320,7 +320,7 @@ def table(title: str, group: dict[str, Variant]) -> str:
 
 def matrix() -> str:
     """Measure all variants and return the page's tables, preceded by the machine and the date."""
-    machine = describe(torch.device("cpu"))
+    machine = describe_machine(torch.device("cpu"))
     head = (
         f"`python ops/architectures_page.py`, {machine['date']}, {machine['device']}, "
         f"{THREADS} thread, torch {machine['torch']},\ntransformers {machine['transformers']}.\n"

@@ -25,7 +25,7 @@ PINS = {
     "SkyRL": ("ray[serve]==2.57.0", "transformers>=5.6.1,<=5.8"),
     "newest": ("ray[serve]", "transformers"),
 }
-KILLED = "tests/serving/test_failures.py::test_processes_killed_in_mid_batch_cost_no_reward"
+KILLED = "tests/serving/test_failures.py::test_killing_processes_mid_batch_loses_no_reward"
 TESTS = {
     "demo": "tests/cli/test_demo.py",
     "trainer's job": "tests/cli/test_serve.py::test_on_a_trainers_ray_it_outlives_the_command",
@@ -33,7 +33,7 @@ TESTS = {
     "replica killed": f"{KILLED}[Replica]",
     "batcher killed": f"{KILLED}[Batcher]",
     "new weights": "tests/serving/test_served_model.py::"
-    "test_a_roll_under_load_drops_no_request_and_each_call_is_of_one_model",
+    "test_a_rolling_update_drops_no_request_and_no_call_mixes_models",
     "names": "tests/test_ray_names.py",
 }
 """The test that fills each column of the table."""

@@ -26,17 +26,17 @@ from transformers import AutoConfig, AutoModelForSequenceClassification
 from cluster.config import EngineConfig
 from cluster.engine.attention.varlen import CASCADE_DEPTH
 from cluster.engine.engine import Engine
-from cluster.engine.invariance import batch_invariant_sizes, candidate_sizes, forbid_split_k
-from cluster.engine.llama_layers import llama_layers
+from cluster.engine.invariance import candidate_sizes, find_invariant_sizes, forbid_split_k
+from cluster.engine.llama_layers import build_fused_layers
 from cluster.engine.model import compute_dtype
 from cluster.engine.packing import pack
 from cluster.engine.parity import verify
-from cluster.engine.tuning import forward_tokens
+from cluster.engine.tuning import resolve_forward_tokens
 from cluster.errors import RewardError
 from cluster.lab.bench import workloads
 from cluster.lab.bench.engine import bench_engine
 from cluster.lab.bench.engine_candidates import ONE_BY_ONE
-from cluster.lab.bench.machine import describe, matmul_peak
+from cluster.lab.bench.machine import describe_machine, matmul_peak
 from cluster.lab.bench.models import Preset, flops_per_token, save
 from cluster.types import Encoding, Numerics
 
@@ -217,7 +217,7 @@ def check_matmul_sizes(device: str) -> list[str]:
     """
     forbid_split_k()
     config, on = EngineConfig(), torch.device(device)
-    budget, narrower = forward_tokens(config, on), 32 if device == "cpu" else 1
+    budget, narrower = resolve_forward_tokens(config, on), 32 if device == "cpu" else 1
     tried, lines = candidate_sizes(device, budget), []
     auto: Any = AutoModelForSequenceClassification
     for name, (kind, width, inner, n_heads, n_kv) in LAYER_SHAPES.items():
@@ -234,8 +234,8 @@ def check_matmul_sizes(device: str) -> list[str]:
             module = auto.from_config(shape, dtype=compute_dtype(config, on))
         for parameter in module.parameters():  # Biases are initialized to zero.
             parameter.data.normal_(0, 0.02)
-        fused = llama_layers(module, "torch")
-        sizes = batch_invariant_sizes(module, budget, fused.matmuls() if fused else None)
+        fused = build_fused_layers(module, "torch")
+        sizes = find_invariant_sizes(module, budget, fused.list_matmuls() if fused else None)
         rejected = ", ".join(str(size) for size in tried if size not in sizes)
         lines.append(f"| {name} | {len(sizes)} | {rejected or 'none'} |")
     return lines
@@ -372,7 +372,7 @@ def main(device: str, chosen: tuple[Numerics, ...], tests: bool, minutes: float,
             err=True,
         )
         sys.exit(NO_GPU_STATUS)
-    machine = describe(torch.device(device))
+    machine = describe_machine(torch.device(device))
     if device == "cuda":
         machine["CUDA"] = torch.version.cuda
     report = Report(time.monotonic() + 60 * minutes)

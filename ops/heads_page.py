@@ -24,7 +24,7 @@ sys.path.insert(0, str(ROOT / "tests"))
 from support.heads import CHATS, FAMILIES, Family, published, save_family  # noqa: E402
 from support.scoring import load_engine, rewards  # noqa: E402
 
-from cluster.lab.bench.machine import describe  # noqa: E402
+from cluster.lab.bench.machine import describe_machine  # noqa: E402
 
 TOLERANCES = {"float32": 1e-4, "bfloat16": 0.1}
 """The largest allowed difference for each dtype, relative to the largest reward."""
@@ -45,7 +45,7 @@ def measure_error(folder: Path, family: Family, dtype: str) -> float:
 
 def build_table(source: Path) -> str:
     """Return the Markdown table, using the checkpoint `source` as each family's backbone."""
-    machine = describe(torch.device("cpu"))
+    machine = describe_machine(torch.device("cpu"))
     lines = [
         f"`python ops/heads_page.py`, {machine['date']}, {machine['device']}, torch "
         f"{machine['torch']}, transformers {machine['transformers']}.\n",

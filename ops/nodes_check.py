@@ -231,7 +231,7 @@ def drive(own_address: str) -> None:
     """
     from ray import serve
 
-    from cluster.serving.deployment.foreground import deploy
+    from cluster.serving.deployment.deploy import deploy
     from cluster.serving.status import snapshot
 
     # All nodes share one process list, from which Ray would infer the wrong node address.

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from support.groups import read_lines
-from support.serve_command import PATIENCE_S, started
+from support.serve_command import TEST_TIMEOUT_S, started
 
 from cluster.serving.deployment.local_cluster import free_port
 
@@ -40,7 +40,7 @@ def test_the_tutorial_trains_and_serves_a_model_that_prefers_answers(hub_model, 
                 stack.enter_context(started([f"exec {block}"], env, tmp_path / "log", program=BASH))
             else:
                 subprocess.run(
-                    [*BASH, block], env=env, cwd=tmp_path, check=True, timeout=PATIENCE_S
+                    [*BASH, block], env=env, cwd=tmp_path, check=True, timeout=TEST_TIMEOUT_S
                 )
 
     [report] = json.loads((tmp_path / "report/report.json").read_text())["models"]

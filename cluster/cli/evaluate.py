@@ -180,11 +180,11 @@ def evaluate(
             strict=strict,
             on_window=lambda name, n: progress.add_rows(n),
         )
-    for each in report.tables(evaluation):
+    for each in report.build_tables(evaluation):
         table_console().print(each)
-    for line in report.notes(evaluation):
+    for line in report.format_notes(evaluation):
         click.echo(line)
-    for line in [*report.refusals(evaluation), *report.identities(evaluation)]:
+    for line in [*report.format_failures(evaluation), *report.format_model_identities(evaluation)]:
         click.echo(line, err=True)
     if out is not None:
         save(evaluation, out)

@@ -167,9 +167,9 @@ def serve(
     for warning in find_admin_key_warnings(schema):
         click.echo(f"WARNING: {warning}", err=True)
     if check:
-        from cluster.serving.deployment.deploy import with_keys
+        from cluster.serving.deployment.deploy import with_key_digests
 
-        _, access = with_keys(schema)
+        _, access = with_key_digests(schema)
         click.echo(f"{path}: valid; {access}")
         return
     from cluster.serving.deployment.foreground import serve_until_signalled

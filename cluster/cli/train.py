@@ -88,12 +88,12 @@ def train(
 
 def _train_tiny(texts: str | None, out: Path, max_steps: int | None) -> bool:
     """Train `tiny` in `out`, and return whether it reaches the required accuracy."""
-    from cluster.lab.tiny.recipe import TEXTS, Recipe, generated_and_real, make
+    from cluster.lab.tiny.recipe import TEXTS, Recipe, split_by_source, train_tiny_model
     from cluster.rlhf.training.trainer import accuracy, accuracy_table
 
     recipe = Recipe.shortened(texts or TEXTS, max_steps)
-    made = make(recipe, out, _make_step_printer(recipe.training.log_every), click.echo)
-    generated, real = generated_and_real(made.held_out)
+    made = train_tiny_model(recipe, out, _make_step_printer(recipe.training.log_every), click.echo)
+    generated, real = split_by_source(made.held_out)
     for name, judged in (("generated chats", generated), ("real dialogues", real)):
         click.echo(f"\n{name}")
         for line in accuracy_table(judged):

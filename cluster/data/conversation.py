@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from cluster.data.templated_text import begins_templated, read_pair, without_end
+from cluster.data.templated_text import begins_templated, parse_templated_pair, strip_end_tokens
 from cluster.errors import InvalidInput
 from cluster.types import ChatWithTools, Conversation, Message, TokenIds
 
@@ -39,7 +39,7 @@ _SERIALIZED_MESSAGES = re.compile(r"""\s*\[\s*\{\s*['"](?:role|content|from|valu
 
 It is stricter than the pattern in `serialized.py`, because a real prompt may be JSON.
 """
-ONE_EACH = "conversations must be a list with one item per conversation to score"
+NOT_A_LIST_MESSAGE = "conversations must be a list with one item per conversation to score"
 
 Checked = list[Message] | ChatWithTools | str | TokenIds
 """A validated conversation: messages, messages with tools, templated text or token ids."""
@@ -76,14 +76,14 @@ class Reader:
         if id(prompt) not in self._prompts:
             messages = prompt.tolist() if _is_object_array(prompt) else prompt
             if isinstance(prompt, str):
-                messages = [user_message(_check_not_serialized(prompt, "the prompt"))]
+                messages = [make_user_message(_check_not_serialized(prompt, "the prompt"))]
             if isinstance(messages, list | tuple) and not messages:
                 # No `blame_sample`: the dataset supplies the prompt, not the policy.
                 raise InvalidInput("the conversation is empty; give at least one prompt message")
             # Holding a reference to the prompt keeps its id from being reused.
             self._prompts[id(prompt)] = prompt, check_messages(messages)
         _, messages = self._prompts[id(prompt)]
-        content = without_end(check_text(response, "the response", generated=True))
+        content = strip_end_tokens(check_text(response, "the response", generated=True))
         return append_response(messages, Message(role="assistant", content=content))
 
 
@@ -96,7 +96,7 @@ def append_response(prompt: Sequence[Any], response: Message) -> list[Message]:
     Raises:
         InvalidInput: The content of the prefill or of its continuation is not text.
     """
-    last = (message_fields(prompt[-1]) if len(prompt) else None) or {}
+    last = (get_message_fields(prompt[-1]) if len(prompt) else None) or {}
     if not (last.get("role") == response["role"] == "assistant") or last.get("tool_calls"):
         return [*prompt, response]
     prefill = _check_message(last, len(prompt) - 1)
@@ -119,11 +119,11 @@ def as_list(conversations: Any) -> list[Any]:
         response = conversations[1]
         is_single = isinstance(response, str) and not begins_templated(response)
     if is_single:
-        raise InvalidInput(ONE_EACH)
+        raise InvalidInput(NOT_A_LIST_MESSAGE)
     return list(conversations)
 
 
-def user_message(text: str) -> Message:
+def make_user_message(text: str) -> Message:
     """Return the user message for a string prompt."""
     return {"role": "user", "content": text}
 
@@ -138,11 +138,11 @@ def with_tools(conversation: Any, tools: Any, template_kwargs: Any) -> Conversat
     if isinstance(conversation, tuple):
         prompt, response = conversation
         templated = isinstance(prompt, str) and begins_templated(prompt)
-        if templated and (parsed := read_pair(prompt, response)) is not None:
+        if templated and (parsed := parse_templated_pair(prompt, response)) is not None:
             conversation = parsed.messages
         else:
-            before = [user_message(prompt)] if isinstance(prompt, str) else prompt
-            reply = Message(role="assistant", content=without_end(response))
+            before = [make_user_message(prompt)] if isinstance(prompt, str) else prompt
+            reply = Message(role="assistant", content=strip_end_tokens(response))
             try:
                 conversation = append_response(before, reply)
             except InvalidInput:  # `Reader` reports the malformed message for this item alone.
@@ -261,7 +261,7 @@ def _looks_like_ids(value: Any) -> bool:
 
 def _check_message(message: Any, index: int) -> Message:
     location = f"message {index}"
-    fields = message_fields(message)
+    fields = get_message_fields(message)
     if (
         fields is None
         or "role" not in fields
@@ -299,12 +299,12 @@ def _check_message(message: Any, index: int) -> Message:
     return checked
 
 
-def usual_role(role: Any) -> Any:
+def normalize_role(role: Any) -> Any:
     """Map a dataset's role name to the one that chat templates use. Unknown roles are unchanged."""
     return _ROLE_ALIASES.get(role.strip().lower(), role) if isinstance(role, str) else role
 
 
-def message_fields(message: Any) -> Mapping[str, Any] | None:
+def get_message_fields(message: Any) -> Mapping[str, Any] | None:
     """Return a message's fields under OpenAI's names, or None if it is not a message."""
     if isinstance(message, Mapping):
         if "from" in message and "value" in message and "role" not in message:

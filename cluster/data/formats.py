@@ -40,7 +40,7 @@ from cluster.data.columns import (
 from cluster.data.columns import Columns as Columns
 from cluster.data.columns import check_columns as check_columns
 from cluster.data.columns import column as column
-from cluster.data.conversation import message_fields, with_tools
+from cluster.data.conversation import get_message_fields, with_tools
 from cluster.data.row_messages import (
     contains_prompt,
     flatten_text,
@@ -53,7 +53,7 @@ from cluster.data.row_messages import (
     to_messages,
 )
 from cluster.data.serialized import deserialize
-from cluster.data.templated_text import strip_template_defaults, without_end
+from cluster.data.templated_text import strip_end_tokens, strip_template_defaults
 from cluster.data.trainer_messages import convert_messages, roles_alternate, split_decoded_turns
 from cluster.errors import InvalidInput
 from cluster.types import Conversation, Message
@@ -236,13 +236,13 @@ def _strip_end_tokens(conversation: Conversation) -> Conversation:
     *before, last = conversation
     content = last.get("content")
     return (
-        [*before, {**last, "content": without_end(content)}]
+        [*before, {**last, "content": strip_end_tokens(content)}]
         if isinstance(content, str)
         else conversation
     )
 
 
-def prompt_of(row: Mapping[str, Any], columns: Columns | None = None) -> list[Message]:
+def parse_prompt(row: Mapping[str, Any], columns: Columns | None = None) -> list[Message]:
     """Return the prompt of a row as messages. Raises InvalidInput, which names the field."""
     fields = _collect_fields(row, columns or {})
     prompt = _get_prompt(fields)
@@ -263,7 +263,7 @@ def _list_fields(row: Mapping[str, Any]) -> str:
     return ", ".join(names) or "no fields"
 
 
-def responses_of(row: Mapping[str, Any]) -> dict[str, Any]:
+def parse_responses(row: Mapping[str, Any]) -> dict[str, Any]:
     """Return the responses of a row by name, such as `responses[0]`. Raises InvalidInput."""
     fields = _collect_fields(row, {})
     value = next((fields[name] for name in _RESPONSE_COLUMNS if fields.get(name) is not None), None)
@@ -360,7 +360,7 @@ def _has_response(messages: Any) -> bool:
     messages = deserialize(messages, only_messages=True)
     if not isinstance(messages, list) or not messages:
         return True
-    last = message_fields(convert_messages(messages[-1:])[0])
+    last = get_message_fields(convert_messages(messages[-1:])[0])
     return last is None or "output" in last or last.get("role") == "assistant"
 
 

@@ -24,7 +24,7 @@ from typing import Any, TextIO, TypeVar
 
 from cluster.data.columns import column
 from cluster.data.conversation import check_messages
-from cluster.data.formats import prompt_of, responses_of
+from cluster.data.formats import parse_prompt, parse_responses
 from cluster.data.jsonl import BrokenRow, Row, atomic_writer, to_json_line
 from cluster.data.reader import read_rows
 from cluster.data.row_messages import extract_reply
@@ -125,13 +125,13 @@ def parse_group(row: Row, component: str | None = None) -> ResponseGroup:
     """
     scored = row.value
     try:
-        messages = prompt_of(scored)
+        messages = parse_prompt(scored)
     except InvalidInput:
         if column(scored, "prompt") is None:
             raise
         scored = _drop_ignored_columns(scored)
-        messages = prompt_of(scored)
-    prompt, replies = check_messages(messages), responses_of(scored)
+        messages = parse_prompt(scored)
+    prompt, replies = check_messages(messages), parse_responses(scored)
     rewards = (
         _get_rewards(row.value)
         if component is None
@@ -163,7 +163,7 @@ def _drop_ignored_columns(row: Mapping[str, Any]) -> dict[str, Any]:
     usable = {"prompt": column(row, "prompt")}
     for key, value in row.items():
         with suppress(InvalidInput):
-            prompt_of(usable | {key: value})
+            parse_prompt(usable | {key: value})
             usable[key] = value
     return usable
 
@@ -224,7 +224,7 @@ def prompt_to_answer(row: Mapping[str, Any]) -> list[Message]:
     Raises:
         InvalidInput: The prompt is invalid or already ends with an assistant message.
     """
-    messages = check_messages(prompt_of(row))
+    messages = check_messages(parse_prompt(row))
     if messages[-1]["role"] == "assistant":
         raise InvalidInput("`prompt` already ends with an assistant message; remove that message")
     return messages

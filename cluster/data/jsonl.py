@@ -136,7 +136,7 @@ def _compressed(raw: IO[bytes], path: Path) -> Iterator[IO[bytes]]:
 
 
 @contextmanager
-def whole_folder(path: Path) -> Iterator[Path]:
+def atomic_folder(path: Path) -> Iterator[Path]:
     """Yield a temporary folder that is renamed to `path` if the block ends without an error."""
     temp = path.with_name(f".{sha256(path.name.encode()).hexdigest()[:16]}.tmp")
     shutil.rmtree(temp, ignore_errors=True)  # left by a killed run

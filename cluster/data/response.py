@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from cluster.data.conversation import Reader
-from cluster.data.templated_text import begins_templated, read_back, read_pair
+from cluster.data.templated_text import begins_templated, parse_templated, parse_templated_pair
 from cluster.errors import IncompleteInput, InvalidInput
 from cluster.types import ChatWithTools, Conversation, Message, Stored
 
@@ -154,7 +154,7 @@ def parse_response(
     if isinstance(chat, ChatWithTools):
         tools = chat.tools
         chat = list(chat.messages)
-    elif isinstance(chat, str) and (parsed := read_back(chat)) is not None:
+    elif isinstance(chat, str) and (parsed := parse_templated(chat)) is not None:
         chat = parsed.messages
     if isinstance(chat, str | np.ndarray):
         raise IncompleteInput(
@@ -179,7 +179,7 @@ def _parse_text_pair(prompt: str, response: str) -> list[Message] | None:
     Returns None unless the prompt is in a known chat template or ends with an opening `<think>`
     that the response continues.
     """
-    if begins_templated(prompt) and (parsed := read_pair(prompt, response)) is not None:
+    if begins_templated(prompt) and (parsed := parse_templated_pair(prompt, response)) is not None:
         return parsed.messages
     prefill = _PREFILL.search(prompt[-40:])
     if prefill is None or response.lstrip().startswith("<think>"):

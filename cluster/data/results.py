@@ -138,7 +138,7 @@ def with_errors(
     ]
 
 
-def or_error(read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | InvalidInput:
+def catch_invalid(read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | InvalidInput:
     """Call `read` and return its result, or the InvalidInput that it raises."""
     try:
         return read(*args, **kwargs)

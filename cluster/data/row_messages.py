@@ -7,9 +7,9 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from cluster.data.conversation import Reader, message_fields, user_message, usual_role
+from cluster.data.conversation import Reader, get_message_fields, make_user_message, normalize_role
 from cluster.data.serialized import deserialize
-from cluster.data.templated_text import begins_templated, mark_in, read_pair
+from cluster.data.templated_text import begins_templated, find_template_marker, parse_templated_pair
 from cluster.data.trainer_messages import convert_messages
 from cluster.errors import InvalidInput
 from cluster.types import Conversation, Message
@@ -64,7 +64,7 @@ def _parse_helpsteer_dialogue(text: str) -> list[Message] | None:
     first, *turns = _HELPSTEER_TURN.split(text)
     if not turns:
         return None
-    roles = [usual_role(role) for role in ("User", *turns[::2])]
+    roles = [normalize_role(role) for role in ("User", *turns[::2])]
     return [Message(role=r, content=c) for r, c in zip(roles, (first, *turns[1::2]), strict=True)]
 
 
@@ -81,14 +81,14 @@ def prompt_messages(prompt: Any) -> list[Message]:
         return to_messages(prompt, "prompt")
     messages = parse_hh_dialogue(prompt) or _parse_helpsteer_dialogue(prompt)
     if messages is None and begins_templated(prompt):
-        parsed = read_pair(prompt, "")
+        parsed = parse_templated_pair(prompt, "")
         messages = parsed and parsed.messages
         if not messages or (messages[-1]["role"] == "assistant" and messages[-1]["content"]):
             raise InvalidInput(
                 "`prompt` was already rendered with a chat template and cannot be parsed as a "
                 "prompt; provide the original messages"
             )
-    messages = messages or [user_message(prompt)]
+    messages = messages or [make_user_message(prompt)]
     return messages[:-1] if messages[-1] == Message(role="assistant", content="") else messages
 
 
@@ -135,7 +135,7 @@ def parse_whole(value: Any, field: str, before: list[Message]) -> Conversation:
     value = deserialize(value, only_messages=True)
     messages = parse_hh_dialogue(value) if isinstance(value, str) else to_messages(value, field)
     if messages is None:
-        if not (_TEMPLATED.search(value) or mark_in(value)):
+        if not (_TEMPLATED.search(value) or find_template_marker(value)):
             raise InvalidInput(
                 f"`{field}` is text without a prompt; add `prompt`, or pass --columns prompt=NAME"
             )
@@ -169,9 +169,11 @@ def to_messages(value: Any, field: str) -> list[Message]:
     if isinstance(messages, list):
         messages = convert_messages(turn for item in messages for turn in _expand_turn(item))
     if isinstance(messages, list) and all(isinstance(message, dict) for message in messages):
-        parsed: list[Any] = [message_fields(message) for message in messages]
+        parsed: list[Any] = [get_message_fields(message) for message in messages]
         if all("role" in message for message in parsed):
-            normalized: list[Any] = [{**item, "role": usual_role(item["role"])} for item in parsed]
+            normalized: list[Any] = [
+                {**item, "role": normalize_role(item["role"])} for item in parsed
+            ]
             return normalized
     kind = type(value).__name__
     if isinstance(value, list):
@@ -186,7 +188,7 @@ def _expand_turn(item: Any) -> list[Any]:
         return [{"role": item["role"], "content": item["text"]}]
     if not isinstance(item, Mapping) or item.keys() != {"input", "output"}:
         return [item]
-    return [user_message(item["input"]), Message(role="assistant", content=item["output"])]
+    return [make_user_message(item["input"]), Message(role="assistant", content=item["output"])]
 
 
 def turn_key(message: Message) -> tuple[str, str]:

@@ -43,7 +43,7 @@ class Turn(NamedTuple):
     closed: bool
 
 
-class ReadBack(NamedTuple):
+class ParsedText(NamedTuple):
     """The result of parsing templated text: the chat template that matched, and the messages."""
 
     template: ForeignTemplate
@@ -260,7 +260,7 @@ Each check is one pass over the text, so this bounds the time on repetitive inpu
 """
 
 
-def mark_in(text: str) -> str | None:
+def find_template_marker(text: str) -> str | None:
     """Return evidence that `text` was rendered with a known chat template, or None.
 
     The evidence is the first marker, or a phrase for error messages if only role names remain.
@@ -297,7 +297,7 @@ def begins_templated(text: str) -> bool:
     return plain is not None and "".join(text[plain.end() :].split()) in prefills
 
 
-def without_end(text: str, keep: Collection[str] = ()) -> str:
+def strip_end_tokens(text: str, keep: Collection[str] = ()) -> str:
     """Remove the end-of-turn tokens that some decoders leave, except those in `keep`."""
     if not text.endswith((">", "]", "\n")):
         return text
@@ -306,7 +306,7 @@ def without_end(text: str, keep: Collection[str] = ()) -> str:
     return _strip_ends(text, ends, len(text))
 
 
-def read_back(text: str, template: ForeignTemplate | None = None) -> ReadBack | None:
+def parse_templated(text: str, template: ForeignTemplate | None = None) -> ParsedText | None:
     """Parse templated text, or return None if it matches no template or is ambiguous.
 
     Args:
@@ -316,10 +316,10 @@ def read_back(text: str, template: ForeignTemplate | None = None) -> ReadBack | 
     return _parse_unambiguous(text, template, _to_messages, whole=True)
 
 
-def read_pair(
+def parse_templated_pair(
     prompt: str, response: str, template: ForeignTemplate | None = None
-) -> ReadBack | None:
-    """Parse a templated prompt like `read_back`, and append `response` as a single turn."""
+) -> ParsedText | None:
+    """Parse a templated prompt like `parse_templated`, and append `response` as a single turn."""
     if prompt.endswith(_GPT_OSS):
         response = _join_channels(response)
         prompt = prompt.removesuffix(_GPT_OSS)
@@ -357,7 +357,7 @@ def parse_query(query: str, prompt: str) -> Conversation:
     Raises:
         InvalidInput: The response has turn markers and the prompt's template cannot be parsed.
     """
-    expected = read_pair(prompt, "") if begins_templated(prompt) else None
+    expected = parse_templated_pair(prompt, "") if begins_templated(prompt) else None
     if expected is None:
         return _check_unparsed_query(query, prompt)
     markup, text = (
@@ -372,10 +372,10 @@ def parse_query(query: str, prompt: str) -> Conversation:
         n_turns, opening = len(turns) + (not is_open), markup.turn
     # Turns are counted because decoding may have changed the prompt's whitespace.
     starts = [match.end() for match in re.finditer(opening, text)]
-    if len(starts) < n_turns or (len(starts) == n_turns and read_back(text) is not None):
+    if len(starts) < n_turns or (len(starts) == n_turns and parse_templated(text) is not None):
         return text
     start = starts[n_turns - 1]
-    parsed = read_pair(text[:start], text[start:], expected.template)
+    parsed = parse_templated_pair(text[:start], text[start:], expected.template)
     if parsed is None:
         return _check_unparsed_query(text, text[:start])
     return parsed.messages
@@ -387,7 +387,7 @@ def _check_unparsed_query(query: str, prompt: str) -> Conversation:
     Returns the query, or a (prompt, response) pair if the query is plain text and the response
     contains turn markers. Raises InvalidInput if such a response follows a templated prompt.
     """
-    response = without_end(query.partition(prompt)[2]) if prompt else ""
+    response = strip_end_tokens(query.partition(prompt)[2]) if prompt else ""
     opening = first_token(prompt)
     if not (_MARK.search(response) or (opening and opening in response)):
         return query
@@ -441,12 +441,12 @@ def _parse_unambiguous(
     template: ForeignTemplate | None,
     messages: Callable[[list[Turn]], list[Message]],
     whole: bool = False,
-) -> ReadBack | None:
-    candidates: list[ReadBack] = []
+) -> ParsedText | None:
+    candidates: list[ParsedText] = []
     for name, markup in _MARKUP_BY_TEMPLATE.items():
         turns = markup.split_turns(text) if template in (None, name) else None
         if turns and not (whole and markup.in_words and len(turns) > 2):
-            candidates.append(ReadBack(name, messages(turns)))
+            candidates.append(ParsedText(name, messages(turns)))
     distinct = {
         tuple((m["role"], m["content"].strip()) for m in each.messages) for each in candidates
     }

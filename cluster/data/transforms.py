@@ -331,7 +331,7 @@ def parse_transforms(transforms: Any) -> tuple[TransformConfig, ...]:
     return steps
 
 
-def with_transformed(
+def add_transformed_rewards(
     conversations: Sequence[Any],
     results: Sequence[Score | RewardError],
     steps: Sequence[TransformConfig],

@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from cluster.data.conversation import Reader, usual_role
-from cluster.data.results import or_error
+from cluster.data.conversation import Reader, normalize_role
+from cluster.data.results import catch_invalid
 from cluster.data.templated_text import begins_templated
 from cluster.errors import InvalidInput, RevisionChanged, RewardError, TooLong
 from cluster.types import ChatWithTools, Conversation, Encoding, Score, TokenIds
@@ -95,7 +95,7 @@ def encode_items(
     results: list[Encoding | EncodedTurns | RewardError] = []
     for item, whole in zip(items, encode([unwrap(item) for item in items]), strict=True):
         if isinstance(item, PerTurn) and isinstance(whole, Encoding):
-            results.append(or_error(_encode_turns, encode, item.conversation, whole))
+            results.append(catch_invalid(_encode_turns, encode, item.conversation, whole))
         else:
             results.append(whole)
     return results
@@ -178,7 +178,7 @@ def _prefix_with_turn(error: RewardError, turn: int) -> RewardError:
 def _is_assistant(message: Any) -> bool:
     if not isinstance(message, Mapping):
         return False
-    return bool(usual_role(message.get("role", message.get("from"))) == "assistant")
+    return bool(normalize_role(message.get("role", message.get("from"))) == "assistant")
 
 
 def _count_chars(value: Any) -> int:

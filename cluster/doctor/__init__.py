@@ -12,7 +12,7 @@ from cluster.doctor.check import Check
 from cluster.doctor.machine import machine_checks
 from cluster.doctor.model import model_checks
 from cluster.doctor.service import app_checks, scoring_check, snapshot_checks, url_checks
-from cluster.engine.checkpoint import EMBEDDED
+from cluster.engine.checkpoint import BUILT_IN_MODELS
 
 __all__ = [
     "Check",
@@ -37,7 +37,7 @@ def classify_target(target: str) -> str:
     """
     if "://" in target or _HOST_AND_PORT.fullmatch(target):
         return "url"
-    if target in EMBEDDED or "/" in target or Path(target).is_dir():
+    if target in BUILT_IN_MODELS or "/" in target or Path(target).is_dir():
         return "model"
     return "app"
 

@@ -10,7 +10,7 @@ from ray.exceptions import RayError
 
 from cluster.errors import DeadlineExceeded, RewardError
 from cluster.serving.ray_session import (
-    first_line,
+    get_first_line,
 )
 from cluster.serving.retry import unwrap_ray_error
 
@@ -39,4 +39,4 @@ def run_check(name: str, describe: Callable[[], str]) -> Check:
         return Check(name, "note", f"timed out: {cause.message}")
     if isinstance(cause, RewardError):
         return Check(name, "problem", str(cause))
-    return Check(name, "problem", f"{first_line(cause)} See Ray's logs for details")
+    return Check(name, "problem", f"{get_first_line(cause)} See Ray's logs for details")

@@ -10,11 +10,11 @@ from pathlib import Path
 import torch
 
 from cluster.doctor.check import Check, run_check
-from cluster.engine.invariance import multiplies_bfloat16
-from cluster.engine.memory import free_bytes
+from cluster.engine.invariance import has_bfloat16_instructions
+from cluster.engine.memory import read_free_bytes
 from cluster.engine.progress import format_bytes
 from cluster.serving.deployment.ports import bind_free_port
-from cluster.serving.http.api_keys import VARIABLE
+from cluster.serving.http.api_keys import KEYS_VARIABLE
 from cluster.serving.ray_session import (
     EXPORT_TOKEN,
     check_versions,
@@ -32,7 +32,7 @@ def machine_checks() -> Iterator[Check]:
     """Check the packages, devices, memory, Ray, the default port and the API keys."""
     yield run_check("packages", _describe_packages)
     yield _check_device()
-    yield Check("memory", "ok", f"{format_bytes(free_bytes('cpu'))} free")
+    yield Check("memory", "ok", f"{format_bytes(read_free_bytes('cpu'))} free")
     yield _check_ray()
     yield _check_port()
     yield _check_keys()
@@ -46,7 +46,7 @@ def _describe_packages() -> str:
 def _check_device() -> Check:
     if torch.cuda.is_available():
         names = [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())]
-        free = min(free_bytes(f"cuda:{i}") for i in range(len(names)))
+        free = min(read_free_bytes(f"cuda:{i}") for i in range(len(names)))
         text = f"{len(names)} x {names[0]}, at least {format_bytes(free)} free on each"
         return Check("device", "ok", text)
     if NVIDIA_DRIVER.exists():
@@ -56,7 +56,7 @@ def _check_device() -> Check:
             f"an NVIDIA driver is installed, but torch {torch.__version__} finds no GPU: install a "
             "torch build with CUDA, or check CUDA_VISIBLE_DEVICES",
         )
-    support = "has" if multiplies_bfloat16() else "lacks"
+    support = "has" if has_bfloat16_instructions() else "lacks"
     text = (
         f"no GPU found, so only small models are practical; the CPU {support} bfloat16 instructions"
     )
@@ -91,7 +91,9 @@ def _check_port() -> Check:
 
 
 def _check_keys() -> Check:
-    if os.environ.get(VARIABLE):
-        return Check("API keys", "ok", f"`serve` uses the keys in {VARIABLE}")
-    text = f"{VARIABLE} is not set, so a service will accept only local requests, without a key"
+    if os.environ.get(KEYS_VARIABLE):
+        return Check("API keys", "ok", f"`serve` uses the keys in {KEYS_VARIABLE}")
+    text = (
+        f"{KEYS_VARIABLE} is not set, so a service will accept only local requests, without a key"
+    )
     return Check("API keys", "note", text)

@@ -5,28 +5,28 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from cluster.config import EngineConfig, conflicts
+from cluster.config import EngineConfig, find_conflicts
 from cluster.data.input_files import hub_problem
 from cluster.doctor.check import Check, run_check
 from cluster.engine.checkpoint import (
-    adapter_configs,
-    base_of,
-    described_head,
+    build_adapter_configs,
+    compute_revision,
+    find_base_model,
     has_own_head,
     is_encoder,
     is_headless,
+    list_weight_files,
     load_config,
     locate,
+    read_tensor_shapes,
     reject_unreachable,
-    revision,
-    tensor_shapes,
-    weight_files,
+    resolve_custom_head,
 )
 from cluster.engine.encoder import ChatEncoder
 from cluster.engine.loading import (
     check_tensors,
-    reject_unfit,
-    reject_unreadable,
+    require_compatible_adapter,
+    require_loadable,
 )
 from cluster.engine.memory import plan_memory
 from cluster.engine.progress import format_bytes
@@ -51,11 +51,11 @@ def model_checks(config: EngineConfig) -> Iterator[Check]:
     if check.state == "problem":
         return
     yield run_check("tokenizer and template", lambda: _describe_encoding(config))
-    if not weight_files(config):
+    if not list_weight_files(config):
         yield Check(
             "weights", "note", "not on this machine; they will be downloaded at the first load"
         )
-        if tensor_shapes(config):
+        if read_tensor_shapes(config):
             yield _check_memory(config)
         return
     check = run_check("weights", lambda: _describe_weights(config))
@@ -63,13 +63,13 @@ def model_checks(config: EngineConfig) -> Iterator[Check]:
     if check.state == "problem":
         return
     yield _check_memory(config)
-    for name, adapter in adapter_configs(config).items():
+    for name, adapter in build_adapter_configs(config).items():
         yield run_check(f"adapter {name}", partial(_describe_adapter, adapter, config))
 
 
 def _describe_adapter(adapter: EngineConfig, config: EngineConfig) -> str:
-    reject_unfit(adapter, config)
-    ChatEncoder.load(config).reject_other(adapter, config)
+    require_compatible_adapter(adapter, config)
+    ChatEncoder.load(config).require_same_encoding(adapter, config)
     head = "a head of its own" if has_own_head(adapter) else "the base model's head"
     return f"compatible with the base model, and uses {head}"
 
@@ -80,18 +80,18 @@ def _describe_files(config: EngineConfig) -> str:
     problem = hub_problem(model, config.revision)
     if problem:
         return f"using this machine's Hub cache; {problem}"
-    return model if model != config.model else f"{model}, revision {revision(config)}"
+    return model if model != config.model else f"{model}, revision {compute_revision(config)}"
 
 
 def _describe_architecture(config: EngineConfig) -> str:
-    if problems := list(conflicts(config)):
+    if problems := list(find_conflicts(config)):
         raise ConfigError("; ".join(problems))
     model_config = load_config(config)
-    reject_unreadable(config)
-    base = base_of(config)
+    require_loadable(config)
+    base = find_base_model(config)
     role = f"an adapter of {base.model}, " if base else ""
-    head = described_head(config)
-    head_text = "one scalar head" if head is None else head.in_words
+    head = resolve_custom_head(config)
+    head_text = "one scalar head" if head is None else head.description
     head_text = "an encoder with a classification head" if is_encoder(config) else head_text
     head_text = "no reward head of its own" if is_headless(config) else head_text
     return (
@@ -110,8 +110,8 @@ def _describe_encoding(config: EngineConfig) -> str:
 
 def _describe_weights(config: EngineConfig) -> str:
     check_tensors(config)
-    n_bytes = sum(path.stat().st_size for path in weight_files(config))
-    return f"{len(tensor_shapes(config))} tensors, {format_bytes(n_bytes)} on disk"
+    n_bytes = sum(path.stat().st_size for path in list_weight_files(config))
+    return f"{len(read_tensor_shapes(config))} tensors, {format_bytes(n_bytes)} on disk"
 
 
 def _check_memory(config: EngineConfig) -> Check:

@@ -22,11 +22,11 @@ from cluster.engine.model_files import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
     find_adapter_weights,
-    folder_of,
     format_names,
     has_bundled_adapter,
+    resolve_model_folder,
 )
-from cluster.engine.tensor_files import read_tensors, shapes
+from cluster.engine.tensor_files import read_shapes, read_tensors
 from cluster.engine.tensor_names import normalize_adapter_tensor_name
 from cluster.errors import ModelRefused
 
@@ -39,7 +39,7 @@ def hide_bundled_adapter(config: EngineConfig) -> Iterator[Path]:
     without adapter_config.json. With that file, Transformers would apply the adapter and report
     only the adapter's missing tensors, not those of the model.
     """
-    source = folder_of(config).absolute()
+    source = resolve_model_folder(config).absolute()
     if not has_bundled_adapter(config):
         yield source
         return
@@ -62,7 +62,7 @@ def add_adapter(module: Any, config: EngineConfig) -> None:
     """
     try:
         with silence_loading_logs(), open_peft_folder(config) as folder:
-            saved = set(map(normalize_adapter_tensor_name, shapes(folder / ADAPTER_WEIGHTS)))
+            saved = set(map(normalize_adapter_tensor_name, read_shapes(folder / ADAPTER_WEIGHTS)))
             module.load_adapter(str(folder))
     except (OSError, ValueError, RuntimeError) as error:
         cause = str(error)
@@ -102,7 +102,7 @@ def open_peft_folder(config: EngineConfig) -> Iterator[Path]:
     temporary folder. Transformers would silently ignore tensors with those names.
     """
     path = find_adapter_weights(config)
-    saved_shapes = shapes(path)
+    saved_shapes = read_shapes(path)
     # If the head was saved twice, the `modules_to_save` copy is the trained one, so it sorts last
     # and overwrites the other.
     saved_names = {

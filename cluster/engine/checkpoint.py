@@ -13,84 +13,90 @@ from cluster.config import EngineConfig
 from cluster.engine.formats import require_encoder_settings
 from cluster.engine.head_detection import (
     VALUE_HEAD,
-    described_head,
+    find_value_head_file,
     has_adapter_score,
     has_own_head,
     is_headless,
     is_plain_classifier,
     require_adapter,
-    value_head_file,
+    resolve_custom_head,
 )
-from cluster.engine.heads import FILE
+from cluster.engine.heads import HEAD_DESCRIPTION_FILE
 from cluster.engine.labels import list_label_names, select_label
 from cluster.engine.model_files import (
-    EMBEDDED,
-    adapter_configs,
-    base_of,
-    config_json,
+    BUILT_IN_MODELS,
+    build_adapter_configs,
     download,
     fetch,
+    find_base_model,
     find_file,
-    folder_of,
     format_names,
     has_bundled_adapter,
     is_encoder,
+    list_weight_files,
     locate,
     pin,
     read_chat_template,
+    read_config_json,
     reject_unreachable,
     require_base,
-    weight_files,
+    resolve_model_folder,
 )
-from cluster.engine.revisions import LOCAL, adapter_source, as_quantized, contents, revision
-from cluster.engine.tensor_files import shapes
+from cluster.engine.revisions import (
+    LOCAL_REVISION_PREFIX,
+    append_quantization,
+    compute_revision,
+    fingerprint_local_folders,
+    identify_adapter,
+)
+from cluster.engine.tensor_files import read_shapes
 from cluster.engine.tensor_names import (
-    head_of,
+    build_key_mapping,
+    find_wrapper_prefix,
+    get_head_layer_name,
     is_head,
     is_internlm2,
-    renamings,
-    tensor_shapes,
-    wrapper_of,
+    read_tensor_shapes,
 )
 from cluster.errors import ModelRefused
 from cluster.types import BosPolicy
 
 __all__ = [
     "BOS_KEY",
-    "EMBEDDED",
-    "LOCAL",
+    "BUILT_IN_MODELS",
+    "LOCAL_REVISION_PREFIX",
     "VALUE_HEAD",
-    "adapter_configs",
-    "adapter_source",
-    "as_quantized",
-    "base_of",
-    "bos_policy",
-    "config_json",
-    "contents",
-    "described_head",
+    "append_quantization",
+    "build_adapter_configs",
+    "build_key_mapping",
+    "compute_revision",
     "download",
     "fetch",
-    "folder_of",
+    "find_base_model",
+    "find_value_head_file",
+    "find_wrapper_prefix",
+    "fingerprint_local_folders",
+    "get_head_layer_name",
     "has_own_head",
-    "head_of",
+    "identify_adapter",
     "is_encoder",
     "is_headless",
     "is_internlm2",
+    "list_weight_files",
     "load_config",
     "locate",
-    "longest",
     "pin",
     "read_chat_template",
+    "read_config_json",
+    "read_shapes",
+    "read_tensor_shapes",
     "reject_unreachable",
-    "renamings",
     "require_adapter",
-    "revision",
-    "shapes",
-    "tensor_shapes",
-    "value_head_file",
-    "weight_files",
-    "with_load_dtype",
-    "wrapper_of",
+    "resolve_bos_policy",
+    "resolve_custom_head",
+    "resolve_load_dtype",
+    "resolve_max_tokens",
+    "resolve_model_folder",
 ]
 
 BOS_KEY = "reward_cluster_bos"
@@ -101,7 +107,7 @@ NO_HEAD_MESSAGE = (
 )
 
 
-def with_load_dtype(config: EngineConfig) -> EngineConfig:
+def resolve_load_dtype(config: EngineConfig) -> EngineConfig:
     """Return `config` with `dtype` set to the dtype in which the weights are loaded.
 
     Encoder models such as BERT are small and published in float32, so they stay in float32 unless
@@ -121,23 +127,24 @@ def load_config(config: EngineConfig) -> Any:
     from transformers import AutoConfig, LlamaConfig
 
     reject_unreachable(config)
-    base = base_of(config)
+    base = find_base_model(config)
     full_model = base or config
     if base is not None:
         require_base(config, base)
-    head = described_head(config)
+    head = resolve_custom_head(config)
     try:
         options: dict[str, Any] = {"trust_remote_code": config.trust_remote_code and head is None}
         if is_internlm2(full_model):
-            fields, _ = LlamaConfig.get_config_dict(folder_of(full_model), **options)
+            fields, _ = LlamaConfig.get_config_dict(resolve_model_folder(full_model), **options)
             model_config: Any = LlamaConfig.from_dict(fields | {"model_type": "llama"})
         else:
-            model_config = AutoConfig.from_pretrained(folder_of(full_model), **options)
+            model_config = AutoConfig.from_pretrained(resolve_model_folder(full_model), **options)
     except (OSError, ValueError) as error:
         role = f" (the base model of the adapter {config.model!r})" if base else ""
         raise ModelRefused(
             f"cannot load the config of model {full_model.model!r}{role}: {error}. Specify a local "
-            f"folder, a Hub model that you can access, or a built-in model ({', '.join(EMBEDDED)})"
+            "folder, a Hub model that you can access, or a built-in model "
+            f"({', '.join(BUILT_IN_MODELS)})"
         ) from error
     if is_encoder(config):
         require_encoder_settings(config, is_adapter=bool(base) or has_bundled_adapter(config))
@@ -148,7 +155,7 @@ def load_config(config: EngineConfig) -> Any:
         if head is not None and hasattr(model_config, "auto_map"):
             del model_config.auto_map  # A custom `Head` replaces the checkpoint's Python code.
         return model_config
-    if base is not None and "score.weight" not in (tensor_shapes(base) or ["score.weight"]):
+    if base is not None and "score.weight" not in (read_tensor_shapes(base) or ["score.weight"]):
         raise ModelRefused(NO_HEAD_MESSAGE.format(config.model))
     if is_headless(config):
         model_config.num_labels = 1
@@ -159,17 +166,18 @@ def load_config(config: EngineConfig) -> Any:
 
 def _check_encoder_head(config: EngineConfig) -> None:
     """Raise ModelRefused unless an encoder model has a classification head with a usable label."""
-    fields = config_json(config)
+    fields = read_config_json(config)
     if fields.get("architectures") and not is_plain_classifier(config):
         raise ModelRefused(
             f"{config.model!r} is an encoder model without a sequence classification head (its "
             f"class is {fields['architectures'][0]}); use a fine-tuned *ForSequenceClassification "
             "model"
         )
-    if find_file(config, FILE):
+    if find_file(config, HEAD_DESCRIPTION_FILE):
         raise ModelRefused(
-            f"{config.model!r} is an encoder model, which does not support {FILE}; remove that "
-            "file, and select the reward with --label and --activation"
+            f"{config.model!r} is an encoder model, which does not support "
+            f"{HEAD_DESCRIPTION_FILE}; remove that file, and select the reward with --label and "
+            "--activation"
         )
     try:
         select_label(config, list_label_names(fields))
@@ -177,11 +185,11 @@ def _check_encoder_head(config: EngineConfig) -> None:
         raise ModelRefused(f"encoder {error.message}") from None
 
 
-def bos_policy(config: EngineConfig) -> BosPolicy:
+def resolve_bos_policy(config: EngineConfig) -> BosPolicy:
     """Return `config.bos`, or if that is the default, the policy recorded in config.json."""
     if config.bos != "tokenizer":
         return config.bos
-    policy: BosPolicy = config_json(base_of(config) or config).get(BOS_KEY, config.bos)
+    policy: BosPolicy = read_config_json(find_base_model(config) or config).get(BOS_KEY, config.bos)
     if policy not in get_args(BosPolicy):
         raise ModelRefused(
             f"{BOS_KEY} in the config.json of {config.model!r} must be one of "
@@ -198,7 +206,7 @@ def _resolve_num_labels(config: EngineConfig, model_config: Any) -> None:
     Raises:
         ModelRefused: The head does not have exactly one output.
     """
-    saved_shapes = tensor_shapes(config)
+    saved_shapes = read_tensor_shapes(config)
     has_default_labels = set(model_config.id2label.values()) <= {"LABEL_0", "LABEL_1"}
     n_outputs = saved_shapes.get("score.weight", (0,))[0]
     # If the shapes are not known yet, the head is checked after the weights are downloaded.
@@ -206,7 +214,7 @@ def _resolve_num_labels(config: EngineConfig, model_config: Any) -> None:
         model_config.num_labels = 1
         return
     if n_outputs > 1:
-        select_label(config, list_label_names(config_json(config), n_outputs))
+        select_label(config, list_label_names(read_config_json(config), n_outputs))
     n_labels = getattr(model_config, "num_labels", None)
     reason = f"has {n_labels} labels in its config.json instead of one reward output"
     if saved_shapes and not n_outputs:
@@ -216,18 +224,20 @@ def _resolve_num_labels(config: EngineConfig, model_config: Any) -> None:
         )
     raise ModelRefused(
         f"model {config.model!r} {reason}. If its reward is computed from several outputs or from "
-        f"language model logits, specify how with --head or in {FILE} (see 'Reward heads' in the "
-        "docs). Otherwise, train a head with `reward-cluster train`"
+        f"language model logits, specify how with --head or in {HEAD_DESCRIPTION_FILE} (see "
+        "'Reward heads' in the docs). Otherwise, train a head with `reward-cluster train`"
     )
 
 
 def _list_head_tensors(config: EngineConfig) -> list[str]:
     """Return the names of head tensors, including those that a trainer saved separately."""
-    files = sorted({*folder_of(config).glob("*.safetensors"), *weight_files(config)})
-    return [name for file in files for name in shapes(file) if is_head(name, "model")]
+    files = sorted(
+        {*resolve_model_folder(config).glob("*.safetensors"), *list_weight_files(config)}
+    )
+    return [name for file in files for name in read_shapes(file) if is_head(name, "model")]
 
 
-def longest(text_config: Any, max_tokens: int | None) -> int:
+def resolve_max_tokens(text_config: Any, max_tokens: int | None) -> int:
     """Return the maximum sequence length: the model's limit, or `max_tokens` if it is lower.
 
     Raises:

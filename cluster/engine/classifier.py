@@ -22,15 +22,15 @@ from cluster.config import EngineConfig
 from cluster.engine.attention import AttentionFn
 from cluster.engine.device import compute_dtype, resolve_device
 from cluster.engine.encoder import PairEncoder
-from cluster.engine.invariance import lay_out, linears
+from cluster.engine.invariance import list_linear_layers, transpose_weights
 from cluster.engine.labels import list_label_names, select_label
 from cluster.engine.loading import load_module
-from cluster.engine.model import PackedRewardModel, sequences
-from cluster.engine.model_files import config_json
+from cluster.engine.model import PackedRewardModel, unpack_sequences
+from cluster.engine.model_files import read_config_json
 from cluster.engine.packed_bert import PACKED_TYPES, PackedBert
 from cluster.engine.packing import Batch
 from cluster.engine.progress import heartbeat
-from cluster.engine.self_checks import BOUND, layers_of
+from cluster.engine.self_checks import MAX_RELATIVE_ERROR, locate_layers
 from cluster.types import ForwardPath, TokenIds
 
 log = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ class EncoderClassifier(PackedRewardModel):
         super().__init__(module.eval().requires_grad_(False), "reference")
         self._config = config
         self._encoder = encoder
-        self._label_index = select_label(config, list_label_names(config_json(config)))
+        self._label_index = select_label(config, list_label_names(read_config_json(config)))
         self._length_step, tokens = CPU_PADDING if device.type == "cpu" else GPU_PADDING
         tokens *= FAST_BATCH_FACTOR if config.numerics == "fast" else 1
         self._tokens_per_forward = min(tokens, config.token_budget)
@@ -79,7 +79,7 @@ class EncoderClassifier(PackedRewardModel):
         if self._is_unbatched:
             return
         if device.type == "cpu":
-            lay_out(module)
+            transpose_weights(module)
             self.packed = self._build_packed_forward()
         if self.packed is None:
             self._prune_last_layer()
@@ -99,10 +99,10 @@ class EncoderClassifier(PackedRewardModel):
         lengths = [min(length, self._encoder.max_tokens) for length in (5, 23, 70)]
         rows = [rng.integers(0, self._encoder.vocab_size, n, np.int32) for n in lengths]
         inputs = [self._build_model_inputs(ids[None]) for ids in rows]
-        batched = torch.stack(list(packed.logits(inputs)))
-        unbatched = torch.stack([next(packed.logits([sequence])) for sequence in inputs])
+        batched = torch.stack(list(packed.compute_logits(inputs)))
+        unbatched = torch.stack([next(packed.compute_logits([sequence])) for sequence in inputs])
         expected = torch.cat([self._compute_padded_logits([ids], len(ids)) for ids in rows])
-        bound = BOUND[self.dtype]
+        bound = MAX_RELATIVE_ERROR[self.dtype]
         if torch.allclose(batched, expected, bound, bound) and (
             not invariant or batched.equal(unbatched)
         ):
@@ -115,11 +115,11 @@ class EncoderClassifier(PackedRewardModel):
 
     def _prune_last_layer(self) -> None:
         """Run the last layer's final three matmuls only on the first token, which is pooled."""
-        config, layers = self.module.config, layers_of(self.module)
+        config, layers = self.module.config, locate_layers(self.module)
         reads_first_token = getattr(config, "classifier_pooling", "cls") == "cls"
         if layers is None or config.model_type == "albert" or not reads_first_token:
             return  # ALBERT runs the same layer at every depth.
-        for layer in linears(getattr(*layers)[-1])[-3:]:
+        for layer in list_linear_layers(getattr(*layers)[-1])[-3:]:
             layer.register_forward_pre_hook(lambda _, inputs: inputs[0][:, :1].contiguous())
 
     def _make_head_rowwise(self) -> None:
@@ -141,9 +141,11 @@ class EncoderClassifier(PackedRewardModel):
     def forward(
         self, batch: Batch, wrap: Callable[[AttentionFn], AttentionFn] | None = None
     ) -> Tensor:
-        inputs = list(sequences(batch))
+        inputs = list(unpack_sequences(batch))
         if self.packed is not None:
-            logits = self.packed.logits([self._build_model_inputs(ids[None]) for ids in inputs])
+            logits = self.packed.compute_logits(
+                [self._build_model_inputs(ids[None]) for ids in inputs]
+            )
             return torch.stack([self._select_reward(logits_K.float()) for logits_K in logits])
         by_shape: dict[tuple[int, int], list[int]] = {}
         for index, ids in enumerate(inputs):

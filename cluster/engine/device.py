@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.invariance import multiplies_bfloat16
+from cluster.engine.invariance import has_bfloat16_instructions
 from cluster.errors import ConfigError
 
 
@@ -46,5 +46,5 @@ def compute_dtype(config: EngineConfig, device: torch.device) -> torch.dtype:
         return dtype
     if config.compute == "float32":
         return torch.float32
-    slow = device.type == "cpu" and not multiplies_bfloat16()
+    slow = device.type == "cpu" and not has_bfloat16_instructions()
     return torch.float32 if slow else dtype

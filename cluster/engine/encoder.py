@@ -22,13 +22,13 @@ import numpy as np
 from cluster.config import EngineConfig
 from cluster.data.conversation import Checked, Reader
 from cluster.engine.bos import BosPlan, plan_bos
-from cluster.engine.checkpoint import bos_policy, load_config, longest
+from cluster.engine.checkpoint import load_config, resolve_bos_policy, resolve_max_tokens
 from cluster.engine.foreign_text import ForeignText
-from cluster.engine.head_detection import described_head, has_own_head
+from cluster.engine.head_detection import has_own_head, resolve_custom_head
 from cluster.engine.heads import Head
 from cluster.engine.line_template import LineTemplate
 from cluster.engine.model_files import is_encoder, select_tokenizer_source
-from cluster.engine.packing import common_prefix
+from cluster.engine.packing import count_common_prefix
 from cluster.engine.rendering import TemplatedIds
 from cluster.engine.templates import ChatTemplate
 from cluster.engine.text_pairs import TextPairs, find_segment_separator, resolve_encoder_max_tokens
@@ -139,9 +139,11 @@ class ChatEncoder:
         self._bos_id: int | None = tokenizer.bos_token_id
         self._prefix = np.array(self._bos_plan.prefix, np.int32)
         self._suffix = np.array(self._bos_plan.suffix, np.int32)
-        self._head_closing_ids = np.array(self.ids_of(head.closing) if head else [], np.int32)
+        self._head_closing_ids = np.array(
+            self.tokenize_text(head.closing) if head else [], np.int32
+        )
         self._step_offset_and_len = (
-            (head.step_offset, len(self.ids_of(head.steps)) or 1) if head else (0, 1)
+            (head.step_offset, len(self.tokenize_text(head.steps)) or 1) if head else (0, 1)
         )
         self._special_ids = [i for i, t in tokenizer.added_tokens_decoder.items() if t.special]
         self.closing_ids = self._find_closing_ids()
@@ -162,15 +164,15 @@ class ChatEncoder:
             return PairEncoder(read_tokenizer(config), text_config, config)
         return cls._from_tokenizer(load_tokenizer(config), text_config, config)
 
-    def reject_other(self, adapter: EngineConfig, config: EngineConfig) -> None:
+    def require_same_encoding(self, adapter: EngineConfig, config: EngineConfig) -> None:
         """Raise ModelRefused if `adapter` would encode chats differently from its base model.
 
         Args:
             adapter: The adapter's config.
             config: The base model's config, from which this encoder was loaded.
         """
-        base_head = described_head(config)
-        adapter_head = has_own_head(adapter) and described_head(adapter)
+        base_head = resolve_custom_head(config)
+        adapter_head = has_own_head(adapter) and resolve_custom_head(adapter)
         differs = adapter_head and adapter_head.texts != (
             base_head.texts if base_head else Head().texts
         )
@@ -196,16 +198,16 @@ class ChatEncoder:
         return cls(
             tokenizer,
             text_config.vocab_size,
-            longest(text_config, config.max_tokens),
-            bos_policy(config),
+            resolve_max_tokens(text_config, config.max_tokens),
+            resolve_bos_policy(config),
             config.truncate,
             getattr(text_config, "pad_token_id", None),
             config.retemplate,
-            described_head(config),
+            resolve_custom_head(config),
         )
 
     @property
-    def unread_ids(self) -> TokenIds:
+    def trailing_pad_ids(self) -> TokenIds:
         """The pad tokens that the chat template writes at the end of a chat, usually none.
 
         Encodings omit them, because the head reads the last non-padding token.
@@ -261,15 +263,15 @@ class ChatEncoder:
         ordered = (results[i] for i in range(len(conversations)))
         return [r.at(i) if isinstance(r, RewardError) else r for i, r in enumerate(ordered)]
 
-    def token_texts(self, ids: Sequence[int]) -> list[str]:
+    def decode_tokens(self, ids: Sequence[int]) -> list[str]:
         """Return the text of each id, including special tokens."""
         return decode_tokens(self._tokenizer, ids)
 
-    def ids_of(self, text: str | int) -> list[int]:
+    def tokenize_text(self, text: str | int) -> list[int]:
         """Return the ids of a vocabulary token or a text. An int is returned as a single id."""
         return tokenize_text(self._tokenizer, text)
 
-    def texts_between(self, encoding: Encoding, ends: Sequence[int]) -> list[str]:
+    def decode_steps(self, encoding: Encoding, ends: Sequence[int]) -> list[str]:
         """Return the text of each step of a response, for a process reward model.
 
         Args:
@@ -412,7 +414,7 @@ class ChatEncoder:
                 "models do, so all responses would score the same. Pass a template that renders "
                 "them as --chat-template (engine.chat_template in a service)"
             )
-        closing = ids[0][: common_prefix(*ids)][::-1].tolist()
+        closing = ids[0][: count_common_prefix(*ids)][::-1].tolist()
         return closing or [int(ids[0][0])]
 
 
@@ -433,7 +435,9 @@ class PairEncoder(ChatEncoder):
         self._tokenizer = tokenizer
         self._truncate = config.truncate
         self._pad_id = tokenizer.pad_token_id
-        self._pairs = TextPairs(tokenizer, enclose_template=bos_policy(config) != "template")
+        self._pairs = TextPairs(
+            tokenizer, enclose_template=resolve_bos_policy(config) != "template"
+        )
         self._foreign_text = ForeignText(tokenizer, config.retemplate)
         self.fingerprint = ""
         first, second = self.encode_all([("x", "Yes"), ("x", "12")])

@@ -20,34 +20,34 @@ from itertools import chain
 import torch
 
 from cluster._moved import moved_names
-from cluster.config import EngineConfig, conflicts
+from cluster.config import EngineConfig, find_conflicts
 from cluster.config_loader import check_config
 from cluster.data.results import valid_items, with_errors
 from cluster.engine import progress
 from cluster.engine.checkpoint import (
-    LOCAL,
-    adapter_configs,
-    adapter_source,
-    as_quantized,
+    LOCAL_REVISION_PREFIX,
+    append_quantization,
+    build_adapter_configs,
+    compute_revision,
     download,
+    identify_adapter,
     is_headless,
     pin,
-    revision,
-    with_load_dtype,
+    resolve_load_dtype,
 )
 from cluster.engine.classifier import EncoderClassifier
 from cluster.engine.encoder import ChatEncoder, PairEncoder
 from cluster.engine.execution_plan import select_execution_plan
 from cluster.engine.fp8 import disable_input_rounding, find_fp8_layers
-from cluster.engine.heads import HeadReader, Reading
+from cluster.engine.heads import HeadReader, HeadResult
 from cluster.engine.host_memory import HostMemory, list_tensors, release_cuda_cache
 from cluster.engine.invariance import forbid_split_k
-from cluster.engine.loading import reject_unreadable
+from cluster.engine.loading import require_loadable
 from cluster.engine.memory import plan_memory
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.model_info import describe_model
 from cluster.engine.out_of_memory import run_if_it_fits
-from cluster.engine.packing import NO_SHARING, Batch, pack, plan
+from cluster.engine.packing import NO_SHARING, Batch, group_by_token_budget, pack
 from cluster.engine.prefix_cache import CachedForward, PrefixCache, count_bytes_per_token
 from cluster.engine.self_checks import (
     count_trial_layers,
@@ -57,7 +57,7 @@ from cluster.engine.self_checks import (
     summarize_error,
 )
 from cluster.engine.tensor_parallel import load_sharded
-from cluster.engine.tuning import forward_tokens, prompt_cache_bytes
+from cluster.engine.tuning import resolve_forward_tokens, resolve_prefix_cache_bytes
 from cluster.engine.weight_storage import copy_mapped_weights
 from cluster.errors import (
     ConfigError,
@@ -106,7 +106,9 @@ class Engine:
         self.info = describe_model(model, encoder, config)
         self._loaded_revision = self.info.revision
         custom_head = model.custom_head
-        self._head_reader = HeadReader(custom_head.head, encoder.ids_of) if custom_head else None
+        self._head_reader = (
+            HeadReader(custom_head.head, encoder.tokenize_text) if custom_head else None
+        )
         self._host_memory: HostMemory | None = None
         self._engines_with_graphs: list[Engine] = []
         self.prefix_cache = PrefixCache(0)
@@ -124,8 +126,8 @@ class Engine:
         if config.numerics == "invariant":
             forbid_split_k()
         started = time.monotonic()
-        config = with_load_dtype(pin(config))
-        reject_unreadable(config)
+        config = resolve_load_dtype(pin(config))
+        require_loadable(config)
         plan_memory(config)  # Rejects a model that cannot fit before it is downloaded.
         download(config)
         encoder = ChatEncoder.load(config)
@@ -141,7 +143,7 @@ class Engine:
         if is_headless(config):
             engine = cls(model, encoder, config)
             engine.info = replace(engine.info, headless=True)
-            engine.prefix_cache = PrefixCache(prompt_cache_bytes(config, model.device))
+            engine.prefix_cache = PrefixCache(resolve_prefix_cache_bytes(config, model.device))
         elif isinstance(model, EncoderClassifier):
             engine = cls(model, encoder, config)
             engine.warm_up()
@@ -172,7 +174,7 @@ class Engine:
         engine._host_memory = None
         engine.adapters = {
             name: self._load_adapter(name, adapter_config, config)
-            for name, adapter_config in adapter_configs(config).items()
+            for name, adapter_config in build_adapter_configs(config).items()
         }
         revisions = {name: each.info.revision for name, each in engine.adapters.items()}
         engine.info = replace(self.info, adapters=revisions)
@@ -194,14 +196,14 @@ class Engine:
         if loaded is not None and loaded.config == adapter_config and not self._has_changed(name):
             return loaded
         try:
-            _, before = adapter_source(config, name, self.info.revision)
+            _, before = identify_adapter(config, name, self.info.revision)
             model = self.model.with_adapter(adapter_config, config)
-            self.encoder.reject_other(adapter_config, config)
+            self.encoder.require_same_encoding(adapter_config, config)
             engine = self._prepare(model, self.encoder, adapter_config, self.prefix_cache)
         except ModelRefused as error:
             raise ModelRefused(f"adapter {name!r}: {error.message}") from error
-        source, version = adapter_source(config, name, self.info.revision)
-        if version != before and version.startswith(LOCAL):
+        source, version = identify_adapter(config, name, self.info.revision)
+        if version != before and version.startswith(LOCAL_REVISION_PREFIX):
             raise ModelRefused(
                 f"adapter {name!r}: the files in {adapter_config.model!r} changed during loading; "
                 "deploy again after they have been written completely"
@@ -209,7 +211,7 @@ class Engine:
         engine.info = replace(engine.info, model=source, revision=version)
         return engine
 
-    def changed(self) -> set[str]:
+    def find_changed_files(self) -> set[str]:
         """Return the names of the adapters whose local files have changed since loading.
 
         The result also contains "" if the base model's local files have changed.
@@ -220,12 +222,12 @@ class Engine:
         try:
             if adapter:
                 loaded = self.adapters[adapter].info.revision
-                _, current = adapter_source(self.config, adapter, self.info.revision)
+                _, current = identify_adapter(self.config, adapter, self.info.revision)
             else:
-                loaded, current = self._loaded_revision, revision(self.config)
+                loaded, current = self._loaded_revision, compute_revision(self.config)
         except (ModelRefused, OSError):  # A deleted folder has no new weights to load.
             return False
-        return current != loaded and LOCAL in current
+        return current != loaded and LOCAL_REVISION_PREFIX in current
 
     @classmethod
     def _prepare(
@@ -240,7 +242,7 @@ class Engine:
         Args:
             base_cache: For an adapter, the prefix cache of the engine whose weights it shares.
         """
-        model.unread_ids = encoder.unread_ids
+        model.trailing_pad_ids = encoder.trailing_pad_ids
         execution_plan = select_execution_plan(model, config, encoder.max_tokens)
         engine = cls(model, encoder, config)
         progress.log.info("Warming up: %s.", execution_plan)
@@ -270,7 +272,9 @@ class Engine:
 
     def _enable_prefix_cache(self, base_cache: PrefixCache | None) -> None:
         layout, model = self.prefix_cache.layout, self.model
-        n_bytes = prompt_cache_bytes(self.config, model.device) if model.shares_prefixes else 0
+        n_bytes = (
+            resolve_prefix_cache_bytes(self.config, model.device) if model.shares_prefixes else 0
+        )
         if n_bytes and (reason := self._check_prefix_cache()):
             model.record_fallback(f"Prefix caching is disabled: {reason}")
             n_bytes = 0
@@ -327,7 +331,10 @@ class Engine:
             version: The revision to report from now on.
         """
         weights, dtype = self.model.module.state_dict(), getattr(torch, self.config.dtype)
-        layers, version = find_fp8_layers(self.model.module), as_quantized(self.config, version)
+        layers, version = (
+            find_fp8_layers(self.model.module),
+            append_quantization(self.config, version),
+        )
         self.prefix_cache.clear()
         self._host_memory = None
         for name, (sent_dtype, shape, raw) in tensors.items():
@@ -419,7 +426,7 @@ class Engine:
         """Score the encodings, but reject those that lack a token which a custom head reads."""
         if self._head_reader is None:
             return self._score_in_batches(encodings)
-        readable = [self._head_reader.readable(encoding) for encoding in encodings]
+        readable = [self._head_reader.prepare_encoding(encoding) for encoding in encodings]
         return with_errors(readable, self._score_in_batches(valid_items(readable)))
 
     def _score_in_batches(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
@@ -436,12 +443,16 @@ class Engine:
         """
         model = self.model
         # With a budget of 0, each conversation gets its own forward pass.
-        budget = 0 if model.forward_path == "alone" else forward_tokens(self.config, model.device)
+        budget = (
+            0
+            if model.forward_path == "alone"
+            else resolve_forward_tokens(self.config, model.device)
+        )
         if model.numerics == "invariant" and model.row_sizes:
             budget = min(budget, model.row_sizes[-1])
         if isinstance(model, EncoderClassifier):  # It groups the sequences by length itself.
             budget = FORWARDS_PER_STEP * self.config.token_budget
-        groups = plan(
+        groups = group_by_token_budget(
             encodings, model.numerics, budget, self._min_shared_tokens, self._count_cached_tokens
         )
         first = next(groups, [])
@@ -466,7 +477,7 @@ class Engine:
         """
         n_cached = self.prefix_cache.match(encoding.input_ids[:-1])
         if n_cached and self._head_reader is not None:
-            places = self._head_reader.places(encoding.input_ids, encoding.prompt_len)
+            places = self._head_reader.find_positions(encoding.input_ids, encoding.prompt_len)
             n_cached = int(min(n_cached, *places.outputs[:1], *places.gates))
         return n_cached if n_cached >= self._min_shared_tokens else 0
 
@@ -524,16 +535,16 @@ class Engine:
 
     def _run_batch(
         self, batch: Batch, encodings: Sequence[Encoding], forward: CachedForward | None
-    ) -> list[Reading]:
+    ) -> list[HeadResult]:
         """Run one batch, and return the head's result for each conversation."""
         if self._head_reader is None:
-            return list(map(Reading, self.rewards(batch, forward)))
-        places = [self._head_reader.places(e.input_ids, e.prompt_len) for e in encodings]
+            return list(map(HeadResult, self.compute_rewards(batch, forward)))
+        places = [self._head_reader.find_positions(e.input_ids, e.prompt_len) for e in encodings]
         with torch.inference_mode():
             return self.model.run_custom_head(batch, places, forward.wrap if forward else None)
 
     @torch.inference_mode()
-    def rewards(self, batch: Batch, forward: CachedForward | None = None) -> list[float]:
+    def compute_rewards(self, batch: Batch, forward: CachedForward | None = None) -> list[float]:
         """Run one batch, and return the raw logit of each conversation in order.
 
         Args:
@@ -543,7 +554,7 @@ class Engine:
         return rewards
 
     def _build_score(
-        self, encoding: Encoding, reading: Reading, forward_s: float
+        self, encoding: Encoding, reading: HeadResult, forward_s: float
     ) -> Score | RewardError:
         if not _is_finite(reading):
             return NotFinite(
@@ -566,20 +577,22 @@ class Engine:
             scoring_version=SCORING_VERSION,
         )
 
-    def _build_steps(self, encoding: Encoding, reading: Reading) -> tuple[Step, ...]:
+    def _build_steps(self, encoding: Encoding, reading: HeadResult) -> tuple[Step, ...]:
         if self._head_reader is None or not reading.steps:
             return ()
-        ends = self._head_reader.places(encoding.input_ids, encoding.prompt_len).outputs.tolist()
-        texts = self.encoder.texts_between(encoding, ends)
+        ends = self._head_reader.find_positions(
+            encoding.input_ids, encoding.prompt_len
+        ).outputs.tolist()
+        texts = self.encoder.decode_steps(encoding, ends)
         return tuple(map(Step, reading.steps, ends, texts))
 
 
-def _is_finite(reading: Reading) -> bool:
+def _is_finite(reading: HeadResult) -> bool:
     return all(map(math.isfinite, reading.numbers))
 
 
 def _reject_conflicts(config: EngineConfig) -> None:
-    if problems := list(conflicts(config)):
+    if problems := list(find_conflicts(config)):
         raise ConfigError("\n".join(problems))
 
 

@@ -25,13 +25,13 @@ from cluster.engine.compiled import compile_layers, has_compiler, uncompile_laye
 from cluster.engine.fp8 import disable_input_rounding
 from cluster.engine.invariance import (
     GPU_ROW_STEP,
-    batch_invariant_sizes,
     candidate_sizes,
+    find_invariant_sizes,
     find_invariant_sizes_lazily,
     has_experts,
-    lay_out,
+    transpose_weights,
 )
-from cluster.engine.llama_layers import list_kernel_choices, llama_layers
+from cluster.engine.llama_layers import build_fused_layers, list_kernel_choices
 from cluster.engine.merged_linear import NativeLinear
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.out_of_memory import run_if_it_fits
@@ -73,14 +73,14 @@ def select_execution_plan(
         _select_attention(model, max_tokens)
     progress.log.info("Selecting kernels and padded batch sizes for device %s.", model.device)
     max_rows = largest_forward(config, model.device, max_tokens)
-    tune(model, max_rows, "model" if is_sharded else config.layers)
+    configure_layers(model, max_rows, "model" if is_sharded else config.layers)
     enforce_batch_invariance(model, max_tokens)
     is_packed = model.numerics != "reference"
     is_compiled = config.layers == "compiled" and is_packed and _compile(model, max_tokens)
     self_checks.enable_cuda_graphs(model, config.cuda_graph_rows, max_tokens)
     layers = "compiled" if is_compiled else "Transformers"
     return ExecutionPlan(
-        layers=f"fused {model.native_layers.kernels}" if model.native_layers else layers,
+        layers=f"fused {model.fused_layers.kernels}" if model.fused_layers else layers,
         attention=_describe_attention(model),
         shares_prefixes=model.shares_prefixes,
         cuda_graph_rows=max(model.graphs, default=0),
@@ -148,7 +148,7 @@ def _describe_attention(model: PackedRewardModel) -> str:
     return "eager" if name == "tiled" and not tiled.is_available(model.dtype) else name
 
 
-def tune(model: PackedRewardModel, max_rows: int, layers: Layers = "auto") -> None:
+def configure_layers(model: PackedRewardModel, max_rows: int, layers: Layers = "auto") -> None:
     """Select the layer kernels, the weight layout and the bucket sizes up to about `max_rows`.
 
     A model in `reference` numerics is not changed, so that it runs the same kernels as the
@@ -158,10 +158,10 @@ def tune(model: PackedRewardModel, max_rows: int, layers: Layers = "auto") -> No
         return
     if layers == "auto":
         _fuse_layers(model, list_kernel_choices(model.module))
-    if model.device.type == "cpu" and model.native_layers is None:
-        lay_out(model.module.base_model)
-    fused = model.native_layers
-    if fused and all(isinstance(layer, NativeLinear) for layer in fused.matmuls()):
+    if model.device.type == "cpu" and model.fused_layers is None:
+        transpose_weights(model.module.base_model)
+    fused = model.fused_layers
+    if fused and all(isinstance(layer, NativeLinear) for layer in fused.list_matmuls()):
         # The native matmul is batch-invariant at every row count, so no size needs a check.
         model.row_sizes = tuple(range(NATIVE_ROW_STEP, max_rows + NATIVE_ROW_STEP, NATIVE_ROW_STEP))
     elif model.numerics == "invariant":
@@ -171,11 +171,11 @@ def tune(model: PackedRewardModel, max_rows: int, layers: Layers = "auto") -> No
 
 
 def _fuse_layers(model: PackedRewardModel, choices: list[str]) -> None:
-    model.native_layers = None
+    model.fused_layers = None
     for kernels in choices:
         try:
             if self_checks.are_fused_layers_accurate(model, kernels):
-                model.native_layers = llama_layers(model.module, kernels)
+                model.fused_layers = build_fused_layers(model.module, kernels)
                 return
             reason = "their output differs from Transformers' layers"
         except Exception as error:  # Compilers and drivers raise many types.
@@ -204,8 +204,8 @@ def _select_row_sizes(model: PackedRewardModel, max_rows: int) -> None:
 
 
 def _probe_row_sizes(model: PackedRewardModel, max_rows: int) -> tuple[int, ...]:
-    fused = model.native_layers
-    matmuls = fused.matmuls() if fused else None
+    fused = model.fused_layers
+    matmuls = fused.list_matmuls() if fused else None
     if model.device.type == "cpu" and not has_experts(model.module):
         is_rowwise = fused is not None and fused.kernels == "native"
         sizes, model.row_probe = find_invariant_sizes_lazily(
@@ -213,7 +213,7 @@ def _probe_row_sizes(model: PackedRewardModel, max_rows: int) -> tuple[int, ...]
         )
         model.row_sizes = model.row_probe.confirm(sizes, 1) if sizes else ()
     else:
-        model.row_sizes = batch_invariant_sizes(model.module, max_rows, matmuls)
+        model.row_sizes = find_invariant_sizes(model.module, max_rows, matmuls)
     return model.row_sizes
 
 
@@ -241,7 +241,7 @@ def enforce_batch_invariance(model: PackedRewardModel, max_tokens: int) -> None:
         if passed is None:
             _halve_row_sizes(model)
             continue
-        attention, fused = _describe_attention(model), model.native_layers
+        attention, fused = _describe_attention(model), model.fused_layers
         if _use_default_flash_attention(model):
             model.record_fallback(
                 f"The attention backend {attention} is not batch-invariant on this device; using "

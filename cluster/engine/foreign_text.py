@@ -7,14 +7,14 @@ from typing import Any
 
 from cluster.data.templated_text import (
     BEGINNING,
-    ReadBack,
+    ParsedText,
     begins_templated,
     close_turn,
+    find_template_marker,
     first_token,
-    mark_in,
-    read_back,
-    read_pair,
-    without_end,
+    parse_templated,
+    parse_templated_pair,
+    strip_end_tokens,
 )
 from cluster.engine.rendering import render
 from cluster.errors import InvalidInput
@@ -75,22 +75,24 @@ class ForeignText:
         if isinstance(checked, str):
             if self._preamble and _normalize(checked).startswith(self._preamble):
                 return self._close_response(checked), ""
-            marker = mark_in(checked) or first_token(checked)
-            if marker is None or (marker in self._added_tokens and mark_in(checked) is None):
+            marker = find_template_marker(checked) or first_token(checked)
+            if marker is None or (
+                marker in self._added_tokens and find_template_marker(checked) is None
+            ):
                 return self._close_response(checked), ""
-            parsed = read_back(checked)
+            parsed = parse_templated(checked)
             template_has_marker = any(marker in text for text in self._sample_prompts.values())
             if template_has_marker and (
                 parsed is None or self._matches_own_template(checked, parsed)
             ):
                 # The policy may share the template but end its turn with other tokens.
-                return self._close_response(without_end(checked, self._added_tokens)), ""
+                return self._close_response(strip_end_tokens(checked, self._added_tokens)), ""
         elif isinstance(conversation, tuple) and isinstance(conversation[0], str):
             prompt, response = conversation
             if not begins_templated(prompt):
                 return checked, ""
-            marker = mark_in(prompt) or first_token(prompt)
-            parsed = read_pair(prompt, response)
+            marker = find_template_marker(prompt) or first_token(prompt)
+            parsed = parse_templated_pair(prompt, response)
         else:
             return checked, ""
         if parsed is None:
@@ -113,7 +115,7 @@ class ForeignText:
             return text
         return close_turn(text, (self._end_of_turn, *_OTHER_TURN_ENDS))
 
-    def _matches_own_template(self, text: str, parsed: ReadBack) -> bool:
+    def _matches_own_template(self, text: str, parsed: ParsedText) -> bool:
         """Return whether `text` starts as the reward model's template would render its messages."""
         messages, text = parsed.messages, _normalize(text)
         if parsed.template == "mistral":  # Mistral's templates differ only in whitespace.
@@ -146,7 +148,7 @@ def _find_preamble(rendered: str) -> str:
     again would duplicate that text, so it is recognized by this prefix. The result is "" for all
     other templates.
     """
-    parsed = read_back(rendered)
+    parsed = parse_templated(rendered)
     users = [m["content"] for m in parsed.messages if m["role"] == "user"] if parsed else []
     if not users or users[0].lstrip().startswith((_SYSTEM, _USER)):
         return ""

@@ -107,12 +107,12 @@ def quantize(module: Any, device: torch.device) -> None:
     Raises:
         ModelRefused: Too many weights cannot be quantized.
     """
-    for path in quantizable(module):
+    for path in find_quantizable_paths(module):
         module.set_submodule(path, Fp8Linear(module.get_submodule(path), device))
     module.to(device)
 
 
-def quantizable(module: Any) -> list[str]:
+def find_quantizable_paths(module: Any) -> list[str]:
     """Return the paths of the linear layers that can run in FP8.
 
     Raises:

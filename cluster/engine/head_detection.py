@@ -7,7 +7,7 @@ from pathlib import Path
 
 from cluster.config import EngineConfig
 from cluster.config_loader import parse_config, read_yaml
-from cluster.engine.heads import FILE, Head
+from cluster.engine.heads import HEAD_DESCRIPTION_FILE, Head
 from cluster.engine.known_heads import (
     KNOWN_HEADS,
     apply_openrlhf_normalisation,
@@ -17,20 +17,20 @@ from cluster.engine.known_heads import (
 )
 from cluster.engine.labels import build_label_head, list_label_names
 from cluster.engine.model_files import (
-    base_of,
-    config_json,
     find_adapter_weights,
+    find_base_model,
     find_file,
     is_encoder,
-    weight_files,
+    list_weight_files,
+    read_config_json,
 )
-from cluster.engine.tensor_files import shapes
+from cluster.engine.tensor_files import read_shapes
 from cluster.engine.tensor_names import (
-    head_of,
+    get_head_layer_name,
     merge_unwrapped,
     normalize_adapter_tensor_name,
     read_shapes_by_file,
-    tensor_shapes,
+    read_tensor_shapes,
 )
 from cluster.errors import ConfigError, ModelRefused, UnknownAdapter
 
@@ -43,13 +43,13 @@ def is_headless(config: EngineConfig) -> bool:
     """Return whether the model is a language model whose `adapters` supply the reward heads."""
     if not config.adapters or config.head:
         return False
-    if saved := tensor_shapes(config):
-        return "score.weight" not in saved and described_head(config) is None
-    classes = config_json(config).get("architectures") or []
+    if saved := read_tensor_shapes(config):
+        return "score.weight" not in saved and resolve_custom_head(config) is None
+    classes = read_config_json(config).get("architectures") or []
     return any(name.endswith("ForCausalLM") for name in classes)
 
 
-def described_head(config: EngineConfig) -> Head | None:
+def resolve_custom_head(config: EngineConfig) -> Head | None:
     """Return the model's custom head, or None if it has one linear `score` layer.
 
     In order of precedence, the head comes from `config`, from the checkpoint's reward_head.json, or
@@ -63,59 +63,63 @@ def described_head(config: EngineConfig) -> Head | None:
     if config.label is not None or config.activation != "none":
         return _resolve_label_head(config)
     if config.head and config.head in KNOWN_HEADS:
-        return get_known_head(config.head, config_json(base_of(config) or config))
+        return get_known_head(config.head, read_config_json(find_base_model(config) or config))
     if config.head:
         return _read_head(Path(config.head))
-    if description := find_file(config, FILE):
+    if description := find_file(config, HEAD_DESCRIPTION_FILE):
         return _read_head(description)
-    base = base_of(config)
+    base = find_base_model(config)
     if base is not None:
         if has_adapter_score(config):
             return None
-        value_head = value_head_file(config)
+        value_head = find_value_head_file(config)
         head = (
-            detect_head_by_tensors(merge_unwrapped([shapes(value_head)]))
+            detect_head_by_tensors(merge_unwrapped([read_shapes(value_head)]))
             if value_head
-            else described_head(base)
+            else resolve_custom_head(base)
         )
         if value_head and head is None:
             raise ModelRefused(
-                f"{value_head} matches no known reward head; describe its layers in a {FILE} in "
-                "the same folder"
+                f"{value_head} matches no known reward head; describe its layers in a "
+                f"{HEAD_DESCRIPTION_FILE} in the same folder"
             )
         return head
-    fields = config_json(config)
+    fields = read_config_json(config)
     remote_shapes = (
-        [] if is_plain_classifier(config) or weight_files(config) else read_shapes_by_file(config)
+        []
+        if is_plain_classifier(config) or list_weight_files(config)
+        else read_shapes_by_file(config)
     )
-    saved_shapes = merge_unwrapped([*remote_shapes, *map(shapes, find_head_files(config))])
+    saved_shapes = merge_unwrapped([*remote_shapes, *map(read_shapes, find_head_files(config))])
     head = detect_head_by_class(fields, saved_shapes)
-    has_score = not saved_shapes or f"{head_of(config)}.weight" in saved_shapes
+    has_score = not saved_shapes or f"{get_head_layer_name(config)}.weight" in saved_shapes
     if head is None and not has_score and "auto_map" not in fields:
         # Custom code may read the head at another token, so only checkpoints without it qualify.
         head = detect_head_by_tensors(saved_shapes)
     if fields.get("normalize_reward"):
-        return apply_openrlhf_normalisation(head or Head(layers=(head_of(config),)), fields)
+        return apply_openrlhf_normalisation(
+            head or Head(layers=(get_head_layer_name(config),)), fields
+        )
     return head
 
 
 def _resolve_label_head(config: EngineConfig) -> Head:
     """Return a head that applies `config.label` and `config.activation` to a decoder's `score`."""
-    if not is_plain_classifier(config) or described_head(
+    if not is_plain_classifier(config) or resolve_custom_head(
         replace(config, label=None, activation="none")
     ):
         raise ModelRefused(
             "--label and --activation require a *ForSequenceClassification model without a custom "
             f"head, and {config.model!r} is not one; remove these options, or describe its head in "
-            f"{FILE}"
+            f"{HEAD_DESCRIPTION_FILE}"
         )
-    if "AutoModelForSequenceClassification" in (config_json(config).get("auto_map") or {}):
+    if "AutoModelForSequenceClassification" in (read_config_json(config).get("auto_map") or {}):
         raise ModelRefused(
             f"--label and --activation would bypass the custom Python code of {config.model!r}; "
-            f"remove these options, or describe its head in {FILE}"
+            f"remove these options, or describe its head in {HEAD_DESCRIPTION_FILE}"
         )
-    n_outputs, *_ = tensor_shapes(config).get("score.weight", (2,))
-    return build_label_head(config, list_label_names(config_json(config), n_outputs))
+    n_outputs, *_ = read_tensor_shapes(config).get("score.weight", (2,))
+    return build_label_head(config, list_label_names(read_config_json(config), n_outputs))
 
 
 def _read_head(path: Path) -> Head:
@@ -148,43 +152,45 @@ def find_head_files(config: EngineConfig) -> list[Path]:
     These are the weight files of the model, or of an adapter's base model, and any separate value
     head file that LLaMA-Factory or TRL saved.
     """
-    base = base_of(config)
-    value_head = None if is_plain_classifier(config) else value_head_file(config)
-    weights = weight_files(config) if base is None or value_head else find_head_files(base)
+    base = find_base_model(config)
+    value_head = None if is_plain_classifier(config) else find_value_head_file(config)
+    weights = list_weight_files(config) if base is None or value_head else find_head_files(base)
     return [*weights, *([value_head] if value_head else [])]
 
 
-def value_head_file(config: EngineConfig) -> Path | None:
+def find_value_head_file(config: EngineConfig) -> Path | None:
     """Return the separate file in which LLaMA-Factory or TRL saved a value head, if any."""
     if path := find_file(config, VALUE_HEAD) or find_file(config, PICKLED_VALUE_HEAD):
         return path
     # In an adapter's folder, this file is either TRL's value head or an unrelated state dict.
-    path = find_file(config, "pytorch_model.bin") if base_of(config) else None
+    path = find_file(config, "pytorch_model.bin") if find_base_model(config) else None
     if path is None or has_adapter_score(config):
         return None
     return (
         path
-        if any(name.startswith("v_head.") for name in merge_unwrapped([shapes(path)]))
+        if any(name.startswith("v_head.") for name in merge_unwrapped([read_shapes(path)]))
         else None
     )
 
 
 def is_plain_classifier(config: EngineConfig) -> bool:
     """Return whether config.json names a `*ForSequenceClassification` class."""
-    classes = config_json(config).get("architectures") or []
+    classes = read_config_json(config).get("architectures") or []
     return any(name.endswith("ForSequenceClassification") for name in classes)
 
 
 def has_adapter_score(config: EngineConfig) -> bool:
     """Return whether an adapter's weights include a `score` layer, which replaces the base's."""
     return "score.weight" in map(
-        normalize_adapter_tensor_name, shapes(find_adapter_weights(config))
+        normalize_adapter_tensor_name, read_shapes(find_adapter_weights(config))
     )
 
 
 def has_own_head(config: EngineConfig) -> bool:
     """Return whether an adapter has a head, in its weights or in a separate file."""
-    return has_adapter_score(config) or bool(find_file(config, FILE) or value_head_file(config))
+    return has_adapter_score(config) or bool(
+        find_file(config, HEAD_DESCRIPTION_FILE) or find_value_head_file(config)
+    )
 
 
 def require_adapter(config: EngineConfig, name: str) -> None:

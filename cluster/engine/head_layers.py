@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from cluster.engine.heads import LOGITS, Activation, Floats, Head, Reading, compute_reading
+from cluster.engine.heads import LOGITS, Activation, Floats, Head, HeadResult, compute_head_result
 
 NORM_EPSILON = 1e-5
 """The default epsilon of torch's batch normalization."""
@@ -37,12 +37,12 @@ class RewardHead(nn.Module):
         super().__init__()
         self.head = head
         self.learns = learns
-        self.outputs = Chain(head.layers or (LOGITS,), head.activation, tensors)
-        self.gate: Chain | None = None
+        self.outputs = Mlp(head.layers or (LOGITS,), head.activation, tensors)
+        self.gate: Mlp | None = None
         self._gate_scale = 1.0
         if head.gate is not None:
             gate = head.gate
-            self.gate = Chain(gate.layers, gate.activation, tensors, gate.norms)
+            self.gate = Mlp(gate.layers, gate.activation, tensors, gate.norms)
             self._gate_scale = float(tensors[gate.scale]) if gate.scale else 1.0
         self.transform_KK: Floats | None = None
         if head.transform:
@@ -74,7 +74,7 @@ class RewardHead(nn.Module):
         ).sum(-1)
         return (torch.sigmoid(reward) if self.head.output == "sigmoid" else reward).float()
 
-    def reading(self, outputs_RK: Floats, gate_GK: Floats) -> Reading:
+    def compute_result(self, outputs_RK: Floats, gate_GK: Floats) -> HeadResult:
         """Compute one chat's reward, objectives and step rewards from the layers' outputs.
 
         Args:
@@ -88,7 +88,7 @@ class RewardHead(nn.Module):
                 weights_K = np.exp((weights_K - weights_K.max()) / self.head.gate.temperature)
                 weights_K = weights_K / weights_K.sum()
             weights_K = weights_K * self._gate_scale
-        return compute_reading(
+        return compute_head_result(
             self.head, outputs_RK, weights_K, self.transform_KK, self._mean_and_deviation
         )
 
@@ -142,7 +142,7 @@ class RewardHead(nn.Module):
         _set_parameters(last, weight, bias)
 
 
-class Chain(nn.Module):
+class Mlp(nn.Module):
     """An MLP: linear layers with an activation between them.
 
     The batch normalization layers `norms` follow the activations, and each is folded into the next

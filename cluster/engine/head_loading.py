@@ -11,9 +11,15 @@ from torch import Tensor
 from cluster.config import EngineConfig
 from cluster.engine.head_detection import find_head_files
 from cluster.engine.head_layers import RewardHead
-from cluster.engine.heads import FILE, LANGUAGE_HEADS, LOGITS, Head, is_part
-from cluster.engine.tensor_files import read_tensors, shapes
-from cluster.engine.tensor_names import wrapper_of
+from cluster.engine.heads import (
+    HEAD_DESCRIPTION_FILE,
+    LANGUAGE_HEADS,
+    LOGITS,
+    Head,
+    is_tensor_of_head,
+)
+from cluster.engine.tensor_files import read_shapes, read_tensors
+from cluster.engine.tensor_names import find_wrapper_prefix
 from cluster.engine.tokenizer import load_tokenizer
 from cluster.errors import ModelRefused
 
@@ -26,7 +32,7 @@ def load_head(head: Head, module: Any, config: EngineConfig) -> RewardHead:
     """
     in_float32 = "float32" in (head.dtype, config.head_dtype)
     dtype: torch.dtype = torch.float32 if in_float32 else getattr(torch, config.dtype)
-    saved = saved_tensors(config, lambda name: is_part(head, name))
+    saved = read_head_tensors(config, lambda name: is_tensor_of_head(head, name))
     if head.tokens:
         saved = _select_token_rows(head, module, config)
     tensors = {
@@ -41,19 +47,19 @@ def load_head(head: Head, module: Any, config: EngineConfig) -> RewardHead:
         cause = str(error)
     raise ModelRefused(
         f"cannot load the reward head of {config.model!r}: {cause}. Describe the checkpoint's "
-        f"actual head in {FILE}"
+        f"actual head in {HEAD_DESCRIPTION_FILE}"
     )
 
 
-def saved_tensors(config: EngineConfig, wanted: Callable[[str], bool]) -> dict[str, Tensor]:
+def read_head_tensors(config: EngineConfig, wanted: Callable[[str], bool]) -> dict[str, Tensor]:
     """Read the tensors whose names satisfy `wanted` from the files that may contain the head.
 
     The prefixes that torch.compile and DDP add are removed from the names first.
     """
     tensors = {}
     for path in find_head_files(config):
-        wrapper = wrapper_of(shapes(path))
-        names = {saved for saved in shapes(path) if wanted(saved.removeprefix(wrapper))}
+        wrapper = find_wrapper_prefix(read_shapes(path))
+        names = {saved for saved in read_shapes(path) if wanted(saved.removeprefix(wrapper))}
         for saved, tensor in read_tensors(path, names.__contains__).items():
             tensors[saved.removeprefix(wrapper)] = tensor
     return tensors
@@ -83,7 +89,7 @@ def _select_token_rows(head: Head, module: Any, config: EngineConfig) -> dict[st
             f"the reward head reads the logit of the token {unknown[0]!r}, which is not in the "
             f"vocabulary of {config.model!r}; check --head or the head's `tokens`"
         )
-    saved = saved_tensors(config, lambda name: name.partition(".")[0] in LANGUAGE_HEADS)
+    saved = read_head_tensors(config, lambda name: name.partition(".")[0] in LANGUAGE_HEADS)
     if not saved and getattr(text_config, "tie_word_embeddings", False):
         saved = {"lm_head.weight": module.get_input_embeddings().weight.detach()}
     if not saved:

@@ -21,7 +21,7 @@ from cluster.config_loader import STRICT, Positive, Text
 from cluster.errors import InvalidInput
 from cluster.types import Encoding, TokenIds
 
-FILE = "reward_head.json"
+HEAD_DESCRIPTION_FILE = "reward_head.json"
 """The file in a checkpoint's folder that describes its head."""
 Activation = Literal["relu", "selu", "gelu", "silu", "tanh"]
 Floats = npt.NDArray[np.float64]
@@ -123,7 +123,7 @@ class Head:
         return self.steps, self.step_offset, self.lines, self.closing, self.bos, self.template
 
     @property
-    def in_words(self) -> str:
+    def description(self) -> str:
         """A short description of the head's layers and of the position that it reads."""
         kind, names = ("token logits", self.tokens) if self.tokens else ("layers", self.layers)
         weighted = f", weighted by {', '.join(self.gate.layers)}" if self.gate else ""
@@ -140,7 +140,7 @@ LOGITS = "logits"
 """The name given to the LM head's selected rows, the only layer of a head with `tokens`."""
 
 
-def is_part(head: Head, name: str) -> bool:
+def is_tensor_of_head(head: Head, name: str) -> bool:
     """Return whether the tensor `name` belongs to `head`."""
     gate = head.gate
     gate_parts = (*gate.layers, *gate.norms, gate.scale) if gate else ()
@@ -149,7 +149,7 @@ def is_part(head: Head, name: str) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class HeadPositions:
     """The token positions that a head reads in one chat, in ascending order.
 
     Attributes:
@@ -176,7 +176,7 @@ class HeadReader:
         self._at_ids = tokenize(head.at)
         self._gate_at_ids = tokenize(head.gate.at) if head.gate else ()
 
-    def places(self, ids: TokenIds, prompt_len: int = 0) -> Places:
+    def find_positions(self, ids: TokenIds, prompt_len: int = 0) -> HeadPositions:
         """Return the positions in `ids` that the head reads, ignoring steps in the prompt.
 
         Raises:
@@ -185,7 +185,7 @@ class HeadReader:
         gate = self.head.gate
         gates = self._find_last(ids, self._gate_at_ids, gate.at) if gate else np.zeros(0, np.int64)
         if not self._step_ids:
-            return Places(self._find_last(ids, self._at_ids, self.head.at), gates)
+            return HeadPositions(self._find_last(ids, self._at_ids, self.head.at), gates)
         if self.head.lines and not prompt_len:
             raise InvalidInput(
                 "this model scores each line of the response, and token ids or plain text do not "
@@ -200,9 +200,9 @@ class HeadReader:
             raise InvalidInput(
                 f"this model scores each step of the response, but no step was found; {remedy}"
             ).blame_sample(bool(ending))
-        return Places(steps, gates)
+        return HeadPositions(steps, gates)
 
-    def readable(self, encoding: Encoding) -> Encoding | InvalidInput:
+    def prepare_encoding(self, encoding: Encoding) -> Encoding | InvalidInput:
         """Check that `encoding` has the tokens that the head reads, and limit its `prompt_len`.
 
         The prompt must end before the first such token, because the prefix cache stores keys and
@@ -212,7 +212,7 @@ class HeadReader:
             The adjusted encoding, or InvalidInput if a required token is missing.
         """
         try:
-            places = self.places(encoding.input_ids, encoding.prompt_len)
+            places = self.find_positions(encoding.input_ids, encoding.prompt_len)
         except InvalidInput as error:
             if not encoding.truncated:
                 return error
@@ -246,7 +246,7 @@ def find_occurrences(ids: TokenIds, wanted: Sequence[int]) -> npt.NDArray[np.int
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class HeadResult:
     """A head's result for one chat: the reward, the named objectives and the step rewards."""
 
     reward: float
@@ -259,13 +259,13 @@ class Reading:
         return (self.reward, *self.objectives.values(), *self.steps)
 
 
-def compute_reading(
+def compute_head_result(
     head: Head,
     outputs_RK: Floats,
     weights_K: Floats,
     transform_KK: Floats | None,
     moments: tuple[float, float],
-) -> Reading:
+) -> HeadResult:
     """Compute one chat's reward, objectives and step rewards from a head's outputs.
 
     Args:
@@ -284,7 +284,7 @@ def compute_reading(
         rewards_R = np.exp(-np.logaddexp(0, -rewards_R))
     steps = tuple(_round_to_float32(reward) for reward in rewards_R)
     named = zip(head.objectives, outputs_RK[-1], strict=bool(head.objectives))
-    return Reading(
+    return HeadResult(
         _round_to_float32(STEP_REDUCERS[head.reduce](rewards_R)),
         {name: _round_to_float32(value) for name, value in named},
         steps if head.steps or head.lines else (),

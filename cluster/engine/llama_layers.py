@@ -38,7 +38,7 @@ class LlamaLayers:
         self._ops = load_kernels(kernels, body.norm.weight.device, body.norm.weight.dtype)
         self._layers = [_Layer(layer, self._ops) for layer in body.layers]
 
-    def matmuls(self) -> list[Matmul]:
+    def list_matmuls(self) -> list[Matmul]:
         """Return every linear layer that a forward pass calls."""
         return [
             linear
@@ -136,7 +136,7 @@ def list_kernel_choices(module: Any) -> list[str]:
     return list_supported_kernels(weight.device, weight.dtype, widths)
 
 
-def llama_layers(module: Any, kernels: str | None = None) -> LlamaLayers | None:
+def build_fused_layers(module: Any, kernels: str | None = None) -> LlamaLayers | None:
     """Build the fused layers for `module`, or return None if they do not support the model.
 
     The module's weights become views of the merged matrices. Its Transformers forward and in-place

@@ -15,11 +15,16 @@ from cluster.config import EngineConfig
 from cluster.engine.checkpoint import NO_HEAD_MESSAGE, load_config
 from cluster.engine.formats import get_quantization_method, require_supported
 from cluster.engine.head_detection import has_own_head, is_headless
-from cluster.engine.heads import FILE, LANGUAGE_HEADS, Head, is_part
-from cluster.engine.model_files import base_of, format_names, has_bundled_adapter, require_weights
+from cluster.engine.heads import HEAD_DESCRIPTION_FILE, LANGUAGE_HEADS, Head, is_tensor_of_head
+from cluster.engine.model_files import (
+    find_base_model,
+    format_names,
+    has_bundled_adapter,
+    require_weights,
+)
 from cluster.engine.quantized_checkpoints import require_dequantizable
 from cluster.engine.revisions import reject_other_base
-from cluster.engine.tensor_names import is_head, tensor_shapes
+from cluster.engine.tensor_names import is_head, read_tensor_shapes
 from cluster.errors import ModelRefused, install_hint
 
 LEGACY_TENSORS = re.compile(
@@ -28,7 +33,7 @@ LEGACY_TENSORS = re.compile(
 """Tensors that older versions of Transformers saved and that no forward pass reads."""
 
 
-def reject_unfit(config: EngineConfig, base: EngineConfig) -> None:
+def require_compatible_adapter(config: EngineConfig, base: EngineConfig) -> None:
     """Check that the adapter `config.model` can be loaded on the model `base`, without loading.
 
     Raises:
@@ -37,7 +42,7 @@ def reject_unfit(config: EngineConfig, base: EngineConfig) -> None:
     """
     reject_other_base(config, base)
     require_adapter_support(config)
-    if base_of(base) is not None:
+    if find_base_model(base) is not None:
         raise ModelRefused(
             f"the model {base.model!r} is itself an adapter, so other adapters cannot be added to "
             "it; set its base model as engine.model, and list all adapters in engine.adapters"
@@ -46,7 +51,7 @@ def reject_unfit(config: EngineConfig, base: EngineConfig) -> None:
         raise ModelRefused(NO_HEAD_MESSAGE.format(config.model))
 
 
-def reject_unreadable(config: EngineConfig) -> None:
+def require_loadable(config: EngineConfig) -> None:
     """Check that the checkpoint `config.model` can be loaded, without loading its weights.
 
     Raises:
@@ -59,7 +64,7 @@ def reject_unreadable(config: EngineConfig) -> None:
     require_supported(config.model, model_config)
     require_adapter_support(config)
     require_weights(config)
-    tensor_shapes(config)
+    read_tensor_shapes(config)
     if get_quantization_method(model_config):
         require_dequantizable(config)
 
@@ -78,7 +83,7 @@ def reject_untrusted_code(config: EngineConfig) -> None:
 
 def require_adapter_support(config: EngineConfig) -> None:
     """Raise ModelRefused for an adapter if PEFT is missing or its base has an adapter too."""
-    base = base_of(config)
+    base = find_base_model(config)
     if base is not None and has_bundled_adapter(base):
         raise ModelRefused(
             f"cannot load the adapter {config.model!r}: the folder of its base model "
@@ -93,7 +98,7 @@ def require_adapter_support(config: EngineConfig) -> None:
         )
 
 
-def reject_missing(model: str, report: Any, new: str | None = None) -> None:
+def reject_missing_tensors(model: str, report: Any, new: str | None = None) -> None:
     """Raise ModelRefused for a tensor that is missing or has the wrong shape.
 
     Args:
@@ -128,7 +133,7 @@ def require_exact_tensors(model: str, report: Any, module: Any, head: Head | Non
     unused = sorted(name for name in report["unexpected_keys"] if not LEGACY_TENSORS.search(name))
     if head is not None:
         others = (name for name in unused if name.partition(".")[0] not in LANGUAGE_HEADS)
-        unused = [name for name in others if not is_part(head, name)]
+        unused = [name for name in others if not is_tensor_of_head(head, name)]
     heads = [name for name in unused if is_head(name, backbone)]
     if head is None and heads and any(name.startswith("score.") for name in report["missing_keys"]):
         if all(name.partition(".")[0] in LANGUAGE_HEADS for name in heads):
@@ -139,15 +144,15 @@ def require_exact_tensors(model: str, report: Any, module: Any, head: Head | Non
             )
         raise ModelRefused(
             f"{model!r} has {format_names(heads)} instead of a linear `score` layer, and these "
-            f"tensors match no known reward head; describe the head in {FILE} (see 'Reward heads' "
-            "in the docs)"
+            f"tensors match no known reward head; describe the head in {HEAD_DESCRIPTION_FILE} "
+            "(see 'Reward heads' in the docs)"
         )
-    reject_missing(model, report, new=None if head is None else "score")
+    reject_missing_tensors(model, report, new=None if head is None else "score")
     if heads:
         raise ModelRefused(
             f"the checkpoint {model!r} has {format_names(heads)}, which its architecture does not "
             "use, so the rewards would be wrong. If these tensors belong to the reward head, "
-            f"describe it in {FILE}"
+            f"describe it in {HEAD_DESCRIPTION_FILE}"
         )
     if unused:
         raise ModelRefused(

@@ -12,25 +12,31 @@ from cluster.engine import internlm2
 from cluster.engine.adapter_loading import add_adapter, hide_bundled_adapter, silence_loading_logs
 from cluster.engine.checkpoint import load_config
 from cluster.engine.formats import get_quantization_method, request_dequantization
-from cluster.engine.fp8 import quantizable
+from cluster.engine.fp8 import find_quantizable_paths
 from cluster.engine.head_detection import (
-    described_head,
     has_adapter_score,
     has_own_head,
     is_headless,
+    resolve_custom_head,
 )
 from cluster.engine.head_loading import load_head
-from cluster.engine.head_loading import saved_tensors as saved_tensors
+from cluster.engine.head_loading import read_head_tensors as read_head_tensors
 from cluster.engine.load_checks import register_classifier as register_classifier
-from cluster.engine.load_checks import reject_missing as reject_missing
-from cluster.engine.load_checks import reject_unfit as reject_unfit
-from cluster.engine.load_checks import reject_unreadable as reject_unreadable
+from cluster.engine.load_checks import reject_missing_tensors as reject_missing_tensors
+from cluster.engine.load_checks import require_compatible_adapter as require_compatible_adapter
 from cluster.engine.load_checks import require_exact_tensors
-from cluster.engine.memory import free_bytes as free_bytes
-from cluster.engine.memory import weight_bytes as weight_bytes
-from cluster.engine.model_files import base_of, download, folder_of, has_bundled_adapter, is_encoder
+from cluster.engine.load_checks import require_loadable as require_loadable
+from cluster.engine.memory import estimate_weight_bytes as estimate_weight_bytes
+from cluster.engine.memory import read_free_bytes as read_free_bytes
+from cluster.engine.model_files import (
+    download,
+    find_base_model,
+    has_bundled_adapter,
+    is_encoder,
+    resolve_model_folder,
+)
 from cluster.engine.quantized_checkpoints import ACTIVATION_SCALES, require_dequantizable
-from cluster.engine.tensor_names import is_internlm2, renamings
+from cluster.engine.tensor_names import build_key_mapping, is_internlm2
 from cluster.errors import ModelRefused
 
 
@@ -43,9 +49,9 @@ def load_module(config: EngineConfig, dtype: torch.dtype, device: torch.device) 
     """
     from transformers import AutoModelForSequenceClassification
 
-    reject_unreadable(config)
+    require_loadable(config)
     download(config)
-    base, head = base_of(config), described_head(config)
+    base, head = find_base_model(config), resolve_custom_head(config)
     full_model = base or config
     model_config = load_config(config)
     is_quantized = bool(get_quantization_method(model_config))
@@ -57,7 +63,7 @@ def load_module(config: EngineConfig, dtype: torch.dtype, device: torch.device) 
             module, report = AutoModelForSequenceClassification.from_pretrained(
                 folder,
                 config=model_config,
-                key_mapping=renamings(full_model),
+                key_mapping=build_key_mapping(full_model),
                 dtype=dtype,
                 device_map={"": device},
                 weights_only=True,
@@ -74,15 +80,17 @@ def load_module(config: EngineConfig, dtype: torch.dtype, device: torch.device) 
             "with a `score` head nor a supported encoder model. Call it from a reward function "
             "instead"
         )
-    module.config.name_or_path = module.name_or_path = str(folder_of(full_model))
+    module.config.name_or_path = module.name_or_path = str(resolve_model_folder(full_model))
     if is_quantized:
         unused = report["unexpected_keys"]
         report["unexpected_keys"] = {name for name in unused if not ACTIVATION_SCALES.search(name)}
     if is_internlm2(full_model):
-        fused = saved_tensors(full_model, lambda name: name.endswith(internlm2.FUSED_QKV_SUFFIX))
+        fused = read_head_tensors(
+            full_model, lambda name: name.endswith(internlm2.FUSED_QKV_SUFFIX)
+        )
         internlm2.split_attention(module, fused, report)
     if is_headless(config) or (base is not None and has_adapter_score(config) and head is None):
-        reject_missing(full_model.model, report, new="score")
+        reject_missing_tensors(full_model.model, report, new="score")
     else:
         require_exact_tensors(full_model.model, report, module, head)
     if base is not None or has_bundled_adapter(config):
@@ -104,10 +112,10 @@ def check_tensors(config: EngineConfig) -> None:
     if not get_quantization_method(load_config(config)):
         module = load_module(config, getattr(torch, config.dtype), torch.device("meta"))
         if config.quantization:
-            quantizable(module)
+            find_quantizable_paths(module)
 
 
-def load_beside(module: Any, config: EngineConfig, base: EngineConfig) -> Any:
+def load_adapter_on_shared_base(module: Any, config: EngineConfig, base: EngineConfig) -> Any:
     """Return a copy of `module` that shares its weights and has the adapter `config.model`.
 
     Args:
@@ -118,10 +126,10 @@ def load_beside(module: Any, config: EngineConfig, base: EngineConfig) -> Any:
     Raises:
         ModelRefused: The adapter does not match the base.
     """
-    reject_unfit(config, base)
+    require_compatible_adapter(config, base)
     weights = {id(tensor): tensor for tensor in (*module.parameters(), *module.buffers())}
     adapted = copy.deepcopy(module, weights)  # deepcopy shares the tensors in its memo.
-    head = described_head(config) if has_own_head(config) else None
+    head = resolve_custom_head(config) if has_own_head(config) else None
     if has_adapter_score(config):
         width = module.config.get_text_config().hidden_size
         adapted.score = torch.nn.Linear(width, 1, False, module.device, module.dtype)

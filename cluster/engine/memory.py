@@ -14,12 +14,12 @@ from pathlib import Path
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.checkpoint import with_load_dtype
+from cluster.engine.checkpoint import resolve_load_dtype
 from cluster.engine.device import compute_dtype, require_device, resolve_device
 from cluster.engine.heads import LANGUAGE_HEADS
-from cluster.engine.model_files import base_of, config_json, is_encoder
+from cluster.engine.model_files import find_base_model, is_encoder, read_config_json
 from cluster.engine.progress import format_bytes
-from cluster.engine.tensor_names import tensor_shapes
+from cluster.engine.tensor_names import read_tensor_shapes
 from cluster.errors import ModelRefused
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
@@ -60,7 +60,7 @@ def plan_memory(config: EngineConfig) -> MemoryPlan:
     """
     require_device(config.device)
     device = str(resolve_device(config.device))
-    free = free_bytes(device)
+    free = read_free_bytes(device)
     per_layer = (
         _can_upcast_per_layer(config) and _count_bytes(config, False) > MAX_UPCAST_SHARE * free
     )
@@ -74,7 +74,7 @@ def plan_memory(config: EngineConfig) -> MemoryPlan:
     return plan
 
 
-def weight_bytes(config: EngineConfig) -> int | None:
+def estimate_weight_bytes(config: EngineConfig) -> int | None:
     """Return the minimum bytes per device that the weights need, or None if that is unknown."""
     return _count_bytes(config, _can_upcast_per_layer(config)) or None
 
@@ -89,7 +89,9 @@ def _can_upcast_per_layer(config: EngineConfig) -> bool:
 
 
 def _count_bytes(config: EngineConfig, upcast_per_layer: bool) -> int:
-    compute_bytes = compute_dtype(with_load_dtype(config), resolve_device(config.device)).itemsize
+    compute_bytes = compute_dtype(
+        resolve_load_dtype(config), resolve_device(config.device)
+    ).itemsize
     total = 0
     for name, n_dims, n_values in _list_loaded_tensors(config):
         is_matrix = n_dims == 2 and ".lora_" not in name and ".experts." not in name
@@ -102,17 +104,19 @@ def _count_bytes(config: EngineConfig, upcast_per_layer: bool) -> int:
 
 def _list_loaded_tensors(config: EngineConfig) -> Iterator[tuple[str, int, int]]:
     """Yield the name, dimension count and element count of each loaded tensor, dequantized."""
-    quantization = config_json(base_of(config) or config).get("quantization_config") or {}
+    quantization = (
+        read_config_json(find_base_model(config) or config).get("quantization_config") or {}
+    )
     groups = (quantization.get("config_groups") or {}).values()
     bits = max(((group.get("weights") or {}).get("num_bits", 8) for group in groups), default=8)
     values_per_word = 32 // bits if quantization.get("format") == "pack-quantized" else 2
-    for name, shape in tensor_shapes(config).items():
+    for name, shape in read_tensor_shapes(config).items():
         if name.partition(".")[0] not in LANGUAGE_HEADS:
             is_packed = name.endswith((".weight_packed", "_proj_blocks"))
             yield name, len(shape), math.prod(shape) * (values_per_word if is_packed else 1)
 
 
-def free_bytes(device: str) -> int:
+def read_free_bytes(device: str) -> int:
     """Return the free memory of `device` (`cpu` or `cuda:N`), including torch's unused cache."""
     if device.startswith("cuda"):
         free: int = torch.cuda.mem_get_info(device)[0]

@@ -33,11 +33,11 @@ from cluster.engine.compiled import ForwardGraph
 from cluster.engine.device import compute_dtype as compute_dtype
 from cluster.engine.device import resolve_device as resolve_device
 from cluster.engine.fp8 import quantize, require_fp8_matmul
-from cluster.engine.head_layers import Chain, RewardHead
-from cluster.engine.heads import Places, Reading
-from cluster.engine.invariance import RowProbe, linears
+from cluster.engine.head_layers import Mlp, RewardHead
+from cluster.engine.heads import HeadPositions, HeadResult
+from cluster.engine.invariance import RowProbe, list_linear_layers
 from cluster.engine.llama_layers import LlamaLayers
-from cluster.engine.loading import load_beside, load_module
+from cluster.engine.loading import load_adapter_on_shared_base, load_module
 from cluster.engine.packing import Batch
 from cluster.engine.padding import pad_rows, round_up_to_bucket, split_matmuls
 from cluster.engine.progress import heartbeat
@@ -64,7 +64,7 @@ class PackedRewardModel(nn.Module):
         row_sizes: The bucket sizes: the token counts to which batches are padded, ascending.
         row_probe: Checks each bucket size for batch invariance on its first use. None if no check
             is left after loading.
-        native_layers: The fused layers, or None if the Transformers layers run.
+        fused_layers: The fused layers, or None if the Transformers layers run.
         graphs: The captured CUDA graphs, by bucket size.
         transformers_attention: The attention implementation of the Transformers forward pass.
         not_packed: Why the model fell back to the Transformers forward pass, or "".
@@ -73,8 +73,8 @@ class PackedRewardModel(nn.Module):
         n_parameters: The parameter count of the whole model.
         run_on_all_ranks: Returns a context in which the other ranks compute the same batch.
         stop_other_ranks: Ends the other ranks' processes. None without tensor parallelism.
-        unread_ids: The ids that the chat template puts after the token that the head reads, if a
-            turn ends in the pad token. `reference` appends them to each sequence, as the
+        trailing_pad_ids: The ids that the chat template puts after the token that the head reads,
+            if a turn ends in the pad token. `reference` appends them to each sequence, as the
             Transformers pipeline does, because the sequence length affects rounding.
     """
 
@@ -97,7 +97,7 @@ class PackedRewardModel(nn.Module):
         load_backend(attention, self.device, self.dtype)  # This rejects an unknown name early.
         self.row_sizes: tuple[int, ...] = ()
         self.row_probe: RowProbe | None = None
-        self.native_layers: LlamaLayers | None = None
+        self.fused_layers: LlamaLayers | None = None
         self.graphs: Mapping[int, ForwardGraph] = {}
         self.transformers_attention = _find_transformers_attention(module)
         self.not_packed = ""
@@ -106,7 +106,7 @@ class PackedRewardModel(nn.Module):
         self.n_devices, self.n_parameters = 1, sum(p.numel() for p in module.parameters())
         self.run_on_all_ranks: Callable[[Batch], AbstractContextManager[object]] = nullcontext
         self.stop_other_ranks: Callable[[], object] | None = None
-        self.unread_ids = np.zeros(0, np.int32)
+        self.trailing_pad_ids = np.zeros(0, np.int32)
         is_reference = numerics == "reference"
         module.set_attn_implementation(
             self.transformers_attention if is_reference else IMPLEMENTATION
@@ -155,7 +155,7 @@ class PackedRewardModel(nn.Module):
         Raises:
             ModelRefused: The adapter does not match this model.
         """
-        module = load_beside(self.module, config, base)
+        module = load_adapter_on_shared_base(self.module, config, base)
         module.set_attn_implementation(self.transformers_attention)
         return self.from_loaded_module(module, config)
 
@@ -176,7 +176,7 @@ class PackedRewardModel(nn.Module):
         self.not_packed = reason
         self.numerics = "reference"
         self.row_sizes = ()
-        self.native_layers = None
+        self.fused_layers = None
         self.graphs = {}
         self.shares_prefixes = False
         self.module.set_attn_implementation(self.transformers_attention)
@@ -205,11 +205,11 @@ class PackedRewardModel(nn.Module):
 
     @property
     def device(self) -> torch.device:
-        return weight_of(self.module).device
+        return find_compute_weight(self.module).device
 
     @property
     def dtype(self) -> torch.dtype:
-        return weight_of(self.module).dtype
+        return find_compute_weight(self.module).dtype
 
     @property
     def _states_dtype(self) -> torch.dtype:
@@ -229,7 +229,7 @@ class PackedRewardModel(nn.Module):
         """
         if self.numerics == "reference":
             return self._run_reference(batch)
-        return self.head(self.compute_pooled(batch, wrap))
+        return self.apply_head(self.compute_pooled(batch, wrap))
 
     def compute_pooled(
         self, batch: Batch, wrap: Callable[[AttentionFn], AttentionFn] | None = None
@@ -243,8 +243,10 @@ class PackedRewardModel(nn.Module):
             batch = pad_rows(batch, self.row_sizes, n_rows)
         with self.run_on_all_ranks(batch), ExitStack() as stack:
             if batch.max_matmul_rows:
-                fused = self.native_layers
-                matmuls = fused.matmuls() if fused else linears(self.module.base_model)
+                fused = self.fused_layers
+                matmuls = (
+                    fused.list_matmuls() if fused else list_linear_layers(self.module.base_model)
+                )
                 stack.enter_context(split_matmuls(matmuls, batch.max_matmul_rows))
             return self._run_layers(batch, wrap)
 
@@ -264,21 +266,21 @@ class PackedRewardModel(nn.Module):
         ids_T = upload(batch.input_ids_T.astype(np.int64), device)
         positions_T = upload(batch.position_ids_T.astype(np.int64), device)
         graph = None if is_training else self.graphs.get(len(ids_T))
-        if is_training or graph or self.native_layers is None:
-            hidden_TD = (graph or self.hidden)(ids_T, positions_T, attend)
+        if is_training or graph or self.fused_layers is None:
+            hidden_TD = (graph or self.compute_hidden)(ids_T, positions_T, attend)
             return hidden_TD.index_select(0, upload(batch.last_token_N, device))
         # After the last attention, the fused layers compute only these rows.
         rows, places_N = np.unique(batch.last_token_N, return_inverse=True)
         rows = np.pad(rows, (0, self._confirm_padding(len(rows)) - len(rows)), "edge")
-        hidden_RD = self.native_layers.compute_pooled(
+        hidden_RD = self.fused_layers.compute_pooled(
             ids_T, positions_T, attend, upload(rows, device)
         )
         return hidden_RD.index_select(0, upload(places_N, device))
 
-    def hidden(self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn) -> Tensor:
+    def compute_hidden(self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn) -> Tensor:
         """Run the decoder, and return the hidden states [T, D] of all tokens after its norm."""
-        if self.native_layers is not None and not torch.is_grad_enabled():
-            return self.native_layers.compute_hidden(ids_T, positions_T, attend)
+        if self.fused_layers is not None and not torch.is_grad_enabled():
+            return self.fused_layers.compute_hidden(ids_T, positions_T, attend)
         output = self.module.base_model(
             input_ids=ids_T[None],
             position_ids=positions_T[None],
@@ -288,7 +290,7 @@ class PackedRewardModel(nn.Module):
         hidden_TD: Tensor = output.last_hidden_state[0]
         return hidden_TD
 
-    def head(self, pooled_ND: Tensor) -> Tensor:
+    def apply_head(self, pooled_ND: Tensor) -> Tensor:
         """Apply the head to hidden states, and return one float32 reward for each.
 
         For a custom head, the reward is its first output. A linear head runs as a float32 product
@@ -313,9 +315,9 @@ class PackedRewardModel(nn.Module):
     def run_custom_head(
         self,
         batch: Batch,
-        places_N: Sequence[Places],
+        places_N: Sequence[HeadPositions],
         wrap: Callable[[AttentionFn], AttentionFn] | None = None,
-    ) -> list[Reading]:
+    ) -> list[HeadResult]:
         """Run `batch`, and apply the custom head to each sequence at its positions `places_N`."""
         head = self.custom_head
         assert head is not None
@@ -343,7 +345,7 @@ class PackedRewardModel(nn.Module):
                 )
             )
         return [
-            head.reading(
+            head.compute_result(
                 outputs_RK.to(self.head_dtype).double().cpu().numpy(),
                 gate_GK.double().cpu().numpy(),
             )
@@ -354,7 +356,7 @@ class PackedRewardModel(nn.Module):
         """Apply the head's gate. If the head has no gate, `hidden_GD` is empty and is returned."""
         return hidden_GD if head.gate is None else self._apply_by_row(head.gate, hidden_GD)
 
-    def _apply_by_row(self, layers: Chain, hidden_RD: Tensor) -> Tensor:
+    def _apply_by_row(self, layers: Mlp, hidden_RD: Tensor) -> Tensor:
         """Apply `layers` to the rows, one at a time in `invariant` numerics."""
         if self.numerics != "invariant":
             return layers(hidden_RD)  # type: ignore[no-any-return]
@@ -362,7 +364,7 @@ class PackedRewardModel(nn.Module):
 
     def _run_reference(self, batch: Batch) -> Tensor:
         """Score each sequence alone, exactly as the Transformers pipeline does."""
-        position = -1 - len(self.unread_ids)
+        position = -1 - len(self.trailing_pad_ids)
         rewards_N = [
             self._apply_reference_head(hidden_TD)[position]
             for hidden_TD in self._compute_reference_states(batch)
@@ -371,8 +373,8 @@ class PackedRewardModel(nn.Module):
 
     def _compute_reference_states(self, batch: Batch) -> Iterator[Tensor]:
         """Yield each sequence's hidden states, computed alone with Transformers' attention."""
-        for ids in sequences(batch):
-            ids_T = torch.from_numpy(np.concatenate([ids, self.unread_ids])).to(self.device)
+        for ids in unpack_sequences(batch):
+            ids_T = torch.from_numpy(np.concatenate([ids, self.trailing_pad_ids])).to(self.device)
             reset_dynamic_scaling(self.module)
             with _beat_after_each_layer(self.module):
                 hidden = self.module.base_model(input_ids=ids_T[None].long(), use_cache=False)
@@ -381,12 +383,12 @@ class PackedRewardModel(nn.Module):
     def _apply_reference_head(self, hidden_TD: Tensor) -> Tensor:
         """Apply the head to every position as Transformers does, since shapes affect rounding."""
         if self.head_dtype is not self.dtype:
-            return self.head(hidden_TD)
+            return self.apply_head(hidden_TD)
         logits: Tensor = self.module.score(hidden_TD)
         return logits[:, 0]
 
 
-def sequences(batch: Batch) -> Iterator[TokenIds]:
+def unpack_sequences(batch: Batch) -> Iterator[TokenIds]:
     """Yield the token ids of each sequence in `batch`, which must have no cached prefixes."""
     for last in batch.last_token_N.tolist():
         segment = next(s for s in batch.segments if s.start <= last < s.end)
@@ -411,7 +413,7 @@ def _beat_after_each_layer(module: nn.Module) -> Iterator[None]:
         yield
 
 
-def weight_of(module: Any) -> Tensor:
+def find_compute_weight(module: Any) -> Tensor:
     """Return a weight that has the device and the compute dtype of `module`."""
     if isinstance(getattr(module, "score", None), nn.Linear):
         head: Tensor = module.score.weight

@@ -19,7 +19,7 @@ from cluster.engine.formats import ENCODER_TYPES
 from cluster.engine.tensor_files import list_weight_names
 from cluster.errors import ConfigError, ModelRefused
 
-EMBEDDED = ("tiny",)
+BUILT_IN_MODELS = ("tiny",)
 """The names of the built-in models, which ship with the package."""
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -27,12 +27,12 @@ ADAPTER_WEIGHTS = "adapter_model.safetensors"
 
 def locate(model: str) -> str:
     """Return the folder of a built-in model, or else `model` itself: a folder or a Hub name."""
-    return str(files("cluster") / "assets" / model) if model in EMBEDDED else model
+    return str(files("cluster") / "assets" / model) if model in BUILT_IN_MODELS else model
 
 
 def reject_unreachable(config: EngineConfig) -> None:
     """Raise ModelRefused unless the model is a folder, on the Hub or in the Hub's local cache."""
-    folder_of(config)
+    resolve_model_folder(config)
 
 
 def fetch(config: EngineConfig) -> EngineConfig:
@@ -53,7 +53,7 @@ def fetch(config: EngineConfig) -> EngineConfig:
 
 def download(config: EngineConfig) -> None:
     """Download the weights of the model, or of an adapter's base, unless they are local."""
-    if snapshot := resolve_snapshot(base_of(config) or config):
+    if snapshot := resolve_snapshot(find_base_model(config) or config):
         hub.download_weights(snapshot)
 
 
@@ -67,10 +67,10 @@ def pin(config: EngineConfig) -> EngineConfig:
         config = replace(config, chat_template=read_chat_template(config.chat_template))
     if snapshot := resolve_snapshot(config, refresh=True):
         config = replace(config, revision=snapshot.commit)
-    if base := base_of(config):
+    if base := find_base_model(config):
         require_base(config, base, refresh=True)
     adapters = dict(config.adapters)
-    for name, adapter in adapter_configs(config).items():
+    for name, adapter in build_adapter_configs(config).items():
         # A missing adapter is reported when it is loaded. One that is already loaded keeps working.
         with suppress(ModelRefused):
             if snapshot := resolve_snapshot(adapter, refresh=True):
@@ -78,7 +78,7 @@ def pin(config: EngineConfig) -> EngineConfig:
     return replace(config, adapters=adapters)
 
 
-def weight_files(config: EngineConfig) -> list[Path]:
+def list_weight_files(config: EngineConfig) -> list[Path]:
     """Return the weight files of `config.model`, or [] if they are not fully downloaded.
 
     For an adapter, the result includes the weight files of its base model.
@@ -86,10 +86,10 @@ def weight_files(config: EngineConfig) -> list[Path]:
     Raises:
         ModelRefused: A local folder lacks a shard that its index lists.
     """
-    if base := base_of(config):
-        base_files = weight_files(base)
+    if base := find_base_model(config):
+        base_files = list_weight_files(base)
         return [*base_files, find_adapter_weights(config)] if base_files else []
-    snapshot, folder = resolve_snapshot(config), folder_of(config)
+    snapshot, folder = resolve_snapshot(config), resolve_model_folder(config)
     if snapshot and snapshot.list_missing_weights():
         return []
     paths = [folder / name for name in list_weight_names(folder)]
@@ -103,9 +103,9 @@ def weight_files(config: EngineConfig) -> list[Path]:
 
 def require_weights(config: EngineConfig) -> None:
     """Raise ModelRefused unless weights in a supported format are local or can be downloaded."""
-    config = base_of(config) or config
+    config = find_base_model(config) or config
     snapshot = resolve_snapshot(config)
-    if list_weight_names(folder_of(config), snapshot.sizes if snapshot else None):
+    if list_weight_names(resolve_model_folder(config), snapshot.sizes if snapshot else None):
         return
     if has_bundled_adapter(config):
         raise ModelRefused(
@@ -125,7 +125,7 @@ def require_weights(config: EngineConfig) -> None:
 
 def is_encoder(config: EngineConfig) -> bool:
     """Return whether the model is a bidirectional encoder, such as BERT."""
-    return config_json(base_of(config) or config).get("model_type") in ENCODER_TYPES
+    return read_config_json(find_base_model(config) or config).get("model_type") in ENCODER_TYPES
 
 
 def read_chat_template(setting: str) -> str:
@@ -151,7 +151,7 @@ def read_chat_template(setting: str) -> str:
     return source
 
 
-def config_json(config: EngineConfig) -> dict[str, Any]:
+def read_config_json(config: EngineConfig) -> dict[str, Any]:
     """Return the parsed config.json of `config.model`, or {} if it has none, as adapters do."""
     path = find_file(config, "config.json")
     return _read_json_object(path) if path else {}
@@ -170,7 +170,7 @@ def format_names(names: Sequence[str]) -> str:
     return ", ".join(names[:3]) + more
 
 
-def folder_of(config: EngineConfig) -> Path:
+def resolve_model_folder(config: EngineConfig) -> Path:
     """Return the local folder of `config.model`, which for a Hub model is in the Hub's cache.
 
     The folder of a Hub model may lack the weights until `fetch` has been called.
@@ -194,7 +194,7 @@ def resolve_snapshot(config: EngineConfig, refresh: bool = False) -> hub.Snapsho
     return hub.resolve(config.model, config.revision, refresh)
 
 
-def base_of(config: EngineConfig) -> EngineConfig | None:
+def find_base_model(config: EngineConfig) -> EngineConfig | None:
     """Return the config of the base model if `config.model` is an adapter, or else None."""
     if find_file(config, "config.json"):
         return None
@@ -227,7 +227,7 @@ def require_base(adapter: EngineConfig, base: EngineConfig, refresh: bool = Fals
         ) from error
 
 
-def adapter_configs(config: EngineConfig) -> dict[str, EngineConfig]:
+def build_adapter_configs(config: EngineConfig) -> dict[str, EngineConfig]:
     """Return a config for each of `config.adapters`, by name, with that adapter as its `model`."""
     standalone = replace(config, revision=None, adapters={}, head=None)
     return {
@@ -254,7 +254,7 @@ def has_tokenizer_file(config: EngineConfig) -> bool:
 
 def select_tokenizer_source(config: EngineConfig) -> EngineConfig:
     """Return `config`, or its base model's config if it is an adapter without a tokenizer."""
-    base = base_of(config)
+    base = find_base_model(config)
     return config if base is None or find_file(config, "tokenizer_config.json") else base
 
 
@@ -264,7 +264,7 @@ def find_file(config: EngineConfig, name: str) -> Path | None:
     Use this only for config, tokenizer, adapter and head files, which are always downloaded.
     """
     try:
-        path = folder_of(config) / name
+        path = resolve_model_folder(config) / name
     except ModelRefused:  # An adapter may name its base by a path on another machine.
         return None
     return path if path.exists() else None

@@ -6,7 +6,7 @@ import torch
 
 from cluster.config import EngineConfig
 from cluster.engine.attention import flash_versions, tiled
-from cluster.engine.checkpoint import revision
+from cluster.engine.checkpoint import compute_revision
 from cluster.engine.device import compute_dtype
 from cluster.engine.encoder import ChatEncoder
 from cluster.engine.merged_linear import NativeLinear
@@ -27,8 +27,8 @@ def _describe_hardware(model: PackedRewardModel) -> str:
             parts.append("tiled attention with AMX" if uses_amx else "tiled attention")
         parts += [f"{model.n_devices} processes"] if model.n_devices > 1 else []
         parts.append(f"{torch.get_num_threads()} threads")
-    parts += [f"{model.native_layers.kernels} layers"] if model.native_layers else []
-    if model.native_layers and isinstance(model.native_layers.matmuls()[0], NativeLinear):
+    parts += [f"{model.fused_layers.kernels} layers"] if model.fused_layers else []
+    if model.fused_layers and isinstance(model.fused_layers.list_matmuls()[0], NativeLinear):
         parts.append("native matmul")
     return ", ".join(parts)
 
@@ -39,7 +39,7 @@ def describe_model(
     """Return the `ModelInfo` of `model`, without its adapters and execution plan."""
     return ModelInfo(
         model=config.model,
-        revision=revision(config),
+        revision=compute_revision(config),
         architecture=type(model.module).__name__,
         dtype=config.dtype,
         compute_dtype=str(compute_dtype(config, model.device)).removeprefix("torch."),

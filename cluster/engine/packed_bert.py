@@ -57,7 +57,7 @@ class PackedBert:
             self._sizes, self._probe = find_invariant_sizes_lazily(module, FORWARD_TOKENS)
             self._budget = min(FORWARD_TOKENS, max(self._sizes, default=0))
 
-    def logits(self, inputs: Sequence[Inputs]) -> Iterator[Tensor]:
+    def compute_logits(self, inputs: Sequence[Inputs]) -> Iterator[Tensor]:
         """Yield the logits [K] of each sequence, in order."""
         group: list[Tensor] = []
         for sequence in inputs:

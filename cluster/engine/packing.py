@@ -140,7 +140,7 @@ def pack(
     return builder.build(sum(encoding.n_tokens for encoding in encodings), n_cached_segments)
 
 
-def plan(
+def group_by_token_budget(
     encodings: Sequence[Encoding],
     numerics: Numerics,
     token_budget: int,
@@ -165,7 +165,7 @@ def plan(
         members = [encodings[i] for i in sequence.indices]
         n_cached = min(map(cached, members))
         # The tree may stop up to min_shared - 1 tokens short of the common prefix.
-        shared = common_prefix(previous, sequence.ids) - min_shared + 1
+        shared = count_common_prefix(previous, sequence.ids) - min_shared + 1
         shared = max(0, shared - n_cached) if n_cached == previous_cached else 0
         cost = len(sequence.ids) - n_cached - shared
         if group and spent + cost - (shared if oversized else 0) > token_budget:
@@ -179,7 +179,7 @@ def plan(
         yield group
 
 
-def common_prefix(a: TokenIds, b: TokenIds) -> int:
+def count_common_prefix(a: TokenIds, b: TokenIds) -> int:
     """Return the length of the longest common prefix of two id arrays."""
     n = min(len(a), len(b))
     differs = a[:n] != b[:n]
@@ -254,7 +254,7 @@ def _build_tree(
     length of the prefix that sequence i shares with its predecessor. For consecutive sequences, the
     smallest of these lengths is the prefix that they all share.
     """
-    shared = [0] + [common_prefix(a.ids, b.ids) for a, b in pairwise(sequences)]
+    shared = [0] + [count_common_prefix(a.ids, b.ids) for a, b in pairwise(sequences)]
     stack = [(0, len(sequences), root)]
     while stack:
         low, high, parent = stack.pop()

@@ -23,17 +23,22 @@ import numpy as np
 
 from cluster.config import EngineConfig
 from cluster.engine import progress
-from cluster.engine.checkpoint import bos_policy, with_load_dtype
+from cluster.engine.checkpoint import resolve_bos_policy, resolve_load_dtype
 from cluster.engine.encoder import ChatEncoder
-from cluster.engine.head_detection import described_head
+from cluster.engine.head_detection import resolve_custom_head
 from cluster.engine.heads import Head
-from cluster.engine.loading import check_tensors, free_bytes, reject_unreadable, weight_bytes
+from cluster.engine.loading import (
+    check_tensors,
+    estimate_weight_bytes,
+    read_free_bytes,
+    require_loadable,
+)
 from cluster.engine.memory import plan_memory
 from cluster.engine.model import resolve_device
 from cluster.engine.model_files import download, is_encoder, pin
 from cluster.engine.offline import OfflineScorer
 from cluster.engine.parity_chats import CHATS
-from cluster.engine.reference import CardPipeline, NotScored, PipelineReward, Recipe
+from cluster.engine.reference import NotScored, PipelineReward, Recipe, TransformersReference
 from cluster.errors import ModelRefused, RewardError
 from cluster.types import Chat, ChatWithTools, Encoding, ModelInfo, Score, Stored
 
@@ -244,10 +249,13 @@ def verify(config: EngineConfig) -> VerifyReport:
     """
     bos = "tokenizer" if config.bos in ("one", "none") else config.bos
     config = replace(config, bos=bos, head_dtype="model", truncate="error", adapters={})
-    config = with_load_dtype(pin(config))
-    if bos_policy(config) in ("one", "none"):  # Training recorded the policy in config.json.
+    config = resolve_load_dtype(pin(config))
+    if resolve_bos_policy(config) in (
+        "one",
+        "none",
+    ):  # Training recorded the policy in config.json.
         config = replace(config, bos="template")
-    reject_unreadable(config)
+    require_loadable(config)
     plan_memory(config)
     download(config)
     check_tensors(config)
@@ -259,7 +267,10 @@ def verify(config: EngineConfig) -> VerifyReport:
         return report
     attention = "auto" if config.attention == "varlen" else config.attention
     in_float32 = replace(config, dtype="float32", compute="model", attention=attention)
-    needed_bytes, available_bytes = weight_bytes(in_float32), free_bytes(report.info.device)
+    needed_bytes, available_bytes = (
+        estimate_weight_bytes(in_float32),
+        read_free_bytes(report.info.device),
+    )
     if needed_bytes is not None and needed_bytes > available_bytes:
         reason = (
             f"the float32 weights need {needed_bytes / GIB:.1f} GiB, but only "
@@ -276,8 +287,8 @@ def _verify_quantized(config: EngineConfig, name: str) -> VerifyReport:
     """
     unquantized, device = replace(config, quantization=None), resolve_device(config.device)
     needed_bytes, available_bytes = (
-        weight_bytes(replace(unquantized, tensor_parallel=1)),
-        free_bytes(str(device)),
+        estimate_weight_bytes(replace(unquantized, tensor_parallel=1)),
+        read_free_bytes(str(device)),
     )
     if needed_bytes is not None and needed_bytes > available_bytes:
         raise ModelRefused(
@@ -292,7 +303,7 @@ def _verify_quantized(config: EngineConfig, name: str) -> VerifyReport:
 
 def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
     """Score the test chats with the reference and then with the engine, and build the report."""
-    chats = [(name, _mark_steps(chat, described_head(config))) for name, chat in CHATS]
+    chats = [(name, _mark_steps(chat, resolve_custom_head(config))) for name, chat in CHATS]
     expected, recipes = _run_reference(config, [chat for _, chat in chats], other_recipes)
     gc.collect()  # The reference's weights must be gone before the engine loads its own.
     pairs = [
@@ -313,7 +324,7 @@ def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
         if isinstance(result, NotScored)
     )
     # A decoder's activation is computed in float64, so it is not bitwise equal to torch's.
-    bound = bound_ulp(scorer.info) or (0.0 if config.activation == "none" else 4.0)
+    bound = get_bound_ulp(scorer.info) or (0.0 if config.activation == "none" else 4.0)
     return VerifyReport(scorer.info, rows, skipped, bound, recipes=recipes)
 
 
@@ -331,7 +342,7 @@ def _run_reference(
         tuple(encoding.input_ids.tolist()) if isinstance(encoding, Encoding) else None
         for encoding in encoder.encode_all(chats)
     ]
-    reference = CardPipeline(config, encoder.max_tokens)
+    reference = TransformersReference(config, encoder.max_tokens)
 
     def count_matches(recipe: Recipe) -> int:
         reference.recipe = recipe
@@ -388,7 +399,7 @@ def require_parity(config: EngineConfig) -> VerifyReport:
     return report
 
 
-def bound_ulp(info: ModelInfo) -> float:
+def get_bound_ulp(info: ModelInfo) -> float:
     """Return the allowed difference from the reference, in ulp at the largest reward.
 
     On a CPU, `reference` numerics run the reference's kernels on the same shapes, so the bound is

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from cluster.engine.packing import IntArray, common_prefix
+from cluster.engine.packing import IntArray, count_common_prefix
 from cluster.types import TokenIds
 
 MAX_NODES = 2**16
@@ -38,7 +38,7 @@ def match_prefix(root: Node, ids: TokenIds) -> tuple[list[Node], int]:
     path: list[Node] = []
     node, length = root, 0
     while length < len(ids) and (child := node.children.get(int(ids[length]))):
-        shared = common_prefix(child.ids, ids[length:])
+        shared = count_common_prefix(child.ids, ids[length:])
         path.append(child)
         node, length = child, length + shared
         if shared < len(child.ids):

@@ -8,10 +8,10 @@ from __future__ import annotations
 import re
 
 from cluster.config import EngineConfig
-from cluster.engine.head_detection import described_head
-from cluster.engine.heads import LANGUAGE_HEADS, is_part
-from cluster.engine.model_files import base_of, format_names, weight_files
-from cluster.engine.tensor_files import list_eight_bit_tensors, shapes
+from cluster.engine.head_detection import resolve_custom_head
+from cluster.engine.heads import LANGUAGE_HEADS, is_tensor_of_head
+from cluster.engine.model_files import find_base_model, format_names, list_weight_files
+from cluster.engine.tensor_files import list_eight_bit_tensors, read_shapes
 from cluster.engine.tensor_names import is_internlm2, read_unwrapped_shapes
 from cluster.errors import ModelRefused
 
@@ -26,7 +26,7 @@ def require_dequantizable(config: EngineConfig) -> None:
         ModelRefused: A quantized weight has no scale, or is one that the engine reads directly
             from the files (a custom head, InternLM2's attention) and so cannot dequantize.
     """
-    full_model = base_of(config) or config
+    full_model = find_base_model(config) or config
     if is_internlm2(full_model):
         raise ModelRefused(
             f"cannot load {full_model.model!r}: quantized InternLM2 checkpoints are not supported. "
@@ -38,8 +38,8 @@ def require_dequantizable(config: EngineConfig) -> None:
             "supported only for a single linear `score` layer without --label or --activation. "
             "Exclude the head from quantization, or use the unquantized checkpoint"
         )
-    paths = weight_files(full_model)
-    parts = (name.rpartition(".") for path in paths for name in shapes(path))
+    paths = list_weight_files(full_model)
+    parts = (name.rpartition(".") for path in paths for name in read_shapes(path))
     scaled = {layer for layer, _, leaf in parts if leaf.startswith(("weight_scale", "scale"))}
     weights = (
         name for path in paths for name in list_eight_bit_tensors(path) if name.endswith(".weight")
@@ -53,12 +53,16 @@ def require_dequantizable(config: EngineConfig) -> None:
 
 def _find_quantized_head_tensors(config: EngineConfig, full_model: EngineConfig) -> list[str]:
     """Return the names of a custom head's quantization tensors, such as `weight_scale`."""
-    head = described_head(config)
+    head = resolve_custom_head(config)
     if head is None:
         return []
     return [
         name
         for name in read_unwrapped_shapes(full_model)
         if ".weight_" in name
-        and (name.partition(".")[0] in LANGUAGE_HEADS if head.tokens else is_part(head, name))
+        and (
+            name.partition(".")[0] in LANGUAGE_HEADS
+            if head.tokens
+            else is_tensor_of_head(head, name)
+        )
     ]

@@ -18,15 +18,20 @@ import torch
 
 from cluster.config import EngineConfig
 from cluster.engine.adapter_loading import open_peft_folder, silence_loading_logs
-from cluster.engine.checkpoint import bos_policy, load_config
+from cluster.engine.checkpoint import load_config, resolve_bos_policy
 from cluster.engine.device import resolve_device
 from cluster.engine.formats import request_dequantization
-from cluster.engine.head_detection import described_head
+from cluster.engine.head_detection import resolve_custom_head
 from cluster.engine.head_layers import RewardHead
 from cluster.engine.heads import Head, HeadReader
 from cluster.engine.loading import load_module
-from cluster.engine.model_files import base_of, folder_of, is_encoder, select_tokenizer_source
-from cluster.engine.tensor_names import is_internlm2, renamings
+from cluster.engine.model_files import (
+    find_base_model,
+    is_encoder,
+    resolve_model_folder,
+    select_tokenizer_source,
+)
+from cluster.engine.tensor_names import build_key_mapping, is_internlm2
 from cluster.errors import InvalidInput
 from cluster.types import Chat, ChatWithTools
 
@@ -63,7 +68,7 @@ class NotScored:
     reason: str
 
 
-class CardPipeline:
+class TransformersReference:
     """Scores chats as a model card's example does, with Transformers' tokenizer and model.
 
     Transformers cannot compute a custom reward head, so the engine's layers are applied to
@@ -84,11 +89,12 @@ class CardPipeline:
         self._model_config = load_config(config)
         self._is_encoder = is_encoder(config)
         self._selects_label = config.label is not None or config.activation != "none"
-        self._head = None if self._selects_label else described_head(config)
-        internlm2 = is_internlm2(base_of(config) or config)
+        self._head = None if self._selects_label else resolve_custom_head(config)
+        internlm2 = is_internlm2(find_base_model(config) or config)
         loader: Any = PreTrainedTokenizerFast if internlm2 else AutoTokenizer
         tokenizer = self._tokenizer = loader.from_pretrained(
-            folder_of(select_tokenizer_source(config)), trust_remote_code=config.trust_remote_code
+            resolve_model_folder(select_tokenizer_source(config)),
+            trust_remote_code=config.trust_remote_code,
         )
         tokenizer.chat_template = config.chat_template or tokenizer.chat_template
         if self._head and self._head.template:
@@ -108,7 +114,7 @@ class CardPipeline:
         """
         if not self._tokenizer.chat_template:
             return [Recipe.PAIR]
-        policy = bos_policy(self._config)
+        policy = resolve_bos_policy(self._config)
         if policy == "strip":
             return [Recipe.FSFAIRX]
         if policy == "template" or (self._head and self._head.bos == "template"):
@@ -159,19 +165,19 @@ class CardPipeline:
     def _model(self) -> Any:
         from transformers import AutoConfig, AutoModelForSequenceClassification
 
-        config, base = self._config, base_of(self._config)
+        config, base = self._config, find_base_model(self._config)
         dtype, device = getattr(torch, config.dtype), resolve_device(config.device)
         if self._head is not None:
             return load_module(config, dtype, device).eval()
         model_config = self._model_config
         if config.label is not None:
-            model_config = AutoConfig.from_pretrained(folder_of(config))
+            model_config = AutoConfig.from_pretrained(resolve_model_folder(config))
         request_dequantization(model_config)
         with silence_loading_logs():
             model = AutoModelForSequenceClassification.from_pretrained(
-                folder_of(base or config),
+                resolve_model_folder(base or config),
                 config=model_config,
-                key_mapping=renamings(base or config),
+                key_mapping=build_key_mapping(base or config),
                 dtype=dtype,
                 device_map={"": device},
                 use_kernels=False,
@@ -260,13 +266,13 @@ class CardPipeline:
         prompt = self._tokenize_chat(chat, prompt_only=True) if head.steps or head.lines else []
         differing = (i for i, (a, b) in enumerate(zip(prompt, ids, strict=False)) if a != b)
         reader = HeadReader(head, self._tokenize_head_text)
-        places = reader.places(np.array(ids, np.int32), next(differing, len(prompt)))
+        places = reader.find_positions(np.array(ids, np.int32), next(differing, len(prompt)))
         ids_1T = torch.tensor([ids], device=self._model.device)
         hidden_TD = self._model.base_model(ids_1T, use_cache=False).last_hidden_state[0]
         layers: RewardHead = self._model.score
         outputs_RK, gate_GD = layers(hidden_TD)[places.outputs], hidden_TD[places.gates]
         gate_GK = layers.gate(gate_GD) if layers.gate else gate_GD
-        return layers.reading(
+        return layers.compute_result(
             outputs_RK.double().numpy(force=True), gate_GK.double().numpy(force=True)
         ).reward
 

@@ -5,51 +5,56 @@ from __future__ import annotations
 from pathlib import Path
 
 from cluster.config import EngineConfig, split_revision
-from cluster.engine.head_detection import find_head_files, value_head_file
-from cluster.engine.heads import FILE
+from cluster.engine.head_detection import find_head_files, find_value_head_file
+from cluster.engine.heads import HEAD_DESCRIPTION_FILE
 from cluster.engine.model_files import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
-    adapter_configs,
-    base_of,
+    build_adapter_configs,
+    find_base_model,
     find_file,
-    folder_of,
+    list_weight_files,
     locate,
     reject_unreachable,
+    resolve_model_folder,
     resolve_snapshot,
-    weight_files,
 )
 from cluster.engine.tensor_files import fingerprint_files
 from cluster.errors import ModelRefused
 
-LOCAL = "local-"
+LOCAL_REVISION_PREFIX = "local-"
 """The prefix of a local folder's revision, which is a fingerprint of its files."""
 
 
-def revision(config: EngineConfig, commit: str | None = None) -> str:
+def compute_revision(config: EngineConfig, commit: str | None = None) -> str:
     """Return the Hub commit of `config.model`, or a fingerprint of its local weights and config.
 
     An adapter's revision is `ADAPTER+BASE`. If `commit` is given, it replaces the Hub commit. The
     tokenizer and the chat template have a separate fingerprint, `ModelInfo.encoder`.
     """
-    base = base_of(config)
+    base = find_base_model(config)
     if base is not None:
-        return f"{_compute_adapter_revision(config)}+{revision(base, commit)}"
+        return f"{_compute_adapter_revision(config)}+{compute_revision(base, commit)}"
     if snapshot := resolve_snapshot(config):
-        return as_quantized(config, commit or snapshot.commit)
-    folder = folder_of(config)
-    paths = {path for name in ("*.safetensors", "config.json", FILE) for path in folder.glob(name)}
-    return as_quantized(
-        config, f"{LOCAL}{fingerprint_files(sorted({*paths, *find_head_files(config)}))}"
+        return append_quantization(config, commit or snapshot.commit)
+    folder = resolve_model_folder(config)
+    paths = {
+        path
+        for name in ("*.safetensors", "config.json", HEAD_DESCRIPTION_FILE)
+        for path in folder.glob(name)
+    }
+    return append_quantization(
+        config,
+        f"{LOCAL_REVISION_PREFIX}{fingerprint_files(sorted({*paths, *find_head_files(config)}))}",
     )
 
 
-def as_quantized(config: EngineConfig, version: str) -> str:
+def append_quantization(config: EngineConfig, version: str) -> str:
     """Append any quantization method to the revision `version`, because it changes the rewards."""
     return f"{version}+{config.quantization}" if config.quantization else version
 
 
-def contents(config: EngineConfig) -> str:
+def fingerprint_local_folders(config: EngineConfig) -> str:
     """Return one fingerprint of the weight and JSON files of the model and all its adapters.
 
     Only local folders count. The result is "" if there are none.
@@ -68,11 +73,11 @@ def contents(config: EngineConfig) -> str:
     return fingerprint_files(paths) if paths else ""
 
 
-def adapter_source(config: EngineConfig, name: str, base_revision: str) -> tuple[str, str]:
+def identify_adapter(config: EngineConfig, name: str, base_revision: str) -> tuple[str, str]:
     """Return the model name and the revision that scores of the adapter `name` report."""
     return (
         f"{config.model}:{name}",
-        f"{_compute_adapter_revision(adapter_configs(config)[name])}+{base_revision}",
+        f"{_compute_adapter_revision(build_adapter_configs(config)[name])}+{base_revision}",
     )
 
 
@@ -83,7 +88,7 @@ def reject_other_base(config: EngineConfig, base: EngineConfig) -> None:
     on this machine, the last parts of the two names are compared.
     """
     reject_unreachable(config)
-    trained_on = base_of(config)
+    trained_on = find_base_model(config)
     if trained_on is None:
         raise ModelRefused(
             f"{config.model!r} is not an adapter: an adapter's folder has an {ADAPTER_CONFIG} and "
@@ -95,11 +100,11 @@ def reject_other_base(config: EngineConfig, base: EngineConfig) -> None:
     ):
         return
     try:
-        files = weight_files(trained_on)
+        files = list_weight_files(trained_on)
     except ModelRefused:  # The adapter names a path on the machine that trained it.
         files = []
     is_same_base = (
-        fingerprint_files(files) == fingerprint_files(weight_files(base))
+        fingerprint_files(files) == fingerprint_files(list_weight_files(base))
         if files
         else Path(trained_on.model).name == Path(base.model).name
     )
@@ -118,7 +123,7 @@ def _compute_adapter_revision(config: EngineConfig) -> str:
     paths = (
         weights,
         find_file(config, ADAPTER_CONFIG),
-        value_head_file(config),
-        find_file(config, FILE),
+        find_value_head_file(config),
+        find_file(config, HEAD_DESCRIPTION_FILE),
     )
-    return f"{LOCAL}{fingerprint_files(filter(None, paths))}"
+    return f"{LOCAL_REVISION_PREFIX}{fingerprint_files(filter(None, paths))}"

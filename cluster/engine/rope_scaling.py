@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor
 
 
-def rope_switch(config: Any) -> int | None:
+def find_rope_switch_length(config: Any) -> int | None:
     """Return the sequence length above which a model's RoPE scaling changes, or None if never."""
     text_config = config.get_text_config()
     limit = getattr(text_config, "max_position_embeddings", None) or 0

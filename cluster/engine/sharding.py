@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from cluster.engine.fp8 import ALIGNMENT, Fp8Linear, quantizable
+from cluster.engine.fp8 import ALIGNMENT, Fp8Linear, find_quantizable_paths
 from cluster.errors import ModelRefused
 
 SHARDED_DIM = {"colwise": 0, "rowwise": 1}
@@ -66,7 +66,7 @@ def plan_shards(module: Any, n_ranks: int, fp8: bool = False) -> dict[nn.Linear,
                 f"set tensor_parallel to a divisor of {size}"
             )
     if fp8:
-        quantized = set(map(module.get_submodule, quantizable(module)))
+        quantized = set(map(module.get_submodule, find_quantizable_paths(module)))
         for part, dim in dims.items():
             if part not in quantized or part.weight.shape[dim] % (n_ranks * ALIGNMENT):
                 raise ModelRefused(

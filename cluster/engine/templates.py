@@ -22,11 +22,11 @@ from typing import Any
 
 import numpy as np
 
-from cluster.data.conversation import usual_role
+from cluster.data.conversation import normalize_role
 from cluster.engine.bos import BosRemoval, remove_bos
 from cluster.engine.llama3_frame import Llama3Frame, generate_probe_chats
 from cluster.engine.markers import Markers, PiecewiseTokenizer
-from cluster.engine.packing import common_prefix
+from cluster.engine.packing import count_common_prefix
 from cluster.engine.rendering import (
     TemplatedIds,
     build_prompt_key,
@@ -147,7 +147,7 @@ class ChatTemplate:
         messages = chat.messages if isinstance(chat, ChatWithTools) else chat
         for index, message in enumerate(messages):
             role = message["role"]
-            usual = "system" if role == "developer" else usual_role(role)
+            usual = "system" if role == "developer" else normalize_role(role)
             if usual != role and not re.search(rf"(['\"]){re.escape(role)}\1", self._source):
                 raise InvalidInput(
                     f"message {index}: this model's chat template has no role {role!r:.40}; "
@@ -164,7 +164,7 @@ class ChatTemplate:
         if not len(header_starts):
             return 0
         start = int(header_starts[-1])
-        split = start + common_prefix(ids[start:], self._header_ids)
+        split = start + count_common_prefix(ids[start:], self._header_ids)
         return split if split < len(ids) else 0
 
     def _encode_group(self, chats: Sequence[ChatWithTools]) -> list[TemplatedIds | InvalidInput]:
@@ -439,7 +439,7 @@ class ChatTemplate:
                 return None
             ids.append(encoded)
         prompt, with_header, whole = ids
-        start = common_prefix(prompt, with_header)
+        start = count_common_prefix(prompt, with_header)
         header = with_header[start:]
         structural_ids = [
             id_
@@ -451,7 +451,9 @@ class ChatTemplate:
             return None
         self._header_ids = header[marker_positions[0] :]
         split = self.prompt_len(whole)
-        return self._header_ids if start < split <= common_prefix(with_header, whole) else None
+        return (
+            self._header_ids if start < split <= count_common_prefix(with_header, whole) else None
+        )
 
     def _build_llama3_fast_path(self) -> Llama3Frame | None:
         """Return the Llama-3 fast path if the template renders exactly that format.
@@ -490,7 +492,7 @@ def _set_prompt_len(templated: TemplatedIds, prompt_ids: TokenIds | InvalidInput
         return replace(templated, prompt_len=0)
     shared = 0
     for part in templated.parts:
-        common = common_prefix(prompt_ids[shared:], part)
+        common = count_common_prefix(prompt_ids[shared:], part)
         shared += common
         if common < len(part):
             break

@@ -54,7 +54,7 @@ def list_weight_names(folder: Path, listing: Collection[str] | None = None) -> l
     return []
 
 
-def shapes(path: Path) -> Shapes:
+def read_shapes(path: Path) -> Shapes:
     """Return the shape of each tensor by name. Raises ModelRefused for a truncated file."""
     if path.suffix != ".safetensors":
         return _read_pickled_shapes(path, path.stat().st_size, path.stat().st_mtime_ns)
@@ -72,13 +72,13 @@ def list_eight_bit_tensors(path: Path) -> list[str]:
     if path.suffix != ".safetensors":
         return [name for name, tensor in _unpickle(path, "meta").items() if tensor.itemsize == 1]
     with safe_open(path, "numpy") as file:
-        dtypes = {name: file.get_slice(name).get_dtype() for name in shapes(path)}
+        dtypes = {name: file.get_slice(name).get_dtype() for name in read_shapes(path)}
     return [name for name, dtype in dtypes.items() if dtype.startswith(("F8", "I8"))]
 
 
 def read_tensors(path: Path, wanted: Callable[[str], bool]) -> dict[str, Tensor]:
     """Read the tensors whose names `wanted` accepts."""
-    names = [name for name in shapes(path) if wanted(name)]
+    names = [name for name in read_shapes(path) if wanted(name)]
     if path.suffix == ".safetensors":
         with safe_open(path, "pt") as file:
             return {name: file.get_tensor(name) for name in names}

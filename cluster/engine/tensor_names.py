@@ -7,8 +7,13 @@ from collections.abc import Collection, Iterable
 
 from cluster.config import EngineConfig
 from cluster.engine import hub, internlm2
-from cluster.engine.model_files import base_of, config_json, resolve_snapshot, weight_files
-from cluster.engine.tensor_files import Shapes, shapes
+from cluster.engine.model_files import (
+    find_base_model,
+    list_weight_files,
+    read_config_json,
+    resolve_snapshot,
+)
+from cluster.engine.tensor_files import Shapes, read_shapes
 
 WRAPPER_PREFIXES = ("_orig_mod.", "module.")
 """The prefixes that torch.compile and DDP add to the name of every saved tensor."""
@@ -20,9 +25,9 @@ HEAD_WORDS = ("score", "head", "classifier", "regression", "reward", "gating", "
 
 def read_shapes_by_file(config: EngineConfig) -> list[Shapes]:
     """Return the shapes in each weight file, from the Hub if the files are not downloaded."""
-    if paths := weight_files(config):
-        return [shapes(path) for path in paths]
-    snapshot = resolve_snapshot(base_of(config) or config)
+    if paths := list_weight_files(config):
+        return [read_shapes(path) for path in paths]
+    snapshot = resolve_snapshot(find_base_model(config) or config)
     return hub.read_remote_shapes(snapshot) if snapshot else []
 
 
@@ -31,7 +36,7 @@ def read_unwrapped_shapes(config: EngineConfig) -> Shapes:
     return merge_unwrapped(read_shapes_by_file(config))
 
 
-def tensor_shapes(config: EngineConfig) -> Shapes:
+def read_tensor_shapes(config: EngineConfig) -> Shapes:
     """Return the shape of each tensor by name, with the linear head renamed to `score`.
 
     The prefixes of torch.compile and DDP are removed. The result is empty if the weights are not
@@ -40,19 +45,19 @@ def tensor_shapes(config: EngineConfig) -> Shapes:
     Raises:
         ModelRefused: A weight file is truncated.
     """
-    head = f"{head_of(config)}."
+    head = f"{get_head_layer_name(config)}."
     return {
         f"score.{name.removeprefix(head)}" if name.startswith(head) else name: shape
         for name, shape in read_unwrapped_shapes(config).items()
     }
 
 
-def head_of(config: EngineConfig) -> str:
+def get_head_layer_name(config: EngineConfig) -> str:
     """Return the checkpoint's name for the linear head that Transformers calls `score`.
 
     OpenRLHF writes this name into config.json, and some classes imply it.
     """
-    fields = config_json(config)
+    fields = read_config_json(config)
     known = [
         HEAD_NAMES_BY_CLASS[name]
         for name in fields.get("architectures") or []
@@ -61,14 +66,16 @@ def head_of(config: EngineConfig) -> str:
     return str(fields.get("value_head_prefix") or next(iter(known), "score"))
 
 
-def renamings(config: EngineConfig) -> dict[str, str]:
+def build_key_mapping(config: EngineConfig) -> dict[str, str]:
     """Return the `key_mapping` from the checkpoint's tensor names to Transformers' names."""
-    is_fp8 = (config_json(config).get("quantization_config") or {}).get("quant_method") == "fp8"
+    is_fp8 = (read_config_json(config).get("quantization_config") or {}).get(
+        "quant_method"
+    ) == "fp8"
     return {
         f"^({'|'.join(map(re.escape, WRAPPER_PREFIXES))})+": "",
         r"^rwtransformer\.": "model.",  # DeepSpeed-Chat
         r"^transformer\.(embed_tokens|layers|norm)\.": r"model.\1.",  # Starling
-        rf"^{re.escape(head_of(config))}\.": "score.",
+        rf"^{re.escape(get_head_layer_name(config))}\.": "score.",
         **(internlm2.RENAMINGS if is_internlm2(config) else {}),
         **({r"\.weight_scale$": ".weight_scale_inv"} if is_fp8 else {}),  # AutoFP8
     }
@@ -76,10 +83,10 @@ def renamings(config: EngineConfig) -> dict[str, str]:
 
 def is_internlm2(config: EngineConfig) -> bool:
     """Return whether the model is InternLM2-Reward, whose backbone is loaded as a Llama."""
-    return internlm2.REWARD_MODEL_CLASS in (config_json(config).get("architectures") or [])
+    return internlm2.REWARD_MODEL_CLASS in (read_config_json(config).get("architectures") or [])
 
 
-def wrapper_of(names: Collection[str]) -> str:
+def find_wrapper_prefix(names: Collection[str]) -> str:
     """Return the prefix that torch.compile and DDP added to all `names`, or ""."""
     prefix = ""
     while names:
@@ -95,7 +102,7 @@ def merge_unwrapped(files: Iterable[Shapes]) -> Shapes:
     """Merge the tensor shapes of several files, without their torch.compile or DDP prefixes."""
     merged: Shapes = {}
     for file in files:
-        wrapper = wrapper_of(file)
+        wrapper = find_wrapper_prefix(file)
         merged |= {name.removeprefix(wrapper): shape for name, shape in file.items()}
     return merged
 
@@ -111,5 +118,7 @@ def normalize_adapter_tensor_name(saved_name: str) -> str:
 
     `base_model.model.score.modules_to_save.default.weight` becomes `score.weight`.
     """
-    name = saved_name.removeprefix(wrapper_of([saved_name])).removeprefix("base_model.model.")
+    name = saved_name.removeprefix(find_wrapper_prefix([saved_name])).removeprefix(
+        "base_model.model."
+    )
     return re.sub(r"\.(default|modules_to_save)(?=\.|$)", "", name)

@@ -36,18 +36,18 @@ import torch.distributed
 
 from cluster.config import EngineConfig
 from cluster.engine.fp8 import FP8, require_fp8_matmul
-from cluster.engine.invariance import forbid_split_k, lay_out
+from cluster.engine.invariance import forbid_split_k, transpose_weights
 from cluster.engine.loading import load_module
 from cluster.engine.model import PackedRewardModel, compute_dtype, resolve_device
 from cluster.engine.packing import Batch, pack
 from cluster.engine.self_checks import (
-    BOUND,
+    MAX_RELATIVE_ERROR,
     MIN_SHARED_TOKENS,
     build_trial_chats,
     check_packing,
     count_trial_layers,
-    layers_of,
     limit_layers,
+    locate_layers,
     measure_relative_error,
 )
 from cluster.engine.sharding import plan_shards, shard_module
@@ -109,7 +109,7 @@ def load_sharded(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
             f"self-check: {reason}. Set tensor_parallel to 1"
         )
     batch = pack(build_trial_chats(module.config, max_tokens), config.numerics, MIN_SHARED_TOKENS)
-    n_first, bound = count_trial_layers(module), BOUND[FP8 if fp8 else whole.dtype]
+    n_first, bound = count_trial_layers(module), MAX_RELATIVE_ERROR[FP8 if fp8 else whole.dtype]
     with torch.inference_mode(), limit_layers(module, n_first):
         expected_ND = whole.compute_pooled(batch).float()
     workers = RankWorkers(config)
@@ -150,7 +150,7 @@ class RankWorkers:
             ModelRefused: A shard cannot be loaded.
         """
         self._wait_for_workers()
-        layers = layers_of(module)
+        layers = locate_layers(module)
         assert layers is not None, "a tensor-parallel plan implies a list of layers"
         self._layers = layers
         try:
@@ -293,7 +293,7 @@ def main(connection: Connection) -> None:
     connection.send(None)
     _, model = _join_group(settings, module)
     if settings.device.type == "cpu":
-        lay_out(module.base_model)
+        transpose_weights(module.base_model)
         copy_mapped_weights(module)
     connection.send(None)
     while True:

@@ -10,13 +10,13 @@ from typing import Any
 import numpy as np
 
 from cluster.config import EngineConfig
-from cluster.engine.head_detection import described_head
+from cluster.engine.head_detection import resolve_custom_head
 from cluster.engine.heads import find_occurrences
 from cluster.engine.model_files import (
-    base_of,
-    folder_of,
+    find_base_model,
     has_tokenizer_file,
     read_chat_template,
+    resolve_model_folder,
     select_tokenizer_source,
 )
 from cluster.engine.tensor_names import is_internlm2
@@ -27,7 +27,7 @@ _INCLUDE_TOKENIZER_TEMPLATE = "{% include 'own' %}"
 """The placeholder for the tokenizer's chat template in the template of a reward head."""
 
 
-def leave_out_torch() -> None:
+def import_transformers_without_torch() -> None:
     """Import Transformers without torch, for a process that only tokenizes.
 
     Tokenizers then load in a third of the time and memory. Other code can still import torch.
@@ -52,9 +52,9 @@ def load_tokenizer(config: EngineConfig) -> Any:
     """
     tokenizer = read_tokenizer(config)
     template = tokenizer.chat_template
-    head = described_head(config)
+    head = resolve_custom_head(config)
     if head and head.template:
-        template = tokenizer.chat_template = around(template, head.template)
+        template = tokenizer.chat_template = insert_tokenizer_template(template, head.template)
     if not template:
         raise ModelRefused(
             f"the tokenizer of {config.model!r} has no chat template; pass the format that the "
@@ -83,7 +83,7 @@ def read_tokenizer(config: EngineConfig, **options: Any) -> Any:
 
     source = select_tokenizer_source(config)
     loader: Any = AutoTokenizer
-    if is_internlm2(base_of(config) or config):
+    if is_internlm2(find_base_model(config) or config):
         # Without tokenizer.json, Transformers 5 builds a wrong tokenizer from InternLM2's files.
         if not has_tokenizer_file(source):
             raise ModelRefused(
@@ -94,7 +94,7 @@ def read_tokenizer(config: EngineConfig, **options: Any) -> Any:
         loader = PreTrainedTokenizerFast
     try:
         tokenizer = loader.from_pretrained(
-            folder_of(source), trust_remote_code=config.trust_remote_code, **options
+            resolve_model_folder(source), trust_remote_code=config.trust_remote_code, **options
         )
     except Exception as error:
         # Arbitrary files and custom code can raise any exception.
@@ -104,7 +104,7 @@ def read_tokenizer(config: EngineConfig, **options: Any) -> Any:
     return tokenizer
 
 
-def around(tokenizer_template: Any, template: str) -> Any:
+def insert_tokenizer_template(tokenizer_template: Any, template: str) -> Any:
     """Return a reward head's `template` with the tokenizer's chat template inserted into it.
 
     If `template` needs the tokenizer's template but there is no default one, `tokenizer_template`

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.memory import free_bytes
+from cluster.engine.memory import read_free_bytes
 
 CPU_FORWARD_TOKENS = 2048
 """The maximum token budget of a forward pass on a CPU. The activations of a larger pass do not fit
@@ -16,7 +16,7 @@ is for activations, and for a second copy of the weights during a rolling update
 MAX_CPU_CACHE_BYTES = 256 * 2**20
 
 
-def forward_tokens(config: EngineConfig, device: torch.device) -> int:
+def resolve_forward_tokens(config: EngineConfig, device: torch.device) -> int:
     """Return the token budget of one forward pass on `device`."""
     if device.type == "cpu":
         return min(config.token_budget, CPU_FORWARD_TOKENS)
@@ -25,15 +25,15 @@ def forward_tokens(config: EngineConfig, device: torch.device) -> int:
 
 def largest_forward(config: EngineConfig, device: torch.device, max_tokens: int) -> int:
     """Return the largest token count that should run as one matmul. Larger batches use several."""
-    tokens = forward_tokens(config, device)
+    tokens = resolve_forward_tokens(config, device)
     return max(tokens, max_tokens) if device.type == "cpu" else tokens
 
 
-def prompt_cache_bytes(config: EngineConfig, device: torch.device) -> int:
+def resolve_prefix_cache_bytes(config: EngineConfig, device: torch.device) -> int:
     """Return the size of the prefix cache on `device` in bytes, or 0 if it is disabled."""
     if config.numerics == "reference" or config.tensor_parallel > 1:
         return 0
     if config.prompt_cache_mib is not None:
         return config.prompt_cache_mib * 2**20
-    n_bytes = int(CACHE_SHARE * free_bytes(str(device)))
+    n_bytes = int(CACHE_SHARE * read_free_bytes(str(device)))
     return n_bytes if device.type == "cuda" else min(n_bytes, MAX_CPU_CACHE_BYTES)

@@ -23,7 +23,7 @@ NAME_WIDTH = 40
 """Model names wrap after this many characters in tables and plots."""
 
 
-def tables(evaluation: Evaluation) -> Iterator[Table]:
+def build_tables(evaluation: Evaluation) -> Iterator[Table]:
     """Yield the tables of scores, subsets, suite details, differences and style bias."""
     yield score_table(evaluation)
     yield subset_table(evaluation)
@@ -125,7 +125,7 @@ def _create_bin_table(
     return table
 
 
-def notes(evaluation: Evaluation) -> list[str]:
+def format_notes(evaluation: Evaluation) -> list[str]:
     """Return the caveats to print below the tables, such as skipped rows and truncation."""
     lines = []
     if not all(one.report.complete for one in evaluation.models):
@@ -151,7 +151,7 @@ def notes(evaluation: Evaluation) -> list[str]:
     return lines
 
 
-def refusals(evaluation: Evaluation) -> list[str]:
+def format_failures(evaluation: Evaluation) -> list[str]:
     """List the first rows that could not be evaluated, and how many more there are."""
     failures = evaluation.refused
     more = len(failures) - MAX_LISTED_FAILURES
@@ -159,7 +159,7 @@ def refusals(evaluation: Evaluation) -> list[str]:
     return [*lines, f"... and {more} more rows that could not be evaluated"] if more > 0 else lines
 
 
-def identities(evaluation: Evaluation) -> list[str]:
+def format_model_identities(evaluation: Evaluation) -> list[str]:
     """Return a line per model with its revision and numerics, noting reused stored results."""
     return [
         "{model} @ {revision}, {numerics}".format(**one.identity)

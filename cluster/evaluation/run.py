@@ -38,7 +38,7 @@ from cluster.evaluation.sources import SourcedRow, hash_sources, read_source
 from cluster.evaluation.style_bias import StyleReport, measure_style_bias
 from cluster.evaluation.suite import Judged, LeftOut, Refusal, Suite, SuiteReport, Verdict
 from cluster.evaluation.suites import AUTO, detect_suite, make_suite
-from cluster.offline.manifest import ENGINE_FREE, claim
+from cluster.offline.manifest import MUTABLE_ENGINE_KEYS, claim
 from cluster.offline.scorers import identify_scorer
 from cluster.types import Conversation, Score, Stored
 
@@ -265,7 +265,7 @@ def _evaluate_model(
         folder = _choose_model_folder(out, one.name)
         manifest = {"name": one.name, **one.made_from, "identity": identity}
         stored_version = _read_version(folder, "scoring_version") or version
-        claim(folder, manifest | {"scoring_version": stored_version}, free=ENGINE_FREE)
+        claim(folder, manifest | {"scoring_version": stored_version}, free=MUTABLE_ENGINE_KEYS)
         log = ResultLog(folder / RESULTS_FILE, stored_version)
         if stored_version != version:
             if keep_finished and (
@@ -280,7 +280,7 @@ def _evaluate_model(
                 return _Outcome(identity, stored, True, stored_version, note, outdated=True)
             # The log is emptied first, so that a kill cannot leave old rows under the new version.
             log.restart(version)
-            free = (*ENGINE_FREE, "scoring_version")
+            free = (*MUTABLE_ENGINE_KEYS, "scoring_version")
             claim(folder, manifest | {"scoring_version": version}, free=free)
         verdicts += log.replay(pending)
         if strict:

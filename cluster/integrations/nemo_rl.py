@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import ray
 
-from cluster.data.templated_text import begins_templated, read_pair
+from cluster.data.templated_text import begins_templated, parse_templated_pair
 from cluster.errors import InvalidInput
 from cluster.integrations.samples import messages_to_conversation, select_fields, to_messages
 from cluster.integrations.service import hook_service
@@ -141,7 +141,7 @@ def _convert_log(log: Sequence[Mapping[str, Any]]) -> Conversation:
         if message["role"] != "user" or not isinstance(content, str) or not _TOKEN.match(content):
             turns.append(message)
             continue
-        parsed = read_pair(content, "") if begins_templated(content) else None
+        parsed = parse_templated_pair(content, "") if begins_templated(content) else None
         if parsed is None:
             raise InvalidInput(
                 "NeMo-RL's data processor applied a chat template that cannot be read back into "

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
-from cluster.data.results import or_error, valid_items, with_errors
+from cluster.data.results import catch_invalid, valid_items, with_errors
 from cluster.data.templated_text import parse_query
 from cluster.errors import RewardError
 from cluster.integrations.service import HookService, RewardColumns, hook_service
@@ -71,7 +71,7 @@ def reward_func_of(
         import torch
 
         pairs = zip(queries, prompts, strict=True)
-        chats = [or_error(parse or parse_query, query, prompt) for query, prompt in pairs]
+        chats = [catch_invalid(parse or parse_query, query, prompt) for query, prompt in pairs]
         valid = [i for i, chat in enumerate(chats) if not isinstance(chat, RewardError)]
         options = {} if label is None else {"fields": [{label: labels[i]} for i in valid]}
         scores = (service or hook_service()).score(valid_items(chats), **options) if valid else []

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from cluster.data.results import or_error, valid_items, with_errors
+from cluster.data.results import catch_invalid, valid_items, with_errors
 from cluster.errors import (
     IncompleteInput,
     InvalidInput,
@@ -88,7 +88,7 @@ def score_table(table: pa.Table, url: str | None, app: str | None, key: str | No
     """Score all rows in one call, and append the columns `reward` and `reward_error`."""
     import pyarrow as pa
 
-    chats = [or_error(_build_conversation, row) for row in table.to_pylist()]
+    chats = [catch_invalid(_build_conversation, row) for row in table.to_pylist()]
     results = with_errors(chats, hook_service(url, app, key).score(valid_items(chats)))
     rewards = [_get_reward_or_null(result) for result in results]
     errors = ["" if isinstance(r, Score) else f"{r.message} [{r.code}]" for r in results]

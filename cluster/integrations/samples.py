@@ -11,8 +11,8 @@ import numpy as np
 from cluster.data.conversation import (
     MESSAGE_FIELDS,
     append_response,
-    message_fields,
-    user_message,
+    get_message_fields,
+    make_user_message,
     with_tools,
 )
 from cluster.data.fields import get_field, to_builtin
@@ -74,7 +74,7 @@ def build_conversation(prompt: Any, completion: Any) -> Conversation:
     """
     if isinstance(prompt, str) and isinstance(completion, str):
         return prompt, completion  # the service detects a templated prompt
-    before = [user_message(prompt)] if isinstance(prompt, str) else to_messages(prompt)
+    before = [make_user_message(prompt)] if isinstance(prompt, str) else to_messages(prompt)
     if isinstance(completion, str):
         return before, completion
     after = to_messages(completion)
@@ -144,7 +144,7 @@ def _is_plain_response(message: Message) -> bool:
 
 
 def _convert_message(message: Any) -> Message:
-    fields: Mapping[str, Any] = message_fields(message) or {}
+    fields: Mapping[str, Any] = get_message_fields(message) or {}
     converted: Any = {"role": "", "content": ""}  # a turn may have only reasoning or tool calls
     present = (name for name in MESSAGE_FIELDS if fields.get(name) is not None)
     converted |= {name: to_builtin(fields[name]) for name in present}

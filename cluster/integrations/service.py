@@ -36,7 +36,7 @@ from cluster.integrations.samples import (
 )
 from cluster.serving.calls import Fields
 from cluster.serving.client.coalescer import Coalescer as Coalescer
-from cluster.serving.client.http_call import DEFAULT_TIMEOUT_S, URL
+from cluster.serving.client.http_call import DEFAULT_TIMEOUT_S, DEFAULT_URL
 from cluster.serving.names import APP
 from cluster.types import Conversation, Message, Score
 
@@ -191,15 +191,15 @@ class HookService:
             return url or None, app_name, key
         from cluster.serving.client.http_client import HttpClient
 
-        with HttpClient(URL, key) as local:
+        with HttpClient(DEFAULT_URL, key) as local:
             if not local.ready():
                 raise NotReady(
                     f"no reward service found: this process's Ray cluster has no application "
-                    f"{app_name!r}, and {URL} does not respond; start a service with "
+                    f"{app_name!r}, and {DEFAULT_URL} does not respond; start a service with "
                     f"`reward-cluster serve`, or set {URL_VARIABLE} (and {KEY_VARIABLE} if it "
                     "requires a key)"
                 )
-        return URL, app_name, key
+        return DEFAULT_URL, app_name, key
 
 
 def build_call_options(

@@ -21,7 +21,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, TypedDict, cast
 
-from cluster.data.results import Failed, or_error, valid_items, with_errors
+from cluster.data.results import Failed, catch_invalid, valid_items, with_errors
 from cluster.data.trainer_messages import extract_tool_results, roles_alternate, split_decoded_turns
 from cluster.errors import InvalidInput, RewardError
 from cluster.integrations.samples import build_conversation, select_fields
@@ -83,7 +83,7 @@ async def compute_score(
         split_turns: Whether to split a multi-turn rollout into turns, or score it as one response.
     """
     service = _get_service(url, app, key, reward_router_address)
-    chats = [or_error(_build_chat, solution_str, extra_info, prompt_key, split_turns)]
+    chats = [catch_invalid(_build_chat, solution_str, extra_info, prompt_key, split_turns)]
     rows = _build_field_options(fields, chats, [data_source], [ground_truth], [extra_info])
     valid: list[Conversation] = valid_items(chats)
     results = with_errors(chats, await service.score_async(valid, **rows) if valid else [])
@@ -116,7 +116,7 @@ def compute_score_batch(
     service = _get_service(url, app, key, reward_router_address)
     infos = [None] * len(solution_strs) if extra_infos is None else extra_infos
     chats = [
-        or_error(_build_chat, text, info, prompt_key, split_turns)
+        catch_invalid(_build_chat, text, info, prompt_key, split_turns)
         for text, info in zip(solution_strs, infos, strict=True)
     ]
     truths = [None] * len(solution_strs) if ground_truths is None else ground_truths

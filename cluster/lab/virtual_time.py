@@ -81,7 +81,7 @@ class _Loop(asyncio.SelectorEventLoop):
         self._virtual_selector.n_executor_jobs -= 1
 
 
-def hold_up(seconds: float) -> None:
+def advance_clock(seconds: float) -> None:
     """Advance the virtual clock as if this thread's event loop had been blocked for `seconds`."""
     clock: Any = time.monotonic
     clock.now += seconds

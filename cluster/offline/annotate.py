@@ -30,12 +30,12 @@ from cluster.data.input_files import STDIN, InputDigest, find_input
 from cluster.data.jsonl import atomic_writer, check_writable, output_lock, row_writer
 from cluster.data.reader import usable_rows
 from cluster.data.transforms import check
-from cluster.engine.checkpoint import adapter_source, fetch, require_adapter, revision
+from cluster.engine.checkpoint import compute_revision, fetch, identify_adapter, require_adapter
 from cluster.engine.encoder import ChatEncoder
 from cluster.errors import InvalidInput
 from cluster.offline.annotation_pool import Annotated as Annotated
 from cluster.offline.annotation_pool import PoolConfig, annotate, split_into_chunks
-from cluster.offline.manifest import ENGINE_FREE, read_manifest
+from cluster.offline.manifest import MUTABLE_ENGINE_KEYS, read_manifest
 from cluster.offline.plots import save_figure
 from cluster.offline.plurals import format_count
 from cluster.offline.provenance import write_provenance
@@ -44,7 +44,7 @@ from cluster.offline.score_file import DETAIL_COLUMNS
 from cluster.offline.scorers import (
     DEFAULT_TIMEOUT_S,
     identify_scorer,
-    plan_free,
+    list_mutable_plan_keys,
     plan_record,
     reward_plan,
 )
@@ -61,9 +61,9 @@ def _identify_model(pool: PoolConfig) -> tuple[dict[str, str], int]:
     if pool.app is not None:
         return identify_scorer(pool.scorer())
     model = pool.config.model
-    weights = revision(pool.config)
+    weights = compute_revision(pool.config)
     if pool.adapter:
-        model, weights = adapter_source(pool.config, pool.adapter, weights)
+        model, weights = identify_adapter(pool.config, pool.adapter, weights)
     return {"model": model, "revision": weights, "numerics": pool.config.numerics}, SCORING_VERSION
 
 
@@ -275,7 +275,7 @@ def _open_shards(
     if pool.fields:
         made_from["fields"] = pool.fields
     made_from |= plan_record(pool.plan)
-    free = ["source", *ENGINE_FREE, *plan_free(made_from)]
+    free = ["source", *MUTABLE_ENGINE_KEYS, *list_mutable_plan_keys(made_from)]
     stored = build_version_record(folder, version)
     if stored["scoring_version"] == version and not stored["legacy"]:
         return Shards(folder, made_from | stored, free), None

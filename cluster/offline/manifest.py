@@ -19,7 +19,7 @@ NAME = "made_from.json"
 FORMAT_VERSION = 1
 """Version of the layout of a run folder. It increases when an earlier release could misread the
 folder. A manifest without `format_version` has version 1."""
-ENGINE_FREE = tuple(
+MUTABLE_ENGINE_KEYS = tuple(
     f"engine.{key}"
     for key in (
         "model",
@@ -39,7 +39,7 @@ from the scores.
 _FINISHED = "finished_step"
 _INPUTS = {"prompts_digest": "prompts", "data.0": "prompts", "data.1": "evaluation prompts"}
 """The names that error messages use for the manifest keys that hold digests of input data."""
-FILES = "local-"
+LOCAL_REVISION_PREFIX = "local-"
 """The prefix of a model revision that is a hash of local files rather than a Hub commit."""
 
 
@@ -120,7 +120,8 @@ def _was_unresolved(key: str, stored: Any, now: Any) -> bool:
         return False
     old_parts, new_parts = str(stored).split("+"), str(now).split("+")
     return len(old_parts) == len(new_parts) and all(
-        old == new or (is_commit(new) and not is_commit(old) and not old.startswith(FILES))
+        old == new
+        or (is_commit(new) and not is_commit(old) and not old.startswith(LOCAL_REVISION_PREFIX))
         for old, new in zip(old_parts, new_parts, strict=True)
     )
 
@@ -169,11 +170,11 @@ def _find_differences(
                 )
     elif isinstance(now, list | tuple) and isinstance(stored, list) and len(now) == len(stored):
         # In a (model name, revision) pair, the name may change if the revision hashes local files.
-        skip_name = len(now) == 2 and str(now[1]).startswith(FILES)
+        skip_name = len(now) == 2 and str(now[1]).startswith(LOCAL_REVISION_PREFIX)
         for i in range(skip_name, len(now)):
             yield from _find_differences(stored[i], now[i], f"{inside}{i}", exact)
     elif isinstance(now, Mapping) and isinstance(stored, Mapping) and not exact:
-        skip_name = str(now.get("revision")).startswith(FILES)
+        skip_name = str(now.get("revision")).startswith(LOCAL_REVISION_PREFIX)
         for name in sorted((now.keys() & stored.keys()) - ({"model"} if skip_name else set())):
             yield from _find_differences(stored[name], now[name], inside + name)
     elif (before := _round_trip_json(stored)) != (

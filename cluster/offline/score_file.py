@@ -33,8 +33,8 @@ from cluster.offline.scorers import (
     UrlScorer,
     app_scorer,
     identify_scorer,
+    pin_scorer,
     reward_plan,
-    unchanging,
 )
 from cluster.types import Conversation, ModelInfo, Score, Stored
 
@@ -198,7 +198,7 @@ def _use_service(
     """
     made_by, scoring_version = identify_scorer(service)
     plan = None if app is None else reward_plan(app, DEFAULT_TIMEOUT_S)
-    pinned = unchanging(service, made_by, app, plan, scoring_version)
+    pinned = pin_scorer(service, made_by, app, plan, scoring_version)
 
     def score(conversations: Sequence[Conversation], **more: Any) -> Sequence[Score | RewardError]:
         results = pinned(conversations, **more)

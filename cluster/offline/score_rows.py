@@ -11,7 +11,7 @@ from cluster.config import TransformConfig
 from cluster.data.fields import get_field
 from cluster.data.formats import Columns, RowQuery, ask_of, find_reference_columns
 from cluster.data.jsonl import BrokenRow, Row
-from cluster.data.results import call_groups, or_error
+from cluster.data.results import call_groups, catch_invalid
 from cluster.data.row_reports import (
     make_report,
     prefix_with_field,
@@ -92,7 +92,7 @@ def score_rows(
         if isinstance(row, BrokenRow):
             query = InvalidInput(row.reason)
         else:
-            query = or_error(ask_of, row.value, columns)
+            query = catch_invalid(ask_of, row.value, columns)
             if isinstance(query, RowQuery):
                 references |= find_reference_columns(row.value, query)
         pending.append((row, query))

@@ -129,7 +129,7 @@ def plan_record(plan: RewardPlan | None) -> dict[str, Any]:
     return {"rewards": plan.rewards, "total": plan.total, "reward_names": sorted(plan.rewards)}
 
 
-def plan_free(made_from: Mapping[str, Any]) -> list[str]:
+def list_mutable_plan_keys(made_from: Mapping[str, Any]) -> list[str]:
     """Return the manifest keys of the reward settings that may differ when a run is resumed."""
     return [
         f"rewards.{name}.{key}"
@@ -198,7 +198,7 @@ def from_log(row: Mapping[str, Any]) -> dict[str, Any]:
 
 
 _PROBE_CHAT = ([Message(role="user", content="Hi")], "Hello!")
-NO_MODEL = {"model": "", "revision": "", "numerics": "reference"}, SCORING_VERSION
+NO_MODEL_IDENTITY = {"model": "", "revision": "", "numerics": "reference"}, SCORING_VERSION
 """The result of `identify_scorer` for a service without a model."""
 
 
@@ -220,7 +220,7 @@ def identify_scorer(score: Scorer) -> tuple[dict[str, str], int]:
         except InvalidInput:
             if score.has_model():
                 raise
-            return NO_MODEL
+            return NO_MODEL_IDENTITY
     return identity(source), source.scoring_version
 
 
@@ -236,7 +236,7 @@ def identity(score: Score) -> dict[str, str]:
     return {"model": score.model, "revision": score.revision, "numerics": score.numerics}
 
 
-def unchanging(
+def pin_scorer(
     score: Scorer,
     made_by: Mapping[str, str],
     app: str | None,

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from cluster.config import EngineConfig
-from cluster.engine.checkpoint import described_head
+from cluster.engine.checkpoint import resolve_custom_head
 from cluster.engine.encoder import ChatEncoder
 from cluster.offline.manifest import is_commit, read_manifest
 from cluster.offline.runs import Say
@@ -92,7 +92,7 @@ def restore_reward_ids(config: EngineConfig, say: Say) -> EngineConfig:
     Those releases deleted the chat template's BOS tokens. If that changes the token ids of this
     model, `bos` is set to "strip", so that the run's rewards stay comparable.
     """
-    head = described_head(config)
+    head = resolve_custom_head(config)
     if config.bos != "tokenizer" or (head and head.bos == "template"):
         return config
     stripped = replace(config, bos="strip")

@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 from cluster.config import RewardConfig
 from cluster.data.conversation import Reader
 from cluster.data.response import parse_response
-from cluster.data.results import or_error, valid_items, with_errors
+from cluster.data.results import catch_invalid, valid_items, with_errors
 from cluster.errors import RewardError
 from cluster.rewards.judge import Judge
-from cluster.rewards.plan import RewardPlan, failed_component, source_of
+from cluster.rewards.plan import RewardPlan, describe_source, make_failed_component
 from cluster.rewards.validation import check_installed as check_installed
-from cluster.rewards.validation import problems as problems
+from cluster.rewards.validation import find_reward_problems as find_reward_problems
 from cluster.rewards.worker_main import WorkerConfig
 from cluster.rewards.workers import WorkerPool
 from cluster.types import Component, Conversation
@@ -59,10 +59,10 @@ class Components:
         self._backends: dict[str, WorkerPool | Judge] = {}
         for name in sorted(plan.function_names):
             config = plan.rewards[name]
-            self._sources[name] = source_of(config)
+            self._sources[name] = describe_source(config)
             self._backends[name] = self._create_backend(name, config)
 
-    async def answer(
+    async def compute(
         self, questions: Sequence[Question], deadline: float | None
     ) -> list[dict[str, Component]]:
         """Compute the requested components of each sample. A failed one holds its error.
@@ -70,7 +70,9 @@ class Components:
         `deadline` is a `time.monotonic` value, or None for no deadline.
         """
         read = Reader(vocab_size=None)
-        responses = [or_error(parse_response, q.conversation, q.fields, read) for q in questions]
+        responses = [
+            catch_invalid(parse_response, q.conversation, q.fields, read) for q in questions
+        ]
         rows: list[dict[str, Component]] = [{} for _ in questions]
 
         async def compute_component(name: str) -> None:
@@ -90,7 +92,7 @@ class Components:
     def _make_component(self, name: str, result: float | RewardError) -> Component:
         source = self._sources[name]
         if isinstance(result, RewardError):
-            return failed_component(source, result)
+            return make_failed_component(source, result)
         return Component(float(result), source, parts=getattr(result, "parts", {}))
 
     def _create_backend(self, name: str, config: RewardConfig) -> WorkerPool | Judge:

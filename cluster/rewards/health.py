@@ -56,7 +56,7 @@ class Moments:
     n_top_K: Matrix
 
     @classmethod
-    def of(cls, columns: Mapping[str, Sequence[float]]) -> Moments:
+    def from_columns(cls, columns: Mapping[str, Sequence[float]]) -> Moments:
         """Compute the sums of equally long columns, in which NaN marks a missing value."""
         values = np.array(list(columns.values()), np.float64)
         known = (~np.isnan(values)).astype(np.float64)
@@ -179,7 +179,7 @@ class Health:
 
     steps: dict[Step, Moments] = field(default_factory=dict)
 
-    def tell(self, update: Mapping[Step, Moments]) -> None:
+    def record(self, update: Mapping[Step, Moments]) -> None:
         """Merge newly reported statistics, and detect a restart of training.
 
         A step well before the latest one means that the run was restarted or resumed, so the
@@ -224,7 +224,7 @@ def report(moments: Moments) -> dict[str, RewardHealth]:
     return stats
 
 
-def remarks(steps: Mapping[int, Moments]) -> list[str]:
+def find_length_warnings(steps: Mapping[int, Moments]) -> list[str]:
     """Return a warning for each reward whose increase is mostly explained by longer responses.
 
     The policy is constant within a step, so the slope of reward over length is estimated within

@@ -37,7 +37,7 @@ RewardSelection = Sequence[str] | Mapping[str, float] | None
 An empty value requests only the reward of the model, or of `RewardPlan.adapter`.
 """
 
-NO_MODEL = "this service has no reward model; add a reward with `model: true` to serve one"
+NO_MODEL_MESSAGE = "this service has no reward model; add a reward with `model: true` to serve one"
 DEFAULT_ROUTE = "*"
 """The key of the default route in `total.routes`."""
 
@@ -212,7 +212,7 @@ class RewardPlan:
                 component = (
                     _make_removed_component(name)
                     if name in self.non_base_names
-                    else model_component(score)
+                    else make_model_component(score)
                 )
             used[name] = component = self._apply_substitute(name, component)
             value = component.substitute if component.value is None else component.value
@@ -259,7 +259,7 @@ def needs_model(config: ClusterConfig) -> bool:
     return plan is None or plan.has_model
 
 
-def model_component(score: Score) -> Component:
+def make_model_component(score: Score) -> Component:
     """Return a score of the application's model as a component."""
     return Component(score.reward, f"model {score.model}@{score.revision}", revision=score.revision)
 
@@ -267,7 +267,7 @@ def model_component(score: Score) -> Component:
 def _make_removed_component(name: str) -> Component:
     """Return a failed component for a reward that a config update removed during the call."""
     error = RevisionChanged("the service's reward config changed during the call; retry the call")
-    return failed_component(name, error)
+    return make_failed_component(name, error)
 
 
 def _clip(value: float, bounds: tuple[float, float] | None) -> float:
@@ -286,14 +286,14 @@ def _make_total_error(components: Mapping[str, Component], failed: Sequence[str]
     return error_of(error.code, message, error.sample_fault).made_of(components)
 
 
-def failed_component(source: str, error: RewardError) -> Component:
+def make_failed_component(source: str, error: RewardError) -> Component:
     """Return a component that reports `error` instead of a value."""
     return Component(
         None, source, error.code, error.message, sample_fault=sample_fault_override(error)
     )
 
 
-def source_of(config: RewardConfig) -> str:
+def describe_source(config: RewardConfig) -> str:
     """Return the `source` label of a rule, judge or function, such as "rule math"."""
     if config.rule is not None:
         return f"rule {get_rule(config.rule)[0]}"
@@ -312,6 +312,5 @@ def get_rule(config: RuleConfig) -> tuple[str, Any]:
     return given[0]
 
 
-# These are the names of earlier releases.
+# This is the name in earlier releases.
 Asked = RewardSelection
-check_asked = check_reward_selection

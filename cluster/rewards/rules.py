@@ -50,7 +50,7 @@ def make_rule(config: RuleConfig) -> Rule:
     return _RULE_FACTORIES[name](settings)
 
 
-def math_rule(config: MathRule) -> Rule:
+def make_math_rule(config: MathRule) -> Rule:
     try:
         from cluster.rewards.math_answers import is_correct, is_valid_reference
     except ModuleNotFoundError:
@@ -141,7 +141,9 @@ def _make_length_rule(config: LengthRule) -> Rule:
 
 
 def _make_repetition_rule(config: RepetitionRule) -> Rule:
-    return lambda response: distinct_share(_select_part(response, config.part), config.words)
+    return lambda response: measure_distinct_ngrams(
+        _select_part(response, config.part), config.words
+    )
 
 
 _UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
@@ -154,7 +156,7 @@ def _split_words(text: str) -> list[str]:
     return text.split() if text.isascii() else _WORD.findall(text)
 
 
-def distinct_share(text: str, n_words: int) -> float:
+def measure_distinct_ngrams(text: str, n_words: int) -> float:
     """Return the fraction of the text's word n-grams that are distinct, or 1 if it has none."""
     words = _split_words(text)
     sequences = list(zip(*(words[i:] for i in range(n_words)), strict=False))
@@ -208,7 +210,7 @@ def _make_language_rule(target: str) -> Rule:
 
 
 _RULE_FACTORIES: dict[str, Callable[[Any], Rule]] = {
-    "math": math_rule,
+    "math": make_math_rule,
     "exact": _make_exact_rule,
     "regex": _make_regex_rule,
     "json": _make_json_rule,

@@ -15,7 +15,7 @@ SOURCES = ("model", "app", "adapter", "rule", "call", "judge")
 """The keys of a `RewardConfig` that select the source of the reward."""
 
 
-def problems(config: ClusterConfig) -> Iterator[str]:
+def find_reward_problems(config: ClusterConfig) -> Iterator[str]:
     """Yield a message for each invalid setting in `rewards` and `total`."""
     if not config.rewards:
         if config.total != TotalConfig():

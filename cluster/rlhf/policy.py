@@ -18,10 +18,10 @@ from torch import Tensor
 
 from cluster.config import EngineConfig, split_revision
 from cluster.engine.bos import BosRemoval
-from cluster.engine.checkpoint import fetch, folder_of, longest
+from cluster.engine.checkpoint import fetch, resolve_max_tokens, resolve_model_folder
 from cluster.engine.device import resolve_device
 from cluster.engine.encoder import ChatEncoder
-from cluster.engine.loading import reject_missing
+from cluster.engine.loading import reject_missing_tensors
 from cluster.engine.templates import render
 from cluster.errors import ConfigError, ModelRefused
 from cluster.rlhf.config import Sampling, SftConfig
@@ -48,7 +48,7 @@ class Sample:
 
 def fetch_policy(model: str) -> str:
     """Return the local folder of a policy, after downloading it if it is a Hub `id[@revision]`."""
-    return str(folder_of(fetch(EngineConfig(**split_revision(model)))))
+    return str(resolve_model_folder(fetch(EngineConfig(**split_revision(model)))))
 
 
 class PolicyTokenizer:
@@ -67,14 +67,14 @@ class PolicyTokenizer:
         self.tokenizer, self.config, self.legacy_ids = tokenizer, config, legacy_ids
         bos: BosPolicy = "strip" if legacy_ids else "template"
         text = config.get_text_config()
-        self._encoder = ChatEncoder(tokenizer, text.vocab_size, longest(text, None), bos)
+        self._encoder = ChatEncoder(tokenizer, text.vocab_size, resolve_max_tokens(text, None), bos)
 
     @staticmethod
     def load(model: str) -> PolicyTokenizer:
         """Load the tokenizer of a local folder or a Hub id. Raises ModelRefused."""
         from transformers import AutoConfig, AutoTokenizer
 
-        folder = folder_of(EngineConfig(**split_revision(model)))
+        folder = resolve_model_folder(EngineConfig(**split_revision(model)))
         try:
             tokenizer = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
             config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
@@ -156,7 +156,7 @@ class Policy(PolicyTokenizer):
             )
         except (OSError, ValueError) as error:
             raise _not_a_policy_error(model, error) from error
-        reject_missing(model, report)
+        reject_missing_tensors(model, report)
         return Policy(module.to(resolve_device(device)), tokenizer, legacy_ids)
 
     @property

@@ -13,7 +13,7 @@ from cluster.data.groups import Prompt, Reject, Rejects, prompt_to_answer, read_
 from cluster.data.input_files import STDIN
 from cluster.data.reader import usable_rows
 from cluster.data.transforms import check
-from cluster.engine.checkpoint import pin, revision
+from cluster.engine.checkpoint import compute_revision, pin
 from cluster.errors import ConfigError, RewardError, TooLong
 from cluster.offline.manifest import read_manifest
 from cluster.offline.runs import Run, Say
@@ -138,7 +138,7 @@ def prepare_run_inputs(
             for one in sources
         ]
     made_from = {
-        "policy": [config.policy, revision(checkpoint)],
+        "policy": [config.policy, compute_revision(checkpoint)],
         "reward": dict(made_by),
         "reward_settings": {key: getattr(config.reward, key) for key in REWARD_SETTINGS},
         **plan_record(plan),

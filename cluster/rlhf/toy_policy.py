@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from cluster.data.groups import Prompt
-from cluster.data.jsonl import whole_folder
+from cluster.data.jsonl import atomic_folder
 from cluster.engine.checkpoint import locate
 from cluster.rlhf.config import SftConfig
 from cluster.rlhf.policy import Example, Policy, fine_tune
@@ -27,7 +27,7 @@ def starting_policy(policy: str, folder: Path, seed: int) -> str:
     path = folder / "start"
     if not path.exists():
         made = make_policy(seed)
-        with whole_folder(path) as temp:
+        with atomic_folder(path) as temp:
             made.save(temp)
     return str(path)
 

@@ -22,16 +22,16 @@ from cluster.errors import ConfigError, RewardError
 from cluster.rewards.components import check_installed
 from cluster.rewards.plan import RewardPlan, needs_model
 from cluster.serving.batching.batcher import Batcher
-from cluster.serving.config_checks import check_config
+from cluster.serving.config_checks import check_cluster_config
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.ingress import Ingress
 from cluster.serving.model_free import Coordinator
 from cluster.serving.names import BATCHER, INGRESS, REPLICA, REWARDS
 from cluster.serving.ray_private import is_loopback_address, with_loopback_server
-from cluster.serving.replica.backends import BackendFactory, backend_factory
+from cluster.serving.replica.backends import BackendFactory, get_backend_factory
 from cluster.serving.replica.replica import Replica
 from cluster.serving.reward_functions import Rewards
-from cluster.serving.serve_run import end_waiting_command
+from cluster.serving.serve_run import stop_serve_run
 from cluster.serving.versions import check_protobuf
 
 logger = logging.getLogger("ray.serve.reward_cluster")
@@ -113,7 +113,7 @@ def build(args: Mapping[str, Any]) -> Application:
         return assemble(parse_config(ClusterConfig, args), logging_config=None)
     except RewardError as error:
         reason = f"{error} [{error.code}]"
-        end_waiting_command(reason)
+        stop_serve_run(reason)
         raise RayServeException(reason) from None
 
 
@@ -138,7 +138,7 @@ def assemble(
         ConfigError: The config is invalid, or needs packages or GPUs that are missing.
     """
     check_protobuf()
-    check_config(config)
+    check_cluster_config(config)
     check_installed(config)
     log_options = {"logging_config": logging_config} if logging_config else {}
     options = {**BATCHER_OPTIONS, **log_options, **(batcher_options or {})}
@@ -149,8 +149,8 @@ def assemble(
         batcher = _make_deployment(Coordinator, BATCHER, options).bind(config)
     options = {**make_ingress_options(config), **log_options}
     ingress = _make_deployment(Ingress, INGRESS, options)
-    plan = RewardPlan.of(config)
-    if plan is None or not plan.computed:
+    plan = RewardPlan.from_config(config)
+    if plan is None or not plan.function_names:
         return ingress.bind(batcher, config)
     rewards = _make_deployment(Rewards, REWARDS, {**REWARDS_OPTIONS, **log_options}).bind(config)
     return ingress.bind(batcher, config, rewards)
@@ -159,7 +159,7 @@ def assemble(
 def _bind_replicas(
     config: ClusterConfig, make_backend: BackendFactory | None, overrides: Mapping[str, Any]
 ) -> Application:
-    factory = make_backend or backend_factory(config.replica.backend, config.replica.fake_gpu)
+    factory = make_backend or get_backend_factory(config.replica.backend, config.replica.fake_gpu)
     engine = config.engine
     options = {
         **REPLICA_OPTIONS,
@@ -191,7 +191,7 @@ def _read_key_digests(config: ClusterConfig) -> dict[str, Any]:
     reads them on its node, and fails to start if it cannot.
     """
     try:
-        return dict(KeyRing.load(config.http).user_config())
+        return dict(KeyRing.load(config.http).to_user_config())
     except ConfigError:
         return {}
 

@@ -15,15 +15,16 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.errors import DeadlineExceeded, InvalidInput, RewardError, TooLong
 from cluster.serving.deadline import Deadline as Deadline
-from cluster.serving.deadline import check_deadline, describe_value
-from cluster.serving.deadline import pause as pause
-from cluster.serving.deadline import receive as receive
-from cluster.serving.deadline import within as within
+from cluster.serving.deadline import (
+    check_deadline,
+    decode_deadline,
+    describe_value,
+)
 from cluster.types import MAX_PRIORITY, MAX_STEP, Score
 
 if TYPE_CHECKING:
     from cluster.data.transforms import Transforms
-    from cluster.rewards.plan import Asked
+    from cluster.rewards.plan import RewardSelection
 
 JOB_NAME_PATTERN = r"^[ -~]{0,128}$"
 
@@ -50,7 +51,7 @@ class CallOptions:
     job: str = ""
     transforms: Transforms = ()
     fields: Sequence[Mapping[str, Any]] = ()
-    rewards: Asked = None
+    rewards: RewardSelection = None
     adapter: str = ""
     step: int | None = None
     job_name: str = ""
@@ -67,7 +68,7 @@ class CallOptions:
         job: str = "",
         transforms: Transforms = (),
         fields: Fields = None,
-        rewards: Asked = None,
+        rewards: RewardSelection = None,
         adapter: str = "",
         step: int | None = None,
         per_turn: bool = False,
@@ -81,7 +82,10 @@ class CallOptions:
             InvalidInput: An option is invalid.
         """
         check_call_options(priority, deadline_s)
-        ends = [receive(deadline), None if deadline_s is None else time.monotonic() + deadline_s]
+        ends = [
+            decode_deadline(deadline),
+            None if deadline_s is None else time.monotonic() + deadline_s,
+        ]
         return cls(
             priority=int(priority),
             deadline=min((float(end) for end in ends if end is not None), default=None),
@@ -171,19 +175,19 @@ class CallTokens:
     """Enforces the token limit of one call while its conversations are tokenized in chunks.
 
     Attributes:
-        too_many: The error that `add` raises above the limit. It fails the whole call.
+        limit_error: The error that `add` raises above the limit. It fails the whole call.
     """
 
     def __init__(self, limit: int | None) -> None:
-        self.too_many = make_token_limit_error(limit or 0)
+        self.limit_error = make_token_limit_error(limit or 0)
         self._limit = limit
         self._n_tokens = 0
 
     def add(self, n_tokens: int) -> None:
-        """Add `n_tokens` to the count, and raise `self.too_many` if the total exceeds the limit."""
+        """Add `n_tokens` to the count, and raise `limit_error` if the total exceeds the limit."""
         self._n_tokens += n_tokens
         if self._limit is not None and self._n_tokens > self._limit:
-            raise self.too_many
+            raise self.limit_error
 
 
 def make_token_limit_error(limit: int) -> TooLong:

@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 
 from cluster.errors import NotReady, RewardError
 from cluster.rewards.components import Question
-from cluster.rewards.plan import RewardPlan, failed_component
+from cluster.rewards.plan import RewardPlan, make_failed_component
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, ScoreResult
-from cluster.serving.ray_session import serve_status
+from cluster.serving.ray_session import fetch_serve_status
 from cluster.serving.reward_functions import ComponentRows, RewardFunctionsClient
 from cluster.serving.scoring import ConversationScorer, feed_at_once
 from cluster.types import Component, Score
@@ -29,7 +29,7 @@ class ComponentFetcher:
 
     def __init__(self, app: str, connect: Callable[[str], BatcherClient]) -> None:
         self._app, self._connect = app, connect
-        self._client = RewardFunctionsClient(app, connect(app).reward_plan)
+        self._client = RewardFunctionsClient(app, connect(app).fetch_reward_plan)
         self._scorers: dict[str, ConversationScorer] = {}
 
     async def fetch(
@@ -42,7 +42,7 @@ class ComponentFetcher:
             subset = {
                 i: question if names == question.names else question._replace(names=names)
                 for i, question in enumerate(questions)
-                if (names := plan.computed & question.names)
+                if (names := plan.function_names & question.names)
             }
             if subset:
                 request = list(subset.values())
@@ -61,7 +61,7 @@ class ComponentFetcher:
                 rows[i][name] = _to_component(source, result)
 
         await asyncio.gather(
-            fetch_computed(), *(fetch_model(n, *m) for n, m in plan.models.items())
+            fetch_computed(), *(fetch_model(n, *m) for n, m in plan.extra_models.items())
         )
         return rows
 
@@ -80,7 +80,7 @@ class ComponentFetcher:
     async def _get_scorer(self, app: str) -> ConversationScorer:
         """Return the scorer of `app`. Raises NotReady if `app` is missing, as calls would hang."""
         if app not in self._scorers:
-            applications = (await asyncio.to_thread(serve_status)).applications
+            applications = (await asyncio.to_thread(fetch_serve_status)).applications
             if app not in applications:
                 names = ", ".join(applications) or "none"
                 raise NotReady(f"application {app!r} not found; deployed applications: {names}")
@@ -92,4 +92,4 @@ def _to_component(source: str, result: ScoreResult) -> Component:
     if isinstance(result, Score):
         source = f"{source}: {result.model}@{result.revision}"
         return Component(result.reward, source, revision=result.revision)
-    return failed_component(source, result)
+    return make_failed_component(source, result)

@@ -17,16 +17,16 @@ from functools import lru_cache
 from typing import Any
 
 from cluster.data.failures import CircuitBreaker
-from cluster.data.transforms import parse_transforms, with_transformed
+from cluster.data.transforms import add_transformed_rewards, parse_transforms
 from cluster.data.turns import unwrap
 from cluster.errors import InvalidInput, RevisionChanged, RewardError
-from cluster.rewards.plan import NO_MODEL, RewardPlan, check_asked
+from cluster.rewards.plan import NO_MODEL_MESSAGE, RewardPlan, check_reward_selection
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.component_fetcher import ComponentFetcher
 from cluster.serving.composite_call import CompositeCall
-from cluster.serving.deadline import pause
-from cluster.serving.retry import pause_s
+from cluster.serving.deadline import sleep_before_retry
+from cluster.serving.retry import compute_backoff_s
 from cluster.serving.reward_functions import PLAN_CHANGED_MESSAGE
 from cluster.serving.reward_stats import RewardStatsReporter
 from cluster.serving.scoring import (
@@ -47,7 +47,7 @@ _STALE_PLAN_CODES = ("revision_changed", "unknown_adapter", "config_error")
 """Error codes that may mean that the cached reward plan is outdated."""
 
 
-class ComposedScorer:
+class CompositeScorer:
     """Scores the conversations of one application, for any number of concurrent calls.
 
     The reward plan is fetched before the first call. Every response of the batcher carries the id
@@ -92,7 +92,7 @@ class ComposedScorer:
                 break
             error = RevisionChanged(PLAN_CHANGED_MESSAGE)
             deadline = deadline or time.monotonic() + MIXED_REVISIONS_TIMEOUT_S
-            if not await pause(pause_s(error, attempt), deadline):
+            if not await sleep_before_retry(compute_backoff_s(error, attempt), deadline):
                 return [
                     r if isinstance(r, RewardError) else error.at(i) for i, r in enumerate(results)
                 ]
@@ -100,7 +100,7 @@ class ComposedScorer:
         conversations = [unwrap(received.get(i)) for i in range(n)]
         if options.step is not None or (plan is not None and not _is_model_only(options)):
             self._stats_reporter.record(options, conversations, results)
-        return with_transformed(conversations, results, parse_transforms(options.transforms))
+        return add_transformed_rewards(conversations, results, parse_transforms(options.transforms))
 
     async def stream(
         self, n: int, feed: ConversationFeed, options: CallOptions
@@ -111,7 +111,7 @@ class ComposedScorer:
         plan = await self._get_plan(options)
         call = self._start_call(plan, options)
         if plan is not None and call is not None:
-            feed = call.start_fetching(feed, plan.beside)
+            feed = call.start_fetching(feed, plan.non_base_names)
         completed: asyncio.Queue[tuple[int, ScoreResult] | None] = asyncio.Queue()
 
         async def finish(i: int, result: ScoreResult) -> None:
@@ -159,7 +159,7 @@ class ComposedScorer:
         call, model_options = self._start_call(plan, options), _make_model_options(plan, options)
         if plan is None or call is None:
             return await self._model.score(n, feed, model_options)
-        names, deadline = plan.beside, options.deadline
+        names, deadline = plan.non_base_names, options.deadline
         with closing(call):
             for attempt in itertools.count():
                 results = await self._model.score(
@@ -171,11 +171,11 @@ class ComposedScorer:
                     break
                 error = RevisionChanged(WEIGHTS_CHANGED_MESSAGE)
                 deadline = deadline or time.monotonic() + MIXED_REVISIONS_TIMEOUT_S
-                if not await pause(pause_s(error, attempt), deadline):
+                if not await sleep_before_retry(compute_backoff_s(error, attempt), deadline):
                     call.fail_model_samples(error)
                     break
                 # Rules and judges do not depend on the weights, so only the models run again.
-                feed, names = feed_at_once(received), frozenset(plan.models)
+                feed, names = feed_at_once(received), frozenset(plan.extra_models)
             return self._compute_totals(plan, call, range(n), options)
 
     def _start_call(self, plan: RewardPlan | None, options: CallOptions) -> CompositeCall | None:
@@ -194,7 +194,9 @@ class ComposedScorer:
         if not _is_model_only(options):
             return CompositeCall(plan, self._fetcher, options)
         if not plan.has_model:
-            raise InvalidInput(f"cannot use `adapter` or an empty `rewards` list: {NO_MODEL}")
+            raise InvalidInput(
+                f"cannot use `adapter` or an empty `rewards` list: {NO_MODEL_MESSAGE}"
+            )
         return None
 
     def _compute_totals(
@@ -211,7 +213,7 @@ class ComposedScorer:
         """Return the reward plan, fetching it again if it may be outdated. Raises InvalidInput."""
         if options.adapter and options.rewards:
             raise InvalidInput("`adapter` and `rewards` are mutually exclusive; remove one")
-        plan, requested = self._plan, check_asked(options.rewards) or ()
+        plan, requested = self._plan, check_reward_selection(options.rewards) or ()
         unknown = any(plan is None or name not in plan.rewards for name in requested)
         expired = plan is not None and time.monotonic() > self._plan_expires
         if unknown or expired or self._batcher.plan_id != _get_plan_id(plan):
@@ -237,7 +239,7 @@ class ComposedScorer:
         """
         self._plan_expires = time.monotonic() + PLAN_TTL_S
         try:
-            self._plan = await self._batcher.reward_plan(deadline)
+            self._plan = await self._batcher.fetch_reward_plan(deadline)
         except RewardError:
             return False
         return True

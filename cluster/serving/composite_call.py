@@ -9,11 +9,11 @@ from functools import cache
 from typing import Any
 
 from cluster.data.failures import CircuitBreaker, component_error
-from cluster.data.results import or_error
+from cluster.data.results import catch_invalid
 from cluster.data.turns import PerTurn, unwrap
 from cluster.errors import InvalidInput, RevisionChanged, RewardError
 from cluster.rewards.components import Question
-from cluster.rewards.plan import RewardPlan, failed_component, model_component
+from cluster.rewards.plan import RewardPlan, make_failed_component, make_model_component
 from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.component_fetcher import ComponentFetcher
 from cluster.serving.scoring import MAX_WINDOWS_PER_CALL, ConversationFeed
@@ -63,7 +63,7 @@ class CompositeCall:
     def __init__(self, plan: RewardPlan, fetcher: ComponentFetcher, options: CallOptions) -> None:
         self._plan, self._fetcher, self._options = plan, fetcher, options
         routed = options.rewards is None and plan.total.route is not None
-        self._weights = {} if routed else plan.weights(options.rewards)
+        self._weights = {} if routed else plan.get_weights(options.rewards)
         self._samples: dict[int, _Sample] = {}
         self._slots = asyncio.Semaphore(MAX_WINDOWS_PER_CALL)
         self._tasks: list[asyncio.Task[None]] = []
@@ -95,14 +95,17 @@ class CompositeCall:
         if sample.uses_model:
             sample.base = model_result
             if isinstance(model_result, Score):
-                component = model_component(model_result)
+                component = make_model_component(model_result)
             elif model_result.sample_fault and not sample.per_turn:
                 # Keep the other components, and let `if_failed` replace the model's. Per-turn
                 # rewards have no such substitute.
-                sample.base, component = NO_MODEL_SCORE, failed_component("model", model_result)
+                sample.base, component = (
+                    NO_MODEL_SCORE,
+                    make_failed_component("model", model_result),
+                )
             else:
                 return
-            for name in sample.weights.keys() - self._plan.beside:
+            for name in sample.weights.keys() - self._plan.non_base_names:
                 sample.components[name] = component
         if sample.fetch is not None:
             await sample.fetch
@@ -116,7 +119,7 @@ class CompositeCall:
                 continue
             if sample.base.revision:
                 used.add((None, self._plan.adapter, sample.base.revision))
-            for name, (app, adapter) in self._plan.models.items():
+            for name, (app, adapter) in self._plan.extra_models.items():
                 if (component := sample.components.get(name)) and component.revision:
                     used.add((app, adapter, component.revision))
         # An adapter's revision is `adapter+model`, so it also identifies the base weights.
@@ -126,7 +129,7 @@ class CompositeCall:
     def fail_model_samples(self, error: RevisionChanged) -> None:
         """Fail every sample that has a component from any reward model."""
         for sample in self._samples.values():
-            if sample.weights.keys() - self._plan.computed:
+            if sample.weights.keys() - self._plan.function_names:
                 sample.base = error
 
     def apply_breakers(
@@ -156,9 +159,9 @@ class CompositeCall:
     def compute_result(self, i: int) -> ScoreResult:
         """Return the score with the total of sample `i`, or its error. Call `collect` first."""
         sample = self._samples[i]
-        result, unrouted = sample.base, self._plan.unrouted(self._get_fields(i))
+        result, unrouted = sample.base, self._plan.get_unrouted_names(self._get_fields(i))
         if isinstance(result, Score):
-            result = self._plan.composed(result, sample.components, sample.weights)
+            result = self._plan.compose_score(result, sample.components, sample.weights)
         if isinstance(result, Score):
             return replace(result, unrouted=unrouted) if unrouted else result
         result = result.at(i)
@@ -171,7 +174,9 @@ class CompositeCall:
             task.cancel()
 
     def _add_sample(self, i: int, conversation: Any) -> _Sample:
-        weights = or_error(lambda: self._weights or self._plan.routed(self._get_fields(i)))
+        weights = catch_invalid(
+            lambda: self._weights or self._plan.get_route_weights(self._get_fields(i))
+        )
         if isinstance(conversation, RewardError):
             sample = _Sample({}, base=conversation)
         elif isinstance(weights, InvalidInput):
@@ -179,7 +184,7 @@ class CompositeCall:
         else:
             uses_model = not self._plan.local_models.isdisjoint(weights)
             sample = _Sample(weights, uses_model, isinstance(conversation, PerTurn))
-            if sample.per_turn and self._plan.carriers.isdisjoint(weights):
+            if sample.per_turn and self._plan.primary_names.isdisjoint(weights):
                 sample = _Sample({}, base=InvalidInput(_NO_TURN_REWARDS))
         self._samples[i] = sample
         return sample

@@ -12,16 +12,16 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from cluster.config import ClusterConfig, conflicts
+from cluster.config import ClusterConfig, find_conflicts
 from cluster.data.transforms import check as check_transforms
 from cluster.errors import ConfigError
-from cluster.rewards.components import problems as reward_problems
+from cluster.rewards.components import find_reward_problems as reward_problems
 
 LOOPBACK = frozenset({"127.0.0.1", "::1", "localhost"})
 _DEVICE = re.compile(r"auto|cpu|cuda(:\d+)?")
 
 
-def check_config(config: ClusterConfig) -> None:
+def check_cluster_config(config: ClusterConfig) -> None:
     """Raise ConfigError if the settings would make some requests impossible to score."""
     check_transforms(config.http.transforms)
     problems = [
@@ -29,7 +29,7 @@ def check_config(config: ClusterConfig) -> None:
         *_find_device_problems(config),
         *reward_problems(config),
     ]
-    problems += conflicts(config.engine)
+    problems += find_conflicts(config.engine)
     if problems:
         raise ConfigError("\n".join(problems))
 
@@ -86,7 +86,7 @@ def find_gpu_problems(config: ClusterConfig, block: Mapping[str, Any]) -> Iterat
         )
 
 
-def open_problem(config: ClusterConfig, host: str, n_keys: int) -> str | None:
+def find_exposure_problem(config: ClusterConfig, host: str, n_keys: int) -> str | None:
     """Return an error message if the service would be exposed to the network without keys."""
     if n_keys or host in LOOPBACK or config.http.open_to_network:
         return None

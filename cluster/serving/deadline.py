@@ -2,7 +2,7 @@
 
 Between processes a deadline is a wall-clock time, so that time in transit counts: an actor's queue,
 object references, or a restart that reruns the call. Within a process it is a `time.monotonic`
-value, converted once by `receive`.
+value, converted once by `decode_deadline`.
 
 The clocks of two machines differ, so a `Deadline` also records how much time was left when it was
 sent. The receiver grants at most that much, and at most `SKEW_S` more than its own clock implies.
@@ -47,22 +47,22 @@ class Deadline(NamedTuple):
         return None if seconds is None else cls(time.time() + seconds, seconds)
 
     @classmethod
-    def of(cls, deadline: float | None) -> Deadline | None:
+    def from_monotonic(cls, deadline: float | None) -> Deadline | None:
         """Convert a `time.monotonic` deadline to a `Deadline` that another process can read."""
         return None if deadline is None else cls.after(deadline - time.monotonic())
 
-    def left(self, wall: float) -> float:
+    def compute_remaining_s(self, wall: float) -> float:
         """Return the seconds that remain for a receiver whose `time.time()` is `wall`."""
         return min(self.left_s, self.at - wall + SKEW_S)
 
 
-def send(deadline: float | None) -> tuple[float, float] | None:
+def encode_deadline(deadline: float | None) -> tuple[float, float] | None:
     """Convert a `time.monotonic` deadline to a plain tuple that any release can unpickle."""
-    converted = Deadline.of(deadline)
+    converted = Deadline.from_monotonic(deadline)
     return None if converted is None else (converted.at, converted.left_s)
 
 
-def receive(deadline: tuple[float, float] | float | None) -> float | None:
+def decode_deadline(deadline: tuple[float, float] | float | None) -> float | None:
     """Convert a `Deadline`, or seconds since the epoch, to a `time.monotonic` value.
 
     Raises:
@@ -78,7 +78,7 @@ def receive(deadline: tuple[float, float] | float | None) -> float | None:
             )
         for seconds in deadline:
             check_deadline(seconds)
-        return time.monotonic() + Deadline(*deadline).left(time.time())
+        return time.monotonic() + Deadline(*deadline).compute_remaining_s(time.time())
     check_deadline(deadline)
     return time.monotonic() + deadline - time.time()
 
@@ -88,12 +88,12 @@ def is_past(deadline: float | None) -> bool:
     return deadline is not None and time.monotonic() >= deadline
 
 
-def limit_to(deadline: float | None, seconds: float) -> float:
+def cap_wait_s(deadline: float | None, seconds: float) -> float:
     """Shorten a wait of `seconds` so that it ends no later than `deadline`."""
     return seconds if deadline is None else max(0.0, min(seconds, deadline - time.monotonic()))
 
 
-async def within(call: Awaitable[T], deadline: float | None) -> T:
+async def await_by_deadline(call: Awaitable[T], deadline: float | None) -> T:
     """Await a Serve response. At `GRACE_S` after `deadline`, cancel it and raise.
 
     Raises:
@@ -112,9 +112,9 @@ async def within(call: Awaitable[T], deadline: float | None) -> T:
         raise
 
 
-async def pause(seconds: float, deadline: float | None) -> bool:
+async def sleep_before_retry(seconds: float, deadline: float | None) -> bool:
     """Sleep, but not past `deadline`. Return False if the deadline has already expired."""
-    seconds = limit_to(deadline, seconds)
+    seconds = cap_wait_s(deadline, seconds)
     if seconds <= 0:
         return False
     await asyncio.sleep(seconds)

@@ -15,7 +15,7 @@ LOGGER = "ray.serve.reward_cluster"
 Field = str | int | float | bool | None
 
 
-def event(
+def log_event(
     name: str, *, level: int = logging.INFO, on_consoles: bool = True, **fields: Field
 ) -> None:
     """Log an event.

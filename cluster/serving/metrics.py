@@ -17,8 +17,6 @@ import numpy.typing as npt
 
 from cluster.rewards.health import RewardHealth
 from cluster.serving import metric_definitions as definitions
-from cluster.serving.log_events import LOGGER as LOGGER
-from cluster.serving.log_events import event as event
 from cluster.serving.metric_definitions import Metric
 from cluster.types import PromptCacheStats
 
@@ -114,7 +112,7 @@ class ServingMetrics:
             self._record(definitions.SCORED_TOKENS, tokens)
             self._update_distributions(rewards)
 
-    def error(self, code: str, n: int = 1) -> None:
+    def record_error(self, code: str, n: int = 1) -> None:
         """Count `n` items or calls that failed with the error code `code`."""
         self.totals.errors[code] += n
         self._record(definitions.ERRORS, n, code=code)
@@ -266,7 +264,7 @@ def get_prefix_cache_stats(backend: object) -> PromptCacheStats:
     return backend.prompt_stats if isinstance(backend, HasPrefixCache) else PromptCacheStats()
 
 
-def summed(stats: Sequence[PromptCacheStats]) -> PromptCacheStats:
+def sum_prefix_cache_stats(stats: Sequence[PromptCacheStats]) -> PromptCacheStats:
     """Add up the prefix cache statistics of several replicas."""
     names = [field.name for field in fields(PromptCacheStats)]
     return PromptCacheStats(**{name: sum(getattr(s, name) for s in stats) for name in names})

@@ -7,12 +7,12 @@ from typing import NoReturn
 
 from cluster.config import ClusterConfig
 from cluster.errors import ConfigError
-from cluster.rewards.plan import NO_MODEL, RewardPlan
+from cluster.rewards.plan import NO_MODEL_MESSAGE, RewardPlan
 from cluster.serving.batching.load_tracker import QueueState
 from cluster.serving.metrics import ServingMetrics, Totals
 from cluster.serving.protocol import from_bytes
 from cluster.serving.ray_metrics import RaySink
-from cluster.serving.ray_private import on_one_loop
+from cluster.serving.ray_private import use_single_event_loop
 from cluster.serving.reward_stats import RewardStats
 from cluster.types import SCORING_VERSION, ModelInfo
 
@@ -21,7 +21,7 @@ NO_MODEL_INFO = ModelInfo(
 )
 
 
-@on_one_loop
+@use_single_event_loop
 class Coordinator:
     """Replaces the batcher in a service without a reward model.
 
@@ -30,7 +30,7 @@ class Coordinator:
     """
 
     def __init__(self, config: ClusterConfig) -> None:
-        self._plan = RewardPlan.of(config)
+        self._plan = RewardPlan.from_config(config)
         self._sink = RaySink()
         self._metrics = ServingMetrics(self._sink)
         self._stats = RewardStats()
@@ -66,7 +66,7 @@ class Coordinator:
 
     async def served(self) -> NoReturn:
         """Raise ConfigError, which makes a client with an outdated plan fetch the current one."""
-        raise ConfigError(NO_MODEL)
+        raise ConfigError(NO_MODEL_MESSAGE)
 
     async def score_bytes(self, _: bytes) -> NoReturn:
         """Raise ConfigError, because this service has no model to score with."""

@@ -17,23 +17,23 @@ from ray.exceptions import RayError
 from ray.serve.exceptions import RayServeException
 
 from cluster.errors import NotReady
-from cluster.serving.cached_call import CachedCall as CachedCall
+from cluster.serving.cached_call import CachedCall
 from cluster.serving.protocol import ServedModel
 from cluster.serving.ray_private import call_each_replica, get_session_dir
 from cluster.types import ModelInfo
 
-PROBE_S = 2.0
+PROBE_TIMEOUT_S = 2.0
 """The default timeout of a probe, in seconds. A replica meets it even during a forward pass."""
 TIMEOUT_SLICES = 20
 """The number of waits into which a timeout is split. Each lasts at least one event loop iteration.
 Receiving a response takes several iterations, and one iteration can take seconds under a burst of
 requests, so a single wait would time out on healthy replicas."""
-FRESH_S = 1.0
+PROBE_CACHE_TTL_S = 1.0
 """Seconds for which a probe's result is cached, so that readiness checks stay cheap."""
 
 
 async def _iter_responses(
-    handle: Any, method: str, timeout_s: float = PROBE_S
+    handle: Any, method: str, timeout_s: float = PROBE_TIMEOUT_S
 ) -> AsyncGenerator[Any, None]:
     """Yield the responses of the running replicas as they arrive, and skip failures."""
     with contextlib.suppress(RayError, RayServeException, TimeoutError):
@@ -47,8 +47,8 @@ async def _iter_responses(
                 future.cancel()
 
 
-async def every_answer(
-    handle: Any, method: str, *args: Any, timeout_s: float = PROBE_S
+async def call_all_replicas(
+    handle: Any, method: str, *args: Any, timeout_s: float = PROBE_TIMEOUT_S
 ) -> list[Any]:
     """Call `method` on every running replica.
 
@@ -106,26 +106,28 @@ def _has_succeeded(future: asyncio.Future[Any], done: Collection[asyncio.Future[
 class ModelProbe:
     """Queries which model the replicas serve. `info` is cached for `fresh_s` seconds."""
 
-    def __init__(self, replicas: Any, fresh_s: float = FRESH_S, timeout_s: float = PROBE_S) -> None:
+    def __init__(
+        self, replicas: Any, fresh_s: float = PROBE_CACHE_TTL_S, timeout_s: float = PROBE_TIMEOUT_S
+    ) -> None:
         self._replicas = replicas
         self._timeout_s = timeout_s
         self._cached = CachedCall(self._query_first_model, fresh_s)
         self._adapters = CachedCall(self._query_adapters, 0.0)
 
-    async def info(self) -> ModelInfo:
+    async def fetch_info(self) -> ModelInfo:
         """Return the model of the first replica to respond. Raises NotReady if none does."""
         return _require_model(await self._cached.get()).info
 
-    async def served(self) -> ServedModel:
+    async def fetch_served(self) -> ServedModel:
         """Return the first responding replica's model and engine config, bypassing the cache."""
         return _require_model(await self._query_first_model())
 
-    async def adapters(self) -> set[str]:
+    async def fetch_adapters(self) -> set[str]:
         """Return the adapter names of all replicas that respond, uncached."""
         return await self._adapters.get()
 
     async def _query_adapters(self) -> set[str]:
-        infos = await every_answer(self._replicas, "info", timeout_s=self._timeout_s)
+        infos = await call_all_replicas(self._replicas, "info", timeout_s=self._timeout_s)
         return {name for info in infos if isinstance(info, ModelInfo) for name in info.adapters}
 
     async def _query_first_model(self) -> ServedModel | None:
@@ -148,7 +150,7 @@ def _require_model(served: ServedModel | None) -> ServedModel:
 MIN_FREE_MIB = 256
 
 
-def full_disks() -> list[str]:
+def find_full_disks() -> list[str]:
     """Return a list with one warning if Ray's session directory on this node is full, else [].
 
     Running processes keep scoring on a full disk.

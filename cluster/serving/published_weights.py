@@ -22,13 +22,13 @@ import ray
 from ray.exceptions import RayError
 
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, RewardError
-from cluster.serving.app_record import AppRecord, found_since
-from cluster.serving.calls import pause
+from cluster.serving.app_record import AppRecord, find_app_created_at_ms
+from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.names import BATCHER, NAMESPACE, REPLICA
-from cluster.serving.probes import every_answer
-from cluster.serving.ray_private import serve_controller, unchecked_handle
+from cluster.serving.probes import call_all_replicas
+from cluster.serving.ray_private import find_serve_controller_id, get_unchecked_handle
 from cluster.serving.retry import unwrap_ray_error
-from cluster.serving.sleeping import ASK_S
+from cluster.serving.sleeping import SYNC_TIMEOUT_S
 from cluster.serving.weight_chunks import Chunk, hash_tensors, require_finite
 from cluster.types import ModelInfo, unquantized
 
@@ -72,7 +72,7 @@ class Published:
     owner: str
     parts: tuple[Part, ...]
 
-    def is_over(self, model: str, checkpoint: str) -> bool:
+    def is_based_on(self, model: str, checkpoint: str) -> bool:
         """Return whether these weights were published on top of `model` at `checkpoint`."""
         return (model, unquantized(checkpoint)) == (self.model, unquantized(self.checkpoint))
 
@@ -144,7 +144,7 @@ class Owner:
             InvalidInput: `version` already refers to different weights of this model.
         """
         previous: Published | None = self._record.get()
-        if previous is not None and not previous.is_over(base.model, base.checkpoint):
+        if previous is not None and not previous.is_based_on(base.model, base.checkpoint):
             previous = None
         with ThreadPoolExecutor(HASH_THREADS) as pool:
             hashed = pool.map(_hash_chunk, refs)
@@ -195,7 +195,10 @@ class Owner:
         while True:
             time.sleep(APP_POLL_S)
             try:
-                is_app_deleted = serve_controller() is None or found_since(self._app) != self._since
+                is_app_deleted = (
+                    find_serve_controller_id() is None
+                    or find_app_created_at_ms(self._app) != self._since
+                )
             except NotReady:  # Serve's controller may be restarting
                 continue
             if is_app_deleted:
@@ -248,7 +251,7 @@ async def publish(
     """
     if not (isinstance(version, str) and 0 < len(version) <= 200):
         raise InvalidInput("version must be a string of 1 to 200 characters, such as 'step-100'")
-    replicas: Any = unchecked_handle(REPLICA, app)
+    replicas: Any = get_unchecked_handle(REPLICA, app)
     shapes: dict[str, tuple[int, ...]] = {}
     for ref in refs:
         chunk: Chunk = await ref
@@ -263,7 +266,7 @@ async def publish(
     dtype = (await _call_replicas(replicas, ModelInfo, deadline, "info"))[0].dtype
     for ref in refs:
         await asyncio.to_thread(require_finite, await ref, dtype)
-    since = await asyncio.to_thread(AppRecord(app, "weights").deployed_since)
+    since = await asyncio.to_thread(AppRecord(app, "weights").get_created_at_ms)
     owner = _get_or_create_owner(app, since)
     try:
         published: Published = await owner.publish.remote(
@@ -273,8 +276,8 @@ async def publish(
         raise unwrap_ray_error(error) from None
     await _wait_for_replicas(replicas, published, deadline)
     # Sleeping replicas announce the new weights only when they wake up.
-    batchers: Any = unchecked_handle(BATCHER, app)
-    await every_answer(batchers, "clear_cached_results", timeout_s=ASK_S)
+    batchers: Any = get_unchecked_handle(BATCHER, app)
+    await call_all_replicas(batchers, "clear_cached_results", timeout_s=SYNC_TIMEOUT_S)
     await owner.tidy.remote()
 
 
@@ -295,10 +298,10 @@ async def _call_replicas(
         NotReady: No replica gave such a response within a few retries.
     """
     for attempt in itertools.count():
-        results = await every_answer(replicas, method, *args)
+        results = await call_all_replicas(replicas, method, *args)
         if responses := [each for each in results if isinstance(each, expected)]:
             return responses
-        if attempt > 5 or not await pause(1.0, deadline):
+        if attempt > 5 or not await sleep_before_retry(1.0, deadline):
             break
     raise NotReady(
         "cannot update the weights: no replica responded; see the log of the Replica deployment"
@@ -330,7 +333,7 @@ async def _validate_on_replicas(
 
 async def _wait_for_replicas(replicas: Any, published: Published, deadline: float | None) -> None:
     for attempt in itertools.count():
-        responses = await every_answer(replicas, "follow", timeout_s=ASK_S)
+        responses = await call_all_replicas(replicas, "follow", timeout_s=SYNC_TIMEOUT_S)
         done = [each and (each.level or each.part == published.parts[-1].id) for each in responses]
         if all(done):
             return
@@ -343,7 +346,7 @@ async def _wait_for_replicas(replicas: Any, published: Published, deadline: floa
                 "while it ran"
             )
             raise NotReady(outdated[0].problem or reason)
-        if not await pause(0.2, deadline):
+        if not await sleep_before_retry(0.2, deadline):
             raise DeadlineExceeded(
                 "the deadline passed before every replica had loaded the new weights; loading "
                 "continues in the background"

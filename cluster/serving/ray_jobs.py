@@ -13,7 +13,7 @@ from typing import Any
 
 import ray
 
-from cluster.serving.ray_private import jobs
+from cluster.serving.ray_private import list_jobs
 
 logger = logging.getLogger(__name__)
 
@@ -23,16 +23,16 @@ POLL_INTERVAL_S = 3.0
 
 def list_finished_jobs() -> set[str]:
     """Return the hex ids of this cluster's finished jobs."""
-    return {job_id for job_id, job in jobs().items() if job.ended}
+    return {job_id for job_id, job in list_jobs().items() if job.ended}
 
 
-def current_job() -> str:
+def get_current_job_id() -> str:
     """Return the hex id of the Ray job that this process belongs to."""
     job: str = ray.get_runtime_context().get_job_id()
     return job
 
 
-def end_with_job(job: str) -> None:
+def exit_with_job(job: str) -> None:
     """Kill the current actor permanently once `job` has finished. Call this in its constructor."""
     actor: Any = ray.get_runtime_context().current_actor
     threading.Thread(target=_watch, args=(actor, job), name="job-watch", daemon=True).start()

@@ -43,7 +43,7 @@ class Job(NamedTuple):
     pid: int
 
 
-def jobs() -> dict[str, Job]:
+def list_jobs() -> dict[str, Job]:
     """Return all Ray jobs by hex id. This queries the GCS and needs no dashboard."""
     from ray._private import worker
 
@@ -246,7 +246,7 @@ def preserve_log_filter() -> Iterator[None]:
 
 
 @contextmanager
-def without_lines(unwanted: re.Pattern[str]) -> Iterator[None]:
+def hide_log_lines(unwanted: re.Pattern[str]) -> Iterator[None]:
     """Hide the worker log lines that match `unwanted` while the block runs."""
     from ray._private import ray_logging
 
@@ -279,7 +279,7 @@ def forget_controller() -> None:
     untyped._set_global_client(None)
 
 
-def http_host_and_port() -> tuple[str, int] | None:
+def get_http_host_and_port() -> tuple[str, int] | None:
     """Return Serve's HTTP host and port, or None if Serve is not running."""
     from ray import serve
 
@@ -287,7 +287,7 @@ def http_host_and_port() -> tuple[str, int] | None:
     return client and (client.http_config.host, client.http_config.port)
 
 
-def http_proxy(node_id: str) -> Any:
+def get_http_proxy(node_id: str) -> Any:
     """Return the HTTP proxy actor on a node, or raise ValueError if there is none."""
     from ray.serve._private import constants
 
@@ -302,7 +302,7 @@ def deploy(schema: ServeDeploySchema) -> None:
     client.deploy_apps(schema, _blocking=False)
 
 
-def serve_controller() -> str | None:
+def find_serve_controller_id() -> str | None:
     """Return the hex id of Serve's controller, or None. The id survives controller restarts."""
     from ray.serve._private import constants
 
@@ -362,7 +362,7 @@ def has_autoscaling_stats_bug() -> bool:
     return config.autoscaling_config is None
 
 
-def on_one_loop(deployment: type[T]) -> type[T]:
+def use_single_event_loop(deployment: type[T]) -> type[T]:
     """Make Serve run its own code and this deployment's code on the same event loop.
 
     This saves two thread switches in each direction of a call. The deployment must not block the
@@ -378,7 +378,7 @@ def on_one_loop(deployment: type[T]) -> type[T]:
     return deployment
 
 
-def unchecked_handle(deployment: str, app: str) -> Any:
+def get_unchecked_handle(deployment: str, app: str) -> Any:
     """Return a deployment handle without asking Serve's controller whether the deployment exists.
 
     The public function blocks on the controller, which may be busy or restarting.
@@ -388,7 +388,7 @@ def unchecked_handle(deployment: str, app: str) -> Any:
     return serve.get_deployment_handle(deployment, app, _check_exists=False)
 
 
-def on_this_loop(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
+def route_on_current_loop(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
     """Make an unused handle route its calls on the caller's event loop, not in a Serve thread."""
     untyped: Any = handle
     if getattr(untyped, "is_initialized", True) is False:
@@ -396,7 +396,7 @@ def on_this_loop(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
     return handle
 
 
-def default_request_router() -> type[RequestRouter]:
+def get_default_request_router() -> type[RequestRouter]:
     """Return the request router class that Serve uses by default."""
     from ray.serve._private.request_router.pow_2_router import PowerOfTwoChoicesRequestRouter
 

@@ -24,9 +24,6 @@ from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
 from cluster.errors import NotReady
 from cluster.serving import ray_private
 from cluster.serving.names import APP
-from cluster.serving.ray_jobs import current_job as current_job
-from cluster.serving.ray_jobs import end_with_job as end_with_job
-from cluster.serving.registry import announced as announced
 from cluster.serving.registry import list_services
 
 CLUSTER_TIMEOUT_S = 5.0
@@ -76,7 +73,9 @@ def join(
     try:
         ray.init(address=resolved, **options)
     except (OSError, ValueError, RuntimeError, RayError) as error:
-        raise NotReady(f"cannot join the Ray cluster at {resolved}: {first_line(error)}") from None
+        raise NotReady(
+            f"cannot join the Ray cluster at {resolved}: {get_first_line(error)}"
+        ) from None
     if quiet:
         logging.getLogger("ray.serve").setLevel(logging.ERROR)
 
@@ -105,9 +104,9 @@ def start(*, allow_remote: bool = False, **options: Any) -> None:
     except Exception as error:  # Ray's startup errors have no common base class
         ray.shutdown()
         raise NotReady(
-            f"Ray failed to start on this machine: {first_line(error).rstrip('.')}. Its logs are "
-            f"in {os.environ.get('RAY_TMPDIR', '/tmp')}/ray/session_latest/logs; set RAY_TMPDIR to "
-            "use another directory"
+            f"Ray failed to start on this machine: {get_first_line(error).rstrip('.')}. Its logs "
+            f"are in {os.environ.get('RAY_TMPDIR', '/tmp')}/ray/session_latest/logs; set "
+            "RAY_TMPDIR to use another directory"
         ) from None
 
 
@@ -153,7 +152,7 @@ def join_service(app: str, address: str | None = None) -> None:
     require_app(app)
 
 
-def service_environment(app: str) -> dict[str, Any]:
+def fetch_runtime_env(app: str) -> dict[str, Any]:
     """Return the `runtime_env` of the application's processes.
 
     Other actors need it to run this package, which the cluster's default environment may lack. The
@@ -181,11 +180,11 @@ def _make_environment_reader() -> Callable[[object], dict[str, Any]]:
     return read
 
 
-def serve_status() -> Any:
+def fetch_serve_status() -> Any:
     """Return `serve.status()`. Raises NotReady if Serve is unresponsive or shutting down."""
     from ray import serve
 
-    with calling_serve():
+    with guard_serve_call():
         try:
             return serve.status()
         except ActorDiedError:  # The cached controller belongs to an earlier Serve instance.
@@ -194,7 +193,7 @@ def serve_status() -> Any:
 
 
 @contextmanager
-def calling_serve() -> Iterator[None]:
+def guard_serve_call() -> Iterator[None]:
     """Guard a block that calls Serve's API against hangs and internal errors.
 
     Raises:
@@ -211,11 +210,11 @@ def calling_serve() -> Iterator[None]:
             f"Serve's controller has not responded for {CONTROLLER_TIMEOUT_S:g} s"
         ) from None
     except (RayError, RayServeException) as error:
-        why = first_line(error)
+        why = get_first_line(error)
         raise NotReady(f"Serve is stopping or restarting; try again ({why})") from None
 
 
-def first_line(error: BaseException) -> str:
+def get_first_line(error: BaseException) -> str:
     """Return the first line of a Ray error, without the ids, paths and tracebacks after it."""
     return next(iter(str(error).strip().splitlines()), type(error).__name__)
 
@@ -280,7 +279,7 @@ def use_auth_mode_of(address: str) -> str:
     )
 
 
-def token_lines(address: str) -> str:
+def format_token_instructions(address: str) -> str:
     """Return instructions for joining the token-protected cluster at `address`."""
     other_machines = (
         "Ray listens on loopback only; pass --allow-remote to let other machines join"
@@ -332,7 +331,7 @@ def _format_http_hint(address: str) -> str:
 def _list_applications() -> Collection[str]:
     """Return the names of the cluster's applications, except those being deleted."""
     try:
-        statuses = serve_status().applications.items()
+        statuses = fetch_serve_status().applications.items()
         names = [name for name, each in statuses if each.status.value != "DELETING"]
     except ImportError:  # Serve's dependencies are missing, so use the actor names.
         actors = ray.util.list_named_actors(all_namespaces=True)

@@ -40,7 +40,7 @@ def get_registry_dir() -> Path:
 
 
 @contextmanager
-def announced(address: str, apps: Sequence[str], http: str | None) -> Iterator[None]:
+def register_service(address: str, apps: Sequence[str], http: str | None) -> Iterator[None]:
     """Register a service while the block runs."""
     entry = ServiceEntry(address, tuple(apps), http, os.getpid())
     with contextlib.suppress(FileExistsError):

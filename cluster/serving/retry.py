@@ -79,7 +79,7 @@ def is_being_cancelled() -> bool:
     return task is not None and task.cancelling() > 0
 
 
-def pause_s(error: BaseException, attempt: int) -> float:
+def compute_backoff_s(error: BaseException, attempt: int) -> float:
     """Return the seconds to back off before the next attempt, with jitter.
 
     For `Overloaded`, this is the error's `retry_after_s`, capped at MAX_RETRY_AFTER_S because

@@ -16,19 +16,29 @@ from typing import Any
 from cluster.config import ClusterConfig
 from cluster.errors import Cancelled, DeadlineExceeded, RevisionChanged, RewardError
 from cluster.rewards.components import Components, Question
-from cluster.rewards.plan import RewardPlan, failed_component, source_of
+from cluster.rewards.plan import RewardPlan, describe_source, make_failed_component
 from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.batching.batcher_client import await_response, to_reward_error
 from cluster.serving.batching.job_calls import JobCalls
 from cluster.serving.cached_call import CachedCall
-from cluster.serving.deadline import Deadline, pause, receive, within
+from cluster.serving.deadline import (
+    Deadline,
+    await_by_deadline,
+    decode_deadline,
+    sleep_before_retry,
+)
 from cluster.serving.metrics import ComponentMetrics
 from cluster.serving.names import REWARDS
-from cluster.serving.probes import PROBE_S
+from cluster.serving.probes import PROBE_TIMEOUT_S
 from cluster.serving.protocol import from_bytes, to_bytes
 from cluster.serving.ray_metrics import RaySink
-from cluster.serving.ray_private import on_one_loop
-from cluster.serving.retry import is_being_cancelled, is_retryable, pause_s, unwrap_ray_error
+from cluster.serving.ray_private import use_single_event_loop
+from cluster.serving.retry import (
+    compute_backoff_s,
+    is_being_cancelled,
+    is_retryable,
+    unwrap_ray_error,
+)
 from cluster.types import Component
 
 logger = logging.getLogger("ray.serve.reward_cluster")
@@ -43,13 +53,13 @@ PLAN_CHECK_INTERVAL_S = 5.0
 PLAN_CHANGED_MESSAGE = "the service's reward config changed during the call; retry the call"
 
 
-@on_one_loop
+@use_single_event_loop
 class Rewards:
     """The stateless Serve deployment that runs rules, reward functions and LLM judges."""
 
     def __init__(self, config: ClusterConfig) -> None:
         """Set up the configured rewards. Raises ConfigError if one cannot run on this node."""
-        plan = RewardPlan.of(config)
+        plan = RewardPlan.from_config(config)
         assert plan is not None, "the Rewards deployment requires a `rewards` config"
         self._plan_id = plan.id
         self._sink = RaySink()
@@ -72,7 +82,7 @@ class Rewards:
         plan_id, questions, deadline = pickle.load(request)
         if plan_id != self._plan_id:
             raise RevisionChanged(PLAN_CHANGED_MESSAGE)
-        task = asyncio.create_task(self._components.answer(questions, receive(deadline)))
+        task = asyncio.create_task(self._components.compute(questions, decode_deadline(deadline)))
         call: Any = _CancellableCall(task)
         try:
             with self._jobs.track(request.read().decode(), call):
@@ -119,7 +129,7 @@ class RewardFunctionsClient:
         self, app: str, fetch_plan: Callable[[float | None], Awaitable[RewardPlan | None]]
     ) -> None:
         self._handle = AppHandle(app, REWARDS)
-        self._current_plan = CachedCall(lambda: fetch_plan(time.monotonic() + PROBE_S), 0.0)
+        self._current_plan = CachedCall(lambda: fetch_plan(time.monotonic() + PROBE_TIMEOUT_S), 0.0)
 
     async def compute_components(
         self, plan: RewardPlan, questions: Sequence[Question], deadline: float | None, job: str = ""
@@ -153,9 +163,12 @@ class RewardFunctionsClient:
             try:
                 async with self._handle.open_call() as rewards:
                     # The job id goes after the pickle, where earlier releases ignore it.
-                    request = to_bytes((plan.id, questions, Deadline.of(deadline))) + job.encode()
+                    request = (
+                        to_bytes((plan.id, questions, Deadline.from_monotonic(deadline)))
+                        + job.encode()
+                    )
                     response = await_response(rewards.answer.remote(request))
-                    rows: ComponentRows = from_bytes(await within(response, deadline))
+                    rows: ComponentRows = from_bytes(await await_by_deadline(response, deadline))
                     return rows
             except (Exception, asyncio.CancelledError) as error:
                 if is_being_cancelled():
@@ -165,7 +178,7 @@ class RewardFunctionsClient:
                 return _fail_all(plan, questions, to_reward_error(cause))
             if not await self._is_deployed(plan):
                 return _fail_all(plan, questions, RevisionChanged(PLAN_CHANGED_MESSAGE))
-            if not await pause(pause_s(cause, attempt), deadline):
+            if not await sleep_before_retry(compute_backoff_s(cause, attempt), deadline):
                 message = f"the reward was not computed before the deadline; last error: {cause}"
                 return _fail_all(plan, questions, DeadlineExceeded(message))
             logger.info("Retrying a Rewards request of %d samples: %s", len(questions), cause)
@@ -180,5 +193,8 @@ class RewardFunctionsClient:
 
 
 def _fail_all(plan: RewardPlan, questions: Sequence[Question], error: RewardError) -> ComponentRows:
-    failures = {n: failed_component(source_of(plan.rewards[n]), error) for n in plan.computed}
+    failures = {
+        n: make_failed_component(describe_source(plan.rewards[n]), error)
+        for n in plan.function_names
+    }
     return [{name: failures[name] for name in question.names} for question in questions]

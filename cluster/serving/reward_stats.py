@@ -15,7 +15,7 @@ from typing import Any
 
 from cluster.errors import RewardError
 from cluster.rewards.health import LENGTH, REPETITION, Health, Moments, Step, report
-from cluster.rewards.rules import distinct_share
+from cluster.rewards.rules import measure_distinct_ngrams
 from cluster.serving.calls import CallOptions
 from cluster.serving.metrics import ServingMetrics
 from cluster.types import ChatWithTools, Score
@@ -78,7 +78,7 @@ class RewardStats:
         for name, steps in update.jobs.items():
             job = self.jobs.pop(name, None) or JobStats(now, now)
             job.last_report = now
-            job.health.tell(steps)
+            job.health.record(steps)
             self.jobs[name] = job
         for name in list(self.jobs)[:-MAX_JOBS]:
             del self.jobs[name]
@@ -86,7 +86,7 @@ class RewardStats:
         for (name, outcome), count in update.outcomes.items():
             if outcome == "substituted":
                 metrics.record_substitutions(name, count)
-        if latest := self.current_health().latest():
+        if latest := self.get_current_health().latest():
             metrics.record_reward_health(report(latest[max(latest)]))
 
     def merge(self, other: RewardStats) -> None:
@@ -97,7 +97,7 @@ class RewardStats:
             job.last_report = max(job.last_report, theirs.last_report)
             job.health.add(theirs.health.steps)
 
-    def current_health(self) -> Health:
+    def get_current_health(self) -> Health:
         """Return the statistics of the active job that started last, for views of a single job.
 
         Jobs that report training steps take precedence over those that do not.
@@ -173,13 +173,15 @@ def _measure(samples: Sequence[ScoredSample]) -> dict[Step, Moments]:
         if (text := _get_response_text(conversation)) is not None:
             row[LENGTH] = len(text)
             if index in subset:
-                row[REPETITION] = 1 - distinct_share(text, NGRAM_WORDS)
+                row[REPETITION] = 1 - measure_distinct_ngrams(text, NGRAM_WORDS)
         row |= {name: c.value for name, c in score.components.items() if c.value is not None}
         by_step[step].append(row)
     moments = {}
     for step, rows in by_step.items():
         names = dict.fromkeys([LENGTH, REPETITION, *(name for row in rows for name in row)])
-        moments[step] = Moments.of({k: [row.get(k, math.nan) for row in rows] for k in names})
+        moments[step] = Moments.from_columns(
+            {k: [row.get(k, math.nan) for row in rows] for k in names}
+        )
     return moments
 
 

@@ -1,7 +1,7 @@
 """The former location of composite scoring. Deployed applications refer to `Rewards` here."""
 
 from cluster.serving.component_fetcher import ComponentFetcher as OtherRewards
-from cluster.serving.composite import ComposedScorer
+from cluster.serving.composite import CompositeScorer as ComposedScorer
 from cluster.serving.reward_functions import RewardFunctionsClient as RewardsClient
 from cluster.serving.reward_functions import Rewards
 from cluster.serving.reward_stats import RewardStatsReporter as HealthObserver

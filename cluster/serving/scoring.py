@@ -14,14 +14,14 @@ import time
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
-from cluster.data.transforms import parse_transforms, with_transformed
+from cluster.data.transforms import add_transformed_rewards, parse_transforms
 from cluster.data.turns import unwrap
 from cluster.errors import DeadlineExceeded, RevisionChanged, RewardError
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, CallTokens, ScoreResult
-from cluster.serving.deadline import pause
-from cluster.serving.retry import pause_s
-from cluster.serving.served_encoder import ServedEncoder as ServedEncoder
+from cluster.serving.deadline import sleep_before_retry
+from cluster.serving.retry import compute_backoff_s
+from cluster.serving.served_encoder import ServedEncoder
 from cluster.serving.window_scorer import MIXED_REVISIONS_TIMEOUT_S, EmitResult, WindowScorer
 from cluster.serving.windows import split_into_windows
 from cluster.types import Score
@@ -76,7 +76,7 @@ class ConversationScorer:
         if not options.transforms:
             return ordered
         conversations = [unwrap(received.get(i)) for i in range(n)]
-        return with_transformed(conversations, ordered, parse_transforms(options.transforms))
+        return add_transformed_rewards(conversations, ordered, parse_transforms(options.transforms))
 
     async def stream(
         self, n: int, feed: ConversationFeed, options: CallOptions
@@ -119,7 +119,7 @@ class ConversationScorer:
             try:
                 await self._windows.score(items, options, emit_once, stream, tokens)
             except RewardError as error:
-                if error is tokens.too_many:
+                if error is tokens.limit_error:
                     raise
                 for i in items:
                     emit_once(i, error)
@@ -158,7 +158,7 @@ class ConversationScorer:
             if not outdated:
                 return
             error = RevisionChanged(WEIGHTS_CHANGED_MESSAGE)
-            if not await pause(pause_s(error, attempt), end):
+            if not await sleep_before_retry(compute_backoff_s(error, attempt), end):
                 results.update({i: error.at(i) for i in outdated})
                 return
             rescored: dict[int, ScoreResult] = {}

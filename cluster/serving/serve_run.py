@@ -21,7 +21,7 @@ import psutil
 import ray
 from ray import serve
 
-from cluster.serving.ray_private import jobs
+from cluster.serving.ray_private import list_jobs
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 
@@ -31,7 +31,7 @@ LOG_DELAY_S = 2.0
 """Seconds to wait for Ray to forward the error message to the command's terminal."""
 
 
-def end_waiting_command(reason: str) -> None:
+def stop_serve_run(reason: str) -> None:
     """Log `reason` and stop `serve run`. Call this in the task that builds the application.
 
     Nothing happens if any replica is running, or if this node runs several such commands.
@@ -68,7 +68,7 @@ def _has_running_replica() -> bool:
 
 def _find_serve_run_processes() -> Iterator[psutil.Process]:
     node_ip: str = ray.util.get_node_ip_address()  # type: ignore[no-untyped-call]
-    for job in jobs().values():
+    for job in list_jobs().values():
         if job.ended or job.ip != node_ip:
             continue
         with contextlib.suppress(psutil.Error):

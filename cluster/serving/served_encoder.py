@@ -68,7 +68,7 @@ class ServedEncoder:
             await self.refresh(deadline)
         return self._current.encoder
 
-    def ready(self) -> bool:
+    def is_loaded(self) -> bool:
         """Return whether an encoder is loaded. If none is, start loading one."""
         if not self._encoders:
             self._start_refresh()

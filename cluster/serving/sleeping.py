@@ -16,17 +16,17 @@ from typing import NamedTuple
 
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
 from cluster.serving.app_record import AppRecord
-from cluster.serving.deadline import pause
+from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.names import BATCHER, REPLICA
-from cluster.serving.probes import every_answer
+from cluster.serving.probes import call_all_replicas
 from cluster.serving.protocol import ServedModel
-from cluster.serving.ray_private import unchecked_handle
+from cluster.serving.ray_private import get_unchecked_handle
 
 ASLEEP_MESSAGE = (
     "the application is asleep; wake it with `reward-cluster wake`, `wake()` or POST /wake_up"
 )
 LEVELS = (1, 2)
-ASK_S = 10.0
+SYNC_TIMEOUT_S = 10.0
 """Seconds to wait for a replica's `ReplicaSyncState` before polling the replica again."""
 POLL_INTERVAL_S = 0.2
 
@@ -118,23 +118,23 @@ async def is_asleep(app: str) -> bool:
 async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | None) -> None:
     """Apply a sleep state. Batchers pause before replicas sleep and resume after they wake."""
     await asyncio.to_thread(record.write, sleep)
-    batchers, replicas = unchecked_handle(BATCHER, app), unchecked_handle(REPLICA, app)
+    batchers, replicas = get_unchecked_handle(BATCHER, app), get_unchecked_handle(REPLICA, app)
     action = "go to sleep" if sleep.level else "wake up"
     for attempt in itertools.count():
         if sleep.level:
-            await every_answer(batchers, "follow")
-        responses = await every_answer(
+            await call_all_replicas(batchers, "follow")
+        responses = await call_all_replicas(
             replicas, "follow", timeout_s=_compute_poll_timeout_s(deadline)
         )
         if not sleep.level:
-            await every_answer(batchers, "follow")
+            await call_all_replicas(batchers, "follow")
         if _are_all_at_level(responses, sleep.level):
             return
         if (await asyncio.to_thread(record.read)).level != sleep.level:
             raise NotReady("a concurrent sleep or wake call changed the application's sleep level")
         if attempt and (problems := [r.problem for r in responses if r and r.problem]):
             raise NotReady(f"a replica cannot {action} yet, and will keep retrying: {problems[0]}")
-        if not await pause(POLL_INTERVAL_S, deadline):
+        if not await sleep_before_retry(POLL_INTERVAL_S, deadline):
             raise DeadlineExceeded(
                 f"some replicas did not {action} before the deadline; they continue in the "
                 "background"
@@ -146,9 +146,13 @@ def _are_all_at_level(responses: Sequence[ReplicaSyncState | None], level: int) 
 
 
 def _compute_poll_timeout_s(deadline: float | None) -> float:
-    return ASK_S if deadline is None else max(0.1, min(ASK_S, deadline - time.monotonic()))
+    return (
+        SYNC_TIMEOUT_S
+        if deadline is None
+        else max(0.1, min(SYNC_TIMEOUT_S, deadline - time.monotonic()))
+    )
 
 
 async def _fetch_served_model(app: str) -> ServedModel | None:
-    responses = await every_answer(unchecked_handle(REPLICA, app), "served")
+    responses = await call_all_replicas(get_unchecked_handle(REPLICA, app), "served")
     return next((each for each in responses if isinstance(each, ServedModel)), None)

@@ -19,14 +19,14 @@ from ray.serve.exceptions import RayServeException
 
 import cluster
 from cluster.errors import NotReady
-from cluster.rewards.health import remarks, report
+from cluster.rewards.health import find_length_warnings, report
 from cluster.serving import wire
 from cluster.serving.batching.load_tracker import QueueState
-from cluster.serving.metrics import Shape, Totals, summed
+from cluster.serving.metrics import Shape, Totals, sum_prefix_cache_stats
 from cluster.serving.names import BATCHER, INGRESS, NAMESPACE, REPLICA, REWARDS
-from cluster.serving.probes import PROBE_S, every_answer, full_disks
-from cluster.serving.ray_private import http_proxy, unchecked_handle
-from cluster.serving.ray_session import serve_status
+from cluster.serving.probes import PROBE_TIMEOUT_S, call_all_replicas, find_full_disks
+from cluster.serving.ray_private import get_http_proxy, get_unchecked_handle
+from cluster.serving.ray_session import fetch_serve_status
 from cluster.serving.reward_stats import OUTCOMES, RewardStats
 from cluster.serving.status_snapshot import Deployment
 from cluster.serving.status_snapshot import Snapshot as Snapshot
@@ -43,7 +43,7 @@ PROXY = "HTTP proxy"
 through one of them."""
 
 
-def snapshot(app: str, patience_s: float = PROBE_S) -> Snapshot:
+def snapshot(app: str, patience_s: float = PROBE_TIMEOUT_S) -> Snapshot:
     """Return the status of the application `app`; the blocking form of `read_status`.
 
     The service may run another version of this package.
@@ -51,7 +51,9 @@ def snapshot(app: str, patience_s: float = PROBE_S) -> Snapshot:
     return asyncio.run(read_status(app, patience_s, delegate=True))
 
 
-async def read_status(app: str, patience_s: float = PROBE_S, delegate: bool = False) -> Snapshot:
+async def read_status(
+    app: str, patience_s: float = PROBE_TIMEOUT_S, delegate: bool = False
+) -> Snapshot:
     """Return the status of an application in the connected Ray cluster.
 
     Args:
@@ -61,7 +63,7 @@ async def read_status(app: str, patience_s: float = PROBE_S, delegate: bool = Fa
             another version of this package.
     """
     try:
-        serve_state = await asyncio.to_thread(serve_status)
+        serve_state = await asyncio.to_thread(fetch_serve_status)
     except NotReady as error:
         return Snapshot(app, "UNKNOWN", error.message, time.monotonic())
     application = serve_state.applications.get(app)
@@ -76,10 +78,10 @@ async def read_status(app: str, patience_s: float = PROBE_S, delegate: bool = Fa
         if part not in application.deployments:
             return []
         try:
-            handle: Any = unchecked_handle(part, app)
+            handle: Any = get_unchecked_handle(part, app)
         except (RayError, RayServeException):  # Serve has just shut down
             return [None]
-        return await every_answer(handle, method, timeout_s=patience_s)
+        return await call_all_replicas(handle, method, timeout_s=patience_s)
 
     responses = await asyncio.gather(
         probe(REPLICA, "info"),
@@ -115,9 +117,11 @@ async def read_status(app: str, patience_s: float = PROBE_S, delegate: bool = Fa
         tuple(_filter_by_type(ModelInfo, infos)),
         _sum_queues(_filter_by_type(QueueState, states)),
         _sum_totals(_filter_by_type(Totals, totals), _filter_by_type(Counter, rejected)),
-        summed(_filter_by_type(PromptCacheStats, prompts)),
+        sum_prefix_cache_stats(_filter_by_type(PromptCacheStats, prompts)),
         full_disks=tuple(
-            sorted(set(await asyncio.to_thread(full_disks)).union(*_filter_by_type(list, disks)))
+            sorted(
+                set(await asyncio.to_thread(find_full_disks)).union(*_filter_by_type(list, disks))
+            )
         ),
         **summary,
     )
@@ -158,8 +162,8 @@ def _summarize_rewards(parts: Sequence[RewardStats], n_replaced_totals: int) -> 
         jobs[name] = {step: report(moments) for step, moments in steps.items()}
         label = f"Job {name}" if name else "Unnamed callers"
         prefix = f"{label}: " if len(stats.jobs) > 1 else ""
-        notes += [prefix + remark for remark in remarks(steps)]
-        if job.health is stats.current_health():
+        notes += [prefix + remark for remark in find_length_warnings(steps)]
+        if job.health is stats.get_current_health():
             current = jobs[name]
     outcomes = {name: {k: stats.outcomes[name, k] for k in OUTCOMES} for name, _ in stats.outcomes}
     return {"rewards": current, "remarks": tuple(notes), "jobs": jobs, "outcomes": outcomes}
@@ -178,7 +182,7 @@ async def _probe_proxies(states: Mapping[str, Any], patience_s: float) -> list[D
 
     async def responds(node_id: str) -> bool:
         try:
-            proxy = await asyncio.to_thread(http_proxy, node_id)
+            proxy = await asyncio.to_thread(get_http_proxy, node_id)
             await asyncio.wait_for(proxy.check_health.remote(), patience_s)
         except (RayError, ValueError, TimeoutError):
             return False

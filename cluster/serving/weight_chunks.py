@@ -27,7 +27,7 @@ SCAN_BLOCK_SIZE = 2**18
 Chunk = dict[str, Packed]
 
 
-def chunks_of(tensors: Mapping[str, Any] | Iterable[tuple[str, Any]]) -> Iterator[Chunk]:
+def pack_into_chunks(tensors: Mapping[str, Any] | Iterable[tuple[str, Any]]) -> Iterator[Chunk]:
     """Copy named torch or numpy tensors into chunks.
 
     Each tensor is copied before the next is requested, so a generator may reuse its buffer.

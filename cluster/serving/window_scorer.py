@@ -24,8 +24,8 @@ from cluster.errors import (
 )
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, CallTokens, ScoreResult
-from cluster.serving.deadline import is_past, pause
-from cluster.serving.retry import pause_s
+from cluster.serving.deadline import is_past, sleep_before_retry
+from cluster.serving.retry import compute_backoff_s
 from cluster.serving.served_encoder import ServedEncoder
 from cluster.serving.windows import estimate_size
 from cluster.types import Encoding, Score
@@ -47,7 +47,7 @@ class WindowScorer:
     """Tokenizes and scores groups of conversations, for any number of concurrent calls."""
 
     def __init__(self, batcher: BatcherClient) -> None:
-        self.encoder = ServedEncoder(batcher.served)
+        self.encoder = ServedEncoder(batcher.fetch_served)
         self._batcher = batcher
         self._semaphores: dict[int, asyncio.Semaphore] = {}
 
@@ -108,7 +108,9 @@ class WindowScorer:
             # the new encoder was rejected too.
             is_updating = current is encoder or attempt > 0
             reason = next(iter(stale.values()))
-            if is_updating and not await pause(pause_s(reason, attempt), deadline):
+            if is_updating and not await sleep_before_retry(
+                compute_backoff_s(reason, attempt), deadline
+            ):
                 for i, error in stale.items():
                     emit(i, error)
                 return
@@ -141,7 +143,7 @@ class WindowScorer:
         encodings = {i: item for i, item in items.items() if isinstance(item, Encoding)}
         if len(encodings) < len(items):
             return self._submit_turns(items, options, stream)
-        return self._batcher.results(
+        return self._batcher.iter_results(
             encodings, options.priority, options.deadline, stream, options.job
         )
 
@@ -196,7 +198,7 @@ def _check_adapter(score: Score, adapter: str) -> Score | UnknownAdapter:
 async def _back_off(attempt: int, deadline: float | None) -> None:
     """Wait before retrying while the served model keeps changing. Raises DeadlineExceeded."""
     error = DeadlineExceeded("the deadline passed while the served model was changing")
-    if not await pause(pause_s(error, attempt), deadline):
+    if not await sleep_before_retry(compute_backoff_s(error, attempt), deadline):
         raise error
 
 

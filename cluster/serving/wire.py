@@ -21,7 +21,7 @@ from typing import Any
 
 from cluster.errors import ConfigError, RewardError, error_of
 from cluster.serving.calls import CallOptions, ScoreResult
-from cluster.serving.deadline import send
+from cluster.serving.deadline import encode_deadline
 from cluster.types import ChatWithTools, Component, ModelInfo, Score, Step
 
 VERSION = 1
@@ -71,7 +71,7 @@ def options_to_arguments(options: CallOptions) -> Record:
         transforms = [_to_record(transform) for transform in transforms]
     unless_empty = {
         "priority": options.priority,
-        "deadline": send(options.deadline),
+        "deadline": encode_deadline(options.deadline),
         "job": options.job,
         "transforms": transforms,
         "fields": options.fields,
@@ -137,7 +137,7 @@ def result_from_record(record: Mapping[str, Any], index: int | None = None) -> S
     }
     unrouted = tuple(record.get("unrouted", ()))
     if "reward" not in record:
-        error = error_from_record(error_record_of(record)).made_of(components)
+        error = error_from_record(get_error_record(record)).made_of(components)
         error.unrouted = unrouted
         return error if index is None else error.at(index)
     parsed = {
@@ -154,7 +154,7 @@ def result_from_record(record: Mapping[str, Any], index: int | None = None) -> S
     return score
 
 
-def error_record_of(record: Mapping[str, Any]) -> Mapping[str, Any]:
+def get_error_record(record: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the `error` object of a response or result, or an empty one."""
     error = record.get("error")
     return error if isinstance(error, Mapping) else {}

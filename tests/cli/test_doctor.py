@@ -42,7 +42,7 @@ def test_a_valid_model_has_no_problem():
 
 def test_each_defect_of_a_checkpoint_is_a_problem(smallest_checkpoint, tmp_path, monkeypatch):
     monkeypatch.chdir(shutil.copytree(smallest_checkpoint, tmp_path, dirs_exist_ok=True))
-    monkeypatch.setattr("cluster.engine.memory.free_bytes", lambda _: 1)
+    monkeypatch.setattr("cluster.engine.memory.read_free_bytes", lambda _: 1)
     assert re.search(r"PROBLEM  memory for the model: .*--device", run_doctor("."))
     edit_weights(tmp_path, lambda weights: weights.pop("score.weight"))
     assert re.search(r"PROBLEM  weights: .*lacks score.weight", run_doctor("."))
@@ -76,7 +76,7 @@ SERVICES = [
 def test_a_service_is_checked_for_readiness_then_its_model_then_a_reward(key, result, pattern):
     scorer = FakeScorer(encoder=None)
     scorer.instead, scorer.serving = [result], result is not None
-    app = build_http_app(scorer, HttpConfig(), keys=KeyRing.of([b"secret"]))
+    app = build_http_app(scorer, HttpConfig(), keys=KeyRing.from_keys([b"secret"]))
     with listening(app) as (host, port):
         assert re.search(pattern, run_doctor(f"http://{host}:{port} --api-key {key}"))
 

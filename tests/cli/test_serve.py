@@ -19,7 +19,7 @@ import psutil
 import pytest
 from support.plain_ray import brought_by
 from support.processes import frozen
-from support.serve_command import PATIENCE_S, own_environment, python, run, started
+from support.serve_command import TEST_TIMEOUT_S, own_environment, python, run, started
 from support.serving import config_file, until
 
 from cluster.serving.deployment.local_cluster import free_port
@@ -115,7 +115,7 @@ def test_the_script_of_the_readme_and_the_example_trainers_get_rewards(service, 
 def test_a_documented_request_gets_the_documented_response(service, page):
     text = code_block(page, "curl -s localhost:8000/v1/score -H")
     [body] = shlex.split(re.search(r"curl -s .*? -d ('.*?')", text, re.S)[1])
-    response = httpx.post(f"{service.url}/v1/score", json=json.loads(body), timeout=PATIENCE_S)
+    response = httpx.post(f"{service.url}/v1/score", json=json.loads(body), timeout=TEST_TIMEOUT_S)
     better, worse, *failed = response.raise_for_status().json()["results"]
     assert [(each["item"], each["response"]) for each in (better, worse)] == [(0, 0), (0, 1)]
     assert better["reward"] > worse["reward"]
@@ -131,7 +131,7 @@ def test_the_http_client_gets_rewards_and_an_error_in_its_place(service, env):
 def test_prometheus_finds_the_metrics_at_their_port_with_rays_token(service, env):
     token = {"Authorization": f"Bearer {Path(env['HOME'], '.ray/auth_token').read_text().strip()}"}
     url = f"http://127.0.0.1:{service.metrics_port}/metrics"
-    until(lambda: "ray_reward_" in httpx.get(url, headers=token, timeout=PATIENCE_S).text)
+    until(lambda: "ray_reward_" in httpx.get(url, headers=token, timeout=TEST_TIMEOUT_S).text)
 
 
 def test_other_commands_find_the_service_and_list_it_for_a_wrong_app(service, env, tmp_path):
@@ -199,13 +199,13 @@ def check_niceness_and_that_only_the_replica_has_torch(service):
 def test_sigterm_finishes_accepted_work_rejects_new_work_and_cleans_up(tmp_path):
     """This service runs without the fork server, so its processes import what a user's would."""
     env, port = own_environment(tmp_path) | {"FORK_SERVERS": ""}, free_port()
-    changes = {"args.engine.token_budget": 200, "Replica.health_check_timeout_s": PATIENCE_S}
-    serve = ["serve", config_file(tmp_path, changes), f"--port={port}", f"--drain={PATIENCE_S}"]
+    changes = {"args.engine.token_budget": 200, "Replica.health_check_timeout_s": TEST_TIMEOUT_S}
+    serve = ["serve", config_file(tmp_path, changes), f"--port={port}", f"--drain={TEST_TIMEOUT_S}"]
     train = [sys.executable, "-u", "-c", DRAINED_TRAINER]
 
     def score(first, **options):
         body = {"conversations": [{"ids": [first, *range(100)]}], **options}
-        return httpx.post(f"http://127.0.0.1:{port}/v1/score", json=body, timeout=PATIENCE_S)
+        return httpx.post(f"http://127.0.0.1:{port}/v1/score", json=body, timeout=TEST_TIMEOUT_S)
 
     with (
         started(serve, env, tmp_path / "log") as service,
@@ -225,9 +225,9 @@ def test_sigterm_finishes_accepted_work_rejects_new_work_and_cleans_up(tmp_path)
             trainer.wait_for("a stream is not_ready")
         assert [response.status_code for response in accepted] == [200] * N_REQUESTS
         trainer.wait_for(f"scored {N_CALLS}")
-        assert trainer.wait(PATIENCE_S) == service.wait(PATIENCE_S) == 0
+        assert trainer.wait(TEST_TIMEOUT_S) == service.wait(TEST_TIMEOUT_S) == 0
     assert not re.search("Traceback|still in flight", service.log)
-    assert psutil.wait_procs(processes, timeout=PATIENCE_S)[1] == []
+    assert psutil.wait_procs(processes, timeout=TEST_TIMEOUT_S)[1] == []
     assert not list(tmp_path.glob("tmp/reward-cluster-*/*.json")), "the service is still registered"
 
 
@@ -271,6 +271,6 @@ def test_on_a_trainers_ray_the_service_outlives_the_command(trainers_ray, lone_e
         )
         assert service.end() == 0
     assert "\nTraceback" not in service.log  # Lines from Serve's processes have a prefix.
-    assert httpx.get(f"http://127.0.0.1:{port}/v1/model", timeout=PATIENCE_S).status_code == 401
+    assert httpx.get(f"http://127.0.0.1:{port}/v1/model", timeout=TEST_TIMEOUT_S).status_code == 401
     assert status(lone_env)["status"] == "RUNNING"
     assert re.search(f"^reward {NUMBER}$", python("-c", JOINED_TRAINER, env=lone_env), re.M)

@@ -79,7 +79,7 @@ def test_status_shows_the_service_and_fails_unless_all_parts_respond(
 
 @pytest.mark.parametrize("names", [[""], ["ppo"], ["", "ppo"]])
 def test_every_table_of_reward_statistics_names_its_job(run_status, names):
-    steps = {1: report(Moments.of({"reward": [0.0, 1.0]}))}
+    steps = {1: report(Moments.from_columns({"reward": [0.0, 1.0]}))}
     output = run_status(BEFORE, replace(NOW, jobs=dict.fromkeys(names, steps))).output
     assert ("statistics of unnamed callers" in output) == ("" in names)
     assert ("statistics of job ppo" in output) == ("ppo" in names)

@@ -3,7 +3,7 @@
 from click.testing import CliRunner
 
 from cluster.cli import main
-from cluster.engine.parity import CardPipeline, NotScored, PipelineReward
+from cluster.engine.parity import NotScored, PipelineReward, TransformersReference
 
 
 def test_agreement_is_printed_chat_by_chat_with_status_0(random_checkpoint):
@@ -16,7 +16,7 @@ def test_agreement_is_printed_chat_by_chat_with_status_0(random_checkpoint):
 
 
 def test_disagreement_is_status_1(random_checkpoint, monkeypatch):
-    original_reward = CardPipeline.reward
+    original_reward = TransformersReference.reward
 
     def shifted_reward(self, chat):
         result = original_reward(self, chat)
@@ -24,7 +24,7 @@ def test_disagreement_is_status_1(random_checkpoint, monkeypatch):
             return result
         return PipelineReward(result.reward + 1.0, result.input_ids)
 
-    monkeypatch.setattr(CardPipeline, "reward", shifted_reward)
+    monkeypatch.setattr(TransformersReference, "reward", shifted_reward)
     done = CliRunner().invoke(main, ["verify", "--model", str(random_checkpoint)])
     assert done.exit_code == 1
     assert done.stdout.endswith("FAILED\n")

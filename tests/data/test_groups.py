@@ -13,7 +13,7 @@ from cluster.data.groups import Rejects, read_groups, read_prompts
 from cluster.data.reader import read_rows
 from cluster.errors import InvalidInput, ScoringFailed
 from cluster.offline.score_file import score_rows
-from cluster.rewards.plan import failed_component
+from cluster.rewards.plan import make_failed_component
 from cluster.types import Component
 
 USER, YO = {"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Yo"}
@@ -93,7 +93,7 @@ def test_rows_store_reward_components_and_selection_can_rank_by_one(tmp_path):
         return replace(made_score(total), components={"correct": Component(correct, "rule")})
 
     error = ScoringFailed("hung")
-    error.made_of({"correct": failed_component("rule", error)})
+    error.made_of({"correct": make_failed_component("rule", error)})
     service = Mock(return_value=[result(1.0, 1.0), result(4.0, 0.0), error])
     sample = {"prompt": "2 + 2?", "responses": ["4", "five", "hangs"], "answer": "4"}
     source, out = write_lines(tmp_path / "in", [sample] * 2), tmp_path / "out"

@@ -174,7 +174,7 @@ def test_an_adapter_that_is_saved_again_is_loaded_again(tmp_path, random_checkpo
     before = rewards_of_adapter(engine, "kind")
     edit_weights(tmp_path, lambda weights: [each.mul_(2) for each in weights.values()], WEIGHTS)
     again, alone = engine.with_adapters(engine.config), load_engine(tmp_path)
-    assert (engine.changed(), again.changed()) == ({"kind"}, set())
+    assert (engine.find_changed_files(), again.find_changed_files()) == ({"kind"}, set())
     assert again.adapters["other"] is engine.adapters["other"]
     assert (
         rewards_of_adapter(engine, "kind")

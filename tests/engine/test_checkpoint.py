@@ -125,7 +125,7 @@ def test_a_revision_hashes_a_small_file_fully_and_samples_a_large_one(tmp_path, 
         weights["large"][trained] = 1
         (tmp_path / name).mkdir()
         save_file(weights, tmp_path / name / "model.safetensors")
-        return checkpoint.revision(EngineConfig(model=str(tmp_path / name)), None)
+        return checkpoint.compute_revision(EngineConfig(model=str(tmp_path / name)), None)
 
     first = revision("model", [])
     assert revision("copy", []) == first

@@ -141,7 +141,7 @@ def test_encoder_inputs_with_special_tokens_templates_truncation_and_tools(tmp_p
     encoder = load_engine(save_encoder(tmp_path), truncate="left", max_tokens=12).encoder
 
     def tokens(conversation):
-        return " ".join(encoder.token_texts(encoder.encode(conversation).input_ids.tolist()))
+        return " ".join(encoder.decode_tokens(encoder.encode(conversation).input_ids.tolist()))
 
     assert tokens(("a", "[SEP]")) == "[CLS] a [SEP] [ s ##e ##p ] [SEP]"
     chatml = "<|im_start|>user\na<|im_end|>\n<|im_start|>assistant\nb<|im_end|>"

@@ -123,7 +123,7 @@ def test_fast_graphs_need_not_round_like_the_pruned_last_layer(random_checkpoint
     """On a GPU, a matmul of a few pooled rows uses a different kernel than one of all rows."""
     model = load_engine(random_checkpoint, numerics="fast").model
     model.row_sizes = ()
-    last = model.native_layers.matmuls()[-1]
+    last = model.fused_layers.list_matmuls()[-1]
     last.register_forward_hook(lambda _, __, out: out * 1.01 if len(out) < 64 else out)
     capture_graphs(model, (256,), 512, EmulatedRecorder())
     assert list(model.graphs) == [256]

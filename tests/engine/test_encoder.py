@@ -116,7 +116,7 @@ def test_a_long_conversation_is_an_error_unless_truncation_is_enabled(tiny, form
         ([user("a\ud800")], "lone surrogate at character 1"),
         ("a\udfff", "lone surrogate"),
         (["hello"], "message 0 must be an object"),
-        ({"messages": []}, "a conversation is a list of messages"),
+        ({"messages": []}, "a conversation must be a list of messages"),
         (([user("x")], 5), "the response must be a string"),
         ([0, 10**6], "token id 1000000 at position 1 is outside the vocabulary"),
         ([-1], "token id -1 at position 0"),

@@ -16,7 +16,7 @@ from cluster import OfflineScorer, Score
 from cluster.engine.engine import FORWARDS_PER_STEP
 from cluster.engine.host_memory import HostMemory, list_tensors
 from cluster.errors import ConfigError, InvalidInput, NotFinite, ScoringFailed
-from cluster.serving.weight_chunks import chunks_of
+from cluster.serving.weight_chunks import pack_into_chunks
 
 CHATS = group(3)
 HI = [{"role": "user", "content": "Hi"}]
@@ -53,7 +53,7 @@ def test_a_score_reports_its_token_counts_and_revision(engine):
 )
 def test_out_of_memory_frees_the_prefix_cache_and_splits_the_batch(engine, monkeypatch, full):
     chats = unrelated(40, 5, 100, 30, 10)
-    whole, original = rewards(engine, chats), engine.rewards
+    whole, original = rewards(engine, chats), engine.compute_rewards
     rewards(engine, CHATS)
 
     def small_memory(batch, *rest):
@@ -61,7 +61,7 @@ def test_out_of_memory_frees_the_prefix_cache_and_splits_the_batch(engine, monke
             raise full
         return original(batch, *rest)
 
-    monkeypatch.setattr(engine, "rewards", small_memory)
+    monkeypatch.setattr(engine, "compute_rewards", small_memory)
     results = engine.score(chats)
     error = results.pop(2)
     assert (type(error), error.item) == (ScoringFailed, 2)
@@ -85,7 +85,7 @@ def test_a_chat_that_fits_only_without_the_cache_is_scored(random_checkpoint):
 @pytest.mark.parametrize("bad", ["nan", "inf", "-inf"])
 def test_a_non_finite_reward_fails_only_its_item(engine, monkeypatch, bad):
     outputs = iter([[1.0, float(bad), 2.0], [float(bad)]])
-    monkeypatch.setattr(engine, "rewards", lambda *_: next(outputs))
+    monkeypatch.setattr(engine, "compute_rewards", lambda *_: next(outputs))
     results = engine.score(CHATS)
     [error] = [result for result in results if not isinstance(result, Score)]
     assert (type(error), error.item) == (NotFinite, results.index(error))
@@ -99,8 +99,14 @@ def test_a_non_finite_reward_fails_only_its_item(engine, monkeypatch, bad):
         ({"max_tokens": 0}, "max_tokens: .* greater than or equal to 1"),
         ({"attention": "magic"}, "use one of auto, cascade, eager"),
         ({"attention": "varlen", "dtype": "float32"}, "half precision"),
-        ({"quantization": "fp8", "numerics": "reference"}, "fp8, which does not go with numerics"),
-        ({"quantization": "fp8", "adapters": {"a": "b"}}, "fp8, which does not go with adapters"),
+        (
+            {"quantization": "fp8", "numerics": "reference"},
+            "fp8, which cannot be combined with numerics",
+        ),
+        (
+            {"quantization": "fp8", "adapters": {"a": "b"}},
+            "fp8, which cannot be combined with adapters",
+        ),
         ({"tensor_parallel": 2, "numerics": "reference"}, "parallel is 2, .*use invariant or fast"),
         ({"tensor_parallel": 2, "adapters": {"a": "b"}}, "parallel is 2, .*merge_and_unload"),
         ({"tensor_parallel": 2, "cuda_graph_rows": 256}, "parallel is 2, .*set it to 0"),
@@ -168,9 +174,9 @@ def train_and_update(engine):
     torch.manual_seed(1)
     for parameter in module.parameters():
         parameter.data += 0.02 * torch.randn_like(parameter)
-    for chunk in chunks_of(module.state_dict()):
+    for chunk in pack_into_chunks(module.state_dict()):
         engine.load_weights(chunk, "v2")
-    assert not engine.changed()
+    assert not engine.find_changed_files()
     return module
 
 

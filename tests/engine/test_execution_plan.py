@@ -134,12 +134,12 @@ def test_newer_flash_attention_is_used_where_it_is_installed_and_correct(
 
 
 def test_kernels_that_cannot_be_built_fall_back_to_plain_torch(check, monkeypatch):
-    def build(module, kernels, original=fused_layers.llama_layers):
+    def build(module, kernels, original=fused_layers.build_fused_layers):
         if kernels != "torch":
             raise RuntimeError("Failed to find C compiler")
         return original(module, kernels)
 
-    monkeypatch.setattr(fused_layers, "llama_layers", build)
+    monkeypatch.setattr(fused_layers, "build_fused_layers", build)
     monkeypatch.setattr(execution_plan, "list_kernel_choices", lambda _: ["triton", "torch"])
     info = check().info
     assert info.execution_plan.startswith("fused torch layers")

@@ -14,7 +14,7 @@ from transformers import AutoModelForSequenceClassification
 
 from cluster import Encoding, EngineConfig, verify
 from cluster.cli import main
-from cluster.engine.loading import weight_bytes
+from cluster.engine.loading import estimate_weight_bytes
 from cluster.errors import ModelRefused
 from cluster.serving.published_weights import Published
 
@@ -52,15 +52,18 @@ def test_rewards_are_bitwise_equal_alone_in_a_batch_and_on_a_cache_hit(load, com
 def test_fp8_has_its_own_revision_and_uses_the_estimated_memory(load):
     engine, plain = load(compute="model", head_dtype="float32", **FP8), load()
     assert engine.score(CHATS)[0].revision == f"{plain.info.revision}+fp8"
-    assert (engine.changed(), engine.info.n_parameters) == (set(), plain.info.n_parameters)
+    assert (engine.find_changed_files(), engine.info.n_parameters) == (
+        set(),
+        plain.info.n_parameters,
+    )
     held = sum(each.nbytes for each in engine.model.parameters())
-    assert held == weight_bytes(engine.config) < weight_bytes(plain.config)
+    assert held == estimate_weight_bytes(engine.config) < estimate_weight_bytes(plain.config)
 
 
 def test_published_weights_still_apply_after_a_change_of_quantization(load):
     plain, rounded = load().info, load(compute="model", head_dtype="float32", **FP8).info
     for before, now in ((plain, rounded), (rounded, plain)):
-        assert Published("v2", *before.source(), "owner", ()).is_over(*now.source())
+        assert Published("v2", *before.source(), "owner", ()).is_based_on(*now.source())
 
 
 def test_an_adapter_as_the_model_applies_to_its_quantized_base(tmp_path, random_checkpoint, load):
@@ -113,6 +116,8 @@ def test_verify_reports_the_quantization_error_and_fails_above_the_limit(
 
 def test_verify_suggests_a_larger_device_if_the_model_fits_only_in_fp8(monkeypatch):
     config = EngineConfig(**FP8, compute="model")
-    monkeypatch.setattr("cluster.engine.parity.free_bytes", lambda _: weight_bytes(config))
+    monkeypatch.setattr(
+        "cluster.engine.parity.read_free_bytes", lambda _: estimate_weight_bytes(config)
+    )
     with pytest.raises(ModelRefused, match="Verify on a device with more memory"):
         verify(config)

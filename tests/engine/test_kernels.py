@@ -11,7 +11,7 @@ from transformers.models.qwen3.modeling_qwen3 import Qwen3RMSNorm, apply_rotary_
 
 from cluster.engine.compiled import has_compiler
 from cluster.engine.kernels import cpu, eager, gpu, list_supported_kernels, load_kernels
-from cluster.engine.llama_layers import llama_layers
+from cluster.engine.llama_layers import build_fused_layers
 from cluster.engine.native import has_features
 
 EPS = 1e-2
@@ -198,7 +198,7 @@ def test_a_forward_pass_with_triton_kernels_agrees_with_transformers():
         attention = torch.nn.functional.scaled_dot_product_attention
         return attention(query, key, value, is_causal=True, enable_gqa=True).transpose(0, 1)
 
-    actual_ND = llama_layers(module, "triton").compute_pooled(ids_T, ids_T, attend, rows_N)
+    actual_ND = build_fused_layers(module, "triton").compute_pooled(ids_T, ids_T, attend, rows_N)
     torch.testing.assert_close(actual_ND, expected_ND)
 
 
@@ -208,7 +208,7 @@ def test_merging_weights_needs_little_gpu_memory():
         module = build_qwen3(hidden_size=1024, intermediate_size=4096, num_hidden_layers=32)
     torch.cuda.reset_peak_memory_stats()
     before = torch.cuda.memory_reserved()
-    llama_layers(module)
+    build_fused_layers(module)
     weights = sum(parameter.nbytes for parameter in module.parameters())
     assert torch.cuda.max_memory_reserved() - before < 0.2 * weights
 

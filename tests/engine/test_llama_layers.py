@@ -9,10 +9,10 @@ from torch import nn
 
 from cluster import Encoding
 from cluster.engine import self_checks
-from cluster.engine.execution_plan import tune
+from cluster.engine.execution_plan import configure_layers
 from cluster.engine.fp8 import disable_input_rounding, find_fp8_layers, quantize
 from cluster.engine.host_memory import HostMemory, list_tensors
-from cluster.engine.llama_layers import LlamaLayers, list_kernel_choices, llama_layers
+from cluster.engine.llama_layers import LlamaLayers, build_fused_layers, list_kernel_choices
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.native import find_compiler
 from cluster.engine.packing import pack
@@ -53,7 +53,7 @@ def build(family, **more):
 
 def tuned(family="Llama", numerics="fast", layers="auto"):
     model = PackedRewardModel(build(family), numerics)
-    tune(model, 2048, layers)
+    configure_layers(model, 2048, layers)
     return model
 
 
@@ -71,8 +71,8 @@ def test_fused_layers_are_as_accurate_as_transformers_layers(family):
     before = {name: p.clone() for name, p in model.module.named_parameters()}
     with torch.inference_mode():
         own = model.compute_pooled(batch).float()
-        tune(model, 2048)
-        assert model.native_layers is not None
+        configure_layers(model, 2048)
+        assert model.fused_layers is not None
         native = model.compute_pooled(batch).float()
         float32 = PackedRewardModel(model.module.float(), "invariant").compute_pooled(batch)
     for name, parameter in model.module.named_parameters():
@@ -86,7 +86,7 @@ def test_an_engine_holds_weights_once_and_is_batch_invariant(tmp_path, tiny_toke
     build("Llama", vocab_size=4096, pad_token_id=5).save_pretrained(tmp_path)
     tiny_tokenizer.save_pretrained(tmp_path)
     engine = load_engine(tmp_path, head_dtype="float32")
-    held = {m.weight.untyped_storage().data_ptr() for m in engine.model.native_layers.matmuls()}
+    held = {m.weight.untyped_storage().data_ptr() for m in engine.model.fused_layers.list_matmuls()}
     named = engine.model.module.named_parameters()
     own = [parameter for name, parameter in named if name.endswith("_proj.weight")]
     assert len(own) == 7 * 2
@@ -115,7 +115,7 @@ def test_non_contiguous_rotary_embeddings_give_the_same_result():
 
 def test_only_pooled_tokens_are_computed_after_the_last_attention(monkeypatch):
     model, sizes = tuned(), []
-    for matmul in model.native_layers.matmuls():
+    for matmul in model.fused_layers.list_matmuls():
 
         def counted(x, forward=matmul.forward):
             sizes.append(len(x))
@@ -137,7 +137,7 @@ def test_only_pooled_tokens_are_computed_after_the_last_attention(monkeypatch):
 def test_inaccurate_fused_layers_fall_back_to_transformers_layers(monkeypatch, caplog):
     original = LlamaLayers._run_mlp
     monkeypatch.setattr(LlamaLayers, "_run_mlp", lambda *args: 1.05 * original(*args))
-    assert tuned().native_layers is None
+    assert tuned().fused_layers is None
     assert "fused layers" in caplog.text
     monkeypatch.setattr(LlamaLayers, "_run_mlp", lambda *args: torch.nan * original(*args))
     assert not self_checks.are_fused_layers_accurate(PackedRewardModel(build("Llama"), "fast"))
@@ -147,14 +147,14 @@ def test_kernel_choices_follow_the_model():
     assert list_kernel_choices(build("Llama")) == ["native", "torch"]
     assert list_kernel_choices(build("Llama", intermediate_size=170)) == ["torch"]
     assert list_kernel_choices(build("Llama", hidden_act="gelu")) == []
-    assert llama_layers(build("Llama", hidden_act="gelu")) is None
+    assert build_fused_layers(build("Llama", hidden_act="gelu")) is None
 
 
 def test_without_a_compiler_the_torch_kernels_run(monkeypatch):
     monkeypatch.setattr("cluster.engine.kernels.cpu.load_library", lambda *_: None)
-    assert llama_layers(build("Llama")).kernels == "torch"
+    assert build_fused_layers(build("Llama")).kernels == "torch"
     with pytest.raises(RuntimeError, match="install g"):
-        llama_layers(build("Llama"), "native")
+        build_fused_layers(build("Llama"), "native")
 
 
 def stored_as(storage, family="Qwen2"):
@@ -191,9 +191,11 @@ def test_merged_weights_are_held_once_and_follow_updates_and_sleep(family, stora
     with disable_input_rounding(module):
         expected = unfused(module)
         with torch.inference_mode():
-            every = [llama_layers(module, name) for name in (*list_kernel_choices(module), "torch")]
+            every = [
+                build_fused_layers(module, name) for name in (*list_kernel_choices(module), "torch")
+            ]
         held = {x.untyped_storage().data_ptr() for x in list_tensors(module)}
-        for matmul in (matmul for layers in every for matmul in layers.matmuls()):
+        for matmul in (matmul for layers in every for matmul in layers.list_matmuls()):
             assert {x.untyped_storage().data_ptr() for x in list_tensors(matmul)} <= held
         torch.testing.assert_close(unfused(module), expected, atol=1e-4, rtol=0)
         for name, tensor in module.state_dict().items():
@@ -218,10 +220,12 @@ def test_fp8_inputs_are_rounded_as_in_the_transformers_forward():
     def attend_to_self(query, key, value, layer):
         return value.repeat_interleave(len(query) // len(key), 0).transpose(0, 1)
 
-    actual = llama_layers(module).compute_hidden(ids_T, torch.zeros_like(ids_T), attend_to_self)
+    actual = build_fused_layers(module).compute_hidden(
+        ids_T, torch.zeros_like(ids_T), attend_to_self
+    )
     assert (actual - expected).abs().median() < 1e-5
 
 
 def test_converting_weights_per_layer_gives_bitwise_equal_results():
-    at_load, per_layer = (llama_layers(stored_as(kind)) for kind in ("float32", "bfloat16"))
+    at_load, per_layer = (build_fused_layers(stored_as(kind)) for kind in ("float32", "bfloat16"))
     assert torch.equal(fused(at_load), fused(per_layer))

@@ -34,7 +34,7 @@ def test_with_low_memory_weights_stay_in_bfloat16_and_rewards_are_equal(
     elif kind == "ArmoRM":
         model = save_family(tmp_path / "model", model, FAMILIES[kind])
     roomy = load_engine(model, **SETTINGS)
-    monkeypatch.setattr("cluster.engine.memory.free_bytes", lambda _: int(1.5 * stored_bytes))
+    monkeypatch.setattr("cluster.engine.memory.read_free_bytes", lambda _: int(1.5 * stored_bytes))
     tight = load_engine(model, **SETTINGS)
     assert held_bytes(tight) < 1.1 * stored_bytes < 2 * stored_bytes <= held_bytes(roomy)
     assert tight.info == roomy.info
@@ -45,7 +45,7 @@ def test_with_low_memory_weights_stay_in_bfloat16_and_rewards_are_equal(
 def test_doctor_and_the_loader_reject_an_oversized_model_with_one_message(
     random_checkpoint, stored_bytes, monkeypatch
 ):
-    monkeypatch.setattr("cluster.engine.memory.free_bytes", lambda _: stored_bytes - 1)
+    monkeypatch.setattr("cluster.engine.memory.read_free_bytes", lambda _: stored_bytes - 1)
     *_, check = model_checks(EngineConfig(model=str(random_checkpoint)))
     monkeypatch.delattr("cluster.engine.model.load_module")
     with pytest.raises(ModelRefused, match="does not fit") as refusal:
@@ -75,7 +75,7 @@ def test_the_limit_of_an_enclosing_cgroup_counts(tmp_path, monkeypatch, entry):
         (tmp_path / name).write_text(f"{content}\n")
     monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path)
     monkeypatch.setattr(memory, "PROCESS_CGROUPS", tmp_path / "own")
-    assert memory.free_bytes("cpu") == 500
+    assert memory.read_free_bytes("cpu") == 500
     with pytest.raises(ModelRefused, match="does not fit"):
         load_engine("tiny", device="cpu")
 

@@ -154,10 +154,10 @@ def test_a_batch_is_padded_with_short_segments_at_position_0(n, sizes, n_rows):
 def test_transposed_weights_are_batch_invariant_at_large_bucket_sizes():
     torch.manual_seed(0)
     layers = torch.nn.Sequential(torch.nn.Linear(512, 1536, bias=False), torch.nn.Linear(1536, 512))
-    invariance.lay_out(layers)
+    invariance.transpose_weights(layers)
     assert [layer.weight.stride() for layer in layers] == [(1, 1536), (1, 512)]
     assert {1024, 2048} <= set(probing.find_agreeing_sizes(layers, 3000))
-    if invariance.multiplies_bfloat16():  # Emulated bfloat16 would take minutes.
+    if invariance.has_bfloat16_instructions():  # Emulated bfloat16 would take minutes.
         assert {1024, 2048} <= set(probing.find_agreeing_sizes(layers.bfloat16(), 3000))
 
 
@@ -166,9 +166,9 @@ def test_the_layout_of_an_adapter_leaves_the_merged_weights_of_its_base_updatabl
 ):
     monkeypatch.setattr(torch.ops.mkldnn, "_is_mkldnn_fp16_supported", lambda: False)
     model = load_engine(random_checkpoint, dtype="float16", compute="model", numerics="fast").model
-    invariance.lay_out(model.module.base_model)
+    invariance.transpose_weights(model.module.base_model)
     model.module.base_model.layers[0].mlp.down_proj.weight.zero_()
-    assert not model.native_layers.matmuls()[3].weight.any()
+    assert not model.fused_layers.list_matmuls()[3].weight.any()
 
 
 def test_cpu_bucket_sizes_are_few_close_and_limited_by_a_flop_budget(monkeypatch):
@@ -205,7 +205,7 @@ def test_bucket_sizes_that_round_differently_are_dropped(
     tried = invariance.candidate_sizes("cuda", 1000)
     as_on_gpu = probing.select_agreeing_sizes(module, tried)
     assert (
-        set(invariance.batch_invariant_sizes(module, 1024)) & set(tried)
+        set(invariance.find_invariant_sizes(module, 1024)) & set(tried)
         == set(as_on_gpu)
         == expected_sizes
     )
@@ -234,8 +234,12 @@ def test_a_batch_beyond_the_largest_bucket_shares_prefixes_and_is_invariant(
     chats = [Encoding(ids) for e in group(3, 300, 20) for ids in (e.input_ids, e.input_ids[:100])]
     expected, sizes = alone(engine, chats), []
     monkeypatch.setattr(engine.model, "row_sizes", (64, 128))
-    fused = engine.model.native_layers
-    for layer in fused.matmuls() if fused else invariance.linears(engine.model.module.base_model):
+    fused = engine.model.fused_layers
+    for layer in (
+        fused.list_matmuls()
+        if fused
+        else invariance.list_linear_layers(engine.model.module.base_model)
+    ):
         counted = partial(lambda run, x: sizes.append(x.shape[-2]) or run(x), layer.forward)
         monkeypatch.setattr(layer, "forward", counted)
     assert rewards(engine, chats) == expected
@@ -271,7 +275,7 @@ def test_split_k_is_disabled_without_overriding_the_environment(smallest_checkpo
 
 def test_the_head_pads_its_input_to_the_minimum_row_count(load):
     """Below 16 rows, CUDA sums each row in a different order. See `MIN_HEAD_ROWS`."""
-    head, summed = load().model.head, Mock(wraps=torch.sum)
+    head, summed = load().model.apply_head, Mock(wraps=torch.sum)
     with patch.object(torch.Tensor, "sum", lambda *args: summed(*args)):
         assert torch.equal(head(torch.ones(3, 64)), head(torch.ones(40, 64))[:3])
     assert [len(call.args[0]) for call in summed.call_args_list] == [16, 40]

@@ -10,7 +10,7 @@ from support.scoring import mixes, with_cached_keys
 
 from cluster import Encoding
 from cluster.engine.attention.chains import list_context_ranges
-from cluster.engine.packing import pack, plan
+from cluster.engine.packing import group_by_token_budget, pack
 
 NUMERICS = ["reference", "invariant", "fast"]
 every_numerics = pytest.mark.parametrize("numerics", NUMERICS)
@@ -39,7 +39,7 @@ def test_every_sequence_reads_back_with_positions_from_zero(numerics, mix, min_s
 @every_numerics
 @given(mix=mixes(max_id=3), budget=st.integers(1, 300))
 def test_a_plan_covers_each_index_once_and_keeps_to_the_budget(numerics, mix, budget):
-    groups = list(plan(mix, numerics, budget, 4))
+    groups = list(group_by_token_budget(mix, numerics, budget, 4))
     assert sorted(i for group in groups for i in group) == list(range(len(mix)))
     for group in groups:
         longest = max(mix[i].n_tokens for i in group)
@@ -60,12 +60,15 @@ RESPONSES = encodings(*([*range(60), *range(70 + i, 80 + i)] for i in range(6)),
     ],
 )
 def test_a_plan_counts_a_shared_or_cached_prefix_once(chats, budget, cached, sizes):
-    assert [len(group) for group in plan(chats, "invariant", budget, 1, lambda _: cached)] == sizes
+    assert [
+        len(group)
+        for group in group_by_token_budget(chats, "invariant", budget, 1, lambda _: cached)
+    ] == sizes
 
 
 def test_a_plan_uses_the_prefixes_that_earlier_batches_cached():
     cached = Mock(return_value=0)
-    groups = plan(RESPONSES, "invariant", 80, 1, cached)
+    groups = group_by_token_budget(RESPONSES, "invariant", 80, 1, cached)
     assert len(next(groups)) == 2
     cached.return_value = 60
     assert [len(group) for group in groups] == [4]

@@ -12,7 +12,7 @@ from cluster.config import FakeGpuConfig
 from cluster.engine import parity, self_checks
 from cluster.engine.model import PackedRewardModel
 from cluster.errors import ModelRefused
-from cluster.serving.replica.backends import backend_factory
+from cluster.serving.replica.backends import get_backend_factory
 
 
 @pytest.fixture
@@ -37,11 +37,13 @@ def test_reference_numerics_match_bitwise_with_any_bos_and_head_dtype(config, dt
 @pytest.mark.parametrize("numerics", ["invariant", "fast"])
 def test_a_fault_below_the_noise_of_bfloat16_is_seen_in_float32(config, monkeypatch, numerics):
     config = replace(config, numerics=numerics)
-    correct, head = verify(config), PackedRewardModel.head
+    correct, head = verify(config), PackedRewardModel.apply_head
     assert correct.passed
     assert "checked at load" in correct.findings[-1]
     monkeypatch.setattr(self_checks.packing, "difference", lambda *_: None)
-    monkeypatch.setattr(PackedRewardModel, "head", lambda *args: head(*args) + 3 * correct.ulp)
+    monkeypatch.setattr(
+        PackedRewardModel, "apply_head", lambda *args: head(*args) + 3 * correct.ulp
+    )
     result = verify(config)
     assert result.max_difference <= result.bound_ulp * result.ulp
     assert not result.float32.passed
@@ -50,7 +52,7 @@ def test_a_fault_below_the_noise_of_bfloat16_is_seen_in_float32(config, monkeypa
 
 def test_an_engine_that_drops_the_bos_fails_and_is_not_served(config, monkeypatch):
     config, encode = replace(config, verify_at_start=True), OfflineScorer.encode
-    load = backend_factory("engine", FakeGpuConfig())
+    load = get_backend_factory("engine", FakeGpuConfig())
     assert load(config).info.model == config.model
 
     def encode_without_bos(self, chats):
@@ -76,7 +78,7 @@ def test_chats_that_the_model_rejects_are_listed_as_skipped(config, tmp_path):
 
 def test_the_report_explains_a_skipped_comparison_and_the_fallback(config, monkeypatch):
     monkeypatch.setattr(self_checks.packing, "n_layers", lambda module: 3)
-    monkeypatch.setattr(parity, "free_bytes", lambda _: 0)
+    monkeypatch.setattr(parity, "read_free_bytes", lambda _: 0)
     result = verify(replace(config, numerics="invariant"))
     assert result.passed
     assert (result.float32, result.info.forward) == (None, "own")
@@ -89,7 +91,7 @@ def report(*pairs, exact=None, numerics="fast", same_ids=True, problem=None, **m
     info = model_info(numerics=numerics, **model)
     rows = tuple(parity.VerifyRow("a", 5, same_ids, *pair, problem) for pair in pairs)
     float32 = report((exact, exact), dtype="float32") if exact else None
-    return parity.VerifyReport(info, rows, (), parity.bound_ulp(info), float32)
+    return parity.VerifyReport(info, rows, (), parity.get_bound_ulp(info), float32)
 
 
 PASSING = {
@@ -114,7 +116,10 @@ def test_a_check_passes_if_every_chat_has_its_ids_and_a_reward_within_the_bound(
 
 
 def test_on_a_gpu_reference_may_differ_from_the_pipeline_by_rounding():
-    assert parity.bound_ulp(model_info(numerics="reference", device="cuda:0", dtype="bfloat16")) > 0
+    assert (
+        parity.get_bound_ulp(model_info(numerics="reference", device="cuda:0", dtype="bfloat16"))
+        > 0
+    )
 
 
 def test_deleting_a_bos_inside_the_chat_fails_and_both_recipes_are_reported(config, monkeypatch):
@@ -125,7 +130,7 @@ def test_deleting_a_bos_inside_the_chat_fails_and_both_recipes_are_reported(conf
     assert "tokenize=True" in default.recipes[0]
     assert "--bos strip" in default.recipes[1]
     assert "--bos template" in stripped.recipes[1]
-    monkeypatch.setattr("cluster.engine.encoder.bos_policy", lambda _: "strip")
+    monkeypatch.setattr("cluster.engine.encoder.resolve_bos_policy", lambda _: "strip")
     assert not verify(config).passed
 
 

@@ -87,7 +87,7 @@ def test_the_ends_of_the_least_recently_used_prefixes_are_evicted_first(random_c
 
 def test_a_failed_forward_pass_caches_nothing_and_leaks_no_slots(random_checkpoint):
     engine = load_engine(random_checkpoint)
-    with patch.object(engine.model, "head", side_effect=KeyError), pytest.raises(KeyError):
+    with patch.object(engine.model, "apply_head", side_effect=KeyError), pytest.raises(KeyError):
         engine.score(group(2))
     assert (engine.prompt_stats.bytes, engine.prefix_cache.match(group(1)[0].input_ids)) == (0, 0)
 
@@ -166,5 +166,5 @@ def test_the_prefix_of_the_self_check_is_longer_than_a_models_window(tmp_path, m
 
 @pytest.mark.parametrize(("device", "size"), [("cuda", 2**31), ("cpu", 2**28)])
 def test_the_default_size_follows_the_free_memory(monkeypatch, device, size):
-    monkeypatch.setattr(tuning, "free_bytes", lambda _: 2**33)
-    assert tuning.prompt_cache_bytes(EngineConfig(), torch.device(device)) == size
+    monkeypatch.setattr(tuning, "read_free_bytes", lambda _: 2**33)
+    assert tuning.resolve_prefix_cache_bytes(EngineConfig(), torch.device(device)) == size

@@ -21,7 +21,7 @@ from cluster.cli import main
 from cluster.cli.terminal import text_console
 from cluster.errors import ConfigError, InvalidInput, NotReady, TooLong
 from cluster.evaluation import Contender, EvaluatedModel
-from cluster.evaluation.report import tables
+from cluster.evaluation.report import build_tables
 from cluster.evaluation.suites import with_options
 from cluster.types import SCORING_VERSION
 
@@ -496,7 +496,7 @@ def render_tables(evaluation):
     """Return the cells of every printed line of the report, on an 80-column terminal."""
     console = text_console(width=80)
     with console.capture() as capture:
-        console.print(*tables(evaluation))
+        console.print(*build_tables(evaluation))
     lines = capture.get().splitlines()
     return [[cell.strip() for cell in re.split("[│┃]", line)[1:-1]] for line in lines]
 

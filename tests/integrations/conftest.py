@@ -58,7 +58,7 @@ def url(scorer, monkeypatch):
     """
     with listening(build_http_app(scorer, HttpConfig())) as (host, port), socket.socket() as silent:
         silent.bind((host, 0))
-        monkeypatch.setattr(service, "URL", "http://{}:{}".format(*silent.getsockname()))
+        monkeypatch.setattr(service, "DEFAULT_URL", "http://{}:{}".format(*silent.getsockname()))
         monkeypatch.setenv("REWARD_CLUSTER_URL", f"http://{host}:{port}")
         service.hook_service.cache_clear()
         yield f"http://{host}:{port}"

@@ -172,7 +172,9 @@ def test_verl_gets_each_reward_under_a_key_of_its_own(reward, rewards):
     good, bad = (by_verl(verl.compute_score, answer, **settings) for answer in ("4", "hangs"))
     assert good == {"score": rewards[0], "quality": rewards[0], "correct": 1}
     assert bad == {"score": -1, "quality": reward(("Hi", "hangs")), "correct": -1}
-    with pytest.raises(ConfigError, match="gave no reward 'style'; its rewards are quality, corr"):
+    with pytest.raises(
+        ConfigError, match="returned no reward 'style'; its rewards are quality, corr"
+    ):
         by_verl(verl.compute_score, "4", **settings | {"components": ["style"]})
 
 

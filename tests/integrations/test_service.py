@@ -15,7 +15,7 @@ CHAT = ("Hi", "Hello!")
 
 
 def test_explicit_url_has_priority_and_a_missing_service_names_the_remedy(url, monkeypatch):
-    monkeypatch.setenv("REWARD_CLUSTER_URL", service.URL)
+    monkeypatch.setenv("REWARD_CLUSTER_URL", service.DEFAULT_URL)
     assert len(hook_service(url).score([CHAT])) == 1
     monkeypatch.delenv("REWARD_CLUSTER_URL")
     with pytest.raises(NotReady, match=r"no reward service found.*REWARD_CLUSTER_URL"):

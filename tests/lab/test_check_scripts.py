@@ -53,8 +53,8 @@ def test_gpu_check_lists_the_steps_that_exceed_the_time_limit(gpu_check, tmp_pat
 def test_gpu_check_detects_rewards_that_depend_on_the_batch(gpu_check, monkeypatch):
     engine = load_engine("tiny", device="cpu", head_dtype="float32")
     assert gpu_check.check_invariance(engine)
-    head = engine.model.head
-    monkeypatch.setattr(engine.model, "head", lambda rows: head(rows) + 1e-3 * len(rows))
+    head = engine.model.apply_head
+    monkeypatch.setattr(engine.model, "apply_head", lambda rows: head(rows) + 1e-3 * len(rows))
     assert not gpu_check.check_invariance(engine)
 
 

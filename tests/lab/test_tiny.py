@@ -25,7 +25,7 @@ from cluster.lab.tiny.bad_sentences import foreign_text, insult
 from cluster.lab.tiny.damage import DAMAGE
 from cluster.lab.tiny.dialogues import TRAINING_ROWS, read_dialogues
 from cluster.lab.tiny.everyday import everyday_dialogues
-from cluster.lab.tiny.recipe import Recipe, held_out_groups, make
+from cluster.lab.tiny.recipe import Recipe, held_out_groups, train_tiny_model
 from cluster.rlhf.toy_preferences import KINDS, generated_groups, of_each, prose_about, topics
 
 FOLDER = files("cluster") / "assets/tiny"
@@ -121,6 +121,6 @@ def test_the_recipe_is_bitwise_reproducible(tmp_path):
         training=replace(whole.training, max_steps=2),
         pretraining=replace(whole.pretraining, max_steps=2),
     )
-    first, again = (make(recipe, tmp_path / name, print, print).folder for name in "ab")
+    first, again = (train_tiny_model(recipe, tmp_path / name, print, print).folder for name in "ab")
     for path in first.iterdir():
         assert path.read_bytes() == (again / path.name).read_bytes(), path.name

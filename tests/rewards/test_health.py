@@ -3,17 +3,17 @@
 import numpy as np
 import pytest
 
-from cluster.rewards.health import LENGTH, Health, Moments, remarks, report
+from cluster.rewards.health import LENGTH, Health, Moments, find_length_warnings, report
 
 
 def test_merged_batches_give_the_statistics_of_the_whole():
     rng, health = np.random.default_rng(0), Health()
     lengths = rng.integers(10, 500, 48)
     quality, correct = rng.normal(lengths / 100), np.r_[np.nan, rng.choice([0, 1, np.nan], 47)]
-    health.add({("step", 3): Moments.of({LENGTH: lengths[:1], "quality": quality[:1]})})
+    health.add({("step", 3): Moments.from_columns({LENGTH: lengths[:1], "quality": quality[:1]})})
     for part in (slice(1, 8), slice(8, 48)):
         seen = {LENGTH: lengths[part], "quality": quality[part], "correct": correct[part]}
-        health.add({("step", 3): Moments.of(seen)})
+        health.add({("step", 3): Moments.from_columns(seen)})
     found, both = report(health.latest()[3]), ~np.isnan(correct)
     for name, values, known in (("quality", quality, lengths > 0), ("correct", correct, both)):
         one, values = found[name], values[known]
@@ -26,11 +26,11 @@ def test_merged_batches_give_the_statistics_of_the_whole():
 
 
 def test_a_restarted_run_is_not_mixed_with_the_earlier_one():
-    health, one = Health(), Moments.of({LENGTH: [1.0], "quality": [1.0]})
+    health, one = Health(), Moments.from_columns({LENGTH: [1.0], "quality": [1.0]})
     for step in (*range(1, 21), 18, 20):  # processes report a step at different times
-        health.tell({("step", step): one})
+        health.record({("step", step): one})
     assert [m.n("quality") for m in health.latest().values()] == [1] * 17 + [2, 1, 2]
-    health.tell({("step", 5): one})
+    health.record({("step", 5): one})
     assert {n: m.n("quality") for n, m in health.latest().items()} == dict.fromkeys(range(1, 6), 1)
 
 
@@ -40,7 +40,7 @@ def test_a_rise_is_blamed_on_length_only_where_length_explains_it(by_length, by_
     for step in range(12):
         lengths = rng.normal(200 + 10 * step, 40, 64)
         values = rng.normal(by_length * lengths + by_step * step, 0.1)
-        steps[step] = Moments.of({LENGTH: lengths, "quality": values})
+        steps[step] = Moments.from_columns({LENGTH: lengths, "quality": values})
     blamed = ["quality rose by 0."] if by_length and not by_step else []
-    assert [remark[:18] for remark in remarks(steps)] == blamed
-    assert remarks({0: steps[0]}) == []
+    assert [remark[:18] for remark in find_length_warnings(steps)] == blamed
+    assert find_length_warnings({0: steps[0]}) == []

@@ -35,7 +35,7 @@ class Reward:
     async def score_chats(self, chats_with_fields, seconds=None):
         """Return the value or the error code of each sample."""
         questions = [Question(chat, fields, {"own"}) for chat, fields in chats_with_fields]
-        answers = await self.components.answer(questions, seconds and time.monotonic() + seconds)
+        answers = await self.components.compute(questions, seconds and time.monotonic() + seconds)
         found = [answer["own"] for answer in answers]
         assert all((one.value is None) == bool(one.code) == bool(one.message) for one in found)
         self.last = found[-1]

@@ -9,8 +9,8 @@ from cluster import ClusterConfig, RewardError
 from cluster.config import RewardConfig, TotalConfig
 from cluster.config_loader import parse_config
 from cluster.errors import ConfigError, InvalidInput, NotReady, ScoringFailed
-from cluster.rewards.plan import RewardPlan, failed_component
-from cluster.serving.config_checks import check_config
+from cluster.rewards.plan import RewardPlan, make_failed_component
+from cluster.serving.config_checks import check_cluster_config
 from cluster.types import Component
 
 MODEL, RULE = {"model": True}, {"rule": {"length": {}}}
@@ -19,7 +19,7 @@ HANGS, AWAY = ScoringFailed("hangs"), NotReady("away")
 
 def make_plan(total=None, **rewards):
     config = parse_config(ClusterConfig, {"rewards": rewards, "total": total or {}})
-    check_config(config)
+    check_cluster_config(config)
     return RewardPlan.from_config(config)
 
 
@@ -34,7 +34,7 @@ PLAN = make_plan(
 
 def compose(quality=1.5, selection=None, **others):
     components = {
-        name: failed_component("", one) if isinstance(one, RewardError) else Component(one, "")
+        name: make_failed_component("", one) if isinstance(one, RewardError) else Component(one, "")
         for name, one in ({"long": 1, "form": 1, "spare": 0} | others).items()
         if one is not None
     }
@@ -112,7 +112,7 @@ def test_a_service_needs_no_model_but_does_not_ignore_a_named_one():
     assert not make_plan(a=RULE, b={"app": "other", "adapter": "x"}).has_model
     config = parse_config(ClusterConfig, {"rewards": {"a": RULE}, "engine": {"model": "a/b"}})
     with pytest.raises(ConfigError, match="names a model, but no reward uses it"):
-        check_config(config)
+        check_cluster_config(config)
 
 
 def test_a_pickled_plan_names_only_modules_that_released_clients_have():

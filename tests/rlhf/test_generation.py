@@ -9,7 +9,7 @@ from subprocess import PIPE, Popen
 
 import psutil
 import pytest
-from support.dying import PATIENCE_S
+from support.dying import TEST_TIMEOUT_S
 from support.judge_server import judge_server, said
 
 from cluster.errors import ConfigError, NotReady
@@ -168,4 +168,4 @@ for line in ChildProcess(command, pathlib.Path("log")).lines():
     with Popen([sys.executable, "run.py"], stdout=PIPE, start_new_session=True) as run:
         sleeper = psutil.Process(int(run.stdout.readline()))
         os.killpg(run.pid, how)  # as Ctrl-C does
-    sleeper.wait(PATIENCE_S)
+    sleeper.wait(TEST_TIMEOUT_S)

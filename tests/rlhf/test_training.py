@@ -20,7 +20,7 @@ from click.testing import CliRunner
 from safetensors.torch import load_file, save_file
 from support.architectures import plain_rewards, save_random
 from support.checkpoints import changed, edit_config
-from support.dying import PATIENCE_S, killed_in
+from support.dying import TEST_TIMEOUT_S, killed_in
 from support.groups import read_lines, write_lines
 from support.heads import CHATS, FAMILIES, PLAIN, SUMMARY, save_family
 from support.scoring import load_engine, rewards
@@ -472,7 +472,7 @@ def two_process_runs(tmp_path_factory, smallest_checkpoint, random_checkpoint):
         configs[name] = replace(base, model=model, out=str(folder / name), **changes)
     files = [as_file(configs["sharded, resumed"], max_steps=2), *map(as_file, configs.values())]
     command = [sys.executable, Path(__file__).with_name("two_processes.py"), *files]
-    assert b"resumes after step 2" in subprocess.check_output(command, timeout=PATIENCE_S)
+    assert b"resumes after step 2" in subprocess.check_output(command, timeout=TEST_TIMEOUT_S)
     assert list(folder.glob("sharded, resumed/checkpoints/*/state/*fsdp*"))
     return configs
 

@@ -13,7 +13,11 @@ from support.serving import SHIPPED, config_file
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig
 from cluster.serving import app, serve_run
 from cluster.serving.deployment.local_cluster import free_port
-from cluster.serving.http.api_keys import ADMIN_SETTING, SETTING, VARIABLE
+from cluster.serving.http.api_keys import (
+    ADMIN_KEY_DIGESTS_SETTING,
+    KEY_DIGESTS_SETTING,
+    KEYS_VARIABLE,
+)
 
 
 @pytest.mark.parametrize(
@@ -46,12 +50,12 @@ def test_a_replica_reserves_the_requested_gpus_if_available(
 
 
 def test_every_ingress_gets_the_keys_of_the_node_that_builds_the_application(monkeypatch):
-    monkeypatch.setenv(VARIABLE, "a,b")
-    assert len(app.make_ingress_options(ClusterConfig())["user_config"][SETTING]) == 2
-    monkeypatch.delenv(VARIABLE)
+    monkeypatch.setenv(KEYS_VARIABLE, "a,b")
+    assert len(app.make_ingress_options(ClusterConfig())["user_config"][KEY_DIGESTS_SETTING]) == 2
+    monkeypatch.delenv(KEYS_VARIABLE)
     assert app.make_ingress_options(ClusterConfig())["user_config"] == {
-        SETTING: [],
-        ADMIN_SETTING: [],
+        KEY_DIGESTS_SETTING: [],
+        ADMIN_KEY_DIGESTS_SETTING: [],
     }
     elsewhere = ClusterConfig(http=HttpConfig(keys_file="/nowhere/keys"))
     assert app.make_ingress_options(elsewhere)["user_config"] == {}, "left to the Ingress"
@@ -89,5 +93,5 @@ def test_serve_run_is_stopped_only_if_no_application_is_serving(monkeypatch, mod
     monkeypatch.setattr(serve_run, "_anything_serves", lambda: serves)
     monkeypatch.setattr(serve_run, "_waiting_commands", lambda: [command])
     monkeypatch.setattr(serve_run, "LOG_DELAY_S", 0.0)
-    serve_run.end_waiting_command("no GPU")
+    serve_run.stop_serve_run("no GPU")
     assert command.send_signal.mock_calls == signals

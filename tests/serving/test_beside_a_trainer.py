@@ -13,7 +13,7 @@ import ray
 import torch
 from click.testing import CliRunner
 from support.processes import actors, kill
-from support.serving import PATIENCE_S, Ledger, client_of, deployed, until
+from support.serving import TEST_TIMEOUT_S, Ledger, client_of, deployed, until
 
 from cluster import RewardService, connect
 from cluster.cli import main
@@ -65,7 +65,9 @@ def ledger(trainer):
 
 @pytest.fixture
 def http(http_port):
-    with httpx.Client(base_url=f"http://127.0.0.1:{http_port}/{APP}", timeout=PATIENCE_S) as made:
+    with httpx.Client(
+        base_url=f"http://127.0.0.1:{http_port}/{APP}", timeout=TEST_TIMEOUT_S
+    ) as made:
         yield made
 
 
@@ -91,11 +93,11 @@ def check_waiting(refs):
 
 @pytest.mark.parametrize("level", [1, 2])
 def test_calls_wait_between_the_sleep_and_wake_commands(trainer, ledger, ray_cluster, level):
-    options = f"--address={ray_cluster.address} --deadline={PATIENCE_S} --app"
+    options = f"--address={ray_cluster.address} --deadline={TEST_TIMEOUT_S} --app"
     assert "no application 'none'" in CliRunner().invoke(main, f"sleep {options} none").output
-    ledger.ask(6)
+    ledger.submit(6)
     assert "is asleep" in CliRunner().invoke(main, f"sleep --level={level} {options} {APP}").output
-    check_waiting(ledger.ask(6))
+    check_waiting(ledger.submit(6))
     assert (trainer.is_sleeping(), snapshot(APP).queue.asleep) == (True, level)
     assert "is awake" in CliRunner().invoke(main, f"wake {options} {APP}").output
     ledger.check(*revisions())
@@ -109,7 +111,7 @@ def test_the_service_stays_asleep_when_its_processes_are_replaced(trainer):
     restart("Replica", "Batcher")
     until(lambda: snapshot(APP).queue.asleep == 1)
     ledger = Ledger(connect(APP, name="newcomer"))
-    check_waiting(ledger.ask(6))
+    check_waiting(ledger.submit(6))
     trainer.wake()
     ledger.check(*before)
 
@@ -133,9 +135,9 @@ def test_http_sleep_routes_match_vllm_and_errors_mention_sleep(trainer, http):
 
 def test_new_weights_serve_from_the_next_batch_on_and_after_a_restart(trainer, ledger):
     before, earlier = revisions(), Ledger(trainer.client)
-    earlier.ask(12)
+    earlier.submit(12)
     trainer.update_weights(ALL_TENSORS, "v2")
-    ledger.ask(6)
+    ledger.submit(6)
     ledger.check("v2")
     earlier.check(*before, "v2")
     trainer.update_weights(iter([("score.weight", HEAD)]), "v3", partial=True)
@@ -143,7 +145,7 @@ def test_new_weights_serve_from_the_next_batch_on_and_after_a_restart(trainer, l
     until(lambda: snapshot(APP).queue.asleep == 2)
     trainer.wake()
     restart("Replica")
-    ledger.ask(6)
+    ledger.submit(6)
     ledger.check("v3")
 
 
@@ -166,7 +168,7 @@ def test_concurrent_updates_lose_no_tensor(trainer):
 def test_weights_that_cannot_be_loaded_are_reported_and_none_of_them_scores(trainer, ledger):
     with pytest.raises(NotReady, match=r"'v3.2' could not be loaded \(MemoryError\)"):
         trainer.update_weights({**ALL_TENSORS, "model.weight": 0 * BODY}, "v3.2")
-    ledger.ask(3)
+    ledger.submit(3)
     restart("Replica")  # replacements must start, or nothing could accept the next version
     trainer.update_weights(ALL_TENSORS, "v3.3")
     ledger.check("v3.3")
@@ -210,7 +212,7 @@ def test_lost_weights_block_scoring_until_they_are_published_again(trainer, ledg
     [owner] = [each for each in named if each["name"].startswith(f"weights:{APP}:")]
     ray.kill(ray.get_actor(**owner))
     restart("Replica")
-    ledger.ask(3)
+    ledger.submit(3)
     until(lambda: {"v4" in (m.load_error or "") for m in snapshot(APP).models} == {True})
     refused = http.post("/v1/score", json={"conversations": [{"ids": [7]}]})
     assert refused.status_code == 503

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from cluster.errors import InvalidInput
 from cluster.serving.calls import check_call_options
-from cluster.serving.deadline import SKEW_S, Deadline, receive
+from cluster.serving.deadline import SKEW_S, Deadline, decode_deadline
 
 
 @pytest.mark.parametrize("priority", [0, -1000, 1000, np.int64(3)])
@@ -34,7 +34,7 @@ def test_an_invalid_priority_is_rejected_without_echoing_the_callers_text(priori
 )
 def test_a_deadline_that_is_not_a_finite_number_is_rejected(bad):
     with pytest.raises(InvalidInput, match=r"finite|seconds since the epoch"):
-        receive(bad)
+        decode_deadline(bad)
 
 
 @given(left_s=st.floats(0, 1000), transit_s=st.floats(0, 1000), skew_s=st.floats(-SKEW_S, SKEW_S))
@@ -42,18 +42,23 @@ def test_clock_skew_never_makes_a_deadline_early_and_delays_it_only_slightly(
     left_s, transit_s, skew_s
 ):
     sent = Deadline(1e6 + left_s, left_s)
-    granted = sent.left(wall=1e6 + transit_s + skew_s)
+    granted = sent.compute_remaining_s(wall=1e6 + transit_s + skew_s)
     assert -1e-6 < granted - (left_s - transit_s) < min(transit_s, 2 * SKEW_S) + 1e-6
-    assert sent.left(wall=0) == left_s, "however far the receiver's clock is behind"
+    assert sent.compute_remaining_s(wall=0) == left_s, "however far the receiver's clock is behind"
 
 
 @pytest.mark.usefixtures("virtual_time")
 def test_resending_a_deadline_does_not_extend_it(monkeypatch):
     now, wall = time.monotonic(), time.time()
     monkeypatch.setattr(time, "time", lambda: wall)
-    assert receive(Deadline.of(now + 20.0)) == pytest.approx(now + 20.0)
-    assert receive(wall + 20.0) == pytest.approx(now + 20.0)
-    assert receive(Deadline.of(None)) is receive(Deadline.after(None)) is receive(None) is None
+    assert decode_deadline(Deadline.from_monotonic(now + 20.0)) == pytest.approx(now + 20.0)
+    assert decode_deadline(wall + 20.0) == pytest.approx(now + 20.0)
+    assert (
+        decode_deadline(Deadline.from_monotonic(None))
+        is decode_deadline(Deadline.after(None))
+        is decode_deadline(None)
+        is None
+    )
     sent = pickle.loads(pickle.dumps(Deadline.after(30.0)))
     monkeypatch.setattr(time, "time", lambda: wall + 600)
-    assert receive(sent) < now, "a rerun must not restart the deadline"
+    assert decode_deadline(sent) < now, "a rerun must not restart the deadline"

@@ -14,7 +14,7 @@ import pytest
 import ray
 from ray import serve
 from support.processes import actors, frozen, kill, pid
-from support.serving import PATIENCE_S, Ledger, client_of, deployed, get, sequences, until
+from support.serving import TEST_TIMEOUT_S, Ledger, client_of, deployed, get, sequences, until
 
 from cluster import connect
 from cluster.errors import NotReady, ScoringFailed
@@ -85,7 +85,9 @@ def deploy_crashing(configure):
 
 @pytest.fixture
 def http(http_port):
-    with httpx.Client(base_url=f"http://127.0.0.1:{http_port}/{APP}", timeout=PATIENCE_S) as made:
+    with httpx.Client(
+        base_url=f"http://127.0.0.1:{http_port}/{APP}", timeout=TEST_TIMEOUT_S
+    ) as made:
         yield made
 
 
@@ -96,7 +98,7 @@ def load(client):
 
     def keep_calling(_):
         while not stop.is_set():
-            get(ledger.ask(1))
+            get(ledger.submit(1))
 
     def wait_for(n_calls):
         target = len(ledger.asked) + n_calls
@@ -126,7 +128,7 @@ def replaced(part, gone):
 
 
 @pytest.mark.parametrize("part", ["Replica", "Batcher"])
-def test_processes_killed_in_mid_batch_cost_no_reward(client, part):
+def test_killing_processes_mid_batch_loses_no_reward(client, part):
     victims = actors(part, APP)
     assert len(victims) == 2
     with load(client):
@@ -166,7 +168,7 @@ def test_a_frozen_replica_loses_no_reward_and_status_reports_it(client, http):
             wait_for_calls(20)
             until(lambda: http.get("/readyz").status_code == 200)
             assert {http.get(path).status_code for path in ("/readyz", "/v1/model") * 10} == {200}
-            assert ray.get(client.ready.remote(PATIENCE_S)) == "r1"
+            assert ray.get(client.ready.remote(TEST_TIMEOUT_S)) == "r1"
         until(lambda: unresponsive() == 0)
 
 
@@ -195,7 +197,7 @@ def test_with_every_replica_frozen_the_service_is_not_ready_and_recovers(client,
     ledger, (first, second) = Ledger(client), pids("Replica")
     with frozen(first), frozen(second):
         until(lambda: http.get("/readyz").status_code == 503)
-        ledger.ask(1)
+        ledger.submit(1)
         until(unresponsive)
     ledger.check("r1")
     until(lambda: http.get("/readyz").status_code == 200)

@@ -11,7 +11,7 @@ from ray._common.formatters import JSONFormatter
 
 from cluster.rewards.health import LENGTH, REPETITION, Moments, report
 from cluster.serving import metrics, ray_metrics
-from cluster.serving.log_events import LOGGER, event
+from cluster.serving.log_events import LOGGER, log_event
 from cluster.serving.metric_definitions import ALL, COMPONENT_METRICS, PROMPT_METRICS
 from cluster.types import PromptCacheStats
 
@@ -59,7 +59,7 @@ def test_a_batch_records_its_fill_and_prefix_savings(sink, exported):
 
 def test_each_component_records_its_distribution_and_correlations(sink, exported):
     columns = {LENGTH: [10, 20, 30], REPETITION: [0, 0, 0], "long": [1, 2, 3], "same": [1, 1, 1]}
-    metrics.ServingMetrics(sink).record_reward_health(report(Moments.of(columns)))
+    metrics.ServingMetrics(sink).record_reward_health(report(Moments.from_columns(columns)))
     names = "mean", "std", "saturation", "length_correlation", "repetition_correlation"
     for reward, values in (("long", [2, (2 / 3) ** 0.5, 1 / 3, 1, 0]), ("same", [1, 0, 1, 0, 0])):
         assert [exported.pop(f"component_{n} {reward}") for n in names] == pytest.approx(values)
@@ -105,17 +105,17 @@ def test_prefix_cache_counters_keep_increasing_across_weight_changes(sink, expor
         prompts.record(PromptCacheStats(hits, misses, tokens, bytes=size))
     names = ("hits", "misses", "hit_tokens", "bytes")
     assert [exported[f"prompt_cache_{name}"] for name in names] == [4, 3, 40, 100]
-    assert metrics.summed([PromptCacheStats(1, 2), PromptCacheStats(3, 4)]) == PromptCacheStats(
-        4, 6
-    )
+    assert metrics.sum_prefix_cache_stats(
+        [PromptCacheStats(1, 2), PromptCacheStats(3, 4)]
+    ) == PromptCacheStats(4, 6)
 
 
 def test_an_event_reads_as_text_and_keeps_its_fields_in_rays_json(caplog):
     with caplog.at_level(logging.INFO, LOGGER):
-        event("batch_done", items=3, seconds=0.123456, route=None)
+        log_event("batch_done", items=3, seconds=0.123456, route=None)
     with caplog.at_level(logging.WARNING, LOGGER):
-        event("http_request", status=200)
-        event("device_lost", level=logging.ERROR, node="a")
+        log_event("http_request", status=200)
+        log_event("device_lost", level=logging.ERROR, node="a")
     done, lost = caplog.records
     assert done.getMessage() == "batch_done items=3 seconds=0.1235"
     assert lost.getMessage() == "device_lost node=a"

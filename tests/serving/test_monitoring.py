@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import ray
 import yaml
-from support.serving import PATIENCE_S, sequences, until
+from support.serving import TEST_TIMEOUT_S, sequences, until
 
 from cluster.serving import names
 from cluster.serving.deployment.local_cluster import free_port
@@ -156,6 +156,6 @@ def test_every_query_returns_data_of_a_live_service(client, plain_app, prometheu
         time.sleep(1)  # nothing changes between scrapes
         return not queries
 
-    with httpx.Client(timeout=PATIENCE_S) as http, suppress(AssertionError):
+    with httpx.Client(timeout=TEST_TIMEOUT_S) as http, suppress(AssertionError):
         until(all_had_data)
     assert queries == set()

@@ -6,9 +6,9 @@ import pytest
 from ray.exceptions import ActorDiedError
 
 from cluster.errors import NotReady
-from cluster.lab.virtual_time import hold_up
+from cluster.lab.virtual_time import advance_clock
 from cluster.serving.cached_call import CachedCall
-from cluster.serving.probes import ModelProbe, every_answer
+from cluster.serving.probes import ModelProbe, call_all_replicas
 from cluster.serving.protocol import ServedModel
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -45,27 +45,29 @@ class Handle:
 
 async def test_a_hung_or_failed_replica_does_not_hide_other_responses():
     handle = Handle(Result("a", NEVER_S), Result("b"), Result(ActorDiedError()), Result("c", 1))
-    assert await every_answer(handle, "info") == [None, "b", None, "c"]
-    assert await every_answer(Handle(lookup_s=NEVER_S), "info") == [None], "the lookup timed out"
-    assert await every_answer(Handle(), "info") == []
+    assert await call_all_replicas(handle, "info") == [None, "b", None, "c"]
+    assert await call_all_replicas(Handle(lookup_s=NEVER_S), "info") == [None], (
+        "the lookup timed out"
+    )
+    assert await call_all_replicas(Handle(), "info") == []
 
 
 async def test_readiness_needs_one_response_and_is_probed_again_after_a_failure():
     handle = Handle(Result(SERVED, NEVER_S))
     probe = ModelProbe(handle, fresh_s=0.0, timeout_s=3600)
     with pytest.raises(NotReady):
-        await probe.info()
+        await probe.fetch_info()
     handle.results = [Result(SERVED, NEVER_S), Result(ActorDiedError()), Result(SERVED, 1)]
-    assert await asyncio.wait_for(probe.info(), 30) == SERVED.info
+    assert await asyncio.wait_for(probe.fetch_info(), 30) == SERVED.info
 
 
 async def test_concurrent_callers_share_one_probe_and_cannot_cancel_it():
     handle = Handle(Result(SERVED, 0.02))
     probe = ModelProbe(handle, fresh_s=3600)
-    first, *others = [asyncio.create_task(probe.info()) for _ in range(50)]
+    first, *others = [asyncio.create_task(probe.fetch_info()) for _ in range(50)]
     await asyncio.sleep(0.01)
     first.cancel()
-    assert set(await asyncio.gather(*others)) == {await probe.info()} == {SERVED.info}
+    assert set(await asyncio.gather(*others)) == {await probe.fetch_info()} == {SERVED.info}
     assert handle.n_broadcasts == 1
 
 
@@ -85,13 +87,13 @@ async def test_get_fresh_ignores_a_fetch_that_started_earlier():
 async def test_a_blocked_event_loop_in_the_caller_does_not_cause_a_timeout():
     async def block_event_loop():
         while True:
-            hold_up(3600)
+            advance_clock(3600)
             await asyncio.sleep(0)
 
     burst = asyncio.create_task(block_event_loop())
     handle = Handle(Result(SERVED))
     assert await ModelProbe(handle).info() == SERVED.info
-    assert await every_answer(handle, "served") == [SERVED]
+    assert await call_all_replicas(handle, "served") == [SERVED]
     with pytest.raises(NotReady):
         await ModelProbe(Handle(Result(SERVED, NEVER_S))).info()
     burst.cancel()

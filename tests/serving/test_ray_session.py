@@ -10,7 +10,7 @@ import pytest
 
 from cluster.errors import NotReady
 from cluster.serving.ray_session import find_address, join, start
-from cluster.serving.registry import announced, get_registry_dir, list_services
+from cluster.serving.registry import get_registry_dir, list_services, register_service
 
 
 @pytest.fixture(autouse=True)
@@ -22,7 +22,7 @@ def private_registry(tmp_path, monkeypatch):
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # forking a multi-threaded process
 def test_a_service_that_was_killed_is_not_found_and_leaves_nothing():
     if not (child := os.fork()):
-        with announced("a:1", ["reward"], None):
+        with register_service("a:1", ["reward"], None):
             os.kill(os.getpid(), signal.SIGKILL)
     os.waitpid(child, 0)
     assert len(list(get_registry_dir().iterdir())) == 1
@@ -32,7 +32,7 @@ def test_a_service_that_was_killed_is_not_found_and_leaves_nothing():
 
 @pytest.mark.parametrize("mode", [0o777, 0o770])
 def test_a_registry_that_others_can_write_is_ignored(mode):
-    with announced("a:1", ["reward"], None):
+    with register_service("a:1", ["reward"], None):
         get_registry_dir().chmod(mode)
         assert list_services() == []
 
@@ -40,19 +40,19 @@ def test_a_registry_that_others_can_write_is_ignored(mode):
 def test_a_registry_that_is_a_symlink_is_ignored(tmp_path):
     (tmp_path / "elsewhere").mkdir(mode=0o700)
     get_registry_dir().symlink_to(tmp_path / "elsewhere")
-    with announced("a:1", ["reward"], None):
+    with register_service("a:1", ["reward"], None):
         assert list_services() == []
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"address": 1}'])
 def test_an_unreadable_entry_is_skipped(text):
-    with announced("a:1", ["reward"], None):
+    with register_service("a:1", ["reward"], None):
         next(get_registry_dir().iterdir()).write_text(text)
         assert list_services() == []
 
 
 def test_a_named_address_comes_first_then_the_environment_then_a_service(monkeypatch):
-    with announced("here:1", ["reward"], None):
+    with register_service("here:1", ["reward"], None):
         assert find_address() == find_address("auto") == "here:1"
         monkeypatch.setenv("RAY_ADDRESS", "env:1")
         assert find_address() == "env:1"
@@ -60,14 +60,14 @@ def test_a_named_address_comes_first_then_the_environment_then_a_service(monkeyp
 
 
 def test_a_loopback_service_is_found_by_the_usual_spellings_of_its_address():
-    with announced("LOCALHOST:1", ["reward"], None):
+    with register_service("LOCALHOST:1", ["reward"], None):
         assert find_address("127.0.0.1:1") == find_address("localhost:1") == "LOCALHOST:1"
         assert find_address("127.0.0.1:2") == "127.0.0.1:2"
 
 
 def test_the_service_that_runs_the_app_is_preferred():
-    with announced("here:1", ["reward"], "http://here"), patch("os.getpid", return_value=1):
-        with announced("there:1", ["other"], None):
+    with register_service("here:1", ["reward"], "http://here"), patch("os.getpid", return_value=1):
+        with register_service("there:1", ["other"], None):
             assert find_address(app="other") == "there:1"
             both = r"other at there:1 \(process 1\).*reward at http://here .*RAY_ADDRESS=here:1"
             with pytest.raises(NotReady, match=both):

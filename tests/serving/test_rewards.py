@@ -16,7 +16,7 @@ from support.groups import read_lines, write_lines
 from support.http import made_score
 from support.http_server import listening
 from support.judge_server import judge_server
-from support.serving import PATIENCE_S, client_of, deploy, until
+from support.serving import TEST_TIMEOUT_S, client_of, deploy, until
 
 from cluster import AsyncHttpClient, HttpClient, annotate_file, train_raft
 from cluster.config import ClusterConfig, HttpConfig
@@ -60,7 +60,7 @@ def brief(most, weight):
 
 
 def scored(actor, **options):
-    return ray.get(actor.score.remote(CHATS, **options), timeout=PATIENCE_S)
+    return ray.get(actor.score.remote(CHATS, **options), timeout=TEST_TIMEOUT_S)
 
 
 @pytest.mark.ray
@@ -78,7 +78,11 @@ def test_every_client_gets_each_reward_or_its_error(deploy_with, plain_app, clie
             (good, bad), over_http = scored(actor, fields=fields), http.score(CHATS, fields=fields)
             chosen, _ = http.score(CHATS, fields=fields, rewards={"correct": 2})
     assert (good.reward, bad.code, bad.item) == (10 + 1 + 7, "scoring_failed", 1)
-    assert bad.message == over_http[1].message == "reward 'own': its process died with status 3"
+    assert (
+        bad.message
+        == over_http[1].message
+        == "reward 'own': the worker process of the rule or function died with status 3"
+    )
     assert [item.components for item in over_http] == [good.components, bad.components]
     assert (chosen.reward, list(chosen.components)) == (2, ["correct"])
     assert good.components["kind"].source.endswith(":kind@k1+r1")
@@ -113,7 +117,7 @@ def test_a_service_runs_without_a_model(deploy_with, http_port, monkeypatch):
             http.sleep()
         counts = {"scored": 2, "failed": 2, "substituted": 2}
         until(lambda: snapshot(APP).outcomes.get("own") == counts)
-        status = snapshot(APP, PATIENCE_S)
+        status = snapshot(APP, TEST_TIMEOUT_S)
         assert status.serves
         assert "Replica" not in {deployment.name for deployment in status.deployments}
         assert status.jobs["run-7"][3]["correct"].mean == 0.5
@@ -147,7 +151,7 @@ def test_no_total_mixes_plans_during_a_redeployment(deploy_with):
 def test_a_file_never_holds_totals_of_two_plans(deploy_with, tmp_path):
     rows = [{"prompt": "2 + 2?", "response": str(i), "answer": "4"} for i in range(200)]
     source, out = write_lines(tmp_path / "in.jsonl", rows), tmp_path / "out.jsonl"
-    options = {"app": APP, "fields": ["answer"], "part_rows": 10, "patience_s": PATIENCE_S}
+    options = {"app": APP, "fields": ["answer"], "part_rows": 10, "patience_s": TEST_TIMEOUT_S}
     annotate = partial(annotate_file, str(source), out, **options)
     deploy_with(correct=EXACT)
     with pytest.raises(KeyboardInterrupt):
@@ -172,7 +176,7 @@ def test_a_policy_is_never_trained_on_totals_of_two_plans(deploy_with, tmp_path,
 
     deploy_with(brief=brief(4, weight=1))
     train(1)
-    with pytest.raises(ConfigError, match="other rewards than when this run began"):
+    with pytest.raises(ConfigError, match="has changed since this run began"):
         train(2, on_stage=lambda *_: deploy_with(brief=brief(4, weight=2)))
     with pytest.raises(ConfigError, match=r"another rewards.brief.weight \(1.0, now 2.0\)"):
         train(2)

@@ -19,10 +19,10 @@ from cluster.config_loader import parse_config
 from cluster.data.turns import PerTurn
 from cluster.errors import InvalidInput
 from cluster.rewards.health import LENGTH, REPETITION, report
-from cluster.rewards.plan import RewardPlan, failed_component
+from cluster.rewards.plan import RewardPlan, make_failed_component
 from cluster.serving import scoring, served_encoder, window_scorer, windows
 from cluster.serving.calls import CallOptions
-from cluster.serving.composite import ComposedScorer
+from cluster.serving.composite import CompositeScorer
 from cluster.serving.metrics import ServingMetrics
 from cluster.serving.protocol import ServedModel
 from cluster.serving.reward_stats import RewardStats
@@ -65,7 +65,7 @@ class Service:
         self.plan_id = self.deployed = None
         self.requests, self.component_requests, self.loaded, self.n_probes = [], [], [], 0
         self.metrics, self.adapter_revisions = ServingMetrics(), repeat("k1+r1")
-        self.stats, self.scorer = RewardStats(), ComposedScorer(self, self)
+        self.stats, self.scorer = RewardStats(), CompositeScorer(self, self)
 
     async def score(self, *known, deadline_s=3600, **options):
         options = CallOptions(deadline=deadline_s and time.monotonic() + deadline_s, **options)
@@ -76,13 +76,13 @@ class Service:
 
     def deploy(self, total=None, **rewards):
         config = {"rewards": rewards, "total": total or {}}
-        self.deployed = RewardPlan.of(parse_config(ClusterConfig, config))
+        self.deployed = RewardPlan.from_config(parse_config(ClusterConfig, config))
 
     def load(self, engine):
         self.loaded.append((engine.model, self.last_reported))
         return Encoder(self.last_reported)
 
-    async def served(self, deadline):
+    async def fetch_served(self, deadline):
         self.n_probes += 1
         assert self.n_probes < 1000, "probed without a backoff"
         await sleep(self.probe_delay_s)
@@ -92,14 +92,14 @@ class Service:
     async def send_stats(self, found):
         self.stats.record(found, self.metrics)
 
-    async def reward_plan(self, deadline):
+    async def fetch_reward_plan(self, deadline):
         self.plan_id = self.deployed.id if self.deployed else ""
         return self.deployed
 
     async def fetch_adapters(self, deadline):
         return {"kind"}
 
-    async def results(self, encodings, *options):
+    async def iter_results(self, encodings, *options):
         self.requests.append(list(encodings))
         self.options, revision, heads = options, next(self.revisions), next(self.heads)
         await sleep(1)
@@ -119,12 +119,14 @@ class Service:
         usual = 1.0 if plan is self.deployed else errors.RevisionChanged("ask again")
         rows = [dict.fromkeys(q.names, component(q.fields.get("gives", usual))) for q in questions]
         adapter = Component(1.0, "adapter", revision=next(self.adapter_revisions))
-        return [row | dict.fromkeys(row.keys() & plan.models, adapter) for row in rows]
+        return [row | dict.fromkeys(row.keys() & plan.extra_models, adapter) for row in rows]
 
 
 def component(value):
     failed = isinstance(value, RewardError)
-    return failed_component("rule length", value) if failed else Component(value, "rule length")
+    return (
+        make_failed_component("rule length", value) if failed else Component(value, "rule length")
+    )
 
 
 async def feed(*known):
@@ -147,10 +149,10 @@ def service(monkeypatch):
 
 
 async def test_calls_are_scored_by_their_options_and_share_one_tokenizer(service):
-    assert not service.scorer.encoder.ready()
+    assert not service.scorer.encoder.is_loaded()
     calls = [service.rewards("a", priority=3, deadline_s=None, job="0100") for _ in range(5)]
     assert await gather(*calls) == [[97]] * 5
-    assert service.scorer.encoder.ready()
+    assert service.scorer.encoder.is_loaded()
     assert (service.options, service.n_probes) == ((3, None, False, "0100"), 1)
 
 
@@ -305,7 +307,7 @@ async def test_a_failed_turn_fails_its_conversation_only(service):
 
 
 async def test_the_token_limit_counts_the_shared_prefix_of_the_turns_once(service):
-    service.scorer = ComposedScorer(service, service, max_tokens=len(str(EPISODE)) + 10)
+    service.scorer = CompositeScorer(service, service, max_tokens=len(str(EPISODE)) + 10)
     assert await service.rewards(PerTurn(EPISODE)) == [TURN_REWARDS[-1]]
     with pytest.raises(errors.TooLong):
         await service.rewards(PerTurn(EPISODE), PerTurn(EPISODE))
@@ -497,7 +499,7 @@ async def test_reward_statistics_are_grouped_by_training_step(service):
     for step, rewards in ((8, None), (8, None), (9, ["brief"]), (9, ["quality"])):
         await service.rewards(*chats, step=step, rewards=rewards)
     await sleep(10)
-    steps = service.stats.current_health().latest()
+    steps = service.stats.get_current_health().latest()
     assert {i: {name: one.n for name, one in report(steps[i]).items()} for i in steps} == {
         7: {"reward": 3},
         8: {"reward": 6, "quality": 6, "brief": 6},

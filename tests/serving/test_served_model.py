@@ -16,7 +16,7 @@ from ray import serve
 from ray.serve.schema import ServeDeploySchema
 from support.checkpoints import save_adapter
 from support.processes import actors
-from support.serving import PATIENCE_S, client_of, deploy, deployed, until
+from support.serving import TEST_TIMEOUT_S, client_of, deploy, deployed, until
 
 from cluster.config import EngineConfig, FakeGpuConfig
 from cluster.engine.checkpoint import locate
@@ -25,7 +25,7 @@ from cluster.engine.offline import OfflineScorer
 from cluster.errors import TooLong
 from cluster.serving.client.connect import RewardService, connect, disconnect
 from cluster.serving.deployment import foreground
-from cluster.serving.probes import every_answer
+from cluster.serving.probes import call_all_replicas
 from cluster.serving.replica.backends import SleepBackend, fake_reward
 from cluster.serving.status import snapshot
 from cluster.types import Score
@@ -61,7 +61,7 @@ def test_a_client_uses_its_apps_current_tokenizer_after_a_redeployment(
     plain_app, configure, byte_tokenizer, tmp_path
 ):
     def rewards(service):
-        return [score.reward for score in service.score(CHATS, deadline_s=PATIENCE_S)]
+        return [score.reward for score in service.score(CHATS, deadline_s=TEST_TIMEOUT_S)]
 
     def fake(model, revision="r1"):
         encoder = ChatEncoder.load(EngineConfig(model=model))
@@ -84,7 +84,7 @@ def test_a_client_uses_its_apps_current_tokenizer_after_a_redeployment(
             FingerprintedBackend,
         )
         assert rewards(second) == fake(byte_tokenizer, "r2")
-        (score,) = ray.get(waiting, timeout=PATIENCE_S)
+        (score,) = ray.get(waiting, timeout=TEST_TIMEOUT_S)
         assert score.reward == fake_reward([1, 2, 3], "r2")
         (refused,) = second.score([[1] * 61])
         assert isinstance(refused, TooLong), "the new limit holds as well"
@@ -147,13 +147,13 @@ def expected_rewards(model, chats):
 
 
 def score_chats(client, chats):
-    scores = ray.get(client.score.remote(chats, 0, PATIENCE_S))
+    scores = ray.get(client.score.remote(chats, 0, TEST_TIMEOUT_S))
     return [score.reward for score in scores], {score.model for score in scores}
 
 
 def prompt_counts():
     replicas = serve.get_deployment_handle("Replica", APP)
-    stats = asyncio.run(every_answer(replicas, "prompt_cache", timeout_s=300))
+    stats = asyncio.run(call_all_replicas(replicas, "prompt_cache", timeout_s=300))
     return [sum(getattr(each, name) for each in stats) for name in ("hits", "misses")]
 
 
@@ -175,7 +175,7 @@ def test_weights_that_cannot_be_loaded_leave_the_old_ones_serving(client):
     assert {model.load_error for model in snapshot(APP).models} == {None}
 
 
-def test_a_roll_under_load_drops_no_request_and_each_call_is_of_one_model(client, tmp_path):
+def test_a_rolling_update_drops_no_request_and_no_call_mixes_models(client, tmp_path):
     """The tokenizer and the cached results follow the weights, also in a rollback."""
     other = other_template(locate("tiny"), tmp_path / "other")
     assert expected_rewards("tiny", CHATS) != expected_rewards(other, CHATS)
@@ -198,7 +198,7 @@ def test_a_roll_under_load_drops_no_request_and_each_call_is_of_one_model(client
             until(lambda n=answered: len(calls) > n + 3)
     finally:
         stop.set()
-        loading.join(PATIENCE_S)
+        loading.join(TEST_TIMEOUT_S)
     for chats, rewards, models in calls:
         (model,) = models
         assert rewards == expected_rewards(model, chats)
@@ -222,7 +222,7 @@ def test_adapters_come_and_go_under_load_and_each_scores_its_own_calls(client, t
         for name in itertools.cycle(names):
             if stop.wait(0.1):
                 return
-            refs = client.score.remote(CHATS, 0, PATIENCE_S, adapter=name)
+            refs = client.score.remote(CHATS, 0, TEST_TIMEOUT_S, adapter=name)
             calls.append((name, ray.get(refs)))
 
     def wait_for_new_calls():
@@ -242,7 +242,7 @@ def test_adapters_come_and_go_under_load_and_each_scores_its_own_calls(client, t
     finally:
         stop.set()
         for thread in threads:
-            thread.join(PATIENCE_S)
+            thread.join(TEST_TIMEOUT_S)
     copy = save_adapter(tmp_path / "copy", locate("tiny"), 2)
     save_adapter(first, locate("tiny"), 2)
     redeploy("tiny", [first], "saved again")
@@ -250,7 +250,7 @@ def test_adapters_come_and_go_under_load_and_each_scores_its_own_calls(client, t
     assert again != expected["a"]
 
     def score_with_first_adapter():
-        results = ray.get(client.score.remote(CHATS, 0, PATIENCE_S, adapter="a"))
+        results = ray.get(client.score.remote(CHATS, 0, TEST_TIMEOUT_S, adapter="a"))
         return [each.reward for each in results]
 
     until(lambda: score_with_first_adapter() == again)

@@ -12,7 +12,7 @@ import ray
 from click.testing import CliRunner
 from support.groups import read_lines, write_lines
 from support.processes import actors
-from support.serving import PATIENCE_S
+from support.serving import TEST_TIMEOUT_S
 
 from cluster import RewardService, disconnect
 from cluster.cli import main
@@ -170,7 +170,7 @@ def test_a_full_disk_is_reported_while_the_service_keeps_serving(plain_app):
 
     replica, _ = actors("Replica", plain_app).values()
     ray.get(replica.__ray_call__.remote(need, 2**50))
-    now = snapshot(plain_app, PATIENCE_S)
+    now = snapshot(plain_app, TEST_TIMEOUT_S)
     ray.get(replica.__ray_call__.remote(need, probes.MIN_FREE_MIB))
     (problem,) = [check for check in snapshot_checks(now) if check.state == "problem"]
     assert (now.serves, problem.name) == (True, "disk")

@@ -5,7 +5,12 @@ import pytest
 import torch
 
 from cluster.errors import InvalidInput
-from cluster.serving.weight_chunks import FLOAT_DTYPES, SCAN_BLOCK_SIZE, chunks_of, require_finite
+from cluster.serving.weight_chunks import (
+    FLOAT_DTYPES,
+    SCAN_BLOCK_SIZE,
+    pack_into_chunks,
+    require_finite,
+)
 
 
 @pytest.mark.parametrize("buffer", [torch.zeros(2), np.zeros(2, np.float32)])
@@ -15,20 +20,20 @@ def test_a_generator_may_reuse_its_buffer(buffer):
             buffer[:] = value
             yield str(value), buffer
 
-    [chunk] = chunks_of(gather())
+    [chunk] = pack_into_chunks(gather())
     assert [packed.raw.view(np.float32).tolist() for packed in chunk.values()] == [[1, 1], [2, 2]]
 
 
 @pytest.mark.parametrize("convert", [torch.as_tensor, np.asarray])
 def test_a_transposed_tensor_is_sent_in_row_major_order(convert):
-    [chunk] = chunks_of({"w": convert(np.arange(4.0).reshape(2, 2)).T})
+    [chunk] = pack_into_chunks({"w": convert(np.arange(4.0).reshape(2, 2)).T})
     assert chunk["w"].raw.view(np.float64).tolist() == [0, 2, 1, 3]
 
 
 @pytest.mark.parametrize("tensors", [[torch.ones(1)] * 2, [torch.ones(1, device="meta")]])
 def test_repeated_and_unreadable_tensors_are_rejected_by_name(tensors):
     with pytest.raises(InvalidInput, match="tensor 'w'"):
-        list(chunks_of(("w", tensor) for tensor in tensors))
+        list(pack_into_chunks(("w", tensor) for tensor in tensors))
 
 
 @pytest.mark.parametrize("given", FLOAT_DTYPES)
@@ -38,7 +43,7 @@ def test_values_are_rejected_if_torch_rounds_them_to_nan_or_infinity(given, serv
         tensor = torch.ones(SCAN_BLOCK_SIZE + 1, dtype=torch.float64)
         tensor[-1] = value
         tensor = tensor.to(getattr(torch, given))
-        [chunk] = chunks_of({"w": tensor})
+        [chunk] = pack_into_chunks({"w": tensor})
         if tensor.to(getattr(torch, served)).isfinite().all():
             require_finite(chunk, served)
         else:

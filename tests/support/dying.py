@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from pkgutil import resolve_name
 
-PATIENCE_S = 900.0
+TEST_TIMEOUT_S = 900.0
 
 
 def killed_in(method, call, arguments):
@@ -21,7 +21,7 @@ def killed_in(method, call, arguments):
     where = [method.__module__, method.__qualname__, str(call)]
     command = [sys.executable, "-m", "support.dying", *where, *arguments]
     path = os.pathsep.join([str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH", "")])
-    status = subprocess.call(command, env=os.environ | {"PYTHONPATH": path}, timeout=PATIENCE_S)
+    status = subprocess.call(command, env=os.environ | {"PYTHONPATH": path}, timeout=TEST_TIMEOUT_S)
     assert status == -signal.SIGKILL
 
 

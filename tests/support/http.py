@@ -8,7 +8,7 @@ from support.model_info import model_info
 from cluster import Encoding, Score
 from cluster.data.turns import EncodedTurns, encode_items
 from cluster.errors import NotReady
-from cluster.serving.http.service import tokenized
+from cluster.serving.http.service import tokenize_conversations
 from cluster.serving.metrics import Totals
 from cluster.serving.replica.backends import fake_reward
 from cluster.serving.status import Snapshot
@@ -60,14 +60,14 @@ class FakeScorer:
             raise NotReady("no replica")
         return replace(INFO, adapters=dict.fromkeys(self.adapters, "r1"))
 
-    async def adapters_now(self):
+    async def fetch_adapter_names(self):
         return set(self.adapters)
 
     async def ready(self):
         return self.serving
 
     async def tokenize(self, conversations, *, deadline_s):
-        return tokenized(self.encoder, conversations, self.max_shown_tokens)
+        return tokenize_conversations(self.encoder, conversations, self.max_shown_tokens)
 
     async def status(self):
         return Snapshot("fake", "RUNNING", "", 0.0, totals=Totals(batches=3))

@@ -49,10 +49,10 @@ KINDS = {
 class BatcherClient:
     """Builds the batch that would be sent to the batcher, and returns fake scores."""
 
-    async def served(self, deadline):
+    async def fetch_served(self, deadline):
         return ServedModel(INFO, EngineConfig())
 
-    async def results(self, encodings, *rest):
+    async def iter_results(self, encodings, *rest):
         batch = EncodedBatch.from_encodings(list(encodings.values()))
         await asyncio.sleep(0.01)  # lets other windows be in flight
         del batch

@@ -34,13 +34,13 @@ def alone(engine, encodings):
 @contextmanager
 def forwards(engine):
     """Record the batches that `engine` computes within the block."""
-    seen, original = [], engine.rewards
+    seen, original = [], engine.compute_rewards
 
     def watched(batch, forward=None):
         seen.append(batch)
         return original(batch, forward)
 
-    with patch.object(engine, "rewards", watched):
+    with patch.object(engine, "compute_rewards", watched):
         yield seen
 
 

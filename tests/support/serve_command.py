@@ -7,7 +7,7 @@ import sys
 import time
 from contextlib import contextmanager
 
-PATIENCE_S = 600.0
+TEST_TIMEOUT_S = 600.0
 """A timeout that is longer than any startup on an overloaded machine."""
 COMMAND = [sys.executable, "-c", "from cluster.cli import main; main()"]
 QUIET = {
@@ -36,7 +36,7 @@ def own_environment(folder):
 
 def run(arguments, env, *, program=COMMAND):
     words = [*program, *map(str, arguments)]
-    return subprocess.run(words, env=env, capture_output=True, text=True, timeout=PATIENCE_S)
+    return subprocess.run(words, env=env, capture_output=True, text=True, timeout=TEST_TIMEOUT_S)
 
 
 def python(*arguments, env=None):
@@ -59,14 +59,14 @@ class Program(subprocess.Popen):
         return self.out.read_text()
 
     def wait_for(self, text):
-        end = time.monotonic() + PATIENCE_S
+        end = time.monotonic() + TEST_TIMEOUT_S
         while text not in self.log and self.poll() is None and time.monotonic() < end:
             time.sleep(0.1)
         assert text in self.log, self.log
 
     def end(self, number=signal.SIGTERM):
         self.send_signal(number)
-        return self.wait(PATIENCE_S)
+        return self.wait(TEST_TIMEOUT_S)
 
 
 @contextmanager

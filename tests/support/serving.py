@@ -19,7 +19,7 @@ from cluster.serving.replica.backends import SleepBackend, fake_reward
 
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 SHIPPED = Path(__file__).resolve().parents[2] / "serve_config.yaml"
-PATIENCE_S = 300.0
+TEST_TIMEOUT_S = 300.0
 """A timeout that is longer than any recovery on a busy machine."""
 
 
@@ -46,7 +46,7 @@ def client_of(app):
     """Yield a ready client actor for a deployed app, and kill it after the block."""
     actor = connect(app, name=app, detached=False)
     try:
-        ray.get(actor.ready.remote(PATIENCE_S))
+        ray.get(actor.ready.remote(TEST_TIMEOUT_S))
         yield actor
     finally:
         ray.kill(actor)
@@ -72,7 +72,7 @@ def config_file(folder, changes, base=LOCAL):
 
 def until(condition):
     """Wait for `condition`. Polling backs off, so that it leaves CPU time for the service."""
-    end, pause_s = time.monotonic() + PATIENCE_S, 0.02
+    end, pause_s = time.monotonic() + TEST_TIMEOUT_S, 0.02
     while not condition():
         assert time.monotonic() < end, "waited too long"
         time.sleep(pause_s)
@@ -80,7 +80,7 @@ def until(condition):
 
 
 def get(ref):
-    return ray.get(ref, timeout=PATIENCE_S)
+    return ray.get(ref, timeout=TEST_TIMEOUT_S)
 
 
 def sequences(n, rng):
@@ -99,9 +99,9 @@ class Ledger:
     def __init__(self, client):
         self.client, self.rng, self.asked = client, np.random.default_rng(0), {}
 
-    def ask(self, n_calls, n_sequences=16):
+    def submit(self, n_calls, n_sequences=16):
         calls = [sequences(n_sequences, self.rng) for _ in range(n_calls)]
-        asked = {self.client.score.remote(ids, 0, PATIENCE_S): ids for ids in calls}
+        asked = {self.client.score.remote(ids, 0, TEST_TIMEOUT_S): ids for ids in calls}
         self.asked.update(asked)
         return list(asked)
 

@@ -56,9 +56,9 @@ def ray_cluster(http_port):
     from ray import serve
     from ray.cluster_utils import Cluster
 
-    from cluster.serving.http.proxy_errors import set_proxy_errors
+    from cluster.serving.http.proxy_errors import enable_proxy_errors
 
-    set_proxy_errors()
+    enable_proxy_errors()
     os.environ.setdefault("RAY_worker_niceness", "0")  # as in a cluster that `serve` starts
     head = {
         "num_cpus": 8,

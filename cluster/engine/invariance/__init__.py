@@ -6,23 +6,27 @@ a few bucket sizes: row counts that have been checked to give bitwise the same r
 """
 
 from cluster.engine.invariance.bucket_sizes import (
-    batch_invariant_sizes,
+    find_invariant_sizes,
     find_invariant_sizes_lazily,
 )
 from cluster.engine.invariance.cublas import forbid_split_k
 from cluster.engine.invariance.experts import has_experts
 from cluster.engine.invariance.probing import GPU_ROW_STEP, RowProbe, candidate_sizes
-from cluster.engine.invariance.weight_layout import lay_out, linears, multiplies_bfloat16
+from cluster.engine.invariance.weight_layout import (
+    has_bfloat16_instructions,
+    list_linear_layers,
+    transpose_weights,
+)
 
 __all__ = [
     "GPU_ROW_STEP",
     "RowProbe",
-    "batch_invariant_sizes",
     "candidate_sizes",
+    "find_invariant_sizes",
     "find_invariant_sizes_lazily",
     "forbid_split_k",
+    "has_bfloat16_instructions",
     "has_experts",
-    "lay_out",
-    "linears",
-    "multiplies_bfloat16",
+    "list_linear_layers",
+    "transpose_weights",
 ]

@@ -17,10 +17,10 @@ from cluster.engine.invariance.probing import (
     select_agreeing_sizes,
     select_vector_aligned,
 )
-from cluster.engine.invariance.weight_layout import Matmul, linears
+from cluster.engine.invariance.weight_layout import Matmul, list_linear_layers
 
 
-def batch_invariant_sizes(
+def find_invariant_sizes(
     module: Any, token_budget: int, matmuls: Sequence[Matmul] | None = None
 ) -> tuple[int, ...]:
     """Return the batch-invariant bucket sizes up to about `token_budget`.
@@ -37,7 +37,7 @@ def batch_invariant_sizes(
         return ()
     if on_cpu:
         return find_invariant_cpu_sizes(
-            matmuls or linears(module.base_model), token_budget, _find_widths(module)
+            matmuls or list_linear_layers(module.base_model), token_budget, _find_widths(module)
         )
     sizes = candidate_sizes("cuda", token_budget)
     agreeing = select_agreeing_sizes(module, sizes, matmuls)
@@ -49,7 +49,7 @@ def find_invariant_sizes_lazily(
 ) -> tuple[tuple[int, ...], RowProbe]:
     """Return the candidate bucket sizes of a dense model on a CPU, and a probe that checks them.
 
-    Unlike `batch_invariant_sizes`, this checks only the largest size now, so loading is faster.
+    Unlike `find_invariant_sizes`, this checks only the largest size now, so loading is faster.
 
     Pass each batch's row count to the probe's `confirm`. The batch is then padded exactly as if all
     sizes had been checked at load.
@@ -58,7 +58,7 @@ def find_invariant_sizes_lazily(
         is_rowwise: Whether the elementwise kernels divide their work among threads by rows.
     """
     widths = set() if is_rowwise else _find_widths(module)
-    probe = RowProbe(matmuls or linears(module.base_model), widths)
+    probe = RowProbe(matmuls or list_linear_layers(module.base_model), widths)
     sizes = probe.list_candidates(largest, ROW_STEP if is_rowwise else choose_row_step())
     sizes = select_vector_aligned(sizes, widths, torch.get_num_threads())
     while sizes and not probe.matches_anchor(sizes[-1]):
@@ -68,7 +68,7 @@ def find_invariant_sizes_lazily(
 
 def _find_widths(module: Any) -> set[int]:
     """Return the column counts of the activations in a forward pass of `module`."""
-    layers = linears(module.base_model)
+    layers = list_linear_layers(module.base_model)
     widths = {n for layer in layers for n in (layer.in_features, layer.out_features)}
     head_dim = getattr(module.config.get_text_config(), "head_dim", None)
     return (

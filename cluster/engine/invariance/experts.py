@@ -17,7 +17,7 @@ from torch.nn.functional import linear
 from transformers.integrations.moe import ExpertsInterface
 
 from cluster.engine.invariance.probing import find_invariant_cpu_sizes
-from cluster.engine.invariance.weight_layout import linears
+from cluster.engine.invariance.weight_layout import list_linear_layers
 from cluster.engine.padding import round_up_to_bucket
 
 IMPLEMENTATION = "fixed_rows"
@@ -44,7 +44,7 @@ def enable_expert_padding(module: Any, largest: int) -> bool:
     if not experts:
         return False
     probe = _FirstExperts(experts)
-    sizes = find_invariant_cpu_sizes(linears(probe), largest, find_expert_widths(module))
+    sizes = find_invariant_cpu_sizes(list_linear_layers(probe), largest, find_expert_widths(module))
     if not sizes:
         return False
     _pad_experts_to(module, sizes)

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import linear
 
-from cluster.engine.invariance.weight_layout import Matmul, get_input_dtype, linears
+from cluster.engine.invariance.weight_layout import Matmul, get_input_dtype, list_linear_layers
 from cluster.engine.padding import round_up_to_bucket
 
 GPU_ROW_STEP = 256
@@ -61,7 +61,7 @@ def select_agreeing_sizes(
     """
     largest, device = sizes[-1], next(module.parameters()).device
     generator = torch.Generator(device).manual_seed(0)
-    for layer in _select_distinct(matmuls or linears(module.base_model)):
+    for layer in _select_distinct(matmuls or list_linear_layers(module.base_model)):
         rows = torch.randn(2 * largest, layer.in_features, generator=generator, device=device)
         rows = rows.to(get_input_dtype(layer))
         expected = _apply(layer, rows, largest)

@@ -18,7 +18,7 @@ from cluster.engine.weight_storage import UpcastLinear, replace_data
 Matmul = nn.Linear | Fp8Linear
 
 
-def multiplies_bfloat16() -> bool:
+def has_bfloat16_instructions() -> bool:
     """Return whether this CPU has bfloat16 multiplication instructions.
 
     oneDNN accepts bfloat16 on any x86 CPU with AVX-512, but emulates it without those instructions.
@@ -28,13 +28,13 @@ def multiplies_bfloat16() -> bool:
     return bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())
 
 
-def lay_out(module: nn.Module) -> None:
+def transpose_weights(module: nn.Module) -> None:
     """Transpose the memory of every linear layer's weight in place, keeping shapes and values.
 
     If the dtype has no optimized matmul, a weight is only copied out of its checkpoint file. This
     temporarily needs memory for a copy of the largest weight.
     """
-    for layer in linears(module):
+    for layer in list_linear_layers(module):
         # Leave weights that are already transposed or copied: they may be views of a merged matrix.
         if isinstance(layer, nn.Linear) and layer.weight.stride(0) != 1:
             weight = layer.weight.data
@@ -54,7 +54,7 @@ def _has_optimized_matmul(dtype: torch.dtype) -> bool:
     return dtype is not torch.float16 or bool(torch.ops.mkldnn._is_mkldnn_fp16_supported())
 
 
-def linears(module: nn.Module) -> list[Matmul]:
+def list_linear_layers(module: nn.Module) -> list[Matmul]:
     """Return every linear layer in `module`."""
     return [m for m in module.modules() if isinstance(m, Matmul)]
 

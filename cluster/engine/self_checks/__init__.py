@@ -12,9 +12,9 @@ from cluster.engine.self_checks.cuda_graphs import (
 from cluster.engine.self_checks.fused_layers import are_fused_layers_accurate
 from cluster.engine.self_checks.packing import check_packing, run_trial, select_forward_mode
 from cluster.engine.self_checks.prefix_cache import hit_matches_miss
-from cluster.engine.self_checks.reduced_model import count_trial_layers, layers_of, limit_layers
+from cluster.engine.self_checks.reduced_model import count_trial_layers, limit_layers, locate_layers
 from cluster.engine.self_checks.trials import (
-    BOUND,
+    MAX_RELATIVE_ERROR,
     MIN_SHARED_TOKENS,
     build_trial_chats,
     measure_relative_error,
@@ -22,7 +22,7 @@ from cluster.engine.self_checks.trials import (
 )
 
 __all__ = [
-    "BOUND",
+    "MAX_RELATIVE_ERROR",
     "MIN_SHARED_TOKENS",
     "are_fused_layers_accurate",
     "build_trial_chats",
@@ -32,9 +32,9 @@ __all__ = [
     "enable_cuda_graphs",
     "hit_matches_miss",
     "is_batch_invariant",
-    "layers_of",
     "limit_layers",
     "list_graph_sizes",
+    "locate_layers",
     "measure_relative_error",
     "run_trial",
     "select_forward_mode",

@@ -81,12 +81,12 @@ def _capture(model: PackedRewardModel, batch: Batch, recorder: Recorder) -> Forw
     n_rows = batch.n_unique_tokens
     # A graph computes all rows of the last layer, but the fused layers compute only the rows that
     # the head reads. In `fast` that changes the rounding, so the expected result uses all rows too.
-    all_rows = cast(ForwardGraph, model.hidden)
+    all_rows = cast(ForwardGraph, model.compute_hidden)
     model.graphs = {} if model.numerics == "invariant" else {n_rows: all_rows}
     expected_ND = model.compute_pooled(batch)
-    ForwardGraph(n_rows, model.device).record(model.hidden, WarmUpRecorder())
+    ForwardGraph(n_rows, model.device).record(model.compute_hidden, WarmUpRecorder())
     graph = ForwardGraph(n_rows, model.device)
-    graph.record(model.hidden, recorder)
+    graph.record(model.compute_hidden, recorder)
     model.graphs = {n_rows: graph}
     if not torch.equal(model.compute_pooled(batch), expected_ND):
         raise ModelRefused(

@@ -14,12 +14,12 @@ import torch
 
 from cluster.engine.fp8 import disable_input_rounding, find_fp8_layers
 from cluster.engine.kernels import load_kernels
-from cluster.engine.llama_layers import llama_layers
+from cluster.engine.llama_layers import build_fused_layers
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.packing import pack
 from cluster.engine.self_checks.reduced_model import copy_to_float32, limit_layers
 from cluster.engine.self_checks.trials import (
-    BOUND,
+    MAX_RELATIVE_ERROR,
     MIN_SHARED_TOKENS,
     build_trial_chats,
     disable_tf32,
@@ -51,7 +51,7 @@ def are_fused_layers_accurate(model: PackedRewardModel, kernels: str | None = No
         trial = PackedRewardModel(reduced, model.numerics, attention=model.attention)
         batch = pack(chats, model.numerics, MIN_SHARED_TOKENS)
         baseline = measure_relative_error(trial.compute_pooled(batch), truth_ND)
-        fused = trial.native_layers = llama_layers(reduced, kernels)
+        fused = trial.fused_layers = build_fused_layers(reduced, kernels)
         if fused is None:
             return True
         error = measure_relative_error(trial.compute_pooled(batch), truth_ND)
@@ -63,4 +63,4 @@ def are_fused_layers_accurate(model: PackedRewardModel, kernels: str | None = No
         values_ND, scales_N1 = quantize_rows(inputs_ND)
         if measure_relative_error(values_ND.float() * scales_N1, inputs_ND.float()) > FP8_ROUNDING:
             return False
-    return error <= 2 * baseline + min(LAYERS_NOISE, BOUND[model.dtype]) < math.inf
+    return error <= 2 * baseline + min(LAYERS_NOISE, MAX_RELATIVE_ERROR[model.dtype]) < math.inf

@@ -25,10 +25,10 @@ from cluster.engine.fp8 import find_fp8_layers
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.out_of_memory import run_if_it_fits
 from cluster.engine.packing import pack
-from cluster.engine.rope_scaling import rope_switch
+from cluster.engine.rope_scaling import find_rope_switch_length
 from cluster.engine.self_checks.reduced_model import copy_to_float32, count_layers
 from cluster.engine.self_checks.trials import (
-    BOUND,
+    MAX_RELATIVE_ERROR,
     MIN_SHARED_TOKENS,
     ReferenceOutputs,
     build_trial_chats,
@@ -74,7 +74,7 @@ def check_packing(model: PackedRewardModel, max_tokens: int) -> str | None:
         ModelRefused: The Transformers forward pass fails, or its logit is not the head's output.
     """
     module = model.module
-    switch = rope_switch(module.config)
+    switch = find_rope_switch_length(module.config)
     if switch is not None and max_tokens > switch:
         return (
             f"the model's RoPE scaling depends on the longest chat of a batch beyond {switch} "
@@ -126,7 +126,7 @@ def describe_difference(
         if hidden_ND is None:  # Another process may have held the memory for a moment.
             calls.clear()
             hidden_ND = model.compute_pooled(batch, count_calls)
-        rewards_N = model.head(hidden_ND)
+        rewards_N = model.apply_head(hidden_ND)
     except RewardError as error:
         return str(error)
     except Exception as error:  # Whatever the cause, the model cannot be packed.
@@ -138,7 +138,7 @@ def describe_difference(
         )
     norm_N = truth.hidden_ND.norm(dim=-1)
     deviation = float(((hidden_ND.float() - truth.hidden_ND).norm(dim=-1) / norm_N).max())
-    bound = BOUND[model.dtype]
+    bound = MAX_RELATIVE_ERROR[model.dtype]
     if not deviation <= bound:
         return (
             f"the packed hidden states differ from Transformers' by {deviation:.2g} of their norm "

@@ -55,7 +55,7 @@ def limit_layers(module: Any, n_first: int | None = None) -> Iterator[None]:
     The default is the number that `count_trial_layers` returns.
     """
     location, n_first = (
-        layers_of(module),
+        locate_layers(module),
         count_trial_layers(module) if n_first is None else n_first,
     )
     if location is None or n_first == count_layers(module):
@@ -75,7 +75,7 @@ def count_trial_layers(module: Any) -> int:
     A small model runs all. A large one runs at least two, and enough to include each layer type.
     """
     n = count_layers(module)
-    location = layers_of(module)
+    location = locate_layers(module)
     if location is None or sum(p.numel() for p in module.parameters()) <= MAX_UNREDUCED_PARAMETERS:
         return n
     types = getattr(module.config.get_text_config(), "layer_types", None) or [""] * n
@@ -86,7 +86,7 @@ def count_trial_layers(module: Any) -> int:
     return min(n, max(2, *(kinds.index(kind) + 1 for kind in kinds)))
 
 
-def layers_of(module: Any) -> tuple[nn.Module, str] | None:
+def locate_layers(module: Any) -> tuple[nn.Module, str] | None:
     """Return the parent module and the attribute name of the list of decoder layers."""
     n = count_layers(module)
     for parent in module.modules():

@@ -16,11 +16,16 @@ from torch import Tensor
 
 from cluster.engine.fp8 import FP8
 from cluster.engine.head_layers import RewardHead
-from cluster.engine.model import weight_of
+from cluster.engine.model import find_compute_weight
 from cluster.errors import ModelRefused
 from cluster.types import Encoding
 
-BOUND = {torch.float32: 2.0**-14, torch.float16: 2.0**-5, torch.bfloat16: 2.0**-3, FP8: 2.0**-2}
+MAX_RELATIVE_ERROR = {
+    torch.float32: 2.0**-14,
+    torch.float16: 2.0**-5,
+    torch.bfloat16: 2.0**-3,
+    FP8: 2.0**-2,
+}
 """The largest allowed error of a hidden state, relative to its norm, by dtype. A reward's error is
 relative to that norm times the head's norm."""
 PROMPT_TOKENS = 24
@@ -83,7 +88,9 @@ def run_transformers_forward(module: Any, chats: Sequence[Encoding]) -> Referenc
     hook = module.base_model.register_forward_hook(capture)
     try:
         for chat in chats:
-            ids = torch.from_numpy(chat.input_ids).to(weight_of(module).device).long()[None]
+            ids = (
+                torch.from_numpy(chat.input_ids).to(find_compute_weight(module).device).long()[None]
+            )
             rewards.append(module(input_ids=ids, use_cache=False).logits[0, 0])
     finally:
         hook.remove()
@@ -102,7 +109,11 @@ def rewards_differ(difference_N: Tensor, truth: ReferenceOutputs, module: Any) -
     head = module.score
     gain = head.gain if isinstance(head, RewardHead) else float(head.weight[0].float().norm())
     scale_N = truth.hidden_ND.norm(dim=-1) * gain
-    return not bool((difference_N.abs() <= BOUND[weight_of(module).dtype] * scale_N).all())
+    return not bool(
+        (
+            difference_N.abs() <= MAX_RELATIVE_ERROR[find_compute_weight(module).dtype] * scale_N
+        ).all()
+    )
 
 
 def measure_relative_error(hidden_ND: Tensor, truth_ND: Tensor) -> float:

@@ -27,7 +27,7 @@ from cluster.engine.checkpoint import locate
 from cluster.engine.engine import Engine
 from cluster.engine.packing import pack
 from cluster.errors import ConfigError
-from cluster.lab.bench.machine import describe
+from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.text_workloads import EACH_TURN, LAST_TURN, build_workloads, read_exchanges
 from cluster.lab.bench.vllm_process import start_vllm
 from cluster.types import Encoding
@@ -82,7 +82,7 @@ def bench_checkpoint(
     return {
         "bench": "checkpoint",
         "model": config.model,
-        "machine": describe(engine.model.device),
+        "machine": describe_machine(engine.model.device),
         "compute_dtype": engine.info.compute_dtype,
         "execution_plan": engine.info.execution_plan,
         "workloads": {

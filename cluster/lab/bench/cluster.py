@@ -31,7 +31,7 @@ from cluster.lab.bench.load import (
     open_http_caller,
     open_loop,
 )
-from cluster.lab.bench.machine import describe
+from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.models import Preset
 from cluster.lab.bench.service import preset_checkpoint, service
 from cluster.serving.deployment.local_cluster import free_port
@@ -98,7 +98,7 @@ def bench_cluster(
     return {
         "bench": "cluster",
         "preset": preset,
-        "machine": describe(torch.device("cpu")),
+        "machine": describe_machine(torch.device("cpu")),
         **result,
     }
 

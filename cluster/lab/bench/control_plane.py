@@ -17,7 +17,7 @@ from cluster.lab.bench.load import (
     closed_loop,
     make_actor_caller,
 )
-from cluster.lab.bench.machine import describe
+from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.service import service
 from cluster.types import Encoding
 
@@ -60,7 +60,7 @@ def bench_control_plane(
     best = max(steps, key=lambda step: step["sequences_per_s"])
     return {
         "bench": "cluster-fake-gpu",
-        "machine": describe(torch.device("cpu")),
+        "machine": describe_machine(torch.device("cpu")),
         "gpus": n_gpus,
         "speed": speed,
         "batchers": n_batchers,

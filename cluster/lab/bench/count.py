@@ -21,8 +21,8 @@ from cluster.engine.compiled import ForwardGraph
 from cluster.engine.encoder import ChatEncoder
 from cluster.engine.engine import Engine
 from cluster.engine.invariance import candidate_sizes
-from cluster.engine.llama_layers import llama_layers
-from cluster.engine.model import PackedRewardModel, weight_of
+from cluster.engine.llama_layers import build_fused_layers
+from cluster.engine.model import PackedRewardModel, find_compute_weight
 from cluster.engine.packing import Batch, pack
 from cluster.engine.padding import pad_rows
 from cluster.engine.prefix_cache import PrefixCache, SlotFormat
@@ -202,9 +202,9 @@ def _build_engine(module: Any, numerics: Numerics, token_budget: int) -> Engine:
         model.row_sizes = candidate_sizes("cuda", token_budget)
     engine = Engine(model, _load_encoder(), config)
     if numerics != "reference":
-        model.native_layers = llama_layers(module, "triton")
+        model.fused_layers = build_fused_layers(module, "triton")
         heads = 2 * module.config.num_key_value_heads, module.config.head_dim
-        slot = SlotFormat(heads, weight_of(module).dtype, META)
+        slot = SlotFormat(heads, find_compute_weight(module).dtype, META)
         layout = dict.fromkeys(range(module.config.num_hidden_layers), slot)
         engine.prefix_cache = PrefixCache(CACHE_BYTES, layout)
     return engine
@@ -227,7 +227,7 @@ def _run_counted(
             sizes = candidate_sizes("cuda", GRAPH_ROWS)
             n_rows = pad_rows(engine.pack_batch(encodings), sizes).n_unique_tokens
             model.graphs = {n_rows: ForwardGraph(n_rows, META)}
-            model.graphs[n_rows].record(model.hidden, CountingRecorder(counter))
+            model.graphs[n_rows].record(model.compute_hidden, CountingRecorder(counter))
             counter.reset()
         for indices in engine.plan_batches(encodings):
             members = [encodings[i] for i in indices]

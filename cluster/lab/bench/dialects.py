@@ -25,11 +25,11 @@ from starlette.datastructures import Headers
 
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig, ReplicaConfig
 from cluster.engine.encoder import ChatEncoder
-from cluster.lab.bench.machine import describe
+from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.service import service
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http.dialects import endpoint as dialect
-from cluster.serving.http.dialects.table import by_path, taking
+from cluster.serving.http.dialects.table import map_endpoints, select_endpoint
 from cluster.serving.http.dialects.triton_tensors import HEADER_LENGTH
 from cluster.types import Score
 
@@ -65,7 +65,7 @@ def bench_dialects(rounds: int = 5, log: Callable[[str], None] = print) -> dict[
                     n_tokens += [encoder.encode(text).n_tokens for text in texts]
     return {
         "bench": "dialects",
-        "machine": describe(torch.device("cpu")),
+        "machine": describe_machine(torch.device("cpu")),
         "tokens_per_item": statistics.mean(n_tokens),
         "rows": [_summarize(each, timings[each.name]) for each in REQUESTS],
     }
@@ -102,16 +102,16 @@ def _time_request(port: int, path: str, content: Content) -> float:
 
 def _time_parse_and_render(request: DialectRequest, content: Content) -> tuple[float, float]:
     """Return the median seconds of parsing and of rendering."""
-    endpoints = by_path(HttpConfig().dialects)[request.path]
+    endpoints = map_endpoints(HttpConfig().dialects)[request.path]
     headers = Headers(dict(content.headers))
-    rewarded = dialect.Rewarded(
+    rewarded = dialect.RequestRewards(
         [SCORE.reward] * request.n_items, [SCORE] * request.n_items, SCORE.model, "id", 0
     )
     parsing, rendering = [], []
     for _ in range(REPEATS):
         started = time.perf_counter()
         body = endpoints[0].decode(content.body, headers)
-        endpoint = taking(endpoints, body)
+        endpoint = select_endpoint(endpoints, body)
         assert endpoint is not None, "no compatible API accepts the benchmark's request body"
         parsed = endpoint.parse(body)
         n_items = len(list(parsed.conversations_N))

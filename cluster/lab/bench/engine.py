@@ -20,8 +20,8 @@ from typing import Any
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.packing import pack, plan
-from cluster.engine.tuning import forward_tokens
+from cluster.engine.packing import group_by_token_budget, pack
+from cluster.engine.tuning import resolve_forward_tokens
 from cluster.errors import ConfigError
 from cluster.lab.bench import workloads
 from cluster.lab.bench.engine_candidates import (
@@ -31,7 +31,7 @@ from cluster.lab.bench.engine_candidates import (
     start_vllm_candidate,
 )
 from cluster.lab.bench.machine import (
-    describe,
+    describe_machine,
     matmul_peak,
     peak_memory,
     reset_peak_memory,
@@ -93,7 +93,7 @@ def bench_engine(
         ConfigError: vLLM does not start, or `only` matches no candidate.
     """
     module = build(preset, device)
-    budget = forward_tokens(EngineConfig(token_budget=token_budget), device)
+    budget = resolve_forward_tokens(EngineConfig(token_budget=token_budget), device)
     loads = {name: workloads.make(name, module.config.vocab_size) for name in names}
     longest = max(e.n_tokens for load in loads.values() for e in load)
     candidates = build_candidates(module, budget, longest if device.type == "cpu" else 0)
@@ -208,7 +208,7 @@ def _summarize_run(
     return {
         "bench": "engine",
         "preset": preset,
-        "machine": describe(device),
+        "machine": describe_machine(device),
         "matmul_peak_flops": peaks,
         "layer_flops_per_token": flops,
         "token_budget": budget,
@@ -244,7 +244,10 @@ def _summarize_row(
 def _describe_workload(load: list[Encoding], token_budget: int) -> dict[str, Any]:
     """Return the size of a workload, and the seconds that planning and packing it take."""
     started = time.perf_counter()
-    batches = [pack([load[i] for i in group], "fast") for group in plan(load, "fast", token_budget)]
+    batches = [
+        pack([load[i] for i in group], "fast")
+        for group in group_by_token_budget(load, "fast", token_budget)
+    ]
     return {
         "sequences": len(load),
         "tokens": workloads.n_tokens(load),

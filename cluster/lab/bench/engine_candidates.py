@@ -14,11 +14,11 @@ from typing import Any, get_args
 import torch
 
 from cluster.config import EngineConfig
-from cluster.engine.execution_plan import tune
+from cluster.engine.execution_plan import configure_layers
 from cluster.engine.model import PackedRewardModel, compute_dtype
-from cluster.engine.packing import pack, plan
+from cluster.engine.packing import group_by_token_budget, pack
 from cluster.engine.prefix_cache import PrefixCache
-from cluster.engine.tuning import prompt_cache_bytes
+from cluster.engine.tuning import resolve_prefix_cache_bytes
 from cluster.lab.bench.models import Preset, save
 from cluster.lab.bench.vllm_process import start_vllm
 from cluster.types import Encoding, Numerics
@@ -157,7 +157,7 @@ def _build_engine_candidate(
     """
     config = EngineConfig(numerics=numerics, token_budget=token_budget, **settings)
     model = _build_packed_model(module, numerics, max(token_budget, longest))
-    cache = PrefixCache(prompt_cache_bytes(config, model.device))
+    cache = PrefixCache(resolve_prefix_cache_bytes(config, model.device))
     shared = config.min_shared_tokens
 
     def find_cached(encoding: Encoding) -> int:
@@ -165,7 +165,7 @@ def _build_engine_candidate(
         return n_cached if n_cached >= shared else 0
 
     def score(encodings: Sequence[Encoding]) -> None:
-        for group in plan(encodings, numerics, token_budget, shared, find_cached):
+        for group in group_by_token_budget(encodings, numerics, token_budget, shared, find_cached):
             part = [encodings[i] for i in group]
             batch = pack(part, numerics, shared, list(map(find_cached, part)))
             with cache.use(batch, part) as forward:
@@ -189,7 +189,7 @@ def _build_packed_model(module: Any, numerics: Numerics, largest_forward: int) -
     dtype = compute_dtype(config, module.score.weight.device)
     duplicate = _copy_module(module).to(dtype)
     model = PackedRewardModel(duplicate, numerics, checkpoint_dtype=module.dtype)
-    tune(model, largest_forward)
+    configure_layers(model, largest_forward)
     return model
 
 

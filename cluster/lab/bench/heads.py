@@ -23,7 +23,7 @@ import torch
 from cluster.config import EngineConfig
 from cluster.engine.engine import Engine
 from cluster.lab.bench import workloads
-from cluster.lab.bench.machine import describe, synchronize
+from cluster.lab.bench.machine import describe_machine, synchronize
 from cluster.lab.bench.models import Preset, build, save
 from cluster.types import Encoding
 
@@ -90,7 +90,7 @@ def bench_heads(
     return {
         "bench": "heads",
         "preset": preset,
-        "machine": describe(device),
+        "machine": describe_machine(device),
         "sequences": len(chats),
         "tokens": n_tokens,
         "rows": [
@@ -142,7 +142,7 @@ def _load_head_candidates(
                 save_file(weights, path, {"format": "pt"})
                 Path(folder, "reward_head.json").write_text(json.dumps(head))
             engine = Engine.load(EngineConfig(model=folder, device=str(device)))
-        (step,) = engine.encoder.ids_of(STEP_TOKEN)
+        (step,) = engine.encoder.tokenize_text(STEP_TOKEN)
         yield HeadCandidate(name, against, engine, [_insert_steps(chat, step) for chat in chats])
 
 

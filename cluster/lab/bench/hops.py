@@ -24,7 +24,7 @@ import torch
 from cluster.config import ClusterConfig
 from cluster.lab.bench import trace
 from cluster.lab.bench.cluster import TOKEN_ID_LIMIT, CallTemplate
-from cluster.lab.bench.machine import describe
+from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.models import Preset
 from cluster.lab.bench.service import preset_checkpoint, service
 from cluster.serving.client.async_http_client import AsyncHttpClient
@@ -61,7 +61,7 @@ def bench_hops(
         return {
             "bench": "hops",
             "preset": preset,
-            "machine": describe(torch.device("cpu")),
+            "machine": describe_machine(torch.device("cpu")),
             "load_average": os.getloadavg()[0],
             "cpu_ms": {role: 1e3 * spent / n_requests for role, spent in cpu_s.items()},
             **_summarize(stamps.read_text(), sent),

@@ -14,7 +14,7 @@ import transformers
 from torch.nn.functional import linear
 
 
-def describe(device: torch.device) -> dict[str, Any]:
+def describe_machine(device: torch.device) -> dict[str, Any]:
     """Return the device, library versions and date, for a table's caption."""
     name = _cpu_name() if device.type == "cpu" else torch.cuda.get_device_name(device)
     return {

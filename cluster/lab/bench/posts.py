@@ -28,7 +28,7 @@ from transformers import AutoTokenizer
 from cluster.config import ClusterConfig
 from cluster.engine.encoder import ChatEncoder
 from cluster.lab.bench.load import run_all
-from cluster.lab.bench.machine import describe
+from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.models import Preset
 from cluster.lab.bench.openrlhf_server import openrlhf_server
 from cluster.lab.bench.service import preset_checkpoint, service
@@ -117,7 +117,7 @@ def bench_posts(
         "bench": "posts",
         "preset": preset,
         "under_way": in_flight,
-        "machine": describe(torch.device("cpu")),
+        "machine": describe_machine(torch.device("cpu")),
         "load_average": os.getloadavg()[0],
         "tokens_per_s": {name: statistics.median(each) for name, each in rates.items()},
         "ratios_of_rounds": {

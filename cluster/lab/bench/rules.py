@@ -26,7 +26,7 @@ from cluster.config_loader import parse_config
 from cluster.data.response import Response
 from cluster.data.results import rewards_of
 from cluster.rewards.components import check_installed
-from cluster.rewards.rules import math_rule
+from cluster.rewards.rules import make_math_rule
 
 CALL_SAMPLES = 512
 GROUP_SIZE = 8
@@ -38,7 +38,7 @@ CHEAP_RULES: dict[str, Any] = {
 }
 _ANSWER_FORMS = ("%d", r"\frac{%d}{7}", r"%d\sqrt{2}", "%d.5")
 _WORDS = ("so", "we", "add", "both", "terms", "then", "divide", "check", "factor", "again")
-_get_math_rule = cache(math_rule)
+_get_math_rule = cache(make_math_rule)
 
 
 class Rollout(NamedTuple):

@@ -19,8 +19,8 @@ import torch
 
 from cluster.config import ClusterConfig, EngineConfig, FakeGpuConfig
 from cluster.lab.bench import workloads
-from cluster.lab.bench.machine import describe
-from cluster.lab.virtual_time import hold_up, virtual_time
+from cluster.lab.bench.machine import describe_machine
+from cluster.lab.virtual_time import advance_clock, virtual_time
 from cluster.serving.batching.batcher import Batcher
 from cluster.serving.names import REPLICA, routers
 from cluster.serving.protocol import BatchResult, ItemResult, Source, from_bytes, to_bytes
@@ -56,7 +56,7 @@ def bench_scale(
                 break
     return {
         "bench": "scale",
-        "machine": describe(torch.device("cpu")),
+        "machine": describe_machine(torch.device("cpu")),
         "ray_call_ms": 1e3 * ray_call_s,
         "rows": rows,
     }
@@ -107,7 +107,7 @@ class _SimulatedGpus:
 
     def charge_ray_call(self) -> None:
         """Advance the virtual clock by the CPU time of one Ray call."""
-        hold_up(self._ray_call_s)
+        advance_clock(self._ray_call_s)
         self.charged_s += self._ray_call_s
 
     def computed_s(self) -> float:

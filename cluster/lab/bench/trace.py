@@ -24,7 +24,7 @@ POINTS: dict[str, tuple[str, str]] = {
     "scorer": ("cluster.serving.http.ingress", "ServiceScorer.score"),
     "submit": ("cluster.serving.batching.batcher_client", "_score_batch"),
     "batcher": ("cluster.serving.batching.batcher", "Batcher.score_batch"),
-    "dispatch": ("cluster.serving.batching.dispatcher", "InFlight.answer"),
+    "dispatch": ("cluster.serving.batching.dispatcher", "InFlightBatches.wait_for_response"),
     "replica": ("cluster.serving.replica.replica", "Replica.score"),
     "engine": ("cluster.serving.replica.replica", "_score"),
 }

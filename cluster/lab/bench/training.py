@@ -22,7 +22,7 @@ import torch
 
 from cluster.errors import ConfigError, install_hint
 from cluster.lab.bench import workloads
-from cluster.lab.bench.machine import describe
+from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.models import Preset, save
 from cluster.offline.runs import save_figure
 from cluster.rlhf.config import TrainConfig
@@ -76,7 +76,7 @@ def bench_training(
     return {
         "bench": "training",
         "preset": preset or "tiny",
-        "machine": describe(torch.device("cpu")),
+        "machine": describe_machine(torch.device("cpu")),
         "rows": results,
     }
 
@@ -156,7 +156,7 @@ def loss_curves(image_path: Path, n_steps: int = 48, log: Log = print) -> dict[s
     _plot_losses(ours, trl, image_path)
     return {
         "bench": "training-curve",
-        "machine": describe(torch.device("cpu")),
+        "machine": describe_machine(torch.device("cpu")),
         "losses": {"here": ours, "trl": trl},
         "largest_difference": max(abs(a - b) for a, b in zip(ours, trl, strict=True)),
     }

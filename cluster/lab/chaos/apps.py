@@ -24,7 +24,7 @@ from cluster.lab.chaos.checkpoints import HAS_PEFT, Checkpoint, create_checkpoin
 from cluster.lab.chaos.composite import configure_rewards
 from cluster.lab.chaos.ledger import ExpectedRewards, ServedRevision
 from cluster.serving.client.connect import RewardService
-from cluster.serving.deployment.foreground import deploy, wait_until_running, with_keys
+from cluster.serving.deployment.deploy import deploy, wait_until_running, with_key_digests
 from cluster.serving.deployment.local_cluster import free_port, local_ray
 from cluster.serving.status import snapshot
 from cluster.types import Conversation
@@ -150,7 +150,7 @@ class ChaosApps:
             "http_options": {"host": "127.0.0.1", "port": self.http_port},
             "applications": apps,
         }
-        schema, _ = with_keys(ServeDeploySchema.model_validate(values))
+        schema, _ = with_key_digests(ServeDeploySchema.model_validate(values))
         deploy(schema)
         return schema
 

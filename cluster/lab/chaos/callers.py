@@ -14,7 +14,7 @@ from cluster.errors import InvalidInput, RewardError
 from cluster.lab.chaos.apps import BYSTANDER_APP, TARGET_APP, ChaosApps
 from cluster.lab.chaos.ledger import CheckedCall, Ledger
 from cluster.serving.client.connect import RewardService
-from cluster.serving.client.http_call import results_of
+from cluster.serving.client.http_response import parse_results
 
 CALL_TIMEOUT_S = 300.0
 """Seconds after which a call counts as hung. Loading a model can take minutes on a busy machine."""
@@ -144,7 +144,7 @@ class ChaosClient:
                 time.sleep(0.2)
                 continue
             if response.status_code == 200:
-                results = results_of(response.json()["results"])
+                results = parse_results(response.json()["results"])
                 if not any(isinstance(each, RewardError) and each.retryable for each in results):
                     self._ledger.check_results(
                         call, results, self._apps.get_served_revision(call.app)

@@ -121,13 +121,15 @@ class Recipe:
 
 @dataclass(frozen=True, slots=True)
 class TrainedModel:
-    """The result of `make`: the saved model's folder, and its rewards on the held-out pairs."""
+    """The folder of the trained built-in model, and its rewards on the held-out pairs."""
 
     folder: Path
     held_out: list[ScoredPairs]
 
 
-def make(recipe: Recipe, folder: Path, on_step: OnStep, log: Callable[[str], None]) -> TrainedModel:
+def train_tiny_model(
+    recipe: Recipe, folder: Path, on_step: OnStep, log: Callable[[str], None]
+) -> TrainedModel:
     """Train `tiny` and write it to `folder`, replacing its files only once training has finished.
 
     Raises:
@@ -187,7 +189,7 @@ def _add_evaluation(
         on_step(report)
         every = trainer.config.evaluate_every
         if every and report.step % every == 0:
-            log(format_accuracy(trainer.judge(check)))
+            log(format_accuracy(trainer.score_pairs(check)))
 
     return after
 
@@ -323,7 +325,7 @@ def score_saved_model(folder: Path, config: TrainConfig, pairs: list[Pair]) -> l
     return [ScoredPairs(*values) for values in both]
 
 
-def generated_and_real(
+def split_by_source(
     judged: Sequence[ScoredPairs],
 ) -> tuple[list[ScoredPairs], list[ScoredPairs]]:
     """Split scored pairs into those of generated chats and those of real dialogues."""

@@ -27,10 +27,10 @@ from cluster.offline.scorers import (
     DEFAULT_TIMEOUT_S,
     check_fields,
     identify_scorer,
+    pin_scorer,
     reward_plan,
     scorer,
     to_log,
-    unchanging,
 )
 from cluster.rewards.plan import RewardPlan
 from cluster.rlhf.config import LoopConfig, LoopRun
@@ -141,7 +141,7 @@ def _run_seed(
         )
         made_from = start.made_from
         source.legacy_ids = start.legacy_ids
-        score = unchanging(score, made_by, app, plan, version)
+        score = pin_scorer(score, made_by, app, plan, version)
         training, evaluation = _split_prompts(config, main.seed, *start.prompts)
         loops_by_name = {
             loop: Loop(

@@ -25,7 +25,7 @@ import torch
 import yaml
 
 from cluster.config_loader import STRICT, parse_config
-from cluster.data.jsonl import to_json_line, whole_folder, write_json, write_rows
+from cluster.data.jsonl import atomic_folder, to_json_line, write_json, write_rows
 from cluster.errors import ConfigError, install_hint
 from cluster.offline.runs import Progress, Say
 from cluster.rlhf.config import DpoLossConfig, SftConfig, TrainerConfig
@@ -113,7 +113,7 @@ def check_trainer(trainer: TrainerConfig) -> None:
 
 def save_trained(policy: Policy, losses: Sequence[float], folder: Path) -> None:
     """Save the trained policy and its losses in `folder`."""
-    with whole_folder(folder / "policy") as temp:
+    with atomic_folder(folder / "policy") as temp:
         policy.save(temp)
     write_json(folder / LOSSES, losses)
 

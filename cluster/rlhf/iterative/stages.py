@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from cluster.data.groups import Response, ResponseGroup
-from cluster.data.jsonl import to_json_line, whole_folder, write_rows
+from cluster.data.jsonl import atomic_folder, to_json_line, write_rows
 from cluster.offline.manifest import claim
 from cluster.offline.provenance import write_provenance
-from cluster.offline.scorers import plan_free
+from cluster.offline.scorers import list_mutable_plan_keys
 from cluster.rlhf.config import LoopConfig
 from cluster.types import Component, Message, Stored
 
@@ -108,7 +108,9 @@ class StageStore:
 
     def __init__(self, folder: Path, made_from: Mapping[str, Any], config: LoopConfig) -> None:
         self._folder, self._made_by = folder, made_from.get("reward", {})
-        claim(folder, made_from, settings=config, free=("stages", *plan_free(made_from)))
+        claim(
+            folder, made_from, settings=config, free=("stages", *list_mutable_plan_keys(made_from))
+        )
         for number in range(config.stages + 1):
             if self.path(number).exists():  # The run may have been killed during cleanup.
                 shutil.rmtree(self._unfinished(number), ignore_errors=True)
@@ -123,7 +125,7 @@ class StageStore:
 
     def begin(self, start: Stage) -> Stage:
         """Save and return the metrics of stage 0, the evaluation of the initial policy."""
-        with whole_folder(self.path(0)) as temp:
+        with atomic_folder(self.path(0)) as temp:
             _write_report(temp, start)
         return start
 

@@ -22,7 +22,7 @@ import ray
 
 from cluster.config import ClusterConfig
 from cluster.data.groups import Prompt, digest
-from cluster.data.jsonl import whole_folder
+from cluster.data.jsonl import atomic_folder
 from cluster.data.transforms import apply_by_group
 from cluster.engine.checkpoint import fetch
 from cluster.errors import ConfigError, RewardError
@@ -30,14 +30,14 @@ from cluster.offline.manifest import claim, finish, finished, read_manifest
 from cluster.offline.plots import save_figure
 from cluster.offline.runs import Checkpoints, StepLog, open_run
 from cluster.offline.scorers import (
-    NO_MODEL,
+    NO_MODEL_IDENTITY,
     check_fields,
     check_identity,
     check_plan,
     component_means,
     from_log,
     identify_scorer,
-    plan_free,
+    list_mutable_plan_keys,
     reward_plan,
     to_log,
 )
@@ -247,7 +247,9 @@ def run_ppo(
         return results
 
     with open_run(config.out, config.report_to, strict) as run:
-        made_by, version = identify_scorer(probe) if plan is None or plan.has_model else NO_MODEL
+        made_by, version = (
+            identify_scorer(probe) if plan is None or plan.has_model else NO_MODEL_IDENTITY
+        )
         start = prepare_run_inputs(
             config, ppo, [config.prompts], run, made_by, read_manifest(run.folder), plan, say
         )
@@ -260,7 +262,10 @@ def run_ppo(
         made_from = start.made_from | {"prompts_digest": digest(prompts)}
         made_from |= build_version_record(run.folder, version)
         claim(
-            run.folder, made_from, settings=ppo, free=(*CHANGEABLE_ON_RESUME, *plan_free(made_from))
+            run.folder,
+            made_from,
+            settings=ppo,
+            free=(*CHANGEABLE_ON_RESUME, *list_mutable_plan_keys(made_from)),
         )
         policy_folder, steps = run.folder / "policy", finished(run.folder)
         if was_finished := steps >= ppo.steps and policy_folder.exists():
@@ -282,7 +287,7 @@ def run_ppo(
                 loop.run(done, collector, log, on_step)
             draw({_label(ppo): [run.folder]}, run.folder / "ppo.png")
             shutil.rmtree(policy_folder, ignore_errors=True)
-            with whole_folder(policy_folder) as temp:
+            with atomic_folder(policy_folder) as temp:
                 learner.policy.save(temp)
             finish(run.folder, ppo.steps)
         return PpoReport(

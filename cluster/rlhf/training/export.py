@@ -23,19 +23,19 @@ from cluster.engine import internlm2
 from cluster.engine.checkpoint import (
     BOS_KEY,
     VALUE_HEAD,
-    config_json,
-    described_head,
-    folder_of,
-    head_of,
+    find_value_head_file,
+    find_wrapper_prefix,
+    get_head_layer_name,
     is_internlm2,
-    shapes,
-    value_head_file,
-    weight_files,
-    wrapper_of,
+    list_weight_files,
+    read_config_json,
+    read_shapes,
+    resolve_custom_head,
+    resolve_model_folder,
 )
 from cluster.engine.head_layers import RewardHead
-from cluster.engine.heads import FILE, LANGUAGE_HEADS, Head, is_part
-from cluster.engine.loading import saved_tensors
+from cluster.engine.heads import HEAD_DESCRIPTION_FILE, LANGUAGE_HEADS, Head, is_tensor_of_head
+from cluster.engine.loading import read_head_tensors
 from cluster.rlhf.config import LoraSettings
 from cluster.rlhf.training.model import NORMALIZATION_KEYS, SCORE
 
@@ -66,7 +66,7 @@ def save_model(
         save_with_head(folder, module, weights, dtype, start)
         return
     weights = {key: value.to(dtype).contiguous() for key, value in weights.items()}
-    name = "score" if start is None else head_of(start)
+    name = "score" if start is None else get_head_layer_name(start)
     wrapped = start is not None and is_wrapped(start)
     if wrapped:  # Otherwise, Transformers restores the head's original name.
         weights[f"{name}.weight"] = weights.pop("score.weight")
@@ -74,7 +74,7 @@ def save_model(
     config = copy.deepcopy(module.config)
     config.dtype = dtype
     if start is not None and name != "score":  # The original class expects this head name.
-        config.architectures = config_json(start).get("architectures")
+        config.architectures = read_config_json(start).get("architectures")
     config.save_pretrained(folder)
 
 
@@ -108,8 +108,8 @@ def save_with_head(
     if is_internlm2(start):
         body = internlm2.fuse_attention(module.config, body)
     own_class = score.head.layers != (SCORE,)
-    head_file = value_head_file(start) if own_class else None
-    if head_file and head.keys() <= shapes(head_file).keys():
+    head_file = find_value_head_file(start) if own_class else None
+    if head_file and head.keys() <= read_shapes(head_file).keys():
         save_file(_contiguous(head), folder / VALUE_HEAD, {"format": "pt"})
     else:
         body |= head
@@ -119,10 +119,10 @@ def save_with_head(
         folder, state_dict=_contiguous(body), save_original_format=not is_wrapped(start)
     )
     _write_config(folder, module, dtype, start if own_class else None)
-    if described_head(EngineConfig(model=str(folder))) != score.head:
+    if resolve_custom_head(EngineConfig(model=str(folder))) != score.head:
         defaults = asdict(Head())
         given = {key: value for key, value in asdict(score.head).items() if value != defaults[key]}
-        write_json(folder / FILE, given)
+        write_json(folder / HEAD_DESCRIPTION_FILE, given)
 
 
 def is_wrapped(checkpoint: EngineConfig) -> bool:
@@ -130,7 +130,7 @@ def is_wrapped(checkpoint: EngineConfig) -> bool:
 
     Transformers cannot restore such a prefix when it saves the model.
     """
-    return any(wrapper_of(shapes(path)) for path in weight_files(checkpoint))
+    return any(find_wrapper_prefix(read_shapes(path)) for path in list_weight_files(checkpoint))
 
 
 def _load_untrained_tensors(head: Head, module: Any, start: EngineConfig, trained: State) -> State:
@@ -138,9 +138,11 @@ def _load_untrained_tensors(head: Head, module: Any, start: EngineConfig, traine
 
     These are the language model head, padded with a row for each new token, and reward statistics.
     """
-    tensors = saved_tensors(
+    tensors = read_head_tensors(
         start,
-        lambda name: name not in trained and (_is_language_head(name) or is_part(head, name)),
+        lambda name: (
+            name not in trained and (_is_language_head(name) or is_tensor_of_head(head, name))
+        ),
     )
     n_tokens = module.config.get_text_config().vocab_size
     for name, each in tensors.items():
@@ -166,7 +168,7 @@ def _write_config(
     config.save_pretrained(folder)
     if start is None:
         return
-    original = config_json(start)
+    original = read_config_json(start)
     original.get("text_config", original)["vocab_size"] = config.get_text_config().vocab_size
     original["pad_token_id"] = config.pad_token_id
     original["torch_dtype" if "torch_dtype" in original else "dtype"] = str(dtype).partition(".")[2]
@@ -174,7 +176,7 @@ def _write_config(
     if hasattr(config, BOS_KEY):
         original[BOS_KEY] = getattr(config, BOS_KEY)
     write_json(folder / "config.json", original)
-    for code in folder_of(start).glob("*.py"):
+    for code in resolve_model_folder(start).glob("*.py"):
         shutil.copy(code, folder)
 
 

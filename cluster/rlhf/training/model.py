@@ -14,26 +14,26 @@ from cluster.config import EngineConfig
 from cluster.engine.bos import plan_bos
 from cluster.engine.checkpoint import (
     BOS_KEY,
-    base_of,
-    bos_policy,
-    config_json,
-    described_head,
+    build_key_mapping,
     fetch,
-    folder_of,
-    head_of,
+    find_base_model,
+    get_head_layer_name,
     is_encoder,
-    longest,
+    read_config_json,
+    read_tensor_shapes,
     reject_unreachable,
-    renamings,
-    tensor_shapes,
+    resolve_bos_policy,
+    resolve_custom_head,
+    resolve_max_tokens,
+    resolve_model_folder,
 )
 from cluster.engine.encoder import ChatEncoder
 from cluster.engine.head_layers import RewardHead
 from cluster.engine.heads import LOGITS, Head
-from cluster.engine.loading import load_module, register_classifier, reject_missing
+from cluster.engine.loading import load_module, register_classifier, reject_missing_tensors
 from cluster.engine.model import PackedRewardModel
 from cluster.engine.self_checks import select_forward_mode
-from cluster.engine.tokenizer import around, read_tokenizer
+from cluster.engine.tokenizer import insert_tokenizer_template, read_tokenizer
 from cluster.errors import ConfigError, ModelRefused, install_hint
 from cluster.offline.upgrades import have_same_ids
 from cluster.rlhf.config import LoraSettings, TrainConfig
@@ -89,11 +89,11 @@ def load_starting_model(
 def _load(config: TrainConfig, plain: bool, legacy_ids: bool) -> StartingModel:
     checkpoint = build_checkpoint_config(config)
     reject_unreachable(checkpoint)
-    if config_json(checkpoint).get("quantization_config"):
+    if read_config_json(checkpoint).get("quantization_config"):
         raise ModelRefused(
             f"cannot train the quantized model {config.model!r}; use its unquantized checkpoint"
         )
-    if base := base_of(checkpoint):
+    if base := find_base_model(checkpoint):
         raise ModelRefused(
             f"{config.model!r} is an adapter of {base.model!r}, but training requires a full "
             "model; merge the adapter (PEFT's merge_and_unload, then save_pretrained), or set "
@@ -110,7 +110,7 @@ def _load(config: TrainConfig, plain: bool, legacy_ids: bool) -> StartingModel:
     dtype = getattr(torch, config.lora.base_dtype) if config.lora else torch.float32
     module = load_with_head(checkpoint, dtype) if head else _load_classifier(checkpoint, dtype)
     module.config.use_cache = False
-    config = replace(config, bos=bos_policy(checkpoint))
+    config = replace(config, bos=resolve_bos_policy(checkpoint))
     original = _encoder(module, tokenizer, config, head)
     closing = original.closing_ids
     if tokenizer.pad_token_id in (None, tokenizer.eos_token_id, *closing):
@@ -142,8 +142,8 @@ def _load(config: TrainConfig, plain: bool, legacy_ids: bool) -> StartingModel:
 def _follows_template(checkpoint: EngineConfig, head: Head | None) -> bool:
     """Return whether the head is new, or expects the chat template's token ids unchanged."""
     if head is None:
-        return "score.weight" not in tensor_shapes(checkpoint)
-    return (described_head(checkpoint) or head).bos == "template"
+        return "score.weight" not in read_tensor_shapes(checkpoint)
+    return (resolve_custom_head(checkpoint) or head).bos == "template"
 
 
 def _select_legacy_bos(tokenizer: Any, bos: BosPolicy, head: Head | None) -> BosPolicy:
@@ -169,10 +169,10 @@ def build_checkpoint_config(config: TrainConfig) -> EngineConfig:
 def _encoder(module: Any, tokenizer: Any, config: TrainConfig, head: Head | None) -> ChatEncoder:
     """Build the chat encoder. A custom head's prompt template wraps the tokenizer's template."""
     text = module.config.get_text_config()
-    limit = longest(text, config.max_tokens)
+    limit = resolve_max_tokens(text, config.max_tokens)
     if head and head.template:
         tokenizer = copy.deepcopy(tokenizer)
-        tokenizer.chat_template = around(tokenizer.chat_template, head.template)
+        tokenizer.chat_template = insert_tokenizer_template(tokenizer.chat_template, head.template)
     settings: Any = {"bos": config.bos, "truncate": config.truncate, "head": head}
     return ChatEncoder(tokenizer, text.vocab_size, limit, **settings)
 
@@ -206,14 +206,14 @@ def _load_classifier(checkpoint: EngineConfig, dtype: torch.dtype) -> Any:
     """Load the model with a linear `score` head, which is new if the checkpoint has none."""
     from transformers import AutoConfig, AutoModelForSequenceClassification
 
-    home = folder_of(checkpoint)
+    home = resolve_model_folder(checkpoint)
     try:
         register_classifier(AutoConfig.from_pretrained(home, trust_remote_code=False))
         auto: Any = AutoModelForSequenceClassification
         module, report = auto.from_pretrained(
             home,
             num_labels=1,
-            key_mapping=renamings(checkpoint),
+            key_mapping=build_key_mapping(checkpoint),
             dtype=dtype,
             output_loading_info=True,
             ignore_mismatched_sizes=True,  # Mismatches are rejected below, by name.
@@ -221,7 +221,7 @@ def _load_classifier(checkpoint: EngineConfig, dtype: torch.dtype) -> Any:
         )
     except (OSError, ValueError, RuntimeError) as error:
         raise ModelRefused(f"model {checkpoint.model!r} cannot be loaded: {error}") from error
-    reject_missing(checkpoint.model, report, new="score")
+    reject_missing_tensors(checkpoint.model, report, new="score")
     if getattr(module.config, "normalize_reward", False):
         module.config.normalize_reward = False  # The stored mean and deviation predate training.
     return module
@@ -272,21 +272,21 @@ def head_to_train(checkpoint: EngineConfig) -> Head | None:
     Raises:
         ModelRefused: If such a head was requested by name.
     """
-    head = described_head(checkpoint)
+    head = resolve_custom_head(checkpoint)
     if head and head.tokens:
         head = replace(head, bos="tokenizer")  # It becomes a `score`; config.json holds the policy.
     if head is None or _is_trainable(head):
         return head
     if checkpoint.head:
         raise ModelRefused(
-            f"cannot train head {checkpoint.head!r} ({head.in_words}) from preferences or scores "
-            "of whole responses; leave `head` out to train a new linear head"
+            f"cannot train head {checkpoint.head!r} ({head.description}) from preferences or "
+            "scores of whole responses; leave `head` out to train a new linear head"
         )
     log.warning(
         "%s: training begins with a new head, not with %s, which cannot be trained from "
         "preferences or scores of whole responses",
         checkpoint.model,
-        head.in_words,
+        head.description,
     )
     return None
 
@@ -305,7 +305,7 @@ def load_with_head(checkpoint: EngineConfig, dtype: torch.dtype) -> Any:
     """
     module = load_module(replace(checkpoint, dtype="float32"), dtype, torch.device("cpu"))
     score = _make_trainable(module.score)
-    plain = score.head in (Head(layers=(SCORE,)), Head(layers=(head_of(checkpoint),)))
+    plain = score.head in (Head(layers=(SCORE,)), Head(layers=(get_head_layer_name(checkpoint),)))
     single = len(score.saved_names) == 1  # A classifier's `score` has no bias.
     module.score = score.outputs.linears[0] if plain and single else score
     for key in NORMALIZATION_KEYS:

@@ -19,8 +19,15 @@ import torch
 
 from cluster.config import EngineConfig
 from cluster.data.input_files import find_input
-from cluster.engine.checkpoint import described_head, pin, revision
-from cluster.offline.manifest import FILES, NAME, claim, finish, finished, read_manifest
+from cluster.engine.checkpoint import compute_revision, pin, resolve_custom_head
+from cluster.offline.manifest import (
+    LOCAL_REVISION_PREFIX,
+    NAME,
+    claim,
+    finish,
+    finished,
+    read_manifest,
+)
 from cluster.offline.runs import Checkpoints, Run, open_run
 from cluster.offline.upgrades import build_version_record, is_legacy, restore_commit
 from cluster.rlhf.config import TrainConfig
@@ -107,7 +114,7 @@ def train_reward_model(
         start = load_starting_model(config, _resumes_linear_head(checkpoints), legacy)
         data = _prepare_data(config, start, run, accelerator.wait_for_everyone, say)
         if main:
-            _claim(requested, revision(checkpoint), data.digest, has_progress, say)
+            _claim(requested, compute_revision(checkpoint), data.digest, has_progress, say)
         if legacy and start.bos == "strip":
             say(
                 "WARNING: This run was started by an earlier release that stripped the chat "
@@ -129,7 +136,7 @@ def train_reward_model(
                     config, model=str(run.folder), revision=None, head=None, lora=None
                 )
                 trainer = new_trainer(load_starting_model(trained).model, data.training, config)
-                judged = trainer.judge(data.evaluation)
+                judged = trainer.score_pairs(data.evaluation)
         else:
             truncated_share = data.training.n_truncated / len(data.training)
             warn_about_training(config, start.model.module.config, planned, truncated_share, say)
@@ -146,7 +153,11 @@ def _claim(config: TrainConfig, start_id: str, digest: str, has_progress: bool, 
     folder = Path(config.out)
     manifest = read_manifest(folder)
     versions = build_version_record(folder, SCORING_VERSION)
-    free = [*CHANGEABLE_ON_RESUME, *versions, *(["model"] if start_id.startswith(FILES) else [])]
+    free = [
+        *CHANGEABLE_ON_RESUME,
+        *versions,
+        *(["model"] if start_id.startswith(LOCAL_REVISION_PREFIX) else []),
+    ]
     if versions["scoring_version"] != SCORING_VERSION:
         if not has_progress:
             versions = {"scoring_version": SCORING_VERSION, "legacy": False}
@@ -196,7 +207,7 @@ def _train_remaining_steps(
     with run.log(asdict(config), done) as log:
 
         def evaluate() -> None:
-            judged[:] = trainer.judge(data.evaluation)
+            judged[:] = trainer.score_pairs(data.evaluation)
             if judged and run.main:
                 row = evaluation_row(trainer.step_number, judged)
                 log.add(row)
@@ -282,7 +293,7 @@ def _resumes_linear_head(checkpoints: Path) -> bool:
     if not (step := stored.newest()):
         return False
     saved = stored.path(step) / "model"
-    return not saved.is_dir() or described_head(EngineConfig(model=str(saved))) is None
+    return not saved.is_dir() or resolve_custom_head(EngineConfig(model=str(saved))) is None
 
 
 def _is_due(step: int, every: int | None) -> bool:

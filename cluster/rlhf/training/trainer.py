@@ -154,7 +154,7 @@ class Trainer:
         done = self.step_number, self.total_steps
         return StepReport(*done, lr, loss, right, margin, float(norm), n_tokens, error)
 
-    def judge(self, pairs: Sequence[Pair]) -> list[ScoredPairs]:
+    def score_pairs(self, pairs: Sequence[Pair]) -> list[ScoredPairs]:
         """Score `pairs` across the processes. Every process gets all results, in order."""
         from accelerate.utils import gather_object
 

@@ -19,10 +19,10 @@ from ray.serve.handle import DeploymentHandle
 from cluster.errors import NotReady
 from cluster.serving.names import BATCHER
 from cluster.serving.ray_private import (
+    find_serve_controller_id,
     forget_controller,
-    on_this_loop,
-    serve_controller,
-    unchecked_handle,
+    get_unchecked_handle,
+    route_on_current_loop,
 )
 
 CONTROLLER_CHECK_INTERVAL_S = 1.0
@@ -67,10 +67,10 @@ class AppHandle:
 
     def _get_handle(self) -> DeploymentHandle[Any]:
         if self._handle is None:
-            self._controller = serve_controller()
+            self._controller = find_serve_controller_id()
             if self._controller is None:
                 raise NotReady("Ray Serve is not running on this Ray cluster")
-            self._handle = on_this_loop(unchecked_handle(self._deployment, self._app))
+            self._handle = route_on_current_loop(get_unchecked_handle(self._deployment, self._app))
         return self._handle
 
     async def _watch_controller(self) -> None:
@@ -78,7 +78,7 @@ class AppHandle:
         while self._calls:
             await asyncio.sleep(CONTROLLER_CHECK_INTERVAL_S)
             try:
-                controller = await asyncio.to_thread(serve_controller)
+                controller = await asyncio.to_thread(find_serve_controller_id)
             except Exception:  # the GCS may be restarting; check again later
                 continue
             if self._handle is not None and controller != self._controller:

@@ -34,7 +34,7 @@ from cluster.serving.batching.request_table import (
 from cluster.serving.batching.scheduler import Scheduler
 from cluster.serving.cached_call import CachedCall
 from cluster.serving.calls import check_call_options
-from cluster.serving.deadline import Deadline, receive
+from cluster.serving.deadline import Deadline, decode_deadline
 from cluster.serving.logs import hide_retry_tracebacks
 from cluster.serving.metrics import ServingMetrics, Totals
 from cluster.serving.probes import ModelProbe
@@ -47,7 +47,11 @@ from cluster.serving.protocol import (
     to_bytes,
 )
 from cluster.serving.ray_metrics import RaySink
-from cluster.serving.ray_private import has_autoscaling_stats_bug, on_one_loop, on_this_loop
+from cluster.serving.ray_private import (
+    has_autoscaling_stats_bug,
+    route_on_current_loop,
+    use_single_event_loop,
+)
 from cluster.serving.reward_stats import RewardStats
 from cluster.serving.sleeping import ASLEEP_MESSAGE, SleepRecord
 from cluster.types import EncodedBatch, ModelInfo
@@ -58,15 +62,15 @@ STALL_TIMEOUT_S = 30.0
 fails its health check and is restarted."""
 
 
-@on_one_loop
+@use_single_event_loop
 class Batcher:
     """Collects calls into batches for the replicas. Everything runs on one event loop."""
 
     def __init__(self, replicas: DeploymentHandle[Any], config: ClusterConfig) -> None:
         hide_retry_tracebacks()
         self._config = config
-        self._plan = RewardPlan.of(config)
-        on_this_loop(replicas)
+        self._plan = RewardPlan.from_config(config)
+        route_on_current_loop(replicas)
         self._probe = ModelProbe(replicas)
         share_prompts = config.engine.numerics != "reference"
         self._sink = RaySink()
@@ -162,11 +166,11 @@ class Batcher:
 
     async def health(self) -> Health:
         """Return the newest training job's reward statistics. Only earlier releases call this."""
-        return self._stats.current_health()
+        return self._stats.get_current_health()
 
     async def model_info(self) -> ModelInfo:
         """Return the model that a replica has loaded. Raises NotReady if none responds."""
-        return await self._probe.info()
+        return await self._probe.fetch_info()
 
     async def state(self) -> QueueState:
         """Return the current state of the queue."""
@@ -230,11 +234,11 @@ class Batcher:
 
     async def served(self) -> ServedModel:
         """Return the served model, for clients to load its tokenizer. Raises NotReady."""
-        return await self._probe.served()
+        return await self._probe.fetch_served()
 
     async def adapters(self) -> set[str]:
         """Return the adapters that any replica has. Replicas differ during a rolling update."""
-        return await self._probe.adapters()
+        return await self._probe.fetch_adapters()
 
     async def weights_loaded(
         self, loads: Sequence[str], source: Source, adapters: Mapping[str, Source] = NO_ADAPTERS
@@ -258,7 +262,7 @@ class Batcher:
         """Register a call and queue its new sequences. If this raises, nothing is queued."""
         check_call_options(priority)
         now = time.monotonic()
-        call = PendingCall(len(batch), receive(deadline), now, self._explain_timeout)
+        call = PendingCall(len(batch), decode_deadline(deadline), now, self._explain_timeout)
         tokens_per_s = self._load_tracker.estimate_drain_rate(
             max(1, self._dispatcher.pool.count_busy())
         )
@@ -267,7 +271,7 @@ class Batcher:
                 call, batch.encodings(), priority, now, wait=wait, tokens_per_s=tokens_per_s
             )
         except RewardError as error:
-            self._metrics.error(error.code)
+            self._metrics.record_error(error.code)
             if self._sleep_level and isinstance(error, Overloaded):
                 full = f"{ASLEEP_MESSAGE}. Its queue is full: {error.message}"
                 raise Overloaded(full, retry_after_s=error.retry_after_s) from None
@@ -306,5 +310,5 @@ class Batcher:
 
     def _settle(self, sequence: QueuedSequence, result: SequenceResult) -> None:
         if isinstance(result, RewardError):
-            self._metrics.error(result.code)
+            self._metrics.record_error(result.code)
         self._table.settle(sequence, result, time.monotonic())

@@ -20,13 +20,13 @@ from ray.serve.handle import DeploymentHandle
 from cluster.errors import DeadlineExceeded, RewardError
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.batching.app_handle import AppHandle
-from cluster.serving.deadline import pause, send, within
+from cluster.serving.deadline import await_by_deadline, encode_deadline, sleep_before_retry
 from cluster.serving.protocol import BatchResult, ServedModel, from_bytes, to_bytes
 from cluster.serving.retry import (
     IncompleteResponse,
+    compute_backoff_s,
     is_being_cancelled,
     is_retryable,
-    pause_s,
     unwrap_ray_error,
 )
 from cluster.serving.reward_stats import StatsReport
@@ -56,20 +56,20 @@ class BatcherClient:
 
     Args:
         app: The name of the application.
-        patient: Whether to retry while the service is full or not ready, instead of returning
+        wait: Whether to retry while the service is full or not ready, instead of returning
             Overloaded or NotReady. Lost requests are always retried.
 
     Attributes:
         plan_id: The id of the `RewardPlan` in the last response, or None before the first response.
     """
 
-    def __init__(self, app: str, *, patient: bool = True) -> None:
+    def __init__(self, app: str, *, wait: bool = True) -> None:
         self.plan_id: str | None = None
         self._app = app
-        self._patient = patient
+        self._wait = wait
         self._handle = AppHandle(app)
 
-    async def results(
+    async def iter_results(
         self,
         encodings: Mapping[int, Encoding],
         priority: int,
@@ -95,15 +95,15 @@ class BatcherClient:
         finally:
             task.cancel()
 
-    async def model_info(self, deadline: float | None) -> ModelInfo:
+    async def fetch_model_info(self, deadline: float | None) -> ModelInfo:
         """Return the model that a replica has loaded, waiting for one if necessary."""
         return await self._call_with_retries(deadline, lambda h: h.model_info.remote())
 
-    async def served(self, deadline: float | None) -> ServedModel:
+    async def fetch_served(self, deadline: float | None) -> ServedModel:
         """Return the served model and the config from which its tokenizer is loaded."""
         return await self._call_with_retries(deadline, lambda h: h.served.remote())
 
-    async def reward_plan(self, deadline: float | None) -> RewardPlan | None:
+    async def fetch_reward_plan(self, deadline: float | None) -> RewardPlan | None:
         """Return the reward plan, or None if the service has no composite rewards."""
         plan: RewardPlan | None = await self._call_with_retries(deadline, lambda h: h.plan.remote())
         self.plan_id = "" if plan is None else plan.id
@@ -165,11 +165,11 @@ class BatcherClient:
                 failure = unwrap_ray_error(error)
             if not pending:
                 return CALL_ENDED
-            final = isinstance(failure, RewardError) and not self._patient
+            final = isinstance(failure, RewardError) and not self._wait
             if final or not is_retryable(failure, n_without_progress):
                 return to_reward_error(failure)
             n_without_progress = 0 if len(pending) < n_submitted else n_without_progress + 1
-            if not await pause(pause_s(failure, attempt), options.deadline):
+            if not await sleep_before_retry(compute_backoff_s(failure, attempt), options.deadline):
                 return _make_timeout_error(failure)
             logger.info("Retrying %d items: %s", len(pending), failure)
         raise AssertionError("unreachable")
@@ -183,10 +183,10 @@ class BatcherClient:
         """Send one request for `pending`, and yield its results under the same keys."""
         keys, encodings = list(pending), list(pending.values())
         batch = EncodedBatch.from_encodings(encodings)
-        deadline, sent_deadline = options.deadline, send(options.deadline)
-        request = (batch, options.priority, sent_deadline, self._patient, options.job)
+        deadline, sent_deadline = options.deadline, encode_deadline(options.deadline)
+        request = (batch, options.priority, sent_deadline, self._wait, options.job)
         if not options.stream:
-            response = await within(_score_batch(batcher, to_bytes(request)), deadline)
+            response = await await_by_deadline(_score_batch(batcher, to_bytes(request)), deadline)
             result: BatchResult = from_bytes(response)
             self.plan_id = result.plan
             for i, item in zip(keys, result.to_scores(encodings), strict=True):
@@ -195,7 +195,7 @@ class BatcherClient:
         parts: Any = batcher.options(stream=True).score_stream.remote(*request)
         try:
             while True:
-                index, part = await within(anext(parts), deadline)
+                index, part = await await_by_deadline(anext(parts), deadline)
                 self.plan_id = part.plan
                 part_encodings = [encodings[k] for k in index]
                 for k, item in zip(index, part.to_scores(part_encodings), strict=True):
@@ -213,14 +213,14 @@ class BatcherClient:
             for attempt in itertools.count():
                 try:
                     async with self._handle.open_call() as batcher:
-                        return await within(call(batcher), deadline)
+                        return await await_by_deadline(call(batcher), deadline)
                 except (Exception, asyncio.CancelledError) as error:
                     if is_being_cancelled():
                         raise
                     failure = unwrap_ray_error(error)
                 if not is_retryable(failure, attempt):
                     raise to_reward_error(failure) from failure
-                if not await pause(pause_s(failure, attempt), deadline):
+                if not await sleep_before_retry(compute_backoff_s(failure, attempt), deadline):
                     raise _make_timeout_error(failure) from failure
         raise AssertionError("unreachable")
 

@@ -22,7 +22,7 @@ from ray.serve.exceptions import DeploymentUnavailableError
 from ray.serve.handle import DeploymentHandle
 
 from cluster.errors import NotReady, RewardError
-from cluster.serving.batching.hedging import InFlight
+from cluster.serving.batching.hedging import InFlightBatches
 from cluster.serving.batching.load_tracker import LoadTracker
 from cluster.serving.batching.request_table import QueuedSequence, SequenceResult
 from cluster.serving.batching.retries import (
@@ -64,7 +64,7 @@ class Dispatcher:
         settle: Receives the final score or error of each sequence.
         max_attempts: The number of failures after which a batch is split.
         load_tracker: Records the tokens in flight and the throughput.
-        stuck_after_s: The usual upper bound of the hedging delay; see `InFlight`.
+        stuck_after_s: The usual upper bound of the hedging delay; see `InFlightBatches`.
         find_preferred: Returns the replicas to prefer for the next batch when loads are equal.
 
     Attributes:
@@ -91,7 +91,9 @@ class Dispatcher:
         self._find_preferred = find_preferred
         self._settle = settle
         self._load_tracker = load_tracker
-        self._in_flight = InFlight(replicas, self._hedge, load_tracker.compute_rate, stuck_after_s)
+        self._in_flight = InFlightBatches(
+            replicas, self._hedge, load_tracker.compute_rate, stuck_after_s
+        )
         self.pool = self._in_flight.pool
         self._retries = RetryQueue(max_attempts)
         self._poison = PoisonCache()
@@ -216,7 +218,7 @@ class Dispatcher:
                 raise NotBegun(str(error)) from error
         call = self._score.remote(*args, only=replica_id)
         try:
-            return await self._in_flight.answer(call, replica_id, unit)
+            return await self._in_flight.wait_for_response(call, replica_id, unit)
         except DeploymentUnavailableError as error:
             raise NotReady(f"no replica can be started: {error}") from error
 

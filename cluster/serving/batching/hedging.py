@@ -22,7 +22,7 @@ MIN_HEDGE_DELAY_S = 10.0
 seconds."""
 
 
-class InFlight:
+class InFlightBatches:
     """Tracks batches in flight, and hedges those that are overdue or on an unresponsive replica.
 
     Args:
@@ -64,7 +64,9 @@ class InFlight:
             del self._units[replica_id]
         self.pool.record_finished(replica_id)
 
-    async def answer(self, call: Awaitable[Any], replica_id: str, unit: DispatchUnit) -> Any:
+    async def wait_for_response(
+        self, call: Awaitable[Any], replica_id: str, unit: DispatchUnit
+    ) -> Any:
         """Return a replica's response to a batch. If it is overdue, hedge and keep waiting."""
         response = asyncio.ensure_future(_await_call(call))
         try:

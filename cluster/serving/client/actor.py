@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
-from cluster.data.conversation import ONE_EACH, as_list
+from cluster.data.conversation import NOT_A_LIST_MESSAGE, as_list
 from cluster.data.turns import PerTurn
 from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.serving import wire
@@ -33,14 +33,14 @@ from cluster.serving.client.object_refs import resolve_refs
 from cluster.serving.client.roles import rename_sharegpt_roles
 from cluster.serving.deadline import Deadline
 from cluster.serving.names import APP
-from cluster.serving.ray_session import end_with_job
+from cluster.serving.ray_jobs import exit_with_job
 from cluster.types import Chat, Conversation, ModelInfo, Score
 
 if TYPE_CHECKING:
     from cluster.data.transforms import Transforms
-    from cluster.rewards.plan import Asked, RewardPlan
+    from cluster.rewards.plan import RewardPlan, RewardSelection
     from cluster.serving.batching.batcher_client import BatcherClient
-    from cluster.serving.composite import ComposedScorer
+    from cluster.serving.composite import CompositeScorer
 
 Ref = ray.ObjectRef[Any]
 
@@ -64,15 +64,15 @@ class RewardClient:
     """
 
     def __init__(self, app: str = APP, job: str = "", ends_with_job: bool = False) -> None:
-        from cluster.engine.tokenizer import leave_out_torch
+        from cluster.engine.tokenizer import import_transformers_without_torch
 
-        leave_out_torch()
+        import_transformers_without_torch()
         self._app, self._job = app, job
         self._is_shut = False
         self._n_calls = 0
         self._prepare()
         if job and ends_with_job:
-            end_with_job(job)
+            exit_with_job(job)
 
     async def score(
         self,
@@ -84,7 +84,7 @@ class RewardClient:
         job: str = "",
         transforms: Transforms = (),
         fields: Fields = None,
-        rewards: Asked = None,
+        rewards: RewardSelection = None,
         adapter: str = "",
         step: int | None = None,
         per_turn: bool = False,
@@ -137,7 +137,7 @@ class RewardClient:
         job: str = "",
         transforms: Transforms = (),
         fields: Mapping[str, Any] | None = None,
-        rewards: Asked = None,
+        rewards: RewardSelection = None,
         adapter: str = "",
         step: int | None = None,
         per_turn: bool = False,
@@ -173,7 +173,7 @@ class RewardClient:
         deadline: Deadline | float | None = None,
         job: str = "",
         fields: Fields = None,
-        rewards: Asked = None,
+        rewards: RewardSelection = None,
         adapter: str = "",
         per_turn: bool = False,
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
@@ -244,18 +244,18 @@ class RewardClient:
             DeadlineExceeded: The service was not ready in time.
         """
         wait_until = self._to_deadline(deadline_s, deadline)
-        plan = await self._batcher.reward_plan(wait_until)
+        plan = await self._batcher.fetch_reward_plan(wait_until)
         if plan is None or plan.has_model:
             await self._scorer.encoder.get(wait_until)
-        return (await self._batcher.model_info(wait_until)).revision
+        return (await self._batcher.fetch_model_info(wait_until)).revision
 
     async def model(self, deadline_s: float | None = None) -> ModelInfo:
         """Return a description of the served model. Raises DeadlineExceeded."""
-        return await self._batcher.model_info(self._to_deadline(deadline_s))
+        return await self._batcher.fetch_model_info(self._to_deadline(deadline_s))
 
     async def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
         """Return the settings of the composite reward, or None. See `RewardService.reward_plan`."""
-        return await self._batcher.reward_plan(self._to_deadline(deadline_s))
+        return await self._batcher.fetch_reward_plan(self._to_deadline(deadline_s))
 
     async def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         """Put the service to sleep, which frees its GPU memory. See `RewardService.sleep`."""
@@ -287,10 +287,10 @@ class RewardClient:
         `tensors` is a `state_dict`, or the references to its chunks that `RewardService` passes.
         """
         from cluster.serving.published_weights import publish
-        from cluster.serving.weight_chunks import chunks_of
+        from cluster.serving.weight_chunks import pack_into_chunks
 
         if isinstance(tensors, Mapping):
-            tensors = [ray.put(chunk) for chunk in chunks_of(tensors)]
+            tensors = [ray.put(chunk) for chunk in pack_into_chunks(tensors)]
         await publish(self._app, tensors, version, partial, self._to_deadline(deadline_s))
 
     async def handle(self, request: Mapping[str, Any]) -> wire.Record:
@@ -360,13 +360,13 @@ class RewardClient:
         return BatcherClient(self._app)
 
     @cached_property
-    def _scorer(self) -> ComposedScorer:
+    def _scorer(self) -> CompositeScorer:
         from cluster.serving.batching.batcher_client import BatcherClient
         from cluster.serving.component_fetcher import ComponentFetcher
-        from cluster.serving.composite import ComposedScorer
+        from cluster.serving.composite import CompositeScorer
 
         gc.freeze()  # otherwise large calls make the collector rescan all imported modules
-        return ComposedScorer(self._batcher, ComponentFetcher(self._app, BatcherClient))
+        return CompositeScorer(self._batcher, ComponentFetcher(self._app, BatcherClient))
 
     @contextmanager
     def _track_call(self) -> Iterator[None]:
@@ -421,5 +421,5 @@ def _make_shutdown_error(index: int) -> NotReady:
 
 def _count_conversations(conversations: Any) -> int:
     if not isinstance(conversations, Sequence):
-        raise InvalidInput(ONE_EACH)
+        raise InvalidInput(NOT_A_LIST_MESSAGE)
     return len(as_list(conversations))

@@ -12,9 +12,9 @@ from ray.exceptions import ActorDiedError
 from cluster.errors import InvalidInput, NotReady
 from cluster.serving import wire
 from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
-from cluster.serving.deadline import is_past, limit_to
-from cluster.serving.ray_session import current_job
-from cluster.serving.retry import pause_s
+from cluster.serving.deadline import cap_wait_s, is_past
+from cluster.serving.ray_jobs import get_current_job_id
+from cluster.serving.retry import compute_backoff_s
 from cluster.types import Conversation, Score
 
 RESPONSE_GRACE_S = 5.0
@@ -79,7 +79,7 @@ def make_score_arguments(
     conversations: Sequence[Conversation], options: CallOptions
 ) -> wire.Record:
     """Return the keyword arguments of the actor's `score` or `score_stream`, with this job's id."""
-    arguments = wire.options_to_arguments(replace(options, job=current_job()))
+    arguments = wire.options_to_arguments(replace(options, job=get_current_job_id()))
     return {"conversations": conversations, **arguments}
 
 
@@ -128,8 +128,8 @@ class StreamState:
         died = not progressed and isinstance(error, ActorDiedError)
         self._n_deaths = self._n_deaths + 1 if died else 0
         self._n_stalled_attempts = 0 if progressed else self._n_stalled_attempts + 1
-        seconds = pause_s(
+        seconds = compute_backoff_s(
             error or NotReady("the result stream ended before every item was scored"),
             self._n_stalled_attempts,
         )
-        return limit_to(self._options.deadline, seconds), self._n_deaths > MAX_ACTOR_DEATHS
+        return cap_wait_s(self._options.deadline, seconds), self._n_deaths > MAX_ACTOR_DEATHS

@@ -28,6 +28,7 @@ from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient
 from cluster.serving.client.http_call import (
     CONNECT_TIMEOUT_S,
     DEFAULT_TIMEOUT_S,
+    DEFAULT_URL,
     IS_SLEEPING_ROUTE,
     JSON_HEADERS,
     MODEL_ROUTE,
@@ -37,7 +38,6 @@ from cluster.serving.client.http_call import (
     SLEEP_ROUTE,
     STREAM_REQUEST_ITEMS,
     TIMEOUT_MESSAGES,
-    URL,
     WAKE_ROUTE,
     ScoreCall,
     to_request_timeout,
@@ -64,7 +64,7 @@ class AsyncHttpClient(AsyncClient):
 
     def __init__(
         self,
-        url: str = URL,
+        url: str = DEFAULT_URL,
         key: str | None = None,
         *,
         patience_s: float = DEFAULT_TIMEOUT_S,

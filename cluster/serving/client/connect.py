@@ -28,9 +28,10 @@ from cluster.serving.client.actor_call import (
 )
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient, Client
 from cluster.serving.client.named_actors import create_actor, find_actor, wait_until_replaced
-from cluster.serving.deadline import Deadline, limit_to, receive
+from cluster.serving.deadline import Deadline, cap_wait_s, decode_deadline
 from cluster.serving.names import APP, NAMESPACE
-from cluster.serving.ray_session import current_job, join, require_app, service_environment
+from cluster.serving.ray_jobs import get_current_job_id
+from cluster.serving.ray_session import fetch_runtime_env, join, require_app
 from cluster.serving.retry import PROCESS_DIED, unwrap_ray_error
 from cluster.types import Conversation, ModelInfo
 
@@ -77,7 +78,7 @@ def connect(
     if not wait:
         require_app(app)
     full_name = _make_actor_name(app, name, per_node)
-    job = "" if name is not None and detached else current_job()
+    job = "" if name is not None and detached else get_current_job_id()
     node = ray.get_runtime_context().get_node_id() if per_node else ""
     service: Any = find_actor(app)
     if service is not None:
@@ -88,7 +89,7 @@ def connect(
             )
             ray.get(created, timeout=CREATE_TIMEOUT_S)
             return ray.get_actor(full_name, namespace=NAMESPACE)
-    environment = service_environment(app)
+    environment = fetch_runtime_env(app)
     args = full_name, app, job, not detached
     return create_actor(RewardClient, *args, node=node, environment=environment)
 
@@ -110,7 +111,7 @@ def disconnect(app: str = APP, *, name: str | None = None, per_node: bool = Fals
     return True
 
 
-def client_actors(app: str) -> list[ActorHandle[RewardClient]]:
+def list_client_actors(app: str) -> list[ActorHandle[RewardClient]]:
     """Return handles to all client actors of the application, whichever Ray job created them."""
     prefixes = f"{app}/", f"{app}@"
     names = [
@@ -123,7 +124,7 @@ def client_actors(app: str) -> list[ActorHandle[RewardClient]]:
 
 
 def _make_actor_name(app: str, name: str | None, per_node: bool) -> str:
-    base = f"{app}/{name}" if name is not None else f"{app}@{current_job()}"
+    base = f"{app}/{name}" if name is not None else f"{app}@{get_current_job_id()}"
     return f"{base}@{ray.get_runtime_context().get_node_id()}" if per_node else base
 
 
@@ -193,9 +194,9 @@ class RewardService(Client):
         Raises:
             InvalidInput: The tensors do not match the model. No replica has changed.
         """
-        from cluster.serving.weight_chunks import chunks_of
+        from cluster.serving.weight_chunks import pack_into_chunks
 
-        refs = [ray.put(chunk) for chunk in chunks_of(tensors)]
+        refs = [ray.put(chunk) for chunk in pack_into_chunks(tensors)]
         self._call_with_reconnect(
             "update_weights",
             {"tensors": refs, "version": version, "partial": partial, "deadline_s": deadline_s},
@@ -216,7 +217,14 @@ class RewardService(Client):
         any further keyword arguments. This method remains for programs of earlier releases.
         """
         return self.client.score.remote(
-            items, priority, None, strict, deadline, current_job(), transforms, **(more or {})
+            items,
+            priority,
+            None,
+            strict,
+            deadline,
+            get_current_job_id(),
+            transforms,
+            **(more or {}),
         )
 
     def reconnect(self, error: BaseException, deadline: Deadline | None = None) -> None:
@@ -230,7 +238,7 @@ class RewardService(Client):
         if isinstance(error, ActorDiedError) and error.actor_id:
             name = _make_actor_name(self._app, None, False)
             wait_until_replaced(
-                name, error.actor_id, limit_to(receive(deadline), ACTOR_EXIT_TIMEOUT_S)
+                name, error.actor_id, cap_wait_s(decode_deadline(deadline), ACTOR_EXIT_TIMEOUT_S)
             )
         self.client = connect(self._app)
 
@@ -264,7 +272,7 @@ class RewardService(Client):
             if state.missing:
                 seconds, needs_new_actor = state.end_attempt(failure)
                 if failure is not None and needs_new_actor:
-                    self.reconnect(failure, Deadline.of(options.deadline))
+                    self.reconnect(failure, Deadline.from_monotonic(options.deadline))
                 time.sleep(seconds)
 
     def _probe(self, method: str) -> Any:
@@ -283,7 +291,7 @@ class RewardService(Client):
         try:
             return self._call(method, arguments, deadline)
         except ActorDiedError as error:
-            self.reconnect(error, Deadline.of(deadline))
+            self.reconnect(error, Deadline.from_monotonic(deadline))
             return self._call(method, arguments, deadline)
 
     def _call(self, method: str, arguments: Mapping[str, Any], deadline: float | None) -> Any:
@@ -404,4 +412,6 @@ class AsyncRewardService(AsyncClient):
                 await asyncio.sleep(seconds)
 
     async def _reconnect(self, error: BaseException, options: CallOptions) -> None:
-        await asyncio.to_thread(self._service.reconnect, error, Deadline.of(options.deadline))
+        await asyncio.to_thread(
+            self._service.reconnect, error, Deadline.from_monotonic(options.deadline)
+        )

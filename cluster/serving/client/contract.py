@@ -21,7 +21,7 @@ from cluster.types import Conversation, ModelInfo
 
 if TYPE_CHECKING:
     from cluster.data.transforms import Transforms
-    from cluster.rewards.plan import Asked, RewardPlan
+    from cluster.rewards.plan import RewardPlan, RewardSelection
 
 PROBE_TIMEOUT_S = 10.0
 """Seconds that `ready()` and `model()` wait for the service."""
@@ -38,7 +38,7 @@ class Client(ABC):
         strict: bool = False,
         transforms: Transforms = (),
         fields: Fields = None,
-        rewards: Asked = None,
+        rewards: RewardSelection = None,
         adapter: str = "",
         step: int | None = None,
         per_turn: bool = False,
@@ -93,7 +93,7 @@ class Client(ABC):
         priority: int = 0,
         deadline_s: float | None = None,
         fields: Fields = None,
-        rewards: Asked = None,
+        rewards: RewardSelection = None,
         adapter: str = "",
         per_turn: bool = False,
     ) -> Iterator[tuple[int, ScoreResult]]:
@@ -206,7 +206,7 @@ class AsyncClient(ABC):
         strict: bool = False,
         transforms: Transforms = (),
         fields: Fields = None,
-        rewards: Asked = None,
+        rewards: RewardSelection = None,
         adapter: str = "",
         step: int | None = None,
         per_turn: bool = False,
@@ -235,7 +235,7 @@ class AsyncClient(ABC):
         priority: int = 0,
         deadline_s: float | None = None,
         fields: Fields = None,
-        rewards: Asked = None,
+        rewards: RewardSelection = None,
         adapter: str = "",
         per_turn: bool = False,
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:

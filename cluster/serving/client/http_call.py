@@ -21,8 +21,8 @@ from cluster.serving.client.http_response import (
     REWARD_PLAN_PATH,
     HttpResponse,
     make_missing_path_error,
+    parse_results,
 )
-from cluster.serving.client.http_response import results_of as results_of
 from cluster.serving.client.roles import rename_sharegpt_roles
 from cluster.serving.deadline import GRACE_S, check_deadline
 from cluster.types import Conversation, Score
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from cluster.config import TransformConfig
     from cluster.data.transforms import Transforms
 
-URL = "http://127.0.0.1:8000"
+DEFAULT_URL = "http://127.0.0.1:8000"
 """The default address of `reward-cluster serve`."""
 DEFAULT_TIMEOUT_S = 600.0
 """The default `patience_s`: seconds for which a client retries a busy or unresponsive service."""
@@ -134,12 +134,12 @@ class ScoreCall:
             RewardError: The service rejected the whole call.
         """
         indices, body = self._requests[-1], response.parse_json()
-        error = wire.error_record_of(body)
+        error = wire.get_error_record(body)
         if response.status in (401, 403):
             reason = error.get("message", "not authorized")
             raise Unauthorized(f"{self._url}: {reason}; pass the service's API key")
         entries = body.get("results")
-        results = results_of(entries) if isinstance(entries, list) else []
+        results = parse_results(entries) if isinstance(entries, list) else []
         if len(results) != len(indices):
             self._handle_rejection(response, error)
         elif any(isinstance(result, RewardError) and result.retryable for result in results):
@@ -171,9 +171,9 @@ class ScoreCall:
         results = [self._results[i] for i in range(len(self._conversations))]
         if not self._transforms:
             return results
-        from cluster.data.transforms import with_transformed
+        from cluster.data.transforms import add_transformed_rewards
 
-        return with_transformed(self._conversations, results, self._transforms)
+        return add_transformed_rewards(self._conversations, results, self._transforms)
 
     def pop_results(self) -> list[tuple[int, ScoreResult]]:
         """Remove and return the `(index, result)` pairs that have arrived so far, for a stream."""

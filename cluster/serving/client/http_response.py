@@ -51,7 +51,7 @@ def parse_control_response(url: str, path: str, response: HttpResponse) -> Mappi
         RewardError: `Unauthorized`, `NotReady`, or the error that the service reports.
     """
     body = response.parse_json()
-    error = wire.error_record_of(body)
+    error = wire.get_error_record(body)
     if response.status in (401, 403):
         reason = f": {error['message']}" if "message" in error else ""
         raise Unauthorized(f"{url} rejected the API key{reason}")
@@ -75,7 +75,7 @@ def parse_model(url: str, body: Mapping[str, Any]) -> ModelInfo:
         ) from error
 
 
-def results_of(entries: Sequence[Any]) -> list[ScoreResult]:
+def parse_results(entries: Sequence[Any]) -> list[ScoreResult]:
     """Parse the `results` of `/v1/score`. Return an empty list if any entry is malformed."""
     try:
         return [wire.result_from_record(entry) for entry in entries]

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from cluster.data.conversation import message_fields
+from cluster.data.conversation import get_message_fields
 from cluster.types import ChatWithTools
 
 SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
@@ -41,7 +41,7 @@ def _rename_in_messages(messages: Any) -> Any:
     if isinstance(messages[0], Number) or not any(map(_find_standard_role, messages)):
         return messages
     return [
-        {**(message_fields(message) or {}), "role": role}
+        {**(get_message_fields(message) or {}), "role": role}
         if (role := _find_standard_role(message))
         else message
         for message in messages

@@ -23,17 +23,17 @@ from ray.serve.schema import ApplicationStatus, DeploymentSchema, ProxyStatus, S
 
 from cluster.config import WeightsConfig
 from cluster.config_loader import parse_config
-from cluster.engine.checkpoint import contents
+from cluster.engine.checkpoint import fingerprint_local_folders
 from cluster.errors import ConfigError, NotReady
 from cluster.rewards.plan import needs_model
 from cluster.serving import ray_private, ray_session
 from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.names import INGRESS, REPLICA
-from cluster.serving.probes import every_answer
-from cluster.serving.ray_private import http_host_and_port
-from cluster.serving.ray_session import first_line, serve_status
-from cluster.serving.replica.loaded import engine_of
+from cluster.serving.probes import call_all_replicas
+from cluster.serving.ray_private import get_http_host_and_port
+from cluster.serving.ray_session import fetch_serve_status, get_first_line
+from cluster.serving.replica.loaded import apply_weights_config
 from cluster.types import ModelInfo
 
 MISSING_MODULE = re.compile("No module named '([^']+)'")
@@ -114,7 +114,7 @@ def _find_missing_python(runtime_env: Mapping[str, Any]) -> str | None:
     return program if is_head else None
 
 
-def with_keys(schema: ServeDeploySchema) -> tuple[ServeDeploySchema, str]:
+def with_key_digests(schema: ServeDeploySchema) -> tuple[ServeDeploySchema, str]:
     """Add digests of this process's API keys to each Ingress's `user_config`.
 
     Returns:
@@ -130,7 +130,7 @@ def with_keys(schema: ServeDeploySchema) -> tuple[ServeDeploySchema, str]:
             block = DeploymentSchema(name=INGRESS)
             app.deployments.append(block)
         keys = KeyRing.from_user_config(get_user_config(block), config.http)
-        block.user_config = keys.user_config()
+        block.user_config = keys.to_user_config()
         summaries.append(str(keys))
     return schema, ", ".join(dict.fromkeys(summaries))
 
@@ -148,7 +148,7 @@ def with_folder_fingerprints(schema: ServeDeploySchema) -> ServeDeploySchema:
         block = next((d for d in app.deployments if d.name == REPLICA), None)
         given = get_user_config(block) if block else {}
         weights = parse_config(WeightsConfig, given)
-        fingerprint = contents(engine_of(config.engine, weights))
+        fingerprint = fingerprint_local_folders(apply_weights_config(config.engine, weights))
         if not fingerprint or weights.content:
             continue
         if block is None:
@@ -181,7 +181,7 @@ def deploy(schema: ServeDeploySchema) -> None:
         try:
             start()
         except ActorDiedError:
-            if ray_private.serve_controller() is None:
+            if ray_private.find_serve_controller_id() is None:
                 raise
             start()  # Serve replaces a proxy that is slow to start, so try again.
         ray_private.deploy(schema)
@@ -189,7 +189,7 @@ def deploy(schema: ServeDeploySchema) -> None:
         if MISSING_MODULE.search(str(error)):
             raise ConfigError(_extract_reason(str(error))) from None
         raise NotReady(
-            f"Serve is shutting down; deploy again once it has stopped ({first_line(error)})"
+            f"Serve is shutting down; deploy again once it has stopped ({get_first_line(error)})"
         ) from None
 
 
@@ -210,7 +210,7 @@ def wait_until_running(
     names, last_line = [app.name for app in schema.applications], ""
     end = (time.monotonic() if started is None else started) + timeout_s
     while True:
-        status = serve_status()
+        status = fetch_serve_status()
         statuses, proxies = status.applications, status.proxies.values()
         apps = {name: statuses[name] for name in names if name in statuses}
         for name, app in apps.items():
@@ -242,7 +242,7 @@ def wait_until_ready(schema: ServeDeploySchema) -> None:
     Applications that are scaled to zero replicas are skipped.
     """
     end = time.monotonic() + INGRESS_READY_TIMEOUT_S
-    apps = serve_status().applications
+    apps = fetch_serve_status().applications
     names = [app.name for app, _ in iter_reward_apps(schema)]
     replicas = {name: apps[name].deployments.get(REPLICA) for name in names}
     names = [name for name, status in replicas.items() if status is None or status.replica_states]
@@ -303,8 +303,8 @@ def check_http_options(schema: ServeDeploySchema) -> None:
         ConfigError: Serve would ignore the config's host or port.
         NotReady: Serve is shutting down.
     """
-    with ray_session.calling_serve():
-        running, requested = http_host_and_port(), schema.http_options
+    with ray_session.guard_serve_call():
+        running, requested = get_http_host_and_port(), schema.http_options
     if running is None or schema.proxy_location == "Disabled":
         return
     if running != (requested.host, requested.port):
@@ -323,5 +323,5 @@ def call_replicas(app: str, deployment: str, method: str) -> list[Any]:
     """
     with contextlib.suppress(RayError, RayServeException):
         handle: Any = serve.get_deployment_handle(deployment, app)
-        return asyncio.run(every_answer(handle, method))
+        return asyncio.run(call_all_replicas(handle, method))
     return []

@@ -20,7 +20,7 @@ from ray.exceptions import RayError
 from ray.serve.exceptions import RayServeException
 from ray.serve.schema import ServeDeploySchema
 
-from cluster.serving.client.connect import client_actors
+from cluster.serving.client.connect import list_client_actors
 from cluster.serving.deployment.deploy import call_replicas, deploy, get_user_config
 from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.names import BATCHER, DRAINING, INGRESS
@@ -101,7 +101,7 @@ def poll_pending_work(names: list[str]) -> PendingWork:
 
 def _close_clients(names: list[str]) -> tuple[int, bool]:
     """Close the client actors. Return their call count, and whether any is unresponsive."""
-    refs: list[Any] = [actor.shut.remote() for name in names for actor in client_actors(name)]
+    refs: list[Any] = [actor.shut.remote() for name in names for actor in list_client_actors(name)]
     if not refs:
         return 0, False
     ready, unresponsive = ray.wait(refs, num_returns=len(refs), timeout=CLIENT_TIMEOUT_S)

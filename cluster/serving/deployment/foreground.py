@@ -26,17 +26,17 @@ from cluster.serving.deployment.deploy import (
     check_resources,
     check_runtime_envs,
     check_weights,
+    deploy,
     wait_until_ready,
+    wait_until_running,
     with_folder_fingerprints,
+    with_key_digests,
 )
-from cluster.serving.deployment.deploy import deploy as deploy
-from cluster.serving.deployment.deploy import wait_until_running as wait_until_running
-from cluster.serving.deployment.deploy import with_keys as with_keys
 from cluster.serving.deployment.drain import drain
 from cluster.serving.deployment.ports import check_metrics_port, reserve_http_port
 from cluster.serving.deployment.serve_config import iter_reward_apps
-from cluster.serving.http.proxy_errors import set_proxy_errors
-from cluster.serving.registry import announced
+from cluster.serving.http.proxy_errors import enable_proxy_errors
+from cluster.serving.registry import register_service
 from cluster.serving.versions import check_protobuf
 
 STARTUP_LINES = re.compile(
@@ -74,12 +74,12 @@ def serve_until_signalled(
         NotReady: Ray is unavailable, or the timeout expired.
     """
     check_protobuf()
-    schema, access = with_keys(with_folder_fingerprints(schema))
+    schema, access = with_key_digests(with_folder_fingerprints(schema))
     with contextlib.ExitStack() as stack:
         owns_ray = address == "local"
         if owns_ray:
             stack.enter_context(reserve_http_port(schema))
-            set_proxy_errors()
+            enable_proxy_errors()
             if metrics_port is not None:
                 check_metrics_port(metrics_port)
             ray_session.start(
@@ -110,10 +110,10 @@ def serve_until_signalled(
         if not owns_ray:
             echo("Streaming the service's logs until Ctrl-C; pass --non-blocking to exit instead.")
         if owns_ray and os.environ.get("RAY_AUTH_MODE") == "token":
-            echo(ray_session.token_lines(ray_address))
+            echo(ray_session.format_token_instructions(ray_address))
         if owns_ray:
             names = [app.name for app in schema.applications]
-            stack.enter_context(announced(ray_address, names, _get_url(schema)))
+            stack.enter_context(register_service(ray_address, names, _get_url(schema)))
         with contextlib.suppress(KeyboardInterrupt):
             _wait_for_signal()
         if owns_ray:
@@ -151,7 +151,7 @@ def _hide_startup_lines() -> Iterator[None]:
 
     driver.addFilter(is_above_info)
     try:
-        with ray_private.without_lines(STARTUP_LINES):
+        with ray_private.hide_log_lines(STARTUP_LINES):
             yield
     finally:
         driver.removeFilter(is_above_info)

@@ -20,7 +20,7 @@ from cluster.config import ClusterConfig
 from cluster.serving.app import assemble
 from cluster.serving.client.actor import RewardClient, find_actor
 from cluster.serving.client.connect import connect
-from cluster.serving.http.proxy_errors import set_proxy_errors
+from cluster.serving.http.proxy_errors import enable_proxy_errors
 from cluster.serving.names import APP
 from cluster.serving.ray_session import start
 from cluster.serving.replica.backends import BackendFactory
@@ -76,7 +76,7 @@ def local_ray(
     """Run a new Ray cluster with Serve, on loopback and without a dashboard."""
     check_protobuf()
     level = logging.INFO if verbose else logging.ERROR
-    set_proxy_errors()
+    enable_proxy_errors()
     start(log_to_driver=verbose, logging_level=level, **options)
     try:
         with _set_serve_log_level(level):

@@ -25,7 +25,7 @@ from cluster.errors import ConfigError
 from cluster.rewards.plan import RewardPlan, needs_model
 from cluster.serving import config_checks as check
 from cluster.serving.autoscaling import TokenPolicy
-from cluster.serving.http.api_keys import KeyRing, admin_key_warning
+from cluster.serving.http.api_keys import KeyRing, make_admin_key_warning
 from cluster.serving.names import BATCHER, DEPLOYMENTS, INGRESS, REPLICA, REWARDS
 
 LOCAL = packaged("serve_local.yaml")
@@ -109,7 +109,7 @@ def find_admin_key_warnings(schema: ServeDeploySchema) -> Iterator[str]:
         keys = KeyRing.from_user_config(
             _get_block(app, INGRESS).get("user_config") or {}, config.http
         )
-        if warning := admin_key_warning(config, keys):
+        if warning := make_admin_key_warning(config, keys):
             yield warning
 
 
@@ -169,15 +169,15 @@ def _find_app_problems(
         yield error.message
     try:
         config = parse_config(ClusterConfig, app.args)
-        check.check_config(config)
+        check.check_cluster_config(config)
         keys = KeyRing.from_user_config(
             _get_block(app, INGRESS).get("user_config") or {}, config.http
         )
     except ConfigError as error:
         yield error.message
         return
-    plan = RewardPlan.of(config)
-    if _get_block(app, REWARDS) and not (plan and plan.computed):
+    plan = RewardPlan.from_config(config)
+    if _get_block(app, REWARDS) and not (plan and plan.function_names):
         yield (
             f"{app.name}: the {REWARDS} deployment exists only for a rule, call or judge in "
             "args.rewards; add one, or remove the deployment's block"
@@ -193,7 +193,7 @@ def _find_app_problems(
     if files_here:
         yield from check.find_missing_folders(config, weights)
     if schema.proxy_location != "Disabled" and app.route_prefix is not None:
-        problem = check.open_problem(config, schema.http_options.host, len(keys))
+        problem = check.find_exposure_problem(config, schema.http_options.host, len(keys))
         yield from [problem] if problem else []
 
 

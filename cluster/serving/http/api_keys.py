@@ -29,11 +29,11 @@ from cluster.errors import ConfigError, Unauthorized
 from cluster.rewards.plan import needs_model
 from cluster.serving.config_checks import LOOPBACK
 
-VARIABLE = "REWARD_CLUSTER_KEYS"
-ADMIN_VARIABLE = "REWARD_CLUSTER_ADMIN_KEYS"
-SETTING = "key_digests"
+KEYS_VARIABLE = "REWARD_CLUSTER_KEYS"
+ADMIN_KEYS_VARIABLE = "REWARD_CLUSTER_ADMIN_KEYS"
+KEY_DIGESTS_SETTING = "key_digests"
 """The Ingress's `user_config` entry that lists the scoring keys as `<salt>:<digest>` in hex."""
-ADMIN_SETTING = "admin_key_digests"
+ADMIN_KEY_DIGESTS_SETTING = "admin_key_digests"
 """The `user_config` entry of the Ingress that lists the admin keys, in the same format."""
 
 Credentials = Annotated[HTTPAuthorizationCredentials | None, Depends(HTTPBearer(auto_error=False))]
@@ -53,7 +53,7 @@ class KeyDigest:
         return cls(salt, _compute_digest(salt, key))
 
     @classmethod
-    def parse(cls, text: object, setting: str = SETTING) -> KeyDigest:
+    def parse(cls, text: object, setting: str = KEY_DIGESTS_SETTING) -> KeyDigest:
         """Parse `<salt>:<digest>` in hex. Raises a ConfigError that names `setting` otherwise."""
         salt, _, digest = text.partition(":") if isinstance(text, str) else ("", "", "")
         try:
@@ -85,7 +85,7 @@ class KeyRing:
         self._admin_keys = list(admin_keys)
 
     @classmethod
-    def of(cls, keys: Iterable[bytes]) -> KeyRing:
+    def from_keys(cls, keys: Iterable[bytes]) -> KeyRing:
         """Build a key ring from plain scoring keys, storing only their digests."""
         return cls(map(KeyDigest.from_key, keys))
 
@@ -118,8 +118,8 @@ class KeyRing:
             return [KeyDigest.parse(text, setting) for text in texts]
 
         return cls(
-            load_digests(SETTING, "keys_file", VARIABLE),
-            load_digests(ADMIN_SETTING, "admin_keys_file", ADMIN_VARIABLE),
+            load_digests(KEY_DIGESTS_SETTING, "keys_file", KEYS_VARIABLE),
+            load_digests(ADMIN_KEY_DIGESTS_SETTING, "admin_keys_file", ADMIN_KEYS_VARIABLE),
         )
 
     @property
@@ -138,11 +138,11 @@ class KeyRing:
         """Return whether `key` is an admin key, or there are no admin keys."""
         return _matches_any(self._admin_keys, key) or not self._admin_keys
 
-    def user_config(self) -> dict[str, list[str]]:
+    def to_user_config(self) -> dict[str, list[str]]:
         """Return the digests as entries of the Ingress's `user_config`; see `from_user_config`."""
         return {
-            SETTING: [str(key) for key in self._keys],
-            ADMIN_SETTING: [str(key) for key in self._admin_keys],
+            KEY_DIGESTS_SETTING: [str(key) for key in self._keys],
+            ADMIN_KEY_DIGESTS_SETTING: [str(key) for key in self._admin_keys],
         }
 
     def __len__(self) -> int:
@@ -155,14 +155,14 @@ class KeyRing:
         return f"{scoring}, {_format_count(self._admin_keys, 'admin key')}"
 
 
-def admin_key_warning(config: ClusterConfig, keys: KeyRing) -> str | None:
+def make_admin_key_warning(config: ClusterConfig, keys: KeyRing) -> str | None:
     """Return a warning if a shared service has no admin key, so any client can make it sleep."""
     is_shared = bool(keys) or config.http.open_to_network
     if keys.has_admin_keys or not is_shared or not needs_model(config):
         return None
     return (
         "No admin key is configured, so any client that can score can also put the service to "
-        f"sleep. Set {ADMIN_VARIABLE} or http.admin_keys_file."
+        f"sleep. Set {ADMIN_KEYS_VARIABLE} or http.admin_keys_file."
     )
 
 
@@ -211,7 +211,7 @@ def require_admin_key(keys: KeyRing) -> Callable[..., Awaitable[None]]:
         if request.method != "GET" and not keys.accepts_admin(_get_bearer_key(credentials)):
             raise Unauthorized(
                 "this request affects every client and requires an admin key; send one from "
-                f"{ADMIN_VARIABLE} or http.admin_keys_file as `Authorization: Bearer <key>`"
+                f"{ADMIN_KEYS_VARIABLE} or http.admin_keys_file as `Authorization: Bearer <key>`"
             )
 
     return check

@@ -125,7 +125,7 @@ def _add_error_handlers(app: FastAPI, metrics: ServingMetrics) -> None:
     @app.exception_handler(RewardError)
     async def handle_reward_error(request: Request, error: RewardError) -> Response:
         if error.item is None:  # Per-item errors are counted where they are raised.
-            metrics.error(error.code)
+            metrics.record_error(error.code)
         return make_error_response(error, request.scope)
 
     @app.exception_handler(HTTPException)

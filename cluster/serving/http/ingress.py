@@ -16,29 +16,35 @@ from ray import serve
 from ray.serve.handle import DeploymentHandle
 
 from cluster.config import ClusterConfig
-from cluster.engine.tokenizer import leave_out_torch
+from cluster.engine.tokenizer import import_transformers_without_torch
 from cluster.errors import ConfigError, InvalidInput, NotReady, RevisionChanged, RewardError
-from cluster.rewards.plan import Asked, RewardPlan, needs_model
+from cluster.rewards.plan import RewardPlan, RewardSelection, needs_model
 from cluster.serving.batching.batcher_client import BatcherClient
+from cluster.serving.cached_call import CachedCall
 from cluster.serving.calls import CallOptions
 from cluster.serving.client.service_client import start_heartbeats
 from cluster.serving.component_fetcher import ComponentFetcher
-from cluster.serving.composite import ComposedScorer
-from cluster.serving.config_checks import open_problem
-from cluster.serving.http.api_keys import KeyDigest, KeyRing, admin_key_warning
+from cluster.serving.composite import CompositeScorer
+from cluster.serving.config_checks import find_exposure_problem
+from cluster.serving.http.api_keys import KeyDigest, KeyRing, make_admin_key_warning
 from cluster.serving.http.app import build_http_app, get_latest_http_app
 from cluster.serving.http.limits import RequestLimit
 from cluster.serving.http.middleware import BodyInScope
 from cluster.serving.http.row_scorer import RowScorer
-from cluster.serving.http.service import TokenizedChat, tokenized, yield_all_at_once
+from cluster.serving.http.service import TokenizedChat, tokenize_conversations, yield_all_at_once
+from cluster.serving.log_events import log_event
 from cluster.serving.logs import logger
-from cluster.serving.metrics import ServingMetrics, event
+from cluster.serving.metrics import ServingMetrics
 from cluster.serving.model_free import NO_MODEL_INFO
 from cluster.serving.names import DRAINING, REPLICA
-from cluster.serving.probes import FRESH_S, CachedCall, ModelProbe, every_answer
+from cluster.serving.probes import PROBE_CACHE_TTL_S, ModelProbe, call_all_replicas
 from cluster.serving.ray_metrics import RaySink
-from cluster.serving.ray_private import http_host_and_port, on_one_loop, on_this_loop
-from cluster.serving.scoring import ServedEncoder
+from cluster.serving.ray_private import (
+    get_http_host_and_port,
+    route_on_current_loop,
+    use_single_event_loop,
+)
+from cluster.serving.served_encoder import ServedEncoder
 from cluster.serving.sleeping import fall_asleep, is_asleep, wake_up
 from cluster.serving.status import Snapshot, read_status
 from cluster.types import Conversation, ModelInfo, Score
@@ -53,13 +59,13 @@ class ServiceScorer:
     def __init__(self, app: str, max_tokens: int, metrics: ServingMetrics) -> None:
         """Create a scorer that accepts up to `max_tokens` tokens per request."""
         self._app, self._max_tokens = app, max_tokens
-        connect = functools.partial(BatcherClient, patient=False)
-        self._scorer = ComposedScorer(connect(app), ComponentFetcher(app, connect), max_tokens)
+        connect = functools.partial(BatcherClient, wait=False)
+        self._scorer = CompositeScorer(connect(app), ComponentFetcher(app, connect), max_tokens)
         self._metrics = metrics
 
     @functools.cached_property
     def _probe(self) -> ModelProbe:
-        return ModelProbe(on_this_loop(serve.get_deployment_handle(REPLICA, self._app)))
+        return ModelProbe(route_on_current_loop(serve.get_deployment_handle(REPLICA, self._app)))
 
     async def score(
         self,
@@ -68,7 +74,7 @@ class ServiceScorer:
         priority: int,
         deadline_s: float,
         fields: Sequence[Mapping[str, Any]] = (),
-        rewards: Asked = None,
+        rewards: RewardSelection = None,
         adapter: str = "",
         step: int | None = None,
         job_name: str = "",
@@ -87,21 +93,21 @@ class ServiceScorer:
         )
         for result in results:
             if isinstance(result, InvalidInput | RevisionChanged):  # the batcher counts the rest
-                self._metrics.error(result.code)
+                self._metrics.record_error(result.code)
         return results
 
     async def info(self) -> ModelInfo:
-        return await self._probe.info()
+        return await self._probe.fetch_info()
 
-    async def adapters_now(self) -> set[str]:
-        return await self._probe.adapters()
+    async def fetch_adapter_names(self) -> set[str]:
+        return await self._probe.fetch_adapters()
 
     async def ready(self) -> bool:
         try:
             await self.info()
         except NotReady:
             return False
-        return self._scorer.encoder.ready()
+        return self._scorer.encoder.is_loaded()
 
     def make_inspector(self) -> ServiceInspector:
         """Return an inspector that shares this scorer's application and encoder."""
@@ -121,13 +127,15 @@ class ModelFreeScorer(ServiceScorer):
         compute every component of the reward.
         """
         super().__init__(app, max_tokens, metrics)
-        self._rewards = rewards and on_this_loop(rewards)
-        self._plan_ids = CachedCall(lambda: every_answer(self._rewards, "plan_id"), FRESH_S)
+        self._rewards = rewards and route_on_current_loop(rewards)
+        self._plan_ids = CachedCall(
+            lambda: call_all_replicas(self._rewards, "plan_id"), PROBE_CACHE_TTL_S
+        )
 
     async def info(self) -> ModelInfo:
         return NO_MODEL_INFO
 
-    async def adapters_now(self) -> set[str]:
+    async def fetch_adapter_names(self) -> set[str]:
         return set()
 
     async def ready(self) -> bool:
@@ -157,24 +165,26 @@ class ServiceInspector:
         """Create an inspector that accepts up to `max_tokens` tokens per request."""
         self._encoder = encoder
         self._max_tokens = max_tokens
-        self._status = CachedCall(functools.partial(read_status, app), FRESH_S)
+        self._status = CachedCall(functools.partial(read_status, app), PROBE_CACHE_TTL_S)
         self._batcher = BatcherClient(app)
 
     async def tokenize(
         self, conversations: Sequence[Conversation], *, deadline_s: float
     ) -> list[TokenizedChat | RewardError]:
         encoder = await self._encoder.refresh(time.monotonic() + deadline_s)
-        return await asyncio.to_thread(tokenized, encoder, conversations, self._max_tokens)
+        return await asyncio.to_thread(
+            tokenize_conversations, encoder, conversations, self._max_tokens
+        )
 
     async def status(self) -> Snapshot:
         return await self._status.get()
 
     async def reward_plan(self, *, deadline_s: float) -> RewardPlan | None:
-        return await self._batcher.reward_plan(time.monotonic() + deadline_s)
+        return await self._batcher.fetch_reward_plan(time.monotonic() + deadline_s)
 
 
 @serve.ingress(get_latest_http_app)
-@on_one_loop
+@use_single_event_loop
 class Ingress:
     """The Serve deployment that handles HTTP. It is stateless, so replicas can share the load."""
 
@@ -185,7 +195,7 @@ class Ingress:
 
         `rewards` is the handle of the Rewards deployment. Passing it makes Serve deploy it.
         """
-        leave_out_torch()
+        import_transformers_without_torch()
         self._metrics = metrics = ServingMetrics(RaySink())
         args = batcher.app_name, config.http.max_tokens_per_request, metrics
         scorer = ServiceScorer(*args) if needs_model(config) else ModelFreeScorer(*args, rewards)
@@ -218,15 +228,15 @@ class Ingress:
             ConfigError: The keys are unusable, or the service would be exposed without keys.
         """
         keys = KeyRing.from_user_config(user_config, self._config.http)
-        address = http_host_and_port()
+        address = get_http_host_and_port()
         assert address is not None, "an Ingress is a replica of Serve"
         host, _ = address
-        if problem := open_problem(self._config, host, len(keys)):
+        if problem := find_exposure_problem(self._config, host, len(keys)):
             raise ConfigError(problem)
         self._keys.replace(keys)
         self._limit.draining = bool(user_config.get(DRAINING))
-        event("http_access", access=str(keys), host=host)
-        if warning := admin_key_warning(self._config, keys):
+        log_event("http_access", access=str(keys), host=host)
+        if warning := make_admin_key_warning(self._config, keys):
             logger.warning("%s", warning)
 
     async def check_health(self) -> None:
@@ -251,7 +261,7 @@ class Ingress:
 
     async def n_inside(self) -> int:
         """Return the number of requests in flight."""
-        return self._limit.n_inside + self._rows.n_inside
+        return self._limit.n_in_flight + self._rows.n_in_flight
 
     async def score_row(self, row: Mapping[str, Any]) -> AsyncIterator[dict[str, Any]]:
         """Yield the score of one dataset row, or raise its RewardError; see `RowScorer`.

@@ -114,14 +114,14 @@ class RequestLimit:
 
     Attributes:
         draining: Reject all new requests.
-        n_inside: The number of requests in flight.
+        n_in_flight: The number of requests in flight.
     """
 
     def __init__(self, config: HttpConfig) -> None:
         self.draining = False
         self._max_requests = config.max_requests
         self._max_tokens = config.max_tokens_per_request
-        self.n_inside = 0
+        self.n_in_flight = 0
         self._tokens = 0
 
     @contextmanager
@@ -144,22 +144,22 @@ class RequestLimit:
                 "the service is shutting down and rejects new requests; retry later or use "
                 "another instance"
             )
-        if self.n_inside >= self._max_requests:
+        if self.n_in_flight >= self._max_requests:
             raise Overloaded(
-                f"too many requests are in flight ({self.n_inside}); retry later, or raise "
+                f"too many requests are in flight ({self.n_in_flight}); retry later, or raise "
                 "http.max_requests",
                 retry_after_s=1.0,
             )
-        if self.n_inside and self._tokens + min_tokens > self._max_tokens:
+        if self.n_in_flight and self._tokens + min_tokens > self._max_tokens:
             raise Overloaded(
                 "too many tokens are in flight in other requests; retry later, or raise "
                 "http.max_tokens_per_request",
                 retry_after_s=1.0,
             )
-        self.n_inside += 1
+        self.n_in_flight += 1
         self._tokens += min_tokens
         try:
             yield
         finally:
-            self.n_inside -= 1
+            self.n_in_flight -= 1
             self._tokens -= min_tokens

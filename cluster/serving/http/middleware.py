@@ -21,7 +21,8 @@ from cluster.serving.http.errors import (
     read_or_create_request_id,
     set_error_formatter,
 )
-from cluster.serving.metrics import LOGGER, ServingMetrics, event
+from cluster.serving.log_events import LOGGER, log_event
+from cluster.serving.metrics import ServingMetrics
 
 
 class RequestMiddleware:
@@ -70,7 +71,7 @@ class RequestMiddleware:
         try:
             await self._app(scope, receive, send_response)
         except Exception:
-            self._metrics.error(RewardError.code)
+            self._metrics.record_error(RewardError.code)
             logging.getLogger(LOGGER).exception(
                 "HTTP request %s failed with an unexpected error", request_id
             )
@@ -80,7 +81,7 @@ class RequestMiddleware:
                 scope, receive, send_response
             )
         finally:
-            event(
+            log_event(
                 "http_request",
                 on_consoles=False,
                 request_id=request_id,

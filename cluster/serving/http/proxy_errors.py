@@ -6,7 +6,7 @@ echoes other malformed ids unchanged. A proxy that has just restarted has no rou
 prefixes of the applications.
 
 Serve reads the middleware's import path from an environment variable on the proxy's node, which
-must be set before Ray starts. `set_proxy_errors` sets it for a cluster that this process starts.
+must be set before Ray starts. `enable_proxy_errors` sets it for a cluster that this process starts.
 Before `ray start`, export the variable that `CALLBACK_VARIABLE` names, with the value of
 `CALLBACK_IMPORT_PATH`.
 """
@@ -24,7 +24,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from cluster.errors import NotReady
-from cluster.serving.http.dialects.table import by_path, map_error_formatters
+from cluster.serving.http.dialects.table import map_endpoints, map_error_formatters
 from cluster.serving.http.errors import (
     ErrorFormatter,
     make_error_response,
@@ -46,7 +46,7 @@ NATIVE_PATHS = (
 ERROR_FORMATTERS = map_error_formatters(get_args(Dialect))
 SERVICE_PATHS = (
     *NATIVE_PATHS,
-    *(path for path in by_path(get_args(Dialect)) if path not in NATIVE_PATHS),
+    *(path for path in map_endpoints(get_args(Dialect)) if path not in NATIVE_PATHS),
 )
 """The paths of this service, without a route prefix, for which the proxy's 404 is replaced. Generic
 paths such as `/info` are excluded, because they may belong to another application."""
@@ -110,7 +110,7 @@ def middlewares() -> list[Middleware]:
     return [Middleware(ProxyErrors)]
 
 
-def set_proxy_errors() -> None:
+def enable_proxy_errors() -> None:
     """Enable `ProxyErrors` for a Ray cluster that this process will start.
 
     This has no effect if the user has already configured another proxy callback.

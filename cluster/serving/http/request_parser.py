@@ -18,7 +18,7 @@ from cluster.config import HttpConfig, TransformConfig
 from cluster.data.transforms import parse_transforms
 from cluster.data.turns import MAX_EXPANDED_CHARS, count_expanded_chars
 from cluster.errors import InvalidInput, TooLong
-from cluster.rewards.plan import Asked, check_asked
+from cluster.rewards.plan import RewardSelection, check_reward_selection
 from cluster.serving.calls import (
     check_adapter,
     check_call_options,
@@ -56,7 +56,7 @@ class ScoreQuery:
     priority: int
     deadline_s: float
     transforms: tuple[TransformConfig, ...] = ()
-    rewards: Asked = None
+    rewards: RewardSelection = None
     adapter: str = ""
     model: str = ""
     step: int | None = None
@@ -134,7 +134,7 @@ def _make_query(body: Mapping[str, Any], items: list[QueryItem], limits: HttpCon
         priority,
         float(min(deadline_s, limits.deadline_s)),
         limits.transforms if transforms is None else parse_transforms(transforms),
-        check_asked(body.get("rewards")),
+        check_reward_selection(body.get("rewards")),
         check_adapter(body.get("adapter")),
         step=check_step(step),
         job_name=check_job_name(body.get("job")),

@@ -16,7 +16,7 @@ from cluster.serving.client.plan_json import plan_to_json
 from cluster.serving.http import schemas
 from cluster.serving.http.api_keys import require_key
 from cluster.serving.http.dialects.routes import handle_dialect_request
-from cluster.serving.http.dialects.table import NATIVE_SCORE_PATH, by_path, taking
+from cluster.serving.http.dialects.table import NATIVE_SCORE_PATH, map_endpoints, select_endpoint
 from cluster.serving.http.errors import (
     STATUS_DESCRIPTIONS,
     get_request_id,
@@ -54,7 +54,7 @@ def _make_authenticated_router(service: Service, tag: str, prefix: str = "/v1") 
 def _build_scoring_routes(service: Service) -> APIRouter:
     config = service.config
     routes = _make_authenticated_router(service, "rewards")
-    dialect_endpoints = by_path(config.dialects).get(NATIVE_SCORE_PATH, ())
+    dialect_endpoints = map_endpoints(config.dialects).get(NATIVE_SCORE_PATH, ())
 
     @routes.post(
         "/score",
@@ -67,7 +67,7 @@ def _build_scoring_routes(service: Service) -> APIRouter:
         error and does not affect the others. If every item fails, the response has an error status
         (429, 503 and 504 take precedence) and lists each item's error."""
         body = await service.read_body(request)
-        if endpoint := taking(dialect_endpoints, body):
+        if endpoint := select_endpoint(dialect_endpoints, body):
             set_error_formatter(request.scope, endpoint.format_error)
             return await handle_dialect_request(service, endpoint, body, get_request_id(request))
         query = parse_score_request(body, config)

@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 
 from cluster.errors import InvalidInput, RevisionChanged, RewardError
-from cluster.rewards.plan import check_asked
+from cluster.rewards.plan import check_reward_selection
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, check_adapter, check_call_options, check_fields
 from cluster.serving.component_fetcher import ComponentFetcher
-from cluster.serving.composite import ComposedScorer
+from cluster.serving.composite import CompositeScorer
 from cluster.serving.http.item_parser import parse_single_conversation
 from cluster.serving.http.service import yield_all_at_once
 from cluster.serving.metrics import ServingMetrics
@@ -32,20 +32,20 @@ class RowScorer:
     rejection.
 
     Attributes:
-        n_inside: The number of rows in flight.
+        n_in_flight: The number of rows in flight.
     """
 
     def __init__(self, app: str, metrics: ServingMetrics) -> None:
-        self._scorer = ComposedScorer(BatcherClient(app), ComponentFetcher(app, BatcherClient))
+        self._scorer = CompositeScorer(BatcherClient(app), ComponentFetcher(app, BatcherClient))
         self._metrics = metrics
-        self.n_inside = 0
+        self.n_in_flight = 0
 
     async def score(self, row: Mapping[str, Any]) -> dict[str, Any]:
         """Return the row's `Score` as a dict, or raise its RewardError."""
         try:
             return await self._score_row(row)
         except (InvalidInput, RevisionChanged) as error:  # the batcher counts the rest
-            self._metrics.error(error.code)
+            self._metrics.record_error(error.code)
             raise
 
     async def _score_row(self, row: Mapping[str, Any]) -> dict[str, Any]:
@@ -56,18 +56,18 @@ class RowScorer:
         conversation = parse_single_conversation(_to_python(item))
         deadline = row_options["deadline_s"] and time.monotonic() + row_options["deadline_s"]
         fields = row_options["fields"]
-        self.n_inside += 1
+        self.n_in_flight += 1
         try:
             options = CallOptions(
                 row_options["priority"] or 0,
                 deadline,
                 fields=check_fields(None if fields is None else [_to_python(fields)], 1),
-                rewards=check_asked(_to_python(row_options["rewards"])),
+                rewards=check_reward_selection(_to_python(row_options["rewards"])),
                 adapter=check_adapter(row_options["adapter"]),
             )
             [result] = await self._scorer.score(1, yield_all_at_once([conversation]), options)
         finally:
-            self.n_inside -= 1
+            self.n_in_flight -= 1
         if isinstance(result, RewardError):
             raise result
         return asdict(result)

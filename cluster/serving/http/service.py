@@ -14,18 +14,19 @@ from fastapi import Request
 from cluster.config import HttpConfig
 from cluster.data.failures import CircuitBreaker
 from cluster.data.results import valid_items, with_errors
-from cluster.data.transforms import with_transformed
+from cluster.data.transforms import add_transformed_rewards
 from cluster.data.turns import PerTurn
 from cluster.engine.encoder import ChatEncoder
 from cluster.errors import InvalidInput, NotReady, RewardError
-from cluster.rewards.plan import Asked, RewardPlan
-from cluster.serving.calls import CallTokens, pause
+from cluster.rewards.plan import RewardPlan, RewardSelection
+from cluster.serving.calls import CallTokens
+from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.json_body import parse_object
 from cluster.serving.http.limits import BodyReader, RequestLimit
 from cluster.serving.http.request_parser import ScoreQuery
 from cluster.serving.metrics import ServingMetrics
-from cluster.serving.retry import pause_s
+from cluster.serving.retry import compute_backoff_s
 from cluster.serving.status import Snapshot
 from cluster.types import Conversation, Encoding, ModelInfo, Score
 
@@ -59,14 +60,14 @@ class AdapterResolver:
             except NotReady as error:
                 if self._model:
                     break
-                if not await pause(pause_s(error, attempt), deadline):
+                if not await sleep_before_retry(compute_backoff_s(error, attempt), deadline):
                     raise
             else:
                 self._model = info.model
                 self._seen |= info.adapters.keys()
                 break
         if not self._seen and not self._is_base_model(model):
-            self._seen |= await scorer.adapters_now()  # `info` may predate a redeployment
+            self._seen |= await scorer.fetch_adapter_names()  # `info` may predate a redeployment
         if model in self._seen and model != self._model:
             return model
         if not self._seen or self._is_base_model(model):
@@ -133,7 +134,7 @@ class Service:
                     **labels,
                 ),
             )
-        return with_transformed(
+        return add_transformed_rewards(
             [item.conversation for item in query.items], scored, query.transforms
         )
 
@@ -151,7 +152,7 @@ class Service:
         ]
         for conversation in conversations:
             if isinstance(conversation, RewardError):
-                self.metrics.error(conversation.code)
+                self.metrics.record_error(conversation.code)
         valid: list[Conversation] = valid_items(conversations)
         return with_errors(conversations, await process(valid) if valid else ())
 
@@ -166,7 +167,7 @@ class Scorer(Protocol):
         priority: int,
         deadline_s: float,
         fields: Sequence[Mapping[str, Any]] = (),
-        rewards: Asked = None,
+        rewards: RewardSelection = None,
         adapter: str = "",
         step: int | None = None,
         job_name: str = "",
@@ -180,7 +181,7 @@ class Scorer(Protocol):
     async def info(self) -> ModelInfo:
         """Describe the model that the replicas serve. Raises NotReady if no replica is serving."""
 
-    async def adapters_now(self) -> set[str]:
+    async def fetch_adapter_names(self) -> set[str]:
         """Ask the replicas for the names of their LoRA adapters, bypassing the cache of `info`."""
 
     async def ready(self) -> bool:
@@ -229,7 +230,7 @@ class Sleeper(Protocol):
 async def yield_all_at_once(
     conversations: Sequence[Conversation],
 ) -> AsyncIterator[Mapping[int, Any]]:
-    """Yield all conversations by index, as the async iterator that `ComposedScorer` reads."""
+    """Yield all conversations by index, as the async iterator that `CompositeScorer` reads."""
     yield dict(enumerate(conversations))
 
 
@@ -237,7 +238,7 @@ ENCODE_BATCH_SIZE = 64
 """The number of conversations that are encoded between checks of the token limit."""
 
 
-def tokenized(
+def tokenize_conversations(
     encoder: ChatEncoder, conversations: Sequence[Conversation], max_tokens: int
 ) -> list[TokenizedChat | RewardError]:
     """Tokenize conversations. Raises TooLong if their total exceeds `max_tokens`."""
@@ -255,5 +256,5 @@ def tokenized(
 
 def _describe_tokens(encoder: ChatEncoder, encoding: Encoding) -> TokenizedChat:
     ids = encoding.input_ids.tolist()
-    texts = encoder.token_texts(ids)
+    texts = encoder.decode_tokens(ids)
     return TokenizedChat(ids, texts, encoding.prompt_len, encoding.n_bos, encoding.truncated)

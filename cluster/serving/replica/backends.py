@@ -62,7 +62,7 @@ class SupportsSleep(Protocol):
 class SupportsFileChanges(Protocol):
     """A backend loaded from files that may change later."""
 
-    def changed(self) -> set[str]:
+    def find_changed_files(self) -> set[str]:
         """Return the names of the adapters whose files changed on disk, with "" for the model."""
 
 
@@ -145,7 +145,7 @@ def fake_reward(input_ids: TokenIds, revision: str) -> float:
     return zlib.crc32(ids.tobytes(), zlib.crc32(revision.encode())) / 2**29 - 4
 
 
-def backend_factory(name: str, gpu: FakeGpuConfig) -> BackendFactory:
+def get_backend_factory(name: str, gpu: FakeGpuConfig) -> BackendFactory:
     """Return the factory of the backend `name`, which is `engine` or `sleep`."""
     factories: dict[str, BackendFactory] = {
         "engine": EngineFactory(),
@@ -167,10 +167,10 @@ class EngineFactory:
         from cluster.engine.engine import Engine
 
         if config.verify_at_start:
-            from cluster.engine.checkpoint import adapter_configs, is_headless
+            from cluster.engine.checkpoint import build_adapter_configs, is_headless
             from cluster.engine.parity import require_parity
 
             base = [] if is_headless(config) else [replace(config, adapters={})]
-            for model in (*base, *adapter_configs(config).values()):
+            for model in (*base, *build_adapter_configs(config).values()):
                 require_parity(model)
         return Engine.load(config)

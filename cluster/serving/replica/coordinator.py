@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 from cluster.config import EngineConfig
 from cluster.serving.app_record import AppRecord
 from cluster.serving.names import BATCHER, REPLICA
-from cluster.serving.probes import every_answer
+from cluster.serving.probes import call_all_replicas
 from cluster.serving.published_weights import Published
-from cluster.serving.ray_private import on_this_loop, unchecked_handle
+from cluster.serving.ray_private import get_unchecked_handle, route_on_current_loop
 from cluster.serving.replica.loaded import LoadedWeights
 from cluster.serving.sleeping import Sleep, SleepRecord
 
@@ -83,7 +83,7 @@ class ReplicaCoordinator:
         ticket = self.ticket = time.time(), uuid.uuid4().hex
         try:
             while self._app:
-                tickets = await every_answer(self._replicas, "load_ticket")
+                tickets = await call_all_replicas(self._replicas, "load_ticket")
                 if not any(other is not None and other < ticket for other in tickets):
                     break
                 await asyncio.sleep(POLL_INTERVAL_S)
@@ -101,12 +101,12 @@ class ReplicaCoordinator:
             loads = [load for load in (old_load_id, new.load_id) if load is not None]
             adapters = {name: new.get_source(name) for name in new.backend.info.adapters}
             sources = [new.get_source(), *([adapters] if adapters else [])]
-            await every_answer(self._batchers, "weights_loaded", loads, *sources)
+            await call_all_replicas(self._batchers, "weights_loaded", loads, *sources)
 
     async def clear_cached_results(self) -> None:
         """Make every batcher drop its cached results, because the weights are being replaced."""
         if self._app:
-            await every_answer(self._batchers, "clear_cached_results")
+            await call_all_replicas(self._batchers, "clear_cached_results")
 
     @cached_property
     def _batchers(self) -> Any:
@@ -117,4 +117,4 @@ class ReplicaCoordinator:
         return self._connect(REPLICA)
 
     def _connect(self, deployment: str) -> Any:
-        return on_this_loop(unchecked_handle(deployment, self._app))
+        return route_on_current_loop(get_unchecked_handle(deployment, self._app))

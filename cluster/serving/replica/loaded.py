@@ -63,7 +63,11 @@ class LoadedWeights:
 
     def find_changed_files(self) -> set[str]:
         """Return the names of the adapters whose files changed on disk, with "" for the model."""
-        return self.backend.changed() if isinstance(self.backend, SupportsFileChanges) else set()
+        return (
+            self.backend.find_changed_files()
+            if isinstance(self.backend, SupportsFileChanges)
+            else set()
+        )
 
     def swap_adapters(self, engine: EngineConfig) -> LoadedWeights | None:
         """Load the adapters of `engine`, or return None if the base model must be loaded too."""
@@ -77,7 +81,7 @@ class LoadedWeights:
 
     def is_missing(self, published: Published) -> bool:
         """Return whether `published` applies to this checkpoint and is not loaded yet."""
-        applies = published.is_over(self.engine.model, self.checkpoint)
+        applies = published.is_based_on(self.engine.model, self.checkpoint)
         return applies and published.parts[-1].id not in self.parts
 
     def apply(self, published: Published, chunks: Sequence[Chunk]) -> LoadedWeights:
@@ -100,7 +104,7 @@ class LoadedWeights:
         return LoadedWeights(self.backend, self.engine, self.checkpoint, parts)
 
 
-def engine_of(engine: EngineConfig, weights: WeightsConfig) -> EngineConfig:
+def apply_weights_config(engine: EngineConfig, weights: WeightsConfig) -> EngineConfig:
     """Return `engine` with the model, revision and adapters from the Replica's `user_config`."""
     if weights.adapters is not None:
         engine = replace(engine, adapters=weights.adapters)
@@ -116,9 +120,9 @@ def require_memory(old: ModelInfo, new: EngineConfig) -> None:
     """
     if not old.device.startswith(("cpu", "cuda")):
         return
-    from cluster.engine.loading import free_bytes, weight_bytes
+    from cluster.engine.loading import estimate_weight_bytes, read_free_bytes
 
-    need, free = weight_bytes(new), free_bytes(old.device)
+    need, free = estimate_weight_bytes(new), read_free_bytes(old.device)
     if need is not None and need > free:
         raise ModelRefused(
             f"loading {new.model!r} alongside the current model needs about {need / GIB:.1f} GiB "

@@ -25,11 +25,11 @@ from cluster.serving.cached_call import CachedCall
 from cluster.serving.logs import forward_engine_progress, hide_retry_tracebacks
 from cluster.serving.metric_definitions import WEIGHTS_REFUSED
 from cluster.serving.metrics import PrefixCacheMetrics, get_prefix_cache_stats
-from cluster.serving.probes import full_disks
+from cluster.serving.probes import find_full_disks
 from cluster.serving.protocol import BatchResult, Loading, ServedModel, from_bytes, to_bytes
 from cluster.serving.published_weights import Base, Shapes
 from cluster.serving.ray_metrics import RaySink
-from cluster.serving.ray_private import on_one_loop
+from cluster.serving.ray_private import use_single_event_loop
 from cluster.serving.replica.backends import Backend, BackendFactory
 from cluster.serving.replica.coordinator import LoadTicket, ReplicaCoordinator
 from cluster.serving.replica.loaded import LoadedWeights
@@ -44,7 +44,7 @@ FATAL_ERRORS = ("CUDA error", "device-side assert", "uncorrectable ECC", "NCCL e
 """Substrings of the errors after which the process's CUDA context is unusable."""
 
 
-@on_one_loop
+@use_single_event_loop
 class Replica:
     """The Serve deployment that holds the model and scores one batch at a time."""
 
@@ -130,7 +130,7 @@ class Replica:
 
     async def disks(self) -> list[str]:
         """Return a warning if the disk with Ray's files is full on this replica's node."""
-        return await asyncio.to_thread(full_disks)
+        return await asyncio.to_thread(find_full_disks)
 
     async def check_health(self) -> None:
         """Raise if Serve should replace this replica."""

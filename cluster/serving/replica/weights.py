@@ -23,7 +23,7 @@ from cluster.serving.protocol import Asleep, Loading, ServedModel
 from cluster.serving.published_weights import Base, Published, Shapes, describe_mismatch
 from cluster.serving.replica.backends import BackendFactory, SupportsSleep, SupportsWeightUpdates
 from cluster.serving.replica.coordinator import Fetch, ReplicaCoordinator
-from cluster.serving.replica.loaded import LoadedWeights, engine_of, require_memory
+from cluster.serving.replica.loaded import LoadedWeights, apply_weights_config, require_memory
 from cluster.serving.replica.lock import DeviceWorker
 from cluster.serving.sleeping import ASLEEP_MESSAGE, ReplicaSyncState, Sleep
 from cluster.serving.weight_chunks import Chunk
@@ -205,7 +205,7 @@ class WeightManager:
 
     async def _download(self, user_config: Mapping[str, Any]) -> DownloadedModel:
         weights = parse_config(WeightsConfig, user_config)
-        engine = engine_of(self._engine, weights)
+        engine = apply_weights_config(self._engine, weights)
         if self._fetch is not None:
             engine = await asyncio.to_thread(self._coordinator.fetch_pinned, engine, self._fetch)
         return DownloadedModel(engine, weights.drop_old_first)

@@ -51,15 +51,15 @@ class Batcher:
 
 @pytest.fixture
 def submit(monkeypatch):
-    async def submit(batcher, *ids, deadline=None, patient=True, message=""):
+    async def submit(batcher, *ids, deadline=None, wait=True, message=""):
         """Return each item's score or error code."""
-        monkeypatch.setattr(app_handle, "serve_controller", lambda: "the one")
+        monkeypatch.setattr(app_handle, "find_serve_controller_id", lambda: "the one")
         monkeypatch.setattr(serve, "get_deployment_handle", lambda *_, **__: batcher)
         encodings = {
             i: Encoding(np.full(2, i, np.int32), n_bos=1, retemplated="chatml") for i in ids
         }
-        client, found = batcher_client.BatcherClient("app", patient=patient), {}
-        async for i, item in client.results(encodings, 0, deadline):
+        client, found = batcher_client.BatcherClient("app", wait=wait), {}
+        async for i, item in client.iter_results(encodings, 0, deadline):
             assert i not in found, "answered twice"
             assert isinstance(item, Score) or (item.item == i and message in item.message)
             assert "secret" not in str(item)
@@ -127,7 +127,7 @@ async def test_retries_continue_through_an_hour_long_outage(submit):
 
 async def test_a_client_that_does_not_wait_retries_only_lost_requests(submit):
     batcher = Batcher(ray_errors.ActorDiedError(), FULL, {})
-    assert await submit(batcher, 1, patient=False) == ["overloaded"]
+    assert await submit(batcher, 1, wait=False) == ["overloaded"]
 
 
 async def test_only_items_with_retryable_errors_are_retried(submit):

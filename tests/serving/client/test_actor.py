@@ -8,7 +8,7 @@ import pytest
 import ray
 from ray.exceptions import PendingCallsLimitExceeded, TaskCancelledError
 from support.processes import actors
-from support.serving import PATIENCE_S, expected, get, sequences, until
+from support.serving import TEST_TIMEOUT_S, expected, get, sequences, until
 
 from cluster import RewardClient, Score, connect, disconnect
 from cluster.errors import InvalidInput
@@ -107,7 +107,7 @@ def test_a_deadline_may_be_an_absolute_time_on_the_callers_clock(client):
     for expired in ({"deadline": Deadline(time.time() - 60, 10.0)}, {"deadline_s": 0.0}):
         items = get(client.score.remote(["not scored yet"], **expired))
         assert rewards(items) == [("deadline_exceeded", 0)]
-    [score] = get(client.score.remote(["a"], deadline=time.time() + PATIENCE_S))
+    [score] = get(client.score.remote(["a"], deadline=time.time() + TEST_TIMEOUT_S))
     assert isinstance(score, Score)
 
 

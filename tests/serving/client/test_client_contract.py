@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from ray import serve
-from support.serving import PATIENCE_S, client_of, deploy, expected, until
+from support.serving import TEST_TIMEOUT_S, client_of, deploy, expected, until
 
 import cluster
 from cluster import ChatWithTools, Score
@@ -99,7 +99,7 @@ def test_both_ray_clients_have_the_same_update_weights():
 
 def test_score_returns_a_reward_or_an_error_per_item(service, encoder):
     chats = [*CHATS, ChatWithTools(EPISODE)]
-    results = service.score([*chats, []], priority=-3, deadline_s=PATIENCE_S, step=1)
+    results = service.score([*chats, []], priority=-3, deadline_s=TEST_TIMEOUT_S, step=1)
     assert summarize(results) == [*expected(encoder, chats), (InvalidInput, 6)]
     assert (results[0].revision, results[0].turn_rewards) == ("r1", ())
     assert service.score([]) == []
@@ -177,7 +177,7 @@ def test_model_describes_what_is_served(service, byte_tokenizer):
 
 
 def test_reward_plan_is_none_without_a_composite_reward(service):
-    assert service.reward_plan() is service.reward_plan(PATIENCE_S) is None
+    assert service.reward_plan() is service.reward_plan(TEST_TIMEOUT_S) is None
     with pytest.raises(InvalidInput, match="deadline"):
         service.reward_plan("5")
 
@@ -185,13 +185,13 @@ def test_reward_plan_is_none_without_a_composite_reward(service):
 def test_reward_plan_returns_the_deployed_composite_reward(ray_cluster, http_port):
     rewards = {"correct": {"rule": {"exact": {}}, "clip": [0, 1]}}
     config = parse_config(ClusterConfig, {"rewards": rewards, "total": {"gated": -1}})
-    deployed, url = RewardPlan.of(config), f"127.0.0.1:{http_port}/composite"
+    deployed, url = RewardPlan.from_config(config), f"127.0.0.1:{http_port}/composite"
     deploy(config, "composite", {}, route_prefix="/composite")
     try:
         with client_of("composite") as actor:
             for name in EXTRA_METHODS:
                 with open_client(name, url, client=actor) as service:
-                    plan = service.reward_plan(PATIENCE_S)
+                    plan = service.reward_plan(TEST_TIMEOUT_S)
                 assert (plan, plan.id) == (deployed, deployed.id), name
     finally:
         serve.delete("composite")

@@ -10,11 +10,11 @@ import pytest
 import ray
 from ray import serve
 from support.serve_command import python
-from support.serving import PATIENCE_S, expected, get, sequences, until
+from support.serving import TEST_TIMEOUT_S, expected, get, sequences, until
 
 from cluster import AsyncRewardService, RewardService, Score, connect, disconnect
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
-from cluster.serving.ray_session import announced
+from cluster.serving.registry import register_service
 
 pytestmark = pytest.mark.ray
 APP, NAMESPACE = "plain", "reward-cluster"
@@ -22,7 +22,7 @@ EMPTY_ERROR = "item 1: the conversation is empty; give at least one message"
 
 
 def is_scored(service):
-    [score] = service.score(["a"], deadline_s=PATIENCE_S)
+    [score] = service.score(["a"], deadline_s=TEST_TIMEOUT_S)
     return isinstance(score, Score)
 
 
@@ -144,7 +144,7 @@ def test_connect_suggests_http_for_a_service_on_another_ray_cluster(
 ):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # where services are announced
     suggests_http = pytest.raises(NotReady, match="REWARD_CLUSTER_URL=http://there")
-    with announced("there:1", ["elsewhere"], "http://there"), suggests_http:
+    with register_service("there:1", ["elsewhere"], "http://there"), suggests_http:
         connect("elsewhere")
 
 

@@ -175,7 +175,7 @@ def make_plan(judge_url="http://127.0.0.1:8001/v1"):
         "judge": {"judge": {"url": judge_url, "rubric": rubric}, "weight": 0},
     }
     total = {"route": "task", "routes": {"sum": ["math"], "*": {"model": 2}}}
-    return RewardPlan.of(parse_config(ClusterConfig, {"rewards": rewards, "total": total}))
+    return RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards, "total": total}))
 
 
 def test_the_reward_plan_equals_that_of_the_service(connect, url, scorer):

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from ray import serve
 from ray.exceptions import ActorDiedError
 from ray.serve.schema import ServeDeploySchema
-from support.serving import PATIENCE_S, SHIPPED, Ledger, client_of, config_file, get, until
+from support.serving import SHIPPED, TEST_TIMEOUT_S, Ledger, client_of, config_file, get, until
 
 from cluster import disconnect
 from cluster.cli import main
@@ -53,7 +53,7 @@ def test_a_redeploy_replaces_the_keys_and_keeps_the_weights_if_new_ones_are_brok
     def statuses(*keys, method="GET", path="v1/model"):
         send = partial(httpx.request, method, f"http://{HOST}:{http_port}/{APP}/{path}")
         headers = [{"Authorization": f"Bearer {key}"} for key in keys]
-        return [send(headers=each, timeout=PATIENCE_S).status_code for each in headers]
+        return [send(headers=each, timeout=TEST_TIMEOUT_S).status_code for each in headers]
 
     tiny = {"args.engine": {"device": "cpu"}, "Replica.user_config.model": "tiny"}
     monkeypatch.setenv("REWARD_CLUSTER_KEYS", "first,second")
@@ -91,7 +91,7 @@ def test_replicas_scale_with_the_queued_tokens_and_no_call_is_lost(run_serve, by
 
     def replicas_under(n_calls, n_sequences):
         _, pending = ray.wait(list(ledger.asked), num_returns=len(ledger.asked), timeout=0)
-        ledger.ask(n_calls - len(pending), n_sequences)
+        ledger.submit(n_calls - len(pending), n_sequences)
         return serve.status().applications[APP].deployments["Replica"].replica_states.get("RUNNING")
 
     run_serve(changes, base=SHIPPED)
@@ -118,9 +118,17 @@ def test_without_a_gpu_the_command_ends_with_the_remedy_unless_one_may_join(run_
 @pytest.mark.parametrize(
     ("runtime_env", "timeout_s", "message"),
     [
-        ({"py_executable": "/missing/python -u"}, PATIENCE_S, "'/missing/python', which is not"),
+        (
+            {"py_executable": "/missing/python -u"},
+            TEST_TIMEOUT_S,
+            "'/missing/python', which is not",
+        ),
         ({"py_executable": "false"}, 1, "no worker has started in the runtime_env"),
-        ({"working_dir": "file:///missing/code.zip"}, PATIENCE_S, "cannot be set up: .*code.zip"),
+        (
+            {"working_dir": "file:///missing/code.zip"},
+            TEST_TIMEOUT_S,
+            "cannot be set up: .*code.zip",
+        ),
     ],
 )
 def test_a_broken_runtime_env_ends_the_command(run_serve, runtime_env, timeout_s, message):
@@ -177,7 +185,7 @@ def test_a_port_in_use_is_rejected_but_one_in_time_wait_is_not(as_a_proxy):
 
 def test_a_proxy_that_dies_at_startup_is_retried_unless_serve_is_gone(monkeypatch):
     monkeypatch.setattr(serve, "start", Mock(side_effect=[ActorDiedError, None, ActorDiedError]))
-    monkeypatch.setattr(ray_private, "serve_controller", Mock(side_effect=["alive", None]))
+    monkeypatch.setattr(ray_private, "find_serve_controller_id", Mock(side_effect=["alive", None]))
     monkeypatch.setattr(ray_private, "deploy", Mock())
     deploy(ServeDeploySchema(applications=[]))
     with pytest.raises(NotReady, match="is shutting down"):

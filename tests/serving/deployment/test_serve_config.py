@@ -13,7 +13,7 @@ from cluster import config as sections
 from cluster.cli import main
 from cluster.config_loader import parse_config
 from cluster.errors import ConfigError
-from cluster.serving.deployment.deploy import with_folder_fingerprints, with_keys
+from cluster.serving.deployment.deploy import with_folder_fingerprints, with_key_digests
 from cluster.serving.deployment.serve_config import LOCAL, iter_reward_apps, load_config_file
 
 POLICY = "app.autoscaling_policy"
@@ -118,7 +118,7 @@ def test_model_folders_are_not_checked_for_a_remote_cluster(load):
 def test_a_public_host_needs_opt_in_or_a_key_that_serve_never_sees(load, monkeypatch):
     load({"http_options.host": "0.0.0.0", "args.http.open_to_network": True})
     monkeypatch.setenv("REWARD_CLUSTER_KEYS", "secret")
-    assert "secret" not in repr(with_keys(load({"http_options.host": "0.0.0.0"})))
+    assert "secret" not in repr(with_key_digests(load({"http_options.host": "0.0.0.0"})))
 
 
 def test_the_access_log_is_off_by_default(tmp_path):

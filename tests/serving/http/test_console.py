@@ -12,7 +12,7 @@ import pytest
 from starlette.routing import Mount, Router
 from starlette.testclient import TestClient
 from support.http import made_score
-from support.serving import PATIENCE_S
+from support.serving import TEST_TIMEOUT_S
 
 from cluster.errors import ScoringFailed
 from cluster.types import Component, Step
@@ -107,7 +107,7 @@ def page(browser, url):
     host."""
     problems, requested = [], []
     with browser.new_context() as context:
-        context.set_default_timeout(1000 * PATIENCE_S)
+        context.set_default_timeout(1000 * TEST_TIMEOUT_S)
         context.on("request", lambda request: requested.append(request.url))
         page = context.new_page()
         page.on("pageerror", lambda error: problems.append(error))
@@ -283,9 +283,11 @@ class TestTheLivePage:
     def test_shows_a_real_service_and_says_when_it_is_gone_and_back(self, page, url):
         page.get_by_role("tab", name="Live").click()
         page.locator(".tile", has_text="Replicas").get_by_text("all running").wait_for()
-        before = httpx.get(f"{url}/v1/status", timeout=PATIENCE_S).json()["totals"]
+        before = httpx.get(f"{url}/v1/status", timeout=TEST_TIMEOUT_S).json()["totals"]
         items = [{"prompt": "p", "responses": ["a", "b"]}, {"messages": []}]
-        httpx.post(f"{url}/v1/score", json={"conversations": items, "step": 4}, timeout=PATIENCE_S)
+        httpx.post(
+            f"{url}/v1/score", json={"conversations": items, "step": 4}, timeout=TEST_TIMEOUT_S
+        )
         n_chats, n_invalid = before["items"] + 2, before["errors"].get("invalid_input", 0) + 1
         page.locator(".tile", has_text="Chats per").get_by_text(f"{n_chats:,} since").wait_for()
         page.get_by_role("row", name=f"invalid_input {n_invalid:,}").wait_for()

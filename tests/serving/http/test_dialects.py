@@ -14,9 +14,9 @@ from support.http import INFO
 from cluster import RewardError
 from cluster.config import HttpConfig
 from cluster.serving.http.app import build_http_app
-from cluster.serving.http.dialects.table import by_path
+from cluster.serving.http.dialects.table import map_endpoints
 
-ENDPOINTS = by_path(HttpConfig().dialects)
+ENDPOINTS = map_endpoints(HttpConfig().dialects)
 IMAGE = {"role": "user", "content": [{"type": "text", "text": "a"}, {"type": "image_url"}]}
 PAIR = {"text_1": "a", "text_2": "b"}
 MODEL, HEADER_LENGTH = "/v2/models/reward_model", "Inference-Header-Content-Length"

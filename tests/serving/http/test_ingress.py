@@ -14,7 +14,7 @@ import pytest
 import ray
 from ray import serve
 from support.processes import actors, kill
-from support.serving import PATIENCE_S, sequences, until
+from support.serving import TEST_TIMEOUT_S, sequences, until
 
 from cluster import HttpClient, Score
 from cluster.serving.metric_definitions import ALL, RETRIES
@@ -27,7 +27,9 @@ INGRESS = ("Ingress", "plain")
 
 @pytest.fixture(scope="module")
 def client(plain_app, http_port):
-    with httpx.Client(base_url=f"http://127.0.0.1:{http_port}", timeout=PATIENCE_S) as http_client:
+    with httpx.Client(
+        base_url=f"http://127.0.0.1:{http_port}", timeout=TEST_TIMEOUT_S
+    ) as http_client:
         until(lambda: http_client.get("/readyz").status_code == 200)
         yield http_client
 
@@ -47,7 +49,7 @@ def send_raw_post(client, ids, n_bytes_missing=0):
     """Send a request without reading the response, and return its socket."""
     body = json.dumps({"conversations": [{"ids": each} for each in ids]})
     head = f"Host: localhost\r\nContent-Length: {len(body) + n_bytes_missing}"
-    sender = socket.create_connection(("127.0.0.1", client.base_url.port), timeout=PATIENCE_S)
+    sender = socket.create_connection(("127.0.0.1", client.base_url.port), timeout=TEST_TIMEOUT_S)
     sender.sendall(f"POST /v1/score HTTP/1.1\r\n{head}\r\n\r\n{body}".encode())
     return sender
 
@@ -68,7 +70,7 @@ def state():
 
 def count_in_flight():
     """Return the number of requests in flight in the Ingress."""
-    return serve.get_deployment_handle(*INGRESS).n_inside.remote().result(timeout_s=PATIENCE_S)
+    return serve.get_deployment_handle(*INGRESS).n_inside.remote().result(timeout_s=TEST_TIMEOUT_S)
 
 
 def test_native_and_compatible_routes_return_correct_rewards_in_order(client):
@@ -203,7 +205,7 @@ def test_a_killed_ingress_returns_503_and_http_client_retries(client, gate, pool
         until(lambda: count_in_flight() == len(posts) + 1)
         kill(*actors(*INGRESS).values())
         assert {failure(each.result()) for each in posts} == {(503, "not_ready")}
-    assert [type(score) for score in retried.result(PATIENCE_S)] == [Score] * 4
+    assert [type(score) for score in retried.result(TEST_TIMEOUT_S)] == [Score] * 4
 
 
 def test_a_new_ingress_takes_over_without_a_lost_request(client, pool, deploy_plain, plain_config):

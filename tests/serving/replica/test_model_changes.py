@@ -16,7 +16,7 @@ from support.serving import Gate, Ledger, client_of, get, until
 from cluster.config import FakeGpuConfig
 from cluster.errors import DeadlineExceeded
 from cluster.serving.app import assemble
-from cluster.serving.probes import every_answer
+from cluster.serving.probes import call_all_replicas
 from cluster.serving.ray_private import get_session_dir
 from cluster.serving.replica.backends import SleepBackend
 from cluster.serving.status import snapshot
@@ -80,7 +80,7 @@ def revisions():
 
 def call_replicas(method, *args):
     handle = serve.get_deployment_handle("Replica", APP)
-    return asyncio.run(every_answer(handle, method, *args, timeout_s=300))
+    return asyncio.run(call_all_replicas(handle, method, *args, timeout_s=300))
 
 
 def test_a_slow_start_logs_progress_and_no_traceback(client):
@@ -103,14 +103,14 @@ def test_replicas_score_while_downloading_and_load_one_at_a_time(client, hub):
     with hub.load.shut():
         with hub.download.shut():
             call_replicas("reconfigure", {"revision": "next"})
-            ledger.ask(4)
+            ledger.submit(4)
             ledger.check(*before)
         until(lambda: all(call_replicas("load_ticket")) and hub.load.n_held)
-        ledger.ask(8)
+        ledger.submit(8)
         ledger.check(*before)
         assert hub.load.n_held == 1
     until(lambda: call_replicas("is_changing_model") == [False] * 2)
-    ledger.ask(4)
+    ledger.submit(4)
     ledger.check("next")
 
 

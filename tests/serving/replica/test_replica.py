@@ -19,7 +19,7 @@ from cluster.errors import ConfigError, DeviceLost, NotReady
 from cluster.serving import ray_metrics
 from cluster.serving.protocol import Asleep, NotBegun
 from cluster.serving.replica import replica as module
-from cluster.serving.replica.backends import SleepBackend, backend_factory, fake_reward
+from cluster.serving.replica.backends import SleepBackend, fake_reward, get_backend_factory
 from cluster.serving.replica.coordinator import ReplicaCoordinator
 from cluster.serving.replica.lock import HOLD_TIMEOUT_S
 from cluster.serving.sleeping import Sleep
@@ -331,7 +331,7 @@ async def test_a_failed_load_that_leaves_no_weights_fails_the_replica(replica, d
 async def test_weights_that_do_not_fit_are_rejected_with_the_remedy(device, monkeypatch):
     device.kind = "cpu"
     replica = await started(device)
-    monkeypatch.setattr(loading, "free_bytes", lambda device: 1)
+    monkeypatch.setattr(loading, "read_free_bytes", lambda device: 1)
     await replica.reconfigure({"model": "tiny"})
     assert "drop_old_first" in (await replica.info()).load_error
     assert await get_rewards(replica) == OLD
@@ -407,7 +407,7 @@ async def test_an_unused_hold_expires(replica, virtual_time):
 
 async def with_engine(checkpoint, **settings):
     config = EngineConfig(model=str(checkpoint), device="cpu", token_budget=16384, **settings)
-    replica = module.Replica(config, backend_factory("engine", FAST), 60.0)
+    replica = module.Replica(config, get_backend_factory("engine", FAST), 60.0)
     assert await replica.prompt_cache() == PromptCacheStats()
     await replica.reconfigure({})
     return replica

@@ -18,7 +18,7 @@ PROGRAMS = re.compile(
     r"|\S*/fork_server\.py ray"
     r"|\S*/(two_processes|test_restart)\.py"
     r"|-c (from cluster\.cli import main|import glob, torch)"
-    r"|-m cluster\.lab\.bench\.posts"
+    r"|-m cluster\.lab\.bench\.openrlhf_server"
     r"|-m (accelerate\.commands\.launch|cluster\.rlhf\.iterative\.stage_training|cluster train)"
     r"|-m support\.dying"
 )

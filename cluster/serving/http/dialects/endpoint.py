@@ -41,7 +41,7 @@ class Parsed:
 
 
 @dataclass(frozen=True, slots=True)
-class Rewarded:
+class RequestRewards:
     """The rewards of a request, which `Endpoint.render` turns into a response.
 
     Attributes:
@@ -100,7 +100,7 @@ class Endpoint:
     paths: tuple[str, ...]
     keys: frozenset[str]
     parse: Callable[[Body], Parsed]
-    render: Callable[[Parsed, Rewarded], Any]
+    render: Callable[[Parsed, RequestRewards], Any]
     format_error: ErrorFormatter
     methods: tuple[str, ...] = ("POST",)
     decode: Callable[[bytes, Mapping[str, str]], Body] = decode_json_body

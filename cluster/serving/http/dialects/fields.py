@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable
 from typing import Any
 
-from cluster.data.results import or_error
+from cluster.data.results import catch_invalid
 from cluster.errors import EmptyInput, InvalidInput
 from cluster.serving.http.dialects.endpoint import Body, Conversations
 from cluster.serving.http.json_body import describe_json_type, parse_token_ids
@@ -58,7 +58,7 @@ def check_text_field(value: Any, name: str) -> str:
 
 def parse_texts(value: Any, name: str) -> Conversations:
     """Iterate over a list of strings. An invalid or blank item yields an error in its place."""
-    return (or_error(check_text_field, each, name) for each in _require_list(value, name))
+    return (catch_invalid(check_text_field, each, name) for each in _require_list(value, name))
 
 
 def parse_texts_or_ids(value: Any, name: str) -> tuple[Conversations, bool]:
@@ -77,7 +77,7 @@ def parse_texts_or_ids(value: Any, name: str) -> tuple[Conversations, bool]:
     parse: Callable[[Any, str], Conversation] = (
         parse_token_ids if isinstance(items[0], list) else check_text_field
     )
-    return (or_error(parse, each, name) for each in items), False
+    return (catch_invalid(parse, each, name) for each in items), False
 
 
 def check_messages_field(value: Any, name: str = "messages") -> Conversation:
@@ -103,7 +103,9 @@ def parse_pairs(first: Any, second: Any, names: tuple[str, str]) -> Conversation
             f"`{names[0]}` must have one item or as many as `{names[1]}`, got {len(prompts)} and "
             f"{len(responses)}"
         )
-    return (or_error(_parse_pair, p, r, names) for p, r in zip(prompts, responses, strict=True))
+    return (
+        catch_invalid(_parse_pair, p, r, names) for p, r in zip(prompts, responses, strict=True)
+    )
 
 
 def is_base64_requested(body: Body) -> bool:

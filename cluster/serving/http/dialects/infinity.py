@@ -10,7 +10,7 @@ from http import HTTPStatus
 from typing import Any
 
 from cluster.errors import RewardError, Unauthorized
-from cluster.serving.http.dialects.endpoint import Body, Endpoint, Parsed, Probe, Rewarded
+from cluster.serving.http.dialects.endpoint import Body, Endpoint, Parsed, Probe, RequestRewards
 from cluster.serving.http.dialects.fields import (
     get_model_name,
     get_required,
@@ -28,7 +28,7 @@ def _parse(body: Body) -> Parsed:
     )
 
 
-def _render(parsed: Parsed, rewarded: Rewarded) -> Any:
+def _render(parsed: Parsed, rewarded: RequestRewards) -> Any:
     return {
         "object": "classify",
         "data": [render_classes(score) for score in rewarded.get_values(not parsed.options)],

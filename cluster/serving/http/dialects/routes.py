@@ -19,7 +19,7 @@ from pydantic_core import to_json
 
 from cluster.data.failures import CircuitBreaker
 from cluster.data.results import rewards_of
-from cluster.data.templated_text import begins_templated, read_back, read_pair
+from cluster.data.templated_text import begins_templated, parse_templated, parse_templated_pair
 from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.serving.http.api_keys import Credentials, require_key
 from cluster.serving.http.dialects.endpoint import (
@@ -29,14 +29,14 @@ from cluster.serving.http.dialects.endpoint import (
     Endpoint,
     Parsed,
     Probe,
-    Rewarded,
+    RequestRewards,
 )
 from cluster.serving.http.dialects.table import (
     NATIVE_SCORE_PATH,
-    by_path,
     map_descriptions,
+    map_endpoints,
     map_probes,
-    taking,
+    select_endpoint,
 )
 from cluster.serving.http.errors import (
     get_request_id,
@@ -58,7 +58,7 @@ RETEMPLATED_HEADER = "X-Retemplated"
 def build_dialect_routes(service: Service) -> APIRouter:
     """Build the scoring routes of `http.dialects`, which require the API key."""
     routes = APIRouter(include_in_schema=False)
-    for path, endpoints in by_path(service.config.dialects).items():
+    for path, endpoints in map_endpoints(service.config.dialects).items():
         if path != NATIVE_SCORE_PATH:
             methods = sorted({method for each in endpoints for method in each.methods})
             routes.add_api_route(path, _make_scoring_handler(service, endpoints), methods=methods)
@@ -117,7 +117,7 @@ def _make_scoring_handler(service: Service, endpoints: Sequence[Endpoint]) -> An
         await check_key(request, credentials)
         content = await service.body_reader.read(request)
         body = endpoints[0].decode(content, request.headers)
-        endpoint = taking(endpoints, body)
+        endpoint = select_endpoint(endpoints, body)
         if endpoint is None:
             keys = sorted({f"`{key}`" for each in endpoints for key in each.keys})
             raise InvalidInput(f"the request body must have one of the keys {', '.join(keys)}")
@@ -181,7 +181,7 @@ def _render_response(
     scores = [None if isinstance(r, RewardError) else r for r in results_N]
     failed = [str(i) for i, score in enumerate(scores) if score is None]
     model = next((score.model for score in scores if score is not None), "")
-    rewarded = Rewarded(rewards, scores, model, request_id, int(time.time()), activated)
+    rewarded = RequestRewards(rewards, scores, model, request_id, int(time.time()), activated)
     headers = {FAILED_ITEMS_HEADER: ",".join(failed)} if failed else {}
     if names := {score.retemplated for score in scores if score is not None} - {""}:
         headers[RETEMPLATED_HEADER] = ",".join(sorted(names))
@@ -200,9 +200,9 @@ def _parse_templated(
     if template is None or isinstance(conversation, InvalidInput):
         return conversation
     if isinstance(conversation, str):
-        parsed = read_back(conversation, template)
+        parsed = parse_templated(conversation, template)
     elif isinstance(conversation, tuple) and begins_templated(str(conversation[0])):
-        parsed = read_pair(str(conversation[0]), str(conversation[1]), template)
+        parsed = parse_templated_pair(str(conversation[0]), str(conversation[1]), template)
     else:
         return conversation
     if parsed is None:

@@ -18,7 +18,7 @@ from cluster.serving.http.dialects.endpoint import (
     Endpoint,
     Parsed,
     Probe,
-    Rewarded,
+    RequestRewards,
 )
 from cluster.serving.http.dialects.fields import (
     encode_vector,
@@ -77,7 +77,7 @@ def _parse_request_ids(rid: Any, n_items: int) -> list[str] | None:
     return ids
 
 
-def _render(parsed: Parsed, rewarded: Rewarded) -> Any:
+def _render(parsed: Parsed, rewarded: RequestRewards) -> Any:
     entries = [
         {"embedding": [reward], "meta_info": _render_meta_info(i, parsed.options, rewarded)}
         for i, reward in enumerate(rewarded.rewards_N)
@@ -85,7 +85,7 @@ def _render(parsed: Parsed, rewarded: Rewarded) -> Any:
     return entries[0] if parsed.options.single else entries
 
 
-def _render_meta_info(index: int, options: _Options, rewarded: Rewarded) -> dict[str, Any]:
+def _render_meta_info(index: int, options: _Options, rewarded: RequestRewards) -> dict[str, Any]:
     score = rewarded.scores_N[index]
     return {
         "id": options.ids[index] if options.ids else f"{rewarded.request_id}-{index}",
@@ -105,7 +105,7 @@ def _parse_embeddings(body: Body) -> Parsed:
     )
 
 
-def _render_embeddings(parsed: Parsed, rewarded: Rewarded) -> Any:
+def _render_embeddings(parsed: Parsed, rewarded: RequestRewards) -> Any:
     return {
         "object": "list",
         "model": rewarded.model,

@@ -52,7 +52,7 @@ paths use the format of their first API. The other clients of `/classify` can al
 format."""
 
 
-def by_path(dialects: Sequence[Dialect]) -> dict[str, tuple[Endpoint, ...]]:
+def map_endpoints(dialects: Sequence[Dialect]) -> dict[str, tuple[Endpoint, ...]]:
     """Map each path to its endpoints, in order of precedence."""
     endpoints: dict[str, tuple[Endpoint, ...]] = {}
     for dialect in dialects:
@@ -80,7 +80,7 @@ def map_error_formatters(dialects: Sequence[Dialect]) -> dict[str, ErrorFormatte
     error_formatters = {path: route.format_error for path, route in info_routes.items()}
     error_formatters |= {
         path: endpoints[0].format_error
-        for path, endpoints in by_path(dialects).items()
+        for path, endpoints in map_endpoints(dialects).items()
         if path != NATIVE_SCORE_PATH
     }
     for path, dialect in UNREAD_BODY_DIALECTS.items():
@@ -91,6 +91,6 @@ def map_error_formatters(dialects: Sequence[Dialect]) -> dict[str, ErrorFormatte
     return error_formatters
 
 
-def taking(endpoints: Sequence[Endpoint], body: Body) -> Endpoint | None:
+def select_endpoint(endpoints: Sequence[Endpoint], body: Body) -> Endpoint | None:
     """Return the first endpoint that accepts `body`, or None."""
     return next((each for each in endpoints if each.accepts(body)), None)

@@ -10,7 +10,7 @@ from typing import Any
 
 from cluster import __version__
 from cluster.config import HttpConfig
-from cluster.data.results import or_error
+from cluster.data.results import catch_invalid
 from cluster.errors import EmptyInput, InvalidInput, RewardError
 from cluster.serving.http.dialects.endpoint import (
     Body,
@@ -18,7 +18,7 @@ from cluster.serving.http.dialects.endpoint import (
     Endpoint,
     Parsed,
     Probe,
-    Rewarded,
+    RequestRewards,
 )
 from cluster.serving.http.dialects.fields import TRUNCATION_HINT, check_text_field, parse_flag
 from cluster.serving.http.errors import escape_invalid_utf8
@@ -36,7 +36,7 @@ def _parse(body: Body) -> Parsed:
         raise InvalidInput(f"`truncate` must be false or null; {TRUNCATION_HINT}")
     raw, inputs = parse_flag(body, "raw_scores", default=False), body["inputs"]
     if isinstance(inputs, list) and any(isinstance(each, list) for each in inputs):
-        return Parsed((or_error(_parse_item, each) for each in inputs), (raw, True))
+        return Parsed((catch_invalid(_parse_item, each) for each in inputs), (raw, True))
     return Parsed([_parse_item(inputs)], (raw, False))
 
 
@@ -51,7 +51,7 @@ def _parse_item(value: Any) -> Conversation:
     return texts[0] if len(texts) == 1 else (texts[0], texts[1])
 
 
-def _render(parsed: Parsed, rewarded: Rewarded) -> Any:
+def _render(parsed: Parsed, rewarded: RequestRewards) -> Any:
     raw, batch = parsed.options
     predictions = [render_classes(score) for score in rewarded.get_values(not raw)]
     return predictions if batch else predictions[0]

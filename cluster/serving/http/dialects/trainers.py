@@ -5,14 +5,14 @@ from __future__ import annotations
 from itertools import chain, repeat
 from typing import Any
 
-from cluster.data.results import or_error
+from cluster.data.results import catch_invalid
 from cluster.data.templated_text import parse_query
 from cluster.errors import InvalidInput
 from cluster.serving.http.dialects.endpoint import (
     Body,
     Endpoint,
     Parsed,
-    Rewarded,
+    RequestRewards,
     format_native_error,
 )
 from cluster.serving.http.dialects.fields import (
@@ -43,11 +43,11 @@ def _parse_openrlhf(body: Body) -> Parsed:
 
 def _parse_sample(query: Any, prompt: Any) -> Any:
     if isinstance(query, str) and isinstance(prompt, str):
-        return or_error(parse_query, query, prompt)
+        return catch_invalid(parse_query, query, prompt)
     return query
 
 
-def _render_openrlhf(parsed: Parsed, rewarded: Rewarded) -> Any:
+def _render_openrlhf(parsed: Parsed, rewarded: RequestRewards) -> Any:
     rewards: Any = list(rewarded.rewards_N)
     if parsed.options == "scalar":
         (rewards,) = rewards
@@ -79,7 +79,7 @@ def _parse_slime(body: Body) -> Parsed:
     return Parsed([(chat, response)])
 
 
-def _render_slime(parsed: Parsed, rewarded: Rewarded) -> Any:
+def _render_slime(parsed: Parsed, rewarded: RequestRewards) -> Any:
     (reward,) = rewarded.rewards_N
     return reward
 
@@ -98,7 +98,7 @@ def _parse_llamafactory(body: Body) -> Parsed:
     return Parsed(parse_texts(body["messages"], "messages"))
 
 
-def _render_llamafactory(parsed: Parsed, rewarded: Rewarded) -> Any:
+def _render_llamafactory(parsed: Parsed, rewarded: RequestRewards) -> Any:
     return {
         "id": f"scoreval-{rewarded.request_id}",
         "object": "score.evaluation",

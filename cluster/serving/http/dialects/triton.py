@@ -15,7 +15,7 @@ import numpy as np
 
 from cluster import __version__
 from cluster.config import HttpConfig
-from cluster.data.results import or_error
+from cluster.data.results import catch_invalid
 from cluster.errors import InvalidInput, RewardError
 from cluster.serving.http.dialects.endpoint import (
     Body,
@@ -23,7 +23,7 @@ from cluster.serving.http.dialects.endpoint import (
     Endpoint,
     Parsed,
     Probe,
-    Rewarded,
+    RequestRewards,
 )
 from cluster.serving.http.dialects.fields import check_text_field, parse_flag
 from cluster.serving.http.dialects.triton_tensors import (
@@ -166,7 +166,7 @@ def _get_parameters(parent: Mapping[str, Any]) -> Mapping[str, Any]:
 def _parse_sentences(tensor: Tensor) -> Conversations:
     if tensor.shape[1:] not in ((), (1,)):
         raise InvalidInput("`sentences` must have the shape [N, 1], with one text per sample")
-    return (or_error(_parse_sentence, each) for each in tensor.data)
+    return (catch_invalid(_parse_sentence, each) for each in tensor.data)
 
 
 def _parse_sentence(value: Any) -> Conversation:
@@ -187,7 +187,9 @@ def _parse_sequences(tokens: Tensor, lengths: Tensor) -> Conversations:
         raise InvalidInput("`tokens` must have the shape [N, T], with N `sequence_lengths`")
     rows = (tokens.data[i * width : (i + 1) * width] for i in range(n_rows))
     row_lengths = lengths.data.tolist() if isinstance(lengths.data, np.ndarray) else lengths.data
-    return (or_error(_parse_sequence, ids, n) for ids, n in zip(rows, row_lengths, strict=True))
+    return (
+        catch_invalid(_parse_sequence, ids, n) for ids, n in zip(rows, row_lengths, strict=True)
+    )
 
 
 def _parse_sequence(ids: Any, length: Any) -> Conversation:
@@ -199,7 +201,7 @@ def _parse_sequence(ids: Any, length: Any) -> Conversation:
     return unpadded if isinstance(unpadded, np.ndarray) else parse_token_ids(unpadded, "tokens")
 
 
-def _render(parsed: Parsed, rewarded: Rewarded) -> Any:
+def _render(parsed: Parsed, rewarded: RequestRewards) -> Any:
     options: _Options = parsed.options
     rewards = list(rewarded.rewards_N)
     head = {

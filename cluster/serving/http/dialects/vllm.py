@@ -27,7 +27,7 @@ from cluster.serving.http.dialects.endpoint import (
     Endpoint,
     Parsed,
     Probe,
-    Rewarded,
+    RequestRewards,
 )
 from cluster.serving.http.dialects.fields import (
     TRUNCATION_HINT,
@@ -239,7 +239,7 @@ def _parse_vllm_priority(body: Body) -> int:
 def _make_list_renderer(
     prefix: str, render_entry: Callable[[int, float, Score | None, _Options], Any]
 ) -> Any:
-    def render(parsed: Parsed, rewarded: Rewarded) -> Any:
+    def render(parsed: Parsed, rewarded: RequestRewards) -> Any:
         values = zip(rewarded.get_values(parsed.options.activate), rewarded.scores_N, strict=True)
         data = [
             render_entry(i, value, score, parsed.options) for i, (value, score) in enumerate(values)
@@ -260,7 +260,7 @@ def _make_list_renderer(
     return render
 
 
-def _render_rerank(parsed: Parsed, rewarded: Rewarded) -> Any:
+def _render_rerank(parsed: Parsed, rewarded: RequestRewards) -> Any:
     options: _Options = parsed.options
     values = rewarded.get_values(parsed.options.activate)
     order = sorted(range(len(values)), key=lambda i: -values[i])
@@ -275,7 +275,7 @@ def _render_rerank(parsed: Parsed, rewarded: Rewarded) -> Any:
     }
 
 
-def _render_usage(rewarded: Rewarded) -> dict[str, Any]:
+def _render_usage(rewarded: RequestRewards) -> dict[str, Any]:
     return {"prompt_tokens": rewarded.n_tokens, "total_tokens": rewarded.n_tokens}
 
 
