@@ -21,6 +21,7 @@ MOVED: dict[str, str] = {
     "cluster.data.rejects": "cluster.data.groups",
     "cluster.data.rewards": "cluster.data.results",
     "cluster.engine.parity.check": "cluster.engine.parity",
+    "cluster.evaluation.contenders": "cluster.evaluation.models",
     "cluster.evaluation.style": "cluster.evaluation.bootstrap",
     "cluster.evaluation.suites.ppe_correctness": "cluster.evaluation.suites.ppe",
     "cluster.evaluation.suites.ppe_preference": "cluster.evaluation.suites.ppe",

@@ -23,7 +23,7 @@ from cluster.cli.options import (
 from cluster.cli.terminal import TokenProgress, table, table_console
 from cluster.config import split_revision
 from cluster.evaluation import report
-from cluster.evaluation.contenders import Contender, application, engine, service
+from cluster.evaluation.models import EvaluatedModel, application, engine, service
 from cluster.evaluation.report import save
 from cluster.evaluation.run import evaluate as run_evaluation
 from cluster.evaluation.suite import Suite
@@ -40,7 +40,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def contender_options(command: F) -> F:
-    """Add the options that select the models to evaluate. See `build_contenders`."""
+    """Add the options that select the models to evaluate. See `build_models`."""
     for decorate in reversed(
         (
             click.option(
@@ -72,13 +72,13 @@ def contender_options(command: F) -> F:
     return command
 
 
-def build_contenders(
+def build_models(
     models: tuple[str, ...],
     apps: tuple[str, ...],
     urls: tuple[str, ...],
     api_key: str | None,
     **engine_settings: Any,
-) -> list[Contender]:
+) -> list[EvaluatedModel]:
     """Return the models and services to evaluate, or the test model `tiny` if none is specified.
 
     Raises:
@@ -166,7 +166,7 @@ def evaluate(
 
     Exit status: 0 on success; 1 if some rows could not be evaluated; 2 if nothing was evaluated.
     """
-    contenders = build_contenders(**options)
+    evaluated = build_models(**options)
     chosen: str | Suite = with_options(
         suite, by=by, columns=columns, tie_rule=tie_rule, prior=prior
     )
@@ -174,7 +174,7 @@ def evaluate(
         evaluation = run_evaluation(
             chosen,
             data,
-            contenders,
+            evaluated,
             out=out,
             seed=seed,
             strict=strict,

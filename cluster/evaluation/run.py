@@ -26,12 +26,12 @@ from cluster.data.results import Scorer
 from cluster.errors import ConfigError, InvalidInput, RewardError
 from cluster.evaluation import bootstrap
 from cluster.evaluation.bootstrap import Comparison, Interval
-from cluster.evaluation.contenders import Contender as Contender
-from cluster.evaluation.contenders import EvaluatedModel as EvaluatedModel
-from cluster.evaluation.contenders import application as application
-from cluster.evaluation.contenders import engine as engine
-from cluster.evaluation.contenders import service as service
 from cluster.evaluation.layouts import find_duplicate_files
+from cluster.evaluation.models import Contender as Contender
+from cluster.evaluation.models import EvaluatedModel as EvaluatedModel
+from cluster.evaluation.models import application as application
+from cluster.evaluation.models import engine as engine
+from cluster.evaluation.models import service as service
 from cluster.evaluation.result_log import RESULTS_FILE, ResultLog
 from cluster.evaluation.scoring import WINDOW, parse_rows, score_rows
 from cluster.evaluation.sources import SourcedRow, hash_sources, read_source
