@@ -245,6 +245,7 @@ class ModelInfo(Stored):
         scoring_version: The `SCORING_VERSION` of the code that serves the model.
         execution_plan: The layer kernels, attention backend and prefix sharing in use.
         fallbacks: Each faster option that was rejected at load time, with the reason.
+        head_settings: The settings `head`, `label` and `activation`, or "" if none is set.
     """
 
     model: str
@@ -267,6 +268,7 @@ class ModelInfo(Stored):
     scoring_version: int = 1
     execution_plan: str = ""
     fallbacks: tuple[str, ...] = ()
+    head_settings: str = ""
 
     def source(self, adapter: str = "") -> tuple[str, str]:
         """Return the `model` and `revision` that a `Score` reports for the given adapter.

@@ -11,6 +11,7 @@ from cluster.engine.device import compute_dtype
 from cluster.engine.encoder import ChatEncoder
 from cluster.engine.merged_linear import NativeLinear
 from cluster.engine.model import PackedRewardModel
+from cluster.engine.revisions import describe_head_settings
 from cluster.types import SCORING_VERSION, ModelInfo
 
 
@@ -53,4 +54,5 @@ def describe_model(
         forward=model.forward_path,
         not_packed=model.not_packed,
         scoring_version=SCORING_VERSION,
+        head_settings=describe_head_settings(config),
     )

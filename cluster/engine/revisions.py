@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 
 from cluster.config import EngineConfig, split_revision
 from cluster.engine.head_detection import find_head_files, find_value_head_file
 from cluster.engine.heads import HEAD_DESCRIPTION_FILE
+from cluster.engine.known_heads import KNOWN_HEADS
 from cluster.engine.model_files import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
@@ -47,6 +49,19 @@ def compute_revision(config: EngineConfig, commit: str | None = None) -> str:
         config,
         f"{LOCAL_REVISION_PREFIX}{fingerprint_files(sorted({*paths, *find_head_files(config)}))}",
     )
+
+
+def describe_head_settings(config: EngineConfig) -> str:
+    """Return the settings that select the reward among a model's outputs, or "" if none is set.
+
+    They change rewards without changing the revision. A head's file is identified by its content.
+    """
+    head = config.head
+    if head and head not in KNOWN_HEADS and Path(head).is_file():
+        head = hashlib.sha256(Path(head).read_bytes()).hexdigest()[:12]
+    activation = None if config.activation == "none" else config.activation
+    settings = {"head": head, "label": config.label, "activation": activation}
+    return " ".join(f"{name}={value}" for name, value in settings.items() if value is not None)
 
 
 def append_quantization(config: EngineConfig, version: str) -> str:

@@ -22,8 +22,7 @@ from typing import NamedTuple
 from cluster.config import EngineConfig
 from cluster.data.jsonl import output_lock
 from cluster.data.reader import FIRST_ROWS
-from cluster.data.results import Scorer
-from cluster.errors import ConfigError, InvalidInput, RewardError
+from cluster.errors import ConfigError, InvalidInput
 from cluster.evaluation import bootstrap
 from cluster.evaluation.bootstrap import Comparison, Interval
 from cluster.evaluation.layouts import find_duplicate_files
@@ -39,8 +38,13 @@ from cluster.evaluation.style_bias import StyleReport, measure_style_bias
 from cluster.evaluation.suite import Judged, LeftOut, Refusal, Suite, SuiteReport, Verdict
 from cluster.evaluation.suites import AUTO, detect_suite, make_suite
 from cluster.offline.manifest import MUTABLE_ENGINE_KEYS, claim
-from cluster.offline.scorers import identify_scorer
-from cluster.types import Conversation, Score, Stored
+from cluster.offline.scorers import (
+    describe_service,
+    identify_scorer,
+    list_mutable_plan_keys,
+    pin_scorer,
+)
+from cluster.types import Stored
 
 MAX_FOLDER_NAME_BYTES = 200
 """Maximum length of the name of a model's result folder. File systems allow 255."""
@@ -264,8 +268,10 @@ def _evaluate_model(
     if out is not None:
         folder = _choose_model_folder(out, one.name)
         manifest = {"name": one.name, **one.made_from, "identity": identity}
+        manifest |= describe_service(score)
+        free = (*MUTABLE_ENGINE_KEYS, *list_mutable_plan_keys(manifest))
         stored_version = _read_version(folder, "scoring_version") or version
-        claim(folder, manifest | {"scoring_version": stored_version}, free=MUTABLE_ENGINE_KEYS)
+        claim(folder, manifest | {"scoring_version": stored_version}, free=free)
         log = ResultLog(folder / RESULTS_FILE, stored_version)
         if stored_version != version:
             if keep_finished and (
@@ -280,14 +286,14 @@ def _evaluate_model(
                 return _Outcome(identity, stored, True, stored_version, note, outdated=True)
             # The log is emptied first, so that a kill cannot leave old rows under the new version.
             log.restart(version)
-            free = (*MUTABLE_ENGINE_KEYS, "scoring_version")
+            free = (*free, "scoring_version")
             claim(folder, manifest | {"scoring_version": version}, free=free)
         verdicts += log.replay(pending)
         if strict:
             _raise_first_failure(verdicts)
         on_window(one.name, len(verdicts))
     n_known = len(verdicts)
-    for window_verdicts in score_rows(pending, _pin_version(score, version), window):
+    for window_verdicts in score_rows(pending, pin_scorer(score, identity, version), window):
         if log is not None:
             log.append(window_verdicts, suite)
         if strict:
@@ -312,21 +318,6 @@ def _read_version(folder: Path, key: str) -> int | None:
     """
     manifest = folder / "made_from.json"
     return json.loads(manifest.read_text()).get(key, 1) if manifest.exists() else None
-
-
-def _pin_version(score: Scorer, version: int) -> Scorer:
-    """Wrap a scorer to raise ConfigError if a service upgrade changes its scoring version."""
-
-    def checked(conversations: Sequence[Conversation]) -> Sequence[Score | RewardError]:
-        results = score(conversations)
-        if any(isinstance(one, Score) and one.scoring_version != version for one in results):
-            raise ConfigError(
-                "the reward service's scoring version changed during the evaluation; run the "
-                "evaluation again"
-            )
-        return results
-
-    return checked
 
 
 def _choose_model_folder(out: Path, name: str) -> Path:

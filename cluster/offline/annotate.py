@@ -43,6 +43,7 @@ from cluster.offline.rescoring import is_unchanged
 from cluster.offline.score_file import DETAIL_COLUMNS
 from cluster.offline.scorers import (
     DEFAULT_TIMEOUT_S,
+    describe_service,
     identify_scorer,
     list_mutable_plan_keys,
     plan_record,
@@ -53,18 +54,20 @@ from cluster.offline.upgrades import build_version_record, restore_commit
 from cluster.types import SCORING_VERSION, Stored
 
 
-def _identify_model(pool: PoolConfig) -> tuple[dict[str, str], int]:
-    """Return the scoring model's name, revision and numerics, and the scoring version.
+def _identify_model(pool: PoolConfig) -> tuple[dict[str, str], int, dict[str, Any]]:
+    """Return the model's identity, the scoring version, and any service's manifest entries.
 
     They come from the running service, or else from the checkpoint's files.
     """
     if pool.app is not None:
-        return identify_scorer(pool.scorer())
+        score = pool.scorer()
+        return *identify_scorer(score), describe_service(score)
     model = pool.config.model
     weights = compute_revision(pool.config)
     if pool.adapter:
         model, weights = identify_adapter(pool.config, pool.adapter, weights)
-    return {"model": model, "revision": weights, "numerics": pool.config.numerics}, SCORING_VERSION
+    made_by = {"model": model, "revision": weights, "numerics": pool.config.numerics}
+    return made_by, SCORING_VERSION, {}
 
 
 MAX_LISTED_ERRORS = 20
@@ -181,11 +184,11 @@ def annotate_file(
         pool = PoolConfig(config or EngineConfig(), n=n, gpus=gpus, app=app, patience_s=patience_s)
         pool = replace(pool, transforms=tuple(transforms), columns=columns)
         pool = replace(pool, adapter=adapter, fields=tuple(fields))
-        made_by, version = _identify_model(pool)
+        made_by, version, service = _identify_model(pool)
         pool = replace(pool, made_by=made_by, scoring_version=version)
         if app is not None and not adapter:
             pool = replace(pool, plan=reward_plan(app, patience_s))
-        shards, outdated = _open_shards(source, digest, pool, folder, version)
+        shards, outdated = _open_shards(source, digest, pool, folder, version, service)
         if outdated is not None and outdated.n_done > shards.n_done:
             say(
                 f"{outdated.n_done} stored rows have another scoring version. Scoring them again "
@@ -253,7 +256,12 @@ def _merge_shards(shards: Shards, out: Path, rejects: Path | None) -> Annotation
 
 
 def _open_shards(
-    source: str, digest: InputDigest, pool: PoolConfig, folder: Path, version: int
+    source: str,
+    digest: InputDigest,
+    pool: PoolConfig,
+    folder: Path,
+    version: int,
+    service: dict[str, Any],
 ) -> tuple[Shards, Shards | None]:
     """Open the shard folder of a new or resumed run.
 
@@ -274,7 +282,7 @@ def _open_shards(
     }
     if pool.fields:
         made_from["fields"] = pool.fields
-    made_from |= plan_record(pool.plan)
+    made_from |= service | plan_record(pool.plan)
     free = ["source", *MUTABLE_ENGINE_KEYS, *list_mutable_plan_keys(made_from)]
     stored = build_version_record(folder, version)
     if stored["scoring_version"] == version and not stored["legacy"]:

@@ -184,7 +184,8 @@ def _find_differences(
         how = (
             "its content differs" if digests else f"{_abbreviate(before)}, now {_abbreviate(after)}"
         )
-        yield key, f"{_INPUTS.get(key, key)} ({how})"
+        name = re.sub(r"^service_v\d+\.(\w+)", r"\1 in the service", _INPUTS.get(key, key))
+        yield key, f"{name} ({how})"
 
 
 def _default(field: Field[Any]) -> Any:

@@ -34,7 +34,6 @@ from cluster.offline.scorers import (
     app_scorer,
     identify_scorer,
     pin_scorer,
-    reward_plan,
 )
 from cluster.types import Conversation, ModelInfo, Score, Stored
 
@@ -155,9 +154,9 @@ def score_file(
         on_tokens(n_tokens)
 
     if url is not None:
-        score, report = _use_service(UrlScorer(url, api_key, patience_s, adapter), None, count)
+        score, report = _use_service(UrlScorer(url, api_key, patience_s, adapter), count)
     elif app is not None:
-        score, report = _use_service(app_scorer(app, patience_s, adapter), app, count)
+        score, report = _use_service(app_scorer(app, patience_s, adapter), count)
     else:
         score, report = _load_model(config or EngineConfig(), adapter, count)
     if per_turn:
@@ -188,17 +187,14 @@ def _load_model(
     return partial(scorer.score, adapter=adapter), report
 
 
-def _use_service(
-    service: Scorer, app: str | None, on_tokens: Callable[[int], None]
-) -> tuple[Scorer, ScoreReport]:
+def _use_service(service: Scorer, on_tokens: Callable[[int], None]) -> tuple[Scorer, ScoreReport]:
     """Wrap the scorer of a running service, and return it with an empty report.
 
     The wrapper raises on an outage or a change of model, so that these abort the run instead of
     being recorded as errors of single rows.
     """
     made_by, scoring_version = identify_scorer(service)
-    plan = None if app is None else reward_plan(app, DEFAULT_TIMEOUT_S)
-    pinned = pin_scorer(service, made_by, app, plan, scoring_version)
+    pinned = pin_scorer(service, made_by, scoring_version)
 
     def score(conversations: Sequence[Conversation], **more: Any) -> Sequence[Score | RewardError]:
         results = pinned(conversations, **more)

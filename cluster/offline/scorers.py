@@ -11,10 +11,12 @@ from cluster.data.groups import Response
 from cluster.data.results import Scorer
 from cluster.engine.checkpoint import require_adapter
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady, RewardError
+from cluster.offline.service_watch import ServiceWatch
 from cluster.types import SCORING_VERSION, Conversation, Message, Score
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
+    from cluster.serving.client.contract import Client
 
 DEFAULT_TIMEOUT_S = 600.0
 """Default timeout in seconds for an unresponsive service."""
@@ -53,55 +55,76 @@ def app_scorer(app: str, patience_s: float = DEFAULT_TIMEOUT_S, adapter: str = "
     return AppScorer(app, patience_s, adapter)
 
 
-class AppScorer:
-    """A `Scorer` for the Serve application `app` in the connected Ray cluster."""
+class _ServiceScorer:
+    """A `Scorer` that raises if its service times out or is redeployed with other settings.
 
-    def __init__(self, app: str, patience_s: float, adapter: str = "") -> None:
-        from cluster.serving.client.connect import RewardService
+    Attributes:
+        watch: The service's reward settings. They are recorded after the first call.
+    """
 
-        self._service, self._app, self._patience_s = RewardService(app), app, patience_s
-        self._adapter = adapter
+    watch: ServiceWatch | None = None
+
+    def __init__(self, client: Client, name: str, timeout_s: float, adapter: str) -> None:
+        self._client, self._name, self._timeout_s, self._adapter = client, name, timeout_s, adapter
 
     def __call__(
         self, conversations: Sequence[Conversation], **more: Any
     ) -> list[Score | RewardError]:
-        """Score conversations. `more` holds options of `RewardService.score`, such as `fields`.
+        """Score conversations. `more` holds options of `Client.score`, such as `fields`.
 
         Raises:
-            NotReady: If the call is incomplete after `patience_s` seconds. That is a failure of the
-                service, not of a sample.
+            NotReady: If the call times out. That is a failure of the service, not of a sample.
+            ConfigError: If the service's reward settings have changed since the first call.
         """
-        options = {"deadline_s": self._patience_s, "adapter": self._adapter, **more}
-        results = self._service.score(conversations, **options)
-        raise_if_unavailable(results, self._app, self._patience_s)
-        return results
-
-    def has_model(self) -> bool:
-        """Return whether the service has a reward model, not only rules, functions and judges."""
-        plan = self._service.reward_plan(self._patience_s)
-        return plan is None or plan.has_model
-
-
-class UrlScorer:
-    """A `Scorer` for the reward service at an HTTP address."""
-
-    def __init__(self, url: str, api_key: str | None, patience_s: float, adapter: str = "") -> None:
-        from cluster.serving.client.http_client import HttpClient
-
-        self._client = HttpClient(url, api_key, patience_s=patience_s)
-        self._patience_s, self._adapter = patience_s, adapter
-
-    def __call__(
-        self, conversations: Sequence[Conversation], **more: Any
-    ) -> list[Score | RewardError]:
-        """Score conversations. Raises NotReady if the service times out."""
-        results = self._client.score(conversations, adapter=self._adapter, **more)
-        raise_if_unavailable(results, self._client.url, self._patience_s)
+        results = self._client.score(conversations, **{"adapter": self._adapter, **more})
+        raise_if_unavailable(results, self._name, self._timeout_s)
+        if self.watch is None:
+            self.watch = ServiceWatch(self._client, self._name, self._timeout_s, not self._adapter)
+        else:
+            self.watch.check()
         return results
 
     def has_model(self) -> bool:
         """Return whether the service has a reward model, not only rules, functions and judges."""
         return bool(self._client.model().model)
+
+
+class AppScorer(_ServiceScorer):
+    """A `Scorer` for the Serve application `app` in the connected Ray cluster."""
+
+    def __init__(self, app: str, patience_s: float, adapter: str = "") -> None:
+        from cluster.serving.client.connect import RewardService
+
+        super().__init__(RewardService(app), app, patience_s, adapter)
+
+    def __call__(
+        self, conversations: Sequence[Conversation], **more: Any
+    ) -> list[Score | RewardError]:
+        return super().__call__(conversations, **{"deadline_s": self._timeout_s, **more})
+
+    def has_model(self) -> bool:
+        plan = self._client.reward_plan(self._timeout_s)  # Older services lack `model` on Ray.
+        return plan is None or plan.has_model
+
+
+class UrlScorer(_ServiceScorer):
+    """A `Scorer` for the reward service at an HTTP address."""
+
+    def __init__(self, url: str, api_key: str | None, patience_s: float, adapter: str = "") -> None:
+        from cluster.serving.client.http_client import HttpClient
+
+        client = HttpClient(url, api_key, patience_s=patience_s)
+        super().__init__(client, client.url, patience_s, adapter)
+
+
+def describe_service(score: Scorer) -> dict[str, Any]:
+    """Return the manifest entries for the settings of the service that `score` has called.
+
+    The result is empty for a scorer that does not use a service.
+    """
+    if not isinstance(score, _ServiceScorer) or score.watch is None:
+        return {}
+    return plan_record(score.watch.plan) | score.watch.to_manifest()
 
 
 def reward_plan(app: str, patience_s: float) -> RewardPlan | None:
@@ -211,7 +234,7 @@ def identify_scorer(score: Scorer) -> tuple[dict[str, str], int]:
     Raises:
         RewardError: If that chat cannot be scored.
     """
-    if not isinstance(score, AppScorer | UrlScorer):
+    if not isinstance(score, _ServiceScorer):
         source = _score_probe(score)
     else:
         try:
@@ -236,14 +259,8 @@ def identity(score: Score) -> dict[str, str]:
     return {"model": score.model, "revision": score.revision, "numerics": score.numerics}
 
 
-def pin_scorer(
-    score: Scorer,
-    made_by: Mapping[str, str],
-    app: str | None,
-    plan: RewardPlan | None,
-    scoring_version: int | None = None,
-) -> Scorer:
-    """Wrap `score` to raise ConfigError once the model or the reward formula changes."""
+def pin_scorer(score: Scorer, made_by: Mapping[str, str], scoring_version: int) -> Scorer:
+    """Wrap `score` to raise ConfigError once its model, revision or scoring version changes."""
 
     def checked(
         conversations: Sequence[Conversation], **more: Any
@@ -252,8 +269,6 @@ def pin_scorer(
         for result in results:
             if isinstance(result, Score):
                 check_identity(result, made_by, scoring_version)
-        if app is not None:
-            check_plan(plan, app, DEFAULT_TIMEOUT_S)
         return results
 
     return checked

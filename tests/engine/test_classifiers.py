@@ -119,6 +119,12 @@ def test_a_label_is_chosen_by_name_or_index(tmp_path, kind, activation):
     assert verify(EngineConfig(model=str(tmp_path), label="good", **settings)).passed
 
 
+def test_the_model_info_reports_the_label_and_activation(tmp_path):
+    folder = str(save_encoder(tmp_path, **LABELS))
+    config = EngineConfig(model=folder, label=0, activation="sigmoid")
+    assert OfflineScorer.load(config).info.head_settings == "label=0 activation=sigmoid"
+
+
 def test_token_ids_that_a_caller_padded_score_as_the_masked_batch(tmp_path):
     folder = save_encoder(tmp_path)
     batch = transformers.AutoTokenizer.from_pretrained(folder)(PAIRS[:5], padding=True)

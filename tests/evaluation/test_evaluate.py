@@ -566,7 +566,7 @@ def test_finished_results_keep_their_scoring_version_until_they_are_compared():
 
 def test_a_service_upgrade_during_the_evaluation_aborts_the_run():
     scorers = iter([model().load(), corrected().load()])
-    with pytest.raises(ConfigError, match="scoring version changed"):
+    with pytest.raises(ConfigError, match="changed from scoring version 1 to 2"):
         evaluate_rows(
             ROWS, models=[Contender("service", lambda: lambda chats: next(scorers)(chats))]
         )

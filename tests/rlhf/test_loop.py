@@ -62,7 +62,6 @@ def train(settings, monkeypatch):
     """
     monkeypatch.setattr(loop_run, "draw", Mock())  # slower than the stages
     monkeypatch.setattr(loop_run, "reward_plan", lambda *_: None)
-    monkeypatch.setattr("cluster.offline.scorers.reward_plan", lambda *_: None)
 
     def train(name="raft", score=shorter_is_better, say=print, **changes):
         monkeypatch.setattr(loop_run, "scorer", lambda *_: score)

@@ -16,7 +16,7 @@ from support.groups import read_lines, write_lines
 from support.http import made_score
 from support.http_server import listening
 from support.judge_server import judge_server
-from support.serving import TEST_TIMEOUT_S, client_of, deploy, until
+from support.serving import TEST_TIMEOUT_S, client_of, deploy, deployed, until
 
 from cluster import AsyncHttpClient, HttpClient, annotate_file, train_raft
 from cluster.config import ClusterConfig, HttpConfig
@@ -183,6 +183,24 @@ def test_a_policy_is_never_trained_on_totals_of_two_plans(deploy_with, tmp_path,
     deploy_with()
     with pytest.raises(ConfigError, match="another reward_names"):
         train(2)
+
+
+@pytest.mark.ray
+def test_annotation_does_not_resume_after_the_chat_template_changed(
+    ray_cluster, configure, smallest_checkpoint, tmp_path
+):
+    source = write_lines(tmp_path / "in.jsonl", [{"prompt": "Hi", "response": "Yes"}] * 40)
+    annotate = partial(annotate_file, str(source), tmp_path / "out.jsonl", app=APP, part_rows=10)
+    engine = {"model": str(smallest_checkpoint), "revision": None}
+    template = "{% for m in messages %}{{ m.content }}<|eot_id|>{% endfor %}"
+
+    def serve_engine(**changes):
+        return deployed(configure(engine=engine | changes, replica={"backend": "engine"}), APP, {})
+
+    with serve_engine(), pytest.raises(KeyboardInterrupt):
+        annotate(on_row=Mock(side_effect=[None] * 25 + [KeyboardInterrupt]))
+    with serve_engine(chat_template=template), pytest.raises(ConfigError, match="tokenization"):
+        annotate()
 
 
 STEPS = replace(made_score(0.25), steps=(Step(0.75, 12, "A dozen."), Step(0.25, 20, "So 35.")))

@@ -27,7 +27,7 @@ class FakeScorer:
         by: The adapter of each call.
     """
 
-    fail = instead = None
+    fail = instead = plan = None
     serving, sleep_level, wake_s, max_shown_tokens = True, 0, 0.0, 2**20
 
     def __init__(self, encoder):
@@ -62,6 +62,9 @@ class FakeScorer:
 
     async def fetch_adapter_names(self):
         return set(self.adapters)
+
+    async def reward_plan(self, *, deadline_s):
+        return self.plan
 
     async def ready(self):
         return self.serving

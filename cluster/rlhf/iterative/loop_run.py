@@ -26,6 +26,7 @@ from cluster.offline.runs import Say, open_run
 from cluster.offline.scorers import (
     DEFAULT_TIMEOUT_S,
     check_fields,
+    describe_service,
     identify_scorer,
     pin_scorer,
     reward_plan,
@@ -139,9 +140,9 @@ def _run_seed(
         start = prepare_run_inputs(
             config, main, sources, run, made_by, read_manifest(run.folder / name), plan, say
         )
-        made_from = start.made_from
+        made_from = start.made_from | describe_service(score)
         source.legacy_ids = start.legacy_ids
-        score = pin_scorer(score, made_by, app, plan, version)
+        score = pin_scorer(score, made_by, version)
         training, evaluation = _split_prompts(config, main.seed, *start.prompts)
         loops_by_name = {
             loop: Loop(

@@ -33,14 +33,13 @@ from cluster.offline.scorers import (
     NO_MODEL_IDENTITY,
     check_fields,
     check_identity,
-    check_plan,
     component_means,
     from_log,
     identify_scorer,
     list_mutable_plan_keys,
-    reward_plan,
     to_log,
 )
+from cluster.offline.service_watch import ServiceWatch
 from cluster.offline.upgrades import build_version_record, report_version_change
 from cluster.rewards.plan import RewardPlan
 from cluster.rlhf.config import PpoConfig, PpoRun
@@ -56,7 +55,7 @@ from cluster.rlhf.start import (
     split_by_seed,
 )
 from cluster.rlhf.toy_policy import starting_policy
-from cluster.serving.client.connect import connect
+from cluster.serving.client.connect import RewardService, connect
 from cluster.serving.deployment.local_cluster import local_service
 from cluster.serving.ray_session import join_service
 from cluster.types import Conversation, Score, Stored, restore_state
@@ -218,6 +217,7 @@ def run_ppo(
     strict: bool = False,
     say: Say = print,
     plan: RewardPlan | None = None,
+    service_settings: Mapping[str, Any] | None = None,
 ) -> PpoReport:
     """Run the remaining PPO steps with rewards from an existing client.
 
@@ -228,6 +228,8 @@ def run_ppo(
         strict: Whether to raise `InvalidInput` at the first invalid prompt row.
         say: Receives progress messages.
         plan: The service's composite reward formula, if any.
+        service_settings: Manifest entries for the service's tokenization and reward head. A run
+            resumes only if they are unchanged.
 
     Returns:
         The run's output paths, its invalid prompt rows and the time it waited for rewards.
@@ -259,7 +261,10 @@ def run_ppo(
                 f"each PPO step requires {ppo.prompts} prompts, but only {len(prompts)} are "
                 "usable; add prompts or lower `ppo.prompts`"
             )
-        made_from = start.made_from | {"prompts_digest": digest(prompts)}
+        made_from = start.made_from | {
+            "prompts_digest": digest(prompts),
+            **(service_settings or {}),
+        }
         made_from |= build_version_record(run.folder, version)
         claim(
             run.folder,
@@ -445,18 +450,21 @@ def train_ppo(
         else f"connecting to the reward service {app!r}"
     )
     with _open_client(config, app) as client:
-        plan = None if app is None else reward_plan(app, config.ppo.patience_s)
+        watch = (
+            None if app is None else ServiceWatch(RewardService(app), app, config.ppo.patience_s)
+        )
+        plan, settings = (watch.plan, watch.to_manifest()) if watch else (None, None)
 
-        def check_plan_and_report(row: StepRow) -> None:
-            """Abort if the service's reward formula changed, before the step is checkpointed."""
-            if app is not None:
-                check_plan(plan, app, config.ppo.patience_s)
+        def check_service_and_report(row: StepRow) -> None:
+            """Abort if the service's reward settings changed, before the step is checkpointed."""
+            if watch is not None:
+                watch.check()
             on_step(row)
 
         def run(one: PpoRun) -> PpoReport:
             say(f"running {_label(one.ppo)} with seed {one.ppo.seed}, writing to {one.out}")
             runs.setdefault(_label(one.ppo), []).append(Path(one.out))
-            return run_ppo(one, client, check_plan_and_report, strict, say, plan)
+            return run_ppo(one, client, check_service_and_report, strict, say, plan, settings)
 
         for one in split_by_seed(config, "ppo", seeds):
             reports.append(run(one))

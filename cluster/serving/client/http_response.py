@@ -83,6 +83,10 @@ def parse_results(entries: Sequence[Any]) -> list[ScoreResult]:
         return []
 
 
+class MissingRoute(NotReady):
+    """The server responded with 404: the URL is wrong, or the service is too old for the route."""
+
+
 def make_missing_path_error(url: str, path: str, error: Mapping[str, Any]) -> NotReady:
     """Return the error for a 404 response. `error` is the `error` object of its body, or empty."""
     reason = error.get("message", "the URL must end with the application's route_prefix")
@@ -91,4 +95,4 @@ def make_missing_path_error(url: str, path: str, error: Mapping[str, Any]) -> No
             f"{reason}. If the URL is correct, the service is too old for reward_plan(); "
             f"{wire.UPGRADE_SERVICE}"
         )
-    return NotReady(f"the server at {url} has no {path}: {reason}")
+    return MissingRoute(f"the server at {url} has no {path}: {reason}")
