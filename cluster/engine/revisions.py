@@ -15,6 +15,7 @@ from cluster.engine.model_files import (
     build_adapter_configs,
     find_base_model,
     find_file,
+    has_bundled_adapter,
     list_weight_files,
     locate,
     reject_unreachable,
@@ -45,10 +46,12 @@ def compute_revision(config: EngineConfig, commit: str | None = None) -> str:
         for name in ("*.safetensors", "config.json", HEAD_DESCRIPTION_FILE)
         for path in folder.glob(name)
     }
-    return append_quantization(
-        config,
-        f"{LOCAL_REVISION_PREFIX}{fingerprint_files(sorted({*paths, *find_head_files(config)}))}",
-    )
+    files = sorted({*paths, *find_head_files(config)})
+    revision = f"{LOCAL_REVISION_PREFIX}{fingerprint_files(files)}"
+    if has_bundled_adapter(config):
+        adapter = _compute_adapter_revision(config).removeprefix(LOCAL_REVISION_PREFIX)
+        revision += f"+adapter-{adapter}"
+    return append_quantization(config, revision)
 
 
 def describe_head_settings(config: EngineConfig) -> str:

@@ -72,7 +72,9 @@ def claim(
     path = folder / NAME
     if path.exists():
         manifest = read_manifest(folder)
-        other = [*_find_differences(manifest, made_from)]
+        is_from_0_1 = str(manifest.get("version", "0.1.0")).startswith("0.1.")
+        comparable = _strip_adapter_revisions(made_from) if is_from_0_1 else made_from
+        other = [*_find_differences(manifest, comparable)]
         if settings is not None:
             other += _find_differences(manifest, settings)
         changed = [
@@ -109,6 +111,20 @@ def read_manifest(folder: Path) -> dict[str, Any]:
 def is_commit(revision: str) -> bool:
     """Return whether `revision` is a full Hub commit hash."""
     return re.fullmatch("[0-9a-f]{40}", revision) is not None
+
+
+def _strip_adapter_revisions(value: Any) -> Any:
+    """Remove the part of a revision that identifies an adapter in a full model's folder.
+
+    Release 0.1 did not record that part.
+    """
+    if isinstance(value, dict):
+        return {key: _strip_adapter_revisions(child) for key, child in value.items()}
+    if isinstance(value, list):
+        return [_strip_adapter_revisions(child) for child in value]
+    if isinstance(value, str) and value.startswith(LOCAL_REVISION_PREFIX):
+        return re.sub(r"\+adapter-\w+", "", value)
+    return value
 
 
 def _was_unresolved(key: str, stored: Any, now: Any) -> bool:

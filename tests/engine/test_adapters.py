@@ -165,6 +165,18 @@ def test_each_adapter_scores_bitwise_the_same_in_a_mixed_batch(
     assert rewards_of_adapter(engine, "helpful") == alone[1]
 
 
+def test_editing_an_adapter_in_the_model_folder_changes_the_revision(tmp_path, random_checkpoint):
+    folder = shutil.copytree(random_checkpoint, tmp_path / "model")
+    for path in save_with_head(tmp_path / "adapter", random_checkpoint).glob("adapter_*"):
+        shutil.copy(path, folder)
+    before = load_engine(folder)
+    edit_config(folder, "adapter_config.json", lora_alpha=64)
+    after = load_engine(folder)
+    assert rewards_of_adapter(before) != rewards_of_adapter(after)
+    assert before.info.revision != after.info.revision
+    assert (before.find_changed_files(), after.find_changed_files()) == ({""}, set())
+
+
 def test_an_adapter_that_is_saved_again_is_loaded_again(tmp_path, random_checkpoint, adapters):
     named = {
         "kind": str(save_with_head(tmp_path, random_checkpoint)),

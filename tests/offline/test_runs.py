@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import ClassVar
 
 import pytest
+from support.checkpoints import edit_config
 from support.groups import write_lines
 
 from cluster.config import TransformConfig
@@ -165,3 +166,16 @@ def test_the_time_estimate_excludes_the_wait_for_the_first_row(monkeypatch):
     for clock.now in (600, 610):
         progress.add()
     assert lines == ["row 2 of 5, 0:00:30 left"]
+
+
+def test_only_a_run_of_release_0_1_may_lack_the_revision_of_a_bundled_adapter(tmp_path):
+    def identity(revision):
+        return {"made_by": {"revision": revision}, "policy": ["model", revision]}
+
+    claim(tmp_path, identity("local-1a+fp8"))
+    with pytest.raises(ConfigError, match="revision"):
+        claim(tmp_path, identity("local-1a+adapter-2b+fp8"))
+    edit_config(tmp_path, NAME, version="0.1.0")
+    claim(tmp_path, identity("local-1a+adapter-2b+fp8"))
+    with pytest.raises(ConfigError, match="revision"):
+        claim(tmp_path, identity("local-1a+adapter-3c+fp8"))
