@@ -28,7 +28,8 @@ PINS = {
 KILLED = "tests/serving/test_failures.py::test_killing_processes_mid_batch_loses_no_reward"
 TESTS = {
     "demo": "tests/cli/test_demo.py",
-    "trainer's job": "tests/cli/test_serve.py::test_on_a_trainers_ray_it_outlives_the_command",
+    "trainer's job": "tests/cli/test_serve.py::"
+    "test_on_a_trainers_ray_the_service_outlives_the_command",
     "HTTP": "tests/cli/test_serve.py::test_the_http_client_gets_rewards_and_an_error_in_its_place",
     "replica killed": f"{KILLED}[Replica]",
     "batcher killed": f"{KILLED}[Batcher]",
