@@ -250,10 +250,8 @@ def verify(config: EngineConfig) -> VerifyReport:
     bos = "tokenizer" if config.bos in ("one", "none") else config.bos
     config = replace(config, bos=bos, head_dtype="model", truncate="error", adapters={})
     config = resolve_load_dtype(pin(config))
-    if resolve_bos_policy(config) in (
-        "one",
-        "none",
-    ):  # Training recorded the policy in config.json.
+    # Training may have recorded one of these policies in config.json.
+    if resolve_bos_policy(config) in ("one", "none"):
         config = replace(config, bos="template")
     require_loadable(config)
     plan_memory(config)
