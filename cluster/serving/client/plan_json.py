@@ -6,6 +6,7 @@ an older client can read the plan of a newer service unless the plan uses a newe
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import Any
@@ -15,9 +16,15 @@ from cluster.config_loader import parse_config
 from cluster.errors import ConfigError, NotReady
 from cluster.rewards.plan import RewardPlan
 
+CREDENTIAL_NAME = re.compile(
+    r"(key|token|secret|password|credentials?|authorization)$", re.IGNORECASE
+)
+"""Matches the name of a judge option that may hold a credential, such as `api_key`."""
+REDACTED = "<redacted>"
+
 
 def plan_to_json(plan: RewardPlan | None) -> dict[str, Any]:
-    """Return the response body of `/v1/reward_plan`, without the query of any judge's URL."""
+    """Return the response body of `/v1/reward_plan`, without the credentials of any judge."""
     if plan is None:
         return {"plan": None}
     rewards = {name: _strip_credentials(reward) for name, reward in plan.rewards.items()}
@@ -55,10 +62,22 @@ def plan_from_json(url: str, body: Mapping[str, Any]) -> RewardPlan | None:
 
 
 def _strip_credentials(reward: RewardConfig) -> RewardConfig:
-    """Remove the query from a judge's URL, since some servers take their API key there."""
+    """Remove a judge's URL query and redact its options, since servers take API keys in both."""
     if reward.judge is None:
         return reward
-    return replace(reward, judge=replace(reward.judge, url=reward.judge.url.partition("?")[0]))
+    url, options = reward.judge.url.partition("?")[0], _redact(reward.judge.options)
+    return replace(reward, judge=replace(reward.judge, url=url, options=options))
+
+
+def _redact(value: Any, name: str = "") -> Any:
+    """Replace HTTP header values, and strings that are named like credentials, at any depth."""
+    if isinstance(value, Mapping):
+        if name.lower().endswith("headers"):
+            return dict.fromkeys(value, REDACTED)
+        return {key: _redact(child, str(key)) for key, child in value.items()}
+    if isinstance(value, list | tuple):
+        return [_redact(child, name) for child in value]
+    return REDACTED if isinstance(value, str) and CREDENTIAL_NAME.search(name) else value
 
 
 def _omit_defaults(value: Any) -> Any:

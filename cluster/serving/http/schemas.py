@@ -385,7 +385,8 @@ class ErrorResponse(BaseModel):
 
 class RewardPlanSettings(BaseModel):
     """The settings of a composite reward, with the keys of the config file. Settings at their
-    defaults are omitted, and so is the query string of a judge's URL."""
+    defaults are omitted, and so is the query string of a judge's URL. Credentials in a judge's
+    `options` are redacted."""
 
     id: Annotated[str, Field(description="A digest that changes whenever a setting changes.")]
     rewards: Annotated[

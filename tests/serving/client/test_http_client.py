@@ -166,13 +166,13 @@ def test_the_model_includes_its_execution_plan_and_fallbacks(connect, url, score
     assert connect(url).model() == info
 
 
-def make_plan(judge_url="http://127.0.0.1:8001/v1"):
+def make_plan(judge_url="http://127.0.0.1:8001/v1", **judge):
     rubric = {"tone": {"range": [0, 3]}, "facts": {}}
     rewards = {
         "model": {"model": True, "clip": [-5, 5]},
         "math": {"rule": {"math": {}}, "if_failed": 0},
         "json": {"rule": {"json": {"schema": {"required": ["a"], "default": None}}}},
-        "judge": {"judge": {"url": judge_url, "rubric": rubric}, "weight": 0},
+        "judge": {"judge": {"url": judge_url, "rubric": rubric, **judge}, "weight": 0},
     }
     total = {"route": "task", "routes": {"sum": ["math"], "*": {"model": 2}}}
     return RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards, "total": total}))
@@ -191,6 +191,23 @@ def test_the_reward_plan_omits_the_credentials_in_a_judge_url(url, scorer):
     assert "secret" not in httpx.get(f"{url}/v1/reward_plan").text
     plan = HttpClient(url).reward_plan()
     assert (plan, plan.id) == (make_plan(), served.id)
+
+
+def test_the_reward_plan_redacts_the_credentials_in_a_judges_options(url, scorer):
+    def make_options(key):
+        schema = {"properties": {"password": {"type": "string"}}}
+        return {
+            "api_key": key,
+            "aws_session_token": key,
+            "extra_headers": {"X-Team": key},
+            "data_sources": [{"authentication": {"type": "api_key", "key": key}}],
+            "max_tokens": 8,
+            "stop": ["key"],
+            "response_format": schema,
+        }
+
+    scorer.reward_plan = AsyncMock(return_value=make_plan(options=make_options("hunter2")))
+    assert HttpClient(url).reward_plan() == make_plan(options=make_options("<redacted>"))
 
 
 def test_a_service_without_the_reward_plan_route_is_reported_as_too_old(connect, listen, scorer):
