@@ -6,7 +6,7 @@ before a batch is sent, so one replica cannot delay another.
 
 A failed batch is retried ahead of new work (`retries`), and a batch on a slow or unresponsive
 replica is also sent to another one (`hedging`). Invariant: every sequence is settled (given its
-final score or error, exactly once.
+final score or error) exactly once.
 """
 
 from __future__ import annotations
