@@ -37,6 +37,8 @@ Some affect only speed and memory. The others name the model, whose identity is 
 from the scores.
 """
 _FINISHED = "finished_step"
+_HAS_ADAPTER_REVISIONS = "adapter_revisions"
+"""Marks a manifest whose revisions identify an adapter in a full model's folder."""
 _INPUTS = {"prompts_digest": "prompts", "data.0": "prompts", "data.1": "evaluation prompts"}
 """The names that error messages use for the manifest keys that hold digests of input data."""
 LOCAL_REVISION_PREFIX = "local-"
@@ -72,9 +74,10 @@ def claim(
     path = folder / NAME
     if path.exists():
         manifest = read_manifest(folder)
-        is_from_0_1 = str(manifest.get("version", "0.1.0")).startswith("0.1.")
-        comparable = _strip_adapter_revisions(made_from) if is_from_0_1 else made_from
-        other = [*_find_differences(manifest, comparable)]
+        other = [*_find_differences(manifest, made_from)]
+        if not manifest.get(_HAS_ADAPTER_REVISIONS):
+            remaining = dict(_find_differences(manifest, _strip_adapter_revisions(made_from)))
+            other = [(key, how) for key, how in other if key in remaining]
         if settings is not None:
             other += _find_differences(manifest, settings)
         changed = [
@@ -88,7 +91,7 @@ def claim(
     config = {} if settings is None else asdict(settings)
     done = {_FINISHED: finished(folder)}
     versions = {"version": __version__, "format_version": FORMAT_VERSION}
-    _write(path, {**versions, **config, **made_from, **done})
+    _write(path, {**versions, **config, **made_from, **done, _HAS_ADAPTER_REVISIONS: True})
 
 
 def read_manifest(folder: Path) -> dict[str, Any]:
@@ -116,13 +119,13 @@ def is_commit(revision: str) -> bool:
 def _strip_adapter_revisions(value: Any) -> Any:
     """Remove the part of a revision that identifies an adapter in a full model's folder.
 
-    Release 0.1 did not record that part.
+    Earlier releases did not record that part.
     """
     if isinstance(value, dict):
         return {key: _strip_adapter_revisions(child) for key, child in value.items()}
     if isinstance(value, list):
         return [_strip_adapter_revisions(child) for child in value]
-    if isinstance(value, str) and value.startswith(LOCAL_REVISION_PREFIX):
+    if isinstance(value, str) and LOCAL_REVISION_PREFIX in value:
         return re.sub(r"\+adapter-\w+", "", value)
     return value
 

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 from typing import ClassVar
 
 import pytest
-from support.checkpoints import edit_config
 from support.groups import write_lines
 
 from cluster.config import TransformConfig
@@ -168,14 +167,22 @@ def test_the_time_estimate_excludes_the_wait_for_the_first_row(monkeypatch):
     assert lines == ["row 2 of 5, 0:00:30 left"]
 
 
-def test_only_a_run_of_release_0_1_may_lack_the_revision_of_a_bundled_adapter(tmp_path):
-    def identity(revision):
-        return {"made_by": {"revision": revision}, "policy": ["model", revision]}
+def bundled(revision):
+    return {"made_by": {"revision": revision}, "policy": ["model", revision]}
 
-    claim(tmp_path, identity("local-1a+fp8"))
+
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0"])
+@pytest.mark.parametrize("stored", ["local-1a+fp8", "local-1a+adapter-2b+fp8"])
+def test_an_earlier_run_may_lack_the_revision_of_a_bundled_adapter(tmp_path, version, stored):
+    write_lines(tmp_path / NAME, [{"version": version, **bundled(stored)}])
     with pytest.raises(ConfigError, match="revision"):
-        claim(tmp_path, identity("local-1a+adapter-2b+fp8"))
-    edit_config(tmp_path, NAME, version="0.1.0")
-    claim(tmp_path, identity("local-1a+adapter-2b+fp8"))
+        claim(tmp_path, bundled("local-9z+adapter-2b+fp8"))
+    claim(tmp_path, bundled("local-1a+adapter-2b+fp8"))
     with pytest.raises(ConfigError, match="revision"):
-        claim(tmp_path, identity("local-1a+adapter-3c+fp8"))
+        claim(tmp_path, bundled("local-1a+adapter-3c+fp8"))
+
+
+def test_a_run_does_not_resume_after_an_adapter_was_added_to_the_model_folder(tmp_path):
+    claim(tmp_path, bundled("local-1a+fp8"))
+    with pytest.raises(ConfigError, match="revision"):
+        claim(tmp_path, bundled("local-1a+adapter-2b+fp8"))
