@@ -95,6 +95,8 @@ _FORMATS = (
     "`messages`, `prompt` + `response`, `prompt` + `responses`, or `prompt` + `chosen` + `rejected`"
 )
 _PAIR_KEYS = ("chosen_reward", "rejected_reward")
+REWARD_COLUMNS = ("reward", "rewards", *_PAIR_KEYS)
+"""The output fields of all formats."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +146,26 @@ def ask_of(row: Mapping[str, Any], columns: Columns | None = None) -> RowQuery:
         with_tools(_strip_end_tokens(one), *options) for one in query.conversations
     )
     return replace(query, conversations=conversations)
+
+
+def guess_reward_columns(row: Mapping[str, Any], columns: Columns | None = None) -> Sequence[str]:
+    """Return the output fields that scoring would write to a row that `ask_of` rejects.
+
+    If the row's columns do not reveal its format, the fields of all formats are returned.
+    """
+    try:
+        fields = _add_chosen(_collect_fields(row, columns or {}))
+    except InvalidInput:
+        return REWARD_COLUMNS
+    if all(first_value(fields, side) is not None for side in ("chosen", "rejected")) or any(
+        first in fields and second in fields for first, second, *_ in _LABELLED_PAIRS
+    ):
+        return _PAIR_KEYS
+    keys = [] if first_value(fields, "messages") is None else ["reward"]
+    if name := next((name for name in _RESPONSE_COLUMNS if name in fields), None):
+        is_group = name in NAMES["responses"] or is_text_list(fields[name])
+        keys.append("rewards" if is_group else "reward")
+    return keys or REWARD_COLUMNS
 
 
 def _reject_reference(row: Mapping[str, Any], columns: Columns, scored: str) -> None:

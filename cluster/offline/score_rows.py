@@ -9,7 +9,14 @@ from typing import Any
 
 from cluster.config import TransformConfig
 from cluster.data.fields import get_field
-from cluster.data.formats import Columns, RowQuery, ask_of, find_reference_columns
+from cluster.data.formats import (
+    REWARD_COLUMNS,
+    Columns,
+    RowQuery,
+    ask_of,
+    find_reference_columns,
+    guess_reward_columns,
+)
 from cluster.data.jsonl import BrokenRow, Row
 from cluster.data.results import call_groups, catch_invalid
 from cluster.data.row_reports import (
@@ -33,8 +40,7 @@ _BREAKDOWN_COLUMNS = {
 DETAIL_COLUMNS = (_TRUNCATED_COLUMN, *_BREAKDOWN_COLUMNS)
 _TURNS_COLUMN = "reward_turns"
 _DETAILS_AND_ERRORS = (_TRUNCATED_COLUMN, _ERRORS_COLUMN, _TURNS_COLUMN, *_BREAKDOWN_COLUMNS)
-_REWARD_COLUMNS = ("reward", "rewards", "chosen_reward", "rejected_reward")
-_TRANSFORMED_COLUMNS = frozenset(f"transformed_{name}" for name in _REWARD_COLUMNS)
+_TRANSFORMED_COLUMNS = frozenset(f"transformed_{name}" for name in REWARD_COLUMNS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,9 +104,9 @@ def score_rows(
         pending.append((row, query))
         n_conversations += len(query.conversations) if isinstance(query, RowQuery) else 0
         if n_conversations >= window or len(pending) >= window:
-            yield from _score_window(pending, score, fields, references, transforms)
+            yield from _score_window(pending, score, columns, fields, references, transforms)
             pending, n_conversations = [], 0
-    yield from _score_window(pending, score, fields, references, transforms)
+    yield from _score_window(pending, score, columns, fields, references, transforms)
 
 
 def _reject_reference(
@@ -117,6 +123,7 @@ def _reject_reference(
 def _score_window(
     pending: Sequence[tuple[Row | BrokenRow, RowQuery | RewardError]],
     score: Callable[..., Sequence[Score | RewardError]],
+    columns: Columns | None,
     fields: Sequence[str],
     references: set[str],
     transforms: Sequence[TransformConfig],
@@ -138,7 +145,8 @@ def _score_window(
     for (row, query), results in zip(pending, call_groups(groups, score), strict=True):
         if isinstance(row, BrokenRow) or isinstance(query, RewardError):
             assert isinstance(query, RewardError)
-            yield _add_error(row, query, None, _REWARD_COLUMNS)
+            stale = () if isinstance(row, BrokenRow) else guess_reward_columns(row.value, columns)
+            yield _add_error(row, query, None, stale)
         else:
             yield _add_rewards(row, query, results, transforms)
 

@@ -14,6 +14,8 @@ EARLIER_RESULTS = {
     "transformed_rewards": [1.0, -1.0],
     "transforms": [{"name": "centre", "parameters": {}}],
 }
+PAIR_COLUMNS = {"chosen_reward", "rejected_reward"}
+REWARD_COLUMNS = {"reward", "rewards", *PAIR_COLUMNS}
 RESULTS = (made_score(1.0), made_score(5.0))
 
 
@@ -30,6 +32,24 @@ def test_new_rewards_do_not_keep_the_transformed_rewards_of_an_earlier_run():
 def test_a_failed_row_does_not_keep_the_rewards_of_an_earlier_run(extra):
     row = score_row(GROUP | extra | EARLIER_RESULTS, [TooLong("too long")] * 2)
     assert row.keys() == {*GROUP, *extra, "error"}
+
+
+@pytest.mark.parametrize(
+    ("row", "replaced"),
+    [
+        (GROUP, {"rewards"}),
+        ({"prompt": "Hi", "response": "a"}, {"reward"}),
+        ({"prompt": "Hi", "output": ["a", "b"]}, {"rewards"}),
+        ({"messages": [{"role": "assistant", "content": "a"}]}, {"reward"}),
+        ({"prompt": "Hi", "chosen": "a", "rejected": "b"}, PAIR_COLUMNS),
+        ({"input": "Hi", "output_1": "a", "output_2": "b"}, PAIR_COLUMNS),
+        ({"prompt": "Hi", "unknown": "a"}, REWARD_COLUMNS),
+    ],
+)
+def test_a_rejected_row_keeps_the_reward_columns_that_scoring_would_not_replace(row, replaced):
+    scored = score_row(row | {"context": "It rains."} | dict.fromkeys(REWARD_COLUMNS, 9.0))
+    assert "error" in scored
+    assert REWARD_COLUMNS - scored.keys() == replaced
 
 
 def test_a_dataset_keeps_its_own_transforms_column():
