@@ -129,8 +129,6 @@ class RewardPlan:
         The primary score is the `Score` that a call returns, with its reward replaced by the total.
         It comes from an adapter if the base model is not a component, because that model may have
         no reward head.
-
-        An adapter is used if the base model is not a component, because it may have no reward head.
         """
         if self.non_base_names != self.rewards.keys():
             return ""
