@@ -40,6 +40,7 @@ from cluster.evaluation.suites import AUTO, detect_suite, make_suite
 from cluster.offline.manifest import MUTABLE_ENGINE_KEYS, claim
 from cluster.offline.scorers import (
     describe_service,
+    get_service_settings,
     identify_scorer,
     list_mutable_plan_keys,
     pin_scorer,
@@ -293,7 +294,9 @@ def _evaluate_model(
             _raise_first_failure(verdicts)
         on_window(one.name, len(verdicts))
     n_known = len(verdicts)
-    for window_verdicts in score_rows(pending, pin_scorer(score, identity, version), window):
+    # A custom scoring function may combine several models, so only a service's model is pinned.
+    pinned = pin_scorer(score, identity if get_service_settings(score) else None, version)
+    for window_verdicts in score_rows(pending, pinned, window):
         if log is not None:
             log.append(window_verdicts, suite)
         if strict:

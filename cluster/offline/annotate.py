@@ -43,31 +43,31 @@ from cluster.offline.rescoring import is_unchanged
 from cluster.offline.score_file import DETAIL_COLUMNS
 from cluster.offline.scorers import (
     DEFAULT_TIMEOUT_S,
-    describe_service,
+    get_service_settings,
     identify_scorer,
     list_mutable_plan_keys,
     plan_record,
-    reward_plan,
 )
+from cluster.offline.service_watch import ServiceSettings
 from cluster.offline.shards import Shards
 from cluster.offline.upgrades import build_version_record, restore_commit
 from cluster.types import SCORING_VERSION, Stored
 
 
-def _identify_model(pool: PoolConfig) -> tuple[dict[str, str], int, dict[str, Any]]:
-    """Return the model's identity, the scoring version, and any service's manifest entries.
+def _identify_model(pool: PoolConfig) -> tuple[dict[str, str], int, ServiceSettings | None]:
+    """Return the model's identity, the scoring version, and any service's reward settings.
 
     They come from the running service, or else from the checkpoint's files.
     """
     if pool.app is not None:
         score = pool.scorer()
-        return *identify_scorer(score), describe_service(score)
+        return *identify_scorer(score), get_service_settings(score)
     model = pool.config.model
     weights = compute_revision(pool.config)
     if pool.adapter:
         model, weights = identify_adapter(pool.config, pool.adapter, weights)
     made_by = {"model": model, "revision": weights, "numerics": pool.config.numerics}
-    return made_by, SCORING_VERSION, {}
+    return made_by, SCORING_VERSION, None
 
 
 MAX_LISTED_ERRORS = 20
@@ -185,10 +185,8 @@ def annotate_file(
         pool = replace(pool, transforms=tuple(transforms), columns=columns)
         pool = replace(pool, adapter=adapter, fields=tuple(fields))
         made_by, version, service = _identify_model(pool)
-        pool = replace(pool, made_by=made_by, scoring_version=version)
-        if app is not None and not adapter:
-            pool = replace(pool, plan=reward_plan(app, patience_s))
-        shards, outdated = _open_shards(source, digest, pool, folder, version, service)
+        pool = replace(pool, made_by=made_by, scoring_version=version, service=service)
+        shards, outdated = _open_shards(source, digest, pool, folder, version)
         if outdated is not None and outdated.n_done > shards.n_done:
             say(
                 f"{outdated.n_done} stored rows have another scoring version. Scoring them again "
@@ -256,12 +254,7 @@ def _merge_shards(shards: Shards, out: Path, rejects: Path | None) -> Annotation
 
 
 def _open_shards(
-    source: str,
-    digest: InputDigest,
-    pool: PoolConfig,
-    folder: Path,
-    version: int,
-    service: dict[str, Any],
+    source: str, digest: InputDigest, pool: PoolConfig, folder: Path, version: int
 ) -> tuple[Shards, Shards | None]:
     """Open the shard folder of a new or resumed run.
 
@@ -282,7 +275,9 @@ def _open_shards(
     }
     if pool.fields:
         made_from["fields"] = pool.fields
-    made_from |= service | plan_record(pool.plan)
+    made_from |= plan_record(pool.service.plan if pool.service else None)
+    if pool.service:
+        made_from |= pool.service.to_manifest()
     free = ["source", *MUTABLE_ENGINE_KEYS, *list_mutable_plan_keys(made_from)]
     stored = build_version_record(folder, version)
     if stored["scoring_version"] == version and not stored["legacy"]:

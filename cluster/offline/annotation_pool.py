@@ -15,8 +15,8 @@ from cluster.data.reader import parse_text, read_texts
 from cluster.data.results import Scorer, raise_retryable
 from cluster.errors import RewardError
 from cluster.offline.score_file import score_rows
-from cluster.offline.scorers import DEFAULT_TIMEOUT_S, check_identity, check_plan, scorer
-from cluster.rewards.plan import RewardPlan
+from cluster.offline.scorers import DEFAULT_TIMEOUT_S, check_identity, scorer
+from cluster.offline.service_watch import ServiceSettings
 from cluster.types import Conversation, Score
 
 ROWS_PER_BLOCK = 64
@@ -71,14 +71,14 @@ class PoolConfig:
     """Name of the LoRA adapter, or "" for the base model."""
     fields: tuple[str, ...] = ()
     """Fields of each row that the service's rules and functions need."""
-    plan: RewardPlan | None = None
-    """The service's formula for composite rewards, if it has one."""
+    service: ServiceSettings | None = None
+    """The reward settings that `app` had when the run began. Workers may start much later."""
     scoring_version: int | None = None
     """The scoring version that every score must report, or None to accept any."""
 
     def scorer(self) -> Scorer:
         """Create the scorer of one worker in this process."""
-        return scorer(self.config, self.app, self.patience_s, self.adapter)
+        return scorer(self.config, self.app, self.patience_s, self.adapter, self.service)
 
 
 def annotate(source: str, pool: PoolConfig, skip: int = 0) -> Generator[Annotated, None, None]:
@@ -180,8 +180,6 @@ class _Worker:
                 self._n_tokens += result.n_tokens
                 if self._made_by:
                     check_identity(result, self._made_by, self._pool.scoring_version)
-        if self._pool.app is not None and not self._pool.adapter:
-            check_plan(self._pool.plan, self._pool.app, self._pool.patience_s)
         return results
 
 

@@ -11,7 +11,7 @@ from cluster.data.groups import Response
 from cluster.data.results import Scorer
 from cluster.engine.checkpoint import require_adapter
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady, RewardError
-from cluster.offline.service_watch import ServiceWatch
+from cluster.offline.service_watch import ServiceSettings, ServiceWatch
 from cluster.types import SCORING_VERSION, Conversation, Message, Score
 
 if TYPE_CHECKING:
@@ -23,7 +23,11 @@ DEFAULT_TIMEOUT_S = 600.0
 
 
 def scorer(
-    config: EngineConfig, app: str | None, patience_s: float = DEFAULT_TIMEOUT_S, adapter: str = ""
+    config: EngineConfig,
+    app: str | None,
+    patience_s: float = DEFAULT_TIMEOUT_S,
+    adapter: str = "",
+    settings: ServiceSettings | None = None,
 ) -> Scorer:
     """Create a scorer that calls the running service `app`, or else loads an engine here.
 
@@ -33,10 +37,12 @@ def scorer(
             connected to, or else discovered.
         patience_s: Timeout in seconds for an unresponsive service.
         adapter: Name of the LoRA adapter, or "" for the base model.
+        settings: The reward settings that the service must have. The default is those that it has
+            at the first call.
     """
     if app is None:
         return engine_scorer(config, adapter)
-    return app_scorer(app, patience_s, adapter)
+    return app_scorer(app, patience_s, adapter, settings)
 
 
 def engine_scorer(config: EngineConfig, adapter: str = "") -> Scorer:
@@ -47,19 +53,24 @@ def engine_scorer(config: EngineConfig, adapter: str = "") -> Scorer:
     return partial(OfflineScorer.load(config).score, adapter=adapter)
 
 
-def app_scorer(app: str, patience_s: float = DEFAULT_TIMEOUT_S, adapter: str = "") -> Scorer:
+def app_scorer(
+    app: str,
+    patience_s: float = DEFAULT_TIMEOUT_S,
+    adapter: str = "",
+    settings: ServiceSettings | None = None,
+) -> Scorer:
     """Connect to the Serve application `app`. Raises NotReady if it does not exist."""
     from cluster.serving.ray_session import join_service
 
     join_service(app)
-    return AppScorer(app, patience_s, adapter)
+    return AppScorer(app, patience_s, adapter, settings)
 
 
 class _ServiceScorer:
     """A `Scorer` that raises if its service times out or is redeployed with other settings.
 
     Attributes:
-        watch: The service's reward settings. They are recorded after the first call.
+        watch: Checks the service's reward settings. By default, the first call records them.
     """
 
     watch: ServiceWatch | None = None
@@ -74,7 +85,7 @@ class _ServiceScorer:
 
         Raises:
             NotReady: If the call times out. That is a failure of the service, not of a sample.
-            ConfigError: If the service's reward settings have changed since the first call.
+            ConfigError: If the service's reward settings have changed.
         """
         results = self._client.score(conversations, **{"adapter": self._adapter, **more})
         raise_if_unavailable(results, self._name, self._timeout_s)
@@ -92,10 +103,18 @@ class _ServiceScorer:
 class AppScorer(_ServiceScorer):
     """A `Scorer` for the Serve application `app` in the connected Ray cluster."""
 
-    def __init__(self, app: str, patience_s: float, adapter: str = "") -> None:
+    def __init__(
+        self,
+        app: str,
+        patience_s: float,
+        adapter: str = "",
+        settings: ServiceSettings | None = None,
+    ) -> None:
         from cluster.serving.client.connect import RewardService
 
         super().__init__(RewardService(app), app, patience_s, adapter)
+        if settings is not None:
+            self.watch = ServiceWatch(self._client, app, patience_s, settings=settings)
 
     def __call__(
         self, conversations: Sequence[Conversation], **more: Any
@@ -117,14 +136,19 @@ class UrlScorer(_ServiceScorer):
         super().__init__(client, client.url, patience_s, adapter)
 
 
+def get_service_settings(score: Scorer) -> ServiceSettings | None:
+    """Return the settings of the service that `score` has called, or None if it uses no service."""
+    return score.watch.settings if isinstance(score, _ServiceScorer) and score.watch else None
+
+
 def describe_service(score: Scorer) -> dict[str, Any]:
     """Return the manifest entries for the settings of the service that `score` has called.
 
     The result is empty for a scorer that does not use a service.
     """
-    if not isinstance(score, _ServiceScorer) or score.watch is None:
+    if (settings := get_service_settings(score)) is None:
         return {}
-    return plan_record(score.watch.plan) | score.watch.to_manifest()
+    return (plan_record(settings.plan) if settings.is_plan_known else {}) | settings.to_manifest()
 
 
 def reward_plan(app: str, patience_s: float) -> RewardPlan | None:
@@ -159,15 +183,6 @@ def list_mutable_plan_keys(made_from: Mapping[str, Any]) -> list[str]:
         for name in made_from.get("reward_names", ())
         for key in _MUTABLE_REWARD_KEYS
     ]
-
-
-def check_plan(plan: RewardPlan | None, app: str, patience_s: float) -> None:
-    """Raise ConfigError if the service's composite reward formula differs from `plan`."""
-    if reward_plan(app, patience_s) != plan:
-        raise ConfigError(
-            f"the reward configuration of the service {app!r} has changed since this run began; "
-            "deploy the original configuration again, or use a new output"
-        )
 
 
 def raise_if_unavailable(results: Sequence[object], app: str, patience_s: float) -> None:
@@ -259,8 +274,11 @@ def identity(score: Score) -> dict[str, str]:
     return {"model": score.model, "revision": score.revision, "numerics": score.numerics}
 
 
-def pin_scorer(score: Scorer, made_by: Mapping[str, str], scoring_version: int) -> Scorer:
-    """Wrap `score` to raise ConfigError once its model, revision or scoring version changes."""
+def pin_scorer(score: Scorer, made_by: Mapping[str, str] | None, scoring_version: int) -> Scorer:
+    """Wrap `score` to raise ConfigError once its model, revision or scoring version changes.
+
+    If `made_by` is None, any model and revision are accepted.
+    """
 
     def checked(
         conversations: Sequence[Conversation], **more: Any
@@ -268,7 +286,7 @@ def pin_scorer(score: Scorer, made_by: Mapping[str, str], scoring_version: int) 
         results = score(conversations, **more)
         for result in results:
             if isinstance(result, Score):
-                check_identity(result, made_by, scoring_version)
+                check_identity(result, made_by or identity(result), scoring_version)
         return results
 
     return checked

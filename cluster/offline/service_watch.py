@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady
+from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady, Unauthorized
 from cluster.serving.client.http_response import MissingRoute
 
 if TYPE_CHECKING:
@@ -20,6 +22,33 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 RETRY_INTERVAL_S = 1.0
+_UNSUPPORTED = (InvalidInput, MissingRoute, Unauthorized)
+"""The errors for a request that an older service (on Ray or HTTP) or a proxy does not accept."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceSettings:
+    """The reward settings that a service reported when a run began.
+
+    Attributes:
+        plan: The composite reward, or None if there is none or it is unknown.
+        is_plan_known: False if the service cannot report its plan, or the run does not use it.
+        model: The served model, or None if the service cannot report it.
+    """
+
+    plan: RewardPlan | None
+    is_plan_known: bool
+    model: ModelInfo | None
+
+    def to_manifest(self) -> dict[str, Any]:
+        """Return the manifest entries that describe the served model's tokenization and head.
+
+        Their key includes the scoring version, since a new version may change the token ids.
+        """
+        if self.model is None:
+            return {}
+        settings = {"tokenization": self.model.encoder, "head": self.model.head_settings}
+        return {f"service_v{self.model.scoring_version}": settings}
 
 
 class ServiceWatch:
@@ -30,56 +59,67 @@ class ServiceWatch:
         name: The service's application name or URL, for error messages.
         timeout_s: Seconds to wait for an unresponsive service.
         uses_plan: Whether the run uses the composite reward. Calls to an adapter do not.
+        settings: The settings to expect, if another process has recorded them.
 
     Attributes:
-        plan: The service's composite reward, or None if it has none or cannot report it.
+        settings: The expected settings.
     """
 
-    def __init__(self, client: Client, name: str, timeout_s: float, uses_plan: bool = True) -> None:
-        self._client, self._name = client, name
-        self._timeout_s, self._uses_plan = timeout_s, uses_plan
-        self.plan, self._model = self._fetch_settings()
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        timeout_s: float,
+        uses_plan: bool = True,
+        settings: ServiceSettings | None = None,
+    ) -> None:
+        self._client, self._name, self._timeout_s = client, name, timeout_s
+        self.settings = settings or self._fetch_settings(uses_plan)
 
     def check(self) -> None:
         """Raise ConfigError if the settings have changed, or NotReady if the service is down."""
-        plan, model = self._fetch_settings()
-        changed = ["reward configuration"] if plan != self.plan else []
-        if model and self._model:
-            if model.encoder != self._model.encoder:
-                changed.append("tokenization (tokenizer, chat template or length limit)")
-            if model.head_settings != self._model.head_settings:
-                changed.append("reward head (head, label or activation)")
-        if changed:
+        if changed := self._find_change():
             raise ConfigError(
-                f"the {changed[0]} of the service {self._name!r} has changed since this run began; "
+                f"the {changed} of the service {self._name!r} has changed since this run began; "
                 "deploy the original configuration again, or use a new output"
             )
 
-    def to_manifest(self) -> dict[str, Any]:
-        """Return the manifest entries that describe the served model's tokenization and head.
+    def _find_change(self) -> str | None:
+        """Name a setting that has changed. Only the settings that are known are requested."""
+        if self.settings.is_plan_known and self._request(self._fetch_plan) != self.settings.plan:
+            return "reward configuration"
+        if (expected := self.settings.model) is None:
+            return None
+        model = self._request(self._client.model)
+        if model.encoder != expected.encoder:
+            return "tokenization (tokenizer, chat template or length limit)"
+        if model.head_settings != expected.head_settings:
+            return "reward head (head, label or activation)"
+        return None
 
-        Their key includes the scoring version, since a new version may change the token ids.
+    def _fetch_settings(self, uses_plan: bool) -> ServiceSettings:
+        plan, is_plan_known, model = None, False, None
+        if uses_plan:
+            with suppress(*_UNSUPPORTED):
+                plan, is_plan_known = self._request(self._fetch_plan, is_supported=False), True
+        with suppress(*_UNSUPPORTED):
+            model = self._request(self._client.model, is_supported=False)
+        return ServiceSettings(plan, is_plan_known, model)
+
+    def _fetch_plan(self) -> RewardPlan | None:
+        return self._client.reward_plan(self._timeout_s)
+
+    def _request(self, call: Callable[[], T], is_supported: bool = True) -> T:
+        """Retry `call` until the timeout.
+
+        A 404 is retried only if the route `is_supported`: Serve sends it during a redeployment.
         """
-        if self._model is None:
-            return {}
-        settings = {"tokenization": self._model.encoder, "head": self._model.head_settings}
-        return {f"service_v{self._model.scoring_version}": settings}
-
-    def _fetch_settings(self) -> tuple[RewardPlan | None, ModelInfo | None]:
-        plan = None
-        if self._uses_plan:
-            plan = self._request(lambda: self._client.reward_plan(self._timeout_s))
-        return plan, self._request(self._client.model)
-
-    def _request(self, call: Callable[[], T]) -> T | None:
-        """Retry `call` until the timeout. Return None if the service is too old to support it."""
         deadline = time.monotonic() + self._timeout_s
         while True:
             try:
                 return call()
-            except (InvalidInput, MissingRoute):  # raised by the Ray and the HTTP client
-                return None
-            except (NotReady, DeadlineExceeded):
-                if time.monotonic() >= deadline:
+            except (NotReady, DeadlineExceeded) as error:
+                is_final = isinstance(error, MissingRoute) and not is_supported
+                if is_final or time.monotonic() >= deadline:
                     raise
             time.sleep(RETRY_INTERVAL_S)

@@ -572,6 +572,12 @@ def test_a_service_upgrade_during_the_evaluation_aborts_the_run():
         )
 
 
+def test_a_custom_scoring_function_may_combine_several_models():
+    scorers = iter([model("small").load(), model("large").load()])
+    router = EvaluatedModel("router", lambda: lambda chats: next(scorers)(chats))
+    assert evaluate_rows(ROWS, models=[router]).models[0].report.score == 5 / 8
+
+
 def test_an_output_folder_accepts_another_model_but_no_other_change():
     evaluate_rows(ROWS, out=Path("out"))
     evaluation = evaluate_rows(ROWS, models=[model(), model("new")], out=Path("out"))

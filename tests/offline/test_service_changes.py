@@ -1,15 +1,18 @@
 """A run never mixes rewards from before and after a redeployment of its service."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
+from itertools import repeat
 from unittest.mock import Mock
 
 import pytest
+from fastapi import Response
 from support.groups import write_lines
 from support.http import INFO, FakeScorer
 from support.http_server import listening
 
-from cluster import evaluate, score_file
+from cluster import HttpClient, annotate_file, evaluate, score_file
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig
 from cluster.config_loader import parse_config
 from cluster.engine.encoder import ChatEncoder
@@ -30,6 +33,8 @@ CHANGES = {
 
 class Redeployable(FakeScorer):
     served, revision, n_outages = INFO, INFO.revision, 0
+    plan_statuses = iter(())
+    """Error statuses with which a proxy responds to the next requests for the plan."""
 
     async def score(self, conversations, **options):
         scores = await super().score(conversations, **options)
@@ -49,7 +54,13 @@ def scorer():
 
 @pytest.fixture
 def url(scorer):
-    with listening(build_http_app(scorer, HttpConfig(), inspector=scorer)) as (host, port):
+    app = build_http_app(scorer, HttpConfig(), inspector=scorer)
+
+    async def proxy(scope, receive, send):
+        status = scope.get("path") == "/v1/reward_plan" and next(scorer.plan_statuses, None)
+        await (Response(status_code=status) if status else app)(scope, receive, send)
+
+    with listening(proxy) as (host, port):
         yield f"http://{host}:{port}"
 
 
@@ -100,3 +111,36 @@ def test_a_brief_outage_between_calls_does_not_abort_scoring(scorer, url, source
 
     report = score_file(source, tmp_path / "out.jsonl", url=url, on_row=restart)
     assert (report.n_rows, report.n_bad, scorer.n_outages) == (len(PAIRS), 0, 0)
+
+
+@pytest.mark.parametrize("status", [404, 403], ids=["older service", "route blocked"])
+def test_an_evaluation_resumes_once_the_service_reports_its_plan(
+    scorer, url, source, tmp_path, status
+):
+    scorer.plan, scorer.plan_statuses = CHANGES["reward"]["plan"], repeat(status)
+    run = partial(evaluate, "pairs", source, [service(url)], out=tmp_path / "out", resamples=10)
+    with pytest.raises(KeyboardInterrupt):
+        run(on_window=Mock(side_effect=[None, KeyboardInterrupt]))
+    del scorer.plan_statuses
+    assert len(run().models[0].judged) == len(PAIRS)
+
+
+def test_a_route_that_is_briefly_missing_is_not_a_change_of_the_plan(scorer, url, source, tmp_path):
+    scorer.plan, scorer.plan_statuses = CHANGES["reward"]["plan"], iter([None, 404])
+    assert score_file(source, tmp_path / "out.jsonl", url=url).n_rows == len(PAIRS)
+
+
+@pytest.mark.parametrize("change", ["tokenization", "head", "reward"])
+def test_an_annotation_worker_that_starts_after_a_redeployment_aborts(
+    scorer, url, source, tmp_path, monkeypatch, change
+):
+    def start_worker(source, pool, skip):
+        vars(scorer).update(CHANGES[change])
+        pool.scorer()([("Hi", "Hello")])
+
+    monkeypatch.setattr("cluster.serving.ray_session.join_service", Mock())
+    monkeypatch.setattr("cluster.serving.client.connect.RewardService", lambda _: HttpClient(url))
+    monkeypatch.setattr("cluster.offline.annotate._ray_session", lambda *_: nullcontext((1, 0)))
+    monkeypatch.setattr("cluster.offline.annotate.annotate", start_worker)
+    with pytest.raises(ConfigError, match=change):
+        annotate_file(source, tmp_path / "out.jsonl", app="reward")

@@ -453,7 +453,9 @@ def train_ppo(
         watch = (
             None if app is None else ServiceWatch(RewardService(app), app, config.ppo.patience_s)
         )
-        plan, settings = (watch.plan, watch.to_manifest()) if watch else (None, None)
+        plan, settings = (
+            (watch.settings.plan, watch.settings.to_manifest()) if watch else (None, None)
+        )
 
         def check_service_and_report(row: StepRow) -> None:
             """Abort if the service's reward settings changed, before the step is checkpointed."""
