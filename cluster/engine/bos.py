@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from cluster.engine.template_roles import to_template_roles
 from cluster.engine.tokenizer import find_added_ids
 from cluster.types import BosPolicy
 
@@ -77,8 +78,9 @@ def _is_fsfairx_tokenizer(tokenizer: Any) -> bool:
 def _render_sample(tokenizer: Any) -> str:
     """Render a sample chat of four turns, or else of two. Return "" if both are rejected."""
     for chat in (_SAMPLE_TURNS * 2, _SAMPLE_TURNS):
+        messages = to_template_roles(tokenizer, chat)
         try:
-            return str(tokenizer.apply_chat_template(chat, tokenize=False))
+            return str(tokenizer.apply_chat_template(messages, tokenize=False))
         except Exception:  # A template may raise anything. `ChatEncoder` rejects an unusable one.
             continue
     return ""

@@ -31,6 +31,7 @@ from cluster.engine.model_files import (
     resolve_model_folder,
     select_tokenizer_source,
 )
+from cluster.engine.template_roles import to_template_roles
 from cluster.engine.tensor_names import build_key_mapping, is_internlm2
 from cluster.errors import InvalidInput
 from cluster.types import Chat, ChatWithTools
@@ -232,7 +233,9 @@ class TransformersReference:
     ) -> Any:
         chat = _to_chat_with_tools(chat)
         return self._tokenizer.apply_chat_template(
-            list(chat.messages[:-1] if prompt_only else chat.messages),
+            to_template_roles(
+                self._tokenizer, chat.messages[:-1] if prompt_only else chat.messages
+            ),
             tools=list(chat.tools) or None,
             tokenize=tokenize,
             return_dict=False,

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from cluster.engine.bos import BosRemoval, remove_bos
+from cluster.engine.template_roles import to_template_roles
 from cluster.types import Chat, ChatWithTools, TokenIds
 
 _DATE_FUNCTION = "strftime_now"
@@ -53,7 +54,7 @@ def render(
     if at_fixed_date and _DATE_FUNCTION in (source := tokenizer.get_chat_template(tools=tools)):
         variables["chat_template"] = _FIXED_DATE_MACRO + source
     text: str = tokenizer.apply_chat_template(
-        [dict(m) for m in chat],
+        to_template_roles(tokenizer, chat),
         tools=tools,
         tokenize=False,
         add_generation_prompt=generation_prompt,

@@ -34,6 +34,7 @@ from cluster.engine.rendering import (
     to_chat_with_tools,
 )
 from cluster.engine.rendering import render as render
+from cluster.engine.template_roles import has_role
 from cluster.errors import InvalidInput
 from cluster.types import Chat, ChatWithTools, Message, TokenIds
 
@@ -148,7 +149,7 @@ class ChatTemplate:
         for index, message in enumerate(messages):
             role = message["role"]
             usual = "system" if role == "developer" else normalize_role(role)
-            if usual != role and not re.search(rf"(['\"]){re.escape(role)}\1", self._source):
+            if usual != role and not has_role(self._source, role):
                 raise InvalidInput(
                     f"message {index}: this model's chat template has no role {role!r:.40}; "
                     f"use {usual!r}"

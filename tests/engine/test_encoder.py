@@ -216,3 +216,16 @@ def test_only_text_in_another_template_is_retemplated(tiny, tiny_tokenizer):
     assert ids_of(own) == ids_of(quoting)
     for text in ("USER: Hi", "<|endoftext|>USER: Hi"):
         assert ids_of(text) == tiny_tokenizer.encode(text)
+
+
+def test_a_template_with_only_sharegpt_roles_gets_those_roles(tiny_tokenizer):
+    """Clients rename `human` and `gpt`, and this template would drop the renamed messages."""
+    tokenizer = with_template(
+        tiny_tokenizer,
+        "{% for m in messages %}{% if m.role == 'human' %}Q: {{ m.content }} "
+        "{% elif m.role == 'gpt' %}A: {{ m.content }}{% endif %}{% endfor %}<|eot_id|>",
+    )
+    native = [{"role": "human", "content": "Hi"}, {"role": "gpt", "content": "Ho"}]
+    chats = [native, [user("Hi"), answer("Ho")], ("Hi", "Ho")]
+    for encoding in ChatEncoder(tokenizer, len(tokenizer), 500).encode_all(chats):
+        assert tokenizer.decode(encoding.input_ids[1:]) == "Q: Hi A: Ho<|eot_id|>"

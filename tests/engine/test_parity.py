@@ -134,6 +134,15 @@ def test_deleting_a_bos_inside_the_chat_fails_and_both_recipes_are_reported(conf
     assert not verify(config).passed
 
 
+def test_a_template_with_only_sharegpt_roles_passes(config):
+    template = (
+        "{% for m in messages %}"
+        "{{ {'system': '', 'human': 'Q: ', 'gpt': 'A: '}[m.role] + m.content }}<|eot_id|>"
+        "{% endfor %}"
+    )
+    assert verify(replace(config, chat_template=template, max_tokens=64)).passed
+
+
 def test_a_model_that_was_trained_without_a_bos_passes(config, tmp_path):
     folder = shutil.copytree(config.model, tmp_path / "model")
     edit_config(folder, reward_cluster_bos="none")
