@@ -75,8 +75,8 @@ class EngineConfig(Stored):
     compute: Literal["auto", "model", "float32"] = "auto"
     """The dtype of the computation. `model` uses the weights' dtype. `float32` converts the weights
     at load, or layer by layer if CPU memory is short. `auto` chooses float32 on a CPU without bf16
-    instructions, and loads encoder models in float32 on every device. `numerics: reference` ignores
-    this setting."""
+    instructions, and loads encoder models in float32 on every device. Decoder models ignore this
+    setting with `numerics: reference`."""
     numerics: Numerics = "invariant"
     """The trade-off between reproducibility and speed. `invariant` makes rewards batch-invariant:
     bitwise the same in any batch and on a prefix cache hit. `fast` drops that guarantee and the

@@ -168,7 +168,8 @@ def _combine_verdicts(tasks: Sequence[asyncio.Task[Result]]) -> Result:
 def find_judge_problems(config: JudgeConfig) -> Iterator[str]:
     """Yield a message for each invalid setting of a judge."""
     if not re.fullmatch(r"https?://[^\s/?#@]+(/[^\s#]*)?", config.url):
-        yield f"judge.url must be a URL such as https://host:8000/v1, got {config.url!r}"
+        # The value is not printed, because a rejected URL may contain a password.
+        yield "judge.url must be a URL such as https://host:8000/v1, without credentials"
     if config.key_header and not re.fullmatch(r"[A-Za-z0-9_-]+", config.key_header):
         yield "judge.key_header must be the name of an HTTP header, such as api-key"
     if (config.options or {}).get("stream"):

@@ -88,7 +88,11 @@ USAGE_ERRORS = [
     ("evaluate llmbar FILE --by kind", "", "--by applies only to suite pairs, not llmbar"),
     ("evaluate auto FILE --tie-rule ai2", "", "--tie-rule applies only to suite rewardbench, not"),
     ("evaluate pairs FILE --app rewards --dtype float16", "", "remove --dtype"),
-    ("evaluate pairs FILE --model a/b@v1 --model a/b@v1", "", "a/b@v1 is given twice"),
+    (
+        "evaluate pairs FILE --model a/b@v1 --model a/b@v1",
+        "",
+        "duplicate models to evaluate: a/b@v1",
+    ),
     ("train --out out", "", "either CONFIG"),
     ("train FILE --preset tiny", "epochs: 1", "either CONFIG"),
     ("train --preset tiny --lr 1e-3", "", "either CONFIG"),

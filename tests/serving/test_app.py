@@ -90,8 +90,8 @@ def test_serve_run_is_stopped_only_if_no_application_is_serving(monkeypatch, mod
     command = Mock()
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray, "get_runtime_context", lambda: Mock(worker=Mock(mode=mode)))
-    monkeypatch.setattr(serve_run, "_anything_serves", lambda: serves)
-    monkeypatch.setattr(serve_run, "_waiting_commands", lambda: [command])
+    monkeypatch.setattr(serve_run, "_has_running_replica", lambda: serves)
+    monkeypatch.setattr(serve_run, "_find_serve_run_processes", lambda: [command])
     monkeypatch.setattr(serve_run, "LOG_DELAY_S", 0.0)
     serve_run.stop_serve_run("no GPU")
     assert command.send_signal.mock_calls == signals

@@ -59,7 +59,7 @@ def test_annotate_scores_rows_in_order_and_rejects_engine_flags(plain_app, rewar
     rows = [{"prompt": f"Question {i}?", "responses": [*"abc"[i % 3 :]]} for i in range(70)]
     source, out = write_lines(tmp_path / "in.jsonl", rows), tmp_path / "out.jsonl"
     command = ["annotate", source, out, "--app", plain_app]
-    assert "leave out dtype" in run(*command, "--dtype", "float16", status=2)
+    assert "remove --dtype" in run(*command, "--dtype", "float16", status=2)
     run(*command)
     assert read_lines(out) == [row | {"rewards": rewards(**row)} for row in rows]
 
