@@ -32,7 +32,7 @@ UNTRACED_ATTENTION = "segments-opaque"
 
 
 class Recorder(Protocol):
-    """Captures the device work between `begin` and `end` for replay."""
+    """The interface for capturing the kernels between `begin` and `end` as a replayable graph."""
 
     def begin(self) -> None: ...
 
@@ -41,7 +41,11 @@ class Recorder(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RecordedAttention:
-    """One attention call: the inputs that a graph writes, and the output that the next reads."""
+    """The buffers of one attention call, which runs between two CUDA graphs.
+
+    The graph before the call writes the queries, keys and values. The graph after it reads
+    `out_THD`.
+    """
 
     query_HTD: Tensor
     key_KTD: Tensor
@@ -76,7 +80,7 @@ class ForwardGraph:
         return self._hidden_TD
 
     def record(self, forward: HiddenFn, recorder: Recorder) -> None:
-        """Capture `forward` without running its kernels."""
+        """Capture `forward` with `recorder` as a series of graphs, split at each attention call."""
 
         def attend(
             query_HTD: Tensor, key_KTD: Tensor, value_KTD: Tensor, layer: LayerAttention
@@ -120,7 +124,7 @@ class WarmUpRecorder:
         """Do nothing."""
 
     def end(self) -> Launch:
-        """Return a launch that does nothing."""
+        """Return a no-op in place of the function that would replay a captured graph."""
         return lambda: None
 
 
@@ -162,10 +166,11 @@ def has_compiler(device: torch.device) -> bool:
 
 
 def compile_layers(module: Any, backend: Any = "inductor") -> None:
-    """Wrap each decoder layer of a packed `module` in `torch.compile`, which runs on first use.
+    """Wrap each decoder layer of `module` in `torch.compile`, which compiles on first use.
 
-    This speeds up models that have no fused layers. The graph breaks at attention, all layers
-    share the code compiled for the first, and row counts are dynamic.
+    `module` must use this package's packed attention. Compiling speeds up the architectures that
+    `llama_layers` has no fused kernels for. The graph breaks at attention, all layers share the
+    code compiled for the first, and row counts are dynamic.
 
     On one core of an AMD EPYC (Zen 5), with four layers of width 512 and 1,905 tokens, uncompiled
     layers took 1.21 times the CPU time for Gemma-2 and 1.12 times for Phi-3 in bfloat16, and 1.08

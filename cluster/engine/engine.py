@@ -1,8 +1,8 @@
-"""The scoring engine of one device, which turns encodings into scores. It does not need Ray.
+"""The scoring engine of one device, which scores tokenized conversations without Ray.
 
-Invariant: `score` returns exactly one `Score` or error for each encoding, in order, and never a
+Invariant: `score` returns exactly one `Score` or error for each conversation, in order, and never a
 number that the model did not produce. A reward that is NaN or infinite becomes an error for that
-encoding. A batch that runs out of memory is split and retried.
+conversation. A batch that runs out of memory is split and retried.
 """
 
 from __future__ import annotations
@@ -83,16 +83,16 @@ log = logging.getLogger(__name__)
 TRIAL_CACHE_TOKENS = 2048
 """The capacity of the temporary cache that the prefix cache self-check uses."""
 FORWARDS_PER_STEP = 4
-"""The size of one scoring step, as a multiple of `token_budget`. An encoder model receives one step
-per batch, and `OfflineScorer` reports its progress after each step."""
+"""`OfflineScorer` reports its progress each time it has scored about this many times `token_budget`
+tokens. The same token count limits each batch of an encoder model such as BERT."""
 
 
 class Engine:
     """A loaded model that scores tokenized conversations. It is not thread-safe.
 
     Attributes:
-        adapters: An engine for each LoRA adapter, by name. Each has its own head, layers and
-            execution plan, and shares this engine's weights. `Encoding.adapter` selects one.
+        adapters: An engine for each LoRA adapter, by name. Each has its own head, layers and choice
+            of kernels, and shares this engine's weights. `Encoding.adapter` selects one.
     """
 
     def __init__(
@@ -132,7 +132,7 @@ class Engine:
         download(config)
         encoder = ChatEncoder.load(config)
         memory = plan_memory(config)
-        progress.log.info("Loading %s: %s.", config.model, memory)
+        progress.log.info("Loading %s. Memory estimate: %s.", config.model, memory)
         model: PackedRewardModel
         if isinstance(encoder, PairEncoder):
             model = EncoderClassifier(config, encoder)
@@ -237,7 +237,7 @@ class Engine:
         config: EngineConfig,
         base_cache: PrefixCache | None = None,
     ) -> Engine:
-        """Select the execution plan of `model`, warm it up and enable its prefix cache.
+        """Build an engine for `model`: select its kernels, warm it up, set up its prefix cache.
 
         Args:
             base_cache: For an adapter, the prefix cache of the engine whose weights it shares.
@@ -245,7 +245,7 @@ class Engine:
         model.trailing_pad_ids = encoder.trailing_pad_ids
         execution_plan = select_execution_plan(model, config, encoder.max_tokens)
         engine = cls(model, encoder, config)
-        progress.log.info("Warming up: %s.", execution_plan)
+        progress.log.info("Warming up the model, which will run with: %s.", execution_plan)
         engine.warm_up()
         engine._enable_prefix_cache(base_cache)
         engine.info = replace(
@@ -268,7 +268,9 @@ class Engine:
             )
         result = encoding if isinstance(encoding, RewardError) else self.score([encoding])[0]
         if isinstance(result, RewardError):
-            raise ModelRefused(f"the model failed to score the warm-up chat: {result}")
+            raise ModelRefused(
+                f"cannot load the model, because it failed to score a short warm-up chat: {result}"
+            )
 
     def _enable_prefix_cache(self, base_cache: PrefixCache | None) -> None:
         layout, model = self.prefix_cache.layout, self.model
@@ -323,12 +325,13 @@ class Engine:
 
     @torch.no_grad()
     def load_weights(self, tensors: Mapping[str, Packed], version: str) -> None:
-        """Overwrite weights in place, so that adapters use the new ones too.
+        """Overwrite the model's weights in place. Its LoRA adapters then use the new weights too.
 
         Args:
             tensors: New values for any of the tensors in `shapes`. They are rounded to the
                 configured dtype, as the weights of a checkpoint are.
-            version: The revision to report from now on.
+            version: The name of the new weights, which scores report as their `revision` from now
+                on.
         """
         weights, dtype = self.model.module.state_dict(), getattr(torch, self.config.dtype)
         layers, version = (
@@ -365,7 +368,8 @@ class Engine:
         if self.model.stop_other_ranks is not None:
             if keep:
                 raise ConfigError(
-                    "a tensor-parallel model cannot be offloaded to host memory; use sleep level 2"
+                    "a tensor-parallel model cannot be offloaded to host memory; use sleep level "
+                    "2, which discards the weights and reloads them on waking"
                 )
             self.model.stop_other_ranks()
         engines = (self, *self.adapters.values())
@@ -423,7 +427,11 @@ class Engine:
         return self._check_and_score(encodings)
 
     def _check_and_score(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
-        """Score the encodings, but reject those that lack a token which a custom head reads."""
+        """Score the tokenized conversations, after checking that the reward head can read them.
+
+        A custom head may read its reward at a particular token, such as a step separator. A
+        conversation without that token gets an error.
+        """
         if self._head_reader is None:
             return self._score_in_batches(encodings)
         readable = [self._head_reader.prepare_encoding(encoding) for encoding in encodings]
@@ -437,9 +445,10 @@ class Engine:
         return [results[i] for i in range(len(encodings))]
 
     def plan_batches(self, encodings: Sequence[Encoding]) -> Iterator[list[int]]:
-        """Divide `encodings` into batches within the token budget, and yield each one's indices.
+        """Divide `encodings` into batches for one forward pass each, and yield their indices.
 
-        Score each batch before requesting the next, so that the next can use its cached prefixes.
+        Score each batch before requesting the next, so that later batches can reuse the prefixes
+        that earlier ones added to the prefix cache.
         """
         model = self.model
         # With a budget of 0, each conversation gets its own forward pass.
@@ -462,7 +471,7 @@ class Engine:
         return chain([first], groups) if first else groups
 
     def pack_batch(self, encodings: Sequence[Encoding]) -> Batch:
-        """Pack `encodings` into one batch, which does not compute the currently cached prefixes."""
+        """Pack `encodings` into one batch. Prefixes in the prefix cache will not be recomputed."""
         cached = [self._count_cached_tokens(encoding) for encoding in encodings]
         return pack(encodings, self.model.numerics, self._min_shared_tokens, cached)
 
@@ -497,7 +506,11 @@ class Engine:
             if scores is not None:  # The cache left too little memory, so shrink it.
                 self.prefix_cache.resize(self.prefix_cache.max_bytes // 2)
                 size = progress.format_bytes(self.prefix_cache.max_bytes)
-                log.warning("A batch ran out of memory; reducing the prefix cache to %s.", size)
+                log.warning(
+                    "A batch ran out of memory and was scored on a retry; reducing the prefix "
+                    "cache to %s. If this happens on every start, lower prompt_cache_mib.",
+                    size,
+                )
         if scores is not None:
             return scores
         if len(encodings) == 1:
@@ -517,7 +530,7 @@ class Engine:
         return self.prefix_cache.stats
 
     def _score_batch(self, encodings: list[Encoding], store: bool) -> list[Score | RewardError]:
-        """Score one batch, and score each conversation with a non-finite result again alone."""
+        """Score one batch. A conversation whose result is NaN or infinite is scored again alone."""
         batch = self.pack_batch(encodings)
         started = time.perf_counter()
         with self.prefix_cache.use(batch, encodings, store) as forward:
@@ -558,8 +571,9 @@ class Engine:
     ) -> Score | RewardError:
         if not _is_finite(reading):
             return NotFinite(
-                f"the model returned {reading.reward} for these {encoding.n_tokens} tokens; "
-                "check the weights, or try dtype float32"
+                f"the model returned NaN or infinity for this conversation of {encoding.n_tokens} "
+                f"tokens (reward: {reading.reward}); check that the weights are finite, or set "
+                "`dtype: float32` to avoid an overflow"
             )
         return Score(
             reward=reading.reward,
@@ -599,7 +613,8 @@ def _reject_conflicts(config: EngineConfig) -> None:
 def _can_check_on_two_layers(model: PackedRewardModel) -> bool:
     """Return whether the prefix cache self-check can save time by running only two layers.
 
-    This holds on a CPU if the first two layers represent all others and no layers share keys.
+    This holds on a CPU if the first two layers include every layer type of the model, and no layer
+    reuses another layer's keys and values.
     """
     shares_keys = getattr(model.module.config.get_text_config(), "num_kv_shared_layers", 0)
     return model.device.type == "cpu" and not shares_keys and count_trial_layers(model.module) == 2
@@ -607,8 +622,8 @@ def _can_check_on_two_layers(model: PackedRewardModel) -> bool:
 
 def _build_out_of_memory_error(encoding: Encoding) -> ScoringFailed:
     return ScoringFailed(
-        f"out of memory on {encoding.n_tokens} tokens alone; set max_tokens lower or use a "
-        "larger device"
+        f"out of memory on {encoding.n_tokens} tokens alone: this conversation does not fit even "
+        "in a batch of its own; lower max_tokens, or use a device with more memory"
     )
 
 

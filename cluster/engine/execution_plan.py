@@ -62,7 +62,10 @@ class ExecutionPlan:
 def select_execution_plan(
     model: PackedRewardModel, config: EngineConfig, max_tokens: int
 ) -> ExecutionPlan:
-    """Configure `model` for conversations of up to `max_tokens`, and describe the result.
+    """Select the fastest kernels and optimizations that pass their self-checks for `model`.
+
+    `model` is configured in place, for conversations of up to `max_tokens`. The returned plan lists
+    what was selected and what was rejected.
 
     Raises:
         ModelRefused: Even the Transformers forward pass of the model fails.
@@ -71,7 +74,9 @@ def select_execution_plan(
     is_sharded = model.n_devices > 1
     if not is_sharded:  # `load_sharded` has already run the packing self-check.
         _select_attention(model, max_tokens)
-    progress.log.info("Selecting kernels and padded batch sizes for device %s.", model.device)
+    progress.log.info(
+        "Selecting kernels for %s, and the token counts to pad batches to.", model.device
+    )
     max_rows = largest_forward(config, model.device, max_tokens)
     configure_layers(model, max_rows, "model" if is_sharded else config.layers)
     enforce_batch_invariance(model, max_tokens)
@@ -149,10 +154,10 @@ def _describe_attention(model: PackedRewardModel) -> str:
 
 
 def configure_layers(model: PackedRewardModel, max_rows: int, layers: Layers = "auto") -> None:
-    """Select the layer kernels, the weight layout and the bucket sizes up to about `max_rows`.
+    """Select the layers' kernels, their weight layout and the token counts to pad batches to.
 
-    A model in `reference` numerics is not changed, so that it runs the same kernels as the
-    Transformers pipeline.
+    The padded sizes go up to about `max_rows` tokens. A model with `numerics: reference` is not
+    changed, so that it runs the same kernels as the Transformers pipeline.
     """
     if model.numerics == "reference":
         return
@@ -286,7 +291,11 @@ def _disable_batching(model: PackedRewardModel, reason: str) -> None:
 
 
 def _compile(model: PackedRewardModel, max_tokens: int) -> bool:
-    """Compile the layers with `torch.compile`. If a check fails, undo that and return False."""
+    """Compile the layers with `torch.compile`, and return whether they are now compiled.
+
+    The layers stay uncompiled if there is no compiler, if a trial batch fails, or if compiling
+    would break the model's batch invariance.
+    """
     if not has_compiler(model.device):
         language = "C++" if model.device.type == "cpu" else "Triton or C"
         model.record_fallback(f"The layers are not compiled: no {language} compiler was found")

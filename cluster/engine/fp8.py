@@ -105,7 +105,8 @@ def quantize(module: Any, device: torch.device) -> None:
     Layers are converted one at a time, so the device never holds the model in 16 bits.
 
     Raises:
-        ModelRefused: Too many weights cannot be quantized.
+        ModelRefused: More than about 9% of the layers' weights cannot run in FP8, for example
+            because they belong to experts.
     """
     for path in find_quantizable_paths(module):
         module.set_submodule(path, Fp8Linear(module.get_submodule(path), device))
@@ -116,7 +117,8 @@ def find_quantizable_paths(module: Any) -> list[str]:
     """Return the paths of the linear layers that can run in FP8.
 
     Raises:
-        ModelRefused: Too many weights cannot be quantized.
+        ModelRefused: More than about 9% of the layers' weights cannot run in FP8, for example
+            because they belong to experts.
     """
     paths, n_quantized, n_skipped = [], 0, 0
     for path, part in module.base_model.named_modules(prefix=module.base_model_prefix):
@@ -148,7 +150,7 @@ def find_fp8_layers(module: nn.Module) -> dict[str, Fp8Linear]:
 
 @contextmanager
 def disable_input_rounding(module: nn.Module) -> Iterator[None]:
-    """Keep the inputs of FP8 layers in the model's dtype within the block.
+    """Within the `with` block, stop FP8 layers from rounding their inputs to FP8.
 
     Self-checks that compare within a tolerance need this. FP8 has 4 significant bits, so rounding
     can amplify a last-bit difference between two inputs until it is large enough to hide a fault.

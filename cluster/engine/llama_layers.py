@@ -1,8 +1,9 @@
 """The fused forward pass of Llama, Mistral, Qwen2 and Qwen3 models, for any device.
 
-Query, key and value share one matmul, and so do gate and up. Each step between the matmuls is one
-call of `Kernels`. After the last layer's attention, only the tokens that the head reads (the
-pooled tokens) are computed. The weights are shared with the Transformers model, not copied.
+The query, key and value projections share one matmul, and so do the MLP's gate and up projections.
+Each step between the matmuls is one call of a `Kernels` method. After the last layer's attention,
+only the tokens that the reward head reads (the pooled tokens) are computed. The weights are shared
+with the Transformers model, not copied.
 
 A model's config may enable a feature that this forward pass ignores, so a self-check at load
 compares it with the Transformers layers.
@@ -50,7 +51,7 @@ class LlamaLayers:
     def compute_pooled(
         self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn, rows_N: Tensor
     ) -> Tensor:
-        """Return the final hidden states [N, D] of the tokens `rows_N`."""
+        """Run the decoder, and return the final hidden states [N, D] at token indices `rows_N`."""
         return self._forward(ids_T, positions_T, attend, rows_N)
 
     @torch.inference_mode()

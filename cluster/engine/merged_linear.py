@@ -19,7 +19,7 @@ from cluster.engine.weight_storage import UpcastLinear, replace_data
 
 Matmul = nn.Linear | Fp8Linear
 TRANSPOSE_ROWS = 128
-"""A weight is transposed in blocks of this many rows."""
+"""A weight is copied into a transposed layout this many rows at a time, to fit the CPU's cache."""
 
 
 def can_merge(layers: Sequence[Any]) -> bool:
@@ -49,7 +49,8 @@ def merge(layers: Sequence[Matmul], kernels: Kernels, move: bool = False) -> Mat
     Args:
         layers: Layers for which `can_merge` holds.
         kernels: The kernels that quantize an FP8 layer's input, and may provide a faster matmul.
-        move: Whether to copy the weights to new memory even if they need no merging.
+        move: Whether to copy the weights to new memory even if they already form one matrix. This
+            avoids fragmenting GPU memory.
     """
     first = layers[0]
     # Self-checks call this in inference mode. Weights that they share with the served model must
@@ -97,7 +98,10 @@ class NativeUpcastLinear(NativeLinear, UpcastLinear):
 
 
 class MergedFp8Linear(Fp8Linear):
-    """An FP8 layer over merged weights. It rounds its inputs whenever the layer `first` does."""
+    """Several FP8 linear layers merged into one matmul.
+
+    It shares the switch for rounding inputs to FP8 with `first`, the first of those layers.
+    """
 
     def __init__(
         self, first: Fp8Linear, values: Tensor, scales: Tensor, bias: Tensor | None, ops: Kernels

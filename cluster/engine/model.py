@@ -1,10 +1,10 @@
-"""The packed reward model: a Transformers `*ForSequenceClassification` that scores a `Batch`.
+"""The reward model: a Transformers `*ForSequenceClassification` that scores packed batches.
 
-The head reads each sequence's last token, which is found by length. Transformers searches for the
-pad id instead. A "row" is one computed token: one row of each matmul's input.
+The head reads each sequence's last token, which is found from the sequence's length, whereas
+Transformers searches for the pad id. A "row" is one computed token: one row of each matmul's input.
 
-Shape legend: T unique tokens of the batch, N sequences, R selected rows, G rows for a head's gate,
-D hidden size, K outputs of a custom head.
+Shape legend: T computed tokens (a shared prefix counts once), N sequences, R selected rows, G rows
+that a custom head's gating network reads, D hidden size, K outputs of a custom head.
 """
 
 from __future__ import annotations
@@ -49,22 +49,26 @@ from cluster.types import ForwardPath, Numerics, TokenIds
 log = logging.getLogger(__name__)
 
 MIN_HEAD_ROWS = 16
-"""In `invariant` numerics, the head's input is padded to this many rows. With fewer, CUDA uses more
-threads for each row of a reduction, which changes the order of the sum (ATen's Reduce.cuh,
-`set_block_dimension`)."""
+"""With `numerics: invariant`, the reward head's input is padded to at least this many rows. With
+fewer, CUDA uses more threads for each row of a reduction, which changes the order of the sum
+(ATen's Reduce.cuh, `set_block_dimension`)."""
 
 
 class PackedRewardModel(nn.Module):
-    """A decoder-only classifier whose `score` is a linear layer with one output or a `RewardHead`.
+    """A decoder-only reward model that scores many sequences, packed into one forward pass.
+
+    Its head, `module.score`, is a linear layer with one output or a custom `RewardHead`.
 
     Attributes:
         module: The Transformers model, for training, saving and reading its config.
-        numerics: `reference` runs the Transformers forward pass on one sequence at a time. The
-            others run a whole batch in one pass, and compute each shared prefix once.
+        numerics: `reference` runs the Transformers forward pass on one sequence at a time.
+            `invariant` and `fast` run a whole batch in one pass, and compute each shared prefix
+            once.
         row_sizes: The bucket sizes: the token counts to which batches are padded, ascending.
         row_probe: Checks each bucket size for batch invariance on its first use. None if no check
             is left after loading.
-        fused_layers: The fused layers, or None if the Transformers layers run.
+        fused_layers: This package's faster implementation of the decoder layers, or None if the
+            Transformers layers run.
         graphs: The captured CUDA graphs, by bucket size.
         transformers_attention: The attention implementation of the Transformers forward pass.
         not_packed: Why the model fell back to the Transformers forward pass, or "".
@@ -172,7 +176,10 @@ class PackedRewardModel(nn.Module):
         return cls(module, config.numerics, config.head_dtype, config.attention, checkpoint_dtype)
 
     def use_transformers_forward(self, reason: str = "") -> None:
-        """Switch to `reference` numerics: the Transformers forward pass, one sequence at a time."""
+        """Stop packing, and run the plain Transformers forward pass on one sequence at a time.
+
+        This sets `numerics` to `reference`. A non-empty `reason` is logged as a warning.
+        """
         self.not_packed = reason
         self.numerics = "reference"
         self.row_sizes = ()
@@ -251,7 +258,10 @@ class PackedRewardModel(nn.Module):
             return self._run_layers(batch, wrap)
 
     def _confirm_padding(self, n_rows: int) -> int:
-        """Return the padded size for `n_rows`. A bucket size is checked on its first use."""
+        """Return the token count to which a batch of `n_rows` tokens is padded.
+
+        A size that was not tested for batch invariance at load is tested now, on its first use.
+        """
         if self.row_probe is not None and self.row_sizes:
             self.row_sizes, n_rows = self.row_probe.find_padding(self.row_sizes, n_rows)
         return round_up_to_bucket(n_rows, self.row_sizes)
@@ -318,7 +328,10 @@ class PackedRewardModel(nn.Module):
         places_N: Sequence[HeadPositions],
         wrap: Callable[[AttentionFn], AttentionFn] | None = None,
     ) -> list[HeadResult]:
-        """Run `batch`, and apply the custom head to each sequence at its positions `places_N`."""
+        """Run `batch`, and return the result of the custom reward head for each sequence.
+
+        `places_N` holds, for each sequence, the token positions whose hidden states the head reads.
+        """
         head = self.custom_head
         assert head is not None
         if self.numerics == "reference":
@@ -353,17 +366,20 @@ class PackedRewardModel(nn.Module):
         ]
 
     def _apply_gate(self, head: RewardHead, hidden_GD: Tensor) -> Tensor:
-        """Apply the head's gate. If the head has no gate, `hidden_GD` is empty and is returned."""
+        """Apply the head's gating network, which weights its objectives, to `hidden_GD`.
+
+        If the head has no such network, `hidden_GD` is empty and is returned unchanged.
+        """
         return hidden_GD if head.gate is None else self._apply_by_row(head.gate, hidden_GD)
 
     def _apply_by_row(self, layers: Mlp, hidden_RD: Tensor) -> Tensor:
-        """Apply `layers` to the rows, one at a time in `invariant` numerics."""
+        """Apply `layers` to the hidden states, one token at a time if batch invariance is on."""
         if self.numerics != "invariant":
             return layers(hidden_RD)  # type: ignore[no-any-return]
         return torch.cat([layers(row_1D) for row_1D in torch.split(hidden_RD, 1)])
 
     def _run_reference(self, batch: Batch) -> Tensor:
-        """Score each sequence alone, exactly as the Transformers pipeline does."""
+        """Score each sequence alone, exactly as Transformers' text-classification pipeline does."""
         position = -1 - len(self.trailing_pad_ids)
         rewards_N = [
             self._apply_reference_head(hidden_TD)[position]

@@ -116,7 +116,11 @@ def _load(command: list[str], library: Path) -> ctypes.CDLL:
         try:
             return ctypes.CDLL(str(library))
         except OSError as error:
-            log.info("Recompiling %s, which cannot be loaded: %s", library, error)
+            log.info(
+                "Recompiling the cached kernel library %s, which cannot be loaded: %s",
+                library,
+                error,
+            )
     _compile(command, library)
     return ctypes.CDLL(str(library))
 

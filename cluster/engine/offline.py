@@ -106,9 +106,10 @@ class OfflineScorer:
         return [r.at(i) if isinstance(r, RewardError) else r for i, r in enumerate(results)]
 
     def _split_into_steps(self, items: Iterable[_Encoded]) -> Iterator[tuple[list[_Encoded], int]]:
-        """Yield groups of items of about one step's tokens, each with its token count.
+        """Yield `items` in groups, each with its token count, so that progress can be reported.
 
-        The order is kept, because neighbouring items tend to share a prefix.
+        A group ends once it has `FORWARDS_PER_STEP` times `token_budget` tokens. The order is kept,
+        because neighbouring items tend to share a prefix.
         """
         step: list[_Encoded] = []
         n_tokens = 0

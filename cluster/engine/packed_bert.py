@@ -41,7 +41,8 @@ class PackedBert:
 
     Args:
         module: The Transformers model.
-        invariant: Whether to pad each forward pass to a batch-invariant bucket size.
+        invariant: Whether to pad each forward pass to a token count at which a sequence's result
+            does not depend on the other sequences.
     """
 
     def __init__(self, module: Any, invariant: bool) -> None:

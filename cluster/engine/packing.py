@@ -26,7 +26,8 @@ from cluster.types import Encoding, Numerics, TokenIds
 IntArray = npt.NDArray[np.int64]
 
 NO_SHARING = sys.maxsize
-"""The value of `min_shared_tokens` that disables prefix sharing. Equal sequences still merge."""
+"""The value of `min_shared_tokens` that disables prefix sharing. Identical sequences are still
+computed only once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +75,10 @@ class Batch:
 
     @property
     def n_cached(self) -> int:
-        """The number of cached keys. Key i belongs to row i - n_cached."""
+        """The number of tokens whose keys and values come from the prefix cache.
+
+        They precede the computed tokens, so key i belongs to computed token i - n_cached.
+        """
         return self.segments[self.n_cached_segments - 1].end if self.n_cached_segments else 0
 
     @property
@@ -107,11 +111,15 @@ def pack(
     min_shared_tokens: int = 16,
     cached: Sequence[int] = (),
 ) -> Batch:
-    """Pack `encodings` into one batch, whose `last_token_N` follows their order.
+    """Pack tokenized conversations into one batch, in which a common prefix is computed once.
+
+    The batch's `last_token_N` is in the order of `encodings`.
 
     Args:
-        numerics: `reference` merges only equal sequences. The others share any common prefix.
-        min_shared_tokens: The minimum length of a shared segment. Shorter runs are duplicated.
+        numerics: With `reference`, only identical sequences are computed once. `invariant` and
+            `fast` also share common prefixes.
+        min_shared_tokens: The shortest run of common tokens to share. A shorter one is computed for
+            each sequence.
         cached: For each encoding, the length of its prefix in the prefix cache. It must be less
             than the encoding's length.
     """
@@ -147,11 +155,11 @@ def group_by_token_budget(
     min_shared_tokens: int = 16,
     cached: Callable[[Encoding], int] = lambda _: 0,
 ) -> Iterator[list[int]]:
-    """Divide `encodings` into batches that compute at most `token_budget` tokens; yield indices.
+    """Split `encodings` into batches of at most `token_budget` computed tokens; yield the indices.
 
-    Sequences that share a prefix stay together. A sequence that exceeds the budget starts a new
-    batch. Later sequences join that batch while its tokens outside the shared prefix stay within
-    the budget.
+    Sequences that share a prefix stay together. The limit has one exception: a sequence that
+    exceeds it alone starts a new batch. Later sequences join that batch as long as the batch's
+    tokens, not counting the prefix that they share, fit the budget.
 
     Args:
         cached: Returns the length of an encoding's cached prefix. It is called lazily, so if the
@@ -220,7 +228,10 @@ class _BatchBuilder:
         return segment.depth + segment.end - segment.start
 
     def append(self, sequence: _Sequence, stop: int, parent: int) -> int:
-        """Add the tokens of `sequence` between `parent` and position `stop` as a new segment."""
+        """Add a child of the segment `parent`, and return the new segment's index.
+
+        It holds the tokens of `sequence` between the end of `parent` and position `stop`.
+        """
         depth, index = self.find_child_depth(parent), len(self.segments)
         start = self.segments[-1].end if self.segments else 0
         self._runs.append(sequence.ids[depth:stop])

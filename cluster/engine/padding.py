@@ -22,14 +22,15 @@ from torch import Tensor, nn
 from cluster.engine.packing import Batch, Segment
 
 MAX_PADDING_SEGMENT = 128
-"""Padding is divided into segments of at most this many tokens. One long segment would cost as much
-attention as a long conversation."""
+"""A batch's padding is divided into independent sequences of at most this many tokens. As one long
+sequence, it would cost as much attention as a long conversation."""
 
 
 def round_up_to_bucket(n_rows: int, sizes: Sequence[int]) -> int:
-    """Round `n_rows` up to one of the ascending bucket `sizes`, if there are any.
+    """Round `n_rows` up to one of the ascending `sizes`. With no `sizes`, return it unchanged.
 
-    Beyond the largest size, the result is a multiple of that size plus one bucket for the rest.
+    Beyond the largest size, the result is a multiple of that size, plus the remainder rounded up to
+    one of `sizes`.
     """
     if not sizes:
         return n_rows
@@ -38,7 +39,11 @@ def round_up_to_bucket(n_rows: int, sizes: Sequence[int]) -> int:
 
 
 def pad_rows(batch: Batch, sizes: Sequence[int], min_rows: int = 0) -> Batch:
-    """Pad `batch` with tokens at position 0, to a bucket size of at least `min_rows` rows."""
+    """Pad `batch` with dummy tokens to the smallest of `sizes` that fits it and `min_rows`.
+
+    The dummy tokens have id 0 and position 0. A batch beyond the largest size is padded as
+    `round_up_to_bucket` describes, and marked to run its matmuls in pieces.
+    """
     n_rows = batch.n_unique_tokens
     size = round_up_to_bucket(max(n_rows, min_rows), sizes)
     if sizes and size > sizes[-1]:
@@ -57,7 +62,7 @@ def pad_rows(batch: Batch, sizes: Sequence[int], min_rows: int = 0) -> Batch:
 
 @contextmanager
 def split_matmuls(layers: Iterable[nn.Module], max_rows: int) -> Iterator[None]:
-    """Make each of the linear `layers` process at most `max_rows` rows at a time, in the block."""
+    """Within the `with` block, make the linear `layers` process at most `max_rows` rows at once."""
     previous_forwards = {layer: vars(layer).get("forward") for layer in layers}
     for layer in previous_forwards:
         vars(layer)["forward"] = partial(_run_in_pieces, layer.forward, max_rows)

@@ -62,7 +62,10 @@ class _Storage:
         )
 
     def allocate(self) -> None:
-        """Create the pools on first use. An extra last slot absorbs the tokens that do not fit."""
+        """Allocate each layer's KV tensor, unless that has been done.
+
+        Each tensor has one extra slot, to which tokens that do not fit the cache are written.
+        """
         if not self.pools:
             n_slots = self.tree.capacity + 1
             self.pools = {
@@ -123,10 +126,11 @@ class PrefixCache:
     def use(
         self, batch: Batch, encodings: list[Encoding], store: bool = True
     ) -> Iterator[CachedForward]:
-        """Provide the cache to the forward pass of `batch`, which was packed from `encodings`.
+        """Yield the object through which the forward pass of `batch` reads and writes the cache.
 
-        With `store`, the batch's computed tokens are added to the cache when the block ends, unless
-        the block raises or sets `CachedForward.discard`.
+        `batch` must have been packed from `encodings`. With `store`, the batch's computed tokens
+        are added to the cache when the `with` block ends, unless the block raises or sets
+        `CachedForward.discard`.
         """
         storage, tree = self._storage, self._storage.tree
         read_C, pinned = self._look_up(batch, encodings)
@@ -160,7 +164,7 @@ class PrefixCache:
             self._storage.reset()
 
     def _look_up(self, batch: Batch, encodings: list[Encoding]) -> tuple[IntArray, set[Node]]:
-        """Return the slots of the batch's cached keys, and the nodes that hold them."""
+        """Return the cache slots of the batch's cached tokens, and the tree nodes that own them."""
         slots_C, nodes = np.empty(batch.n_cached, np.int64), set[Node]()
         for segment in batch.cached:
             stop = segment.depth + segment.end - segment.start
@@ -191,7 +195,10 @@ class PrefixCache:
 
 
 def _assign_slots(batch: Batch, reserved: IntArray) -> list[tuple[Segment, IntArray]]:
-    """Assign the `reserved` slots to the computed segments, to those with children first."""
+    """Distribute the `reserved` cache slots over the runs of tokens that `batch` computes.
+
+    There may be too few slots, so prefixes that other runs continue, such as prompts, come first.
+    """
     parents = {segment.parent for segment in batch.segments}
     indices = range(batch.n_cached_segments, len(batch.segments))
     assigned = []
@@ -237,8 +244,8 @@ class CachedForward:
                 return attend(query_HTD, key_KTD, value_KTD, layer)
             if (pool := unused.pop(layer.layer, None)) is None:
                 raise LookupError(
-                    f"layer {layer.layer} has no unused KV pool; the prefix cache requires each "
-                    "layer to call attention exactly once per forward pass"
+                    f"layer {layer.layer} called attention twice in one forward pass, or has no KV "
+                    "storage, so the prefix cache cannot be used; set `prompt_cache_mib: 0`"
                 )
             states = pool.new_empty(n_read + n_rows, 2 * n_kv, size)
             if n_read:

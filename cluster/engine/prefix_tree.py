@@ -69,7 +69,9 @@ class PrefixTree:
             self._nodes.move_to_end(node)
 
     def reserve(self, n_slots: int, pinned: Collection[Node]) -> IntArray:
-        """Take up to `n_slots` slots, evicting tokens from the ends of the oldest prefixes.
+        """Reserve and return up to `n_slots` KV cache slots, each of which holds one token.
+
+        To make room, tokens are evicted from the ends of the least recently used prefixes.
 
         Args:
             pinned: Nodes that must not be evicted. They must be the most recently used ones.
@@ -89,7 +91,7 @@ class PrefixTree:
         self._n_free += len(slots)
 
     def insert(self, root: Node, ids: TokenIds, slots: IntArray) -> None:
-        """Record that the reserved `slots` hold the last tokens of `ids`.
+        """Add `ids` to the tree. The reserved `slots` hold the keys and values of its last tokens.
 
         The slots of tokens that are already cached are released. All `slots` are released if the
         tokens before them are not cached.

@@ -8,8 +8,8 @@ from cluster.config import EngineConfig
 from cluster.engine.memory import read_free_bytes
 
 CPU_FORWARD_TOKENS = 2048
-"""The maximum token budget of a forward pass on a CPU. The activations of a larger pass do not fit
-the CPU's cache, which made it 20% slower."""
+"""The upper limit on `token_budget`, the tokens per forward pass, on a CPU. A larger pass was 20%
+slower, because its activations do not fit the CPU's cache."""
 CACHE_SHARE = 0.25
 """The prefix cache's default share of the memory that is free once the weights are loaded. The rest
 is for activations, and for a second copy of the weights during a rolling update."""
@@ -24,7 +24,7 @@ def resolve_forward_tokens(config: EngineConfig, device: torch.device) -> int:
 
 
 def largest_forward(config: EngineConfig, device: torch.device, max_tokens: int) -> int:
-    """Return the largest token count that should run as one matmul. Larger batches use several."""
+    """Return the most tokens that one matmul should process. A larger batch is split in pieces."""
     tokens = resolve_forward_tokens(config, device)
     return max(tokens, max_tokens) if device.type == "cpu" else tokens
 

@@ -31,7 +31,7 @@ class UpcastLinear(nn.Linear):
         return linear(input, self.convert_weight(), self.bias)
 
     def convert_weight(self) -> Tensor:
-        """Return the weight in float32. It is valid until this thread converts another one."""
+        """Return the weight in float32, in a buffer that this thread's next conversion reuses."""
         weight = self.weight
         # A view of a merged matrix has gaps, and the converted copy keeps them.
         extent = max(n * stride for n, stride in zip(weight.shape, weight.stride(), strict=True))

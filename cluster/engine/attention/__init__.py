@@ -1,13 +1,14 @@
-"""Attention over the segments of a batch.
+"""Attention backends for packed batches, in which sequences share their common prefixes.
 
 A backend turns a `Batch` into an `AttentionFn`, which every attention layer of the model calls.
-Transformers passes it down as the keyword argument `segments`, so any decoder that uses
+Transformers passes that function down as the keyword argument `segments`, so any decoder that uses
 `AttentionInterface` works. A layer's options become a `LayerAttention`; an option that has no field
 there is rejected, never ignored.
 
 The inference backends are split-invariant: a token's output depends, bitwise, only on the tokens
-before it, and not on where the batch or the prefix cache splits them into segments. They achieve
-this by walking through the keys in blocks at fixed positions.
+before it, and not on where the batch or the prefix cache splits those tokens into segments (the
+nodes of the batch's prefix tree). They achieve this by walking through the keys in blocks at fixed
+positions.
 
 Shape legend: T tokens of the batch, H query heads, K key/value heads (H = K·G), D head size.
 """
@@ -75,7 +76,7 @@ _MODULES = {
 
 
 def resolve_backend(name: str, device: torch.device, dtype: torch.dtype) -> str:
-    """Replace `auto` with the fastest backend for queries of `dtype` on `device`."""
+    """Return the backend `name`, or for `auto` the fastest backend for `dtype` on `device`."""
     if name != "auto":
         return name
     if device.type != "cuda":

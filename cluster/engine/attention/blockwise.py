@@ -1,8 +1,8 @@
 """The attention backend `eager`: plain torch on any device, with gradients.
 
 It supports windows, soft-capping, sinks and ALiBi, so the other backends fall back to it. Queries
-run in blocks that start at fixed positions and are padded to full size. A token's kernel call
-is therefore the same wherever its sequence is split into segments, and memory grows linearly with
+run in blocks that start at fixed positions and are padded to full size. A token's kernel call is
+therefore the same no matter how much of its prefix is shared or cached. Memory grows linearly with
 the sequence length.
 
 Shape legend: K key/value heads of G query heads each, Q queries of a block, C keys of a block.
@@ -34,7 +34,10 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
 
     @cache
     def build_mask(window: int | None, dtype: torch.dtype) -> Tensor:
-        """Return the additive mask of the block with the most keys. Others use its last columns."""
+        """Return the additive causal mask for the block of queries that sees the most keys.
+
+        Every other block uses the last columns of this mask.
+        """
         distance_QC = _compute_distances(block, max(len(keys) for *_, keys in pad_chains()), device)
         hidden_QC = (distance_QC < 0) | (distance_QC >= (window or distance_QC.shape[1]))
         return torch.zeros_like(hidden_QC, dtype=dtype).masked_fill(hidden_QC, -torch.inf)
@@ -61,7 +64,10 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
 
 
 def _pad(chain: Chain, block: int, device: torch.device) -> tuple[Tensor, Tensor]:
-    """Return the chain's query and key indices, padded to whole blocks with repeated indices."""
+    """Return the indices of the queries and keys of `chain`, a run of consecutive tokens.
+
+    Both are padded to whole blocks of `block` positions by repeating an index.
+    """
     after = -len(chain.context) % block
     rows = np.arange(-(chain.depth % block), chain.n_rows + after).clip(0, chain.n_rows - 1)
     keys = np.append(chain.context, np.full(after, chain.context[0]))
@@ -69,7 +75,10 @@ def _pad(chain: Chain, block: int, device: torch.device) -> tuple[Tensor, Tensor
 
 
 def _gather(states_HTD: Tensor, index: Tensor) -> Tensor:
-    """Select tokens into a tensor whose strides, which affect rounding, ignore the token count."""
+    """Select the tokens `index` into a tensor whose strides do not depend on their number.
+
+    Strides affect how kernels round, so they must be the same in every batch.
+    """
     return states_HTD.transpose(0, 1).index_select(0, index).transpose(0, 1)
 
 

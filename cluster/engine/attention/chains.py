@@ -1,7 +1,8 @@
-"""Chains: the units in which attention backends process a batch.
+"""Chains: the runs of consecutive tokens that attention backends process as one sequence.
 
-A chain is a run of consecutive rows that continue one another: a segment, its first child, that
-child's first child, and so on.
+A batch is a prefix tree whose nodes are runs of tokens, called segments. A chain joins segments
+that are adjacent in the batch and continue one another: a segment, its first child, that child's
+first child, and so on.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ from cluster.engine.packing import Batch, IntArray, Segment
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """Consecutive rows of a batch that hold consecutive tokens of one sequence.
+    """Tokens that are consecutive both in a packed batch and in one of its sequences.
 
     Attributes:
-        row: The batch row of the first token.
+        row: The index of the first token among the batch's computed tokens.
         depth: The position of the first token in its sequence.
-        context: For each position of the sequence up to the chain's last token, the index of its
-            key among the batch's keys.
+        context: The indices, among the batch's keys, of the sequence's tokens from position 0
+            through the chain's last token.
     """
 
     row: int
@@ -48,7 +49,10 @@ def find_chains(batch: Batch) -> list[Chain]:
 
 
 def list_context_ranges(segments: tuple[Segment, ...], segment: Segment) -> list[tuple[int, int]]:
-    """Return the key ranges of a segment's ancestors, root first, followed by its own."""
+    """Return the (start, end) ranges of the batch's keys that `segment` attends to.
+
+    The ranges of its ancestors in the batch's prefix tree come first, root first, then its own.
+    """
     runs = [(segment.start, segment.end)]
     while segment.parent >= 0:
         segment = segments[segment.parent]

@@ -1,8 +1,10 @@
-"""The attention backend `padded`, for training: segments of similar size run in one call.
+"""The attention backend `padded`, for training: token runs of similar size share one call.
 
-For short segments, a call per segment costs more than its arithmetic, and the gradient of a slice
-is as long as the whole batch. So queries, keys and values are gathered into a few rectangles whose
-sides are powers of two. This backend is not batch-invariant and does not read the prefix cache.
+A batch consists of segments: runs of tokens, such as a shared prompt or one response. One attention
+call per short segment would cost more in overhead than in arithmetic, and slicing out each segment
+would create a gradient as long as the whole batch. So segments are gathered into a few padded
+groups, whose query and key counts are powers of two. This backend is not batch-invariant and does
+not read the prefix cache.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from cluster.engine.packing import Batch, Segment
 
 @dataclass(frozen=True, slots=True)
 class _Rectangle:
-    """A padded group of S segments, each with at most Q tokens and C tokens of context.
+    """S segments (runs of tokens) that are padded to Q queries and C keys for one attention call.
 
     The token indices are padded with 0, and `real_SQ` marks the queries that are not padding.
     """

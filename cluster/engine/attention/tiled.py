@@ -1,4 +1,4 @@
-"""The attention backend `tiled`: one native CPU kernel call for all chains of a batch.
+"""The attention backend `tiled`: one call of a C++ CPU kernel per layer for the whole batch.
 
 `tiled.cpp` takes bfloat16 on CPUs with AVX512-BF16, and uses AMX where it exists.
 `tiled_float32.cpp` takes float32 on any CPU. Other inputs, and machines without a compiler, fall
@@ -32,7 +32,8 @@ AMX_FEATURES = ("amx-tile", "amx-bf16")
 FLOAT32_FEATURES = (("avx512f", "avx512dq", "avx512vl"), ("avx2",), ())
 """The CPU feature sets for which the float32 kernel can be compiled, fastest first."""
 SPAN, MAX_SIZE = 32, 256
-"""The keys that `tiled.cpp` packs together, and the largest head size. Both must match the C++."""
+"""How many keys `tiled.cpp` stores together as one block, and the largest head size that it
+supports. Both must match the constants in the C++ source."""
 SIZE_STEP = {torch.bfloat16: 32, torch.float32: 8}
 """The head size must be a multiple of this."""
 NO_WINDOW = 2**30
@@ -59,7 +60,7 @@ class _Strided(ctypes.Structure):
 
 
 class _KernelCall:
-    """Calls the native kernel for one batch. Its index arrays are built once for all layers."""
+    """The C++ attention kernel, bound to one batch. All layers reuse its index arrays."""
 
     def __init__(self, library: ctypes.CDLL, batch: Batch, group: int, dtype: torch.dtype) -> None:
         self._library, self._spans = library, None
@@ -156,7 +157,10 @@ def _load_kernel(dtype: torch.dtype) -> ctypes.CDLL | None:
         return None
     library = load_library(Path(__file__).with_name(source), features)
     if library is not None and not _matches_torch(library, dtype):
-        log.warning("The native attention kernel failed its self-check; using torch's attention.")
+        log.warning(
+            "The C++ attention kernel failed its self-check, so torch's slower attention is used. "
+            "Rewards are still correct, and no action is needed."
+        )
         return None
     return library
 

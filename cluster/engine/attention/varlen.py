@@ -32,9 +32,10 @@ from cluster.engine.packing import Batch, IntArray, pack
 from cluster.types import Encoding
 
 CASCADE_DEPTH = 4096
-"""The interval, in tokens, of the boundaries at which attention is split into two calls. For
-responses of 200 tokens on an 8B model, one call and two calls move the same number of bytes at
-about this prompt length. Gathering 32k tokens for 64 responses would take 8.6 GB per layer."""
+"""Attention over a longer context is split at a multiple of this many tokens, so that the keys
+before the split are gathered once for all responses that share them. Without the split, gathering a
+prompt of 32k tokens for 64 responses would take 8.6 GB per layer. The value is about the prompt
+length at which splitting starts to move fewer bytes, for responses of 200 tokens on an 8B model."""
 
 
 def prepare(batch: Batch, device: torch.device) -> AttentionFn:
@@ -99,11 +100,13 @@ _RowsAndKeys = tuple[list[IntArray], list[IntArray]]
 
 
 def _split_at_boundaries(chains: Sequence[Chain]) -> tuple[_RowsAndKeys, _RowsAndKeys]:
-    """Split each token's context at the last multiple of `CASCADE_DEPTH`.
+    """Divide the keys that each token attends to between two attention calls.
+
+    The boundary is the token's position, rounded down to a multiple of `CASCADE_DEPTH`.
 
     Returns:
-        The rows and keys of the call for the keys after that boundary, and those of the call for
-        the shared keys before it.
+        Two pairs of (query indices, key indices). The first pair is for the keys from the boundary
+        on, and the second for the earlier keys, which several sequences may share.
     """
     recent: _RowsAndKeys = [], []
     shared: dict[int, tuple[list[IntArray], IntArray]] = {}
@@ -164,7 +167,10 @@ def _apply_sinks(out_THD: Tensor, lse_TH: Tensor | None, sinks_H: Tensor | None)
 
 @dataclass(frozen=True, slots=True)
 class _Sequences:
-    """The queries or keys of a call. `index` is None if it would select all tokens in order."""
+    """The tokens that form the queries, or the keys, of one `varlen_attn` call.
+
+    `index` selects them from the batch. It is None if it would select all tokens in order.
+    """
 
     index: Tensor | None
     bounds: Tensor
@@ -199,7 +205,10 @@ class _VarlenCall:
         causal: bool,
         lse: bool,
     ) -> tuple[Tensor, Tensor | None]:
-        """Return out_QHD and, if requested, its log-sum-exp lse_QH."""
+        """Run attention, and return its output [Q, H, D] and its log-sum-exp [Q, H].
+
+        The log-sum-exp of the scores is None unless `lse` is set.
+        """
         from torch.nn.attention.varlen import AuxRequest, varlen_attn
 
         options, query = _find_supported_options(), self.queries.select(query_THD)

@@ -1,4 +1,4 @@
-"""The batch-invariant bucket sizes of a whole model."""
+"""Finds the padded batch sizes at which a whole model gives bitwise the same results."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from cluster.engine.invariance.weight_layout import Matmul, list_linear_layers
 def find_invariant_sizes(
     module: Any, token_budget: int, matmuls: Sequence[Matmul] | None = None
 ) -> tuple[int, ...]:
-    """Return the batch-invariant bucket sizes up to about `token_budget`.
+    """Return the token counts to pad batches to, so that results do not depend on the batch.
 
-    Each distinct weight shape is tested on random rows at every size. The result is empty if even
-    the largest size is not invariant, or if the model has experts that cannot be padded. The model
-    must then run one conversation per forward pass.
+    The sizes go up to about `token_budget`. Each distinct weight shape is tested on random rows at
+    every size. The result is empty if even the largest size is not batch-invariant, or if the model
+    has experts that cannot be padded. The model must then run one conversation per forward pass.
 
     Args:
         matmuls: The linear layers to check. The default is all those in the decoder of `module`.
@@ -47,12 +47,13 @@ def find_invariant_sizes(
 def find_invariant_sizes_lazily(
     module: Any, largest: int, matmuls: Sequence[Matmul] | None = None, is_rowwise: bool = False
 ) -> tuple[tuple[int, ...], RowProbe]:
-    """Return the candidate bucket sizes of a dense model on a CPU, and a probe that checks them.
+    """Return candidate token counts to pad CPU batches to, and a probe that checks them later.
 
-    Unlike `find_invariant_sizes`, this checks only the largest size now, so loading is faster.
+    This is for models without experts. Unlike `find_invariant_sizes`, it checks only the largest
+    size for batch invariance now, so loading is faster.
 
-    Pass each batch's row count to the probe's `confirm`. The batch is then padded exactly as if all
-    sizes had been checked at load.
+    Pass each batch's token count to the probe's `confirm`. The batch is then padded exactly as if
+    all sizes had been checked at load.
 
     Args:
         is_rowwise: Whether the elementwise kernels divide their work among threads by rows.

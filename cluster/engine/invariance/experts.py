@@ -21,7 +21,8 @@ from cluster.engine.invariance.weight_layout import list_linear_layers
 from cluster.engine.padding import round_up_to_bucket
 
 IMPLEMENTATION = "fixed_rows"
-"""The name under which the padded experts function is registered with Transformers."""
+"""The name under which `_run_padded_experts` is registered with Transformers'
+`ExpertsInterface`."""
 _EXPERT_COUNT_FIELDS = ("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")
 
 
@@ -34,11 +35,13 @@ def has_experts(module: Any) -> bool:
 
 
 def enable_expert_padding(module: Any, largest: int) -> bool:
-    """Make the experts of a CPU model pad their inputs to bucket sizes up to about `largest`.
+    """Make each expert of a CPU model pad its tokens to a count that is batch-invariant.
+
+    The counts go up to about `largest`.
 
     Returns:
         Whether that succeeded. It fails if the architecture does not use `ExpertsInterface`, or if
-        no bucket size is batch-invariant.
+        no token count is batch-invariant.
     """
     experts = _find_experts(module)
     if not experts:
@@ -52,7 +55,7 @@ def enable_expert_padding(module: Any, largest: int) -> bool:
 
 
 def _pad_experts_to(module: Any, sizes: tuple[int, ...]) -> None:
-    """Pad the rows of each expert in `module` to one of the ascending `sizes`."""
+    """Make each expert in `module` pad its token count up to one of the ascending `sizes`."""
     for part in _find_experts(module):
         part.row_counts = sizes
     module.set_experts_implementation(IMPLEMENTATION)
@@ -69,7 +72,7 @@ def find_expert_widths(module: Any) -> set[int]:
 
 
 class _FirstExperts(nn.Module):
-    """The first expert of each layer as linear layers, for `find_invariant_cpu_sizes` to probe."""
+    """The first expert of each layer, exposed as `nn.Linear`s to be tested for batch invariance."""
 
     def __init__(self, experts: list[Any]) -> None:
         super().__init__()
@@ -103,7 +106,11 @@ def _get_first_weight(part: Any, name: str) -> Tensor:
 def _run_padded_experts(
     self: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor
 ) -> Tensor:
-    """Run each expert on its padded tokens, and return each token's weighted sum [T, D]."""
+    """Run a mixture-of-experts layer, padding each expert's tokens to a batch-invariant count.
+
+    Returns:
+        The weighted sum of each token's expert outputs [T, D].
+    """
     n_tokens, n_taken = top_k_index.shape
     expert_S = top_k_index.reshape(-1)
     order_S = expert_S.argsort(stable=True)

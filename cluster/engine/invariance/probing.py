@@ -21,29 +21,32 @@ GPU_ROW_STEP = 256
 """On a GPU, bucket sizes are multiples of this."""
 
 ANCHOR_ROWS = 2048
-"""The anchor: on a CPU, a bucket size must give the same results as this row count. It is a
-constant, so that rewards do not depend on `token_budget`."""
+"""The reference row count for batch invariance on a CPU. Batches are padded only to sizes at which
+a matmul gives each row the same result as at this size. It is a constant, so that rewards do not
+depend on `token_budget`."""
 
 ROW_STEP, FINE_ROW_STEP = 128, 64
-"""The usual and the fine step between CPU bucket sizes up to `ANCHOR_ROWS`. The fine step is also
-the smallest bucket size."""
+"""The spacing of the token counts to which CPU batches may be padded, up to `ANCHOR_ROWS`. The fine
+spacing is for thread counts that are not a power of two, and is also the smallest padded size."""
 
 _PERIOD = 61
-"""A probe repeats this many distinct rows. It is a prime, so each row visits every position in a
-kernel's block."""
+"""The test input of a matmul repeats this many distinct random rows. The number is prime, so each
+row appears at every position within the blocks that a kernel processes."""
 
 LARGE_PROBE_FLOPS = 1e12
-"""The FLOP budget for checking the sizes beyond `ANCHOR_ROWS`, which only long conversations need.
-A time limit would make the bucket sizes depend on how busy the machine was."""
+"""The FLOP budget for testing whether batch sizes above `ANCHOR_ROWS` are batch-invariant. Only
+long conversations need those sizes. A time limit instead would make the accepted sizes depend on
+how busy the machine was."""
 
 LANES = 32
-"""The elements of the widest vector, bfloat16 in AVX-512. All narrower vectors divide it."""
+"""The number of elements in the widest SIMD vector (bfloat16 in AVX-512). It is a multiple of every
+narrower vector's length."""
 GRAIN = 32768
 """ATen uses at most one thread per this many elements (at::internal::GRAIN_SIZE)."""
 
 
 def candidate_sizes(device_type: str, token_budget: int) -> tuple[int, ...]:
-    """Return the bucket sizes to probe on a device."""
+    """Return the token counts that batches could be padded to, before any invariance test."""
     if device_type == "cpu":
         return tuple(list_cpu_sizes(token_budget))
     return tuple(
@@ -57,7 +60,8 @@ def select_agreeing_sizes(
 ) -> tuple[int, ...]:
     """Return the `sizes` at which each matmul gives a row the same result as at the largest size.
 
-    The rows are shifted by several offsets, so that a result cannot depend on its position.
+    `sizes` are row counts. Each is tested with the rows shifted by several offsets, which also
+    rejects a size at which a row's result depends on its position.
     """
     largest, device = sizes[-1], next(module.parameters()).device
     generator = torch.Generator(device).manual_seed(0)
@@ -78,9 +82,10 @@ def _matches_at_offsets(layer: Matmul, rows: Tensor, expected: Tensor, size: int
 
 
 def list_cpu_sizes(largest: int, step: int = ROW_STEP) -> list[int]:
-    """Return the candidate bucket sizes for a CPU, up to at least `ANCHOR_ROWS` and `largest`.
+    """Return the token counts that CPU batches could be padded to, before any invariance test.
 
-    Beyond 1,024 rows, each size is at most an eighth larger than the previous one.
+    The sizes reach at least `ANCHOR_ROWS` and `largest`. Beyond 1,024 rows, each size is at most an
+    eighth larger than the previous one.
 
     Args:
         step: The step between the sizes up to `ANCHOR_ROWS`.
@@ -93,10 +98,11 @@ def list_cpu_sizes(largest: int, step: int = ROW_STEP) -> list[int]:
 
 
 class RowProbe:
-    """Checks bucket sizes on a CPU: matmuls must give a row the same result as at `ANCHOR_ROWS`.
+    """Tests which row counts are batch-invariant for the matmuls of `layers` on a CPU.
 
-    Each distinct shape of `layers` is tested with a repeating pattern of random rows, and the
-    outcome for each size is cached.
+    A row count passes if each row's result is bitwise the same as at the reference count,
+    `ANCHOR_ROWS`. Each distinct shape of `layers` is tested with a repeating pattern of random
+    rows, and the outcome for each size is cached.
     """
 
     def __init__(self, layers: Sequence[Matmul], widths: Collection[int] = ()) -> None:
@@ -121,7 +127,9 @@ class RowProbe:
         return self._outcomes[n_rows]
 
     def confirm(self, sizes: tuple[int, ...], n_rows: int) -> tuple[int, ...]:
-        """Check the bucket sizes that could hold `n_rows`, smallest first, until one passes.
+        """Test the `sizes` that could hold `n_rows` for batch invariance, until one passes.
+
+        `sizes` are the row counts to which batches are padded. The smallest is tested first.
 
         Returns:
             `sizes` without those that failed.
@@ -131,10 +139,13 @@ class RowProbe:
         return tuple(size for size in sizes if not n_rows <= size < chosen)
 
     def find_padding(self, sizes: tuple[int, ...], n_rows: int) -> tuple[tuple[int, ...], int]:
-        """Return `sizes` without those that failed, and the row count to pad `n_rows` to.
+        """Find a batch-invariant row count to pad `n_rows` to, testing `sizes` as needed.
 
         A batch beyond the largest size runs its matmuls in pieces but its elementwise kernels
         whole, so its padded row count must also pass `select_vector_aligned`.
+
+        Returns:
+            `sizes` without those that failed the test, and the padded row count.
         """
         for _ in range(2 * len(sizes)):
             sizes = self.confirm(sizes, n_rows)
@@ -162,17 +173,18 @@ class RowProbe:
 def find_agreeing_sizes(
     layers: Sequence[Matmul], largest: int, step: int = ROW_STEP
 ) -> tuple[int, ...]:
-    """Return the CPU bucket sizes at which `layers` give the same results as at `ANCHOR_ROWS`.
+    """Return the row counts at which the CPU matmuls of `layers` give each row the same result.
 
-    Sizes are checked up to about `largest`, and at least up to `ANCHOR_ROWS`. The result is empty
-    if a row's result depends on its position even at `ANCHOR_ROWS`.
+    The reference is the result at `ANCHOR_ROWS` rows. Sizes are checked up to about `largest`, and
+    at least up to `ANCHOR_ROWS`. The result is empty if a row's result depends on its position even
+    at `ANCHOR_ROWS`.
     """
     probe = RowProbe(layers)
     return tuple(filter(probe.matches_anchor, probe.list_candidates(largest, step)))
 
 
 def _limit_work(sizes: Sequence[int], n_weights: int) -> list[int]:
-    """Return the leading `sizes` whose probes stay within `LARGE_PROBE_FLOPS`."""
+    """Return as many leading `sizes` as can be tested within the budget `LARGE_PROBE_FLOPS`."""
     work = accumulate(2.0 * n * n_weights if n > ANCHOR_ROWS else 0.0 for n in sizes)
     return [n for n, spent in zip(sizes, work, strict=True) if spent <= LARGE_PROBE_FLOPS]
 
@@ -200,7 +212,9 @@ def _repeat(rows: Tensor, n_rows: int) -> Tensor:
 def find_invariant_cpu_sizes(
     layers: Sequence[Matmul], largest: int, widths: Collection[int]
 ) -> tuple[int, ...]:
-    """Return the batch-invariant row counts up to about `largest`, for the threads in use.
+    """Return the row counts at which both matmuls and elementwise CPU kernels are batch-invariant.
+
+    The counts go up to about `largest`, and hold only for torch's current number of threads.
 
     Args:
         widths: The column counts of the activations between the `layers`.
@@ -210,9 +224,10 @@ def find_invariant_cpu_sizes(
 
 
 def choose_row_step() -> int:
-    """Return the step between CPU bucket sizes.
+    """Return the spacing of the token counts to which CPU batches may be padded.
 
-    The step is finer if the thread count is not a power of two, because few sizes then pass.
+    The spacing is finer if the thread count is not a power of two, because few sizes are then
+    batch-invariant.
     """
     threads = torch.get_num_threads()
     return FINE_ROW_STEP if threads & (threads - 1) else ROW_STEP
@@ -221,10 +236,11 @@ def choose_row_step() -> int:
 def select_vector_aligned(
     sizes: tuple[int, ...], widths: Collection[int], threads: int
 ) -> tuple[int, ...]:
-    """Return the `sizes` at which every thread of an elementwise kernel gets whole vectors.
+    """Return the row counts in `sizes` at which elementwise CPU kernels are batch-invariant.
 
-    A partial vector runs through scalar code, whose exp rounds differently. ATen gives each thread
-    an equal share of the elements, and uses at most one thread per `GRAIN` elements.
+    That requires every thread to get whole SIMD vectors, for rows of each of the `widths`. A
+    partial vector runs through scalar code, whose exp rounds differently. ATen gives each thread an
+    equal share of the elements, and uses at most one thread per `GRAIN` elements.
     """
     return tuple(
         size for size in sizes if all(_has_whole_vectors(size, w, threads) for w in widths)

@@ -50,7 +50,10 @@ class Kernels(Protocol):
 def list_supported_kernels(
     device: torch.device, dtype: torch.dtype, widths: Collection[int]
 ) -> list[str]:
-    """Return the names of the kernels for rows of the given `widths`, fastest first."""
+    """Return which of `triton`, `native` and `torch` support these inputs, fastest first.
+
+    `widths` are the sizes of the last dimension of the tensors that the kernels will process.
+    """
     if device.type == "cpu" and cpu.supports(dtype, widths):
         return ["native", "torch"]
     if device.type == "cuda" and dtype in gpu.DTYPES:

@@ -62,7 +62,7 @@ class NativeKernels:
         (n_rows, depth), n_columns = x_TD.shape, len(weight_OD)
         if weight_OD.shape[1] != depth or depth % ALIGNMENT or n_columns % ALIGNMENT:
             raise ValueError(
-                f"the native matmul requires equal input widths and weight dimensions that are "
+                "the C++ matmul requires an input [T, D] and a weight [O, D] in which D and O are "
                 f"multiples of {ALIGNMENT}, got input {x_TD.shape} and weight {weight_OD.shape}"
             )
         out_TO = x_TD.new_empty(n_rows, n_columns)

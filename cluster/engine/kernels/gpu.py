@@ -92,11 +92,11 @@ def launch(
     constants: dict[str, int],
     in_place: bool = False,
 ) -> None:
-    """Launch a kernel on the device of its first argument.
+    """Launch the Triton kernel `name` on the device of its first argument.
 
-    A `TorchFunctionMode` can intercept the call, for example to count memory traffic. A kernel
-    reads or writes each tensor once, in full. `in_place` tells such a mode that the kernel both
-    reads and writes its first argument.
+    A `TorchFunctionMode` can intercept the call, for example to count memory traffic. Such a mode
+    may assume that the kernel reads or writes each tensor once, in full. `in_place` tells the mode
+    that the kernel both reads and writes its first argument.
     """
     first = arguments[:1]
     if has_torch_function(first):

@@ -21,8 +21,9 @@ from cluster.types import Encoding
 
 SHARED_PROMPT_TOKENS = 70
 LENGTHS = (75, 110, 3, 130, 250)
-"""The lengths of the trial conversations, of which the first two share a prompt. Together they need
-a larger bucket size than any of them alone."""
+"""The token counts of the self-check's random conversations. The first two share a prompt. One
+batch of all five is padded to a larger size than any of them alone, so different sizes are
+compared."""
 
 
 @torch.inference_mode()
@@ -43,10 +44,11 @@ def is_batch_invariant(
 
 
 def list_trial_sizes(model: PackedRewardModel) -> tuple[int, ...]:
-    """Return the additional bucket sizes to check on a GPU: the powers of two from 1,024 on.
+    """Return the extra padded batch sizes at which to run the self-check on a GPU.
 
-    Any GPU reduction may round differently at another row count. A CPU needs no additional sizes,
-    because `select_vector_aligned` has removed those that affect its elementwise kernels.
+    These are the model's sizes that are powers of two from 1,024 on, because any GPU reduction may
+    round differently at another token count. A CPU needs no additional sizes, because
+    `select_vector_aligned` has removed those that affect its elementwise kernels.
     """
     if model.device.type == "cpu":
         return ()
@@ -54,7 +56,11 @@ def list_trial_sizes(model: PackedRewardModel) -> tuple[int, ...]:
 
 
 def _build_chats(model: PackedRewardModel, max_tokens: int) -> list[Encoding]:
-    """Return random conversations. On a GPU, two exceed `CASCADE_DEPTH` if `max_tokens` allows."""
+    """Return conversations of random token ids for the self-check.
+
+    On a GPU, if `max_tokens` allows, two are longer than `CASCADE_DEPTH`, the length beyond which
+    attention is split into two calls.
+    """
     rng, vocab_size = np.random.default_rng(0), model.module.config.get_text_config().vocab_size
     deep = (CASCADE_DEPTH + 90, CASCADE_DEPTH + 200)
     deep_lengths = deep if model.device.type == "cuda" and max_tokens > CASCADE_DEPTH else ()

@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 
 def enable_cuda_graphs(model: PackedRewardModel, max_rows: int, max_tokens: int) -> None:
-    """Capture CUDA graphs for the bucket sizes up to `max_rows`. On a CPU, this does nothing."""
+    """Capture a CUDA graph for each padded batch size up to `max_rows` tokens, if on a GPU."""
     sizes = list_graph_sizes(model, max_rows)
     if not sizes or model.device.type != "cuda":
         return
@@ -41,7 +41,7 @@ def enable_cuda_graphs(model: PackedRewardModel, max_rows: int, max_tokens: int)
 
 
 def list_graph_sizes(model: PackedRewardModel, max_rows: int) -> tuple[int, ...]:
-    """Return the bucket sizes to capture, up to `max_rows`."""
+    """Return the padded batch sizes, up to `max_rows` tokens, to capture CUDA graphs for."""
     if model.numerics == "invariant":
         return tuple(size for size in model.row_sizes if size <= max_rows)
     if model.numerics == "reference":
@@ -53,7 +53,10 @@ def list_graph_sizes(model: PackedRewardModel, max_rows: int) -> tuple[int, ...]
 def capture_graphs(
     model: PackedRewardModel, sizes: Sequence[int], max_tokens: int, recorder: Recorder
 ) -> None:
-    """Capture and check a graph for each of `sizes`. If any fails, `model` gets no graphs."""
+    """Capture a CUDA graph for each token count in `sizes`, and compare it with an eager run.
+
+    If any capture or comparison fails, `model` runs without graphs.
+    """
     chats = build_trial_chats(model.module.config, max_tokens)
     trial = pack(chats, model.numerics, MIN_SHARED_TOKENS)
     graphs: dict[int, ForwardGraph] = {}
@@ -90,6 +93,7 @@ def _capture(model: PackedRewardModel, batch: Batch, recorder: Recorder) -> Forw
     model.graphs = {n_rows: graph}
     if not torch.equal(model.compute_pooled(batch), expected_ND):
         raise ModelRefused(
-            f"the graph for {n_rows} tokens gives different results than the eager forward pass"
+            f"the graph for {n_rows} tokens gives different results than the eager forward pass, "
+            "so CUDA graphs cannot be used for this model"
         )
     return graph

@@ -43,12 +43,14 @@ from cluster.types import Encoding
 log = logging.getLogger(__name__)
 
 TRIAL_BUCKET_SIZES = (128,)
-"""The trial batch is padded to this size, so that padding is checked too."""
+"""The self-check's batch is padded to this many tokens, so that padding is checked too."""
 
 
 @disable_tf32()
 def select_forward_mode(model: PackedRewardModel, max_tokens: int) -> None:
-    """Run the packing self-check. If it fails, warn and switch to the Transformers forward pass.
+    """Check that `model` gives Transformers' results when conversations are packed in one batch.
+
+    If it does not, warn and switch it to the Transformers forward pass, one conversation at a time.
 
     Args:
         max_tokens: The length of the longest conversation that the model will receive.
@@ -110,7 +112,11 @@ def _require_outputs(module: Any, chats: Sequence[Encoding]) -> ReferenceOutputs
 def describe_difference(
     model: PackedRewardModel, truth: ReferenceOutputs, chats: Sequence[Encoding]
 ) -> str | None:
-    """Describe how the packed outputs differ from Transformers' `truth`, or return None."""
+    """Run `chats` as one packed batch, and compare the outputs with Transformers' `truth`.
+
+    Returns:
+        A description of the difference or failure, or None if the outputs agree.
+    """
     calls: list[int] = []
 
     def count_calls(attend: AttentionFn) -> AttentionFn:
@@ -169,7 +175,10 @@ def _build_float32_copy(
 
 
 def _is_half_only(model: PackedRewardModel) -> bool:
-    """Return whether the attention backend may lack float32, so a float32 copy needs `eager`."""
+    """Return whether the attention backend may support only 16-bit floats.
+
+    A float32 copy of the model must then use the `eager` backend.
+    """
     return model.device.type == "cuda" or model.attention == "varlen"
 
 

@@ -21,8 +21,8 @@ LONGEST_WINDOW = 1024
 """The trial prompt is made longer than the model's sliding window, up to a window of this size."""
 RESPONSE_TOKENS = 8
 TOLERANCE = 2.0**-4
-"""The allowed error of a cache hit in `fast` numerics, relative to max(1, |reward|). It is 16 times
-the relative rounding error of bfloat16."""
+"""With `numerics: fast`, how far a reward from a cache hit may be from that of a miss, relative to
+max(1, |reward|). It is 16 times the relative rounding error of bfloat16."""
 
 ScoreFn = Callable[[Sequence[Encoding]], Sequence[Score | RewardError]]
 

@@ -1,7 +1,7 @@
-"""Reduced models for the self-checks: a model's first layers, and its float32 copy.
+"""Cheaper stand-ins for a model in the self-checks: its first layers, and a float32 copy.
 
-A small model is used whole. The copy has short attention windows, so that short conversations
-exceed them.
+A small model keeps all its layers. The float32 copy's sliding windows are shortened, so that even
+short test conversations exercise sliding-window attention.
 """
 
 from __future__ import annotations
@@ -18,14 +18,16 @@ from cluster.engine.weight_storage import find_deferred_weights, upcast
 MAX_UNREDUCED_PARAMETERS = 50_000_000
 """A model with more parameters is reduced to its first layers."""
 WINDOW = 16
-"""The copy's attention windows are shortened to this many tokens."""
+"""In the self-checks' float32 copy of a model, sliding windows are shortened to this many tokens,
+so that short test conversations exceed them."""
 _WINDOWS = ("sliding_window", "attention_chunk_size", "window_size")
 
 
 def copy_to_float32(module: Any) -> Any:
-    """Return a float32 copy of `module` on the same device, with only the layers to check.
+    """Return a float32 copy of `module` on the same device, for the self-checks.
 
-    Weights that are converted to float32 on each use are shared with `module` instead of copied.
+    The copy of a large model has only its first layers. Weights that are converted to float32 on
+    each use are shared with `module` instead of copied.
     """
     n_first = count_trial_layers(module)
     with limit_layers(module):

@@ -26,15 +26,17 @@ MAX_RELATIVE_ERROR = {
     torch.bfloat16: 2.0**-3,
     FP8: 2.0**-2,
 }
-"""The largest allowed error of a hidden state, relative to its norm, by dtype. A reward's error is
-relative to that norm times the head's norm."""
+"""By dtype, the largest error of a hidden state that a self-check accepts, as a fraction of that
+state's norm. For a reward, the limit is this fraction of the hidden state's norm times the norm of
+the head's weights."""
 PROMPT_TOKENS = 24
 RESPONSE_TOKENS = (9, 14)
 """The lengths of two responses to one prompt."""
 UNRELATED_TOKENS = (11, 40)
 """The lengths of two unrelated conversations."""
 MIN_SHARED_TOKENS = 8
-"""The `min_shared_tokens` of trial batches. It is low enough to share the short trial prompt."""
+"""The shortest common prefix, in tokens, that the self-checks' batches compute only once. It is low
+enough that their short test prompt is shared."""
 
 
 @contextmanager
@@ -99,13 +101,13 @@ def run_transformers_forward(module: Any, chats: Sequence[Encoding]) -> Referenc
     if rewards_differ(outputs.rewards_N - head_N, outputs, module):
         raise ModelRefused(
             f"{type(module).__name__} is not supported: its forward pass does not return the "
-            "output of its head `score` for the last token"
+            "output of its head `score` for the last token; use a model whose reward is that output"
         )
     return outputs
 
 
 def rewards_differ(difference_N: Tensor, truth: ReferenceOutputs, module: Any) -> bool:
-    """Return whether rewards differ by more than rounding in the dtype of `module` explains."""
+    """Return whether any reward difference is too large to be rounding in the dtype of `module`."""
     head = module.score
     gain = head.gain if isinstance(head, RewardHead) else float(head.weight[0].float().norm())
     scale_N = truth.hidden_ND.norm(dim=-1) * gain
