@@ -30,7 +30,7 @@ JOB_NAME_PATTERN = r"^[ -~]{0,128}$"
 
 ScoreResult = Score | RewardError
 Fields = Sequence[Mapping[str, Any]] | None
-"""Per-sample metadata, with one mapping per conversation."""
+"""The `fields` option of a call: a mapping of metadata, such as the answer, per conversation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,8 +42,9 @@ class CallOptions:
     Attributes:
         deadline: A `time.monotonic` value, or None for no deadline.
         job: The id of the caller's Ray job.
-        fields: One mapping per conversation, or empty.
-        job_name: The name under which reward statistics are grouped, if it is not `job`.
+        fields: Metadata such as a reference answer, one mapping per conversation, or empty.
+        job_name: The caller's name for its training job. Reward statistics are grouped by this
+            name, or by `job` if it is empty.
     """
 
     priority: int = 0
@@ -73,10 +74,11 @@ class CallOptions:
         step: int | None = None,
         per_turn: bool = False,
     ) -> CallOptions:
-        """Validate a caller's arguments. The earlier of `deadline_s` and `deadline` applies.
+        """Validate a caller's arguments and build the options.
 
-        `transforms` and `rewards` are validated where they are used, because that needs packages
-        that a trainer's process may lack.
+        If both `deadline_s` and `deadline` are given, the earlier one applies. `transforms` (reward
+        post-processing) and `rewards` (which reward components to compute) are only validated
+        later, because checking them needs packages that a trainer's process may lack.
 
         Raises:
             InvalidInput: An option is invalid.
@@ -100,7 +102,7 @@ class CallOptions:
 
 
 def check_fields(fields: Any, n: int) -> Sequence[Mapping[str, Any]]:
-    """Validate that `fields` has one mapping for each of `n` conversations. None becomes ()."""
+    """Check that `fields` has a metadata mapping for each of `n` conversations. None becomes ()."""
     if fields is None:
         return ()
     if isinstance(fields, Sequence) and all(isinstance(row, Mapping) for row in fields):
@@ -110,7 +112,10 @@ def check_fields(fields: Any, n: int) -> Sequence[Mapping[str, Any]]:
             f"`fields` has {len(fields)} rows for {n} conversations; pass one mapping per "
             "conversation"
         )
-    raise InvalidInput("`fields` must be a list with a mapping for each conversation")
+    raise InvalidInput(
+        "`fields` must be a list with a mapping for each conversation, which holds metadata such "
+        "as its reference answer"
+    )
 
 
 def check_adapter(adapter: Any) -> str:
@@ -123,7 +128,9 @@ def check_adapter(adapter: Any) -> str:
 def check_job_name(name: Any) -> str:
     """Validate and return the name of a training job. None becomes "". Raises InvalidInput."""
     if name is not None and not (isinstance(name, str) and re.fullmatch(JOB_NAME_PATTERN, name)):
-        raise InvalidInput("job must be a name of at most 128 printable ASCII characters")
+        raise InvalidInput(
+            "`job`, the name of the training job, must have at most 128 printable ASCII characters"
+        )
     return name or ""
 
 
@@ -172,7 +179,7 @@ def make_deadline_error(index: int) -> DeadlineExceeded:
 
 
 class CallTokens:
-    """Enforces the token limit of one call while its conversations are tokenized in chunks.
+    """Counts a scoring call's tokens as it is tokenized piece by piece, and enforces their limit.
 
     Attributes:
         limit_error: The error that `add` raises above the limit. It fails the whole call.

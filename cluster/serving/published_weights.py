@@ -33,7 +33,7 @@ from cluster.serving.weight_chunks import Chunk, hash_tensors, require_finite
 from cluster.types import ModelInfo, unquantized
 
 APP_POLL_S = 10.0
-"""Seconds between the `Owner` actor's checks that its Serve application still exists."""
+"""How often the actor that holds updated weights checks that its Serve application still exists."""
 HASH_THREADS = 4
 
 T = TypeVar("T")
@@ -44,7 +44,8 @@ class Part(NamedTuple):
     """The description of one `update_weights` call, without the tensor data.
 
     Attributes:
-        id: A random id, under which the `Owner` actor stores the tensors.
+        id: A random id, under which the tensors are kept by `Owner`, the actor that holds all
+            weight updates.
         names: The names of the tensors that the call replaced.
         digests: A (name, digest) pair for each tensor.
     """
@@ -73,7 +74,7 @@ class Published:
     parts: tuple[Part, ...]
 
     def is_based_on(self, model: str, checkpoint: str) -> bool:
-        """Return whether these weights were published on top of `model` at `checkpoint`."""
+        """Return whether these updates were applied to `model` at the revision `checkpoint`."""
         return (model, unquantized(checkpoint)) == (self.model, unquantized(self.checkpoint))
 
     def compute_fingerprint(self) -> str:
@@ -85,10 +86,12 @@ class Published:
         return hashlib.sha256(repr(content).encode()).hexdigest()
 
     def fetch(self, applied: Sequence[str]) -> list[Chunk]:
-        """Fetch the tensor chunks of the updates whose ids are not in `applied`, oldest first.
+        """Fetch the tensors of the weight updates that a replica still lacks, oldest first.
+
+        `applied` has the ids of the updates that the replica has already loaded.
 
         Raises:
-            NotReady: The `Owner` actor or its objects are lost.
+            NotReady: The tensors, or the actor that holds them, are lost.
         """
         missing = [part.id for part in self.parts if part.id not in applied]
         try:
@@ -98,13 +101,14 @@ class Published:
         except (RayError, ValueError, KeyError):
             raise NotReady(
                 f"the weights of version {self.version!r} are lost; publish them again with "
-                "`update_weights`, or deploy a checkpoint that contains them"
+                "`update_weights`, or deploy a checkpoint that contains them (updates are kept "
+                "only in Ray's object store)"
             ) from None
         return chunks
 
 
 class Base(NamedTuple):
-    """A replica's response to a proposed update: its checkpoint, and whether the tensors match.
+    """A replica's answer to whether a weight update fits its model, and which checkpoint it has.
 
     Attributes:
         model: The loaded model, or "" if none is loaded.
@@ -138,7 +142,9 @@ class Owner:
     def publish(
         self, version: str, base: Base, names: frozenset[str], refs: Sequence[Any]
     ) -> Published:
-        """Make the chunks in `refs` the application's current weights.
+        """Store the tensors in `refs` as an update on top of the application's current weights.
+
+        The result is recorded as the current weights, under the name `version`.
 
         Raises:
             InvalidInput: `version` already refers to different weights of this model.
@@ -165,11 +171,14 @@ class Owner:
         return published
 
     def chunks(self, parts: Sequence[str]) -> list[Any]:
-        """Return `ObjectRef`s of the updates with these ids. Raises KeyError for an unknown id."""
+        """Return `ObjectRef`s to the tensors of the weight updates whose ids are in `parts`.
+
+        Raises KeyError for an unknown id.
+        """
         return [ref for part in parts for ref in self._refs[part]]
 
     def tidy(self) -> None:
-        """Release the chunks that the current version no longer uses."""
+        """Free the tensors of earlier weight updates that the current weights no longer use."""
         current: Published | None = self._record.get()
         in_use = {part.id for part in current.parts} if current is not None else set()
         self._refs = {part: refs for part, refs in self._refs.items() if part in in_use}
@@ -186,8 +195,8 @@ class Owner:
         record = AppRecord(self._app, f"version/{published.model}@{unquantized(published.version)}")
         if record.get() not in (None, published.compute_fingerprint()):
             raise InvalidInput(
-                f"version {published.version!r} already names different weights; choose a new "
-                "version"
+                f"the version name {published.version!r} was already used for different weights; "
+                "choose a new version for `update_weights`"
             )
         record.put(published.compute_fingerprint())
 
@@ -235,11 +244,11 @@ def describe_mismatch(shapes: Shapes, expected_shapes: Shapes, partial: bool) ->
 async def publish(
     app: str, refs: Sequence[Any], version: str, partial: bool, deadline: float | None
 ) -> None:
-    """Publish new weights, and return when every replica serves them.
+    """Send a weight update to the replicas, and return when every replica serves the new weights.
 
     Args:
         app: The application's name.
-        refs: Object references to the chunks.
+        refs: `ObjectRef`s that each hold some of the tensors, from `pack_into_chunks`.
         version: The revision to report for the new weights.
         partial: Whether tensors may be omitted, in which case they are unchanged.
         deadline: A `time.monotonic` deadline, if any.
@@ -320,9 +329,12 @@ async def _validate_on_replicas(
     bases = await _call_replicas(replicas, Base, deadline, "base", shapes, partial)
     loaded = [each for each in bases if each.model]
     if not loaded:
-        raise NotReady("cannot validate weights: no model is loaded; wake the application first")
+        raise NotReady(
+            "cannot update the weights: no model is loaded to check them against; wake the "
+            "application first with the client's `wake()`"
+        )
     if problem := next(filter(None, (each.misfit for each in loaded)), ""):
-        raise InvalidInput(f"{problem}. No replica has changed")
+        raise InvalidInput(f"cannot update the weights: {problem}. No replica has changed")
     if len(set(loaded)) > 1:
         raise NotReady(
             "cannot update the weights: replicas have different checkpoints; wait for the "

@@ -78,7 +78,7 @@ def _pack(name: str, tensor: Any) -> Packed:
 
 
 def hash_tensors(chunk: Chunk) -> dict[str, str]:
-    """Return a digest of each tensor's dtype and bytes."""
+    """Return a digest of each tensor's dtype and bytes, by tensor name."""
     return {
         name: f"{packed.dtype}:{hashlib.sha256(packed.raw.data).hexdigest()[:32]}"
         for name, packed in chunk.items()

@@ -3,9 +3,9 @@
     ref = client.score.remote(conversations)   # returns an ObjectRef immediately
     results = ray.get(ref)                     # a Score or a RewardError per conversation
 
-If the actor restarts, Ray reruns its pending calls, so the caller sees only a delay. Streams are
-not rerun, because their results would arrive in a different order. `RewardService.stream` resubmits
-the missing items instead.
+If the actor restarts, Ray reruns its pending calls, so the caller sees only a delay. Calls of
+`score_stream` are not rerun, because their results would arrive in a different order. Instead,
+`RewardService.stream` resubmits the conversations that have no result yet.
 
 Importing this module needs only Ray and numpy. The scoring code is imported in the actor's process.
 """
@@ -91,7 +91,8 @@ class RewardClient:
     ) -> list[ScoreResult]:
         """Score conversations. All scores of one call come from the same revision of the model.
 
-        `conversations`, or any of its items, may be an `ObjectRef`.
+        `conversations`, or any of its items, may be an `ObjectRef`. `Client.score` documents the
+        options, except `deadline` and `job`, which this class documents.
 
         Returns:
             A `Score` or a `RewardError` for each conversation, in order.
@@ -144,7 +145,8 @@ class RewardClient:
     ) -> list[ScoreResult]:
         """Score several responses to one prompt. The model processes the shared prompt only once.
 
-        A string prompt is one user message. `fields` is a single mapping for the whole group.
+        A string prompt is one user message. `fields` is one mapping of metadata, such as the
+        reference answer, that applies to all responses.
         """
         if isinstance(responses, str) or not isinstance(responses, Sequence):
             raise InvalidInput(
@@ -254,7 +256,7 @@ class RewardClient:
         return await self._batcher.fetch_model_info(self._to_deadline(deadline_s))
 
     async def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
-        """Return the settings of the composite reward, or None. See `RewardService.reward_plan`."""
+        """Return which reward components the service combines and how; see `Client.reward_plan`."""
         return await self._batcher.fetch_reward_plan(self._to_deadline(deadline_s))
 
     async def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
@@ -284,7 +286,8 @@ class RewardClient:
     ) -> None:
         """Load new weights into every replica. See `RewardService.update_weights`.
 
-        `tensors` is a `state_dict`, or the references to its chunks that `RewardService` passes.
+        `tensors` is a `state_dict`, or a list of `ObjectRef`s that each hold some of the tensors,
+        which is what `RewardService` passes.
         """
         from cluster.serving.published_weights import publish
         from cluster.serving.weight_chunks import pack_into_chunks
@@ -294,10 +297,10 @@ class RewardClient:
         await publish(self._app, tensors, version, partial, self._to_deadline(deadline_s))
 
     async def handle(self, request: Mapping[str, Any]) -> wire.Record:
-        """Run one request in the format of `cluster.serving.wire`, and return its response.
+        """Run the method that `request` names, and return its result or error as a plain dict.
 
-        `RewardService` and `reward-cluster status` call this, because that format works across
-        releases.
+        `cluster.serving.wire` defines both dicts. `RewardService` and `reward-cluster status` call
+        the actor this way, because plain dicts work even if the two sides run different releases.
         """
         try:
             name, arguments = self._read_request(request, _WIRE_METHODS)
@@ -332,10 +335,11 @@ class RewardClient:
     def _read_request(
         self, request: Mapping[str, Any], methods: Mapping[str, str]
     ) -> tuple[str, wire.Record]:
-        """Return a request's method name and keyword arguments.
+        """Return the name and the keyword arguments of the actor method that `request` calls.
 
         Raises:
-            InvalidInput: This release does not have the method or one of the arguments.
+            InvalidInput: The method or an argument is unknown, as when the client is newer than the
+                service.
         """
         name, arguments = wire.read_request(request)
         if name not in methods:
@@ -350,7 +354,7 @@ class RewardClient:
         return name, arguments
 
     def _prepare(self) -> None:
-        """Build the scorer before the first call, because its imports take a second."""
+        """Load the scoring code at startup, which saves the first call about a second."""
         assert self._scorer
 
     @cached_property
@@ -406,7 +410,11 @@ _WIRE_METHODS = {"status": "_read_status"} | {
 async def _resolve_items(
     conversations: Sequence[Any], options: CallOptions
 ) -> AsyncIterator[Mapping[int, Any]]:
-    """Yield the conversations by index, in the scorer's form, as their `ObjectRef`s resolve."""
+    """Yield dicts from position to conversation as the `ObjectRef`s in `conversations` resolve.
+
+    ShareGPT roles are renamed. If the call asks for a reward after each turn, each conversation is
+    wrapped in `PerTurn`.
+    """
     async for resolved in resolve_refs(conversations):
         items = {i: rename_sharegpt_roles(item) for i, item in resolved.items()}
         if options.per_turn:

@@ -20,7 +20,7 @@ from cluster.types import Conversation, Score
 RESPONSE_GRACE_S = 5.0
 """Seconds after a deadline in which the actor's response may still arrive."""
 MAX_ACTOR_DEATHS = 5
-"""After more consecutive attempts than this find the actor dead, a stream connects to a new one."""
+"""How many attempts in a row may find the client actor dead before a stream gets a new actor."""
 
 
 def compute_response_timeout_s(deadline: float | None) -> float | None:
@@ -34,13 +34,14 @@ def compute_response_timeout_s(deadline: float | None) -> float | None:
 class ActorCall:
     """One remote call to a client actor, which starts when this object is created.
 
-    The call uses the format of `cluster.serving.wire`, unless the actor is older than that format.
+    Arguments and results travel as plain dicts (see `cluster.serving.wire`). If the actor is from a
+    release that predates this format, its method is called directly.
 
     Attributes:
         ref: The pending response, or the generator of responses for `score_stream`.
 
     Raises:
-        InvalidInput: The actor is too old for this call.
+        InvalidInput: The actor's release does not support the method or an option.
     """
 
     def __init__(self, actor: Any, method: str, arguments: Mapping[str, Any]) -> None:
@@ -54,7 +55,10 @@ class ActorCall:
             method = "handle_stream" if is_stream else "handle"
         elif method == "model" or "per_turn" in arguments:
             feature = "model()" if method == "model" else "per_turn"
-            raise InvalidInput(f"the service does not support {feature}; {wire.UPGRADE_SERVICE}")
+            raise InvalidInput(
+                f"the service runs an older release that does not support {feature}; "
+                f"{wire.UPGRADE_SERVICE}"
+            )
         remote = getattr(actor, method)
         if is_stream:
             remote = remote.options(num_returns="streaming", max_task_retries=0)
@@ -78,13 +82,18 @@ class ActorCall:
 def make_score_arguments(
     conversations: Sequence[Conversation], options: CallOptions
 ) -> wire.Record:
-    """Return the keyword arguments of the actor's `score` or `score_stream`, with this job's id."""
+    """Return the keyword arguments for the client actor's `score` or `score_stream` method.
+
+    They include the id of the current Ray job.
+    """
     arguments = wire.options_to_arguments(replace(options, job=get_current_job_id()))
     return {"conversations": conversations, **arguments}
 
 
 class StreamState:
-    """Tracks the items of a stream that have no result yet, across attempts. Does no I/O.
+    """Tracks which conversations of a streaming call lack a result, so a retry sends only those.
+
+    This class does no I/O.
 
     Attributes:
         missing: The conversations without a result, by their index in the stream.
@@ -97,7 +106,7 @@ class StreamState:
         self._n_deaths = self._n_stalled_attempts = 0
 
     def begin_attempt(self) -> wire.Record:
-        """Return the arguments of a `score_stream` call for the missing items."""
+        """Return the arguments of a `score_stream` call for the conversations without a result."""
         self._requested, fields = list(self.missing), self._options.fields
         options = replace(self._options, fields=fields and [fields[i] for i in self._requested])
         return make_score_arguments(list(self.missing.values()), options)
@@ -112,7 +121,10 @@ class StreamState:
         return index, result if isinstance(result, Score) else result.at(index)
 
     def expire(self) -> list[tuple[int, ScoreResult]]:
-        """If the deadline has passed, give up on the missing items and return an error for each."""
+        """If the deadline has passed, return `(index, error)` for each unscored conversation.
+
+        `index` is the conversation's position in the call. These conversations are not retried.
+        """
         if not is_past(self._options.deadline):
             return []
         indices, self.missing = list(self.missing), {}

@@ -21,9 +21,10 @@ import cluster
 def make_facade(cls: type[Any], control_group: str) -> type[Any]:
     """Return a class with the same name that forwards the public methods of `cls`.
 
-    The facade also has a method `package_version`. Its presence on a handle shows that the actor
-    supports `cluster.serving.wire`. It cannot be a method of `cls`, because the handle of an older
-    actor inherits the methods of the caller's local class.
+    The new class also has a method `package_version`. A client looks for this method on an actor
+    handle to learn whether the actor accepts the request format of `cluster.serving.wire`. The
+    method cannot be defined on `cls`: the handle of an older actor takes its methods from the
+    caller's own copy of `cls`, so that actor would appear to have the method too.
     """
     module, name, version = cls.__module__, cls.__name__, cluster.__version__
 

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 CLOSE_TIMEOUT_S = 1.0
 """Seconds to wait for connections to close gracefully."""
 STREAMED_BODY_BYTES = 2**20
-"""Larger bodies are streamed, because aiohttp warns about writing them at once."""
+"""Request bodies above this size are streamed, as aiohttp warns if they are written at once."""
 
 
 class AsyncHttpClient(AsyncClient):
@@ -188,7 +188,7 @@ class AsyncHttpClient(AsyncClient):
             return HttpResponse(response.status, body, response.headers.get("Retry-After"))
 
     def _get_session(self) -> aiohttp.ClientSession:
-        """Return the session of the running event loop, creating it if necessary."""
+        """Return the aiohttp session of the running event loop, creating it if necessary."""
         if self._closed:
             raise RuntimeError("this AsyncHttpClient has been closed; create a new one")
         loop = asyncio.get_running_loop()

@@ -38,10 +38,10 @@ class Coalescer:
         self._workers: set[asyncio.Task[None]] = set()
 
     async def score(self, conversations: Sequence[Any]) -> Results:
-        """Score conversations as part of a merged request, and return a result for each, in order.
+        """Score conversations in a request shared with other callers; return results in order.
 
-        If a merged request raises a `RewardError`, each of its calls is retried alone, so that only
-        the calls at fault raise.
+        If the merged request raises a `RewardError`, each caller's conversations are sent again
+        separately, so that only the caller that caused the error gets it.
         """
         future: asyncio.Future[Results] = asyncio.get_running_loop().create_future()
         self._waiting.append((conversations, future))

@@ -181,7 +181,8 @@ class RewardService(Client):
     ) -> None:
         """Load new weights into every replica, and wait until all of them use the weights.
 
-        The HTTP clients do not have this method: the tensors travel through Ray's object store.
+        Only the Ray clients have this method, because the tensors travel through Ray's object
+        store.
 
         Args:
             tensors: A `state_dict` of floating-point torch tensors or numpy arrays, or an iterable
@@ -214,7 +215,8 @@ class RewardService(Client):
         """Start a scoring call and return an `ObjectRef` of its results, without waiting for them.
 
         The arguments go to `RewardClient.score`: `items` are the conversations, and `more` holds
-        any further keyword arguments. This method remains for programs of earlier releases.
+        any further keyword arguments. This method is kept for backward compatibility; new code can
+        call `connect().score.remote`.
         """
         return self.client.score.remote(
             items,
@@ -234,7 +236,10 @@ class RewardService(Client):
             NotReady: The actor was passed to the constructor, so it cannot be replaced.
         """
         if self._app is None:
-            raise NotReady("the client actor has exited; call connect() again") from error
+            raise NotReady(
+                "the client actor that was passed to this client has exited; call connect() again, "
+                "and create a new client with the handle that it returns"
+            ) from error
         if isinstance(error, ActorDiedError) and error.actor_id:
             name = _make_actor_name(self._app, None, False)
             wait_until_replaced(
@@ -276,7 +281,10 @@ class RewardService(Client):
                 time.sleep(seconds)
 
     def _probe(self, method: str) -> Any:
-        """Call the actor's `ready` or `model`. Raises NotReady after `PROBE_TIMEOUT_S`."""
+        """Call the client actor's `ready` or `model` method, and return the result.
+
+        Raises NotReady if there is no response within `PROBE_TIMEOUT_S`.
+        """
         deadline = time.monotonic() + PROBE_TIMEOUT_S
         try:
             return self._call_with_reconnect(method, {"deadline_s": PROBE_TIMEOUT_S}, deadline)

@@ -2,7 +2,7 @@
 
 `RewardService` and `HttpClient` are `Client`s. `AsyncRewardService` and `AsyncHttpClient` are
 `AsyncClient`s. These base classes validate a call and build its `CallOptions`, and a subclass only
-transports it.
+sends the call over Ray or HTTP.
 
 `update_weights` is the only operation outside the contract, and only the Ray clients have it. Its
 tensors travel through Ray's object store, and the HTTP API deliberately has no route that replaces
@@ -50,13 +50,16 @@ class Client(ABC):
                 texts or token ids.
             priority: An integer from -1000 to 1000. Higher priorities are scored first.
             deadline_s: Seconds after which each unscored item becomes a `DeadlineExceeded`.
-            strict: Raise the first item's error instead of returning it.
-            transforms: Transforms that compute `Score.transformed_reward`, given as names, as
-                `{"name": ..., "parameters": ...}` or as `TransformConfig`s. Responses to the same
-                prompt form a group.
-            fields: Per-sample metadata for rules and functions, such as `{"answer": "12"}`.
-            rewards: The components of a composite reward to compute, as names or as weights by
-                name. None selects all of them, and an empty list selects the model's raw reward.
+            strict: If any conversation fails, raise the first error instead of returning it.
+            transforms: Post-processing steps for the rewards, such as `clip` or `normalise`, whose
+                result is `Score.transformed_reward`. Give them as names, as `{"name": ...,
+                "parameters": ...}` or as `TransformConfig`s. Steps that compare rewards within a
+                group treat the responses to one prompt as a group.
+            fields: A mapping of metadata per conversation, for rule-based rewards and custom reward
+                functions, such as `{"answer": "12"}`.
+            rewards: If the service combines several reward components (models, rules, judges or
+                functions), the ones to compute: a list of names, or a mapping from name to weight.
+                None selects all of them, and an empty list selects the model's raw reward.
             adapter: The name of the LoRA adapter to use. The default is the base model.
             step: The training step, used to group reward statistics.
             per_turn: Also return the model's reward after each assistant turn, in
@@ -132,7 +135,7 @@ class Client(ABC):
 
     @abstractmethod
     def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
-        """Return the components of the service's composite reward and the settings of their total.
+        """Return which reward components (models, rules, judges) the service combines, and how.
 
         Over HTTP, the URL of an LLM judge comes without its query string, which may hold a key.
 
@@ -140,11 +143,12 @@ class Client(ABC):
             deadline_s: Seconds to wait for a service that is starting or recovering.
 
         Returns:
-            The plan, or None if the service has no composite reward and scores only with its model.
+            The settings of each component and of their weighted total, or None if the service
+                scores only with its model.
 
         Raises:
             DeadlineExceeded: The service did not respond in time.
-            NotReady: The service is unreachable, or is too old to return its plan over HTTP.
+            NotReady: The service is unreachable, or is too old to return these settings over HTTP.
         """
 
     @abstractmethod
@@ -262,7 +266,7 @@ class AsyncClient(ABC):
 
     @abstractmethod
     async def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
-        """Return the settings of the composite reward, or None. See `Client.reward_plan`."""
+        """Return which reward components the service combines and how; see `Client.reward_plan`."""
 
     @abstractmethod
     async def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:

@@ -1,8 +1,9 @@
 """The state of a scoring call over HTTP: what to send next and when to retry. Does no I/O.
 
 A call is split into several requests if it is too large for one. A request is retried, until a
-timeout, if it gets no response or the service applies backpressure (429, 503). Both HTTP clients
-drive this class. A running service documents the protocol at `/openapi.json`.
+timeout, if it gets no response or the service applies backpressure (429, 503). The blocking and the
+asyncio HTTP client both use `ScoreCall` for this. A running service documents the protocol at
+`/openapi.json`.
 """
 
 from __future__ import annotations
@@ -49,21 +50,22 @@ TIMEOUT_MESSAGES = {
     WAKE_ROUTE: "timed out waiting for the replicas to wake; they continue in the background",
     REWARD_PLAN_ROUTE: "timed out waiting for the reward plan; check `reward-cluster status`",
 }
-"""The message of the `DeadlineExceeded` for each route that accepts a caller's `deadline_s`."""
+"""The error message for a timeout on each route whose client method takes a `deadline_s`."""
 CONNECT_TIMEOUT_S = 10.0
 MIN_TIMEOUT_S = 1.0
-"""The minimum timeout of an HTTP request, even if the retry timeout or the deadline is shorter."""
+"""The minimum timeout of an HTTP request, in seconds, however little time the caller has left."""
 SMALL_BODY_BYTES = 2**20
-"""A larger request that gets no response is split in half before it is retried.
+"""The body size above which a request that got no response is split in half for the retry.
 
-Up to this size, a response arrives even if the service rejects the request before reading its body.
+If the service rejects a larger body before reading it, the connection can break, and the client
+never sees the rejection.
 """
 STREAM_REQUEST_ITEMS = 128
 """The maximum conversations per request in `stream`. Smaller requests return results sooner."""
 
 
 class ScoreCall:
-    """The state of one scoring call.
+    """Tracks the HTTP requests, retries and results of one scoring call. Does no I/O.
 
     The client loops: send `build_next_body()`, pass the outcome to `handle_response` or
     `handle_failure`, and sleep for `pause_s`. When `build_next_body()` returns None,
@@ -72,8 +74,9 @@ class ScoreCall:
     Args:
         url: The service's address, for error messages.
         conversations: The conversations to score.
-        options: The call's options. The client applies the transforms, because the responses to
-            one prompt can be in different requests.
+        options: The call's options. Reward transforms, such as normalizing within a prompt's
+            responses, are applied here and not by the service, because the responses to one prompt
+            can be in different requests.
         retry_timeout_s: How long to retry a busy or unresponsive service. Without a deadline, it is
             also the timeout of a single request.
         max_items: The maximum number of conversations per request.
@@ -181,7 +184,10 @@ class ScoreCall:
         return list(results.items())
 
     def _handle_rejection(self, response: HttpResponse, record: Mapping[str, Any]) -> None:
-        """Handle a response that has no per-item results. `record` is its `error` object."""
+        """Handle an error response without per-item results: split the request, retry or give up.
+
+        `record` is the `error` object of the response body.
+        """
         if response.status == 404:
             raise make_missing_path_error(self._url, SCORE_PATH, record)
         if "code" not in record:

@@ -27,7 +27,10 @@ MAX_BODY_BYTES = 7 * 2**20
 def serialize_items(
     conversations: Sequence[Conversation], fields: Sequence[Mapping[str, Any]] = ()
 ) -> list[bytes | RewardError]:
-    """Return the JSON of each conversation with its `fields`, or the reason why it is invalid."""
+    """Return each conversation as JSON, or the error that says why it is invalid.
+
+    The JSON includes the conversation's entry of `fields`, its per-sample metadata.
+    """
     validate = Reader(vocab_size=None)  # the service checks the range of token ids
     items: list[bytes | RewardError] = []
     for index, conversation in enumerate(conversations):
@@ -79,7 +82,7 @@ def split_into_requests(items: Mapping[int, bytes], max_items: int | None) -> li
 
 
 def _convert_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert one conversation's `fields` to JSON values, or raise InvalidInput."""
+    """Convert one conversation's metadata to JSON-serializable values, or raise InvalidInput."""
     try:
         row: dict[str, Any] = to_builtin(fields)
         json.dumps(row, ensure_ascii=False, allow_nan=False).encode()

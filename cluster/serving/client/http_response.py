@@ -88,7 +88,10 @@ class MissingRoute(NotReady):
 
 
 def make_missing_path_error(url: str, path: str, error: Mapping[str, Any]) -> NotReady:
-    """Return the error for a 404 response. `error` is the `error` object of its body, or empty."""
+    """Return the exception for a 404 response to `path`.
+
+    `error` is the `error` object of the response body, or empty if the body has none.
+    """
     reason = error.get("message", "the URL must end with the application's route_prefix")
     if path == REWARD_PLAN_PATH:
         reason = (

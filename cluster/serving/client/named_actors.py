@@ -75,7 +75,8 @@ def find_actor(name: str) -> ActorHandle[Any] | None:
 def wait_until_replaced(name: str, actor_id: str, timeout_s: float) -> None:
     """Wait until `name` no longer resolves to the actor with this hexadecimal id.
 
-    The wait has a timeout because a restarting actor keeps its name and its id.
+    Gives up after `timeout_s`: an actor that Ray restarts keeps its name and its id, so the wait
+    might otherwise never end.
     """
     end = time.monotonic() + timeout_s
     while time.monotonic() < end:

@@ -14,9 +14,10 @@ from cluster.errors import InvalidInput
 
 
 async def resolve_refs(conversations: Sequence[Any]) -> AsyncIterator[dict[int, Any]]:
-    """Yield dicts from index to conversation: first the plain values, then resolved `ObjectRef`s.
+    """Yield the conversations as they become available, in dicts keyed by their list position.
 
-    If the task behind an `ObjectRef` failed, only that item becomes an InvalidInput.
+    Plain values come first, and each `ObjectRef` follows once it is fetched. If the task behind an
+    `ObjectRef` failed, an InvalidInput takes the place of that conversation.
     """
     plain_values = {i: c for i, c in enumerate(conversations) if not isinstance(c, ray.ObjectRef)}
     if plain_values:

@@ -1,7 +1,8 @@
-"""The JSON form of a `RewardPlan`, which `/v1/reward_plan` returns and the HTTP clients parse.
+"""The JSON form of a `RewardPlan`: which reward components a service combines, and how.
 
-`rewards` and `total` have the keys of the config file. Settings at their defaults are omitted, so
-an older client can read the plan of a newer service unless the plan uses a newer setting.
+`/v1/reward_plan` returns it and the HTTP clients parse it. Its `rewards` and `total` objects have
+the same keys as those sections of the config file. Settings at their defaults are omitted, so an
+older client can read the plan of a newer service unless the plan uses a newer setting.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ REDACTED = "<redacted>"
 
 
 def plan_to_json(plan: RewardPlan | None) -> dict[str, Any]:
-    """Return the response body of `/v1/reward_plan`, without the credentials of any judge."""
+    """Return the composite reward's settings as the response body of `/v1/reward_plan`.
+
+    Credentials in an LLM judge's URL query or `options` are removed.
+    """
     if plan is None:
         return {"plan": None}
     rewards = {name: _strip_credentials(reward) for name, reward in plan.rewards.items()}
@@ -33,11 +37,11 @@ def plan_to_json(plan: RewardPlan | None) -> dict[str, Any]:
 
 
 def plan_from_json(url: str, body: Mapping[str, Any]) -> RewardPlan | None:
-    """Parse the response body of `/v1/reward_plan` that the service at `url` returned.
+    """Parse the composite reward settings that the service at `url` sent for `/v1/reward_plan`.
 
     Raises:
         NotReady: The body is not from a reward service.
-        ConfigError: The plan uses a setting that this version of the package does not have.
+        ConfigError: The service uses a setting that this version of the package does not have.
     """
     try:
         if (record := body["plan"]) is None:
@@ -51,12 +55,13 @@ def plan_from_json(url: str, body: Mapping[str, Any]) -> RewardPlan | None:
         vars(plan)["id"] = record["id"]
     except ConfigError as error:
         raise ConfigError(
-            f"cannot read the reward plan of {url}; upgrade the client to the service's version "
-            f"of reward-cluster. {error}"
+            f"cannot read the composite reward settings of {url}; upgrade the client to the "
+            f"service's version of reward-cluster. {error}"
         ) from None
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise NotReady(
-            f"{url} is not a reward service: its response has no reward plan; check the URL"
+            f"{url} is not a reward service: its response to /v1/reward_plan does not have the "
+            "expected format; check the URL"
         ) from error
     return plan
 

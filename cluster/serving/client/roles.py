@@ -20,10 +20,11 @@ SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
 
 
 def rename_sharegpt_roles(conversation: Any) -> Any:
-    """Return a conversation of any form with standard role names, without modifying the argument.
+    """Return the conversation with the roles `human` and `gpt` renamed to `user` and `assistant`.
 
-    A list without such roles is not copied, because a prompt object that several pairs share is
-    validated and counted only once.
+    The argument is not modified. A message list without these roles is returned as the same object,
+    so that later code can recognize a prompt that several (prompt, response) pairs share, and
+    validate and count it only once.
     """
     if isinstance(conversation, ChatWithTools):
         return replace(conversation, messages=_rename_in_messages(conversation.messages))

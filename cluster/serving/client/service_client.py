@@ -1,11 +1,12 @@
-"""The service's own client actor, which is named after the application.
+"""The Ray actor through which trainers without this package can score conversations.
 
     client = ray.get_actor("reward", namespace="reward-cluster")
     rewards, errors = ray.get(client.rewards.remote(conversations))
 
-It runs in the service's environment, so a trainer can call it without this package. It also creates
-the client actors of the jobs that call `connect`. The ingress replicas send it heartbeats and
-recreate it after a failure. Without heartbeats it exits.
+Each Serve application has one, named after the application. It runs in the service's environment,
+so the trainer needs only Ray. It also creates the client actors of the jobs that call `connect`.
+The ingress replicas send it heartbeats and recreate it after a failure. Without heartbeats it
+exits.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ TOKENIZER_PACKAGES = ("reward-cluster", "transformers", "tokenizers")
 
 
 class ServiceClient(RewardClient):
-    """The client actor that each Serve application runs, for trainers without this package."""
+    """The scoring actor that each Serve application runs, for trainers without this package."""
 
     def __init__(self, app: str = APP) -> None:
         super().__init__(app)
@@ -58,14 +59,18 @@ class ServiceClient(RewardClient):
     async def keep(self, environment: str) -> None:
         """Record a heartbeat from an ingress replica, which keeps this actor alive.
 
-        `environment` is the replica's `describe_environment()`. If it differs from this process's,
-        the actor exits once it is idle, and the next heartbeat creates its replacement.
+        `environment` lists the replica's Python path and package versions. If they differ from this
+        actor's, as after an upgrade, the actor exits once it is idle, and the next heartbeat
+        creates its replacement.
         """
         self._last_heartbeat = time.monotonic()
         self._is_outdated = environment != self._environment
 
     def _prepare(self) -> None:
-        """Defer building the scorer to the first call, since most trainers use another actor."""
+        """Do nothing at startup, so that the scoring code is only loaded by the first call.
+
+        Most trainers use their own job's client actor and never score through this one.
+        """
 
     def _watch(self, own_handle: Any) -> None:
         while True:
@@ -74,7 +79,12 @@ class ServiceClient(RewardClient):
             is_unused = self._n_calls == 0 and (self._is_outdated or age_s > IDLE_TIMEOUT_S)
             if is_unused or age_s > BUSY_TIMEOUT_S:
                 reason = "its packages are outdated" if self._is_outdated else "heartbeats stopped"
-                logger.info("stopping the client actor of application %r: %s", self._app, reason)
+                logger.info(
+                    "stopping the client actor of application %r: %s. No action is needed; a "
+                    "running application creates a new actor",
+                    self._app,
+                    reason,
+                )
                 ray.kill(own_handle, no_restart=True)
 
 
@@ -97,7 +107,8 @@ def _send_heartbeat(app: str, environment: str) -> None:
         client.keep.remote(environment=environment)
     except Exception:  # the GCS may be restarting or the actor exiting; the next heartbeat retries
         logger.warning(
-            "cannot send a heartbeat to the client actor of application %r; retrying",
+            "cannot send a heartbeat to the client actor of application %r; retrying. No action is "
+            "needed unless this keeps repeating",
             app,
             exc_info=True,
         )

@@ -1,12 +1,12 @@
 """API keys, and the route dependencies that check them.
 
-The deploying process reads the keys, because its environment and files are the ones that the
-operator sees. Only salted digests reach Ray. They travel in the Ingress's `user_config`, so
-changing keys restarts nothing. An empty key file or variable raises ConfigError, so that it never
-disables authentication by accident.
+The keys are read by the process that deploys the service, because that is where the operator sets
+the environment variables and key files. Only salted digests reach Ray. They travel in the Ingress's
+`user_config`, so changing keys restarts nothing. An empty key file or variable raises ConfigError,
+so that it never disables authentication by accident.
 
-Scoring keys give access to every route, unless admin keys are configured too. In that case, routes
-that change the state of the service require an admin key.
+Ordinary (scoring) keys give access to every route, unless admin keys are configured too. In that
+case, routes that change the state of the service require an admin key.
 """
 
 from __future__ import annotations
@@ -63,7 +63,8 @@ class KeyDigest:
         if not parsed.salt or len(parsed.digest) != hashlib.sha256().digest_size:
             raise ConfigError(
                 f"each value of Ingress.user_config.{setting} must be a key digest of the form "
-                "<salt>:<digest>, not a plain key"
+                "<salt>:<digest>, not a plain key; put plain API keys in http.keys_file or "
+                "http.admin_keys_file instead"
             )
         return parsed
 
@@ -114,7 +115,10 @@ class KeyRing:
             if texts is None:
                 return [KeyDigest.from_key(key) for key in _read_keys(config, option, variable)]
             if not isinstance(texts, Sequence) or isinstance(texts, str):
-                raise ConfigError(f"Ingress.user_config.{setting} must be a list")
+                raise ConfigError(
+                    f"Ingress.user_config.{setting} must be a list of API key digests, each of the "
+                    "form <salt>:<digest>"
+                )
             return [KeyDigest.parse(text, setting) for text in texts]
 
         return cls(
@@ -156,7 +160,10 @@ class KeyRing:
 
 
 def make_admin_key_warning(config: ClusterConfig, keys: KeyRing) -> str | None:
-    """Return a warning if a shared service has no admin key, so any client can make it sleep."""
+    """Return a warning if there is no admin key, which lets any client put the service to sleep.
+
+    Returns None for a service without a model, and for a local one that has no API keys.
+    """
     is_shared = bool(keys) or config.http.open_to_network
     if keys.has_admin_keys or not is_shared or not needs_model(config):
         return None
@@ -167,11 +174,12 @@ def make_admin_key_warning(config: ClusterConfig, keys: KeyRing) -> str | None:
 
 
 def require_key(keys: KeyRing, open_to_network: bool) -> Callable[..., Awaitable[None]]:
-    """Return a dependency that raises Unauthorized unless the request carries one of `keys`.
+    """Return a FastAPI dependency that raises Unauthorized unless a request has one of `keys`.
 
-    Without scoring keys, the dependency rejects browser requests from pages of other hosts. Such a
-    page can reach a service on loopback although its author cannot, even under its own host name if
-    that name resolves to loopback (DNS rebinding).
+    If scoring needs no key, the dependency instead requires the `Origin` and `Host` headers, where
+    present, to name a loopback address. Otherwise any website that the user visits could call the
+    local service through the browser, either directly or by pointing its own host name at loopback
+    (DNS rebinding).
 
     Args:
         keys: The keys of the service.
@@ -190,12 +198,13 @@ def require_key(keys: KeyRing, open_to_network: bool) -> Callable[..., Awaitable
         if origin is not None and not _is_loopback(origin):
             raise Unauthorized(
                 "cross-origin browser requests require an API key, but the service has none; set "
-                "http.keys_file"
+                "http.keys_file on the service to a file of API keys, and send one of them"
             )
         if not (open_to_network or host is None or _is_loopback(f"//{host}")):
             raise Unauthorized(
-                "without API keys the service accepts only requests to localhost; set "
-                "http.keys_file or http.open_to_network"
+                "without API keys the service accepts only requests to localhost; to allow other "
+                "host names, set http.keys_file to a file of API keys, or set "
+                "`http.open_to_network: true`"
             )
 
     return check

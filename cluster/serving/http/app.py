@@ -73,14 +73,15 @@ def build_http_app(
     Args:
         scorer: Scores the requests.
         config: The HTTP settings.
-        metrics: Counts errors, and the failures that `http.reward_for_failed` replaced.
+        metrics: Counts errors, and the failed samples that got the fallback reward
+            `http.reward_for_failed`.
         inspector: Backs `/v1/tokenize`, `/v1/status` and `/v1/reward_plan`. None omits them.
         sleeper: Backs `/sleep`, `/wake_up` and `/is_sleeping`. None omits them.
         keys: The API keys. By default they are read from the key files or the environment.
         limit: Limits concurrent requests. The default follows `config`.
         echo_request_id: Add the `X-Request-Id` header to responses.
-        activated: Whether `engine.activation` has already turned the rewards into probabilities, so
-            that the compatible APIs must not apply a sigmoid.
+        activated: Whether `engine.activation` has already turned the rewards into probabilities, in
+            which case the routes that emulate other servers must not apply a sigmoid again.
 
     Raises:
         ConfigError: A key file is unreadable, or a key file or variable is empty.

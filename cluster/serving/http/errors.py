@@ -1,8 +1,8 @@
 """Convert errors to HTTP responses.
 
 Each class in `cluster.errors` defines one status and one metric label. For any other exception the
-client gets only a request id, and the details go to the log. Clients of a compatible API (a
-dialect) get errors in that API's format; see `set_error_formatter`.
+client gets only a request id, and the details go to the log. Clients of an emulated API, such as
+vLLM's, get errors in that API's format; see `set_error_formatter`.
 """
 
 from __future__ import annotations

@@ -50,7 +50,10 @@ from cluster.serving.status import Snapshot, read_status
 from cluster.types import Conversation, ModelInfo, Score
 
 UNMATCHABLE_KEY = KeyDigest(b"", b"")
-"""A digest that matches no key. An Ingress rejects requests until it receives its keys."""
+"""A placeholder digest that matches no API key.
+
+An Ingress starts with it, so that it rejects requests until Serve delivers the real keys.
+"""
 
 
 class ServiceScorer:
@@ -110,21 +113,23 @@ class ServiceScorer:
         return self._scorer.encoder.is_loaded()
 
     def make_inspector(self) -> ServiceInspector:
-        """Return an inspector that shares this scorer's application and encoder."""
+        """Return the backend of the tokenize and status routes, which shares this tokenizer."""
         return ServiceInspector(self._app, self._scorer.encoder, self._max_tokens)
 
 
 class ModelFreeScorer(ServiceScorer):
-    """The `Scorer` of a service that has no reward model, only rules, functions or judges.
+    """The `Scorer` of a service without a reward model.
 
-    It is ready when a replica of the `Rewards` deployment responds.
+    Its rewards come from rules, custom functions or LLM judges.
+
+    It is ready when a replica of the `Rewards` deployment, which computes them, responds.
     """
 
     def __init__(self, app: str, max_tokens: int, metrics: ServingMetrics, rewards: Any) -> None:
-        """Create the scorer.
+        """Create a scorer that accepts up to `max_tokens` tokens per request.
 
-        `rewards` is the handle of the `Rewards` deployment, or None if other Serve applications
-        compute every component of the reward.
+        `rewards` is the handle of the Serve deployment that runs rules, custom functions and LLM
+        judges. It is None if other Serve applications compute every component of the reward.
         """
         super().__init__(app, max_tokens, metrics)
         self._rewards = rewards and route_on_current_loop(rewards)
@@ -193,7 +198,8 @@ class Ingress:
     ) -> None:
         """Build the HTTP app. The tokenizer is loaded later, once a replica is serving.
 
-        `rewards` is the handle of the Rewards deployment. Passing it makes Serve deploy it.
+        `rewards` is the handle of the deployment that runs rules, custom functions and LLM judges.
+        Serve starts that deployment only because it is an argument here.
         """
         import_transformers_without_torch()
         self._metrics = metrics = ServingMetrics(RaySink())
@@ -220,12 +226,13 @@ class Ingress:
         app.add_middleware(BodyInScope)
 
     def reconfigure(self, user_config: Mapping[str, Any]) -> None:
-        """Apply the API keys and the draining flag from `user_config`.
+        """Apply `user_config`: the API keys, and whether to reject new requests before a shutdown.
 
         Serve calls this before the first request and whenever a deploy changes the config.
 
         Raises:
-            ConfigError: The keys are unusable, or the service would be exposed without keys.
+            ConfigError: The keys are unusable, or other machines could reach the service without a
+                key.
         """
         keys = KeyRing.from_user_config(user_config, self._config.http)
         address = get_http_host_and_port()
@@ -256,7 +263,7 @@ class Ingress:
         return self._metrics.totals.errors
 
     async def substitutions(self) -> int:
-        """Return how many failed items this process has replaced with `http.reward_for_failed`."""
+        """Return how many failed samples this process gave the reward `http.reward_for_failed`."""
         return self._metrics.substitutions.total()
 
     async def n_inside(self) -> int:

@@ -44,10 +44,11 @@ class QueryItem:
     """One conversation to score, with its position in the request.
 
     Attributes:
-        item: The index in the body's `conversations`.
-        response: The index in `responses`, if the item has several responses to one prompt.
+        item: The index of its entry in the request's `conversations` list.
+        response: The index in that entry's `responses`, if the entry has several responses to one
+            prompt.
         conversation: The conversation, or the reason why it is invalid.
-        fields: The sample's metadata.
+        fields: The sample's metadata, such as a reference answer.
     """
 
     item: int
@@ -57,10 +58,10 @@ class QueryItem:
 
 
 def parse_item(index: int, item: Any) -> Iterator[QueryItem]:
-    """Parse one element of `conversations`, and yield a `QueryItem` for each reward it requests.
+    """Parse entry `index` of a request's `conversations`, and yield each conversation to score.
 
-    A group (`prompt` with `responses`) yields one per response. A malformed element yields a single
-    `QueryItem` that holds the error.
+    An entry with `prompt` and `responses` yields one `QueryItem` per response. A malformed entry
+    yields a single `QueryItem` that holds the error.
     """
     try:
         if not isinstance(item, dict):
@@ -83,7 +84,8 @@ def parse_single_conversation(item: Any) -> Conversation:
     parsed = list(parse_item(0, item))
     if len(parsed) != 1:
         raise InvalidInput(
-            "a row can have only one response to score; use `response` instead of `responses`"
+            "a dataset row can have only one response to score; use `response` instead of "
+            "`responses`"
         )
     conversation = parsed[0].conversation
     if isinstance(conversation, InvalidInput):
@@ -92,7 +94,7 @@ def parse_single_conversation(item: Any) -> Conversation:
 
 
 def parse_group(item: Mapping[str, Any]) -> Iterator[Conversation | InvalidInput]:
-    """Return an iterator with a conversation or an error for each of the item's `responses`.
+    """Pair the item's `prompt` with each of its `responses`; an invalid response gives an error.
 
     Raises:
         InvalidInput: `prompt` is malformed, or `responses` is not a non-empty list.
@@ -109,7 +111,7 @@ def parse_group(item: Mapping[str, Any]) -> Iterator[Conversation | InvalidInput
 
 
 def parse_fields(item: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """Return the item's `fields`. Raises InvalidInput."""
+    """Return the item's metadata, `fields`. Raises InvalidInput if it is malformed."""
     fields = item.get("fields")
     if fields is not None and not isinstance(fields, dict):
         raise InvalidInput(f"`fields` must be an object, not {describe_json_type(fields)}")

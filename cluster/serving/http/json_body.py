@@ -15,9 +15,10 @@ from cluster.types import TokenIds
 FAST_PARSE_BYTES = 2**17
 """A body up to this size parses in milliseconds, whatever it contains."""
 MIN_BYTES_PER_VALUE = 16
-"""A body above `FAST_PARSE_BYTES` must have this many bytes for each JSON object or list in it.
+"""The minimum bytes per JSON object or list in a request body above `FAST_PARSE_BYTES`.
 
-Millions of empty values would block the process for seconds. The shortest message has 29 bytes.
+A denser body is rejected, because parsing millions of empty objects would block the process for
+seconds. Real requests pass: the shortest chat message has 29 bytes.
 """
 JSON_STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 
@@ -25,12 +26,12 @@ JSON_STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 def parse_object(body: bytes) -> dict[str, Any]:
     """Parse a JSON object, and reject duplicate keys at any depth.
 
-    The standard parser with its hook takes 23 ms for 4.6 MB of chats (measured). pydantic-core
-    takes 15 ms, but cannot detect duplicate keys.
+    This uses the `json` module, because the faster pydantic-core cannot detect duplicate keys
+    (measured on 4.6 MB of chats: 23 ms against 15 ms).
 
     Raises:
         InvalidInput: The body is not such an object.
-        TooLong: The body consists of too many tiny values.
+        TooLong: The body has so many tiny objects or lists that parsing it would be slow.
     """
     if (
         len(body) > FAST_PARSE_BYTES
@@ -38,8 +39,8 @@ def parse_object(body: bytes) -> dict[str, Any]:
         and _has_too_many_values(JSON_STRING.sub(b"", body), len(body))
     ):
         raise TooLong(
-            "the request body has more than one JSON object or list for each "
-            f"{MIN_BYTES_PER_VALUE} bytes; send fewer conversations per request"
+            "the request body has too many tiny JSON values to parse quickly (more than one object "
+            f"or list per {MIN_BYTES_PER_VALUE} bytes); send fewer conversations per request"
         )
     value = _parse(body)
     if not isinstance(value, dict):
@@ -79,9 +80,10 @@ def to_integer(value: Any) -> int | None:
 
 
 def parse_token_ids(value: Any, name: str) -> TokenIds:
-    """Convert a list of integers to an array. The encoder checks their range.
+    """Convert a JSON list of token ids to an array. Whether the ids exist is checked later.
 
-    Other values raise InvalidInput, since numpy would turn them into text or huge arrays.
+    Anything but a non-empty list of integers raises InvalidInput, since numpy would silently turn
+    it into an array of strings, or a huge one.
     """
     if not isinstance(value, list) or not value:
         actual = "an empty list" if value == [] else describe_json_type(value)

@@ -62,9 +62,9 @@ class BodyReader:
         except TimeoutError:
             seconds = self._config.body_timeout_s
             raise TooSlow(
-                f"the request body did not arrive within {seconds:g} s, or was dropped to make "
-                f"room for {self._config.max_slow_bodies} newer slow uploads; send the body "
-                "without pauses"
+                f"the upload of the request body was too slow: it took over {seconds:g} s, or was "
+                f"dropped to make room for {self._config.max_slow_bodies} newer slow uploads; send "
+                "the request again without pauses"
             ) from None
         finally:
             self._buffered_bytes -= len(body)
@@ -128,16 +128,16 @@ class RequestLimit:
     def admit(self, min_tokens: int) -> Iterator[None]:
         """Count a request as in flight while the `with` block runs, or reject it.
 
-        The `min_tokens` of all requests in flight may add up to `http.max_tokens_per_request`.
-        Their true count is a few times larger: English has 4 to 5 characters per token, and the
-        estimate assumes 16.
+        `http.max_tokens_per_request` also limits the sum of `min_tokens` over all requests in
+        flight. The true number of tokens can be a few times larger, because `min_tokens` assumes 16
+        characters per token and English has 4 to 5.
 
         Args:
             min_tokens: A lower bound on the request's tokens, estimated without tokenizing.
 
         Raises:
             Overloaded: Too many requests or tokens are in flight.
-            NotReady: The service is draining.
+            NotReady: The service is shutting down.
         """
         if self.draining:
             raise NotReady(

@@ -93,9 +93,10 @@ class RequestMiddleware:
 
 
 class BodyInScope:
-    """Reads the body from the ASGI scope, where a Serve proxy from release 0.1.0 puts it.
+    """Middleware that accepts a request body that Serve's proxy has stored in the ASGI scope.
 
-    Such a proxy can outlive an upgrade of the service.
+    The proxy middleware of reward-cluster 0.1.0 passes bodies this way, and a proxy can keep
+    running it after the service is upgraded.
     """
 
     KEY = "reward_cluster.body"

@@ -2,13 +2,14 @@
 
 Without it, the proxy returns a plain-text 500 when an Ingress dies or a request id is not text, and
 echoes other malformed ids unchanged. A proxy that has just restarted has no routes yet and returns
-404 for valid paths. The middleware turns these errors into 503. For a real 404, it lists the route
-prefixes of the applications.
+404 for valid paths. The middleware replaces invalid request ids, and turns the other two errors
+into 503. For a path that really does not exist, its 404 lists the route prefixes of the
+applications.
 
 Serve reads the middleware's import path from an environment variable on the proxy's node, which
 must be set before Ray starts. `enable_proxy_errors` sets it for a cluster that this process starts.
-Before `ray start`, export the variable that `CALLBACK_VARIABLE` names, with the value of
-`CALLBACK_IMPORT_PATH`.
+If you run `ray start` yourself, first export
+`RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH=cluster.serving.http.proxy_errors:middlewares`.
 """
 
 from __future__ import annotations
@@ -48,8 +49,10 @@ SERVICE_PATHS = (
     *NATIVE_PATHS,
     *(path for path in map_endpoints(get_args(Dialect)) if path not in NATIVE_PATHS),
 )
-"""The paths of this service, without a route prefix, for which the proxy's 404 is replaced. Generic
-paths such as `/info` are excluded, because they may belong to another application."""
+"""This service's paths, without a route prefix. On these, the proxy's 404 becomes a JSON error.
+
+Generic paths such as `/info` are excluded, because they may belong to another application.
+"""
 ROUTE_TABLE_PATH = "/-/routes"
 """The path at which a proxy lists its route prefixes."""
 

@@ -33,11 +33,16 @@ from cluster.serving.http.json_body import describe_json_type, reject_unknown_ke
 from cluster.types import ChatWithTools, Conversation
 
 CHARS_PER_TOKEN = 16
-"""The characters per token that are assumed for a lower bound on a text's tokens. Real tokenizers
-average fewer: 4 to 5 for English."""
+"""Divides a text's length to get a lower bound on its token count without tokenizing.
+
+It is deliberately high: real tokenizers average 4 to 5 characters per token of English.
+"""
 EXPANDED_CHARS_PER_TOKEN = 32
-"""Limits a `per_turn` request, in which each conversation is tokenized once per assistant turn: all
-those texts together may have this many characters per token of `http.max_tokens_per_request`."""
+"""Converts `http.max_tokens_per_request` into a character limit for `per_turn` requests.
+
+Such a request asks for a reward after each assistant turn, so the conversation up to each turn is
+tokenized separately. Together, these texts may have this many characters per allowed token.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +89,10 @@ def parse_score_request(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQue
 def build_dialect_query(
     conversations: Sequence[Conversation | InvalidInput], priority: int, limits: HttpConfig
 ) -> ScoreQuery:
-    """Build the query for a request to a compatible API. Raises TooLong."""
+    """Build the `ScoreQuery` for a request to an emulated API, such as vLLM's.
+
+    Raises TooLong if the request has too many conversations or tokens.
+    """
     if len(conversations) > limits.max_items:
         raise _make_item_limit_error(limits.max_items)
     items = [QueryItem(i, None, each) for i, each in enumerate(conversations)]
@@ -143,10 +151,12 @@ def _make_query(body: Mapping[str, Any], items: list[QueryItem], limits: HttpCon
 
 
 def _count_expansion(items: Sequence[QueryItem], max_tokens: int) -> int:
-    """Estimate the tokens that `per_turn` costs, as it tokenizes every conversation prefix.
+    """Estimate the tokens to process when a request asks for a reward after each assistant turn.
+
+    The conversation up to each turn is tokenized separately, so early turns count many times.
 
     Raises:
-        TooLong: All prefixes together are too long for the limit of `max_tokens`.
+        TooLong: These texts together exceed `max_tokens * EXPANDED_CHARS_PER_TOKEN` characters.
     """
     n_chars, max_chars = 0, EXPANDED_CHARS_PER_TOKEN * max_tokens
     for item in items:
@@ -154,8 +164,10 @@ def _count_expansion(items: Sequence[QueryItem], max_tokens: int) -> int:
         n_chars += min(count_expanded_chars(item.conversation), MAX_EXPANDED_CHARS)
         if n_chars > max_chars:
             raise TooLong(
-                f"per_turn expands the request to more than {max_chars} characters; split it, or "
-                "raise http.max_tokens_per_request"
+                f"per_turn expands the request to more than {max_chars} characters, because each "
+                "conversation is tokenized again up to every assistant turn; split the request, or "
+                f"raise http.max_tokens_per_request, which allows {EXPANDED_CHARS_PER_TOKEN} "
+                "characters per token"
             )
     return n_chars // EXPANDED_CHARS_PER_TOKEN
 
@@ -163,8 +175,8 @@ def _count_expansion(items: Sequence[QueryItem], max_tokens: int) -> int:
 def _estimate_min_tokens(items: Sequence[QueryItem]) -> int:
     """Return a lower bound on the request's tokens, without tokenizing.
 
-    A small body can expand to millions of tokens, since each response of a group repeats the
-    prompt.
+    A small body can expand to millions of tokens, since a prompt that is sent once with several
+    responses is counted once per response.
     """
     prompt_tokens: dict[int, int] = {}  # by identity: the responses of a group share one prompt
     total = 0

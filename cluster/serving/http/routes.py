@@ -88,7 +88,10 @@ def _build_scoring_routes(service: Service) -> APIRouter:
 
     @routes.get("/model", summary="Describe the served model")
     async def model() -> ModelInfo:
-        """Return the model that a replica has loaded, how it runs, and any fallbacks in use."""
+        """Describe the model that a replica has loaded and how the replica runs it.
+
+        `fallbacks` lists each faster option that was rejected at load time, with the reason.
+        """
         return await service.scorer.info()
 
     return routes
@@ -138,7 +141,7 @@ def _describe_error_responses(*statuses: int) -> dict[int | str, dict[str, Any]]
 
 
 def build_inspection_routes(service: Service, inspector: Inspector) -> APIRouter:
-    """Return /v1/tokenize, /v1/status and /v1/reward_plan, which require a key."""
+    """Build the routes /v1/tokenize, /v1/status and /v1/reward_plan, which require an API key."""
     routes = _make_authenticated_router(service, "inspection")
 
     @routes.post(
@@ -159,8 +162,10 @@ def build_inspection_routes(service: Service, inspector: Inspector) -> APIRouter
 
     @routes.get("/status", summary="Get the service's status", response_model=None)
     async def status() -> dict[str, Any]:
-        """Return the deployments, models, queue and totals that `reward-cluster status` shows.
-        Totals are cumulative counters, so the difference between two responses gives a rate."""
+        """Return the deployments, models, queue and counters that `reward-cluster status` shows.
+
+        The counters are cumulative, so the difference between two responses gives a rate.
+        """
         return as_record(await inspector.status())
 
     @routes.get(
@@ -169,8 +174,10 @@ def build_inspection_routes(service: Service, inspector: Inspector) -> APIRouter
         response_model=schemas.RewardPlanResponse,
     )
     async def reward_plan() -> dict[str, Any]:
-        """Return the components of the composite reward and the settings of their total. `plan` is
-        null if the service scores only with its model."""
+        """Return which reward components (models, rules, judges) the service combines, and how.
+
+        The response's `plan` is null if the service scores only with its model.
+        """
         return plan_to_json(await inspector.reward_plan(deadline_s=service.config.deadline_s))
 
     return routes

@@ -26,10 +26,10 @@ RAY_DATA_KEYS = ("request_id", "idx_in_batch")
 class RowScorer:
     """Scores one dataset row per call, for Ray Data's processors.
 
-    Like an item of `/v1/score`, a row has `messages`, `prompt` and `response`, `text` or `ids`. It
-    may also have `priority`, `deadline_s`, `fields`, `rewards` and `adapter`. Unlike an HTTP
-    request, a row waits when the queue is full, because the processor would stop at the first
-    rejection.
+    Like an item of `/v1/score`, a row has one of: `messages`; `prompt` and `response`; `text`;
+    `ids`. It may also have the scoring options `priority`, `deadline_s`, `fields`, `rewards` and
+    `adapter`. Unlike an HTTP request, a row waits when the queue is full, because Ray Data would
+    stop at the first rejection.
 
     Attributes:
         n_in_flight: The number of rows in flight.

@@ -56,7 +56,10 @@ class ItemWithFields(StrictBody):
 
     fields: Annotated[
         dict[str, Any] | None,
-        Field(description="Metadata for rules and functions, such as a reference answer."),
+        Field(
+            description="Metadata for rule-based rewards and custom reward functions, such as a "
+            "reference answer."
+        ),
     ] = None
 
 
@@ -94,7 +97,10 @@ class Group(TemplateOptions):
 
 
 class Templated(ItemWithFields):
-    """Text with the chat template already applied. `engine.bos` decides its BOS tokens."""
+    """Text with the chat template already applied.
+
+    The service's `engine.bos` setting decides which BOS tokens it gets.
+    """
 
     text: Annotated[StrictStr, Field(min_length=1)]
 
@@ -109,7 +115,7 @@ RequestItem = Chat | Pair | Group | Templated | Ids
 
 
 class Transform(StrictBody):
-    """One reward transform, as in the setting `http.transforms`."""
+    """A post-processing step for rewards, such as `clip` or `normalise`, with its parameters."""
 
     name: TransformName
     parameters: dict[str, Any] = {}
@@ -131,15 +137,19 @@ class RequestOptions(StrictBody):
     transforms: Annotated[
         list[Transform | TransformName] | None,
         Field(
-            description="Transforms that compute `transformed_reward`, in order. Responses to "
-            "one prompt form a group. Null selects the service's `http.transforms`."
+            description="Post-processing steps, such as `clip` or `normalise`, that turn `reward` "
+            "into `transformed_reward`, in order. Steps that compare rewards within a "
+            "group treat the responses to one prompt as a group. Null selects the "
+            "service's default, `http.transforms`."
         ),
     ] = None
     rewards: Annotated[
         list[StrictStr] | dict[str, float] | None,
         Field(
-            description="The components of a composite reward, as names or as weights by name. "
-            "Null selects all of them, and an empty list selects the model's raw reward."
+            description="If the service combines several reward components (models, rules, judges "
+            "or functions), the ones to compute: a list of names, or an object from "
+            "name to weight. Null selects all of them, and an empty list selects the "
+            "model's raw reward."
         ),
     ] = None
     adapter: Annotated[
@@ -192,17 +202,24 @@ class ScoredStep(BaseModel):
     """One reasoning step of a response, as scored by a process reward model."""
 
     reward: float
-    position: Annotated[int, Field(description="The index of the token that ends the step.")]
+    position: Annotated[
+        int,
+        Field(
+            description="The position, in the conversation's tokens, of the token that ends the "
+            "reasoning step."
+        ),
+    ]
     text: Annotated[str, Field(description="The step's text, without the token that ends it.")]
 
 
 class Component(BaseModel):
-    """One component of a composite reward."""
+    """The result of one model, rule, judge or function that contributes to a combined reward."""
 
     value: Annotated[
         float | None,
         Field(
-            description="The component's value before `clip` and `weight`, or null if it failed."
+            description="The reward of this component before it is clipped and weighted for the "
+            "total, or null if the component failed."
         ),
     ]
     source: Annotated[
@@ -215,42 +232,62 @@ class Component(BaseModel):
     code: Annotated[str, Field(description="The error code, or empty on success.")] = ""
     message: str = ""
     parts: Annotated[
-        dict[str, float] | None, Field(description="Scores of a judge's rubric, by name.")
+        dict[str, float] | None,
+        Field(
+            description="The score that an LLM judge gave for each criterion of its rubric, by "
+            "criterion name."
+        ),
     ] = None
 
 
 Components = Annotated[
     dict[str, Component] | None,
-    Field(description="The components by name. Only for composite rewards."),
+    Field(
+        description="The value or error of each model, rule, judge or function that "
+        "contributes to the reward, by component name. Only if the service "
+        "combines such components."
+    ),
 ]
 
 
 SampleFault = Annotated[
     bool | None,
     Field(
-        description="Whether the sample itself caused the error, so that a trainer may use a "
-        "substitute reward. If absent or null, this is true only for the codes `too_long` and "
-        "`scoring_failed`."
+        description="Whether the sample itself, and not the service, caused the error. If so, "
+        "a trainer may use a substitute reward. If absent or null, treat it as "
+        "true for the error codes `too_long` and `scoring_failed`, and as false "
+        "for all others."
     ),
 ]
 
 
 class ComponentFailure(BaseModel):
-    """How the failure of a component was handled."""
+    """Details of a reward component that failed: whether the sample caused it, and any fallback."""
 
     sample_fault: SampleFault = None
     substitute: Annotated[
         float | None,
-        Field(description="The `if_failed` value that the total used in place of the component."),
+        Field(
+            description="The fallback value that the total reward used in place of the failed "
+            "component, from its `if_failed` setting."
+        ),
     ] = None
 
 
 Failures = Annotated[
-    dict[str, ComponentFailure] | None, Field(description="Details of failed components, by name.")
+    dict[str, ComponentFailure] | None,
+    Field(
+        description="For each reward component that failed, by name: whether the sample caused "
+        "the failure, and any fallback value that was used."
+    ),
 ]
 Unrouted = Annotated[
     list[str] | None,
-    Field(description="The components that `total.routes` excludes for this sample."),
+    Field(
+        description="The names of the reward components that were skipped for this sample, "
+        "because the `total.routes` setting selects other components for its "
+        "metadata."
+    ),
 ]
 
 
@@ -261,7 +298,11 @@ class Scored(ResultPosition):
         float, Field(description="The model's output, or the total of a composite reward.")
     ]
     transformed_reward: Annotated[
-        float | None, Field(description="The reward after `transforms`, if there are any.")
+        float | None,
+        Field(
+            description="The reward after the post-processing steps in `transforms`, such as "
+            "clipping or normalizing, if there are any."
+        ),
     ] = None
     n_tokens: Annotated[int, Field(description="The number of tokens scored.")]
     n_bos: Annotated[int, Field(description="The number of leading BOS tokens.")]
@@ -329,7 +370,10 @@ class Failed(ResultPosition):
 
 AppliedTransforms = Annotated[
     list[Transform] | None,
-    Field(description="The transforms that were applied, in order. Absent if there were none."),
+    Field(
+        description="The post-processing steps that produced `transformed_reward`, in order. "
+        "Absent if there were none."
+    ),
 ]
 
 
@@ -384,15 +428,23 @@ class ErrorResponse(BaseModel):
 
 
 class RewardPlanSettings(BaseModel):
-    """The settings of a composite reward, with the keys of the config file. Settings at their
-    defaults are omitted, and so is the query string of a judge's URL. Credentials in a judge's
-    `options` are redacted."""
+    """The settings of a reward that combines several components, keyed as in the config file.
+
+    Settings at their defaults are omitted, and so is the query string of an LLM judge's URL.
+    Credentials in a judge's `options` are redacted.
+    """
 
     id: Annotated[str, Field(description="A digest that changes whenever a setting changes.")]
     rewards: Annotated[
         dict[str, dict[str, Any]], Field(description="The settings of each component, by name.")
     ]
-    total: Annotated[dict[str, Any], Field(description="The settings of the weighted total.")]
+    total: Annotated[
+        dict[str, Any],
+        Field(
+            description="The settings for combining the components' rewards into one weighted "
+            "total."
+        ),
+    ]
 
 
 class RewardPlanResponse(BaseModel):
@@ -430,7 +482,7 @@ RANK_EXAMPLE: dict[str, Any] = {"prompt": "Name a prime.", "responses": ["8", "7
 
 
 def describe_request_body(model: type[BaseModel], example: dict[str, Any]) -> dict[str, Any]:
-    """Return the OpenAPI `requestBody` of a route whose JSON body has the schema `model`."""
+    """Return the OpenAPI `requestBody` of a route whose JSON body follows the pydantic `model`."""
     content = {"schema": {"$ref": REF_TEMPLATE.format(model=model.__name__)}, "example": example}
     return {"requestBody": {"required": True, "content": {"application/json": content}}}
 

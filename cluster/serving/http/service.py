@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class AdapterResolver:
-    """Maps the `model` field of a vLLM-style or other compatible request to a LoRA adapter.
+    """Finds the LoRA adapter that the `model` field of a vLLM-style request names.
 
     If the service has never had an adapter, every name means the base model. Otherwise any name but
     the base model's is treated as an adapter, so that a request for a removed adapter fails instead
@@ -46,7 +46,9 @@ class AdapterResolver:
         self._model = ""
 
     async def resolve(self, model: str, scorer: Scorer, deadline_s: float) -> str:
-        """Return the adapter that `model` or `base:adapter` names, or "" for the base model.
+        """Return the LoRA adapter that a request's `model` names, or "" for the base model.
+
+        `model` is an adapter's name, the base model's name, or `<base model>:<adapter>`.
 
         Raises:
             NotReady: No replica started serving within `deadline_s`.
@@ -107,7 +109,7 @@ class Service:
         return not self.limit.draining and await self.scorer.ready()
 
     async def score(self, query: ScoreQuery) -> list[Score | RewardError]:
-        """Score a query, and return a result for each item in order.
+        """Score a parsed request, and return a score or an error for each conversation, in order.
 
         Raises:
             NotReady: The service is shutting down.
@@ -172,10 +174,11 @@ class Scorer(Protocol):
         step: int | None = None,
         job_name: str = "",
     ) -> list[Score | RewardError]:
-        """Return a result for each conversation or `PerTurn`, in order, within `deadline_s`.
+        """Return a score or an error for each conversation, in order, within `deadline_s`.
 
-        If the queue is full, the result is Overloaded, without waiting.
-        `CallOptions` describes the options.
+        A conversation that is wrapped in `PerTurn` also gets a reward after each assistant turn. If
+        the queue is full, the result is an `Overloaded` error, without waiting. `CallOptions`
+        describes the options.
         """
 
     async def info(self) -> ModelInfo:
@@ -190,7 +193,11 @@ class Scorer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class TokenizedChat:
-    """A tokenized conversation. `tokens` has the text of each id; see `Encoding` for the rest."""
+    """A tokenized conversation, as `/v1/tokenize` returns it.
+
+    `tokens` has the text of each id, and `prompt_len` counts the tokens before the response (0 if
+    unknown). `n_bos` counts leading BOS tokens. `truncated` is true if the start was cut to fit.
+    """
 
     ids: list[int]
     tokens: list[str]
@@ -200,7 +207,7 @@ class TokenizedChat:
 
 
 class Inspector(Protocol):
-    """The interface through which routes get tokens, the service's status and its reward plan."""
+    """The interface through which routes tokenize, and read the status and the reward settings."""
 
     async def tokenize(
         self, conversations: Sequence[Conversation], *, deadline_s: float
@@ -211,7 +218,7 @@ class Inspector(Protocol):
         """Return the service's status, which may be cached for up to a second."""
 
     async def reward_plan(self, *, deadline_s: float) -> RewardPlan | None:
-        """Return the settings of the composite reward, or None if the service has none."""
+        """Return which reward components the service combines and how, or None if it has none."""
 
 
 class Sleeper(Protocol):
@@ -230,7 +237,10 @@ class Sleeper(Protocol):
 async def yield_all_at_once(
     conversations: Sequence[Conversation],
 ) -> AsyncIterator[Mapping[int, Any]]:
-    """Yield all conversations by index, as the async iterator that `CompositeScorer` reads."""
+    """Yield a single dict from position to conversation, as input for `CompositeScorer`.
+
+    That class reads an async iterator, because conversations sent over Ray can arrive gradually.
+    """
     yield dict(enumerate(conversations))
 
 

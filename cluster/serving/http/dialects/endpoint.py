@@ -18,7 +18,10 @@ from cluster.types import Conversation, ModelInfo, Score
 
 Body = Mapping[str, Any]
 Conversations = Iterable[Conversation | InvalidInput]
-"""A request's conversations or their errors. Parsing is lazy, so it stops at the item limit."""
+"""A request's conversations, with an error in place of each invalid one.
+
+They are parsed lazily, so parsing can stop once a request has too many.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +89,7 @@ def decode_json_body(content: bytes, headers: Mapping[str, str]) -> Body:
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A scoring endpoint of a compatible API.
+    """A scoring endpoint that emulates the API of another server, such as vLLM.
 
     Attributes:
         keys: A request belongs to this endpoint if its body has any of these keys.
@@ -130,10 +133,11 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Description:
-    """A model information endpoint, which needs the API key.
+    """An emulated endpoint that describes the model, such as `/v1/models`. It needs the API key.
 
     Attributes:
-        render: Builds the JSON response from the served model, the HTTP limits and the Unix time.
+        render: Builds the JSON response from the model's description, the HTTP settings and the
+            current Unix time.
     """
 
     paths: tuple[str, ...]

@@ -81,7 +81,10 @@ def parse_texts_or_ids(value: Any, name: str) -> tuple[Conversations, bool]:
 
 
 def check_messages_field(value: Any, name: str = "messages") -> Conversation:
-    """Return `value` if it is a non-empty list of objects. The encoder checks their keys."""
+    """Return `value` if it is a non-empty list of JSON objects, or raise InvalidInput.
+
+    The keys of each message are checked later, during tokenization.
+    """
     items = _require_list(value, name)
     if not items or not all(isinstance(each, dict) for each in items):
         raise InvalidInput(f"`{name}` must be a list of at least one message")

@@ -1,8 +1,9 @@
-"""HTTP routes of the compatible APIs, with one handler for all scoring endpoints.
+"""HTTP routes that emulate other servers' APIs, with one handler for all scoring endpoints.
 
 These protocols cannot report an error per item, so one failed item fails the request, with the
-item's index in the message. A failure becomes a number only if `http.reward_for_failed` is set and
-the sample caused the failure. The `X-Failed-Items` header lists those items.
+item's index in the message. The exception is a failure that the sample itself caused, such as being
+too long: if `http.reward_for_failed` is set, the item gets that value as its reward and is listed
+in the `X-Failed-Items` header.
 """
 
 from __future__ import annotations
@@ -52,11 +53,17 @@ from cluster.types import Conversation, ForeignTemplate, Score
 FAILED_ITEMS_HEADER = "X-Failed-Items"
 """Header with the comma-separated indices of the items that got `http.reward_for_failed`."""
 RETEMPLATED_HEADER = "X-Retemplated"
-"""Header that names the other models' chat templates from which input texts were parsed."""
+"""Response header that names the chat templates, such as the policy's, found in input texts.
+
+Those texts were parsed back into messages and scored with the reward model's own template.
+"""
 
 
 def build_dialect_routes(service: Service) -> APIRouter:
-    """Build the scoring routes of `http.dialects`, which require the API key."""
+    """Build the scoring routes of the emulated APIs, such as vLLM's. They require the API key.
+
+    The `http.dialects` setting lists the APIs to serve.
+    """
     routes = APIRouter(include_in_schema=False)
     for path, endpoints in map_endpoints(service.config.dialects).items():
         if path != NATIVE_SCORE_PATH:
@@ -66,7 +73,10 @@ def build_dialect_routes(service: Service) -> APIRouter:
 
 
 def build_description_routes(service: Service) -> APIRouter:
-    """Build the model information routes of `http.dialects`, which require the API key."""
+    """Build the emulated APIs' routes that describe the model, such as vLLM's `/v1/models`.
+
+    They require the API key. The `http.dialects` setting lists the APIs to serve.
+    """
     key = Depends(require_key(service.keys, service.config.open_to_network))
     routes = APIRouter(include_in_schema=False, dependencies=[key])
     for path, description in map_descriptions(service.config.dialects).items():
@@ -75,7 +85,10 @@ def build_description_routes(service: Service) -> APIRouter:
 
 
 def build_probe_routes(service: Service) -> APIRouter:
-    """Build the probe routes of `http.dialects`, which need no API key."""
+    """Build the health and metadata routes of the emulated APIs, such as vLLM's and Triton's.
+
+    They need no API key. The `http.dialects` setting lists the APIs to serve.
+    """
     routes = APIRouter(include_in_schema=False)
     for path, probe in map_probes(service.config.dialects).items():
         routes.add_api_route(path, _make_probe_handler(service, probe), methods=list(probe.methods))
@@ -90,7 +103,7 @@ def _make_probe_handler(service: Service, probe: Probe) -> Any:
             return make_error_response(
                 NotReady(
                     "no replica is ready, the tokenizer is still loading, or the service is "
-                    "shutting down"
+                    "shutting down; retry later, or see the service's log"
                 ),
                 request.scope,
             )
@@ -132,14 +145,15 @@ def _make_scoring_handler(service: Service, endpoints: Sequence[Endpoint]) -> An
 async def handle_dialect_request(
     service: Service, endpoint: Endpoint, body: Body, request_id: str, n_bytes: int = 0
 ) -> Response:
-    """Score a request and render the response in the endpoint's format.
+    """Score a request to an emulated API, such as vLLM's, and respond in that API's format.
 
     Args:
-        n_bytes: The size of the request body. Large bodies are parsed in a thread, because parsing
-            their chat templates can take seconds.
+        n_bytes: The size of the request body. Large bodies are parsed in a thread, because
+            converting chat-templated text back into messages can take seconds.
 
     Raises:
-        RewardError: An item has no reward. `pick_representative_error` selects the error.
+        RewardError: A conversation could not be scored. If several failed, an error that a retry
+            may fix is preferred.
     """
     parsed = endpoint.parse(body)
     limited = islice(parsed.conversations_N, service.config.max_items + 1)
@@ -159,10 +173,11 @@ async def handle_dialect_request(
 def _extract_rewards(
     results_N: Sequence[Score | RewardError], substitute: float | None, breaker: CircuitBreaker
 ) -> list[float]:
-    """Return a reward for each result, using `substitute` for errors that the sample caused.
+    """Return a reward for each result, with `substitute` for a sample that is itself unscorable.
 
     Raises:
-        RewardError: An error cannot be replaced, or `breaker` has stopped the substitution.
+        RewardError: A failure cannot be replaced. That is the case if `substitute` is None, if the
+            sample did not cause it, or if `breaker` finds that nearly all samples fail.
     """
     errors = [r.at(i) for i, r in enumerate(results_N) if isinstance(r, RewardError)]
     if fatal := [error for error in errors if substitute is None or not error.sample_fault]:
@@ -196,7 +211,10 @@ def _render_response(
 def _parse_templated(
     conversation: Conversation | InvalidInput, template: ForeignTemplate | None
 ) -> Conversation | InvalidInput:
-    """Parse templated text or a templated prompt into messages if `http.retemplate` is set."""
+    """Convert text or a prompt that is written in the chat `template` back into messages.
+
+    `template` is the `http.retemplate` setting. If it is None, the conversation is unchanged.
+    """
     if template is None or isinstance(conversation, InvalidInput):
         return conversation
     if isinstance(conversation, str):
@@ -207,8 +225,8 @@ def _parse_templated(
         return conversation
     if parsed is None:
         return InvalidInput(
-            f"the text does not use the {template} chat template that http.retemplate requires; "
-            "send text in that template, send messages, or unset http.retemplate to detect the "
-            "template"
+            f"the text does not use the {template} chat template that the service's "
+            "http.retemplate setting names; send text in that template, send a list of messages, "
+            "or unset http.retemplate so that the service detects the template"
         )
     return parsed.messages

@@ -55,7 +55,10 @@ def _parse(body: Body) -> Parsed:
 
 
 def _parse_adapter(body: Body) -> str:
-    """Return the adapter in `lora_path`. A list must name the same adapter for every item."""
+    """Return the LoRA adapter that the request's `lora_path` names, or "" if there is none.
+
+    If `lora_path` is a list, all its entries must be the same.
+    """
     lora_path = body.get("lora_path")
     names = lora_path if isinstance(lora_path, list) else [lora_path]
     if any(name != names[0] for name in names):

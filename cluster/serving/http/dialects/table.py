@@ -47,9 +47,12 @@ NATIVE_SCORE_PATH = "/v1/score"
 """The only path that the native API shares with a compatible API (vLLM's)."""
 
 UNREAD_BODY_DIALECTS: dict[str, Dialect] = {"/classify": "vllm"}
-"""Maps a shared path to the API whose error format is used until the body has been parsed. Other
-paths use the format of their first API. The other clients of `/classify` can also read vLLM's
-format."""
+"""For a path that several emulated APIs share, the API whose error format is used at first.
+
+Which API a request is for is known only once its body is parsed, so earlier errors need a default.
+A path that is not listed here uses the first API that serves it. vLLM's format suits `/classify`,
+because the clients of the other APIs can read it too.
+"""
 
 
 def map_endpoints(dialects: Sequence[Dialect]) -> dict[str, tuple[Endpoint, ...]]:

@@ -25,7 +25,7 @@ from cluster.serving.http.errors import escape_invalid_utf8
 from cluster.types import Conversation, ModelInfo
 
 STATUS_BY_NATIVE_STATUS = {400: 422, 500: 424}
-"""Maps the native API's statuses for malformed input and model failures to this API's."""
+"""Maps this service's own HTTP statuses for bad input and model failures to those of TEI."""
 LABEL = "LABEL_0"
 ERROR_TYPES = {413: "Validation", 422: "Validation", 429: "Overloaded", 503: "Unhealthy"}
 """The `error_type` of an error response, by HTTP status. The default is "Backend"."""

@@ -27,10 +27,11 @@ from cluster.serving.http.json_body import describe_json_type
 def _parse_openrlhf(body: Body) -> Parsed:
     """Parse OpenRLHF's `POST /get_reward`, whose `query` has one sample (since 0.9.1) or many.
 
-    A list of queries always gets a list of rewards, and `extra_logs` always has the same keys,
-    because OpenRLHF concatenates them across samples. An empty `query`, which OpenRLHF sends to
-    every URL but the first, gets status 200. The scheduler groups requests that share a prompt, so
-    sending one request per sample does not recompute the prompt.
+    OpenRLHF concatenates what this route returns across samples. A list of queries therefore always
+    gets a list of rewards, and the response's `extra_logs` always has the same keys. An empty
+    `query` gets status 200, because OpenRLHF, given several reward URLs, sends empty queries to all
+    but the first. One request per sample does not recompute a shared prompt, because the service
+    batches requests with the same prompt together.
     """
     query, prompts = body["query"], body.get("prompts")
     if isinstance(query, str):

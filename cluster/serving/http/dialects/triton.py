@@ -1,8 +1,9 @@
-"""The Triton-compatible (KServe v2) API: NeMo-Aligner's `reward_model`, for PyTriton's clients.
+"""The Triton-compatible (KServe v2) API, which emulates NeMo-Aligner's reward model server.
 
-The input is either `sentences` BYTES [N] or [N, 1], or `tokens` INT64 [N, T] with
-`sequence_lengths` INT64 [N, 1]. The output is `rewards` FP32 [N, 1], in binary form if the client
-requests that. The probes serve readiness, metadata and the model config that PyTriton reads.
+The model is named `reward_model`. For N samples of up to T tokens, the input is either `sentences`
+BYTES [N] or [N, 1], or `tokens` INT64 [N, T] with `sequence_lengths` INT64 [N, 1]. The output is
+`rewards` FP32 [N, 1], in binary form if the client requests that. Further routes serve the
+readiness, metadata and model config that PyTriton's clients read.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ INPUT_DATATYPES = {
     "sequence_lengths": "INT64",
     "add_EOS": "BOOL",
 }
-"""The datatype of each input, in the order of a client's positional arguments."""
+"""The datatype of each input tensor. PyTriton matches positional arguments in this order."""
 OUTPUT_NAME = "rewards"
 INPUT_WIDTHS = {"tokens": -1}
 """The elements per sample of each input tensor, if not 1. A value of -1 means a variable length."""
@@ -184,7 +185,10 @@ def _parse_sequences(tokens: Tensor, lengths: Tensor) -> Conversations:
     """Return the rows of `tokens` without their right padding."""
     n_rows, width = tokens.shape if len(tokens.shape) == 2 else (-1, 0)
     if n_rows != len(lengths.data):
-        raise InvalidInput("`tokens` must have the shape [N, T], with N `sequence_lengths`")
+        raise InvalidInput(
+            "`tokens` must have the shape [N, T] for N samples padded to T tokens, with N "
+            "`sequence_lengths`, one per sample"
+        )
     rows = (tokens.data[i * width : (i + 1) * width] for i in range(n_rows))
     row_lengths = lengths.data.tolist() if isinstance(lengths.data, np.ndarray) else lengths.data
     return (

@@ -53,8 +53,11 @@ ERROR_TYPES = {
 }
 """The error type for each status. The default is InternalServerError."""
 MODEL_MAX_LENGTH = -1
-"""The `truncate_prompt_tokens` value for the model's maximum length. It has no effect here, because
-`engine.truncate` decides whether a longer input is truncated or rejected."""
+"""The value of vLLM's `truncate_prompt_tokens` that means "truncate to the model's limit".
+
+It is accepted but ignored: the service's `engine.truncate` setting decides whether a longer input
+is truncated or rejected.
+"""
 
 
 UNSUPPORTED_PAIR_FIELDS = (
@@ -73,8 +76,8 @@ class _Options:
     """Request options that affect the response.
 
     Attributes:
-        activate: Whether to apply the sigmoid to a single label.
-        softmax: Whether to apply the softmax to several labels.
+        activate: Whether to apply the sigmoid if the model has one output.
+        softmax: Whether to apply the softmax if the model has several outputs.
     """
 
     activate: bool = False
@@ -144,7 +147,10 @@ def _parse_conversations(body: Body) -> Conversations:
         return (_truncate_ids(each, body) for each in conversations)
     for name in ("add_generation_prompt", "continue_final_message"):
         if parse_flag(body, name, default=False):
-            raise InvalidInput(f"`{name}` must be false: the last response is scored unchanged")
+            raise InvalidInput(
+                f"`{name}` must be false: the service scores the conversation as it is, with the "
+                "last response complete"
+            )
     if body.get("chat_template"):
         raise InvalidInput("`chat_template` is not supported: the model's template is always used")
     if body.get("truncate_prompt_tokens") not in (None, MODEL_MAX_LENGTH):
@@ -187,14 +193,17 @@ def _parse_query_pairs(
 
 
 def _truncate_ids(conversation: Any, body: Body) -> Any:
-    """Truncate token ids to `truncate_prompt_tokens`. Text follows `engine.truncate` instead."""
+    """Truncate token ids to the request's `truncate_prompt_tokens`.
+
+    A limit on text input raises InvalidInput: only the `engine.truncate` setting truncates text.
+    """
     limit, side = body.get("truncate_prompt_tokens"), body.get("truncation_side", "left")
     if limit in (None, MODEL_MAX_LENGTH) or isinstance(conversation, InvalidInput):
         return conversation
     if type(limit) is not int or limit < 1 or not isinstance(conversation, np.ndarray):
         raise InvalidInput(
-            "`truncate_prompt_tokens` must be -1, or a positive integer if the input is token ids; "
-            f"{TRUNCATION_HINT}"
+            "`truncate_prompt_tokens` must be -1 for text input, and -1 or a positive integer for "
+            f"token ids; {TRUNCATION_HINT}"
         )
     if side not in (None, "left", "right"):
         raise InvalidInput("`truncation_side` must be left or right")
@@ -227,7 +236,10 @@ def _parse_rerank(body: Body) -> Parsed:
 
 
 def _is_activation_requested(body: Body, has_many_labels: bool = False) -> bool:
-    """Return the request's `use_activation`, which defaults to true only with several labels."""
+    """Return the request's `use_activation`: whether to turn logits into probabilities.
+
+    The default is true for a model with several output labels, and false otherwise.
+    """
     return parse_flag(body, "use_activation", "activation", default=has_many_labels)
 
 
@@ -316,7 +328,7 @@ def _render_score_entry(index: int, value: float, *_: Any) -> dict[str, Any]:
 
 
 def render_models(info: ModelInfo, config: HttpConfig, created: int) -> Any:
-    """Render OpenAI's model list with vLLM's `max_model_len`. Adapters follow their base model."""
+    """Render OpenAI's model list with vLLM's `max_model_len`: the model, then its LoRA adapters."""
     card = {
         "id": info.model,
         "object": "model",
