@@ -1,8 +1,8 @@
 """Old module paths, so that programs, pickles and deployed configs that name them keep working.
 
 `MOVED` is the only list of such paths. An entry stands for a module or a whole package, and several
-old modules may map to one new module. A module that was split stays at its path and imports the
-names that left it.
+old modules may map to one new module. A module that was split needs no entry: it keeps its path and
+re-exports the names that were moved out of it.
 """
 
 from __future__ import annotations
@@ -68,8 +68,9 @@ MOVED: dict[str, str] = {
 
 
 def moved_names(module: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
-    """Return a module-level `__getattr__` for names that left `module` and would form an import
-    cycle if it imported them.
+    """Return a module-level `__getattr__` that lazily re-exports names moved out of `module`.
+
+    Use it where re-exporting them with an ordinary import would create an import cycle.
 
     Args:
         module: The name of the module that used to define the names.
@@ -111,7 +112,11 @@ class MovedModules(MetaPathFinder, Loader):
     def exec_module(self, module: ModuleType) -> None:
         old, new = module.__name__, self._new_path(module.__name__)
         assert new is not None
-        warnings.warn(f"{old} is now {new}; import it there", DeprecationWarning, stacklevel=2)
+        warnings.warn(
+            f"{old} is now {new}; update your import to the new module path",
+            DeprecationWarning,
+            stacklevel=2,
+        )
         target = import_module(new)
         if old in self._parents and not hasattr(target, "__path__"):
             target.__path__ = []
@@ -129,8 +134,10 @@ class MovedModules(MetaPathFinder, Loader):
 
 
 class _Parent(ModuleType):
-    """A module whose attributes are not overwritten by importing an old submodule of the same
-    name."""
+    """A parent module that keeps its attribute `x` when the old path `parent.x` is imported.
+
+    Python would otherwise overwrite that attribute, such as a function, with the submodule.
+    """
 
     def __setattr__(self, name: str, value: object) -> None:
         if not (isinstance(value, ModuleType) and name in vars(self)):

@@ -73,42 +73,47 @@ class EngineConfig(Stored):
     floats, which halves the memory. Rewards then differ from the unquantized model's;
     `reward-cluster verify` reports by how much."""
     compute: Literal["auto", "model", "float32"] = "auto"
-    """The dtype of the computation. `model` uses the weights' dtype. `float32` converts the weights
-    at load, or layer by layer if CPU memory is short. `auto` chooses float32 on a CPU without bf16
-    instructions, and loads encoder models in float32 on every device. Decoder models ignore this
+    """The dtype that the forward pass computes in. The value `model` uses the weights' dtype.
+    `float32` upcasts the weights when they are loaded, or one layer at a time during the forward
+    pass if CPU memory is short. `auto` is like `model`, except that it uses float32 on a CPU
+    without bf16 instructions, and for encoder models on every device. Decoder models ignore this
     setting with `numerics: reference`."""
     numerics: Numerics = "invariant"
     """The trade-off between reproducibility and speed. `invariant` makes rewards batch-invariant:
-    bitwise the same in any batch and on a prefix cache hit. `fast` drops that guarantee and the
-    padding that it needs. `reference` runs the plain Transformers pipeline, as the model card does:
-    one conversation at a time, without prefix sharing."""
+    bitwise the same in any batch and on a prefix cache hit. `fast` skips the padding that this
+    guarantee requires, so a reward can vary slightly with its batch. `reference` runs the plain
+    Transformers pipeline, as the model card does: one conversation at a time, without prefix
+    sharing."""
     head_dtype: Literal["model", "float32"] = "model"
     """The dtype of the reward head. `model` matches the model card's pipeline, and `float32` gives
     more precise rewards with fewer ties."""
     attention: str = "auto"
-    """The attention backend: `auto` (chosen by device), `varlen`, `tiled` or `eager`."""
+    """The attention backend: `varlen` (FlashAttention on a GPU), `tiled` (this package's native CPU
+    kernel), `eager` (plain PyTorch on any device), or `auto` for the fastest one on the device."""
     head: Text | None = None
     """The reward head of a model that does not end in one linear `score` layer: a known name such
     as `nemotron`, or a JSON file that describes the head. By default, the head is detected from the
     checkpoint."""
     bos: BosPolicy = "tokenizer"
-    """Which beginning-of-sequence (BOS) tokens a chat gets. `tokenizer` follows the model's
-    published usage and never duplicates the leading BOS. `template` gives the same token ids as
-    Transformers' `apply_chat_template`. `one` and `none` set the number of leading BOS tokens.
-    `strip` deletes every BOS that the template writes, for models that were trained that way."""
+    """How beginning-of-sequence (BOS) tokens are added to a chat. The value `tokenizer` follows the
+    model's published usage and never duplicates the leading BOS. `template` gives the same token
+    ids as Transformers' `apply_chat_template`. `one` gives exactly one leading BOS, and `none`
+    gives no leading BOS. `strip` deletes every BOS that the chat template writes (the tokenizer may
+    still add its own), for models that were trained that way."""
     truncate: Truncation = "error"
     """How to treat a conversation longer than `max_tokens`. `error` rejects it. `left` removes
     tokens from its start, keeps the BOS, and marks the score as truncated."""
     retemplate: Retemplate = "auto"
-    """How to treat text in another model's chat template, such as the policy's. `auto` parses it
-    into messages and rejects text that it cannot parse. `never` scores every text unchanged."""
+    """How to treat input text that is already formatted with another model's chat template, such as
+    the policy's. `auto` parses it back into messages and applies the reward model's template; such
+    text is rejected if it cannot be parsed. `never` scores every text unchanged."""
     max_tokens: Count | None = None
     """The maximum conversation length in tokens. The default is the model's
     `max_position_embeddings`."""
     token_budget: Count = 16384
-    """The maximum number of tokens per batch, with shared prefixes counted once. A longer
-    conversation is batched only with others that share its prefix. On a CPU, a batch runs in
-    forward passes of at most 2,048 tokens."""
+    """The maximum number of tokens per batch, with shared prefixes counted once. A conversation
+    that exceeds this budget is still scored, in a batch that holds only conversations that share
+    its prefix. On a CPU, a batch runs in forward passes of at most 2,048 tokens."""
     min_shared_tokens: Count = 16
     """The shortest prefix, in tokens, that is shared within a batch or read from the cache."""
     prompt_cache_mib: Annotated[int, Ge(0)] | None = None
@@ -116,10 +121,10 @@ class EngineConfig(Stored):
     default is a quarter of the device's free memory, but at most 256 MiB on a CPU. 0 disables the
     cache, as does `numerics: reference`."""
     layers: Layers = "auto"
-    """The implementation of the decoder layers. `auto` uses the fused forward pass for Llama,
-    Mistral, Qwen2 and Qwen3, and Transformers' layers otherwise. `model` always uses Transformers'
-    layers. `compiled` runs those through torch.compile, which slows down startup. `numerics:
-    reference` ignores this setting."""
+    """The implementation of the decoder layers. `auto` uses this package's fused implementation for
+    Llama, Mistral, Qwen2 and Qwen3, and Transformers' layers otherwise. `model` always uses
+    Transformers' layers. `compiled` runs Transformers' layers through torch.compile, which slows
+    down startup. This setting is ignored with `numerics: reference`."""
     cuda_graph_rows: Annotated[int, Interval(ge=0, le=2048)] = 0
     """The largest forward pass, in tokens, that runs as a CUDA graph, which saves kernel launch
     time on small batches. One graph is captured at load for every 256 tokens; 512 suits an 8B model
@@ -209,22 +214,26 @@ class SchedulerConfig(Stored):
     ageing_s: Positive = 5.0
     """Seconds in the queue after which a request gains one priority level, so that none starves."""
     max_attempts: Count = 3
-    """Number of times that a batch may crash a replica before it is split to isolate the cause."""
+    """Number of times that a batch may crash a replica. After that, the batch is split into smaller
+    ones to find the conversation that causes the crash."""
     dedupe_s: NotNegative = 60.0
     """Seconds for which a score is cached, so that a client's retry is not scored again."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransformConfig(Stored):
-    """A reward transform and its parameters; see `cluster.data.transforms`."""
+    """One post-processing step for rewards, such as clipping; see `cluster.data.transforms`."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     name: TransformName
-    """The transform to apply. `centre`, `leave_one_out` and `normalise` work on the rewards of one
-    prompt's responses."""
+    """The function that post-processes the rewards. Three of them compare the responses to one
+    prompt: `centre` subtracts their mean reward, `leave_one_out` subtracts the mean of the other
+    responses, and `normalise` subtracts the mean and divides by the standard deviation."""
     parameters: Mapping[str, Any] = field(default_factory=dict)
-    """Keyword arguments of the transform. For `whiten`, pass its `moments` as a mapping."""
+    """Keyword arguments of the post-processing function, such as `low` and `high` for `clip`.
+    `whiten` takes `moments`, the statistics of earlier rewards: a mapping with `count`, `mean` and
+    `squares` (the sum of squared deviations)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -253,24 +262,30 @@ class HttpConfig(Stored):
     """Maximum number of conversations per request."""
     max_tokens_per_request: Count = 4_000_000
     """Maximum number of tokens per request, counting a shared prompt once per response. Together
-    with `max_body_bytes`, it limits the memory that a request uses in the Ingress. That is 256 MiB
-    at the defaults, and 32 times the body size for chats without a shared prompt."""
+    with `max_body_bytes`, this limits the memory that one request uses in the HTTP ingress, to 256
+    MiB at the defaults. A request whose chats share no prompt uses up to 32 times the size of its
+    body."""
     max_priority: Annotated[int, Interval(ge=0, le=MAX_PRIORITY)] = MAX_PRIORITY
-    """Highest priority allowed in an HTTP request. Calls through Ray may use up to 1000."""
+    """Highest queue priority that an HTTP request may ask for; higher priorities are scored first.
+    Clients that connect through Ray may always use up to 1000."""
     deadline_s: Positive = 300.0
     """Request timeout in seconds. Unfinished requests get 504."""
     transforms: tuple[TransformConfig, ...] = ()
-    """Reward transforms for requests that specify none. Responses also include the raw rewards."""
+    """Post-processing steps for rewards, such as clipping or normalisation, for requests that
+    specify no `transforms` of their own. HTTP responses also include the raw rewards."""
     dialects: tuple[Dialect, ...] = get_args(Dialect)
-    """Compatible APIs of other servers and trainers to enable; an empty list disables all. If a
-    request body matches two of them, the first one handles it."""
+    """The HTTP APIs of other servers and trainers, such as vLLM or OpenRLHF, that this service
+    emulates; an empty list disables all. If a request body is valid in two of these APIs, the one
+    listed first handles it."""
     retemplate: ForeignTemplate | None = None
-    """Chat template of all text inputs that arrive through the compatible APIs (`dialects`). These
-    texts are parsed back into messages, and texts in another format are rejected. By default,
-    `engine.retemplate` applies, which detects the template."""
+    """The chat template, such as `chatml`, in which clients format the text that they send to the
+    emulated APIs of other servers (`http.dialects`). The text is parsed back into messages, and
+    text in any other format is rejected. By default, the template is detected for each text; see
+    `engine.retemplate`."""
     reward_for_failed: Reward | None = None
-    """Reward that the compatible APIs (`dialects`) return for a sample that can never be scored,
-    for clients that retry every error. By default, the request fails instead, so that a failure
+    """Fallback reward for a sample that can never be scored, such as one that is too long. It
+    applies only to the emulated APIs of other servers (`http.dialects`), and is meant for clients
+    that would otherwise keep retrying the request. By default, the request fails, so that a failure
     never becomes a reward."""
     admin_keys_file: Text | None = None
     """File with one admin key per line. By default, they are read from REWARD_CLUSTER_ADMIN_KEYS
@@ -305,7 +320,8 @@ class ReplicaConfig(Stored):
     fake_gpu: FakeGpuConfig = field(default_factory=FakeGpuConfig)
     """The device that the `sleep` backend simulates."""
     stuck_after_s: Positive = 300.0
-    """A replica is replaced if a running batch completes no layer for this many seconds."""
+    """Hang timeout: a replica is replaced if its forward pass does not get through one more model
+    layer within this many seconds."""
     gpus_may_join: bool = False
     """Deploy even if no node has a GPU yet, because an autoscaler (KubeRay, Ray's own) will add
     one."""
@@ -321,14 +337,15 @@ class WeightsConfig(Stored):
     model: Text | None = None
     """The model to serve. It overrides `engine.model`, which applies by default."""
     revision: Text | None = None
-    """The model's Hub revision. `engine.revision` applies only if this and `model` are both
-    unset."""
+    """The Hub commit, tag or branch of the model to serve. If neither this key nor `model` is set
+    in the same `user_config`, `engine.revision` is used."""
     adapters: Mapping[Text, Text] | None = None
     """The LoRA adapters to serve. They override `engine.adapters`, which applies by default.
     Changing only the adapters does not reload the base model."""
     content: Text | None = None
-    """An arbitrary version string. When it changes, replicas reload the local model and adapter
-    folders whose files have changed. `reward-cluster serve` sets it to a fingerprint of them."""
+    """A string to change when you have overwritten the files in a local model or adapter folder.
+    Any new value makes the replicas reload the folders whose files differ. `reward-cluster serve`
+    sets it automatically, to a fingerprint of those folders."""
     drop_old_first: bool = False
     """Free the old weights before loading the new ones, for a device that cannot hold both. The
     replica scores nothing in between, and is replaced if the new weights fail to load."""
@@ -345,7 +362,9 @@ class ClusterConfig(Stored):
     scheduler: SchedulerConfig = field(default_factory=SchedulerConfig)
     http: HttpConfig = field(default_factory=HttpConfig)
     rewards: Mapping[str, RewardConfig] = field(default_factory=dict)
-    """Composite rewards: the components by name; see `reward-cluster config rewards`. If empty, the
-    reward is the model's score."""
+    """Rewards to combine into one total. Each entry maps a name of your choice to the settings of a
+    reward model, built-in rule, Python function or LLM judge; `reward-cluster config rewards`
+    prints those settings. If empty, the reward is the model's score."""
     total: TotalConfig = field(default_factory=TotalConfig)
-    """How the components in `rewards` are combined into one number."""
+    """How the individual rewards that the `rewards` section defines are combined into one number,
+    their weighted sum."""

@@ -30,8 +30,8 @@ STRICT: dict[str, Any] = {
     "allow_inf_nan": False,
     "use_attribute_docstrings": True,
 }
-"""The `__pydantic_config__` of every config class. The last key turns the docstring under a field
-into its help text."""
+"""The `__pydantic_config__` of every config class. It rejects unknown keys, NaN and infinity, and
+uses the docstring under each field as that field's help text."""
 
 C = TypeVar("C")
 
@@ -65,9 +65,11 @@ def parse_config(cls: type[C], values: Mapping[str, Any]) -> C:
 
 
 def _fill_sections(cls: type[Any], values: Mapping[str, Any]) -> dict[str, Any]:
-    """Complete each partly specified section in `values` with the defaults that `cls` gives it.
+    """Fill the keys that a nested config section in `values` omits with the defaults from `cls`.
 
-    Pydantic would use the defaults of the section's own class, which may differ.
+    A class may override defaults of a nested config, as in `default_factory=lambda: Inner(x=2)`. If
+    the user sets only some other key of that section, pydantic would reset `x` to `Inner`'s
+    default.
     """
     filled = dict(values)
     for field in dataclasses.fields(cls) if is_dataclass(cls) else ():
@@ -103,7 +105,10 @@ def check_config(config: C) -> C:
 def _apply_renames(
     cls: type[Any], values: Mapping[str, Any], problems: list[Any]
 ) -> dict[str, Any] | None:
-    """Return `values` with renamed keys under their new names, or None if there are none."""
+    """Return a copy of `values` with deprecated keys renamed, or None if no key was renamed.
+
+    `problems` are pydantic's validation errors, which report the deprecated keys as unknown.
+    """
     updated, changed = copy.deepcopy(dict(values)), False
     for problem in problems:
         *path, old = problem["loc"] or ("",)
@@ -134,7 +139,10 @@ def _format_problems(cls: type[Any], problems: list[Any]) -> str:
 
 
 def _find_section(cls: type[Any], path: Sequence[Any]) -> type[Any]:
-    """Return the dataclass of the section at `path`, or the deepest one that exists."""
+    """Return the nested config dataclass that the keys in `path` lead to from `cls`.
+
+    If a key does not name a nested config, return the last dataclass that was reached.
+    """
     for key in path:
         kind = typing.get_type_hints(cls).get(key)
         sections = [one for one in (kind, *typing.get_args(kind)) if dataclasses.is_dataclass(one)]
@@ -259,13 +267,13 @@ def _build_leaf_field(
 
 
 def _resolve_ref(schema: Schema, classes: Schema) -> Schema:
-    """Return the class that `schema` refers to, or `schema` itself."""
+    """Return the JSON schema in `classes` that `schema`'s `$ref` names, or else `schema` itself."""
     reference = schema.get("$ref")
     return schema if reference is None else classes[reference.rpartition("/")[2]]
 
 
 def _get_help(schema: Schema) -> str:
-    """Return the description on one line, with Python constants spelled as in YAML."""
+    """Return a field's help text on one line, with None, True and False spelled as in YAML."""
     text = " ".join(schema.get("description", "").split())
     return re.sub(r"\b(None|True|False)\b", lambda match: _YAML_CONSTANTS[match[0]], text)
 

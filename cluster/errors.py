@@ -2,7 +2,7 @@
 
     RewardError
     ├── InvalidInput          400  the item is malformed; the message explains what to change
-    │   ├── EmptyInput        400  there is no text; some compatible APIs report this separately
+    │   ├── EmptyInput        400  there is no text; some emulated APIs have their own error
     │   ├── UnknownAdapter    400  no adapter has this name; the message lists the loaded ones
     │   ├── IncompleteInput   400  the sample lacks a field that a reward component requires
     │   └── TooLong           413  more tokens, bytes or items than allowed
@@ -12,7 +12,7 @@
     ├── Cancelled             499  the caller cancelled before the item was scored
     ├── NotFinite             500  the model returned NaN or infinity
     ├── ScoringFailed         500  a replica, rule, function or judge failed on the item
-    ├── EncoderChanged        503  the ids were encoded with an outdated tokenizer or template
+    ├── EncoderChanged        503  the token ids come from an outdated tokenizer or template
     ├── RevisionChanged       503  the weights changed during the call; retry
     ├── NotReady              503  no replica is available
     ├── DeviceLost            503  a tensor-parallel device failed; the model is reloaded
@@ -20,9 +20,10 @@
     ├── ModelRefused          500  the checkpoint cannot be scored correctly; raised at load time
     └── ConfigError           500  the configuration is invalid; raised at startup
 
-`item` is the index of the conversation in the call, or None if the whole call failed. Errors are
-also used as values: a batch returns a `Score` or a `RewardError` for each item. All arguments are
-stored in `Exception.args`, so errors survive pickling.
+An item is one conversation of a scoring call. An error's `item` attribute is the index of that
+conversation, or None if the whole call failed. Errors are also used as values: a batch returns a
+`Score` or a `RewardError` for each item. All arguments are stored in `Exception.args`, so errors
+survive pickling.
 """
 
 from __future__ import annotations
@@ -44,9 +45,12 @@ class RewardError(Exception):
 
     Attributes:
         sample_fault: Whether the sample itself, rather than the service, caused the error. Only
-            then may a substitute reward (`failed`, `if_failed`) replace the error.
-        components: If the total of a composite reward failed, the result of each component.
-        unrouted: Names of the reward components that `total.routes` excludes for this sample.
+            then may a fallback reward replace the error: a client's `failed` argument, or the
+            `if_failed` setting of a reward.
+        components: If the error prevented a weighted total of several rewards, the result of each
+            of those rewards, by name.
+        unrouted: Names of the reward components that were skipped, because the `total.routes`
+            setting does not assign them to this sample.
     """
 
     code: ClassVar[str] = "internal"
@@ -69,7 +73,11 @@ class RewardError(Exception):
         return type(self)(self.message, item)._copy_details(self)
 
     def blame_sample(self, sample_fault: bool = True) -> Self:
-        """Record whether the sample caused this error (`sample_fault`), and return the error."""
+        """Record whether the scored sample, rather than the service, caused the error.
+
+        Only an error that the sample caused may be replaced by a fallback reward. The method
+        returns `self`.
+        """
         self.sample_fault = sample_fault
         return self
 
@@ -100,8 +108,8 @@ class UnknownAdapter(InvalidInput):
     def among(cls, adapter: str, known: Iterable[str]) -> UnknownAdapter:
         """Build the error for an `adapter` that is not among the `known` ones.
 
-        An empty `adapter` means that the call named none, although the base model has no reward
-        head.
+        If `adapter` is empty, the error says that the request must name a LoRA adapter, because the
+        base model has no reward head of its own.
         """
         names = ", ".join(sorted(known))
         if not adapter:
@@ -188,7 +196,10 @@ class DeviceLost(RewardError):
 
 
 class EncoderChanged(RewardError):
-    """The token ids were encoded for another model. Reload the tokenizer and encode again."""
+    """The token ids were made with a tokenizer or chat template that the model does not use.
+
+    This can happen after a model update. Reload the tokenizer and encode the conversation again.
+    """
 
     code = "encoder_changed"
     http_status = 503
@@ -235,7 +246,10 @@ def error_of(code: str, message: str, sample_fault: bool | None = None) -> Rewar
 
 
 def sample_fault_override(error: RewardError) -> bool | None:
-    """Return `error.sample_fault` if it differs from the default of its class, else None."""
+    """Return whether the sample caused `error`, or None if that equals its class's default.
+
+    `error_of` accepts this value to rebuild the error in another process.
+    """
     return None if error.sample_fault == type(error).sample_fault else error.sample_fault
 
 

@@ -40,19 +40,22 @@ class JudgeConfig(Stored):
     key_variable: Text | None = None
     """Name of the environment variable in which the service finds the judge server's API key."""
     against: Text | None = None
-    """Field of the row that holds a baseline response. The judge compares the two responses in both
-    orders, and the reward is the fraction of comparisons won: 0, 0.25, ... 1."""
+    """Name of the input field that holds a baseline response, for pairwise judging. The judge
+    compares the scored response with the baseline twice, once in each order. The reward is the
+    fraction of comparisons won, with a tie counting half: 0, 0.25, 0.5, 0.75 or 1."""
     rubric: Mapping[str, CriterionConfig] | None = None
     """Criteria by name, each with `text`, `range` and `weight`. The reward is the weighted mean of
     their scores, each rescaled from its range to [0, 1]."""
     prompt: Text | None = None
-    """Jinja template of the prompt. Its variables are `chat` (the turns before the response),
-    `response`, `parsed`, the row's fields, `first` and `second` (the responses to compare) and
-    `rubric`. The default rates correctness, completeness and helpfulness, or applies the rubric."""
+    """Jinja template of the prompt for the judge. Its variables are `chat` (the turns before the
+    response), `response`, `parsed` (the response split into reasoning, answer and tool calls),
+    `first` and `second` (the responses in a pairwise comparison), `rubric` (the criteria), and the
+    fields of the input row. The default prompt asks for a rating of correctness, completeness and
+    helpfulness, or of the rubric's criteria if there are any."""
     pattern: Text | None = None
     """Regular expression with one group, which captures the verdict in the judge's reply. The last
     match outside the judge's reasoning counts. The default finds `Score: 7`, `[[7]]`, `Better: 1`,
-    `[[A]]` and the keys of `labels`."""
+    `[[A]]` and the verdict words that the `labels` setting defines."""
     json_verdict: bool = False
     """Request the verdict as JSON with `reason` and `score` (or `better`). The server must support
     JSON schemas."""
@@ -65,13 +68,14 @@ class JudgeConfig(Stored):
     timeout_s: Positive = 120.0
     """Timeout in seconds for judging one response, including all attempts."""
     concurrency: Count = 32
-    """Maximum number of concurrent requests to the judge, per replica of `Rewards`."""
+    """Maximum number of concurrent requests to the judge, from each replica of the Serve deployment
+    `Rewards`, which runs the judges."""
     cache: Annotated[int, Ge(0)] = 10_000
     """Maximum number of verdicts to cache, keyed by the judge's prompt."""
     labels: Mapping[Text, FiniteFloat] | None = None
     """Maps each word that the judge may reply with to its reward, such as `{"Yes": 1, "No": 0}`.
-    Case is ignored. With `against`, a value is the credit, from 0 to 1, for the first of the two
-    responses."""
+    Case is ignored. In pairwise judging (the `against` setting), a value instead says how much the
+    word favours the response shown first: 1 if it wins, 0 if it loses."""
     key_header: Text | None = None
     """HTTP header that carries the API key. The default is `api-key` if the URL has an
     `api-version`, and otherwise `Authorization` with a bearer token."""

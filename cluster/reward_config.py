@@ -43,19 +43,23 @@ class RewardConfig(Stored):
     clip: tuple[float, float] | None = None
     """Lower and upper bound to which the reward is clipped before it is weighted."""
     gate: Reward | None = None
-    """Minimum reward for this component. Below it, `total.gated` replaces the whole total."""
+    """Minimum reward that a response must get from this component. If it gets less, its total
+    reward is the fixed value `total.gated` instead of the weighted sum of the components."""
     if_failed: Reward | None = None
-    """Reward to use if this component fails because of the response, for example if a rule times
-    out on it. By default, the total is then an error, as it is after every other failure."""
+    """Fallback reward for this component if the response itself makes it fail, for example by
+    making a rule time out. Without a fallback, the sample gets an error instead of a total reward.
+    Other failures, such as an outage, always give an error."""
     timeout_s: Positive = 10.0
     """Timeout of a rule or function for one response, in seconds."""
     processes: Annotated[int, Interval(ge=1, le=256)] = 1
-    """Number of worker processes for the rule or function, per replica of `Rewards`."""
+    """Number of subprocesses that run this component's rule or Python function, in each replica of
+    the Serve deployment `Rewards`."""
     memory_mib: Annotated[int, Ge(64)] = 2048
-    """Memory limit of each worker process, in MiB."""
+    """Memory limit in MiB of each subprocess that runs this component's rule or Python function."""
     max_failure_rate: Annotated[float, Interval(ge=0, le=1)] = 0.9
-    """Circuit breaker: `if_failed` is not applied while more than this fraction of a training job's
-    recent samples fails. 1 disables the breaker."""
+    """While this component fails on more than this fraction of a training job's recent samples,
+    failed samples get errors instead of the fallback reward `if_failed`, so that a broken reward
+    does not go unnoticed. 1 disables this check."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,9 +71,12 @@ class TotalConfig(Stored):
     clip: tuple[float, float] | None = None
     """Lower and upper bound to which the sum is clipped."""
     gated: Reward = 0.0
-    """The total of a response for which any component is below its `gate`."""
+    """The total reward that a response gets, instead of the weighted sum, if any component scores
+    it below that component's minimum (its `gate` setting)."""
     route: Text | None = None
-    """Field of the row, such as `data_source`, whose value selects one of `routes`."""
+    """Name of the input field, such as `data_source`, that decides which reward components score a
+    row. `total.routes` lists the components for each value of that field."""
     routes: Mapping[str, tuple[str, ...] | Mapping[str, float]] = field(default_factory=dict)
-    """Maps each value of the `route` field to the components that score such rows: a list of names,
-    or weights by name. `*` matches any other value."""
+    """Which reward components score which rows. Each key is a value of the input field that
+    `total.route` names, or `*` for any other value. It maps to a list of component names, or to a
+    mapping from component name to weight."""

@@ -24,8 +24,9 @@ class MathRule(Stored):
     """Field of the row that holds the reference, such as `\\frac{1}{2}` or `0.5`, or a list of
     accepted answers. Dots select a nested field."""
     require_reasoning: bool = False
-    """Give 0 to a response without completed reasoning. Set it if the policy's chat template opens
-    `<think>`: truncated reasoning then has no tags and would be graded as an answer."""
+    """Give 0 unless the response contains reasoning that has ended, for example with `</think>`.
+    Set this if the policy's chat template puts `<think>` into the prompt. A response that is cut
+    off while reasoning then contains no tag, and would otherwise be graded as a final answer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,8 +43,9 @@ class ExactRule(Stored):
     ignore_case: bool = False
     """Treat upper and lower case as equal."""
     require_reasoning: bool = False
-    """Give 0 to a response without completed reasoning. Set it if the policy's chat template opens
-    `<think>`: truncated reasoning then has no tags and would be graded as an answer."""
+    """Give 0 unless the response contains reasoning that has ended, for example with `</think>`.
+    Set this if the policy's chat template puts `<think>` into the prompt. A response that is cut
+    off while reasoning then contains no tag, and would otherwise be graded as a final answer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,7 +85,8 @@ class LengthRule(Stored):
     max: Count | None = None
     """Longest length, in `unit`, that gets a reward of 1. By default, there is no limit."""
     soft: Annotated[int, Ge(0)] = 0
-    """Length beyond `max` over which the reward falls linearly from 1 to 0."""
+    """Margin for responses that are too long, in words or characters: the reward falls linearly
+    from 1 at length `max` to 0 at length `max + soft`."""
     part: ResponsePart = "full"
     """Part of the response to evaluate: `reasoning`, the final `answer`, or `full` for the
     reasoning in its tags followed by the answer."""
@@ -96,7 +99,8 @@ class RepetitionRule(Stored):
     __pydantic_config__: ClassVar[Any] = STRICT
 
     words: Count = 4
-    """Length of the n-grams, in words. A shorter response gets 1, like one without repetition."""
+    """Length of the n-grams, in words. A response with fewer words than this gets the reward 1, as
+    if it had no repetition."""
     part: ResponsePart = "full"
     """Part of the response to evaluate: `reasoning`, the final `answer`, or `full` for the
     reasoning in its tags followed by the answer."""

@@ -32,10 +32,10 @@ BosPolicy = Literal["tokenizer", "one", "none", "template", "strip"]
 ForwardPath = Literal["packed", "alone", "own", "padded"]
 """How the engine runs the forward pass for a batch.
 
-- `packed`: all chats in one forward pass without padding.
-- `alone`: one chat per packed forward pass, if `invariant` scores would otherwise depend on the
-  batch.
-- `own`: the Transformers fallback, one chat at a time.
+- `packed`: all chats are concatenated into one forward pass, without padding.
+- `alone`: the same code as `packed`, but with one chat per forward pass. It is used with `numerics:
+  invariant` if a chat's score would otherwise depend on the rest of its batch.
+- `own`: the model's own Transformers forward pass, one chat at a time, as a fallback.
 - `padded`: an encoder model's Transformers forward pass on padded batches of similar length.
 """
 Truncation = Literal["error", "left"]
@@ -75,16 +75,18 @@ InsertedFields = Mapping[int, tuple[str, ...]]
 
 
 class Stored:
-    """Base class for slotted dataclasses whose pickles other releases can open.
+    """Base class for slotted dataclasses whose pickles work across reward-cluster releases.
 
-    The pickled state is a list of the field values followed by one entry with the field names.
-    This release restores values by name: it ignores unknown fields and gives missing fields their
+    The pickled state is a list of the field values followed by one entry with the field names. This
+    release restores values by name: it ignores unknown fields and gives missing fields their
     defaults. Releases before 0.2.0 restore values by position and ignore the extra entries. A class
-    that is sent to their clients, such as `Score`, must therefore only gain fields at the end.
+    that is sent to clients of those old releases, such as `Score`, must therefore only gain fields
+    at the end.
 
     Attributes:
-        inserted_fields: Maps the number of values in an old pickle without field names to the
-            fields that it lacks. Only a class that gained fields in the middle needs this.
+        inserted_fields: For reading old pickles, which store values without field names. It maps
+            the number of stored values to the names of the fields that such a pickle lacks. Only a
+            class that gained fields in the middle needs this.
     """
 
     __slots__ = ()
@@ -102,7 +104,7 @@ _NAMES_KEY = "__fields__"
 
 @cache
 def _names_entry(cls: type[Any]) -> dict[str, tuple[str, ...]]:
-    """Return the entry with the field names that ends the pickled state of a `Stored` instance.
+    """Return `{"__fields__": field names}`, the last element of a `Stored` instance's pickle.
 
     It is cached, so a pickle of many instances of `cls` contains it only once.
     """
@@ -208,8 +210,9 @@ class Encoding(Stored):
         fingerprint: Identifies the tokenizer and chat template that produced the ids. A replica
             compares it with that of its model. It is empty for ids from the caller, which are only
             checked against the vocabulary size.
-        retemplated: The other model's chat template that the text was parsed with, or "". It is
-            copied to the `Score`, but not sent to the service.
+        retemplated: If the input was text in another model's chat template and was parsed back into
+            messages, the name of that template; otherwise "". It is copied to the `Score`, but not
+            sent to the service.
         adapter: Name of the LoRA adapter to score with, or "" for the base model.
     """
 
@@ -233,19 +236,21 @@ class ModelInfo(Stored):
     Attributes:
         numerics: The configured numerics mode.
         encoder: Fingerprint of the model's tokenizer and chat template, or "" if any token ids are
-            accepted (the `sleep` backend).
+            accepted, as by the `sleep` backend, which only simulates a GPU.
         load_error: Why newer weights could not be loaded, or None if these are the newest.
         hardware: The device type, which bitwise results depend on, or "" if it is not reported.
-        forward: How a batch runs: `packed` (one forward pass per batch), `alone` (one chat per
-            packed forward pass), `padded` (encoder models), or `own` (the Transformers fallback,
-            used for `reference` numerics and if the packing self-check fails).
+        forward: How a batch runs: `packed` (all chats concatenated into one forward pass), `alone`
+            (the same code, but one chat per pass), `padded` (padded batches, for encoder models),
+            or `own` (the model's own Transformers code). `own` is used with `numerics: reference`,
+            and if packing gave wrong rewards in the check at load time.
         not_packed: Why packing is not used, or "" if it is.
         adapters: The revision of each loaded adapter, by name.
         headless: Whether only the adapters have a reward head.
         scoring_version: The `SCORING_VERSION` of the code that serves the model.
         execution_plan: The layer kernels, attention backend and prefix sharing in use.
         fallbacks: Each faster option that was rejected at load time, with the reason.
-        head_settings: The settings `head`, `label` and `activation`, or "" if none is set.
+        head_settings: The engine settings that select the reward among the model's outputs (`head`,
+            `label` and `activation`) as `name=value` pairs, or "" if none is set.
     """
 
     model: str
@@ -271,7 +276,7 @@ class ModelInfo(Stored):
     head_settings: str = ""
 
     def source(self, adapter: str = "") -> tuple[str, str]:
-        """Return the `model` and `revision` that a `Score` reports for the given adapter.
+        """Return the model name and revision to report in scores from the LoRA adapter `adapter`.
 
         An empty `adapter` means the base model.
         """
@@ -320,18 +325,20 @@ class Step(Stored):
 
 @dataclass(frozen=True, slots=True)
 class Component(Stored):
-    """The result of one component of a composite reward, for one sample.
+    """One sample's result from one of the rewards that are summed into its total reward.
 
     Attributes:
         value: The component's reward, or None if it failed.
-        source: What produced the value, such as `rule math`.
+        source: What produced the value, such as `rule math` for the built-in math rule.
         code: The error code, or "" if there is a value.
         message: The error message, or "" if there is a value.
         parts: The scores of a judge's rubric criteria, by name.
-        sample_fault: Whether the sample caused the error. None uses the default for `code`.
-        substitute: The `if_failed` value that replaced the error in the total, if any.
-        revision: The revision of the weights, if a model produced the value. Over HTTP it is only
-            part of `source`.
+        sample_fault: Whether the sample, rather than the service, caused the error. None uses the
+            default of the error class for `code`.
+        substitute: The configured fallback reward (`if_failed`) that the total uses in place of
+            this failed component, or None.
+        revision: The revision of the weights, if a model produced the value. HTTP responses have no
+            such field and include the revision in `source`.
     """
 
     value: float | None
@@ -355,25 +362,30 @@ class Score(Stored):
     """The result for one conversation.
 
     Attributes:
-        reward: The raw logit of the model's scalar head, without sigmoid or transforms. Other heads
-            reduce their outputs to one number. With composite rewards, it is the total.
+        reward: The raw logit of the model's scalar head, without sigmoid or post-processing. Other
+            kinds of reward head reduce their outputs to one number. If the service combines several
+            rewards (a composite reward), this is their weighted total.
         n_tokens: Number of scored tokens.
         n_bos: Number of leading BOS tokens.
         truncated: Whether the start of the conversation was removed to fit.
         queue_s: Seconds spent waiting for a device.
         forward_s: Duration of the batch's forward pass in seconds.
         model: The model name, or `model:adapter` if an adapter scored. It is empty, like
-            `revision`, in a total to which the application's model did not contribute.
-        revision: The revision of the weights, or `adapter+model` if an adapter scored.
+            `revision`, if `reward` is a total that does not use this application's model.
+        revision: The revision of the weights, or the adapter's and the model's revisions joined by
+            `+` if an adapter scored.
         numerics: `reference`, `invariant` or `fast`.
-        transformed_reward: The reward after the call's transforms, or None if it had none.
-        retemplated: The other model's chat template that the text was parsed with. It is empty if
-            the conversation came as messages, ids or text in this model's template.
+        transformed_reward: The reward after the requested post-processing, such as clipping or
+            normalisation, or None if there was none.
+        retemplated: If the input was text in another model's chat template and was parsed back into
+            messages, the name of that template. It is empty if the conversation came as messages,
+            ids or text in this model's template.
         objectives: For a multi-objective model, the values that make up `reward`, by name.
         steps: For a process reward model, the score of each step in order.
-        components: For composite rewards, each component by name.
+        components: For a composite reward, the value or error of each reward in the total, by name.
         scoring_version: The `SCORING_VERSION` of the code that computed the reward.
-        unrouted: Names of the reward components that `total.routes` excludes for this sample.
+        unrouted: Names of the reward components that were skipped, because the `total.routes`
+            setting does not assign them to this sample.
         turn_rewards: The reward after each assistant turn, if the call set `per_turn`.
     """
 

@@ -40,8 +40,8 @@ def _rounds_option(default: int) -> Callable[[Callable[..., None]], Callable[...
 def bench() -> None:
     """Run speed benchmarks.
 
-    Machines differ and are noisy, so the benchmarks report ratios between candidates that are
-    measured in the same run.
+    Machines differ and are noisy, so the benchmarks report speed ratios between implementations or
+    settings that are measured in the same run.
     """
 
 
@@ -65,8 +65,8 @@ def _parse_json_objects(_: object, __: object, texts: tuple[str, ...]) -> list[d
     "--compute",
     type=click.Choice(["auto", "model", "float32"]),
     default="auto",
-    help="Compute dtype of both the engine and vLLM; `model` is the checkpoint's dtype. "
-    "Requires --model.",
+    help="Dtype in which both reward-cluster and vLLM compute. The value `model` selects the "
+    "dtype of the weights. Requires --model.",
 )
 @click.option(
     "--vllm-options",
@@ -80,8 +80,8 @@ def _parse_json_objects(_: object, __: object, texts: tuple[str, ...]) -> list[d
     "--preset",
     type=click.Choice(["small", "cpu", "8b"]),
     help="Size of the randomly initialized model: small (4M parameters in its layers), cpu (24M) "
-    "or 8b (the shape of Llama-3-8B, for a GPU). "
-    "Default: cpu, or small with --heads and --adapters.",
+    "or 8b (the shape of Llama-3-8B, for a GPU). The default is cpu, but small if --heads or "
+    "--adapters is passed.",
 )
 @click.option(
     "--device",
@@ -106,8 +106,9 @@ def _parse_json_objects(_: object, __: object, texts: tuple[str, ...]) -> list[d
     "--box",
     default=8.0,
     show_default=True,
-    help="Time limit in seconds for each candidate in each round. A candidate that reaches the "
-    "limit is measured on the part of the workload that it has scored.",
+    help="Time limit in seconds for each benchmarked implementation (table row) in each round. "
+    "One that reaches the limit stops, and its throughput is computed from what it has scored so "
+    "far.",
 )
 @click.option(
     "--workload",
@@ -139,7 +140,8 @@ def _parse_json_objects(_: object, __: object, texts: tuple[str, ...]) -> list[d
 @click.option(
     "--adapters",
     is_flag=True,
-    help="Compare the throughput of two alternating LoRA adapters with that of one.",
+    help="Compare the throughput when prompts alternate between two LoRA adapters with the "
+    "throughput when all use the same adapter.",
 )
 @click.option(
     "--heads",
@@ -223,8 +225,8 @@ def engine(
 @click.option(
     "--posts",
     type=click.IntRange(16),
-    help="Compare one-sample HTTP requests, which OpenRLHF sends, with grouped requests. The value "
-    "is the number of samples in flight.",
+    help="Compare sending one sample per HTTP request, as OpenRLHF does, with sending all "
+    "responses to a prompt in one request. The value is the number of samples in flight.",
 )
 @click.option(
     "--gpu-speed",
@@ -295,8 +297,8 @@ def cluster(
 @click.option(
     "--preset",
     type=click.Choice(["cpu"]),
-    help="Train a randomly initialized model with 24M parameters in its layers instead of the "
-    "built-in model.",
+    help="Model to train instead of the built-in test model. `cpu` is a randomly initialized "
+    "model with 24M parameters in its layers.",
 )
 @click.option(
     "--prompts",
@@ -368,8 +370,8 @@ def training(
     "--call-ms",
     default=3.0,
     show_default=True,
-    help="Assumed CPU time in milliseconds that the batcher spends on each Ray call and its "
-    "response.",
+    help="CPU time in milliseconds that the simulation assumes a batcher (the process that groups "
+    "requests into batches) spends on each Ray call and its response.",
 )
 @click.option(
     "--seconds",
@@ -381,8 +383,9 @@ def training(
 def scale(gpus: tuple[int, ...], call_ms: float, seconds: float, json_file: Path | None) -> None:
     """Simulate services with many GPUs to find how many batchers they need.
 
-    One real batcher runs and its CPU time is measured. The GPUs and the other batchers are
-    simulated. Each call has 64 sequences of 500 tokens.
+    A batcher is the process that groups requests into batches for the GPUs. One real batcher runs
+    and its CPU time is measured. The GPUs and the other batchers are simulated. Each scoring
+    request has 64 sequences of 500 tokens.
     """
     from cluster.lab.bench.scale import bench_scale
 

@@ -51,7 +51,7 @@ def _format_percentiles(milliseconds: Mapping[str, float]) -> str:
 
 
 def _render_engine(result: Result) -> View:
-    """Yield one table per workload, with one row per candidate."""
+    """Yield one throughput table per workload, with one row per benchmarked implementation."""
     peaks = result["matmul_peak_flops"]
     yield _describe_machine(result)
     rates = ", ".join(f"{dtype} {flops / 1e9:,.0f} GFLOP/s" for dtype, flops in peaks.items())
@@ -108,7 +108,7 @@ def _render_rules(result: Result) -> View:
 
 
 def _render_heads(result: Result) -> View:
-    """Yield one row per reward head or adapter setup, with its ratio to a simpler setup."""
+    """Yield a table of each reward head's or LoRA setup's throughput, relative to a baseline."""
     yield _describe_machine(result)
     yield _build_table(
         f"{result['sequences']} sequences, {result['tokens']:,} tokens",
@@ -268,7 +268,7 @@ def _render_training_count(result: Result) -> View:
 
 
 def _render_training_curve(result: Result) -> View:
-    """Yield each trainer's first and last loss, and the largest difference between the two."""
+    """Yield the first and last loss of our trainer and TRL's, and their largest gap at any step."""
     yield _describe_machine(result)
     for key, name in (("here", "reward-cluster"), ("trl", "TRL")):
         losses = result["losses"][key]

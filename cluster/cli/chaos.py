@@ -33,16 +33,18 @@ if TYPE_CHECKING:
     "--min-rewards",
     default=0,
     type=click.IntRange(min=0),
-    help="Run past --minutes until this many composite rewards have been checked.",
+    help="Run past --minutes until this many composite rewards (weighted sums of several reward "
+    "components) have been checked.",
 )
 def chaos(minutes: float, seed: int, min_faults: int, min_rewards: int) -> None:
     """Start a test service, inject random faults, and check every reward.
 
-    The command starts a new Ray cluster and kills, freezes and overloads its processes while the
-    service changes weights and sleeps. Every call must finish, and every reward component must be
-    bitwise equal to the value computed offline. No non-streaming response may mix model revisions,
-    and a reward's `if_failed` value may replace only failures that the sample caused. At the end,
-    the queues must be empty. Runs of more than about a minute also check for memory leaks.
+    The command starts a new Ray cluster and kills, freezes and overloads its processes. Meanwhile
+    the service changes its weights, goes to sleep and wakes up. Every scoring call must finish, and
+    every component of every reward must be bitwise equal to the value computed offline. All rewards
+    in one non-streaming response must come from the same model revision. A configured fallback
+    reward (`if_failed`) may be used only if the sample itself caused the failure. At the end, the
+    queues must be empty. Runs of more than about a minute also check for memory leaks.
 
     The exit status is 0 if all checks passed and 1 otherwise.
     """
@@ -88,7 +90,8 @@ def _print_outcome(outcome: Outcome, console: Console) -> None:
     )
     console.print(
         f"Checked {ledger.n_composite:,} composite rewards from {len(ledger.revisions)} model "
-        f"revisions; {ledger.n_substituted:,} of the rewards were expected to use `if_failed`."
+        f"revisions; {ledger.n_substituted:,} of the rewards had a component that was meant to "
+        "fail and be replaced by its fallback reward (`if_failed`)."
     )
     n = ledger.n_violations
     console.print(

@@ -2,10 +2,11 @@
 
 Each config key becomes a flag with its dotted name (`--ppo.loss.kl-coef`), and takes its help,
 default and choices from the class (`cluster.config_loader`). Only flags that the user passed are
-returned, so flags override the config file, which overrides the class defaults.
+applied, so flags override the config file, which overrides the class defaults.
 
 The commands use click because they mix settings with file arguments, switches and lazily imported
-subcommands. tyro and jsonargparse are no faster: all three print help in 0.2 to 0.3 s.
+subcommands. The alternatives tyro and jsonargparse are no faster: all three libraries print help in
+0.2 to 0.3 s.
 """
 
 from __future__ import annotations
@@ -80,7 +81,10 @@ def collect_settings(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _is_plain_section(field: ConfigField) -> bool:
-    """Return whether `field` is a section that cannot be null, and so needs no flag itself."""
+    """Return whether `field` is a group of config keys that cannot be set to null.
+
+    Only the keys inside such a group need flags; the group itself gets none.
+    """
     return field.type == "section" and not field.nullable
 
 
@@ -91,7 +95,8 @@ else:
 
 
 SEPARATOR = "__"
-"""Separates the sections of a config key in a command's parameter name."""
+"""Replaces the dots of a config key in Python parameter names: `engine.model` becomes
+`engine__model`."""
 NULL = object()
 """Represents the flag value `null`, since click uses None for a flag that was not passed."""
 

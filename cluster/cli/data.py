@@ -59,7 +59,8 @@ fields_option = click.option(
     "fields",
     multiple=True,
     metavar="NAME",
-    help="Input column that the service's rules and functions need, such as `answer`. Repeatable.",
+    help="Input column to send with each row, for the service's rule-based rewards and custom "
+    "reward functions, such as the reference in `answer`. Repeatable.",
 )
 
 
@@ -185,15 +186,17 @@ def score(
     metavar="N",
     default=1024,
     show_default=True,
-    help="Rows per checkpoint file (part). An interrupted run scores unfinished parts again.",
+    help="Number of rows per checkpoint file. After an interruption, only the rows that are not "
+    "yet in a finished checkpoint file are scored again.",
 )
 @click.option(
     "--transform",
     "transforms",
     multiple=True,
     metavar="NAME|YAML",
-    help="Reward transform whose result is also written, as `transformed_rewards`: a name such as "
-    "`centre`, or YAML such as `{name: clip, parameters: {low: -5}}`. Repeatable.",
+    help="Post-process the rewards, and write the result as `transformed_rewards` next to the raw "
+    "rewards. Pass a name such as `centre` (subtract the mean reward of the row), or YAML such as "
+    "`{name: clip, parameters: {low: -5}}`. Repeatable.",
 )
 @adapter_option
 @fields_option
@@ -222,14 +225,15 @@ def annotate(
 
     IN is a file, a folder, a glob or a URL (s3://, gs://, hdfs://, file://) of JSON lines, JSON
     arrays, CSV or Parquet, compressed or not, or the name of a Hub dataset (org/name:split). A row
-    has `prompt` and `responses`, any number of them; the other formats of `score` work too. Order
-    is kept. A response that cannot be scored gets null as its reward and its error in
-    `reward_errors`.
+    has a `prompt` and a list of `responses` of any length; the other row formats of `reward-cluster
+    score` work too. The order of the rows is kept. A response that cannot be scored gets null as
+    its reward and its error in `reward_errors`.
 
     To resume an interrupted run, repeat the command; the output is the same as without the
-    interruption. Finished parts are stored in the folder OUT.parts until the run ends. The command
-    fails if they come from other data, settings or weights, or if another run is writing OUT. Parts
-    with another scoring version (from a release that computed other rewards) are scored again.
+    interruption. Scored rows are checkpointed in the folder OUT.parts until the run ends. The
+    command fails if those checkpoints come from other data, settings or weights, or if another run
+    is writing OUT. Checkpoints from a reward-cluster release that computed rewards differently are
+    scored again.
 
     Exit status: 0 if every response was scored; 1 if some failed; 2 for invalid usage, or if no row
     could be scored.
@@ -237,7 +241,10 @@ def annotate(
     config = build_engine_config(**options)
     reject_engine_settings(app, collect_settings(options))
     if fields and app is None:
-        raise click.UsageError("--field requires a service with composite rewards; pass --app")
+        raise click.UsageError(
+            "--field requires --app, because only a running service with a `rewards` section in "
+            "its config reads extra columns; pass --app, or remove --field"
+        )
     if app is None and options["model"] is None:
         warn_default_model("--model or --app")
     click.echo(f"annotate: writing the rows to {out} and the log to {out}.log", err=True)
@@ -252,7 +259,10 @@ def annotate(
     rows = Progress(logged(lambda _: None, log) if on_terminal else say, "scored row", n_rows)
 
     def on_resume(n_done: int) -> None:
-        say(f"resuming after the {n_done} {'row' if n_done == 1 else 'rows'} already done")
+        say(
+            f"resuming after the {n_done} {'row' if n_done == 1 else 'rows'} that an interrupted "
+            "run has already scored"
+        )
         rows.skip(n_done)
 
     def on_row(row: Annotated) -> None:
@@ -308,7 +318,8 @@ def annotate(
     "--random",
     type=int,
     metavar="SEED",
-    help="Keep the same number of responses, but choose them at random with SEED, as a baseline.",
+    help="Keep as many responses as --top-k or --top-fraction would, but choose them at random "
+    "with SEED. This gives a baseline that ignores the rewards.",
 )
 @click.option(
     "--first-n",
@@ -336,7 +347,8 @@ def annotate(
     type=click.Choice(("messages", "completion")),
     default="messages",
     show_default=True,
-    help="Output format: messages with a loss mask, or TRL's prompt and completion.",
+    help="Format of the output rows: `messages` writes the chat with a per-message loss mask, and "
+    "`completion` writes `prompt` and `completion` for TRL's SFTTrainer.",
 )
 def select(
     source: str,
@@ -406,7 +418,8 @@ def _build_selector(
     type=click.Choice(get_args(PairMethod)),
     default="max_min",
     show_default=True,
-    help="Which two responses of a row form the pair; see the list above.",
+    help="How to choose the two responses of each row's preference pair. For example, max_min "
+    "pairs the highest reward with the lowest; the other methods are listed above.",
 )
 @click.option(
     "--length-penalty",
@@ -414,7 +427,8 @@ def _build_selector(
     metavar="PENALTY",
     default=0.0,
     show_default=True,
-    help="Reward penalty per character, applied when choosing the pair and computing its margin.",
+    help="Amount to subtract from a response's reward for each of its characters, before the pair "
+    "is chosen and its reward margin is computed.",
 )
 @click.option("--seed", type=int, show_default="0", help="Random seed for --method max_uniform.")
 @click.option(

@@ -118,13 +118,15 @@ def build_models(
     "--tie-rule",
     type=click.Choice(get_args(TieRule)),
     show_default="ai2",
-    help="Credit for a tie: none (ai2) or half (rlhflow). Suite `rewardbench` only.",
+    help="How to count a pair whose two responses get equal rewards: as incorrect (ai2) or as "
+    "half correct (rlhflow). Suite `rewardbench` only.",
 )
 @click.option(
     "--prior",
     multiple=True,
     metavar="DATA",
-    help="Data of RewardBench's Prior Sets section. Each set is named after its split or file. "
+    help="File or Hub dataset with the older preference test sets that RewardBench reports as its "
+    "Prior Sets section. The split or file name tells which test set it is, such as `shp`. "
     "Repeatable. Suite `rewardbench` only.",
 )
 @click.option(

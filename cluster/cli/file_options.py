@@ -97,5 +97,6 @@ by_option = click.option(
     "--by",
     metavar="NAME",
     show_default="the total",
-    help="Component of a composite reward (an entry of `reward_components`) to rank responses by.",
+    help="Rank responses by this one reward component instead of the total reward. NAME is a key "
+    "of the `reward_components` field in the input rows.",
 )

@@ -15,7 +15,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 REPLICA_ONLY_SETTING = "verify_at_start"
-"""The engine setting that is a flag of `serve` only, because only a replica applies it."""
+"""The `EngineConfig` key that gets a flag only in `reward-cluster serve`. It takes effect when a
+Serve replica starts, so the other commands have no use for it."""
 
 
 def engine_options(command: F) -> F:

@@ -136,7 +136,9 @@ def serve(
 
     if (local and config) or not (local or config or model):
         raise click.UsageError(
-            "pass either CONFIG or --local (this machine's CPU), or only --model"
+            "pass either CONFIG or --local, but not both: CONFIG is a Ray Serve YAML file, and "
+            "--local serves on this machine's CPU. To serve a model on this machine, --model "
+            "alone is enough"
         )
     if model and options["engine__model"]:
         raise click.UsageError("--model and --engine.model are mutually exclusive; remove one")
@@ -283,7 +285,7 @@ deadline_option = click.option(
     type=click.FloatRange(min=0, min_open=True),
     metavar="SECONDS",
     show_default="no timeout",
-    help="Time to wait for all replicas.",
+    help="Time to wait for all replicas to go to sleep or wake up before the command fails.",
 )
 
 
@@ -333,7 +335,8 @@ def _absolute_deadline(deadline_s: float | None) -> float | None:
 
 STATE_LABELS = {"ok": "ok     ", "note": "note   ", "problem": "PROBLEM"}
 CHECK_LABELS = {"memory for it": "memory for the model"}
-"""Printed names of checks, where they differ from the stable names in `doctor --json`."""
+"""Maps a check's name in `doctor --json`, which must not change, to the clearer label that `doctor`
+prints in the terminal."""
 
 
 @click.command(cls=SettingsCommand)

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 
 MIN_GENERATED_ACCURACY, MIN_REAL_ACCURACY = 0.9, 0.85
-"""The held-out accuracy that `--preset tiny` must reach on generated chats and real dialogues."""
+"""The held-out accuracy that the built-in test model must reach after `train --preset tiny`: on
+synthetic chats and on real dialogues, respectively."""
 PRESET_SETTINGS = {"out", "max_steps"}
 """The settings that may be combined with `--preset`."""
 
@@ -44,8 +45,8 @@ PRESET_SETTINGS = {"out", "max_steps"}
     "--texts",
     metavar="FILE|NAME",
     show_default="Anthropic/hh-rlhf:test",
-    help="Real dialogues that --preset tiny trains on: HH-RLHF's harmless-base/test.jsonl.gz, as a "
-    "file or a Hub dataset.",
+    help="File or Hub dataset with HH-RLHF's harmless-base/test.jsonl.gz. With --preset tiny, the "
+    "built-in test model is trained on these dialogues in addition to synthetic chats.",
 )
 @click.option("--strict", is_flag=True, help="Stop at the first invalid row.")
 @columns_option
@@ -135,9 +136,10 @@ STAGES_HELP = (
 def policy_command(
     config_class: type[Any], *, short: dict[str, str], summary: str, details: str
 ) -> Callable[[Callable[..., Sequence[PolicyReport]]], click.Command]:
-    """Build a decorator that turns a training function into a command.
+    """Build a decorator that turns a policy training function (PPO, RAFT, DPO) into a command.
 
-    The function receives the settings, `app`, `seeds`, `strict` and `say`.
+    The function receives the parsed settings, the options `app`, `seeds` and `strict`, and `say`, a
+    callback that prints a line and appends it to the run's log.
 
     Args:
         config_class: The dataclass of the run's settings.
@@ -175,8 +177,8 @@ def policy_command(
             "fields",
             multiple=True,
             metavar="NAME",
-            help="Prompt column that the rules and functions of --app need, such as `answer`. "
-            "Repeatable.",
+            help="Column of the prompt dataset to send to the --app service, for its rule-based "
+            "rewards and custom reward functions, such as the reference in `answer`. Repeatable.",
         )
         @setting_options(config_class, skip=["fields"], short=short)
         def run(
@@ -268,7 +270,7 @@ def _format_step(row: StepRow, steps: int) -> str:
 
 
 def _print_ppo_report(report: PpoReport) -> None:
-    mode = "with futures" if report.futures else "blocking"
+    mode = "scoring overlapped with generation" if report.futures else "blocking scoring"
     click.echo(
         f"{mode}: {100 * report.waiting_share:.1f}% of the time was spent waiting for rewards"
     )

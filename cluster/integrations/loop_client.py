@@ -20,10 +20,11 @@ Results = list[Score | RewardError]
 
 
 class PerLoopClient:
-    """Keeps one HTTP client per event loop and coalesces concurrent calls.
+    """Keeps one HTTP client per event loop, and merges concurrent scoring calls into one request.
 
-    Connections belong to an event loop, and nothing signals that a loop has ended, so a client
-    stays open only while it has calls in flight.
+    A connection works only in the event loop that opened it, and there is no notification when a
+    loop ends. To avoid leaking connections, a client is closed as soon as it has no calls in
+    flight.
     """
 
     def __init__(self, url: str, key: str | None) -> None:
@@ -56,7 +57,11 @@ class PerLoopClient:
 
 
 class _LoopState:
-    """The client of one event loop. Calls with the same rewards and step share a coalescer."""
+    """The HTTP client of one event loop, and its number of scoring calls in flight.
+
+    Concurrent calls are merged into one request if they ask for the same reward components and
+    report the same training step.
+    """
 
     def __init__(self, client: AsyncHttpClient) -> None:
         self.client, self.n_calls = client, 0

@@ -32,12 +32,15 @@ MEDIA_COLUMNS = ("images", "videos", "audios")
 
 
 class RewardCluster:
-    """A synchronous reward function. Subclass it to change its attributes.
+    """A synchronous ms-swift reward function that calls the service. Subclass it to configure it.
 
     Attributes:
-        failed: The substitute for a failure that the sample caused.
-        component: The component of a composite reward to return, or None for the total.
-        fields: The dataset columns that rules, functions and judges need.
+        failed: The reward to use for a sample that itself causes scoring to fail, for example by
+            being too long. "raise" raises the error instead.
+        component: The name of one entry of the service's `rewards` config to return, or None for
+            the total reward.
+        fields: The dataset columns to send to the service's rule-based rewards, custom reward
+            functions and LLM judges.
         ignore: Columns to omit from scoring: `tools`, `images`, `videos` or `audios`.
     """
 

@@ -53,13 +53,16 @@ class EnvironmentReturn(NamedTuple):
 
 
 class RewardModel:
-    """The environment, as a plain class. `RewardClusterEnvironment` is its Ray actor.
+    """A NeMo-RL environment that scores conversations with the reward service.
+
+    This is the plain class; `RewardClusterEnvironment` wraps it as a Ray actor.
 
     Args:
         config: The section `env.reward_cluster`. `url`, `app` and `key` select the service.
-            `failed` is the substitute for a failure that the sample caused; by default, the error
-            is raised. `components` are returned instead of the total, for NeMo-RL's `gdpo`, and
-            `fields` lists the keys of `extra_env_info` that they need.
+            `failed` is the reward to use for a sample that itself causes scoring to fail, for
+            example by being too long; by default, the error is raised. `components` names entries
+            of the service's `rewards` config to return instead of the total, for NeMo-RL's `gdpo`.
+            `fields` lists the keys of `extra_env_info` to send to those rewards.
     """
 
     def __init__(self, config: Mapping[str, Any] | None = None) -> None:

@@ -4,13 +4,14 @@
 
 Before OpenRLHF 0.11, the flag was `--remote_rm_url`.
 
-OpenRLHF sends texts in the policy's chat template, truncated to its length limits. A response may
-lack its end-of-turn token, where a reward model reads its score, and a prompt may lack its start.
-Both are restored if the template is known. Other texts are sent unchanged, unless `reward_func_of`
-is given a `parse` function.
+OpenRLHF sends texts in the policy's chat template, truncated to its length limits. Truncation can
+remove the start of a prompt, or a response's end-of-turn token, at which a reward model reads its
+score. If the template is recognized, the missing template tokens are restored. Other texts are sent
+unchanged, unless `reward_func_of` is given a `parse` function.
 
-OpenRLHF logs an exception and leaves the sample without a reward, which makes the step fail later.
-Use `reward_func_of(failed=...)` if some responses may be impossible to score.
+If the function raises, OpenRLHF only logs the exception and leaves the sample without a reward,
+which makes the training step fail later. Use `reward_func_of(failed=...)` if some responses may be
+impossible to score.
 
 The interface follows `SingleTurnAgentExecutor` in openrlhf/utils/agent.py, which calls the function
 in a thread with three lists of length 1 and reads `rewards`, `scores` and `extra_logs`, and
@@ -29,13 +30,14 @@ from cluster.integrations.service import HookService, RewardColumns, hook_servic
 from cluster.types import Conversation
 
 Parse = Callable[[str, str], Conversation]
-"""Converts a templated query and its templated prompt to a conversation."""
+"""A function that converts OpenRLHF's query (the prompt followed by the response) and its prompt,
+both formatted with the policy's chat template, to a conversation."""
 
 
 def reward_func(
     queries: Sequence[str], prompts: Sequence[str], labels: Sequence[Any], **kwargs: Any
 ) -> dict[str, Any]:
-    """Score N queries.
+    """Score N OpenRLHF queries, each a prompt followed by its response, with the reward service.
 
     Returns:
         A dict with `extra_logs`, and the rewards as a float32 tensor [N] under `rewards` and
@@ -54,14 +56,15 @@ def reward_func_of(
     """Create a `reward_func` with custom settings.
 
     Args:
-        service: The service to call. By default, it is discovered.
-        failed: The substitute for a failure that the sample caused. By default, the error is
-            raised.
-        parse: Converts a query and its prompt to a conversation. `lambda query, prompt: query`
-            sends the texts unchanged.
-        components: Components of a composite reward to log alongside the total.
-        label: The field name, such as `answer`, under which rules, functions and judges receive
-            OpenRLHF's label.
+        service: The service to call. By default, it is found automatically; see
+            `cluster.integrations.service`.
+        failed: The reward to use for a sample that itself causes scoring to fail, for example by
+            being too long. By default, the error is raised.
+        parse: Converts a query (the prompt followed by the response) and its prompt to a
+            conversation. `lambda query, prompt: query` sends the texts unchanged.
+        components: Names of entries in the service's `rewards` config to log alongside the total.
+        label: The field name, such as `answer`, under which the service's rule-based rewards,
+            custom reward functions and LLM judges receive OpenRLHF's label.
     """
     columns = RewardColumns()
 

@@ -1,4 +1,4 @@
-"""Converts a trainer's prompts, completions, tools and columns to conversations and fields."""
+"""Converts a trainer's prompts, completions, tools and dataset columns to the service's input."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ _MISSING = object()
 def select_batch_fields(
     columns: Mapping[str, Any], names: Sequence[str], n: int
 ) -> list[dict[str, Any]] | None:
-    """Return the fields `names` for each of a batch's `n` samples, or None if `names` is empty.
+    """Return one dict per sample with its values in the dataset columns `names`.
+
+    The batch has `n` samples. The result is None if `names` is empty.
 
     Raises:
         InvalidInput: The batch does not have one of the columns.
@@ -61,7 +63,7 @@ def select_fields(row: Any, names: Sequence[str]) -> dict[str, Any]:
 
 
 def get_trainer_step(columns: Mapping[str, Any]) -> int | None:
-    """Return the step of a Transformers-based trainer, or None if it does not pass its state."""
+    """Return the global step from the `trainer_state` in `columns`, or None if there is none."""
     step = getattr(columns.get("trainer_state"), "global_step", None)
     return step if isinstance(step, int) else None
 

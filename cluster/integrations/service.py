@@ -48,8 +48,9 @@ KEY_VARIABLE = "REWARD_API_KEY"
 class RewardColumns:
     """Converts scoring results to lists of rewards: the total, or one named component.
 
-    Each list has its own circuit breaker, which stops substituting rewards once too many samples
-    fail.
+    A sample that cannot be scored may get a fallback reward. The failure rate is tracked across
+    calls, separately for the total and each component. Once it is too high, the error is raised
+    instead.
     """
 
     def __init__(self) -> None:
@@ -62,7 +63,11 @@ class RewardColumns:
         component: str | None = None,
         unrouted: float | None = 0.0,
     ) -> list[float | None]:
-        """Return the total reward or one component of each result. See `rewards_of`."""
+        """Return the total reward of each result, or the value of its reward named `component`.
+
+        `failed` replaces an error that the sample itself caused. `unrouted` is returned for a
+        sample to which the service does not apply `component`. See `rewards_of`.
+        """
         breaker = self._breakers[component]
         if component is None:
             return rewards_of(results, failed, breaker=breaker)
@@ -97,7 +102,9 @@ class HookService:
 
         Args:
             conversations: The conversations to score.
-            **more: `fields`, `rewards` and `step`; see `RewardClient`.
+            **more: `fields` (extra data for each sample, such as a reference answer), `rewards`
+                (the names of the reward components to compute) and `step` (the training step); see
+                `RewardClient`.
 
         Raises:
             NotReady: No service was found, or it did not respond within the client's retry timeout.
@@ -120,7 +127,11 @@ class HookService:
         component: str | None = None,
         fields: Fields = None,
     ) -> list[float | None]:
-        """Score the conversations and return their rewards. See `rewards_of`."""
+        """Score the conversations and return each one's total reward, or only `component`.
+
+        `failed` is the reward for a sample that itself causes scoring to fail; see `rewards_of`.
+        `fields` has extra data for each sample, such as a reference answer.
+        """
         results = self.score(conversations, **build_call_options(component, fields))
         return self.columns.select(results, failed, component, unrouted=None)
 
@@ -205,7 +216,10 @@ class HookService:
 def build_call_options(
     component: str | None, fields: Fields, step: int | None = None
 ) -> dict[str, Any]:
-    """Return the keyword arguments of a scoring call for the total or for one component."""
+    """Return the keyword arguments for a client's `score` method, omitting those that are None.
+
+    `component` names the only reward to compute. With None, the service computes the total.
+    """
     rewards = None if component is None else [component]
     options = {"fields": fields, "rewards": rewards, "step": step}
     return {name: value for name, value in options.items() if value is not None}

@@ -22,14 +22,15 @@ from cluster.integrations.service import hook_service
 
 
 class SingleTurn:
-    """The mixin that adds scoring to SkyRL's base class.
+    """A mixin for SkyRL's `BaseTextEnv` that scores one response with the reward service.
 
     Args:
         env_config: SkyRL's environment config, which may hold defaults for `settings`.
         extras: The other columns of the sample's row.
-        **settings: `url`, `app` and `key` select the service. `failed` is the substitute for a
-            failure that the sample caused; by default, the error is raised. `components` are logged
-            alongside the total, and `fields` lists the columns that they need.
+        **settings: `url`, `app` and `key` select the service. `failed` is the reward to use for a
+            sample that itself causes scoring to fail, for example by being too long; by default,
+            the error is raised. `components` names entries of the service's `rewards` config to log
+            alongside the total. `fields` lists the dataset columns to send to those rewards.
     """
 
     def __init__(

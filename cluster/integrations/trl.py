@@ -4,9 +4,9 @@
     GRPOTrainer(..., reward_funcs=reward_func(failed=None))  # masks samples that cannot be scored
     GRPOTrainer(..., reward_funcs=reward_funcs("quality", "correct", fields=["answer"]))
 
-TRL receives either a computed reward or the substitute that the caller configured. With the
-substitute None, TRL omits the response from this function's column, and the response gets 0 if no
-other function scores it. Both the conversational and the standard dataset format are supported.
+A sample that itself causes scoring to fail raises an error, unless you set a fallback reward with
+`failed`. With `failed=None`, TRL ignores this function for that response, whose reward is then 0 if
+no other function scores it. Both the conversational and the standard dataset format are supported.
 OnlineDPOTrainer needs a synchronous function.
 
 The interface follows TRL 1.16: `_calculate_rewards` in trl/trainer/grpo_trainer.py and
@@ -50,7 +50,10 @@ async def reward_cluster_async(
 
 @dataclass(frozen=True)
 class RewardFunc:
-    """A TRL reward function that calls the scorer `score`. It can be pickled if the scorer can."""
+    """A TRL reward function that gets its rewards from `score`, such as `HttpClient(url).score`.
+
+    It can be pickled if `score` can.
+    """
 
     score: Scorer
     failed: Failed = "raise"
@@ -86,7 +89,7 @@ class AsyncRewardFunc(partial[Any]):
 
     @property
     def failed(self) -> Failed:
-        """The reward to substitute if a sample causes its own failure, such as being too long."""
+        """The reward to use if a sample itself makes scoring fail, such as by being too long."""
         failed: Failed = self.args[1]
         return failed
 
@@ -113,8 +116,8 @@ def reward_func(score: Scorer | None = None, failed: Failed = "raise") -> Reward
         score: A scorer such as `RewardService(app).score`, `HttpClient(url).score` or
             `OfflineScorer.load(config).score`. By default, the service is discovered as described
             in `cluster.integrations.service`.
-        failed: The substitute for a failure that the sample caused, such as a response that is too
-            long. None masks the sample, and "raise" raises the error.
+        failed: The reward to use for a sample that itself causes scoring to fail, for example by
+            being too long. None masks the sample, and "raise" raises the error.
     """
     return RewardFunc(hook_service().score if score is None else score, failed, CircuitBreaker())
 
@@ -125,7 +128,8 @@ def async_reward_func(
     """Create an asynchronous reward function for GRPOTrainer and RLOOTrainer.
 
     Args:
-        service: The service to call. By default, it is discovered.
+        service: The service to call. By default, it is found automatically; see
+            `cluster.integrations.service`.
         failed: See `reward_func`.
     """
     return AsyncRewardFunc(service or hook_service(), failed)
@@ -137,16 +141,19 @@ def reward_funcs(
     failed: Failed = "raise",
     service: HookService | None = None,
 ) -> list[Callable[..., Coroutine[Any, Any, list[float | None]]]]:
-    """Create one reward function per component, for GRPOTrainer and RLOOTrainer.
+    """Create one function per named reward of the service, for GRPOTrainer and RLOOTrainer.
 
-    TRL logs, weights and normalises each function under the name of its component.
+    TRL then logs, weights and normalises each of these rewards separately, under its name.
 
     Args:
-        *components: Names of components of the service's composite reward.
-        fields: The dataset columns that rules, functions and judges need. If they include the field
-            of `total.route`, a sample gets None in the columns that its route excludes.
+        *components: Names of entries in the service's `rewards` config.
+        fields: The dataset columns to send to the service's rule-based rewards, custom reward
+            functions and LLM judges. If the service picks each sample's rewards by one of these
+            columns (the `total.route` setting), the functions of the other rewards return None for
+            that sample.
         failed: See `reward_func`.
-        service: The service to call. By default, it is discovered.
+        service: The service to call. By default, it is found automatically; see
+            `cluster.integrations.service`.
     """
 
     def create(component: str) -> Callable[..., Coroutine[Any, Any, list[float | None]]]:

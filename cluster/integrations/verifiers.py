@@ -1,4 +1,7 @@
-"""Reward functions for verifiers and prime-rl: for traces and, before verifiers 0.4, for rubrics.
+"""Reward functions for the `verifiers` library and prime-rl.
+
+`trace_reward` scores a `Trace`, which is verifiers' record of one rollout. Before verifiers 0.4,
+pass `reward_func` or `group_reward_func` to a `vf.Rubric` instead.
 
     [env.taskset.task.rewards]                                     # TOML
     cluster = { fn = "cluster.integrations.verifiers:trace_reward" }
@@ -10,7 +13,8 @@
 
 A rubric converts any exception to a reward of 0 (`_call_individual_reward_func` in
 verifiers/rubrics/rubric.py), which is an arbitrary value on a reward model's scale. The rubric
-functions therefore require `failed`, and they wait ten minutes for an unresponsive service.
+functions therefore require `failed`, your own reward for a sample that cannot be scored, and they
+wait ten minutes for an unresponsive service.
 
 A trace gets no reward if its function raises (`Task.score` in verifiers/v1/task.py and
 `Trace.rewards` in verifiers/v1/trace.py), so `trace_reward` raises its errors.
@@ -39,14 +43,17 @@ def reward_func(
     fields: Sequence[str] = (),
     send_tools: bool = True,
 ) -> Callable[..., Coroutine[Any, Any, float]]:
-    """Create a rubric function that scores one rollout, including its tool messages.
+    """Create a function for `vf.Rubric` that scores one rollout, including its tool messages.
 
     Args:
-        failed: The substitute for a failure that the sample caused.
-        service: The service to call. By default, it is discovered.
-        component: The component of a composite reward to return, or None for the total.
-        fields: The arguments from verifiers, such as `answer`, that rules, functions and judges
-            need.
+        failed: The reward to use for a sample that itself causes scoring to fail, for example by
+            being too long.
+        service: The service to call. By default, it is found automatically; see
+            `cluster.integrations.service`.
+        component: The name of one entry of the service's `rewards` config to return, or None for
+            the total reward.
+        fields: The arguments from verifiers, such as `answer`, to send to the service's rule-based
+            rewards, custom reward functions and LLM judges.
         send_tools: Whether the rollout's tool definitions are part of the scored conversation.
     """
 
@@ -86,21 +93,30 @@ def group_reward_func(
 
 
 def _get_tools(state: Any) -> Any:
-    """Return the tool definitions of a rollout's state. Early versions call them `oai_tools`."""
+    """Return the tool definitions in verifiers' `state` dict for a rollout, or None.
+
+    Early versions of verifiers use the key `oai_tools` instead of `tool_defs`.
+    """
     return (state.get("tool_defs") or state.get("oai_tools")) if state else None
 
 
 async def trace_reward(trace: Any) -> float:
-    """Return the reward of the whole conversation in a trace's final branch."""
+    """Return the reward of a verifiers `Trace`, the record of one rollout.
+
+    All of `trace.messages` is scored as one conversation. If the rollout branched into several
+    conversations, that is the last one.
+    """
     return await trace_reward_func()(trace)
 
 
 def trace_reward_func(
     component: str | None = None, fields: Sequence[str] = (), send_tools: bool = True
 ) -> Callable[[Any], Coroutine[Any, Any, float]]:
-    """Create a function like `trace_reward`, to be defined in a module that the config names.
+    """Create a reward function for a verifiers `Trace`, like `trace_reward` but with options.
 
-    See `reward_func` for the arguments. The fields come from the task's data.
+    Assign the result to a variable in your own module, and set `fn` in the TOML config to
+    `module:variable`. See `reward_func` for the arguments; `fields` are read from
+    `trace.task.data`.
     """
 
     async def reward_cluster(trace: Any) -> float:

@@ -32,10 +32,12 @@ PROMPT_KEYS = ("prompt", "question")
 
 
 class ScoreDict(TypedDict):
-    """The result of one sample: the total, and one more key for each of `components`.
+    """The dict that `compute_score` returns to verl for one sample.
+
+    `score` is the total reward. Each reward that is named in the `components` argument adds a key.
 
     verl logs every key and requires the same keys for all samples. The component keys can be used
-    in `gdpo_reward_keys`.
+    in verl's `gdpo_reward_keys` setting.
     """
 
     score: float
@@ -72,14 +74,15 @@ async def compute_score(
             `REWARD_CLUSTER_URL` is set.
         reward_model_tokenizer: Ignored.
         prompt_key: The key of the prompt in `extra_info`. Defaults to `prompt`, then `question`.
-        failed: The substitute for a failure that the sample caused. By default, the error is
-            raised.
+        failed: The reward to use for a sample that itself causes scoring to fail, for example by
+            being too long. By default, the error is raised.
         url: The URL of the service; see `HookService`.
         app: The name of the Serve application; see `HookService`.
         key: The API key.
-        components: Components of a composite reward to return alongside the total.
-        fields: The fields that rules, functions and judges need: `data_source`, `ground_truth`, or
-            keys of `extra_info`.
+        components: Names of entries in the service's `rewards` config to return alongside the
+            total.
+        fields: The values to send to the service's rule-based rewards, custom reward functions and
+            LLM judges: `data_source`, `ground_truth`, or keys of `extra_info`.
         split_turns: Whether to split a multi-turn rollout into turns, or score it as one response.
     """
     service = _get_service(url, app, key, reward_router_address)
@@ -167,9 +170,10 @@ def _split_rollout(text: str, n_turns: int) -> list[Message]:
     ]
     if len(counted) != n_turns or not roles_alternate(counted):
         raise InvalidInput(
-            f"verl reports {n_turns} turns after the prompt, but the role names in the decoded "
-            f"text mark {len(counted)} turns or do not alternate; set split_turns to false in "
-            "reward_kwargs to score the whole text as one response"
+            f"cannot split the rollout into turns: verl reports {n_turns} turns after the prompt, "
+            f"and the role names in the decoded text mark {len(counted)}. The counts must match "
+            "and the roles must alternate; set `split_turns: false` in reward_kwargs to score the "
+            "whole text as one response"
         ).blame_sample(len(counted) > n_turns)
     return [message for turn in turns for message in extract_tool_results(turn)]
 
@@ -181,7 +185,10 @@ def _build_field_options(
     truths: Sequence[Any],
     infos: Sequence[Any],
 ) -> dict[str, Any]:
-    """Return the `fields` option of a scoring call, for the samples that are valid."""
+    """Return `{"fields": [...]}` with each sample's values for `names`, or {} without names.
+
+    Samples whose entry in `chats` is an error are left out, because they are not sent for scoring.
+    """
     if not names:
         return {}
     samples = [

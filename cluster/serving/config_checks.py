@@ -50,7 +50,11 @@ def find_missing_folders(config: ClusterConfig, weights: Mapping[str, Any]) -> I
 
 
 def find_model_conflict(args: Mapping[str, Any], weights: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a problem if `args` and `weights`, the Replica's `user_config`, name two models."""
+    """Yield an error message if a Serve config names different models in two places.
+
+    These are `engine.model` in the application's `args`, and `model` in `weights`, which is the
+    Replica deployment's `user_config`.
+    """
     engine = args.get("engine")
     named = engine.get("model") if isinstance(engine, Mapping) else None
     if named and weights.get("model") and named != weights["model"]:

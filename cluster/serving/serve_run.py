@@ -1,9 +1,10 @@
 """Stop Ray's `serve run CONFIG` when its application can never start.
 
 `serve run` submits its config and then sleeps until a signal arrives, even if the deployment fails.
-Serve builds the application in a task on the head node, so that task stops the waiting command. If
-anything is already being served, the failed build was an update. The command then keeps running,
-because it may own the Ray cluster.
+Serve builds the application in a Ray task on the head node. If the build fails, that task calls
+this module to end the waiting `serve run` process. The exception is a failed update, when replicas
+are already running: the process is left alone, because ending it could stop the Ray cluster that it
+started.
 """
 
 from __future__ import annotations

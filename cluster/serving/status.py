@@ -36,8 +36,8 @@ from cluster.types import ModelInfo, PromptCacheStats
 
 T = TypeVar("T")
 STATUS_REQUEST_MARGIN_S = 30.0
-"""Seconds that are added to the timeout of a status request to the client actor, which may first
-have to import Serve."""
+"""Extra seconds to wait when the status is requested from the service's client actor (the Ray actor
+that trainers call). That actor may have to import Ray Serve before it can answer."""
 PROXY = "HTTP proxy"
 """The name under which Serve's proxies are listed among the deployments. Every HTTP request passes
 through one of them."""
@@ -128,10 +128,11 @@ async def read_status(
 
 
 async def _request_status(app: str, timeout_s: float) -> Snapshot | None:
-    """Request the status from the client actor of a service that runs another package version.
+    """Ask a service that runs another reward-cluster version to report its own status.
 
-    The status arrives as plain data, because the pickles of two versions may differ. Returns None
-    if the versions are equal, or if the client actor cannot report the status.
+    The request goes to the service's client actor, the Ray actor that trainers call. The status
+    arrives as plain data, because the pickles of two versions may differ. Returns None if the
+    versions are equal, or if the client actor cannot report the status.
     """
     try:
         actor: Any = await asyncio.to_thread(ray.get_actor, app, NAMESPACE)
@@ -151,7 +152,11 @@ async def _request_status(app: str, timeout_s: float) -> Snapshot | None:
 
 
 def _summarize_rewards(parts: Sequence[RewardStats], n_replaced_totals: int) -> dict[str, Any]:
-    """Merge the statistics of all batchers into the reward fields of a `Snapshot`."""
+    """Merge the batchers' reward statistics, and return them as keyword arguments of `Snapshot`.
+
+    `parts` has one entry per batcher. `n_replaced_totals` counts the samples that failed and got
+    the fallback reward `http.reward_for_failed`.
+    """
     stats = RewardStats()
     for part in parts:
         stats.merge(part)
@@ -200,10 +205,12 @@ def _filter_by_type(kind: type[T], responses: Sequence[Any]) -> list[T]:
 
 
 def _sum_queues(states: Sequence[QueueState]) -> QueueState | None:
-    """Sum the batchers' queues.
+    """Combine the queue states of all batchers into one, or return None if there are none.
 
-    The replica rate is the mean, and the ages are those of the oldest item and the latest dispatch.
-    A replica is unresponsive if any batcher finds it so.
+    Item and token counts are summed, and the tokens per second of one replica are averaged.
+    `oldest_s` is the age of the oldest item in any queue, and `since_dispatch_s` is the time since
+    any batcher last sent a batch. A replica counts as unresponsive if any batcher reports it as
+    such.
     """
     if not states:
         return None
@@ -221,9 +228,10 @@ def _sum_queues(states: Sequence[QueueState]) -> QueueState | None:
 
 
 def _sum_totals(totals: Sequence[Totals], rejected: Sequence[Counter[str]]) -> Totals | None:
-    """Sum the batchers' counters and the errors of requests that an ingress rejected.
+    """Sum the batchers' counters, adding the errors of requests that the HTTP ingress rejected.
 
-    Distributions are taken from the batcher with the most samples.
+    The reward and latency distributions are not merged: each is taken from the batcher that has the
+    most samples of it.
     """
     if not totals:
         return None

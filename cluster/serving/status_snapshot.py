@@ -49,12 +49,13 @@ class Snapshot:
         queue: The queue state summed over all batchers, or None if no batcher responds.
         totals: The batchers' summed counters since startup, or None if no batcher responds.
         prompts: The sum of the replicas' prefix cache statistics.
-        rewards: The newest job's reward statistics by training step, or by minute without steps.
-        remarks: Warnings about the reward statistics.
+        rewards: The reward statistics of the newest training job, for each training step. If the
+            job reports no step numbers, they are grouped by minute instead.
+        remarks: Warnings that a reward is rising because responses are getting longer.
         full_disks: Warnings about full disks on this node and on the replicas' nodes.
         jobs: The reward statistics of each recent training job.
-        outcomes: For each reward, the number of samples that were scored, failed, and (among the
-            failed ones) substituted.
+        outcomes: For each reward, how many samples were scored, how many failed, and how many of
+            the failed ones got a fallback reward.
     """
 
     app: str

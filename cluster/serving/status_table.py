@@ -40,7 +40,10 @@ def render_status(now: Snapshot, rates: Throughput | None) -> RenderableType:
 
 
 def _describe_execution(now: Snapshot) -> list[str]:
-    """Return each distinct execution plan of the replicas, followed by its fallbacks."""
+    """Return lines that say which kernels, attention backend and prefix sharing the replicas use.
+
+    Each distinct combination is followed by the faster options that were rejected at load time.
+    """
     lines = []
     plans = Counter((model.execution_plan, model.fallbacks) for model in now.models)
     for (plan, fallbacks), count in plans.items():
@@ -124,7 +127,10 @@ def _label_job(job: str) -> str:
 
 
 def _render_rewards(label: str, steps: StepReports) -> Table:
-    """Tabulate the reward statistics of one job's latest training step or minute."""
+    """Tabulate the reward statistics of the latest step of the training job named `label`.
+
+    If the job reports no step numbers, the table covers its latest minute instead.
+    """
     table = _make_table(
         "reward", "mean", "std", "at maximum", "length correlation", "repetition correlation"
     )

@@ -61,8 +61,9 @@ def check_resources(schema: ServeDeploySchema) -> None:
                 raise ConfigError(
                     f"each replica requests {requested:g} GPU, but the largest node has "
                     f"{max_node_gpus:g}, so replicas would stay pending. Run `ray start` on a "
-                    "GPU machine first, set replica.gpus_may_join if an autoscaler will add one, "
-                    "or serve on the CPU with `reward-cluster serve --local`"
+                    "machine with enough GPUs first, set `replica.gpus_may_join: true` if an "
+                    "autoscaler will add such a machine, or serve on the CPU with "
+                    "`reward-cluster serve --local`"
                 )
 
 
@@ -94,17 +95,23 @@ def check_runtime_envs(schema: ServeDeploySchema, timeout_s: float) -> None:
         except GetTimeoutError:
             ray.cancel(probe)
             raise NotReady(
-                f"no worker has started in {subject} after {timeout_s:g} s. Check that its Python "
-                f"can import Ray {ray.__version__}, or raise --timeout if packages are still being "
-                "installed; raylet.err and runtime_env_setup-*.log in Ray's logs have the details"
+                f"Ray cannot run a test task: no worker has started in {subject} after "
+                f"{timeout_s:g} s. Check that the Python of that environment can import Ray "
+                f"{ray.__version__}, or increase --timeout if packages are still being installed; "
+                "raylet.err and runtime_env_setup-*.log in Ray's logs have the details"
             ) from None
         except (RayError, ValueError) as error:
             cause = str(error).strip().rpartition("\n")[2].strip()
-            raise ConfigError(f"{subject} cannot be set up: {cause}") from None
+            raise ConfigError(
+                f"{subject} cannot be set up: {cause}; check `runtime_env` in the Serve config"
+            ) from None
 
 
 def _find_missing_python(runtime_env: Mapping[str, Any]) -> str | None:
-    """Return the path in `py_executable` if this is the head node and the file is missing."""
+    """Return the absolute path in `py_executable` if the head node has no such executable.
+
+    This can be checked only when running on the head node; elsewhere the result is None.
+    """
     program = next(iter(str(runtime_env.get("py_executable") or "").split()), "")
     if not program.startswith("/") or "$" in program or shutil.which(program):
         return None
@@ -237,8 +244,9 @@ def wait_until_running(
 
 
 def wait_until_ready(schema: ServeDeploySchema) -> None:
-    """Wait up to `INGRESS_READY_TIMEOUT_S` seconds for each Ingress to load its tokenizer.
+    """Wait for each application's HTTP ingress to load its tokenizer, so that it can score.
 
+    The function returns after `INGRESS_READY_TIMEOUT_S` seconds even if one is not ready.
     Applications that are scaled to zero replicas are skipped.
     """
     end = time.monotonic() + INGRESS_READY_TIMEOUT_S
@@ -264,7 +272,8 @@ def check_weights(schema: ServeDeploySchema, deadline: float = math.inf) -> None
             if time.monotonic() > deadline:
                 raise NotReady(
                     f"application {app.name!r} is still downloading or loading its new model and "
-                    "serves the old one; follow it with `reward-cluster status`, or raise --timeout"
+                    "serves the old one meanwhile; watch the update with `reward-cluster status`, "
+                    "or increase --timeout"
                 )
             time.sleep(POLL_INTERVAL_S)
         for info in call_replicas(app.name, REPLICA, "info"):

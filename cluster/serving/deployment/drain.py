@@ -27,8 +27,9 @@ from cluster.serving.names import BATCHER, DRAINING, INGRESS
 
 POLL_INTERVAL_S = 0.2
 CLIENT_TIMEOUT_S = 2.0
-"""Seconds to wait for client actors to report their in-flight calls. An unresponsive actor may be
-restarting, in which case it will rerun its calls."""
+"""Seconds to wait, during shutdown, for the Ray actors through which trainers submit scoring calls
+to report their calls in flight. An actor that does not answer may be restarting and would then
+rerun its calls, so it counts as still busy."""
 RESULT_FETCH_DELAY_S = 1.0
 """Seconds for callers to fetch large results from the object store before Ray stops."""
 

@@ -127,8 +127,8 @@ def serve_until_signalled(
 def _expects_other_machines(schema: ServeDeploySchema, metrics_port: int | None) -> bool:
     """Return whether a new Ray cluster must be reachable from other machines.
 
-    That is the case if GPU nodes will join it, or if a service on a non-loopback host exports
-    metrics.
+    That is the case if GPU nodes will join the cluster later. It is also the case if the service
+    listens on a non-loopback address and has a metrics port, which other machines will scrape.
     """
     if metrics_port is not None and schema.http_options.host not in LOOPBACK:
         return True

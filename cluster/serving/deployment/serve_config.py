@@ -36,7 +36,8 @@ FREE_FORM_SECTIONS: dict[str, type[BaseModel]] = {
     "autoscaling_config": AutoscalingConfig,
     "request_router_config": RequestRouterConfig,
 }
-"""Deployment sections for which Serve's schema accepts any mapping."""
+"""The sections of a deployment's config whose keys Serve's schema does not check, each with the
+pydantic model that this module validates it against."""
 
 
 def load_config_file(
@@ -74,14 +75,18 @@ def load_config_file(
             app.deployments = [block for block in app.deployments if block.name != REPLICA]
             if checkpoint:
                 raise ConfigError(
-                    f"--model has no effect, because no reward in {path} uses a model; add a "
-                    "reward with `model: true`"
+                    f"--model has no effect, because no entry of `args.rewards` in {path} uses "
+                    "this application's model; add an entry with `model: true`, or omit --model"
                 )
     return schema
 
 
 def _replace_checkpoint(app: ServeApplicationSchema, checkpoint: Mapping[str, Any]) -> None:
-    """Set the model in `user_config` if possible, because changing `args` restarts replicas."""
+    """Override the model or revision in the application's config with those in `checkpoint`.
+
+    The Replica's `user_config` is changed if it already selects the model. That allows a rolling
+    update, whereas changing `args` restarts the replicas.
+    """
     weights = _get_block(app, REPLICA).get("user_config") or {}
     if weights.get("model") or weights.get("revision"):
         replica = next(block for block in app.deployments if block.name == REPLICA)
@@ -102,7 +107,11 @@ def uses_default_model(schema: ServeDeploySchema) -> bool:
 
 
 def find_admin_key_warnings(schema: ServeDeploySchema) -> Iterator[str]:
-    """Yield a warning for each shared application whose `/sleep` route needs no admin key."""
+    """Yield a warning for each application that any client that can score could put to sleep.
+
+    That is an application with API keys or `http.open_to_network`, but without an admin key to
+    protect `/sleep`.
+    """
     for app, config in iter_reward_apps(schema):
         if schema.proxy_location == "Disabled" or app.route_prefix is None:
             continue
@@ -160,7 +169,7 @@ def _find_problems(
 def _find_app_problems(
     app: ServeApplicationSchema, schema: ServeDeploySchema, files_here: bool
 ) -> Iterator[str]:
-    """Yield the problems in `args` and the deployment blocks that depend on it."""
+    """Yield error messages for an application's `args` and its deployments' related settings."""
     replica = _get_block(app, REPLICA)
     weights = replica.get("user_config") or {}
     try:
@@ -250,7 +259,11 @@ def _find_deployment_problems(where: str, block: Mapping[str, Any]) -> Iterator[
 def _find_invalid_values(
     model: type[BaseModel], given: Mapping[str, Any], where: str
 ) -> Iterator[str]:
-    """Yield errors that Serve finds only at deploy time, such as a minimum above the maximum."""
+    """Validate `given`, the config section named `where`, with `model`; yield error messages.
+
+    Serve would report these errors, such as `min_replicas` above `max_replicas`, only at deploy
+    time.
+    """
     try:
         model(**given)
     except ValidationError as error:
