@@ -61,7 +61,10 @@ def run_checks(target: str, config: EngineConfig, key: str | None = None) -> Ite
 
 
 def suggest_next_step(target: str, failed: bool) -> str:
-    """Return the suggested next command, or "" after a failure, whose message has the remedy."""
+    """Return what the user should run next, once `doctor` has checked `target`.
+
+    The result is "" if a check failed, because that check's message already says what to do.
+    """
     if failed:
         return ""
     return {

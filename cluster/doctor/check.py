@@ -29,7 +29,8 @@ class Check:
 def run_check(name: str, describe: Callable[[], str]) -> Check:
     """Call `describe` and return its text as a passed check named `name`.
 
-    If it raises a `RewardError` or a Ray error, the result is a problem, or a note for a timeout.
+    If `describe` raises a `RewardError` or a Ray error, the check gets the state `problem`. A
+    timeout gets the milder state `note`.
     """
     try:
         return Check(name, "ok", describe())

@@ -37,7 +37,7 @@ def url_checks(url: str, key: str | None) -> Iterator[Check]:
 
 
 def app_checks(app: str) -> Iterator[Check]:
-    """Check the Serve application `app`, on the Ray cluster that `join_service` finds for it."""
+    """Connect to the Ray cluster that runs the Serve application `app`, and check that service."""
     from cluster.serving.client.connect import RewardService
     from cluster.serving.ray_session import join_service
 

@@ -33,11 +33,12 @@ from cluster.errors import ModelRefused
 
 @contextmanager
 def hide_bundled_adapter(config: EngineConfig) -> Iterator[Path]:
-    """Yield a folder with the model's files in which Transformers finds no adapter.
+    """Yield a folder from which Transformers loads the model without applying an adapter.
 
-    If a full model's folder also contains an adapter, this is a temporary folder of symbolic links
-    without adapter_config.json. With that file, Transformers would apply the adapter and report
-    only the adapter's missing tensors, not those of the model.
+    Usually this is the model's own folder. If that folder has an adapter next to the full weights,
+    it is a temporary folder that links to every file except adapter_config.json. With that file,
+    Transformers would apply the adapter and report only the adapter's missing tensors, not those of
+    the model.
     """
     source = resolve_model_folder(config).absolute()
     if not has_bundled_adapter(config):
@@ -55,7 +56,7 @@ def add_adapter(module: Any, config: EngineConfig) -> None:
 
     Args:
         module: The adapter's base model, which is modified in place.
-        config: The adapter's config.
+        config: The engine settings, whose `model` is the adapter's folder or Hub name.
 
     Raises:
         ModelRefused: The adapter is unreadable, unsupported, or does not match the base model.

@@ -20,13 +20,14 @@ _SAMPLE_TURNS = [{"role": "user", "content": "x"}, {"role": "assistant", "conten
 
 @dataclass(frozen=True, slots=True)
 class BosPlan:
-    """The edits that apply a BOS policy to the output of one tokenizer's chat template.
+    """The special tokens to remove from and add to a rendered chat, to follow `engine.bos`.
 
     Attributes:
-        removal: The BOS tokens to remove from the rendered text.
+        removal: Which BOS tokens to remove from the rendered text: none, the leading one or all.
         prefix: Token ids to put before the text.
         suffix: Token ids to put after the text.
-        missing_bos: The BOS token to prepend to already templated text that lacks it, or "".
+        missing_bos: The BOS token to prepend if a caller sends already templated text without it,
+            or "" to prepend nothing.
     """
 
     removal: BosRemoval
@@ -36,7 +37,10 @@ class BosPlan:
 
 
 def plan_bos(tokenizer: Any, policy: BosPolicy) -> BosPlan:
-    """Return the tokens to remove and to add so that this tokenizer's chats follow `policy`."""
+    """Decide which special tokens to remove from and add to this tokenizer's rendered chats.
+
+    `policy` is the `engine.bos` setting, which selects the BOS tokens that a chat gets.
+    """
     prefix, suffix = find_added_ids(tokenizer)
     bos, bos_id = tokenizer.bos_token, tokenizer.bos_token_id
     if policy == "strip":
@@ -60,23 +64,27 @@ def plan_bos(tokenizer: Any, policy: BosPolicy) -> BosPlan:
 
 
 def remove_bos(text: str, bos: str | None, removal: BosRemoval) -> str:
-    """Remove no `bos` token from `text`, only the leading one, or all of them."""
+    """Remove the `bos` tokens that `removal` selects from `text`: none, the leading one or all."""
     if not bos or removal == "none":
         return text
     return text.replace(bos, "") if removal == "all" else text.removeprefix(bos)
 
 
 def _is_fsfairx_tokenizer(tokenizer: Any) -> bool:
-    """Return whether this is a Llama-3 tokenizer with the `[PAD]` token that FsfairX adds.
+    """Return whether this looks like the tokenizer of FsfairX-LLaMA3-RM: Llama-3 plus `[PAD]`.
 
-    RLHFlow's training code, which produced FsfairX, removes the template's BOS even if the
-    tokenizer adds none. The model's name is not checked, because a local copy may have any name.
+    That model needs special handling: its training code (RLHFlow) removes the chat template's BOS
+    even if the tokenizer does not add one back. The model's name is not checked, because a local
+    copy may have any name.
     """
     return tokenizer.bos_token == LLAMA3_BOS and "[PAD]" in tokenizer.get_added_vocab()
 
 
 def _render_sample(tokenizer: Any) -> str:
-    """Render a sample chat of four turns, or else of two. Return "" if both are rejected."""
+    """Render a sample chat, to see where the chat template writes BOS tokens.
+
+    If the template rejects four turns, two are tried. The result is "" if it rejects both chats.
+    """
     for chat in (_SAMPLE_TURNS * 2, _SAMPLE_TURNS):
         messages = to_template_roles(tokenizer, chat)
         try:

@@ -100,7 +100,8 @@ __all__ = [
 ]
 
 BOS_KEY = "reward_cluster_bos"
-"""The key of config.json that names the BOS policy with which a model was trained."""
+"""The key in config.json that records how BOS tokens were handled when the model was trained. Its
+value is one of the choices of the `engine.bos` setting."""
 NO_HEAD_MESSAGE = (
     "neither the adapter {!r} nor its base model has a `score` head. Train the adapter with PEFT's "
     "task_type='SEQ_CLS' or modules_to_save=['score'], so that the head is saved with it"
@@ -110,8 +111,8 @@ NO_HEAD_MESSAGE = (
 def resolve_load_dtype(config: EngineConfig) -> EngineConfig:
     """Return `config` with `dtype` set to the dtype in which the weights are loaded.
 
-    Encoder models such as BERT are small and published in float32, so they stay in float32 unless
-    `compute` is set.
+    Encoder models such as BERT are small and published in float32, so they are loaded in float32 if
+    the compute dtype (`config.compute`) is left at `auto`. Other models keep `config.dtype`.
     """
     in_float32 = config.compute == "auto" and is_encoder(config)
     return replace(config, dtype="float32") if in_float32 else config
@@ -186,7 +187,11 @@ def _check_encoder_head(config: EngineConfig) -> None:
 
 
 def resolve_bos_policy(config: EngineConfig) -> BosPolicy:
-    """Return `config.bos`, or if that is the default, the policy recorded in config.json."""
+    """Return the setting that selects which BOS tokens a chat gets.
+
+    This is `config.bos`. If that has its default value, a value that training recorded in the
+    model's config.json takes precedence.
+    """
     if config.bos != "tokenizer":
         return config.bos
     policy: BosPolicy = read_config_json(find_base_model(config) or config).get(BOS_KEY, config.bos)

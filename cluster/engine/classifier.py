@@ -1,8 +1,9 @@
 """Encoder models (BERT, DeBERTa and others): Transformers' forward pass on padded batches.
 
-Sequences of similar length share a forward pass. With `invariant` numerics, the shape of that pass
-depends only on a sequence's own length, so the same kernels run whatever else is in the batch.
-On a CPU, the BERT family runs without padding instead (`packed_bert`).
+Sequences of similar length share a forward pass. For batch-invariant rewards (`numerics:
+invariant`), the shape of that pass depends only on a sequence's own length, so the same kernels run
+whatever else is in the batch. On a CPU, the BERT family runs without padding instead
+(`packed_bert`).
 
 Shape legend: B sequences of one forward pass, L padded length, K labels.
 """
@@ -36,10 +37,12 @@ from cluster.types import ForwardPath, TokenIds
 log = logging.getLogger(__name__)
 
 CPU_PADDING, GPU_PADDING = (4, 128), (32, 4096)
-"""For each device: the multiple to which lengths are padded, and the tokens per forward pass."""
+"""Batch shapes on a CPU and on a GPU, each as (m, n): sequences are padded to a multiple of m
+tokens, and a batch of them holds at most n tokens."""
 FAST_BATCH_FACTOR = 8
-"""How many times more tokens a forward pass holds with `numerics: fast`, which can use large
-batches because it never fills them with dummy sequences."""
+"""The factor by which `numerics: fast` raises the token limit of a forward pass. The default,
+batch-invariant mode fills every batch to a fixed size with dummy sequences, so large batches would
+waste work there."""
 
 
 class RowwiseLinear(nn.Linear):
@@ -88,9 +91,10 @@ class EncoderClassifier(PackedRewardModel):
 
     @torch.inference_mode()
     def _build_packed_forward(self) -> PackedBert | None:
-        """Return the padding-free forward pass, or None if it is unsupported or fails its check.
+        """Build a forward pass that needs no padding, or return None if this model cannot use it.
 
-        Its logits must be close to Transformers', and batch-invariant with `invariant` numerics.
+        The architecture must be supported, and logits on random inputs must be close to those of
+        Transformers. With `numerics: invariant`, they must also be equal alone and in a batch.
         """
         if self.module.config.model_type not in PACKED_TYPES:
             return None
@@ -109,12 +113,15 @@ class EncoderClassifier(PackedRewardModel):
             return packed
         log.warning(
             "The padding-free forward pass of the encoder model failed its self-check; using "
-            "padded batches instead."
+            "padded batches instead, which may be slower. No action is needed."
         )
         return None
 
     def _prune_last_layer(self) -> None:
-        """Run the last layer's final three matmuls only on the first token, which is pooled."""
+        """Save work by running the last layer's final three matmuls on the first token only.
+
+        The classification head uses only that token's hidden state, so the others are not needed.
+        """
         config, layers = self.module.config, locate_layers(self.module)
         reads_first_token = getattr(config, "classifier_pooling", "cls") == "cls"
         if layers is None or config.model_type == "albert" or not reads_first_token:
@@ -136,7 +143,10 @@ class EncoderClassifier(PackedRewardModel):
         return "padded" if self.packed is None else "packed"
 
     def _check_head(self, module: Any) -> None:
-        """Accept any head, because the model's own forward pass applies it."""
+        """Skip the base class's check of the reward head.
+
+        An encoder model applies its classification head in its own forward pass, so any head works.
+        """
 
     def forward(
         self, batch: Batch, wrap: Callable[[AttentionFn], AttentionFn] | None = None

@@ -1,9 +1,9 @@
-"""Encoding of conversations to token ids: chat template, BOS policy and truncation.
+"""Encoding of conversations to token ids: chat template, BOS tokens and truncation.
 
-With the default BOS policy, a conversation gets the same ids as in the example on the model
-card, regardless of the other conversations in the call. Special tokens inside a message are
-tokenized as plain text, so a message cannot end its turn or start another. An invalid conversation
-gets its own error and does not affect the others.
+With the default BOS handling (`engine.bos`), a conversation gets the same ids as in the example on
+the model card, regardless of the other conversations in the call. Special tokens inside a message
+are tokenized as plain text, so a message cannot end its turn or start another. An invalid
+conversation gets its own error and does not affect the others.
 
 This module needs only a model's tokenizer and config, and does not import torch.
 """
@@ -25,7 +25,7 @@ from cluster.engine.bos import BosPlan, plan_bos
 from cluster.engine.checkpoint import load_config, resolve_bos_policy, resolve_max_tokens
 from cluster.engine.foreign_text import ForeignText
 from cluster.engine.head_detection import has_own_head, resolve_custom_head
-from cluster.engine.heads import Head
+from cluster.engine.heads import HEAD_DESCRIPTION_FILE, Head
 from cluster.engine.line_template import LineTemplate
 from cluster.engine.model_files import is_encoder, select_tokenizer_source
 from cluster.engine.packing import count_common_prefix
@@ -57,9 +57,10 @@ from cluster.types import (
 log = logging.getLogger(__name__)
 
 MAX_CHARS_PER_TOKEN = 32
-"""Text with more than this many characters per token of `max_tokens` is rejected before
-tokenization, which takes about 140 bytes of memory per character. English has 4 to 5 characters per
-token, and only runs of spaces or of one character exceed this limit."""
+"""A conversation with more than `MAX_CHARS_PER_TOKEN * max_tokens` characters is rejected without
+being tokenized, unless truncation is on. Tokenizing takes about 140 bytes of memory per character.
+English has 4 to 5 characters per token, and only runs of spaces or of one character exceed this
+limit."""
 _SAMPLE_CHATS: tuple[list[Message], ...] = (
     [
         {"role": "system", "content": "Be terse. "},
@@ -72,7 +73,8 @@ FINGERPRINT_PROBES: tuple[Conversation, ...] = (
     *_SAMPLE_CHATS,
     "A text\tthat is templated already: naïve 1234567 <b>",
 )
-"""Sample conversations whose token ids, or error codes, are hashed into each fingerprint."""
+"""Sample conversations that help to detect whether two processes tokenize differently. Their token
+ids, or error codes, are part of the hash `ChatEncoder.fingerprint`."""
 
 
 class ChatEncoder:
@@ -80,7 +82,7 @@ class ChatEncoder:
 
     Attributes:
         closing_ids: The ids that follow a response's content in every chat, such as the end-of-turn
-            token. If there are none, this is the last id of a sample chat.
+            token. If the template writes nothing there, this holds the last id of a sample chat.
         fingerprint: A hash of everything that determines the ids. Each Encoding carries it, so that
             a replica can detect ids from a different tokenizer, template or settings.
     """
@@ -102,21 +104,23 @@ class ChatEncoder:
             tokenizer: The tokenizer, with the chat template to use.
             vocab_size: The number of embeddings in the model.
             max_tokens: The maximum length of a conversation.
-            bos: The BOS policy.
+            bos: Which BOS tokens a chat gets, as in the `engine.bos` setting.
             truncate: How to handle a longer conversation.
             pad_id: The model's pad token. Trailing pad tokens are removed, even if the template
                 ends a turn with one, because Transformers pools the last non-padding token.
             retemplate: How to handle text in another model's chat template.
-            head: The model's custom reward head, which may require step or closing tokens.
+            head: The model's custom reward head, which may require a token after each reasoning
+                step or at the end of the chat.
 
         Raises:
             ModelRefused: Chats cannot be encoded with this tokenizer.
         """
         if head and head.steps and not is_standalone_token(tokenizer, head.steps):
             raise ModelRefused(
-                f"the reward head's step token {head.steps!r} is unknown to the tokenizer or "
-                "merges with adjacent text; set the head's `steps` to a token that is always "
-                "tokenized separately"
+                f"the token {head.steps!r}, which ends each reasoning step for this process reward "
+                "model, is unknown to the tokenizer or merges with adjacent text; in "
+                f"{HEAD_DESCRIPTION_FILE} or the --head file, set `steps` to a token that is "
+                "always tokenized separately"
             )
         self.vocab_size = vocab_size
         self.max_tokens = max_tokens
@@ -268,7 +272,10 @@ class ChatEncoder:
         return decode_tokens(self._tokenizer, ids)
 
     def tokenize_text(self, text: str | int) -> list[int]:
-        """Return the ids of a vocabulary token or a text. An int is returned as a single id."""
+        """Return the token ids of `text`, without adding special tokens.
+
+        A string that is a vocabulary entry gives that one id. An int is taken as a token id.
+        """
         return tokenize_text(self._tokenizer, text)
 
     def decode_steps(self, encoding: Encoding, ends: Sequence[int]) -> list[str]:
@@ -290,7 +297,10 @@ class ChatEncoder:
         return texts
 
     def _encode_templated(self, text: str) -> TokenIds:
-        """Encode text that is already templated. The BOS policy decides its leading BOS."""
+        """Tokenize text that the caller has already rendered with a chat template.
+
+        Its leading BOS is kept, added or removed according to the `engine.bos` setting.
+        """
         bos = self._tokenizer.bos_token
         keeps_bos = bos and self._bos_plan.removal == "none" and text.startswith(bos)
         opening = bos if keeps_bos else self._bos_plan.missing_bos
@@ -302,7 +312,11 @@ class ChatEncoder:
         return np.concatenate(self._add_special_tokens([np.array(ids, np.int32)]))
 
     def _add_special_tokens(self, parts: Sequence[TokenIds]) -> tuple[TokenIds, ...]:
-        """Add the tokenizer's special tokens, and the head's closing tokens if they are missing."""
+        """Surround the id arrays `parts` with the special tokens, such as BOS, that a chat needs.
+
+        If a custom reward head requires certain tokens at the end of a chat (`Head.closing`), they
+        are appended unless the chat already ends with them.
+        """
         enclosed = (self._prefix, *parts, self._suffix)
         n_closing = len(self._head_closing_ids)
         if not n_closing or np.array_equal(
@@ -322,7 +336,8 @@ class ChatEncoder:
             # The role is caller-supplied text, so it is not logged.
             log.warning(
                 "A conversation does not end on an assistant turn. Reward models score the "
-                "final assistant response, so its reward may not be meaningful."
+                "final assistant response, so its reward may not be meaningful. Check that the "
+                "caller sends the response as the last message."
             )
         prompt_len = templated.prompt_len
         if prompt_len:
@@ -332,9 +347,10 @@ class ChatEncoder:
     def _build_encoding(
         self, parts: tuple[TokenIds, ...], prompt_len: int | None = None
     ) -> Encoding | RewardError:
-        """Build an Encoding from the concatenated `parts`, truncating or rejecting a long one.
+        """Join the id arrays `parts` into an Encoding, and truncate or reject it if it is too long.
 
-        If `prompt_len` is None, it is found from the position of the last turn's header.
+        `prompt_len` is the number of ids before the response. If it is None, it is found by
+        searching the ids for the last turn's role header.
         """
         n_tokens = sum(map(len, parts))
         if n_tokens > self.max_tokens and self._truncate == "error":
@@ -362,7 +378,8 @@ class ChatEncoder:
     def _check_ids(self, ids: TokenIds) -> InvalidInput | None:
         if not len(ids):
             return InvalidInput(
-                f"the conversation contains only padding tokens (id {self._pad_id})"
+                f"the conversation contains only padding tokens (id {self._pad_id}), so there is "
+                "nothing to score; send a prompt and a response"
             )
         largest = int(ids.max())
         if largest >= self.vocab_size:
@@ -390,7 +407,9 @@ class ChatEncoder:
         return count
 
     def _find_closing_ids(self) -> list[int]:
-        """Find `closing_ids` as the common suffix of two chats with different responses.
+        """Return the ids that follow every response, such as the end-of-turn token.
+
+        They are found as the common suffix of two test chats with different responses.
 
         Raises:
             ModelRefused: The template rejects a simple chat, or omits the response.
@@ -444,7 +463,8 @@ class PairEncoder(ChatEncoder):
         if isinstance(first, RewardError):
             raise ModelRefused(
                 f"the tokenizer of {config.model!r} cannot encode a one-word test conversation: "
-                f"{first.message}"
+                f"{first.message}. Check the model's tokenizer files, its chat template and "
+                "max_tokens"
             )
         if _serialize_result(first) == _serialize_result(second):
             raise ModelRefused(
@@ -507,8 +527,8 @@ def reject_oversized_text(conversation: Checked, max_tokens: int) -> None:
     if n_chars > limit:
         raise TooLong(
             f"the conversation has {n_chars} characters, over the limit of {limit} "
-            f"({MAX_CHARS_PER_TOKEN} for each of {max_tokens} tokens); shorten it, or set truncate "
-            "to left, which keeps its end"
+            f"characters ({MAX_CHARS_PER_TOKEN} times max_tokens, which is {max_tokens}); shorten "
+            "it, or set `engine.truncate: left` (--truncate left) to score only its end"
         )
 
 

@@ -57,15 +57,17 @@ class ForeignText:
         self._end_of_turn: str = max(end_tokens, key=len, default="")
 
     def retemplate(self, checked: Any, conversation: Any) -> tuple[Any, str]:
-        """Parse a text, or the prompt of a (prompt, response) pair, in another model's template.
+        """Convert input that was rendered with another model's chat template back into messages.
+
+        The input may be a whole text, or a (prompt, response) pair with a rendered prompt.
 
         Args:
             checked: The validated form of `conversation`.
             conversation: The conversation as the caller sent it.
 
         Returns:
-            The parsed messages and the name of the detected template. Any other input is returned
-            with "", and a text may have its final end-of-turn token corrected.
+            (messages, name of the detected template), or (`checked`, "") if no conversion is
+            needed. In the second case, a text may have its final end-of-turn token corrected.
 
         Raises:
             InvalidInput: The text is in another template and cannot be parsed reliably.
@@ -99,7 +101,8 @@ class ForeignText:
             raise InvalidInput(
                 f"the text was rendered with another model's chat template (detected by {marker}) "
                 "and cannot be read back into messages reliably; send messages, or set "
-                "engine.retemplate to never to score every text unchanged"
+                "engine.retemplate to never, which turns this conversion off and scores every text "
+                "as it was sent"
             )
         return parsed.messages, parsed.template
 
@@ -116,7 +119,11 @@ class ForeignText:
         return close_turn(text, (self._end_of_turn, *_OTHER_TURN_ENDS))
 
     def _matches_own_template(self, text: str, parsed: ParsedText) -> bool:
-        """Return whether `text` starts as the reward model's template would render its messages."""
+        """Return whether `text` appears to be in the reward model's own chat template.
+
+        `parsed` holds the messages that were extracted from `text`. The start of `text` is compared
+        with what the reward model's template would write for those messages.
+        """
         messages, text = parsed.messages, _normalize(text)
         if parsed.template == "mistral":  # Mistral's templates differ only in whitespace.
             return _try_render(self._tokenizer, messages).rstrip() == text.rstrip()
@@ -142,11 +149,12 @@ def _try_render(tokenizer: Any, chat: list[Message]) -> str:
 
 
 def _find_preamble(rendered: str) -> str:
-    """Return a rendered sample chat up to its first message, if the template adds instructions.
+    """Return the fixed text with which a chat starts, if its template inserts instructions.
 
-    Some templates insert fixed text into the first user turn. Parsing such a chat and rendering it
-    again would duplicate that text, so it is recognized by this prefix. The result is "" for all
-    other templates.
+    `rendered` is a sample chat in the reward model's template. Some templates insert instructions
+    into the first user turn. Parsing such a chat and rendering it again would duplicate them, so
+    input that starts with the returned text is not parsed. The result is "" for all other
+    templates.
     """
     parsed = parse_templated(rendered)
     users = [m["content"] for m in parsed.messages if m["role"] == "user"] if parsed else []

@@ -36,11 +36,11 @@ from cluster.errors import ConfigError, ModelRefused, UnknownAdapter
 
 VALUE_HEAD = "value_head.safetensors"
 PICKLED_VALUE_HEAD = "value_head.bin"
-"""The older, pickled form of `VALUE_HEAD`."""
+"""The file name of a separately saved value head in the older, pickled format."""
 
 
 def is_headless(config: EngineConfig) -> bool:
-    """Return whether the model is a language model whose `adapters` supply the reward heads."""
+    """Return whether the base model has no reward head, and relies on its LoRA adapters for one."""
     if not config.adapters or config.head:
         return False
     if saved := read_tensor_shapes(config):
@@ -104,7 +104,10 @@ def resolve_custom_head(config: EngineConfig) -> Head | None:
 
 
 def _resolve_label_head(config: EngineConfig) -> Head:
-    """Return a head that applies `config.label` and `config.activation` to a decoder's `score`."""
+    """Return a head whose reward is one output of a decoder's classification layer `score`.
+
+    `config.label` selects the output, and `config.activation` may make it a probability.
+    """
     if not is_plain_classifier(config) or resolve_custom_head(
         replace(config, label=None, activation="none")
     ):
@@ -133,11 +136,14 @@ def _read_head(path: Path) -> Head:
     try:
         head = parse_config(Head, read_yaml(path))
         if bool(head.layers) == bool(head.tokens):
-            raise ConfigError("a head must set exactly one of `layers` and `tokens`")
+            raise ConfigError(
+                "a reward head must set exactly one of `layers` and `tokens`: either the names of "
+                "its linear layers, or the vocabulary tokens whose logits give the reward"
+            )
         if head.normalise != "no" and not head.normaliser:
             raise ConfigError(
-                "a head that sets `normalise` must also set `normaliser`, the name prefix of its "
-                "mean and variance tensors"
+                "`normalise` requires the mean and variance of the rewards; set `normaliser` to "
+                "NAME, where NAME.mean and NAME.var are tensors in the checkpoint"
             )
     except (OSError, ConfigError) as error:
         raise ModelRefused(
@@ -196,7 +202,8 @@ def has_own_head(config: EngineConfig) -> bool:
 def require_adapter(config: EngineConfig, name: str) -> None:
     """Raise UnknownAdapter unless `name` is one of `config.adapters`.
 
-    The name "" selects the model itself, and is valid only if the model has a reward head.
+    The empty name selects the base model without an adapter. It is accepted only if the base model
+    has a reward head of its own.
     """
     if name not in config.adapters and (name or is_headless(config)):
         raise UnknownAdapter.among(name, config.adapters)

@@ -1,6 +1,6 @@
 """The layers of a custom reward head, built from a checkpoint's tensors.
 
-Shape legend: R hidden states that are read, D hidden size, K outputs.
+Shape legend: R token positions that the head scores, D hidden size, K outputs.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ class RewardHead(nn.Module):
     match the `Head`.
 
     Attributes:
-        transform_KK: The matrix that `head.transform` names, on the CPU.
+        transform_KK: An optional K x K matrix, on the CPU, that mixes the head's K outputs before
+            they are weighted and summed into the reward.
         learns: Whether the head is being trained. `forward` then returns the differentiable reward
             instead of the outputs of the last layer.
     """
@@ -75,11 +76,12 @@ class RewardHead(nn.Module):
         return (torch.sigmoid(reward) if self.head.output == "sigmoid" else reward).float()
 
     def compute_result(self, outputs_RK: Floats, gate_GK: Floats) -> HeadResult:
-        """Compute one chat's reward, objectives and step rewards from the layers' outputs.
+        """Compute one chat's reward, per-objective scores and step rewards from raw outputs.
 
         Args:
             outputs_RK: The head's outputs at each token position that it scores.
-            gate_GK: The gate's outputs as one row, or no rows if there is no gate.
+            gate_GK: The outputs of the gating network, which determine the weight of each head
+                output. It has one row, or none if the head has no gating network.
         """
         weights_K = self._fixed_weights_K
         if self.head.gate is not None:
@@ -94,7 +96,10 @@ class RewardHead(nn.Module):
 
     @property
     def saved_names(self) -> dict[str, str]:
-        """The name in the checkpoint of each parameter of `outputs`, by its name in this module."""
+        """A map from this module's parameter names to the tensor names in the checkpoint.
+
+        It covers the head's own layers, but not those of its gating network.
+        """
         layers = self.head.layers or (LOGITS,)
         keys = [key for key, _ in self.outputs.named_parameters()]
         parts = (key.split(".") for key in keys)
@@ -111,10 +116,13 @@ class RewardHead(nn.Module):
         return weighted * math.prod(norms)
 
     def _reduce_last_layer(self) -> None:
-        """Reduce the last layer to one row per objective: drop spreads and average quantiles.
+        """Shrink the last layer so that it has one output per objective, such as helpfulness.
+
+        If the layer predicts (mean, uncertainty) pairs, only the rows for the means are kept. If it
+        predicts several quantiles per objective, their rows are averaged.
 
         Raises:
-            ValueError: The number of rows does not match the weights, names or transform.
+            ValueError: The resulting number of outputs does not match the head's description.
         """
         last = self.outputs.linears[-1]
         weight, bias = last.weight.data, last.bias if last.bias is None else last.bias.data
@@ -127,17 +135,18 @@ class RewardHead(nn.Module):
         if len(weight) != n_expected:
             raise ValueError(
                 f"the head's last layer has {len(weight)} outputs, but its gate or `weights` "
-                f"specifies {n_expected}"
+                f"specifies {n_expected}; each output needs one weight, either listed in `weights` "
+                "or computed by the gating network (`gate`)"
             )
         if self.head.objectives and len(self.head.objectives) != n_expected:
             raise ValueError(
                 f"the head has {n_expected} outputs, but `objectives` has "
-                f"{len(self.head.objectives)} names"
+                f"{len(self.head.objectives)} names; list one name for each output"
             )
         if self.transform_KK is not None and self.transform_KK.shape != (n_expected, n_expected):
             raise ValueError(
-                f"the head's transform {self.head.transform} must be a {n_expected} x {n_expected} "
-                f"matrix, got shape {self.transform_KK.shape}"
+                f"the tensor {self.head.transform} (`transform`), which mixes the head's outputs, "
+                f"must be a {n_expected} x {n_expected} matrix, got shape {self.transform_KK.shape}"
             )
         _set_parameters(last, weight, bias)
 
@@ -145,8 +154,8 @@ class RewardHead(nn.Module):
 class Mlp(nn.Module):
     """An MLP: linear layers with an activation between them.
 
-    The batch normalization layers `norms` follow the activations, and each is folded into the next
-    linear layer.
+    `norms` names the checkpoint's batch normalization layers, one after each activation. Each is
+    merged into the weights of the next linear layer when the MLP is built.
     """
 
     def __init__(
@@ -158,7 +167,10 @@ class Mlp(nn.Module):
     ) -> None:
         super().__init__()
         if not names:
-            raise ValueError("the head or its gate has no layers; list at least one in `layers`")
+            raise ValueError(
+                "the reward head or its gating network (`gate`) has no layers; list the name of at "
+                "least one linear layer in its `layers`"
+            )
         self.linears = [_build_linear(name, tensors) for name in names]
         for index, layer in enumerate(self.linears):
             self.add_module(str(index), layer)

@@ -29,7 +29,10 @@ Floats = npt.NDArray[np.float64]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gate:
-    """A gating network, which computes the weight of each of a head's objectives for a chat."""
+    """A gating network, as in ArmoRM, for a reward head with several outputs (objectives).
+
+    For each chat, it computes the weights with which those outputs are summed into the reward.
+    """
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
@@ -40,8 +43,8 @@ class Gate:
     norms: tuple[Text, ...] = ()
     """The names of the gate's batch normalization layers, one after each activation."""
     at: str = ""
-    """A text to search for. The gate reads the first token of its last occurrence. If this is
-    empty, the gate reads the last token of the chat."""
+    """A text that locates the gating network's input: the hidden state at the first token of this
+    text's last occurrence in the chat. If this is empty, the chat's last token is used."""
     temperature: Positive | None = None
     """The temperature of a softmax over the gate's outputs. None applies no softmax."""
     scale: str = ""
@@ -65,13 +68,16 @@ class Head:
     dtype: Literal["model", "float32"] = "model"
     """The dtype of the layers: that of the model's weights, or float32."""
     quantiles: bool = False
-    """Whether the last layer predicts several quantiles per objective, which are averaged."""
+    """Whether the last layer predicts several quantiles of each score instead of one value. The
+    quantiles of a score are then averaged."""
     spreads: bool = False
-    """Whether the last layer's outputs are (mean, spread) pairs. Only the means are used."""
+    """Whether the last layer predicts each score as a pair of a mean and its uncertainty. Only the
+    means are used."""
     objectives: tuple[Text, ...] = ()
     """A name for each of the head's outputs. Every score reports the outputs under these names."""
     transform: str = ""
-    """The name of a matrix in the checkpoint that multiplies the outputs before weighting."""
+    """The name of a square matrix in the checkpoint. The vector of the head's outputs is multiplied
+    by it before the outputs are weighted and summed into the reward."""
     weights: tuple[float, ...] = ()
     """The weight of each output in the reward. Leave it empty for one output or with a gate."""
     gate: Gate | None = None
@@ -83,34 +89,39 @@ class Head:
     """How to apply `normaliser`. `scale` divides each reward by the standard deviation, and
     `shift-and-scale` subtracts the mean first."""
     mean: float = 0.0
-    """Without a normaliser: the value that is subtracted from each reward."""
+    """A constant that is subtracted from each reward. It is ignored if `normalise` is set, which
+    uses statistics from the checkpoint instead."""
     deviation: Positive = 1.0
-    """Without a normaliser: the divisor of each reward, after `mean` is subtracted."""
+    """A constant by which each reward is divided, after `mean` is subtracted. It is ignored if
+    `normalise` is set, which uses statistics from the checkpoint instead."""
     output: Literal["raw", "sigmoid", "softmax"] = "raw"
-    """The output function. `sigmoid` is applied to the weighted sum; with the weights -1 and 1, it
-    equals the softmax of two outputs. `softmax` turns the outputs into probabilities before they
-    are weighted."""
+    """How the head's outputs become the reward. `raw` takes their weighted sum. `sigmoid` takes the
+    sigmoid of that sum; with the weights -1 and 1, this equals the softmax probability of the
+    second output. `softmax` turns the outputs into probabilities before the weighted sum."""
     at: str | int = ""
-    """A text or a token id to search for. The head reads the first token of its last occurrence. If
-    this is empty, the head reads the last token of the chat."""
+    """A text or a token id that locates the head's input: the hidden state at the first token of
+    its last occurrence in the chat. If this is empty, the chat's last token is used."""
     steps: str = ""
     """For a process reward model: the token that ends a step. The head reads each occurrence in the
     last response. The tokenizer must not merge it with surrounding text."""
     step_offset: int = 0
-    """If `steps` has several tokens: the index of the one to read, starting at 0."""
+    """For a process reward model whose step separator (`steps`) is several tokens long: which of
+    those tokens the head is applied to, counted from 0."""
     lines: bool = False
     """Whether each line of a response is a step. Each line is tokenized separately, and the head
     reads the newline after it."""
     reduce: Literal["min", "product", "mean", "last"] = "min"
     """How the step rewards are combined into the chat's reward."""
     closing: str | int = ""
-    """A text or a token id to append to every chat that does not already end with it. Token ids
-    that a caller sends are not changed."""
+    """A text or a token id that the model expects at the end of a chat. It is appended if it is
+    missing, except to chats that a caller sends as token ids."""
     bos: Literal["tokenizer", "template"] = "tokenizer"
-    """The default BOS policy; `template` gives the ids of `apply_chat_template(tokenize=True)`."""
+    """Which BOS tokens a chat gets if `engine.bos` is left at its default. `tokenizer` keeps that
+    default, and `template` gives the ids of `apply_chat_template(tokenize=True)`."""
     template: str = ""
-    """A Jinja chat template that replaces the tokenizer's, which it can insert with `{% include
-    'own' %}`. For a model that scores steps, this template writes the step endings."""
+    """A Jinja chat template to use instead of the tokenizer's. In it, `{% include 'own' %}` stands
+    for the tokenizer's template. For a process reward model, this template must itself write the
+    separator after each reasoning step."""
 
     @property
     def step_ending(self) -> str:
@@ -137,7 +148,8 @@ class Head:
 LANGUAGE_HEADS = ("lm_head", "embed_out")
 """The tensor name prefixes of LM heads, which a reward model may contain without using them."""
 LOGITS = "logits"
-"""The name given to the LM head's selected rows, the only layer of a head with `tokens`."""
+"""The layer name for a head that computes its reward from token logits (`Head.tokens`). Such a head
+has one layer, which consists of the LM head's rows for those tokens."""
 
 
 def is_tensor_of_head(head: Head, name: str) -> bool:
@@ -150,11 +162,12 @@ def is_tensor_of_head(head: Head, name: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class HeadPositions:
-    """The token positions that a head reads in one chat, in ascending order.
+    """The token positions in one chat whose hidden states a reward head needs, in order.
 
     Attributes:
         outputs: The positions to which the head's layers are applied.
-        gates: The position to which the gate is applied. Empty if the head has no gate.
+        gates: The position to which the gating network, which weights the head's outputs, is
+            applied. Empty if the head has none.
     """
 
     outputs: npt.NDArray[np.int64]
@@ -177,10 +190,12 @@ class HeadReader:
         self._gate_at_ids = tokenize(head.gate.at) if head.gate else ()
 
     def find_positions(self, ids: TokenIds, prompt_len: int = 0) -> HeadPositions:
-        """Return the positions in `ids` that the head reads, ignoring steps in the prompt.
+        """Return the positions in `ids` whose hidden states the reward head needs.
+
+        For a process reward model, only reasoning steps after the first `prompt_len` ids count.
 
         Raises:
-            InvalidInput: The chat lacks a token that the head reads.
+            InvalidInput: The chat lacks a token at which the head must be applied.
         """
         gate = self.head.gate
         gates = self._find_last(ids, self._gate_at_ids, gate.at) if gate else np.zeros(0, np.int64)
@@ -189,7 +204,7 @@ class HeadReader:
         if self.head.lines and not prompt_len:
             raise InvalidInput(
                 "this model scores each line of the response, and token ids or plain text do not "
-                "mark where the response begins; send messages"
+                "mark where the response begins; send messages (a list of roles and contents)"
             )
         steps = (
             prompt_len + find_occurrences(ids[prompt_len:], self._step_ids) + self.head.step_offset
@@ -198,15 +213,17 @@ class HeadReader:
             ending = self.head.step_ending.strip()
             remedy = f"end each step with {ending!r}" if ending else "send messages, not token ids"
             raise InvalidInput(
-                f"this model scores each step of the response, but no step was found; {remedy}"
+                "this process reward model scores each reasoning step of the response, but no step "
+                f"separator was found; {remedy}"
             ).blame_sample(bool(ending))
         return HeadPositions(steps, gates)
 
     def prepare_encoding(self, encoding: Encoding) -> Encoding | InvalidInput:
-        """Check that `encoding` has the tokens that the head reads, and limit its `prompt_len`.
+        """Check that `encoding` has the tokens at which the reward head is applied.
 
-        The prompt must end before the first such token, because the prefix cache stores keys and
-        values but not the hidden states that the head needs.
+        Its `prompt_len`, the number of ids that may come from the prefix cache, is also lowered to
+        exclude those tokens. The cache stores keys and values, but not the hidden states that the
+        head needs.
 
         Returns:
             The adjusted encoding, or InvalidInput if a required token is missing.
@@ -217,7 +234,8 @@ class HeadReader:
             if not encoding.truncated:
                 return error
             return InvalidInput(
-                f"{error.message}. The start of the conversation was truncated; increase max_tokens"
+                f"{error.message}. The required token may have been cut off, because the start of "
+                "the conversation was truncated; increase max_tokens"
             ).blame_sample()
         first = int(min(*places.outputs[:1], *places.gates, encoding.prompt_len))
         return encoding if first == encoding.prompt_len else replace(encoding, prompt_len=first)
@@ -232,7 +250,8 @@ class HeadReader:
         if not len(positions):
             raise InvalidInput(
                 f"this model's reward head reads the token {text!r}, which is not in the "
-                "conversation; send messages, or include that token"
+                "conversation; send messages so that the chat template is applied, or include that "
+                "token in your text or token ids"
             )
         return positions[-1:]
 
@@ -247,7 +266,11 @@ def find_occurrences(ids: TokenIds, wanted: Sequence[int]) -> npt.NDArray[np.int
 
 @dataclass(frozen=True, slots=True)
 class HeadResult:
-    """A head's result for one chat: the reward, the named objectives and the step rewards."""
+    """A custom reward head's result for one chat.
+
+    `objectives` has the named outputs of a multi-objective head, such as helpfulness. `steps` has a
+    process reward model's reward for each reasoning step. Both are empty for other heads.
+    """
 
     reward: float
     objectives: Mapping[str, float] = field(default_factory=dict)
@@ -270,9 +293,9 @@ def compute_head_result(
 
     Args:
         head: The head's description.
-        outputs_RK: The K outputs at each of the R positions that are read.
+        outputs_RK: The K outputs at each of the R token positions that the head scores.
         weights_K: The weight of each output.
-        transform_KK: The matrix `head.transform`, if there is one.
+        transform_KK: An optional matrix that multiplies the outputs before they are weighted.
         moments: The mean and the standard deviation that normalize rewards.
     """
     weighted_RK = outputs_RK if transform_KK is None else outputs_RK @ transform_KK

@@ -83,7 +83,8 @@ def download_weights(snapshot: Snapshot) -> None:
     if problem := hub_problem(snapshot.model, snapshot.commit):
         raise ModelRefused(
             f"cannot download {missing[0]}, which is missing from the cached copy of "
-            f"{snapshot.model!r}: {problem}. Load the model once with access to the Hub"
+            f"{snapshot.model!r}: {problem}. Load the model once on this machine with access to "
+            "the Hub, to complete the cache"
         )
     total = progress.format_bytes(sum(snapshot.sizes.get(name, 0) for name in missing))
     progress.log.info("Downloading %s at commit %s (%s).", snapshot.model, snapshot.commit, total)

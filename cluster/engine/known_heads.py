@@ -24,8 +24,9 @@ SINGLE_TURN_CHECK = """\
 """A template prefix that rejects any chat other than one question and one response.
 
 It sets the Jinja variables `n` (the index of the question), `ends` (the response is present) and
-`begins` (only the prompt is being rendered). For `begins`, a template must render the prefix that
-all responses share, so that the prefix is computed once."""
+`begins` (only the prompt is being rendered). When `begins` is true, the rest of the template must
+write the text that precedes any response. The engine computes that text once for all responses to
+the question."""
 
 RLHFLOW_PRM_TEMPLATE = (
     SINGLE_TURN_CHECK
@@ -119,9 +120,11 @@ ARMORM_OBJECTIVES = (
 
 
 def _build_prompt_gate(*layers: int, norms: Sequence[int] = ()) -> Gate:
-    """Return a gate like ArmoRM's, which reads the token that ends the last user turn.
+    """Describe a gating network like ArmoRM's, which weights the head's outputs by the prompt.
 
-    `layers` and `norms` are indices into the checkpoint's `gating.layers`.
+    Its input is the hidden state of the token that ends the last user turn. `layers` and `norms`
+    are the indices of its linear and batch normalization layers in the checkpoint's
+    `gating.layers`.
     """
     return Gate(
         layers=tuple(f"gating.layers.{i}" for i in layers),
@@ -248,7 +251,11 @@ def detect_head_by_class(config: Mapping[str, Any], tensors: Shapes) -> Head | N
 
 
 def get_known_head(name: str, config: Mapping[str, Any]) -> Head:
-    """Return the head called `name`, with the gate temperature that config.json specifies."""
+    """Return the description of the published reward head `name`.
+
+    If the head has a gating network with a softmax, `gating_temperature` in `config` (the model's
+    config.json) overrides the default temperature.
+    """
     head = KNOWN_HEADS[name]
     if head.gate is None or head.gate.temperature is None:
         return head

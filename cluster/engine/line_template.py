@@ -15,8 +15,8 @@ from cluster.types import Chat, ChatWithTools, TokenIds
 class LineTemplate(ChatTemplate):
     """A chat template that tokenizes each line of a response separately.
 
-    The newline after a line is one token that never merges with another, so the line ends can be
-    found in the ids after `prompt_len`.
+    The newline after a line is one token that never merges with another, so a process reward model
+    can find the end of each line in the response's token ids.
     """
 
     def __init__(self, tokenizer: Any) -> None:
@@ -37,7 +37,7 @@ class LineTemplate(ChatTemplate):
         return [self._encode_lines(chat) for chat in chats]
 
     def prompt_len(self, ids: TokenIds) -> int:
-        """Return 0, because ids alone do not show where the response starts."""
+        """Return 0 (unknown prompt length), as ids alone do not show where the response starts."""
         return 0
 
     def _encode_lines(self, chat: Chat | ChatWithTools) -> TemplatedIds | InvalidInput:

@@ -40,9 +40,10 @@ class Llama3Frame:
     def from_markers(
         cls, markers: Markers, piece_tokenizer: PiecewiseTokenizer | None
     ) -> Llama3Frame | None:
-        """Build the fast path, or return None if the tokenizer does not support it.
+        """Build this Jinja-free Llama-3 encoder, or return None if the tokenizer is unsuitable.
 
-        It needs Llama-3's three special tokens and piecewise tokenization (`piece_tokenizer`).
+        `markers`, the tokenizer's special tokens, must include Llama-3's header and end-of-turn
+        tokens. `piece_tokenizer`, which tokenizes the text between them, must not be None.
         """
         if piece_tokenizer is None or not markers.ids.keys() >= {*cls.SPECIAL_TOKENS}:
             return None
@@ -72,7 +73,10 @@ class Llama3Frame:
         return results
 
     def prompt_len(self, ids: TokenIds) -> int:
-        """Return the index after the last turn's header, or 0 if no tokens follow a header."""
+        """Return the number of ids up to and including the last turn's role header.
+
+        The result is 0 if `ids` has no header, or nothing follows the last one.
+        """
         headers = np.flatnonzero(ids == self._header_end_ids[0])
         split = int(headers[-1]) + len(self._header_end_ids) if len(headers) else 0
         return split if split < len(ids) else 0
@@ -101,7 +105,7 @@ class Llama3Frame:
 
 
 def _require_ids(texts: dict[str, TokenIds | InvalidInput], text: str) -> TokenIds:
-    """Return the ids of `text`, or raise its InvalidInput."""
+    """Look up the token ids of `text` in `texts`, and raise if an error is stored there instead."""
     ids = texts[text]
     if isinstance(ids, InvalidInput):
         raise InvalidInput(ids.message).blame_sample(ids.sample_fault)

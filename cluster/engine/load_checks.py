@@ -104,7 +104,8 @@ def reject_missing_tensors(model: str, report: Any, new: str | None = None) -> N
     Args:
         model: The model's name, for the message.
         report: Transformers' loading info.
-        new: A top-level layer that may be newly initialized.
+        new: The name of a top-level layer, such as `score`, whose tensors may be missing from the
+            checkpoint.
     """
     missing = sorted(name for name in report["missing_keys"] if name.split(".")[0] != new)
     if missing:

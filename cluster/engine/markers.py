@@ -25,10 +25,11 @@ _WHITESPACE = " \t\r\n\u2581"
 _NONCE = secrets.token_hex(8)
 """A random string that callers cannot guess, which makes placeholders unique."""
 _CONTEXT = f"<context {_NONCE}>"
-"""A dummy token that is put before a piece so that the piece is not tokenized as a text's start."""
+"""A dummy token that is put before a fragment from the middle of a chat, and dropped after
+tokenization. Tokenizers treat the start of a text differently, for example by adding a space."""
 _REASONING_ROLES = ("assistant", "system", "developer")
-"""Roles whose messages may contain reasoning markers, which are then tokenized as in Transformers.
-A system message often mentions them to request reasoning."""
+"""Roles in whose messages reasoning and tool call tokens, such as `<think>`, keep their special ids
+instead of becoming plain text. System messages often mention them to request reasoning."""
 
 
 class Markers:
@@ -65,7 +66,9 @@ class Markers:
         self._markers_by_placeholder = {hidden: text for text, hidden in self._placeholders.items()}
 
     def detect_response_markers(self, plain_chats: str, rich_chats: str) -> None:
-        """Set `response_markers` to the reasoning markers and those that only responses contain.
+        """Find the special tokens that a model may write in a response, as `response_markers`.
+
+        These are reasoning tokens such as `<think>`, and tokens that occur only in `rich_chats`.
 
         Args:
             plain_chats: Rendered chats without reasoning or tool calls.
@@ -78,7 +81,11 @@ class Markers:
         self._structural_pattern = _compile_alternatives(self.ids.keys() - self.response_markers)
 
     def find_forbidden(self, value: Any, role: str = "") -> str | None:
-        """Return the first marker in a text or JSON value that is not allowed for `role`."""
+        """Return the first special token in `value` that must be kept as plain text, or None.
+
+        `value` is a text or a JSON value. Reasoning and tool call tokens do not count if `role` is
+        assistant, system or developer.
+        """
         if isinstance(value, str):
             match = self._get_forbidden_pattern(role).search(value)
             return match.group() if match else None
@@ -91,7 +98,10 @@ class Markers:
         return None
 
     def hide(self, value: Any, role: str = "") -> Any:
-        """Replace each marker that is not allowed for `role` with a unique placeholder."""
+        """Replace special tokens in a text or JSON value with placeholders, to keep them as text.
+
+        Reasoning and tool call tokens are left alone if `role` is assistant, system or developer.
+        """
         if isinstance(value, str):
             return self._get_forbidden_pattern(role).sub(
                 lambda match: self._placeholders[match.group()], value
@@ -103,29 +113,31 @@ class Markers:
         return value
 
     def restore(self, text: str) -> str:
-        """Restore the markers that `hide` replaced with placeholders."""
+        """Turn the placeholders that `hide` inserted back into the text of their special tokens."""
         return re.sub(
             rf"<{_NONCE} \d+>", lambda match: self._markers_by_placeholder[match.group()], text
         )
 
     def find_last(self, text: str) -> int:
-        """Return the index at which the last marker of `text` starts, or 0 if there is none."""
+        """Return the character index of the last special token in `text`, or 0 if there is none."""
         start = 0
         for match in self._pattern.finditer(text):
             start = match.start()
         return start
 
     def split(self, text: str) -> list[str]:
-        """Split into alternating texts and markers. The first and last items are texts."""
+        """Split `text` at its special tokens, into [text, token, text, ..., text]."""
         return self._pattern.split(text)
 
     def _get_forbidden_pattern(self, role: str) -> re.Pattern[str]:
-        """Return the pattern of the markers that must stay plain text in a message of `role`."""
+        """Return a regex of the special tokens that must stay plain text in a `role` message."""
         return self._structural_pattern if role in _REASONING_ROLES else self._pattern
 
 
 class PiecewiseTokenizer:
-    """Tokenizes a rendered chat piece by piece: markers become their ids, and the rest is text.
+    """Tokenizes a rendered chat by splitting it at its special tokens (markers).
+
+    Each marker becomes its id, and each piece of text between markers is tokenized separately.
 
     Attributes:
         prefix_len: 1 if the tokenizer puts a space before the first word of a text, else 0.
@@ -158,8 +170,8 @@ class PiecewiseTokenizer:
     ) -> list[TokenIds | InvalidInput]:
         """Return the ids of each text. Each distinct piece is tokenized once.
 
-        A piece is the text between two markers. If a piece is still tokenized as a marker, for
-        example after Unicode normalization, the result for that text is InvalidInput.
+        A piece is the text between two special tokens. If tokenizing a piece produces a special
+        token, for example through Unicode normalization, the result for that text is InvalidInput.
 
         Args:
             texts: Rendered chats.
@@ -177,7 +189,9 @@ class PiecewiseTokenizer:
         return [self._assemble(parts, pieces) for parts in split_texts]
 
     def find_last_split(self, text: str) -> int:
-        """Return the index of the last space at which splitting `text` keeps its ids, or 0.
+        """Return the index of the last space at which `text` can be split safely, or 0 if none.
+
+        A split is safe if tokenizing the two parts separately gives the same ids as the whole text.
 
         The caller must tokenize the second part without its first `prefix_len` characters, because
         the tokenizer adds that space again.
@@ -191,16 +205,20 @@ class PiecewiseTokenizer:
         return 0
 
     def encode_plain(self, texts: Sequence[str]) -> list[TokenIds | InvalidInput]:
-        """Tokenize each text as if it followed a marker, with any marker in it as plain text."""
+        """Tokenize each text as a fragment from the middle of a chat, after a special token.
+
+        Special tokens inside the text are tokenized as ordinary characters.
+        """
         pieces = {(text, False): np.zeros(0, np.int32) for text in texts}
         self._tokenize(pieces)
         return [self._reject_markers(pieces[text, False]) for text in texts]
 
     def _tokenize(self, pieces: dict[tuple[str, bool], TokenIds]) -> None:
-        """Fill in the ids of `pieces`, whose keys are (text, whether it starts the chat).
+        """Tokenize the text fragments in the keys of `pieces`, and store the ids as the values.
 
-        A piece after a marker gets the prefix `_CONTEXT`, so that the tokenizer does not treat it
-        as the start of a text.
+        A key is (text, whether it starts the chat). Fragments that do not start the chat
+        temporarily get a dummy token in front, so that the tokenizer does not treat them as the
+        start of a text.
         """
         order = [key for key in pieces if key[0]]
         texts = [piece if first else _CONTEXT + piece for piece, first in order]
@@ -247,7 +265,7 @@ def _can_split_at_spaces(backend: Any) -> bool:
 
 
 def _copy_without_markers(backend: Any, added: Iterable[Any], markers: Markers) -> Any:
-    """Return a copy of the Rust tokenizer that tokenizes all markers as plain text."""
+    """Return a copy of the Rust tokenizer that treats a chat's special tokens as plain text."""
     copied = type(backend).from_str(backend.to_str())
     copied.no_truncation()
     copied.no_padding()

@@ -52,7 +52,10 @@ def fetch(config: EngineConfig) -> EngineConfig:
 
 
 def download(config: EngineConfig) -> None:
-    """Download the weights of the model, or of an adapter's base, unless they are local."""
+    """Download the model's weights from the Hub, unless they are already on this machine.
+
+    If `config.model` is a LoRA adapter, the weights of its base model are downloaded.
+    """
     if snapshot := resolve_snapshot(find_base_model(config) or config):
         hub.download_weights(snapshot)
 

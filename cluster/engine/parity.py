@@ -44,14 +44,16 @@ from cluster.types import Chat, ChatWithTools, Encoding, ModelInfo, Score, Store
 
 SIGNIFICANT_BITS = {"bfloat16": 8, "float16": 11, "float32": 24}
 NOISE_ULP = {"bfloat16": 16.0, "float16": 16.0, "float32": 512.0}
-"""The largest allowed reward difference for each dtype, in ulp, when kernels or precision differ.
-In bfloat16, random Llamas of 4 to 32 layers are 11 ulp from their own float32 reward. In float32,
-trained weights are noisier than random ones: for SmolLM2-135M, two attention kernels of
+"""How far the engine's reward may be from Transformers' when their kernels or precision differ, by
+dtype, in ulp (units in the last place). The limits come from measured rounding noise. In bfloat16,
+the rewards of random-weight Llamas of 4 to 32 layers are 11 ulp from their float32 rewards. In
+float32, trained weights are noisier than random ones: for SmolLM2-135M, two attention kernels of
 Transformers differ by 72 ulp."""
 QUANTIZED_SHARE = 0.5
 """The largest root-mean-square change in rewards that quantization may cause, in standard
-deviations of the rewards. At this limit, one in seven pairs of unrelated chats is ranked
-differently, so the check detects a broken model but does not certify a good one."""
+deviations of the rewards. The limit is loose: a change of this size reverses the ranking of one in
+seven pairs of unrelated chats. It detects broken quantization, but passing does not prove good
+quality."""
 GIB = 2**30
 
 
@@ -102,7 +104,7 @@ class QuantizationCost:
 
     @property
     def passed(self) -> bool:
-        """Whether `share` is at most 0.5 standard deviations."""
+        """Whether quantization changes rewards by at most 0.5 of their standard deviation (RMS)."""
         return self.share <= QUANTIZED_SHARE
 
     @property
@@ -128,14 +130,14 @@ class QuantizationCost:
 
 @dataclass(frozen=True, slots=True)
 class VerifyReport(Stored):
-    """The result of `verify`.
+    """The result of `verify`, which compares the engine with plain Transformers (the reference).
 
     Attributes:
         info: The model and settings of the engine that was checked.
         rows: The chats that were compared.
         skipped: The chats that the model does not accept, with the reasons.
-        bound_ulp: The largest allowed difference, in units of `ulp`.
-        float32: The report of the same comparison in float32. It is None with `reference` numerics
+        bound_ulp: The largest allowed reward difference, in ulp (units in the last place).
+        float32: The report of the same comparison in float32. It is None with `numerics: reference`
             or float32 weights, or if the comparison was skipped.
         no_float32: Why the float32 comparison was skipped.
         quantized: The effect of the config's quantization. All other fields describe the
@@ -166,7 +168,11 @@ class VerifyReport(Stored):
 
     @property
     def passed(self) -> bool:
-        """Whether every chat was scored, with the reference's ids and within the bound."""
+        """Whether the engine matches Transformers on every compared chat.
+
+        Token ids must be equal and rewards within the tolerance. The float32 and quantization
+        comparisons, if they were made, must pass too.
+        """
         complete = bool(self.rows) and all(row.same_ids for row in self.rows)
         others = all(
             report.passed for report in (self.float32, self.quantized) if report is not None
@@ -175,10 +181,11 @@ class VerifyReport(Stored):
 
     @property
     def rounding(self) -> tuple[float, float] | None:
-        """The largest rounding errors (reference, engine), or None without a float32 comparison.
+        """The largest reward errors of Transformers and of the engine, in that order.
 
-        Both are measured against the reference's float32 rewards. The two round differently, which
-        in a mixture of experts can even select different experts.
+        Both are measured against Transformers' float32 rewards, so this is None if no float32
+        comparison was made. The two implementations round differently, which in a mixture of
+        experts can even select different experts.
         """
         if self.float32 is None or not self._scored:
             return None
@@ -191,7 +198,11 @@ class VerifyReport(Stored):
 
     @property
     def _is_close(self) -> bool:
-        """Whether the engine is within the bound, or rounds no worse than the reference."""
+        """Whether the engine's rewards are close enough to those of Transformers.
+
+        Either they differ by at most the tolerance, or the engine's distance from the float32
+        rewards is within that tolerance or no larger than Transformers' own distance.
+        """
         if self.max_difference <= self.bound_ulp * self.ulp:
             return True
         return self.rounding is not None and self.rounding[1] <= max(
@@ -233,12 +244,12 @@ class VerifyReport(Stored):
 def verify(config: EngineConfig) -> VerifyReport:
     """Compare the engine's rewards with plain Transformers on a fixed set of chats.
 
-    The model is loaded twice in sequence, and twice more in float32 unless `numerics` is
-    `reference` or the weights are float32.
+    Transformers and the engine each load the model, one after the other. The comparison is then
+    repeated in float32, unless the weights are float32 or `config.numerics` is `reference`.
 
     Args:
-        config: The model and its settings. `head_dtype`, `truncate`, the BOS policies `one` and
-            `none`, and `adapters` are ignored. Verify each adapter as a separate model.
+        config: The model and its settings. The settings `head_dtype`, `truncate` and `adapters` are
+            ignored, and so are `bos: one` and `bos: none`. Verify each adapter as a separate model.
 
     Returns:
         The report. Check its `passed` property.
@@ -329,7 +340,10 @@ def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
 def _run_reference(
     config: EngineConfig, chats: Sequence[Chat | ChatWithTools], other_recipes: bool
 ) -> tuple[list[PipelineReward | NotScored], tuple[str, ...]]:
-    """Score `chats` with Transformers, by the valid `Recipe` closest to the engine's ids.
+    """Score `chats` with plain Transformers, to get the rewards that the engine must match.
+
+    Model cards tokenize chats in different ways (recipes). Of those that are valid for this model,
+    the one that reproduces the engine's token ids for the most chats is used.
 
     Returns:
         The result for each chat, and sentences for the report: which recipe was used and, if
@@ -398,10 +412,11 @@ def require_parity(config: EngineConfig) -> VerifyReport:
 
 
 def get_bound_ulp(info: ModelInfo) -> float:
-    """Return the allowed difference from the reference, in ulp at the largest reward.
+    """Return how far the engine's rewards may be from those of plain Transformers.
 
-    On a CPU, `reference` numerics run the reference's kernels on the same shapes, so the bound is
-    0. Otherwise the summation order and the compute dtype differ, which leaves rounding noise.
+    The unit is the ulp (unit in the last place) of the largest reward. With `numerics: reference`
+    on a CPU, both run the same kernels on the same shapes, so the result is 0. Otherwise the
+    summation order and the compute dtype differ, which leaves rounding noise.
     """
     exact = info.numerics == "reference" and info.device == "cpu"
     return 0.0 if exact else NOISE_ULP[info.dtype]

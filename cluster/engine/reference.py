@@ -80,7 +80,7 @@ class TransformersReference:
         max_tokens: The maximum length. Longer conversations are not scored.
 
     Attributes:
-        recipe: The recipe that `reward` and `encode` use.
+        recipe: The way in which `reward` and `encode` turn a chat into token ids.
     """
 
     def __init__(self, config: EngineConfig, max_tokens: int) -> None:
@@ -108,10 +108,10 @@ class TransformersReference:
         self.recipe = Recipe.TEMPLATE if tokenizer.chat_template else Recipe.PAIR
 
     def list_valid_recipes(self, chats: Sequence[Chat | ChatWithTools]) -> list[Recipe]:
-        """Return the recipes that could be correct for this model and its BOS policy.
+        """Return the published ways of tokenizing a chat that could be correct for this model.
 
-        A recipe that would delete a BOS inside the conversation or duplicate the leading BOS is
-        excluded, unless the BOS policy selects it.
+        A way that would delete a BOS inside the conversation or duplicate the leading BOS is
+        excluded, unless the `engine.bos` setting asks for it.
         """
         if not self._tokenizer.chat_template:
             return [Recipe.PAIR]

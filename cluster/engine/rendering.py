@@ -18,7 +18,7 @@ _FIXED_DATE_MACRO = f"{{% macro {_DATE_FUNCTION}(format) %}}26 Jul 2024{{% endma
 
 @dataclass(frozen=True, slots=True)
 class TemplatedIds:
-    """A chat's token ids, without those that the BOS policy adds.
+    """The token ids of a rendered chat, before special tokens such as BOS are added around it.
 
     Attributes:
         parts: The arrays to concatenate. Chats with the same prompt share the first one.

@@ -55,9 +55,10 @@ def compute_revision(config: EngineConfig, commit: str | None = None) -> str:
 
 
 def describe_head_settings(config: EngineConfig) -> str:
-    """Return the settings that select the reward among a model's outputs, or "" if none is set.
+    """Return the `head`, `label` and `activation` settings as one string, or "" if none is set.
 
-    They change rewards without changing the revision. A head's file is identified by its content.
+    These settings select the reward among a model's outputs, so they change rewards although the
+    weights stay the same. If `head` is a file, a hash of its content replaces its path.
     """
     head = config.head
     if head and head not in KNOWN_HEADS and Path(head).is_file():
@@ -92,7 +93,7 @@ def fingerprint_local_folders(config: EngineConfig) -> str:
 
 
 def identify_adapter(config: EngineConfig, name: str, base_revision: str) -> tuple[str, str]:
-    """Return the model name and the revision that scores of the adapter `name` report."""
+    """Return the (model name, revision) with which scores from the adapter `name` are labelled."""
     return (
         f"{config.model}:{name}",
         f"{_compute_adapter_revision(build_adapter_configs(config)[name])}+{base_revision}",
@@ -102,8 +103,9 @@ def identify_adapter(config: EngineConfig, name: str, base_revision: str) -> tup
 def reject_other_base(config: EngineConfig, base: EngineConfig) -> None:
     """Raise ModelRefused unless `config.model` is an adapter that was trained on `base`.
 
-    If the adapter names a different base model, the weights are compared. If those weights are not
-    on this machine, the last parts of the two names are compared.
+    If the adapter's config names a base model other than `base`, the two models must have the same
+    weight files. If the named model's weights are not on this machine, the two names must be equal
+    after their last slash.
     """
     reject_unreachable(config)
     trained_on = find_base_model(config)

@@ -1,8 +1,9 @@
 """Rotary embeddings whose scaling depends on the longest conversation of a forward pass.
 
-Transformers picks longrope's factors, and grows dynamic NTK's base, by the largest position in the
-whole forward pass. One long conversation would change the rewards of the short ones in its batch,
-so a model that may receive such conversations cannot be packed.
+With LongRoPE and dynamic NTK scaling, Transformers derives the RoPE frequencies from the largest
+position in the whole forward pass. One long conversation would change the rewards of the short ones
+in its batch, so a model that may receive such long inputs cannot share a forward pass among several
+conversations.
 """
 
 from __future__ import annotations

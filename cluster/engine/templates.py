@@ -69,10 +69,11 @@ class _Prefix:
     """The rendered start of a prompt that several chats share, which is tokenized once.
 
     Attributes:
-        text: A chat can reuse `ids` only if it starts with this text. The text extends past the
-            split point, because the next characters decide whether the split is valid.
-        ids: The token ids of the text before the split point.
-        length: The index of the character at which tokenization of the rest starts.
+        text: A chat can reuse `ids` only if it starts with this text. It is slightly longer than
+            the text that `ids` covers, because the next characters could change how the end of that
+            text is tokenized.
+        ids: The token ids of the shared start.
+        length: The index of the character at which tokenization resumes for each chat.
     """
 
     text: str
@@ -90,9 +91,9 @@ class ChatTemplate:
         removal: The BOS tokens to remove from the rendered text.
 
     Attributes:
-        at_fixed_date: Whether a template that writes today's date gets a fixed date. It starts as
-            True, so that the encoder's fingerprint is the same every day. The encoder sets it to
-            False once the fingerprint is computed.
+        at_fixed_date: Whether a template that writes today's date gets a fixed date. It is True
+            while `ChatEncoder` hashes the ids of sample chats to identify its tokenization, because
+            that hash must be the same every day. `ChatEncoder` then sets it to False.
     """
 
     def __init__(
@@ -215,7 +216,8 @@ class ChatTemplate:
     def _encode_shared_prefix(self, prompt_text: str, text: str | InvalidInput) -> _Prefix:
         """Tokenize the start of a prompt once, for all chats that share the prompt.
 
-        The prefix ends at the prompt's last marker, or at a later space that no token spans.
+        The shared part ends where splitting the text cannot change its ids: before the prompt's
+        last special token, or at a later space that no token spans.
 
         Args:
             prompt_text: The rendered prompt.
@@ -237,20 +239,20 @@ class ChatTemplate:
     def _encode_with_escaped_markers(
         self, chat: ChatWithTools, text: str, location: str
     ) -> TemplatedIds | InvalidInput:
-        """Encode a chat whose messages contain a marker, keeping that marker as plain text.
+        """Encode a chat whose messages contain special tokens, keeping those as plain text.
 
-        The chat is rendered with a placeholder for each such marker. A template that searches
-        messages for a marker (`<tool_response>`) then renders differently, so the chat is ambiguous
-        and is rejected.
+        The chat is rendered with a placeholder for each such token. Some templates search messages
+        for a token such as `<tool_response>`, and so render differently with placeholders. The chat
+        is then ambiguous and is rejected.
 
         Args:
             chat: The chat.
             text: The chat, rendered without placeholders.
-            location: Where the first marker is, for the error message.
+            location: Where the first such token is, for the error message.
         """
         rejection = InvalidInput(
             f"{location}, which this model's chat template cannot treat as plain text; remove the "
-            "token, or send token ids"
+            "token from the conversation, or tokenize the conversation yourself and send token ids"
         ).blame_sample(
             any(
                 self._locate_marker_in_message(m, 0)
@@ -277,13 +279,19 @@ class ChatTemplate:
         return ids if isinstance(ids, InvalidInput) else TemplatedIds((ids,))
 
     def _strip_bos(self, text: str) -> str:
-        """Remove every BOS from `text` if `_render` does so, so that the two can be compared."""
+        """Remove every BOS from `text` if this template removes them all from rendered chats.
+
+        This makes `text` comparable with the output of `_render`.
+        """
         return (
             remove_bos(text, self._tokenizer.bos_token, "all") if self._removal == "all" else text
         )
 
     def _locate_marker(self, chat: ChatWithTools) -> str | None:
-        """Describe the first marker in the chat's messages, tools or variables, or return None."""
+        """Say where the chat contains a special token that must stay plain text, or return None.
+
+        The result is a phrase for an error message. Tools and template variables are searched too.
+        """
         for name, value in (("tools", chat.tools), ("template_kwargs", chat.template_kwargs)):
             marker = self._markers.find_forbidden(value) if value else None
             if marker:
@@ -409,7 +417,11 @@ class ChatTemplate:
         return [text for text in texts if not isinstance(text, InvalidInput)]
 
     def _build_piece_tokenizer(self, rendered: list[str]) -> PiecewiseTokenizer | None:
-        """Return a piecewise tokenizer, or None unless it matches Transformers on `rendered`."""
+        """Build a tokenizer that encodes the text between special tokens piece by piece.
+
+        The result is None if the model's tokenizer does not support that, or if the ids differ from
+        Transformers' for any of the `rendered` test chats.
+        """
         try:
             piece_tokenizer = PiecewiseTokenizer(self._tokenizer, self._markers)
         except ValueError:
@@ -420,9 +432,10 @@ class ChatTemplate:
         return piece_tokenizer
 
     def _find_header_ids(self) -> TokenIds | None:
-        """Return the ids of the assistant turn's header, starting at its first marker.
+        """Return the ids of the assistant turn's role header, from its first special token on.
 
-        The result is None if the header has no marker, or does not reliably locate the response.
+        The result is None if the header has no special token, or does not reliably locate the
+        response.
         """
         chat: list[Message] = [
             {"role": "user", "content": "Hi"},
@@ -484,10 +497,10 @@ def _list_template_sources(tokenizer: Any) -> list[str]:
 
 
 def _set_prompt_len(templated: TemplatedIds, prompt_ids: TokenIds | InvalidInput) -> TemplatedIds:
-    """Set `prompt_len` to the length of the prefix that `templated` shares with `prompt_ids`.
+    """Return `templated` with `prompt_len` set to the length of its overlap with `prompt_ids`.
 
-    This is for templates whose assistant header has no marker. The length is 0 if the chat does not
-    start with the prompt's ids.
+    This locates the response for templates that do not start the assistant turn with a special
+    token. The length is 0 if the chat does not start with the prompt's ids.
     """
     if isinstance(prompt_ids, InvalidInput):
         return replace(templated, prompt_len=0)

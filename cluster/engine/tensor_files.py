@@ -25,9 +25,11 @@ Shapes = dict[str, tuple[int, ...]]
 WEIGHT_FILES = ("model.safetensors", "pytorch_model.bin")
 """Weight files in Transformers' order of preference. Each may be sharded, with an index."""
 FULL_HASH_MAX_BYTES = 2**24
-"""A fingerprint covers every byte of a file up to this size."""
+"""Files up to this size are hashed completely to identify a checkpoint. Larger weight files are
+only sampled, if their format allows it."""
 SAMPLES_PER_TENSOR = 8
-"""The number of evenly spaced samples of each tensor that a large file's fingerprint covers."""
+"""How many evenly spaced byte ranges of each tensor are hashed to identify a safetensors file that
+is too large to hash completely."""
 SAMPLE_BYTES = 4096
 HEADER_LENGTH_BYTES = 8
 """The size of the little-endian header length at the start of a safetensors file."""

@@ -24,7 +24,8 @@ from cluster.errors import ModelRefused
 from cluster.types import TokenIds
 
 _INCLUDE_TOKENIZER_TEMPLATE = "{% include 'own' %}"
-"""The placeholder for the tokenizer's chat template in the template of a reward head."""
+"""A custom reward head may bring its own chat template. In that template, this text is replaced by
+the tokenizer's chat template."""
 
 
 def import_transformers_without_torch() -> None:
@@ -105,10 +106,11 @@ def read_tokenizer(config: EngineConfig, **options: Any) -> Any:
 
 
 def insert_tokenizer_template(tokenizer_template: Any, template: str) -> Any:
-    """Return a reward head's `template` with the tokenizer's chat template inserted into it.
+    """Replace `{% include 'own' %}` in `template` with the tokenizer's chat template.
 
-    If `template` needs the tokenizer's template but there is no default one, `tokenizer_template`
-    is returned unchanged, for the caller to reject.
+    `template` is the chat template of a custom reward head. If it has that placeholder but the
+    tokenizer has no default template, `tokenizer_template` is returned unchanged, for the caller to
+    reject.
     """
     included = (
         tokenizer_template.get("default")
@@ -153,7 +155,7 @@ def tokenize_text(tokenizer: Any, text: str | int) -> list[int]:
 
 
 def is_standalone_token(tokenizer: Any, token: str) -> bool:
-    """Return whether `token` is tokenized the same way in several sample contexts."""
+    """Return whether `token` never merges with the text around it, in several test sentences."""
     text, token_ids = token.replace("▁", " "), tokenize_text(tokenizer, token)
     samples = (
         tokenizer(f"{before}{text}{after}", add_special_tokens=False)["input_ids"]
