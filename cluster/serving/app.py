@@ -42,7 +42,8 @@ DIRECT_ROUTER_CONFIG: dict[str, Any] = {
     "initial_backoff_s": 0.01,
     "max_backoff_s": 0.1,
 }
-"""Router config that sends calls directly, without Serve's capacity check; see `RosterRouter`."""
+"""Serve router config that sends each call straight to a replica, without first asking the replica
+whether it has capacity; see `RosterRouter`."""
 
 REPLICA_OPTIONS: dict[str, Any] = {
     # A batcher has at most two batches in flight per replica. The other slots are for probes, and
@@ -186,9 +187,9 @@ def make_ingress_options(config: ClusterConfig) -> dict[str, Any]:
 def _read_key_digests(config: ClusterConfig) -> dict[str, Any]:
     """Read the API keys on the node that builds the application, and return their digests.
 
-    Every Ingress gets these digests, unless `reward-cluster serve` replaces them with those of the
-    keys in its environment. If the keys cannot be read here, the result is empty: each Ingress then
-    reads them on its node, and fails to start if it cannot.
+    Every Ingress gets these digests. `reward-cluster serve` may replace them with the digests of
+    the keys in its own environment. If the keys cannot be read here, the result is empty: each
+    Ingress then reads them on its node, and fails to start if it cannot.
     """
     try:
         return dict(KeyRing.load(config.http).to_user_config())

@@ -44,8 +44,10 @@ class QueueLoad:
     """The combined load of all batchers.
 
     Attributes:
-        waiting_tokens: Unique tokens that are queued or in flight, plus tokens awaiting admission.
-        tokens_per_s: One replica's throughput in unique tokens, or None until it is measured.
+        waiting_tokens: The tokens that are queued, in flight or waiting for room in a full queue. A
+            prefix that several sequences share is counted once.
+        tokens_per_s: One replica's throughput in tokens counted that way, or None until it is
+            measured.
         busy_replicas: The average number of replicas that were running a forward pass.
         on_cpu: Whether the model runs on the CPU.
     """
@@ -68,8 +70,8 @@ def compute_target_replicas(
 ) -> int:
     """Return the number of replicas, at least 1, that drains the queue in `target_drain_s`.
 
-    Busy replicas are never removed. Otherwise, a steady load that just fits would make the replica
-    count oscillate, because its queue is short.
+    The result is never below the number of busy replicas. Under a steady load that the replicas
+    just keep up with, the queue is short, so its length alone would scale down and then up again.
 
     Args:
         load: The current load.
@@ -143,7 +145,7 @@ def read_load(context: Any, stale_s: float, ages: ReportAges) -> QueueLoad:
 
 
 def _scale_by_requests(ctx: Any) -> float:
-    """Return the target under Serve's default policy, unrounded because Serve rounds it later."""
+    """Return the replica count that Serve's default policy would choose. Serve rounds it later."""
     if not ctx.current_num_replicas:
         return float(ctx.target_num_replicas)
     return float(ctx.total_num_requests / ctx.config.get_target_ongoing_requests())
@@ -185,7 +187,7 @@ class TokenPolicy:
     def __call__(
         self, contexts: Mapping[Any, Any]
     ) -> tuple[dict[Any, float], dict[Any, dict[str, Any]]]:
-        """Return each deployment's target, given Serve's `AutoscalingContext` for each."""
+        """Return each deployment's target number of replicas, given its `AutoscalingContext`."""
         return {key: self._compute_target(ctx, contexts) for key, ctx in contexts.items()}, {}
 
     def _compute_target(self, ctx: Any, contexts: Mapping[Any, Any]) -> float:

@@ -1,4 +1,4 @@
-"""Fetches all components of a composite reward, except the one from the base model."""
+"""Fetches the components of a composite reward, except the score of the service's main model."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ from cluster.types import Component, Score
 
 
 class ComponentFetcher:
-    """Calls the `Rewards` deployment, adapters and other applications concurrently.
+    """Fetches the components of a composite reward concurrently, except the main model's score.
 
-    A component that names another application is the reward of that application's model, even if
-    that application has a composite reward too.
+    Rules, functions and judges run in the `Rewards` deployment. Other components are scored by an
+    adapter or by another Serve application. Such an application contributes only its model's
+    reward, even if it has a composite reward of its own.
 
     Args:
         app: The name of the application.
@@ -35,7 +36,7 @@ class ComponentFetcher:
     async def fetch(
         self, plan: RewardPlan, questions: Sequence[Question], options: CallOptions
     ) -> ComponentRows:
-        """Return the requested components of each sample, each with a value or an error."""
+        """Return one dict per sample that maps each requested reward's name to a value or error."""
         rows: ComponentRows = [{} for _ in questions]
 
         async def fetch_computed() -> None:
@@ -83,7 +84,11 @@ class ComponentFetcher:
             applications = (await asyncio.to_thread(fetch_serve_status)).applications
             if app not in applications:
                 names = ", ".join(applications) or "none"
-                raise NotReady(f"application {app!r} not found; deployed applications: {names}")
+                raise NotReady(
+                    f"application {app!r} not found, but the composite reward uses its model; "
+                    "deploy it, or correct its name in the `rewards` config. Deployed "
+                    f"applications: {names}"
+                )
             self._scorers.setdefault(app, ConversationScorer(self._connect(app)))
         return self._scorers[app]
 

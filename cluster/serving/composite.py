@@ -39,19 +39,23 @@ from cluster.serving.served_encoder import ServedEncoder
 from cluster.serving.window_scorer import MIXED_REVISIONS_TIMEOUT_S
 
 PLAN_TTL_S = 1.0
-"""Seconds for which the reward plan is cached. It must expire, because a call that skips the model
-gets no response from the batcher that would reveal a new plan."""
+"""Seconds for which the composite reward config (`RewardPlan`) is cached. The batcher's responses
+normally reveal a config change, but a call that does not use the model never reaches the
+batcher."""
 MAX_BREAKERS = 1024
-"""The number of circuit breakers to retain. There is one per plan, training job and component."""
+"""The number of circuit breakers to retain. A breaker stops a reward's failures from being replaced
+by its fallback value while too many samples fail. There is one per deployed reward config, training
+job and reward."""
 _STALE_PLAN_CODES = ("revision_changed", "unknown_adapter", "config_error")
-"""Error codes that may mean that the cached reward plan is outdated."""
+"""Error codes that may mean that the cached composite reward config (`RewardPlan`) is outdated."""
 
 
 class CompositeScorer:
-    """Scores the conversations of one application, for any number of concurrent calls.
+    """Scores conversations with an application's composite reward, or else with its model alone.
 
-    The reward plan is fetched before the first call. Every response of the batcher carries the id
-    of its plan, so a service without composite rewards needs no further requests. A call during
+    Calls may run concurrently. The reward plan, which lists the composite reward's components and
+    weights, is fetched before the first call. Every response of the batcher carries the current
+    plan's id, so a service without composite rewards is never polled for changes. A call during
     which the plan changes is scored again under the new plan.
 
     Args:
@@ -72,13 +76,15 @@ class CompositeScorer:
 
     @property
     def encoder(self) -> ServedEncoder:
-        """The served model's encoder."""
+        """The tokenizer and chat template of the served model."""
         return self._model.encoder
 
     async def score(
         self, n: int, feed: ConversationFeed, options: CallOptions
     ) -> list[ScoreResult]:
-        """Return the results of samples 0 to n-1, all from one reward plan and model revision.
+        """Return a score or an error for each of the `n` conversations that `feed` yields.
+
+        All scores come from one composite reward config and one revision of each model.
 
         Raises:
             InvalidInput: The call requests a reward that the service does not have.
@@ -179,7 +185,7 @@ class CompositeScorer:
             return self._compute_totals(plan, call, range(n), options)
 
     def _start_call(self, plan: RewardPlan | None, options: CallOptions) -> CompositeCall | None:
-        """Create the state of a composite call, or return None if only one model's reward is due.
+        """Return a new `CompositeCall`, or None if the call needs only a single model's reward.
 
         Raises:
             InvalidInput: The call requests a reward that the service does not have.
@@ -188,14 +194,15 @@ class CompositeScorer:
             if options.rewards and self._batcher.plan_id is not None:
                 raise InvalidInput(
                     "cannot select `rewards`: this service has no composite rewards and returns "
-                    "its model's reward only; remove `rewards`"
+                    "its model's reward only; remove `rewards` from the call"
                 )
             return None
         if not _is_model_only(options):
             return CompositeCall(plan, self._fetcher, options)
         if not plan.has_model:
             raise InvalidInput(
-                f"cannot use `adapter` or an empty `rewards` list: {NO_MODEL_MESSAGE}"
+                "the call passes `adapter` or an empty `rewards` list, which requests a reward "
+                f"model's score alone, but {NO_MODEL_MESSAGE}"
             )
         return None
 
@@ -210,7 +217,11 @@ class CompositeScorer:
         return [call.compute_result(i) for i in indices]
 
     async def _get_plan(self, options: CallOptions) -> RewardPlan | None:
-        """Return the reward plan, fetching it again if it may be outdated. Raises InvalidInput."""
+        """Return the composite reward config, if any, fetching it again if it may be outdated.
+
+        Raises:
+            InvalidInput: The call's `rewards` option is invalid, or is combined with `adapter`.
+        """
         if options.adapter and options.rewards:
             raise InvalidInput("`adapter` and `rewards` are mutually exclusive; remove one")
         plan, requested = self._plan, check_reward_selection(options.rewards) or ()
@@ -223,7 +234,7 @@ class CompositeScorer:
     async def _has_plan_changed(
         self, plan: RewardPlan | None, results: Sequence[ScoreResult], options: CallOptions
     ) -> bool:
-        """Return whether another plan was deployed since `plan` was used to compute `results`."""
+        """Return whether the composite reward config has changed since `plan` gave `results`."""
         if options.adapter:
             return False
         suspect = any(isinstance(r, RewardError) and r.code in _STALE_PLAN_CODES for r in results)
@@ -233,9 +244,10 @@ class CompositeScorer:
         return _get_plan_id(self._plan) != _get_plan_id(plan)
 
     async def _refresh_plan(self, deadline: float | None) -> bool:
-        """Fetch the reward plan from the batcher, and return whether that succeeded.
+        """Fetch the composite reward config from the batcher, and return whether that succeeded.
 
-        A failure is not raised here, because scoring then reports its cause for each sample.
+        A failure is not raised here, because scoring fails for the same reason, and reports that
+        reason for each sample.
         """
         self._plan_expires = time.monotonic() + PLAN_TTL_S
         try:

@@ -23,8 +23,12 @@ from cluster.types import SCORING_VERSION, Component, Score
 NO_MODEL_SCORE = Score(
     0.0, 0, 0, False, 0.0, 0.0, "", "", "reference", scoring_version=SCORING_VERSION
 )
-"""The template `Score` for a total to which the application's model did not contribute."""
-_SKIP_MODEL = RewardError("this sample does not need the model")
+"""A blank `Score` that carries a sample's total reward when the reward model did not score the
+sample."""
+_SKIP_MODEL = RewardError(
+    "not a failure: the reward model skips this sample, because the sample's composite reward does "
+    "not include the model"
+)
 """A placeholder for a conversation that the model must skip. It is an error because
 `ConversationScorer` returns errors unchanged, without tokenizing them."""
 _NO_TURN_REWARDS = (
@@ -35,12 +39,12 @@ _NO_TURN_REWARDS = (
 
 @dataclass(slots=True)
 class _Sample:
-    """The progress of one sample toward its total.
+    """One sample's partial results while its composite reward is being computed.
 
     Attributes:
         weights: The weight of each component that the sample gets, by name.
-        base: The model's score, whose reward the total replaces, or the error that fails the
-            sample.
+        base: The reward model's `Score`, or the error that fails the sample. The final result is a
+            copy of this score with the weighted total as its reward.
         components: The components that have arrived so far, by name.
         fetch: The task that fetches the components other than the base model's.
     """
@@ -54,10 +58,12 @@ class _Sample:
 
 
 class CompositeCall:
-    """Fetches the components of each sample while the model scores it, and computes the totals.
+    """Computes the composite reward, a weighted total, of each sample in one scoring call.
+
+    The other components, such as rules and judges, are fetched while the reward model runs.
 
     Raises:
-        InvalidInput: The call requests a reward that the plan does not have.
+        InvalidInput: The call requests a reward that is not configured.
     """
 
     def __init__(self, plan: RewardPlan, fetcher: ComponentFetcher, options: CallOptions) -> None:
@@ -137,8 +143,9 @@ class CompositeCall:
     ) -> None:
         """Report each component's failures to its circuit breaker.
 
-        While a breaker is open, the component's failures are no longer blamed on the samples, so
-        its `if_failed` value does not replace them.
+        A breaker opens when too many samples fail, which suggests that the component itself is
+        broken. Its failures then stay errors, and do not get the fallback reward that its
+        `if_failed` setting specifies.
         """
         rows = [self._samples[i].components for i in indices]
         for name, config in self._plan.rewards.items():

@@ -25,7 +25,8 @@ from cluster.errors import DeadlineExceeded, InvalidInput
 T = TypeVar("T")
 
 GRACE_S = 1.0
-"""Seconds after a deadline in which the batcher's report of the timeout may still arrive."""
+"""Seconds that a caller keeps waiting after its deadline, so that the batcher's response, with its
+more specific timeout errors, can still arrive."""
 SKEW_S = 1.0
 """Tolerated clock difference between two machines, in seconds. NTP keeps it below 0.1."""
 
@@ -108,7 +109,10 @@ async def await_by_deadline(call: Awaitable[T], deadline: float | None) -> T:
         if cancel is not None:
             cancel()
         if isinstance(error, TimeoutError):
-            raise DeadlineExceeded("the service did not respond in time") from None
+            raise DeadlineExceeded(
+                "the service did not respond in time; allow a longer deadline, or check the "
+                "service with `reward-cluster status`"
+            ) from None
         raise
 
 

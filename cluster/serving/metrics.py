@@ -38,7 +38,8 @@ class Totals:
     """Cumulative counts since the process started.
 
     Attributes:
-        fill: The sum over batches of unique tokens divided by the token budget.
+        fill: The fraction of the token budget that each batch used, summed over all batches. Shared
+            prefixes are counted once.
         errors: The number of errors, by error code.
         rewards: The distribution of recent rewards, or None before the first.
         latency_s: The distribution of recent batch latencies, from the arrival of a batch's first
@@ -77,7 +78,13 @@ class ServingMetrics:
         self._record(definitions.QUEUED_TOKENS, tokens)
 
     def record_progress(self, oldest_s: float, since_dispatch_s: float, unresponsive: int) -> None:
-        """Record the oldest item's age, the time since a dispatch, and the unresponsive count."""
+        """Record the gauges that reveal a stalled batcher.
+
+        Args:
+            oldest_s: The age of the oldest item without a result.
+            since_dispatch_s: The time since a batch was last sent to a replica.
+            unresponsive: The number of unresponsive replicas.
+        """
         self._record(definitions.OLDEST_S, oldest_s)
         self._record(definitions.SINCE_DISPATCH_S, since_dispatch_s)
         self._record(definitions.UNRESPONSIVE, unresponsive)
@@ -118,16 +125,16 @@ class ServingMetrics:
         self._record(definitions.ERRORS, n, code=code)
 
     def record_substitutions(self, name: str, n: int) -> None:
-        """Count `n` failures that a fallback value replaced.
+        """Count `n` failed rewards that were replaced by a configured fallback value.
 
-        `name` is the name of the component, or "reward" for the total.
+        `name` is the name of a component of the composite reward, or "reward" for the total.
         """
         if n:
             self.substitutions[name] += n
             self._record(definitions.SUBSTITUTIONS, n, reward=name)
 
     def record_reward_health(self, rewards: Mapping[str, RewardHealth]) -> None:
-        """Record the statistics of each named reward in the latest training step."""
+        """Export each reward's mean, spread, saturation and correlations for the latest step."""
         for name, health in rewards.items():
             self._record(definitions.COMPONENT_MEAN, health.mean, reward=name)
             self._record(definitions.COMPONENT_STD, health.std, reward=name)

@@ -1,4 +1,4 @@
-"""The parts of a service that has no reward model, and therefore no `Replica` deployment."""
+"""The stand-in for the batcher in a service that has only rules, functions or judges."""
 
 from __future__ import annotations
 
@@ -65,7 +65,10 @@ class Coordinator:
         self._sink.repeat_gauges()
 
     async def served(self) -> NoReturn:
-        """Raise ConfigError, which makes a client with an outdated plan fetch the current one."""
+        """Raise ConfigError, because this service has no model.
+
+        A client that still expects a model reacts by fetching the current reward config.
+        """
         raise ConfigError(NO_MODEL_MESSAGE)
 
     async def score_bytes(self, _: bytes) -> NoReturn:

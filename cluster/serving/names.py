@@ -19,5 +19,5 @@ DRAINING = "draining"
 NAMESPACE = "reward-cluster"
 """Ray namespace of the client actors, shared by all jobs."""
 routers: MutableMapping[tuple[str, str], Any] = WeakValueDictionary()
-"""This process's `RosterRouter` instances by (application, deployment). The batcher reads the
-running replicas from them."""
+"""This process's Serve request routers (`RosterRouter`) by (application, deployment). The batcher
+reads the running replicas from them."""

@@ -25,9 +25,10 @@ from cluster.types import ModelInfo
 PROBE_TIMEOUT_S = 2.0
 """The default timeout of a probe, in seconds. A replica meets it even during a forward pass."""
 TIMEOUT_SLICES = 20
-"""The number of waits into which a timeout is split. Each lasts at least one event loop iteration.
-Receiving a response takes several iterations, and one iteration can take seconds under a burst of
-requests, so a single wait would time out on healthy replicas."""
+"""The number of short waits into which a probe's timeout is split. Receiving a response takes
+several event loop iterations, and under a burst of requests one iteration can take seconds, so a
+single wait would time out on healthy replicas. Each short wait allows at least one more
+iteration."""
 PROBE_CACHE_TTL_S = 1.0
 """Seconds for which a probe's result is cached, so that readiness checks stay cheap."""
 
@@ -153,7 +154,7 @@ MIN_FREE_MIB = 256
 def find_full_disks() -> list[str]:
     """Return a list with one warning if Ray's session directory on this node is full, else [].
 
-    Running processes keep scoring on a full disk.
+    This is only a warning, because processes that are already running keep scoring.
     """
     folder = get_session_dir()
     with contextlib.suppress(OSError):

@@ -47,10 +47,11 @@ class Loading(NotBegun):
 class Source(NamedTuple):
     """The model and numerics that produced a reward.
 
-    Rewards are bitwise comparable only if their sources are equal.
+    Two rewards can be compared bit for bit only if all these fields are equal.
 
     Attributes:
-        arithmetic: The hardware, compute dtype and forward mode, or "" if they are not reported.
+        arithmetic: The hardware, compute dtype and kind of forward pass (such as packed or padded),
+            or "" if they are not reported.
     """
 
     model: str
@@ -60,7 +61,7 @@ class Source(NamedTuple):
 
 
 class Parts(NamedTuple):
-    """The per-objective values and per-step scores that make up a reward. See `Score`."""
+    """A reward's breakdown, from a multi-objective model or a process reward model; see `Score`."""
 
     objectives: Mapping[str, float]
     steps: tuple[Step, ...]
@@ -70,9 +71,10 @@ class ItemResult(NamedTuple):
     """One scored item on its way from a replica to a caller.
 
     Attributes:
-        load: The load id, which changes whenever the replica's weights change. It is "" in the
+        load: A random id that changes whenever the replica's weights change. It is "" in the
             batcher's responses.
-        parts: The objectives and steps, or None for a model with a single output.
+        parts: The reward's breakdown by objective or by reasoning step, or None for a model with a
+            single output.
     """
 
     reward: float
@@ -85,7 +87,7 @@ class ItemResult(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ServedModel:
-    """The model that a replica serves, and the config from which its encoder can be loaded."""
+    """The model that a replica serves, and the config from which clients load its tokenizer."""
 
     info: ModelInfo
     engine: EngineConfig
@@ -99,14 +101,16 @@ class BatchResult(Stored):
         rewards_N: The rewards, with NaN exactly for the items in `errors`.
         queue_s_N: Seconds in the queue.
         forward_s_N: Seconds of the forward pass.
-        source_N: Indices into `sources`, with -1 for errors.
-        load: The replica's load id, which changes whenever its weights change. It is "" in the
+        source_N: For each item, the index in `sources` of the model that scored it, or -1 for
+            errors.
+        load: A random id that changes whenever the replica's weights change. It is "" in the
             batcher's responses.
         wall_s: The device time of the whole batch, over all its forward passes.
         computed_tokens: The tokens that were computed, excluding prefix cache hits. It is 0 if the
             backend does not report it.
-        parts: The objectives and steps of the items that have any, by index.
-        plan: The id of the service's `RewardPlan`, or "" without composite rewards.
+        parts: The reward's breakdown by objective or by reasoning step, by item index, for the
+            items that have one.
+        plan: The id of the service's composite reward config (`RewardPlan`), or "" if it has none.
     """
 
     rewards_N: Floats

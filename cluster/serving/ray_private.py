@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 NO_CLUSTER = "00" * 28
-"""A placeholder cluster id. Given an id, Ray's GCS client sends nothing until its first call."""
+"""A placeholder cluster id for Ray's GCS client. A client that is given an id does not contact the
+cluster until its first call."""
 KV_NAMESPACE = "reward-cluster"
 """Namespace of the values that the service stores in the GCS."""
 

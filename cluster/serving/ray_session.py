@@ -207,7 +207,8 @@ def guard_serve_call() -> Iterator[None]:
             yield
     except GetTimeoutError:
         raise NotReady(
-            f"Serve's controller has not responded for {CONTROLLER_TIMEOUT_S:g} s"
+            f"Serve's controller has not responded for {CONTROLLER_TIMEOUT_S:g} s; try again, and "
+            "check that the Ray head node is running and not overloaded"
         ) from None
     except (RayError, RayServeException) as error:
         why = get_first_line(error)
@@ -244,7 +245,11 @@ def find_address(address: str | None = None, app: str | None = None) -> str:
 
 
 def _respell_loopback(address: str) -> str:
-    """Replace `127.0.0.1` or `localhost` with `LOOPBACK_HOST` if a local service listens there."""
+    """Rewrite a loopback address in upper case if a local service is registered under that form.
+
+    Ray would replace `127.0.0.1` or `localhost` with the machine's network address, where the
+    service does not listen, but it leaves `LOCALHOST` unchanged.
+    """
     respelled = re.sub(r"^(127\.0\.0\.1|localhost):", f"{ray_private.LOOPBACK_HOST}:", address)
     return respelled if any(entry.address == respelled for entry in list_services()) else address
 
@@ -349,7 +354,7 @@ def _check_same_cluster(address: str | None) -> None:
     if ray_private.canonicalize_address(_respell_loopback(address)) != here:
         raise NotReady(
             f"cannot join the Ray cluster at {address}: this process is already connected to the "
-            f"cluster at {here}"
+            f"cluster at {here}. Call `ray.shutdown()` first, or call the service over HTTP"
         )
 
 

@@ -44,12 +44,14 @@ from cluster.types import Component
 logger = logging.getLogger("ray.serve.reward_cluster")
 
 ComponentRows = list[dict[str, Component]]
-"""The components of each sample, by name."""
+"""One dict per sample. It maps the name of each component of the composite reward to that
+component's value or error."""
 MAX_SAMPLES_PER_REQUEST = 256
 """The maximum samples per request to `Rewards`. A larger call is split, so that it spreads over the
 replicas and the autoscaler sees its size."""
 PLAN_CHECK_INTERVAL_S = 5.0
-"""Seconds between checks, while a request is pending, that its reward plan is still deployed."""
+"""Seconds between checks that the reward config has not changed while a request is pending. An
+update may remove the `Rewards` deployment, and the request would then wait forever."""
 PLAN_CHANGED_MESSAGE = "the service's reward config changed during the call; retry the call"
 
 
@@ -69,13 +71,18 @@ class Rewards:
         gc.freeze()  # otherwise large calls make the collector rescan all imported modules
 
     async def answer(self, ask: bytes) -> bytes:
-        """Compute the requested components of each sample, and return pickled `ComponentRows`.
+        """Run the requested rules, functions and judges on each sample.
 
         Args:
-            ask: The pickled tuple (plan id, samples, deadline), followed by the caller's job id.
+            ask: The pickled tuple (id of the caller's reward config, samples, deadline), followed
+                by the caller's Ray job id.
+
+        Returns:
+            A pickled list with one dict per sample, which maps reward names to values or errors.
 
         Raises:
-            RevisionChanged: The plan id is not this replica's, as happens during a rolling update.
+            RevisionChanged: This replica has a different reward config, as happens during a rolling
+                update.
             Cancelled: The caller's Ray job has finished.
         """
         request = io.BytesIO(ask)
@@ -99,7 +106,7 @@ class Rewards:
         return to_bytes(rows)
 
     async def plan_id(self) -> str:
-        """Return the id of this replica's reward plan. Status and readiness probes call this."""
+        """Return the id of this replica's reward config, for status and readiness checks."""
         return self._plan_id
 
     async def check_health(self) -> None:
@@ -118,11 +125,11 @@ class _CancellableCall:
 
 
 class RewardFunctionsClient:
-    """Calls the `Rewards` deployment of one application.
+    """Calls an application's `Rewards` deployment, which runs rules, functions and judges.
 
     Args:
         app: The name of the application.
-        fetch_plan: Returns the application's current plan, given a deadline.
+        fetch_plan: Returns the application's current composite reward config, given a deadline.
     """
 
     def __init__(
@@ -134,9 +141,10 @@ class RewardFunctionsClient:
     async def compute_components(
         self, plan: RewardPlan, questions: Sequence[Question], deadline: float | None, job: str = ""
     ) -> ComponentRows:
-        """Return a value or an error for every requested component, retrying lost requests.
+        """Return a value or an error for each requested rule, function and judge of each sample.
 
-        The error is RevisionChanged if `plan` is no longer deployed.
+        Lost requests are retried. The error is RevisionChanged if the service's reward config is no
+        longer `plan`.
         """
         requests = asyncio.gather(
             *(
@@ -181,7 +189,12 @@ class RewardFunctionsClient:
             if not await sleep_before_retry(compute_backoff_s(cause, attempt), deadline):
                 message = f"the reward was not computed before the deadline; last error: {cause}"
                 return _fail_all(plan, questions, DeadlineExceeded(message))
-            logger.info("Retrying a Rewards request of %d samples: %s", len(questions), cause)
+            logger.info(
+                "Retrying the rules, functions and judges of %d samples automatically after a "
+                "temporary failure: %s",
+                len(questions),
+                cause,
+            )
         raise AssertionError("unreachable")
 
     async def _is_deployed(self, plan: RewardPlan) -> bool:

@@ -24,10 +24,11 @@ logger = logging.getLogger("ray.serve.reward_cluster")
 
 REPORT_INTERVAL_S = 1.0
 MAX_SAMPLES = 4096
-"""The maximum samples per job and report that enter the statistics. `OUTCOMES` count them all."""
+"""The maximum number of samples per training job from which one report's statistics are computed.
+The counts of scored, failed and substituted rewards still include every sample."""
 MAX_REPETITION_SAMPLES = 256
-"""The maximum samples per job and report whose repeated n-grams are counted. This takes as long as
-running a rule, so a random subset is used."""
+"""The maximum number of responses per training job that one report checks for repeated n-grams.
+Checking a response costs as much as running a rule on it, so a random subset is used."""
 NGRAM_WORDS = 4
 MAX_JOBS = 8
 JOB_ACTIVE_S = 300.0
@@ -35,16 +36,18 @@ JOB_ACTIVE_S = 300.0
 OUTCOMES = ("scored", "failed", "substituted")
 
 ScoredSample = tuple[Step, str, Any, Score]
-"""(step, name, conversation, score). `score.reward` is reported under `name`, unless that is ""."""
+"""(training step or minute, name, conversation, score). The statistics list `score.reward` under
+`name`. If `name` is "", they include only the score's components."""
 
 
 @dataclass(frozen=True, slots=True)
 class StatsReport:
-    """The statistics that one process collected since its previous report.
+    """The reward statistics that one process collected since its previous report.
 
     Attributes:
         jobs: The sums from which means and correlations are computed, by training job and step.
-        outcomes: The number of samples by component name and one of `OUTCOMES`.
+        outcomes: The number of samples by (reward name, outcome). The outcome is "scored", "failed"
+            or "substituted" (replaced by a fallback value).
     """
 
     jobs: Mapping[str, Mapping[Step, Moments]]
@@ -98,9 +101,10 @@ class RewardStats:
             job.health.add(theirs.health.steps)
 
     def get_current_health(self) -> Health:
-        """Return the statistics of the active job that started last, for views of a single job.
+        """Return the reward statistics of the active training job that started last.
 
-        Jobs that report training steps take precedence over those that do not.
+        This is for displays that can show only one job. Jobs whose calls carry a training step
+        number take precedence over other jobs.
         """
         jobs = list(self.jobs.values())
         jobs = [job for job in jobs if any(unit == "step" for unit, _ in job.health.steps)] or jobs
@@ -164,7 +168,10 @@ class RewardStatsReporter:
 
 
 def _measure(samples: Sequence[ScoredSample]) -> dict[Step, Moments]:
-    """Sum the rewards, lengths and repetition of the responses by step."""
+    """Return, for each step, the sums from which means and correlations are computed.
+
+    They cover the rewards, the response length and the fraction of repeated n-grams.
+    """
     n = len(samples)
     subset = set(random.Random(0).sample(range(n), min(n, MAX_REPETITION_SAMPLES)))
     by_step: dict[Step, list[dict[str, float]]] = defaultdict(list)

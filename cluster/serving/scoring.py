@@ -49,15 +49,17 @@ class ConversationScorer:
 
     @property
     def encoder(self) -> ServedEncoder:
-        """The served model's encoder."""
+        """The tokenizer and chat template of the served model."""
         return self._windows.encoder
 
     async def score(
         self, n: int, feed: ConversationFeed, options: CallOptions
     ) -> list[ScoreResult]:
-        """Return the results of items 0 to n-1, with the call's transforms applied.
+        """Return a score or an error for each of the `n` conversations that `feed` yields.
 
-        All scores have one revision. Items that cannot be rescored in time get RevisionChanged.
+        The reward transforms in `options`, such as clipping or whitening, are applied. All scores
+        come from one model revision: if the weights change during the call, items are scored again,
+        and get RevisionChanged if time runs out.
 
         Raises:
             InvalidInput: The transforms produce a number that is not finite.
@@ -141,13 +143,18 @@ class ConversationScorer:
             raise errors.exceptions[0] from None
         for i in sorted(missing):
             emit_once(
-                i, DeadlineExceeded("the deadline passed before the item's ObjectRef was ready", i)
+                i,
+                DeadlineExceeded(
+                    "the deadline passed before the item's ObjectRef was ready; allow a longer "
+                    "deadline, or check the Ray task that produces this conversation",
+                    i,
+                ),
             )
 
     async def _unify_revisions(
         self, received: Mapping[int, Any], results: dict[int, ScoreResult], options: CallOptions
     ) -> None:
-        """Rescore items until all scores have the revision of the most recent one."""
+        """Rescore items until all scores come from the same model revision as the latest score."""
         end = (
             time.monotonic() + MIXED_REVISIONS_TIMEOUT_S
             if options.deadline is None

@@ -29,7 +29,8 @@ logger = logging.getLogger(__name__)
 MAX_ENCODERS = 2
 """The number of cached encoders. During a rolling update, the replicas serve two models."""
 CONFIRMATION_TTL_S = 1.0
-"""Seconds after a refresh for which the encoder is assumed to match the served model."""
+"""Seconds after a check against the served model for which the cached tokenizer is assumed to be
+still correct."""
 CONFIRMATION_TIMEOUT_S = 2.0
 """Seconds that `is_current` waits for the service before it assumes that the encoder matches."""
 
@@ -43,9 +44,10 @@ class _LoadedEncoder:
     engine: EngineConfig
 
     def matches(self, served: ServedModel) -> bool:
-        """Return whether this is the encoder of `served`.
+        """Return whether this tokenizer and chat template are the ones that `served` uses.
 
-        Fingerprints are compared, or engine configs for the simulated backend, which has none.
+        Their fingerprints are compared. The simulated backend reports no fingerprint, so its engine
+        config is compared instead.
         """
         fingerprint = served.info.encoder
         return (
@@ -54,7 +56,7 @@ class _LoadedEncoder:
 
 
 class ServedEncoder:
-    """Caches the encoder of the served model."""
+    """Caches the tokenizer and chat template of the served model."""
 
     def __init__(self, fetch_served: FetchServed) -> None:
         self._fetch_served = fetch_served
@@ -85,7 +87,10 @@ class ServedEncoder:
             async with asyncio.timeout_at(deadline):
                 await asyncio.shield(self._start_refresh())
         except TimeoutError:
-            raise DeadlineExceeded("the deadline passed before the tokenizer was loaded") from None
+            raise DeadlineExceeded(
+                "the deadline passed before the tokenizer was loaded; the service may still be "
+                "starting, so retry, or allow a longer deadline"
+            ) from None
         return self._current.encoder
 
     async def is_current(self, encoder: ChatEncoder, deadline: float | None) -> bool:
@@ -143,4 +148,8 @@ class ServedEncoder:
         self._refreshing = None
         if not task.cancelled() and (error := task.exception()):
             # Log it here, because a background refresh has no caller to receive the error.
-            logger.warning("Cannot load the served model's tokenizer: %s", error)
+            logger.warning(
+                "Cannot load the served model's tokenizer; the next call that needs it will try "
+                "again. Cause: %s",
+                error,
+            )

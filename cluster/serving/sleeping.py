@@ -27,7 +27,7 @@ ASLEEP_MESSAGE = (
 )
 LEVELS = (1, 2)
 SYNC_TIMEOUT_S = 10.0
-"""Seconds to wait for a replica's `ReplicaSyncState` before polling the replica again."""
+"""Seconds to wait for a replica to confirm a sleep or wake request before asking it again."""
 POLL_INTERVAL_S = 0.2
 
 
@@ -48,7 +48,8 @@ class ReplicaSyncState(NamedTuple):
     """A replica's state after it has tried to apply the requested sleep level and weights.
 
     Attributes:
-        level: The replica's current sleep level.
+        level: 0 if the replica is awake, 1 if its weights are in host memory, and 2 if they are
+            discarded.
         problem: Why the replica cannot score or wake up, or "" if nothing is wrong.
         part: The id of the last update from `update_weights` that it has applied, or "".
     """
@@ -131,7 +132,10 @@ async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | 
         if _are_all_at_level(responses, sleep.level):
             return
         if (await asyncio.to_thread(record.read)).level != sleep.level:
-            raise NotReady("a concurrent sleep or wake call changed the application's sleep level")
+            raise NotReady(
+                "a concurrent sleep or wake call changed the application's sleep level before this "
+                "call finished; repeat this call if it should take precedence"
+            )
         if attempt and (problems := [r.problem for r in responses if r and r.problem]):
             raise NotReady(f"a replica cannot {action} yet, and will keep retrying: {problems[0]}")
         if not await sleep_before_retry(POLL_INTERVAL_S, deadline):

@@ -34,13 +34,14 @@ EmitResult = Callable[[int, ScoreResult], None]
 Encoded = Encoding | EncodedTurns
 
 MIXED_REVISIONS_TIMEOUT_S = 300.0
-"""Seconds for which a call without a deadline is retried while replicas differ in revision."""
+"""Seconds for which a call without a deadline is retried while a rolling update leaves the replicas
+with different model revisions."""
 WINDOWS_PER_PRIORITY = 1000
-"""The maximum windows in flight per process and priority. Each priority has a separate limit, so
-that low priorities cannot delay high ones."""
+"""The maximum number of windows (groups of conversations) in flight per process and priority. Each
+priority has a separate limit, so that low priorities cannot delay high ones."""
 INLINE_ITEMS, INLINE_CHARS = 16, 4000
-"""A window within both limits is tokenized on the event loop. That takes 1 to 2 ms, as long as a
-hand-off to a thread."""
+"""A group of conversations with at most this many items and characters is tokenized directly on the
+event loop. That takes 1 to 2 ms, which is no slower than handing it to a thread."""
 
 
 class WindowScorer:
@@ -62,14 +63,15 @@ class WindowScorer:
         """Score the conversations of `window`, and pass each index and result to `emit`.
 
         Args:
-            window: The conversations, by their index in the call.
+            window: A group of conversations from one scoring call, by their index in that call.
             options: The options of the call.
             emit: Receives each index and result.
             stream: Whether to emit results as each batch completes.
             tokens: Counts the call's tokens and enforces its limit.
 
         Raises:
-            RewardError: The window failed. The error applies to every conversation not yet emitted.
+            RewardError: The group failed as a whole. The error applies to every conversation not
+                yet emitted.
         """
         async with self._acquire_slot(options):
             await self._score(dict(window), options, emit, stream, tokens)
@@ -119,9 +121,10 @@ class WindowScorer:
     async def _emit_results(
         self, items: Mapping[int, Encoded], options: CallOptions, emit: EmitResult, stream: bool
     ) -> dict[int, RewardError]:
-        """Score `items` and emit their results, except errors that a rolling update may cause.
+        """Score `items`, and pass their results to `emit`.
 
-        Those errors are returned by index instead, for a retry.
+        Errors that a rolling update may have caused, such as a changed tokenizer, are not passed
+        on. They are returned by item index, so that the caller can retry those items.
         """
         stale: dict[int, RewardError] = {}
         async for i, result in self._submit(items, options, stream):
@@ -150,7 +153,11 @@ class WindowScorer:
     async def _submit_turns(
         self, items: Mapping[int, Encoded], options: CallOptions, stream: bool
     ) -> AsyncIterator[tuple[int, ScoreResult]]:
-        """Submit the sequences of all turns in one request, so that they share their prefixes."""
+        """Score items that need a reward after each turn, and yield (index, result).
+
+        Each scored turn is a separate sequence. All go in one request, so that their common
+        prefixes are computed once.
+        """
         sequences = {
             i: [item] if isinstance(item, Encoding) else item.encodings for i, item in items.items()
         }
@@ -182,7 +189,8 @@ class WindowScorer:
                 await slots.acquire()
         except TimeoutError:
             raise DeadlineExceeded(
-                "the deadline passed before the item was sent to the batcher"
+                "the deadline passed before the item was sent to the batcher, because too many "
+                "calls were in flight; send fewer at once, or allow a longer deadline"
             ) from None
         try:
             yield
@@ -197,7 +205,10 @@ def _check_adapter(score: Score, adapter: str) -> Score | UnknownAdapter:
 
 async def _back_off(attempt: int, deadline: float | None) -> None:
     """Wait before retrying while the served model keeps changing. Raises DeadlineExceeded."""
-    error = DeadlineExceeded("the deadline passed while the served model was changing")
+    error = DeadlineExceeded(
+        "the deadline passed while the served model was changing; retry after the model update has "
+        "finished"
+    )
     if not await sleep_before_retry(compute_backoff_s(error, attempt), deadline):
         raise error
 
@@ -205,12 +216,14 @@ async def _back_off(attempt: int, deadline: float | None) -> None:
 async def _encode(
     encoder: ChatEncoder, conversations: Mapping[int, Any], options: CallOptions
 ) -> dict[int, Encoded | RewardError]:
-    """Encode a window, in a thread unless it is small.
+    """Tokenize a group of conversations, in a thread unless the group is small.
 
     Raises:
         DeadlineExceeded: The deadline passed. A thread that has started runs to its end.
     """
-    error = DeadlineExceeded("the deadline passed before the item was tokenized")
+    error = DeadlineExceeded(
+        "the deadline passed before the item was tokenized; allow a longer deadline"
+    )
     if is_past(options.deadline):
         raise error
     items = list(conversations.values())

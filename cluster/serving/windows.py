@@ -10,7 +10,8 @@ from cluster.types import ChatWithTools
 
 WINDOW_ITEMS = 4096
 WINDOW_CHARS = 2_000_000
-"""The maximum conversations and characters per window. A token id counts as one character."""
+"""The maximum conversations and characters per window, a group that is tokenized and submitted
+together. A token id counts as one character."""
 
 
 def split_into_windows(conversations: Mapping[int, Any]) -> Iterator[dict[int, Any]]:

@@ -87,8 +87,8 @@ def options_to_arguments(options: CallOptions) -> Record:
 def conversations_to_record(conversations: Sequence[Any]) -> Record:
     """Convert conversations to plain data.
 
-    Each `ChatWithTools` is replaced by its messages. Its tools and template arguments are stored
-    under `template_inputs`, by index.
+    Each `ChatWithTools` is replaced by its messages. The chat's tools and template arguments are
+    stored under `template_inputs`, by the conversation's index.
     """
     items, template_inputs = list(conversations), {}
     for i, item in enumerate(items):

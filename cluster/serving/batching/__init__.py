@@ -1,1 +1,1 @@
-"""The batching deployment: admission, scheduler, dispatcher, and its client."""
+"""The Batcher deployment, which queues sequences and batches them for replicas, and its client."""

@@ -25,7 +25,7 @@ class PrefixAffinity:
         self._prefixes: OrderedDict[str, OrderedDict[PrefixKey, None]] = OrderedDict()
 
     def record(self, replica_id: str, encodings: Iterable[Encoding]) -> None:
-        """Record that `encodings` are sent to a replica."""
+        """Remember the prefixes of `encodings`, which the replica is about to score and cache."""
         if not self._enabled:
             return
         prefixes = self._prefixes.setdefault(replica_id, OrderedDict())
@@ -40,7 +40,7 @@ class PrefixAffinity:
             self._prefixes.popitem(last=False)
 
     def get_prefixes(self, replica_id: str) -> Collection[PrefixKey]:
-        """Return the keys of the prefixes that were recently sent to the replica, oldest first."""
+        """Return the hashes of the prefixes recently sent to the replica, oldest first."""
         return self._prefixes.get(replica_id, ())
 
     def find_replicas(self, encoding: Encoding) -> Collection[str]:

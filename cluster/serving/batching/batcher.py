@@ -116,7 +116,7 @@ class Batcher:
             priority: Higher priorities are scored first.
             deadline: The time after which unscored items get DeadlineExceeded.
             wait: Whether to wait for capacity in a full queue, instead of raising Overloaded.
-            job: The caller's Ray job. Its calls are dropped when it finishes.
+            job: The caller's Ray job. If that job finishes first, the call is cancelled.
 
         Raises:
             InvalidInput: The priority or the deadline is invalid.
@@ -153,7 +153,7 @@ class Batcher:
             self._table.remove(call)
 
     async def plan(self) -> RewardPlan | None:
-        """Return the reward plan, or None if the service has no composite rewards."""
+        """Return the components and weights of the composite reward, or None if there is none."""
         return self._plan
 
     async def observe(self, report: bytes) -> None:
@@ -165,7 +165,7 @@ class Batcher:
         return self._stats
 
     async def health(self) -> Health:
-        """Return the newest training job's reward statistics. Only earlier releases call this."""
+        """Return the newest training job's reward statistics, for clients of earlier releases."""
         return self._stats.get_current_health()
 
     async def model_info(self) -> ModelInfo:
@@ -200,7 +200,10 @@ class Batcher:
     async def check_health(self) -> None:
         """Raise if this process should be replaced. Serve calls this every second."""
         if self._dispatch_task is not None and self._dispatch_task.done():
-            raise RuntimeError("the batcher's dispatch loop has exited, so it cannot send batches")
+            raise RuntimeError(
+                "the batcher's dispatch loop has exited, so it cannot send batches; Serve will "
+                "replace this batcher"
+            )
         state, pool = await self.state(), self._dispatcher.pool
         self._metrics.record_queue(state.queued_items, state.queued_tokens)
         self._metrics.record_progress(state.oldest_s, state.since_dispatch_s, len(state.struck))
@@ -215,13 +218,15 @@ class Batcher:
         if now - self._stalled_since > STALL_TIMEOUT_S and await pool.ping_available():
             raise RuntimeError(
                 f"the batcher is stalled: {state.queued_items} items are queued for an idle "
-                f"replica, but no batch was sent for {STALL_TIMEOUT_S:g} s"
+                f"replica, but no batch was sent for {STALL_TIMEOUT_S:g} s; Serve will replace "
+                "this batcher if the stall continues"
             )
 
     async def follow(self) -> None:
-        """Pause or resume dispatching to match the application's sleep state.
+        """Stop sending batches if the application is in sleep mode, and resume if it is awake.
 
-        Every health check does this too, in case a batcher missed the call.
+        `fall_asleep` and `wake_up` call this. Every health check also reads the sleep state, in
+        case this batcher missed their call.
         """
         await self._sleep_sync.get_fresh()
 
@@ -233,7 +238,11 @@ class Batcher:
         return f": {ASLEEP_MESSAGE}" if self._sleep_level else ""
 
     async def served(self) -> ServedModel:
-        """Return the served model, for clients to load its tokenizer. Raises NotReady."""
+        """Return the served model and the config from which clients load its tokenizer.
+
+        Raises:
+            NotReady: No replica has responded with a loaded model.
+        """
         return await self._probe.fetch_served()
 
     async def adapters(self) -> set[str]:
@@ -246,7 +255,8 @@ class Batcher:
         """Drop the cached results of old weights. A replica calls this before it uses new ones.
 
         Args:
-            loads: The replica's previous load id, if any, and its new one.
+            loads: The random ids that the replica gave to its previous weights, if any, and to the
+                new weights.
             source: The new model and revision.
             adapters: The model and revision of each adapter, by name.
         """
@@ -288,7 +298,7 @@ class Batcher:
         return result if self._plan is None else replace(result, plan=self._plan.id)
 
     def _find_preferred_replicas(self) -> Collection[str]:
-        """Return the replicas that are expected to have the next request's prefix cached."""
+        """Return the replicas that have probably cached the first queued sequence's prefix."""
         first = self._scheduler.peek_first()
         return () if first is None else self._affinity.find_replicas(first.encoding)
 
@@ -298,7 +308,10 @@ class Batcher:
         for sequence in self._scheduler.expire(now):
             self._settle(
                 sequence,
-                DeadlineExceeded("the deadline passed while the item was queued for a replica"),
+                DeadlineExceeded(
+                    "the deadline passed while the item was queued for a replica; allow a longer "
+                    "deadline, or add replicas"
+                ),
             )
         held = () if replica_id is None else self._affinity.get_prefixes(replica_id)
         batch = self._scheduler.take(held)

@@ -38,7 +38,10 @@ T = TypeVar("T")
 IndexedResult = tuple[int, Score | RewardError]
 
 WARNING_INTERVAL_S = 10.0
-CALL_ENDED = RewardError("the call ended before the item was scored")
+CALL_ENDED = RewardError(
+    "the call ended before the item was scored, because it was cancelled or interrupted; send the "
+    "item again"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +63,8 @@ class BatcherClient:
             Overloaded or NotReady. Lost requests are always retried.
 
     Attributes:
-        plan_id: The id of the `RewardPlan` in the last response, or None before the first response.
+        plan_id: The id of the service's composite reward config (`RewardPlan`), as given in the
+            last response. It is None before the first response.
     """
 
     def __init__(self, app: str, *, wait: bool = True) -> None:
@@ -84,7 +88,7 @@ class BatcherClient:
             priority: Higher priorities are scored first.
             deadline: A `time.monotonic` value, or None.
             stream: Whether to receive results as each batch completes.
-            job: The caller's Ray job. The batcher drops its calls when it finishes.
+            job: The caller's Ray job. If that job finishes first, the batcher cancels the call.
         """
         results: asyncio.Queue[IndexedResult] = asyncio.Queue()
         options = SubmitOptions(priority, deadline, stream, job)
@@ -124,7 +128,7 @@ class BatcherClient:
         options: SubmitOptions,
         emit: Callable[[IndexedResult], None],
     ) -> None:
-        """Emit a result for every item of `pending`, even if this task fails or is cancelled."""
+        """Pass one result per item of `pending` to `emit`, even on a failure or a cancellation."""
         final_error = CALL_ENDED
         try:
             final_error = await self._submit_with_retries(pending, options, emit)
@@ -171,7 +175,11 @@ class BatcherClient:
             n_without_progress = 0 if len(pending) < n_submitted else n_without_progress + 1
             if not await sleep_before_retry(compute_backoff_s(failure, attempt), options.deadline):
                 return _make_timeout_error(failure)
-            logger.info("Retrying %d items: %s", len(pending), failure)
+            logger.info(
+                "Retrying %d items automatically after a temporary failure: %s",
+                len(pending),
+                failure,
+            )
         raise AssertionError("unreachable")
 
     async def _submit(
@@ -268,7 +276,11 @@ def to_reward_error(failure: BaseException) -> RewardError:
     """
     if isinstance(failure, RewardError):
         return failure
-    logger.error("A call to the reward service failed with an unexpected error.", exc_info=failure)
+    logger.error(
+        "A call to the reward service failed with an unexpected error. It is not retried; the "
+        "traceback below shows the cause.",
+        exc_info=failure,
+    )
     return RewardError(
         f"the service failed with an unexpected {type(failure).__name__}; see its log for details"
     )

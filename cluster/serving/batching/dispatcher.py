@@ -4,9 +4,9 @@ Each replica has at most two batches, one running and one waiting. All other seq
 scheduler, where priorities, deadlines and cancellation still apply. No remote call is awaited
 before a batch is sent, so one replica cannot delay another.
 
-A failed batch is retried ahead of new work (`retries`), and a batch on a slow or unresponsive
-replica is also sent to another one (`hedging`). Invariant: every sequence is settled (given its
-final score or error) exactly once.
+A failed batch is retried ahead of new work (see the module `retries`), and a batch on a slow or
+unresponsive replica is also sent to another one (see `hedging`). Invariant: every sequence gets its
+final score or error exactly once.
 """
 
 from __future__ import annotations
@@ -64,7 +64,8 @@ class Dispatcher:
         settle: Receives the final score or error of each sequence.
         max_attempts: The number of failures after which a batch is split.
         load_tracker: Records the tokens in flight and the throughput.
-        stuck_after_s: The usual upper bound of the hedging delay; see `InFlightBatches`.
+        stuck_after_s: The longest wait for a batch before a copy goes to another replica.
+            `InFlightBatches` extends it for batches that are expected to be slow.
         find_preferred: Returns the replicas to prefer for the next batch when loads are equal.
 
     Attributes:
@@ -143,12 +144,17 @@ class Dispatcher:
             async with asyncio.timeout(STARTUP_POLL_S):
                 await self._served.remote()
         except DeploymentUnavailableError as error:
-            self._reject_all(f"no replica can be started: {error}")
+            self._reject_all(
+                "no replica can be started; see the Replica deployment's log for the cause. Serve "
+                f"reports: {error}"
+            )
             return
         except TimeoutError:
             return
         except Exception as error:
-            logger.warning("The first replica is not ready yet: %s", error)
+            logger.warning(
+                "The first replica is not ready yet, so queued items keep waiting for it: %s", error
+            )
         await asyncio.sleep(CAPACITY_POLL_S)  # let the router learn about the replica
 
     async def _wait_for_capacity(self) -> None:
@@ -209,7 +215,11 @@ class Dispatcher:
             self._load_tracker.record_result(sequences, result, unique_tokens)
 
     async def _send(self, replica_id: str, batch: bytes, unit: DispatchUnit, alone: bool) -> Any:
-        """Send a batch. If `alone`, first wait until the replica has no batch from any batcher."""
+        """Send a batch to a replica, and return the response.
+
+        If `alone`, first get exclusive use of the replica, so that a crash can be blamed on this
+        batch.
+        """
         args: tuple[Any, ...] = (batch,)
         if alone:
             try:
@@ -220,13 +230,16 @@ class Dispatcher:
         try:
             return await self._in_flight.wait_for_response(call, replica_id, unit)
         except DeploymentUnavailableError as error:
-            raise NotReady(f"no replica can be started: {error}") from error
+            raise NotReady(
+                "no replica can be started; see the Replica deployment's log for the cause. Serve "
+                f"reports: {error}"
+            ) from error
 
     def _should_reroute(self, error: BaseException, replica_id: str) -> bool:
-        """Return whether the replica cannot score now but another one might.
+        """Return whether `error` means that this replica cannot score now but another one might.
 
-        Such a replica rejects batches immediately. Unless it is suspended, it is always the least
-        loaded one and receives nearly every batch.
+        The caller then stops using the replica briefly. The replica rejects batches immediately, so
+        it would otherwise always look least loaded and receive nearly every batch.
         """
         if isinstance(get_cause(error), Asleep | Loading):
             return True
@@ -254,7 +267,9 @@ class Dispatcher:
         verdict = classify_failure(error, alone)
         unit.failures += verdict.counts
         logger.warning(
-            "A batch of %d items failed (%d failures so far): %s",
+            "A batch of %d items failed (%d failures so far). A failing batch is retried "
+            "automatically up to scheduler.max_attempts, then split so that only the faulty item "
+            "gets an error. Cause: %s",
             len(sequences),
             unit.failures,
             error,

@@ -23,14 +23,17 @@ seconds."""
 
 
 class InFlightBatches:
-    """Tracks batches in flight, and hedges those that are overdue or on an unresponsive replica.
+    """Tracks batches in flight, and sends a copy of a late batch to another replica (hedging).
+
+    A batch is late if it takes far longer than expected, or if its replica is unresponsive.
 
     Args:
         replicas: The handle of the Replica deployment.
         hedge: Called with a batch that should also be sent to another replica.
         rate: The measured throughput of one replica.
-        stuck_after_s: The hedging delay until `rate` has a measurement. Afterwards it caps the
-            delay, unless a batch is expected to take more than half of it.
+        stuck_after_s: The wait before a copy is sent, until `rate` has a measurement. Afterwards
+            the wait follows the expected duration, up to this value or twice that duration,
+            whichever is longer.
     """
 
     def __init__(
@@ -55,7 +58,7 @@ class InFlightBatches:
         self.pool.record_sent(replica_id)
 
     def record_end(self, replica_id: str, unit: DispatchUnit, alone: bool) -> None:
-        """Record that an attempt has finished or failed. Pass the arguments of `record_start`."""
+        """Record that a batch has returned or failed. Pass `record_start`'s arguments again."""
         if alone:
             self.pool.release(replica_id)
         unit.replica_ids.discard(replica_id)
@@ -74,7 +77,11 @@ class InFlightBatches:
             done, _ = await asyncio.wait([response], timeout=delay_s)
             if done:
                 return await response
-            logger.warning("Replica %s is slow; hedging its batch on another replica.", replica_id)
+            logger.warning(
+                "Replica %s is slow, so its batch is also sent to another replica if one is "
+                "available. No action is needed unless this repeats.",
+                replica_id,
+            )
             self.pool.suspend(replica_id)
             self._hedge(unit)
             try:
@@ -97,7 +104,9 @@ class InFlightBatches:
 
     def _hedge_all(self, replica_id: str) -> None:
         logger.warning(
-            "Replica %s is unresponsive; hedging its batches on other replicas.", replica_id
+            "Replica %s is unresponsive, so its batches are also sent to other replicas if any are "
+            "available. No action is needed unless this repeats.",
+            replica_id,
         )
         for unit in self._units.get(replica_id, ()):
             self._hedge(unit)

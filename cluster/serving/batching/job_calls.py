@@ -28,7 +28,10 @@ class JobCalls:
 
     @contextmanager
     def track(self, job: str | None, call: PendingCall) -> Iterator[None]:
-        """Register `call` for the duration of the block. A call without a job is never dropped."""
+        """Track `call` during the block, so that it is cancelled if its Ray `job` finishes.
+
+        A call without a job is not tracked.
+        """
         if not job:
             yield
             return
@@ -49,7 +52,11 @@ class JobCalls:
             try:
                 finished = await asyncio.to_thread(list_finished_jobs)
             except Exception:
-                logger.warning("Cannot list the finished Ray jobs; retrying.", exc_info=True)
+                logger.warning(
+                    "Cannot list the finished Ray jobs, whose leftover calls should be cancelled; "
+                    "retrying. Scoring continues.",
+                    exc_info=True,
+                )
                 continue
             for job in finished & self._calls.keys():
                 logger.info(

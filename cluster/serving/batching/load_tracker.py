@@ -16,7 +16,7 @@ class LoadTracker:
     """The load counters of one batcher.
 
     Attributes:
-        running_tokens: The unique tokens in flight on replicas.
+        running_tokens: The tokens in flight on replicas, with shared prefixes counted once.
         drain_rate: A replica's throughput, including the tokens that hit its prefix cache.
         compute_rate: A replica's throughput without those tokens. It predicts the duration of a
             batch that misses the cache.
@@ -30,7 +30,10 @@ class LoadTracker:
         self._share_prompts = share_prompts
 
     def record_sent(self, sequences: Sequence[QueuedSequence]) -> int:
-        """Record that a batch is sent, and return its unique token count for `record_finished`."""
+        """Record that a batch is sent, and return its tokens with shared prefixes counted once.
+
+        Pass that count to `record_finished`.
+        """
         encodings = [sequence.encoding for sequence in sequences]
         total = sum(encoding.n_tokens for encoding in encodings)
         unique = count_unique_tokens(encodings) if self._share_prompts else total
@@ -59,9 +62,10 @@ class LoadTracker:
         )
 
     def estimate_drain_rate(self, n_replicas: int) -> float:
-        """Return the unique tokens per second that `n_replicas` can score, or 0 if unknown.
+        """Return the tokens per second that `n_replicas` can score, or 0 if unknown.
 
-        This is their capacity. Recent throughput would be too low after an idle period.
+        Shared prefixes are counted once. The rate is based on the time spent computing, so an idle
+        period does not lower it.
         """
         return n_replicas * self.drain_rate.tokens_per_s
 
@@ -90,7 +94,8 @@ class QueueState:
         since_dispatch_s: The time since the last batch was sent, or since the start.
         struck: The unresponsive replicas, which get no batches.
         waiting_tokens: The tokens of calls that wait for capacity in the queue.
-        asleep: The replicas' sleep level, or 0 while they are awake.
+        asleep: 0 while the replicas are awake, 1 if their weights are in host memory, and 2 if
+            their weights are discarded.
     """
 
     queued_items: int
@@ -126,7 +131,7 @@ def make_autoscaling_stats(
 
 
 class ReplicaRate:
-    """A moving average of the unique tokens per second that a replica scores."""
+    """A moving average of a replica's tokens per second, with shared prefixes counted once."""
 
     def __init__(self, half_life_s: float = 10.0) -> None:
         self._half_life_s = half_life_s

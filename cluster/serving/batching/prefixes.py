@@ -16,10 +16,11 @@ BLOCK_TOKENS = 64
 
 
 def find_shareable_blocks(encoding: Encoding) -> dict[PrefixKey, int]:
-    """Split a sequence into blocks that others could share, and map each hash to its length.
+    """Split a sequence into token blocks, and return each block's length by its hash.
 
-    Blocks end at multiples of `BLOCK_TOKENS` and at the end of the prompt, so that responses share
-    their whole prompt. The tokens after the last block belong to the sequence alone.
+    A hash also covers the preceding tokens, so equal hashes mean a shared prefix. Blocks end at
+    multiples of `BLOCK_TOKENS` and at the end of the prompt, so that responses share their whole
+    prompt. The tokens after the last block belong to the sequence alone.
     """
     ids, width = encoding.input_ids.tobytes(), encoding.input_ids.itemsize
     prompt_len = encoding.prompt_len % encoding.n_tokens
@@ -50,8 +51,9 @@ def count_unique_tokens(encodings: Iterable[Encoding]) -> int:
 def compute_anchors(encoding: Encoding) -> dict[PrefixKey, int]:
     """Hash a few prefixes (anchors) of a sequence, for finding sequences that start the same way.
 
-    The anchors are the prompt and the first 1, 2, 4, ... blocks. Two sequences that share at least
-    one block therefore have a common anchor that covers half of what they share, or more.
+    The anchors are the prompt and the first 1, 2, 4, ... blocks of `BLOCK_TOKENS` tokens. Two
+    sequences that share at least one block therefore have a common anchor that covers half of what
+    they share, or more.
 
     Returns:
         The length of each anchor by its hash, longest first.

@@ -22,7 +22,8 @@ SequenceResult = ItemResult | RewardError
 MAX_CACHED_RESULTS = 200_000
 """The maximum number of cached results, which take about 100 MB."""
 MAX_LOADS = 10_000
-"""The maximum number of remembered load ids. A replica creates one whenever its weights change."""
+"""The maximum number of remembered load ids. A load id is a random id that a replica creates
+whenever its weights change. The ids tell results of old weights from those of new weights."""
 MAX_JOIN_AGE_S = 300.0
 """Seconds for which new calls share the result of an equal sequence in flight. After that, the
 sequence is scored again, because its replica may never respond."""
@@ -30,11 +31,11 @@ sequence is scored again, because its replica may never respond."""
 
 @dataclass(eq=False, slots=True)
 class QueuedSequence:
-    """One distinct sequence that is queued or in flight.
+    """A token sequence that is queued or in flight, shared by all calls that contain it.
 
     Attributes:
-        deadline: The latest deadline of its waiters, or None if one of them has none.
-        entered_at: The time at which its first call arrived.
+        deadline: The latest deadline of those calls, or None if one of them has none.
+        entered_at: The time at which the first of those calls arrived.
         waiters: The calls that wait for it, each with the sequence's index in that call.
         sent_at: The time at which it was sent to a replica, or None while it is queued.
     """
@@ -48,13 +49,20 @@ class QueuedSequence:
     sent_at: float | None = None
 
     def can_join(self, priority: int, now: float) -> bool:
-        """Return whether a new call with this priority can share this sequence without delay."""
+        """Return whether a new call can wait for this sequence instead of queueing a duplicate.
+
+        It cannot if this sequence is queued at a lower priority, or has been in flight too long.
+        """
         if self.sent_at is not None:
             return now - self.sent_at < MAX_JOIN_AGE_S
         return priority <= self.priority
 
     def join(self, call: PendingCall, index: int) -> None:
-        """Add item `index` of `call` as a waiter. Each call still enforces its own deadline."""
+        """Make this sequence's result also go to item `index` of `call`.
+
+        The sequence stays queued until the latest deadline of its calls, but each call still times
+        out at its own deadline.
+        """
         self.waiters.append((call, index))
         if self.deadline is not None:
             self.deadline = None if call.deadline is None else max(self.deadline, call.deadline)
@@ -210,12 +218,15 @@ class RequestTable:
     def record_load(self, loads: Sequence[str], sources: Mapping[str, Source]) -> None:
         """Record that a replica has loaded new weights, and drop the results of other weights.
 
-        The newest load is the target of a rolling update. Results of earlier loads come from
-        replicas that are not updated yet, and are cached only if their source matches.
+        In a rolling update, the weights loaded last count as current. Replicas that are not updated
+        yet still return results. Those are cached only if their model, revision and numerics equal
+        the current ones.
 
         Args:
-            loads: The replica's load ids, oldest first. Each change of its weights has a new id.
-            sources: The weights that the replica serves from now on, by adapter name or "".
+            loads: The random ids that the replica gave to its previous weights, if any, and to the
+                new weights.
+            sources: The weights that the replica serves from now on, by adapter name. The key "" is
+                the base model.
         """
         self._loads.update(dict.fromkeys(loads))
         while len(self._loads) > MAX_LOADS:
@@ -266,10 +277,10 @@ def _adjust_queue_time(call: PendingCall, result: SequenceResult, now: float) ->
 
 
 def compute_sequence_key(encoding: Encoding) -> SequenceKey:
-    """Return a key that is equal for encodings with the same result.
+    """Return the hash by which the batcher recognizes duplicate sequences.
 
-    It covers the token ids, the prompt length and the adapter. It also covers the encoder's
-    fingerprint, because a replica rejects ids from a different tokenizer.
+    It covers the token ids, the prompt length and the adapter. It also covers a fingerprint of the
+    tokenizer and its settings, because a replica rejects ids from a different tokenizer.
     """
     digest = hashlib.blake2b(encoding.input_ids.tobytes(), digest_size=16)
     digest.update(encoding.prompt_len.to_bytes(4, "little"))

@@ -23,11 +23,11 @@ from cluster.serving.retry import is_process_lost
 
 
 class FailureVerdict(NamedTuple):
-    """Whether a failed attempt is blamed on the batch that was sent.
+    """Whether the batch itself is to blame for a failed attempt to score it.
 
     Attributes:
-        counts: Whether the failure counts toward `scheduler.max_attempts`.
-        conclusive: Whether no other batch can have caused it.
+        counts: Whether the failure counts toward the batch's retry limit, `scheduler.max_attempts`.
+        conclusive: Whether no other batch on the same replica can have caused the failure.
     """
 
     counts: bool
@@ -80,8 +80,9 @@ class DispatchUnit:
 
     Attributes:
         failures: The number of failed attempts.
-        replica_ids: The replicas that have a copy in flight. Hedging can add more than one.
-        queued: Whether the unit is in the `RetryQueue`.
+        replica_ids: The replicas that are working on this batch. There are several if the batch was
+            also sent elsewhere because its first replica was slow or unresponsive.
+        queued: Whether the batch is in the `RetryQueue`.
         done: Whether its sequences have their results.
     """
 
@@ -126,7 +127,8 @@ class RetryQueue:
             conclusive: Whether the batch's sequences are known to have caused the failure.
 
         Returns:
-            The sequence that has failed permanently if the batch has only that one, else None.
+            None, unless the batch has a single sequence and no attempts left. That sequence is then
+            returned, for the caller to give it an error.
         """
         if unit.replica_ids or unit.queued or unit.done:
             return None
@@ -154,13 +156,13 @@ class PoisonCache:
         self._errors: OrderedDict[SequenceKey, tuple[float, RewardError]] = OrderedDict()
 
     def add(self, key: SequenceKey, error: RewardError, now: float) -> None:
-        """Reject `key` for the next `POISON_TTL_S` seconds."""
+        """Make the sequence with hash `key` fail with `error` for the next `POISON_TTL_S` s."""
         self._errors[key] = (now + POISON_TTL_S, error)
         self._errors.move_to_end(key)
         while len(self._errors) > MAX_POISON_ENTRIES:
             self._errors.popitem(last=False)
 
     def get_error(self, key: SequenceKey, now: float) -> RewardError | None:
-        """Return the error with which `key` is rejected, or None."""
+        """Return the stored error if the sequence with hash `key` recently crashed a replica."""
         expires_at, error = self._errors.get(key, (now, None))
         return error if now < expires_at else None

@@ -54,9 +54,10 @@ class DirectReplica(RunningReplica):
 
 
 class RosterRouter(FIFOMixin, RequestRouter):
-    """Routes a call to the replica that it names, or to a random one.
+    """Routes a call to the replica named by its `only` argument, or else to a random replica.
 
-    Without `FIFOMixin`, calls that share a Serve request id would wait forever.
+    The base class `FIFOMixin` is required: without it, calls that share a Serve request id would
+    wait forever.
     """
 
     def __init__(self, *args: Any, deployment_id: Any, **options: Any) -> None:
@@ -88,7 +89,9 @@ class RosterRouter(FIFOMixin, RequestRouter):
                 return replica
         from cluster.serving.protocol import NotBegun
 
-        raise NotBegun(f"cannot send the batch: replica {only} is no longer running")
+        raise NotBegun(
+            f"cannot send the batch: replica {only} is no longer running; the batcher will retry it"
+        )
 
     async def choose_replicas(
         self,

@@ -4,17 +4,18 @@ The scheduler has no clock, I/O or asyncio; times are passed in, in seconds. Eac
 invariants is a property test:
 
 - A request leaves exactly once, by being taken, expiring or being cancelled.
-- A batch's unique tokens stay within the token budget. If its first request alone exceeds the
-  budget, requests that share most of their tokens with it may add another budget.
+- A batch stays within the token budget, with shared prefixes counted once. If its first request
+  alone exceeds the budget, requests that share most of their tokens with that request may still
+  join, and add at most one budget's worth of tokens.
 - A batch holds requests for one adapter.
 - The first request in the queue is in the next batch. At least half of the budget is filled in
   queue order; the rest may go to later requests that share a prefix with the batch or with the
   replica's prefix cache. A request that does not fit keeps its place.
-- An empty queue admits any call. Beyond `max_queued_tokens`, it admits only calls that are willing
-  to wait or that would be first, up to `WAITING_LIMIT_FACTOR` times that limit.
+- An empty queue admits any call. A queue with more than `max_queued_tokens` admits only calls that
+  pass `wait=True` or whose priority puts them first, up to `WAITING_LIMIT_FACTOR` times that limit.
 
-A request gains one priority level per `ageing_s` of waiting, so its place is
-`entered - priority * ageing_s`. All requests age alike, so a plain heap keeps their order.
+A request gains one priority level per `ageing_s` of waiting, so the queue is sorted by arrival time
+minus `priority * ageing_s`. All requests age alike, so a plain heap keeps their order.
 """
 
 from __future__ import annotations
@@ -50,8 +51,8 @@ MAX_SKIPPED = 16
 """A batch is closed after skipping this many requests that do not fit. On long-tailed lengths (mean
 1.5k tokens, budget 16k), batches are then 99% full, against 92% without skipping."""
 MIN_SHARED_FRACTION = 0.25
-"""A request may jump the queue to join a batch if their shared prefix covers its prompt or this
-fraction of its tokens."""
+"""A request may jump the queue to join a batch with which it shares a prefix. That prefix must
+cover the request's whole prompt, or at least this fraction of the request's tokens."""
 
 
 @dataclass(eq=False, slots=True)
@@ -63,7 +64,8 @@ class _Entry(Generic[R]):
         own_tokens: The number of tokens that cannot be shared with another request.
         blocks: The length of each block of tokens that can be shared, by its hash.
         anchors: Hashes of its prefixes, longest first, for finding requests to batch with it.
-        groups: The anchors that are long enough to let this request jump the queue.
+        groups: The hashes in `anchors` whose prefix is long enough that this request may jump the
+            queue to join a batch with the same prefix.
     """
 
     request: R
@@ -91,7 +93,8 @@ class _FormingBatch(Generic[R]):
 
     Attributes:
         capacity: The tokens that remain in its budget.
-        out_of_turn: The tokens that requests which jump the queue may still add.
+        out_of_turn: How many of those tokens may still go to requests that are taken ahead of their
+            turn because they share a prefix.
         oversized: Whether its first request alone exceeds the token budget.
     """
 
@@ -152,11 +155,12 @@ class Scheduler(Generic[R]):
             requests: The requests of one call.
             entered: The time at which the call arrived.
             tokens_per_s: How fast the replicas drain the queue, or 0 if that is unknown.
-            wait: Whether the requests may wait behind a full queue. Otherwise the queue needs
-                capacity for all of them, or a quarter of its limit if they are more than that.
+            wait: Whether to accept the requests beyond `max_queued_tokens`, up to a much higher
+                hard limit. Otherwise the queue must have room for all their tokens. For a large
+                call, it is enough that a quarter of the queue is free.
 
         Raises:
-            Overloaded: There is no capacity now. The error says when there should be.
+            Overloaded: The queue is too full. The error says when to retry.
         """
         entries = [self._build_entry(request) for request in requests]
         blocks = {key: n for entry in entries for key, n in entry.blocks.items()}
@@ -303,7 +307,7 @@ class Scheduler(Generic[R]):
             heapq.heapify(heap)
 
     def _peek(self, adapter: str | None = None) -> HeapItem[R] | None:
-        """Return the first item in the queue of `adapter`, or in all queues."""
+        """Return the heap entry of the next request for `adapter`, or for any adapter if None."""
         fronts = []
         for name in list(self._queues) if adapter is None else [adapter]:
             queue = self._queues.get(name, [])

@@ -22,8 +22,9 @@ from cluster.types import SCORING_VERSION, Encoding, ModelInfo, Packed, Score, T
 class Backend(Protocol):
     """One loaded model on one device.
 
-    A backend may have an integer attribute `progress` that changes while `score` advances.
-    Without it, `stuck_after_s` limits the duration of a whole batch.
+    A backend may have an integer attribute `progress` that changes while `score` advances. A
+    replica is replaced if that counter stands still for `replica.stuck_after_s` during a batch. If
+    there is no counter, the whole batch must finish within that time.
     """
 
     @property
@@ -75,7 +76,10 @@ class SupportsWeightUpdates(Protocol):
         """The shape of every replaceable tensor, by name."""
 
     def load_weights(self, tensors: Mapping[str, Packed], version: str) -> None:
-        """Copy in tensors that match `shapes`, and report `version` as the revision from now on."""
+        """Overwrite the named weights with `tensors`, and report `version` as the new revision.
+
+        The names and shapes of the tensors must match `shapes`.
+        """
 
 
 BackendFactory = Callable[[EngineConfig], Backend]
@@ -84,7 +88,7 @@ BackendFactory = Callable[[EngineConfig], Backend]
 
 
 class SleepBackend:
-    """A simulated GPU that sleeps for the roofline time of a batch and returns `fake_reward`.
+    """A simulated GPU that sleeps as long as a batch's FLOPs would take, and returns fake rewards.
 
     The queues, processes, serialization and batching around it are real.
     """

@@ -23,14 +23,16 @@ from cluster.serving.sleeping import Sleep, SleepRecord
 T = TypeVar("T")
 Fetch = Callable[[EngineConfig], EngineConfig]
 LoadTicket = tuple[float, str]
-"""A replica's place in a rolling update: (time, random id). The lowest ticket loads first."""
+"""A replica's place in a rolling update: (time, random id). Replicas load the new model one at a
+time, starting with the lowest ticket."""
 POLL_INTERVAL_S = 0.5
 
 
 class ReplicaCoordinator:
-    """Coordinates one replica with application `app`. Synchronous methods block on the GCS.
+    """Connects a replica to its application's shared state, batchers and other replicas.
 
-    Outside Serve, `app` is empty: there are no records and no other processes to notify.
+    The shared state, such as the sleep level, is stored in Ray's GCS, and synchronous methods block
+    on the GCS. Outside Serve, `app` is "", and there is no shared state and no process to notify.
     """
 
     def __init__(self, app: str) -> None:
@@ -40,11 +42,11 @@ class ReplicaCoordinator:
         self._published = AppRecord(app, "weights")
 
     def read_sleep(self) -> Sleep:
-        """Return the sleep level requested for the application."""
+        """Return whether the application should be asleep, and whether sleep keeps the weights."""
         return self._sleep.read() if self._app else Sleep()
 
     def read_published(self) -> Published | None:
-        """Return the weights that `update_weights` published last, or None."""
+        """Return the description of the weights last sent with `update_weights`, or None."""
         return self._published.get() if self._app else None
 
     def fetch_pinned(self, config: EngineConfig, fetch: Fetch) -> EngineConfig:
@@ -93,9 +95,10 @@ class ReplicaCoordinator:
             self.ticket = None
 
     async def announce(self, new: LoadedWeights, old_load_id: str | None) -> None:
-        """Notify the batchers of the `new` weights, so that they drop cached results.
+        """Notify the batchers of the `new` weights, so that they drop their cached rewards.
 
-        A batcher that misses the call sees the change in the result of its next batch.
+        A batcher that misses this notification detects the new weights in the result of its next
+        batch.
         """
         if self._app:
             loads = [load for load in (old_load_id, new.load_id) if load is not None]

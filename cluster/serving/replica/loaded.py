@@ -37,9 +37,10 @@ class LoadedWeights:
         engine: The config it was loaded from, with Hub names pinned to commits.
         checkpoint: Revision of the checkpoint's files.
         parts: Ids of the updates from `update_weights` that were applied to the checkpoint.
-        fetch_error: Why the current published version is unavailable, if it is.
+        fetch_error: Why the latest tensors from `update_weights` cannot be fetched, or "".
         update_error: Why an in-place update failed, leaving tensors of two versions.
-        load_id: Random id of this load. Batchers drop cached results when it is replaced.
+        load_id: A random id that is new whenever the weights change. Batchers then drop their
+            cached results.
     """
 
     backend: Backend
@@ -70,7 +71,10 @@ class LoadedWeights:
         )
 
     def swap_adapters(self, engine: EngineConfig) -> LoadedWeights | None:
-        """Load the adapters of `engine`, or return None if the base model must be loaded too."""
+        """Return a copy of these weights with the adapters that the config `engine` lists.
+
+        Return None if changing the adapters is not enough, and the base model must be reloaded.
+        """
         same_base = replace(self.engine, adapters=engine.adapters) == engine
         if not same_base or not isinstance(self.backend, SupportsAdapters):
             return None
@@ -80,12 +84,18 @@ class LoadedWeights:
         return replace(self, backend=backend, engine=engine, load_id=_make_load_id())
 
     def is_missing(self, published: Published) -> bool:
-        """Return whether `published` applies to this checkpoint and is not loaded yet."""
+        """Return whether the weight update `published` still has to be applied.
+
+        An update for a different checkpoint never has to be.
+        """
         applies = published.is_based_on(self.engine.model, self.checkpoint)
         return applies and published.parts[-1].id not in self.parts
 
     def apply(self, published: Published, chunks: Sequence[Chunk]) -> LoadedWeights:
-        """Overwrite the backend's tensors in place. A failure is recorded in `update_error`."""
+        """Copy a weight update's tensors into the model, and return the new `LoadedWeights`.
+
+        A failure is not raised, but stored in the result's `update_error`.
+        """
         assert isinstance(self.backend, SupportsWeightUpdates), "checked before publishing"
         try:
             for chunk in chunks:
@@ -97,7 +107,9 @@ class LoadedWeights:
             )
             if reason != self.update_error:  # every health check retries
                 logger.exception(
-                    "Scoring is blocked: cannot load weights version %r.", published.version
+                    "Scoring is blocked: cannot load weights version %r from `update_weights`. "
+                    "This replica keeps retrying; if it stays blocked, send the weights again.",
+                    published.version,
                 )
             return replace(self, fetch_error="", update_error=reason)
         parts = tuple(part.id for part in published.parts)

@@ -22,7 +22,7 @@ HOLD_TIMEOUT_S = 5.0
 
 
 class HoldLost(NotBegun):
-    """The reservation of exclusive access expired before its batch arrived, so it did not run."""
+    """A batch did not run, because its reservation for exclusive use of the replica had expired."""
 
 
 class ExclusiveAccess:

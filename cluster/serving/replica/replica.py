@@ -77,11 +77,12 @@ class Replica:
 
         Args:
             batch: The encoded conversations.
-            hold: A token from `hold`, with which the batch runs alone.
+            hold: A reservation from the `hold` method. It gives this batch exclusive use of the
+                replica.
 
         Raises:
             NotBegun: The replica is asleep or loading a model, or the `hold` token has expired.
-            NotReady: The published weights cannot be served.
+            NotReady: The weights sent with `update_weights` are lost or failed to load.
         """
         await self._synchronize_once()
         async with self._device.acquire_shared() if hold is None else self._device.use_hold(hold):
@@ -109,17 +110,24 @@ class Replica:
         return self._weights.is_changing_model
 
     async def load_ticket(self) -> LoadTicket | None:
-        """Return this replica's place in the order of a rolling update, or None outside one."""
+        """Return this replica's place in line to load a new model, or None if it is not in line."""
         return self._coordinator.ticket
 
     async def base(self, shapes: Shapes, partial: bool) -> Base:
-        """Check a weight update's tensor shapes, and return the checkpoint it would apply to."""
+        """Check whether the tensor shapes of a proposed weight update fit the loaded model.
+
+        Returns:
+            The loaded model's name and checkpoint revision, and a description of any mismatch.
+        """
         return self._weights.check_shapes(shapes, partial)
 
     async def follow(self) -> ReplicaSyncState:
-        """Apply the application's sleep level and published weights, and return the new state.
+        """Sleep or wake as the application requests, and load any new `update_weights` tensors.
 
-        Every health check does this too, in case the replica missed the call.
+        Every health check does this too, in case the replica missed a notification.
+
+        Returns:
+            The replica's resulting sleep level and last applied update, and any problem.
         """
         return await self._synchronizing.get_fresh()
 
@@ -137,29 +145,37 @@ class Replica:
         if self._sink is not None:
             self._sink.repeat_gauges()
         if self._weights.state is WeightState.FAILED:
-            raise RuntimeError(f"the replica failed to load a model: {self._weights.load_error}")
+            raise RuntimeError(
+                "the replica failed to load a model, so Serve will replace it: "
+                f"{self._weights.load_error}"
+            )
         self._synchronizing.start()
         watchdog = self._watchdog
         if watchdog is not None and watchdog.measure_stall_s() > self._stuck_after_s:
             raise RuntimeError(
                 f"the replica is stuck: a batch made no progress for {self._stuck_after_s:g} s "
-                "(replica.stuck_after_s)"
+                "(replica.stuck_after_s), so Serve will replace the replica. If batches are just "
+                "slow, increase that setting"
             )
 
     async def _synchronize_once(self) -> None:
-        """Apply the sleep level and published weights before the first batch after a reconfigure.
+        """Catch up on `sleep` and `update_weights` before the first batch after `reconfigure`.
 
-        Until Serve routes to this replica, `update_weights` and `sleep` return without calling it.
+        Serve routes no calls to a replica that is starting or reconfiguring, so this replica may
+        have missed those calls.
         """
         if self._may_have_missed_calls and self._weights.state is not WeightState.LOADING:
             try:
                 await self.follow()
             except Exception as error:  # not the batch's fault
                 logger.warning(
-                    "Cannot read the application's sleep level and weights version: %s", error
+                    "Cannot check whether this replica should be asleep or has newer weights to "
+                    "load. It rejects this batch, which the batcher will resend. Cause: %s",
+                    error,
                 )
                 raise Loading(
-                    "the replica cannot yet confirm that its weights are current"
+                    "the replica cannot yet confirm that its weights are current; the batcher will "
+                    "resend the batch"
                 ) from error
             self._may_have_missed_calls = False
 
@@ -247,7 +263,8 @@ def validate_batch(batch: EncodedBatch, info: ModelInfo) -> dict[int, RewardErro
     for i in np.flatnonzero(np.isin(batch.fingerprint_N, mismatched)).tolist():
         errors[i] = EncoderChanged(
             "the item was encoded with a different tokenizer, template or length limit than "
-            f"{info.model!r} uses at revision {info.revision}; encode it again",
+            f"{info.model!r} uses at revision {info.revision}; the served model may have changed, "
+            "so encode it again by resending the conversation",
             i,
         )
     for i, encoding in enumerate(batch.encodings()):

@@ -46,7 +46,8 @@ class WeightState(Enum):
     UPDATING = auto()
     """Tensors from `update_weights` are being copied into the model. Batches wait."""
     BLOCKED = auto()
-    """Weights from `update_weights` are lost or only partly applied. Each health check retries."""
+    """Scoring is refused, because the tensors from `update_weights` are lost or only partly
+    applied. Each health check tries to load them again."""
     ASLEEP = auto()
     """The device's memory is released. Batches are rejected, and the batcher resends them."""
     WAKING = auto()
@@ -126,12 +127,12 @@ class WeightManager:
 
         Raises:
             NotBegun: The replica is asleep or loading a model. The batcher resends the batch.
-            NotReady: The published version cannot be served.
+            NotReady: The weights sent with `update_weights` are lost or failed to load.
         """
         if self.state in (WeightState.ASLEEP, WeightState.WAKING):
             raise Asleep(ASLEEP_MESSAGE)
         if self.state is WeightState.LOADING or self.loaded is None:
-            raise Loading("the replica is loading a model")
+            raise Loading("the replica is loading a model; the batcher will resend the batch")
         if self.state is not WeightState.SERVING:
             raise NotReady(self.loaded.problem)
         return self.loaded
@@ -151,7 +152,8 @@ class WeightManager:
         """Compare the tensor shapes of a weight update with those of the loaded model.
 
         Returns:
-            The model, its checkpoint revision and any mismatch. All are "" if no model is loaded.
+            The model's name, its checkpoint revision and a description of any mismatch. All three
+                are "" if no model is loaded.
         """
         if (loaded := self.loaded) is None:
             return Base("", "", "")
@@ -161,10 +163,11 @@ class WeightManager:
         return Base(loaded.engine.model, loaded.checkpoint, problem)
 
     async def configure(self, user_config: Mapping[str, Any]) -> None:
-        """Download and load the model that `user_config` names. Sleep postpones the load.
+        """Download and load the model that `user_config` names.
 
-        Returns early if a download is slow and the old weights can serve meanwhile. A failure is
-        raised only if no weights remain, because Serve stops a replica whose `reconfigure` fails.
+        A sleeping replica loads the model when it wakes. A slow download continues in the
+        background if the old weights can serve meanwhile. A failure is raised only if no weights
+        remain, because Serve stops a replica whose `reconfigure` fails.
         """
         async with self._transition:  # a download can be superseded, a load cannot
             if self._background_change is not None:
@@ -181,7 +184,11 @@ class WeightManager:
         self._background_change = asyncio.create_task(change, context=Context())
 
     async def synchronize(self) -> ReplicaSyncState:
-        """Apply the application's sleep level and published weights, and return the new state."""
+        """Sleep or wake as the application requests, and load any new `update_weights` tensors.
+
+        Returns:
+            The replica's resulting sleep level and last applied update, and any problem.
+        """
         async with self._transition:
             if self.state in (WeightState.EMPTY, WeightState.FAILED):
                 return ReplicaSyncState(0, self.load_error or "")
@@ -217,7 +224,9 @@ class WeightManager:
                 await self._change_model(download)
         except Exception as error:
             self._set_load_error(error)
-            logger.exception("Cannot load the downloaded model.")
+            logger.exception(
+                "Cannot load the downloaded model. Fix the error below, and deploy again."
+            )
         finally:
             download.cancel()
 
@@ -229,7 +238,10 @@ class WeightManager:
                 self._set_load_error(error)
                 if self.state in (WeightState.EMPTY, WeightState.FAILED):
                     raise
-                logger.exception("Cannot load the new model; keeping the previous one.")
+                logger.exception(
+                    "Cannot load the new model; keeping the previous one. Fix the error below, and "
+                    "deploy again."
+                )
             else:
                 self._set_load_error(None)
 
@@ -291,8 +303,9 @@ class WeightManager:
         """Fetch the tensors from `update_weights` that `loaded` does not have yet.
 
         Returns:
-            `loaded` with its `fetch_error` updated, and the update with its tensors. The latter is
-            None if there is nothing to apply or the fetch failed.
+            A pair. The first value is `loaded`, with the reason in `fetch_error` if the fetch
+            failed. The second is (update description, tensors), or None if there is nothing to
+            apply or the fetch failed.
         """
         try:
             published = self._coordinator.read_published()
@@ -301,11 +314,15 @@ class WeightManager:
             return loaded, (published, published.fetch(loaded.parts))
         except NotReady as error:
             if error.message != loaded.fetch_error:
-                logger.warning("Scoring is blocked: %s", error.message)
+                logger.warning(
+                    "Scoring is blocked on this replica, because it cannot fetch the latest "
+                    "weights from `update_weights`: %s",
+                    error.message,
+                )
             return replace(loaded, fetch_error=error.message), None
 
     async def _update_in_place(self) -> None:
-        """Fetch published tensors while batches run, then apply them between two batches."""
+        """Fetch new `update_weights` tensors while batches run, and apply them between batches."""
         assert self.loaded is not None
         loaded, update = await asyncio.to_thread(self._fetch_update, self.loaded)
         self.loaded = loaded
@@ -339,7 +356,10 @@ class WeightManager:
             try:
                 self.loaded.backend.sleep(keep_on_host)
             except Exception:
-                logger.exception("Cannot move the weights to host memory; dropping them.")
+                logger.exception(
+                    "Cannot move the weights to host memory for sleep mode; dropping them. No "
+                    "action is needed: the replica reloads them when it wakes, which takes longer."
+                )
                 keep_on_host = False
                 self.loaded.backend.sleep(False)
         if not keep_on_host:
@@ -368,7 +388,10 @@ class WeightManager:
                 if self._last_good is None:
                     raise
                 self._set_load_error(error)
-                logger.exception("Cannot load the new model; keeping the previous one.")
+                logger.exception(
+                    "Cannot load the new model; keeping the previous one. Fix the error below, and "
+                    "deploy again."
+                )
         if self.loaded is None:
             assert self._last_good is not None
             await self._load(self._last_good)
@@ -376,7 +399,11 @@ class WeightManager:
             await self._adopt_update(await self._device.run(self._apply_published, self.loaded))
 
     def _finish_transition(self) -> None:
-        """Enter SERVING, or BLOCKED if the weights are unusable, or FAILED if there are none."""
+        """Set the state after a load, weight update or wake-up.
+
+        The state is FAILED if no weights are loaded, BLOCKED if they are unusable, and otherwise
+        SERVING.
+        """
         if self.loaded is None:
             self._set_state(WeightState.FAILED)
         else:
