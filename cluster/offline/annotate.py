@@ -1,9 +1,10 @@
 """Sharded, resumable annotation of a dataset with rewards.
 
 The output file appears only when it is complete, and has the same bytes whether or not the run was
-interrupted. Every input row ends up in the output or in the rejects file. Until then, shards are
-stored in the folder OUT.parts, which one process writes at a time. Shards from other data, settings
-or weights are rejected, and shards of another scoring version are scored again.
+interrupted. Every input row ends up in the output or in the rejects file. Until the output is
+complete, finished rows are saved as shards in the folder OUT.parts, which one process writes at a
+time. A run refuses to resume from shards of other data, settings or weights. If an upgrade has
+changed how rewards are computed (the scoring version), the saved rows are scored again.
 
 Ray actors score blocks of rows, as in LMFlow. A row that cannot be scored is rejected without
 affecting the others. A temporary failure or a change of the model aborts the run, which can be
@@ -55,9 +56,11 @@ from cluster.types import SCORING_VERSION, Stored
 
 
 def _identify_model(pool: PoolConfig) -> tuple[dict[str, str], int, ServiceSettings | None]:
-    """Return the model's identity, the scoring version, and any service's reward settings.
+    """Return the facts about the reward model that a run records and checks when it resumes.
 
-    They come from the running service, or else from the checkpoint's files.
+    They are the model's name, revision and numerics mode; the version of the scoring code; and the
+    reward settings of the service, or None if none is used. They come from the running service, or
+    else from the checkpoint's files.
     """
     if pool.app is not None:
         score = pool.scorer()
@@ -82,12 +85,12 @@ class AnnotationReport(Stored):
     Attributes:
         summary: Statistics of the rewards.
         rejects: The file of rejected rows, if any.
-        n_rows: Number of input rows, including those of earlier shards.
+        n_rows: Number of input rows, including those finished before the run was resumed.
         n_rejected: Number of rows without any reward.
         n_unscored: Number of unscored responses in rows that have other rewards.
         errors: The first few error messages.
-        n_rescored: Number of rows from an earlier run that were scored again because the scoring
-            version changed.
+        n_rescored: Number of rows from an earlier run that were scored again because an upgrade
+            changed how rewards are computed.
         n_changed: Number of rescored rows whose result changed.
     """
 
@@ -152,13 +155,16 @@ def annotate_file(
         engines: Number of engines. Defaults to one per GPU, or one if there is no GPU.
         address: The Ray cluster to use, unless this process is already connected to one.
         part_rows: Rows per shard. A killed run repeats at most one shard.
-        transforms: Transforms that treat each row as a group. Their results are stored as
-            `transformed_rewards`, next to the raw rewards.
+        transforms: Post-processing steps, such as clipping or normalization, that are applied to
+            the rewards of each row separately. Their results are stored as `transformed_rewards`,
+            next to the raw rewards.
         adapter: Name of the LoRA adapter, or "" for the base model.
-        fields: Row fields that the rules and functions of `app` need, such as `answer`.
+        fields: Columns to send with each response, for the rule-based rewards and reward functions
+            of `app`. An example is `answer`.
         on_resume: Called with the number of rows that an earlier run finished.
         on_row: Called with each processed row.
-        say: Called with a notice if stored rows have another scoring version and are scored again.
+        say: Called with a notice if finished rows are scored again because an upgrade changed how
+            rewards are computed.
 
     Returns:
         Row counts, the first error messages and statistics of the rewards.
@@ -189,15 +195,17 @@ def annotate_file(
         shards, outdated = _open_shards(source, digest, pool, folder, version)
         if outdated is not None and outdated.n_done > shards.n_done:
             say(
-                f"{outdated.n_done} stored rows have another scoring version. Scoring them again "
-                f"with version {version} and replacing those whose rewards change."
+                f"{outdated.n_done} finished rows were scored by a release that computes some "
+                f"rewards differently. Scoring them again (scoring version {version}) and "
+                "replacing those whose rewards change. No action is needed."
             )
         if shards.n_done:
             on_resume(shards.n_done)
         if strict and (known := next((f.errors for f in shards.summaries() if f.errors), None)):
             raise InvalidInput(
                 f"{known[0]} (recorded before this run was resumed); strict mode stops at the "
-                "first failure, so nothing was written"
+                "first failure, so nothing was written. Run without --strict to continue past "
+                "failed rows"
             )
         with closing(annotate(source, pool, shards.n_done)) as rows:
             stored = islice(outdated.rows() if outdated else (), shards.n_done, None)
@@ -229,7 +237,8 @@ def _watch_rows(rows: Iterator[Annotated], strict: bool, on_row: OnRow) -> Itera
     for row in rows:
         if strict and row.errors:
             raise InvalidInput(
-                f"{row.errors[0]}; strict mode stops at the first failure, so nothing was written"
+                f"{row.errors[0]}; strict mode stops at the first failure, so nothing was written. "
+                "Run without --strict to continue past failed rows"
             )
         on_row(row)
         yield row
@@ -258,11 +267,12 @@ def _open_shards(
 ) -> tuple[Shards, Shards | None]:
     """Open the shard folder of a new or resumed run.
 
-    If the run began under another scoring version, new shards go to a subfolder, so that an
-    interrupted upgrade cannot mix the two versions.
+    If the run began under another version of the scoring code, its finished rows must be scored
+    again. The new shards then go to a subfolder, so that old and new rewards are not mixed if this
+    run is interrupted too.
 
     Returns:
-        The shards to append to, and the shards of the other scoring version or None.
+        The shards to append to, and the outdated shards, or None if the version is unchanged.
     """
     made_from = {
         "source": source,
@@ -321,7 +331,10 @@ def _start_ray(address: str, engines: int) -> None:
 
 
 class RewardSummary:
-    """Collects rewards for a summary, using 8 bytes per response and 8 per row."""
+    """Collects a dataset's rewards, to report their mean and draw their histogram.
+
+    It keeps every reward and each row's best reward in memory, at 8 bytes each.
+    """
 
     def __init__(self) -> None:
         self._rewards = array("d")
@@ -333,9 +346,10 @@ class RewardSummary:
         self._top1.append(max(rewards))
 
     def line(self, n_rows: int) -> str:
-        """Format the summary as RLHFlow's get_rewards.py prints it.
+        """Format the row counts, the mean reward and the mean of each row's best reward.
 
-        Rows may differ in length here, so the mean is over all responses. `n_rows` is the number of
+        The wording is that of RLHFlow's get_rewards.py. Rows may have different numbers of
+        responses, and every response has equal weight in the mean reward. `n_rows` is the number of
         input rows, annotated or not.
         """
         collected = f"Collect {len(self._top1)} data from {n_rows} inputs."

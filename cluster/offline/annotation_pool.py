@@ -34,8 +34,9 @@ class Annotated:
         rewards: The rewards of the responses that were scored.
         errors: One message for each failure in the row.
         rejected: Whether no response could be scored.
-        n_tokens: The tokens scored, for throughput reports. The first row of each block of rows
-            has the count of the whole block, and the others have 0.
+        n_tokens: A token count that is only meaningful as a sum over rows, for throughput reports.
+            Rows are scored in blocks; the first row of a block has the count of the whole block,
+            and the others have 0.
     """
 
     line: str
@@ -53,8 +54,8 @@ class PoolConfig:
     that running service.
 
     Attributes:
-        made_by: The model, revision and numerics that every score must report. If empty, any are
-            accepted.
+        made_by: The model name, revision and numerics mode that every score must come from, so that
+            a run cannot mix models. If empty, scores from any model are accepted.
     """
 
     config: EngineConfig
@@ -65,19 +66,22 @@ class PoolConfig:
     patience_s: float = DEFAULT_TIMEOUT_S
     """Timeout in seconds for an unresponsive service."""
     transforms: tuple[TransformConfig, ...] = ()
-    """Reward transforms whose results are stored next to the raw rewards."""
+    """Post-processing steps for each row's rewards, such as clipping or normalization. Their
+    results are stored next to the raw rewards."""
     columns: Columns | None = None
     adapter: str = ""
     """Name of the LoRA adapter, or "" for the base model."""
     fields: tuple[str, ...] = ()
-    """Fields of each row that the service's rules and functions need."""
+    """Columns to send with each response, for the service's rule-based rewards and reward
+    functions. An example is `answer`, the reference answer."""
     service: ServiceSettings | None = None
     """The reward settings that `app` had when the run began. Workers may start much later."""
     scoring_version: int | None = None
-    """The scoring version that every score must report, or None to accept any."""
+    """The version of the scoring code that every score must come from, so that an upgrade of the
+    service during the run is detected. None accepts any version."""
 
     def scorer(self) -> Scorer:
-        """Create the scorer of one worker in this process."""
+        """Create the function that scores conversations: a client of `app`, or a local engine."""
         return scorer(self.config, self.app, self.patience_s, self.adapter, self.service)
 
 
@@ -86,13 +90,14 @@ def annotate(source: str, pool: PoolConfig, skip: int = 0) -> Generator[Annotate
 
     Args:
         source: The input, as `cluster.data.input_files.find_input` accepts it.
-        pool: The workers to score with.
+        pool: The settings of the Ray actors that score the rows.
         skip: Number of leading rows to skip.
 
     Raises:
         InvalidInput: If the source does not exist.
         ConfigError: If a score comes from another model than `pool.made_by`.
-        RewardError: If an item fails with a retryable error. Call again from the last row received.
+        RewardError: If scoring fails temporarily. To continue, call again with `skip` increased by
+            the number of rows received.
     """
     import ray
     from ray.exceptions import RayTaskError

@@ -3,9 +3,10 @@
 Ties go to the earlier row, then to the earlier response. For control experiments, a selector can
 rank the same candidates by random numbers instead of by their rewards.
 
-Best-of-n per prompt is RAFT (Dong et al. 2023, arXiv 2304.06767; `local` in LMFlow's
-raft_aligner). A fraction of all responses is LMFlow's `top`, which keeps int(n * fraction). As in
-RLHFlow/RAFT's get_bon_data.py, the response follows its prompt as an assistant turn.
+Selecting the best responses of each prompt follows RAFT (Dong et al. 2023, arXiv 2304.06767), which
+LMFlow's raft_aligner calls `local` mode. Selecting the best int(n * fraction) of all n responses,
+across prompts, follows LMFlow's `top` mode. As in RLHFlow/RAFT's get_bon_data.py, the response
+follows its prompt as an assistant turn.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from cluster.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class Picked:
-    """A selected response and the group that it belongs to."""
+    """A selected response, and the `group` (a prompt with its responses) that it came from."""
 
     group: ResponseGroup
     response: Response
@@ -131,8 +132,9 @@ def sft_chat(picked: Picked) -> dict[str, Any]:
 
     Returns:
         A row with `messages` (the prompt's, then the response's), `loss_mask`, the raw `reward`,
-        and the response's `line` and `index` in the input. `loss_mask` has one number per message:
-        0 for the prompt, and 1 where the content and its end-of-turn token are trained on.
+        `line` (the line number in the input) and `index` (the response's position in that row).
+        `loss_mask` has one number per message: 0 for the prompt's messages, and 1 for the
+        response's, whose content and end-of-turn token are trained on.
     """
     group, response = picked.group, picked.response
     return {

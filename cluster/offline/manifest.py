@@ -33,8 +33,8 @@ MUTABLE_ENGINE_KEYS = tuple(
 )
 """The engine settings that may differ when a run is resumed.
 
-Some affect only speed and memory. The others name the model, whose identity is checked separately,
-from the scores.
+Some affect only speed and memory. The others select the model. A change of model is still detected,
+because the model name and revision that scores report are checked separately.
 """
 _FINISHED = "finished_step"
 _HAS_ADAPTER_REVISIONS = "adapter_revisions"
@@ -53,19 +53,19 @@ def claim(
     free: Collection[str] = (),
     instead: str = "choose another output folder",
 ) -> None:
-    """Write the manifest of a run, after checking it against a stored one.
+    """Record a run's inputs in its folder, and refuse to resume a run that had other inputs.
 
-    Only keys of the stored manifest are compared, so a later release can resume the run. A setting
-    that was added since counts as its default, a renamed one is looked up by its old name, and a
-    removed one is ignored, as is the package version. A model's name may change if its revision is
-    a fingerprint of its files.
+    The record is the manifest, made_from.json. Only keys that the stored manifest has are compared,
+    so a later release can resume the run. A setting that was added since counts as its default, a
+    renamed one is looked up by its old name, and a removed one is ignored, as is the package
+    version. A model's name may change if its revision is a hash of its files.
 
     Args:
         folder: The run folder.
         made_from: Configs, input digests and JSON values that the results depend on, by name.
-        settings: A config whose keys are stored at the top level, next to those names.
+        settings: A config whose fields are stored as top-level keys of the manifest.
         free: Keys that may change on resume. `a.b` names a key within a section.
-        instead: The alternative to resuming that the error message suggests.
+        instead: The advice that ends the error message, for a user who does not want to resume.
 
     Raises:
         ConfigError: If the folder holds a different run. The message lists the differences.
@@ -85,8 +85,8 @@ def claim(
         ]
         if changed:
             raise ConfigError(
-                f"{folder} holds a run with another {', '.join(changed)}; restore the original "
-                f"settings and data to resume it, or {instead}"
+                f"{folder} holds a run with another {', '.join(changed)}, so this command cannot "
+                f"continue it; restore the original settings and data to resume it, or {instead}"
             )
     config = {} if settings is None else asdict(settings)
     done = {_FINISHED: finished(folder)}
@@ -117,9 +117,10 @@ def is_commit(revision: str) -> bool:
 
 
 def _strip_adapter_revisions(value: Any) -> Any:
-    """Remove the part of a revision that identifies an adapter in a full model's folder.
+    """Remove the suffix `+adapter-HASH` from every local model revision nested in `value`.
 
-    Earlier releases did not record that part.
+    The suffix identifies an adapter that is stored in a full model's folder. Earlier releases did
+    not record it, so it must be ignored in comparisons with their manifests.
     """
     if isinstance(value, dict):
         return {key: _strip_adapter_revisions(child) for key, child in value.items()}
@@ -131,9 +132,9 @@ def _strip_adapter_revisions(value: Any) -> Any:
 
 
 def _was_unresolved(key: str, stored: Any, now: Any) -> bool:
-    """Return whether a revision differs only because an earlier release did not resolve it.
+    """Return whether two model revisions differ only in that `stored` lacks a commit hash.
 
-    Such releases stored "unknown" or a branch name where the current one stores a commit hash.
+    Earlier releases stored "unknown" or a branch name where the current one stores a commit hash.
     """
     if not (key.endswith(".revision") or key in ("start", "policy.1")):
         return False
@@ -164,10 +165,11 @@ def _write(path: Path, recorded: Mapping[str, Any]) -> None:
 def _find_differences(
     stored: Any, now: Any, key: str = "", exact: bool = False
 ) -> Iterator[tuple[str, str]]:
-    """Yield each key whose value changed, with a description for the user.
+    """Yield (key, description) for each value that differs between `stored` and `now`.
 
-    By default, two mappings are compared only on the keys that both have. With `exact`, a missing
-    or extra key is a difference too, as is needed for the parameters of a transform.
+    `stored` comes from the manifest of the run to resume. By default, two mappings are compared
+    only on the keys that both have. With `exact`, a missing or extra key is a difference too. That
+    is needed for settings that are mappings, where adding a key changes the result.
     """
     inside = f"{key}." if key else ""
     if isinstance(now, InputDigest):

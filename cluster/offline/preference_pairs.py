@@ -4,10 +4,11 @@ Chosen and rejected are different responses of one row, and their margin after a
 is positive. A row without such a pair is dropped with a reason. Among equal rewards, the first
 response counts as both the best and the worst, as with argmax and argmin.
 
-This follows `prepare_data` in RLHFlow/Online-RLHF's dpo_iteration/run_dpo.py, with two
-differences. Its `max_min_p` selects by the penalised reward but orders and measures by the raw
-one, which can undo the penalty; here one reward does both. Its `max_max` lets the last of equal
-rewards win.
+This follows `prepare_data` in RLHFlow/Online-RLHF's dpo_iteration/run_dpo.py, with two differences.
+That script's method `max_min_p` picks the two responses by their length-penalised rewards, but uses
+the raw rewards to decide which is chosen and to compute the margin. That can undo the penalty, so
+this module uses the penalised rewards throughout. The script's method `max_max` breaks ties in
+favour of the last response instead of the first.
 """
 
 from __future__ import annotations
@@ -38,14 +39,16 @@ responses with different rewards (`same text`)."""
 
 @dataclass(frozen=True, slots=True)
 class PairRule:
-    """How to choose a preference pair from a group.
+    """How to choose a preference pair from the scored responses to one prompt.
 
     Attributes:
         method: Which two responses to pair.
         length_penalty: Subtracted from a reward per character of the response. The Online-RLHF
             paper uses 0.001.
-        seed: Seed for `max_uniform`. A row's draw depends only on it and the line number.
-        min_responses: Groups with fewer responses are dropped as `short`. A pair needs at least 2.
+        seed: Seed for the method `max_uniform`, which draws a response at random. A row's draw
+            depends only on the seed and the row's line number.
+        min_responses: A prompt with fewer responses gets no pair, and is reported as `short`. A
+            pair needs at least 2.
     """
 
     method: PairMethod = "max_min"

@@ -1,7 +1,7 @@
-"""Provenance of scored files: the model and the scoring version that produced their rewards.
+"""Provenance of scored files: which model and version of the scoring code produced their rewards.
 
-The record is a hidden file next to the data, so rows keep their columns and globs do not match it.
-It holds a digest of the data and does not apply to a file that was changed afterwards.
+This is recorded in a hidden file next to the data file, so the rows need no extra columns and globs
+do not pick the record up. The record holds a hash of the data, and is ignored if the data changes.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ A longer one is hashed, so that the record's name stays within the file system's
 
 
 def write_provenance(path: Path | None, model: Mapping[str, str], scoring_version: int) -> None:
-    """Write the model and scoring version of the scored file `path` to its provenance record.
+    """Record which model and version of the scoring code produced the rewards in `path`.
 
-    Standard output and pipes get no record.
+    The record is a hidden file next to `path`. Standard output and pipes get no record.
     """
     if path is None or path == STDIO or not path.is_file():
         return
@@ -49,7 +49,8 @@ def require_one_scoring_version(source: str) -> None:
     """Check that rewards are comparable across the files of `source`.
 
     Raises:
-        InvalidInput: If the files have different scoring versions.
+        InvalidInput: If the files were scored by releases that compute rewards differently, that
+            is, with different scoring versions.
     """
     paths = [Path(file.name) for file in find_input(source).files]
     if len(paths) < 2:
@@ -58,9 +59,10 @@ def require_one_scoring_version(source: str) -> None:
     if len(by_version) > 1:
         oldest, newest = min(by_version), max(by_version)
         raise InvalidInput(
-            f"rewards cannot be compared across files: {by_version[oldest]} has scoring version "
-            f"{oldest} and {by_version[newest]} has version {newest} (a file without a provenance "
-            "record has version 1). Annotate the older files again, or use --top-k, which only "
+            "rewards cannot be compared across files, because they come from releases that "
+            f"compute some rewards differently: {by_version[oldest]} has scoring version {oldest} "
+            f"and {by_version[newest]} has version {newest} (a file with no recorded version "
+            "counts as version 1). Annotate the older files again, or use --top-k, which only "
             "compares rewards within a row"
         )
 

@@ -40,9 +40,9 @@ class Progress:
 
     Args:
         say: Receives the reports.
-        what: The label before the count.
-        total: Number of units of work, or None if it is unknown.
-        done: Number of units that an earlier run finished.
+        what: The text before the count, such as "step" for the report "step 3 of 10".
+        total: Number of items to process, such as rows or steps, or None if it is unknown.
+        done: Number of items that an earlier run finished.
     """
 
     def __init__(self, say: Say, what: str, total: int | None, done: int = 0) -> None:
@@ -52,11 +52,11 @@ class Progress:
         self._added = False
 
     def skip(self, done: int) -> None:
-        """Record that an earlier run finished `done` units."""
+        """Record that an earlier run finished `done` items, such as rows or steps."""
         self._first = self._done = done
 
     def reach(self, done: int, more: str = "") -> None:
-        """Record that `done` units are finished. `more` is appended to the report."""
+        """Record that `done` items in all are finished. `more` is appended to the report."""
         now, self._done = time.monotonic(), done
         if done != self._total and now < self._reported_at + PROGRESS_EVERY_S:
             return
@@ -68,7 +68,7 @@ class Progress:
         self._say(", ".join([*parts, more] if more else parts))
 
     def add(self) -> None:
-        """Count one finished unit. Timing starts at the first call, to exclude model loading."""
+        """Count one finished item. Timing starts at the first call, to exclude model loading."""
         if not self._added:
             self._added, self._first = True, self._done + 1
             self._began = self._reported_at = time.monotonic()
@@ -77,7 +77,7 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """An open training run: its locked output folder, its rejected rows and its trackers.
+    """A training run in progress: its locked output folder, invalid rows and metrics logging.
 
     Attributes:
         rejects: Collects the invalid rows of the run's data.
@@ -118,7 +118,8 @@ def open_run(
 class Checkpoints:
     """The checkpoints of a run, one folder per step.
 
-    A checkpoint is written to a temporary folder and renamed once every process has saved its part.
+    A checkpoint is written to a temporary folder and renamed once every training process has saved
+    its files there.
 
     Attributes:
         keep: Number of recent checkpoints to retain, or None for all.
@@ -144,7 +145,7 @@ class Checkpoints:
         return max(self.steps(), default=0)
 
     def write(self, step: int, save: Callable[[Path], None]) -> None:
-        """Write a checkpoint. Every process calls this, and `save` writes that process's part."""
+        """Write a checkpoint. Every process calls this, and `save` writes that process's files."""
         path = self.path(step)
         temp = path.with_name(f".{path.name}.tmp")
         if self.main:

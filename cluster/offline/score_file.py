@@ -45,7 +45,7 @@ class ScoreReport(Stored):
     """A summary of one `score_file` run.
 
     Attributes:
-        info: The model, if it ran in this process.
+        info: A description of the model if it ran in this process, or None if a service scored.
         n_rows: The number of rows.
         n_bad: The number of rows with at least one error.
         n_tokens: The number of tokens scored.
@@ -53,8 +53,9 @@ class ScoreReport(Stored):
         n_right: The number of pairs whose chosen response got the higher reward.
         seconds: The time from the first row to the last.
         bad: One line per failure.
-        made_by: The model's name, revision and numerics.
-        scoring_version: The scoring version of the code that computed the rewards.
+        made_by: The name, revision and numerics mode of the model that scored.
+        scoring_version: The version of the scoring code, which increases when a release changes
+            some rewards.
     """
 
     info: ModelInfo | None
@@ -69,7 +70,10 @@ class ScoreReport(Stored):
     scoring_version: int = 1
 
     def add_row(self, row: ScoredRow) -> None:
-        """Count a finished row. A tie between chosen and rejected counts as wrong."""
+        """Add a scored row to the report's counts.
+
+        A preference pair counts as correctly ranked only if `chosen` has a strictly higher reward.
+        """
         self.n_rows += 1
         self.n_bad += bool(row.errors)
         self.bad += [f"line {row.number}: {e.message} [{e.code}]" for e in row.errors]
@@ -129,7 +133,8 @@ def score_file(
         app: A running Serve application to use instead of `config`.
         url: The HTTP address of a running service to use instead of `config`.
         api_key: The API key of the service at `url`.
-        fields: The fields of each row that the service's rules and functions need.
+        fields: Columns to send with each response, for the service's rule-based rewards and reward
+            functions. An example is `answer`.
         patience_s: Seconds to wait for an unresponsive service.
         per_turn: Also write the reward after each assistant turn, as `reward_turns`.
 
@@ -145,7 +150,10 @@ def score_file(
     if sum(backend is not None for backend in (config, app, url)) > 1:
         raise ConfigError("specify only one of a model, --app and --url")
     if fields and app is None and url is None:
-        raise ConfigError("--field needs a service with composite rewards; add --app or --url")
+        raise ConfigError(
+            "--field sends columns to the rule-based rewards and reward functions of a running "
+            "service; add --app or --url to select the service, or remove --field"
+        )
     check_writable(out)
     rows = usable_rows(source, lambda row: ask_of(row, columns))
 
@@ -188,10 +196,10 @@ def _load_model(
 
 
 def _use_service(service: Scorer, on_tokens: Callable[[int], None]) -> tuple[Scorer, ScoreReport]:
-    """Wrap the scorer of a running service, and return it with an empty report.
+    """Return a scoring function that calls `service`, and a new `ScoreReport` for its model.
 
-    The wrapper raises on an outage or a change of model, so that these abort the run instead of
-    being recorded as errors of single rows.
+    The function raises if the service is down or changes its model. That aborts the run, instead of
+    recording the problem as an error of individual rows.
     """
     made_by, scoring_version = identify_scorer(service)
     pinned = pin_scorer(service, made_by, scoring_version)

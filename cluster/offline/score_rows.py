@@ -36,7 +36,8 @@ _BREAKDOWN_COLUMNS = {
     "reward_steps": "steps",
     "reward_components": "components",
 }
-"""Maps each output column with a breakdown of the reward to the `Score` field that fills it."""
+"""The output columns that break a reward down (by objective, reasoning step or component), each
+mapped to the `Score` field that it is copied from."""
 DETAIL_COLUMNS = (_TRUNCATED_COLUMN, *_BREAKDOWN_COLUMNS)
 _TURNS_COLUMN = "reward_turns"
 _DETAILS_AND_ERRORS = (_TRUNCATED_COLUMN, _ERRORS_COLUMN, _TURNS_COLUMN, *_BREAKDOWN_COLUMNS)
@@ -84,11 +85,13 @@ def score_rows(
 
     Args:
         rows: The input rows.
-        score: A `Scorer`.
-        window: The approximate number of conversations per call, which bounds memory use.
-        columns: The dataset's column for each field.
-        fields: The columns to pass to `score` as per-sample `fields`.
-        transforms: Transforms to apply to each row's new rewards, which form one group.
+        score: A function that returns a score or an error for each conversation.
+        window: The approximate number of conversations per call of `score`, which bounds memory
+            use.
+        columns: The dataset's names for the standard columns, such as {"prompt": "question"}.
+        fields: Further columns that `score` receives with each conversation, such as `answer`.
+        transforms: Post-processing steps, such as clipping or normalization, that are applied to
+            the new rewards of each row separately.
     """
     pending: list[tuple[Row | BrokenRow, RowQuery | RewardError]] = []
     references: set[str] = set()
@@ -114,8 +117,9 @@ def _reject_reference(
 ) -> RowQuery | RewardError:
     if isinstance(query, RowQuery) and query.column in references:
         return InvalidInput(
-            f"the row has no model output to score, and `{query.column}` is the reference in other "
-            "rows; add the output, or select the response column with --columns response=NAME"
+            f"the row has no model output to score (`{query.column}` is the reference in other "
+            "rows, that is, the expected answer, so it is not scored). Add the output, or select "
+            "the response column with --columns response=NAME"
         )
     return query
 
@@ -183,7 +187,11 @@ def _add_rewards(
 
 
 def _to_json(parts: Mapping[str, float | Component] | Sequence[Step] | None) -> Any:
-    """Convert a score's objectives, steps or components to JSON, or to None if there are none."""
+    """Convert the breakdown of a reward to JSON values, or return None if it is empty.
+
+    `parts` holds the outputs of a multi-objective model, the step rewards of a process reward
+    model, or the components of a composite reward.
+    """
     if isinstance(parts, Mapping):
         values = parts.items()
         return {k: v.record() if isinstance(v, Component) else v for k, v in values} or None
@@ -203,7 +211,11 @@ def _add_error(
 def _drop_earlier_results(
     row: Mapping[str, Any], reward_columns: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Return `row` without `reward_columns` and the columns that a run adds next to rewards."""
+    """Return `row` without the results of an earlier scoring run.
+
+    This removes `reward_columns`, and the columns with reward details, per-response errors and
+    post-processed rewards.
+    """
     stale = {*reward_columns, *_DETAILS_AND_ERRORS}
     if not _TRANSFORMED_COLUMNS.isdisjoint(row):  # otherwise `transforms` is the dataset's column
         stale |= {*_TRANSFORMED_COLUMNS, "transforms"}

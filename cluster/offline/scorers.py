@@ -67,7 +67,7 @@ def app_scorer(
 
 
 class _ServiceScorer:
-    """A `Scorer` that raises if its service times out or is redeployed with other settings.
+    """Scores with a running service, and raises if it times out or its reward settings change.
 
     Attributes:
         watch: Checks the service's reward settings. By default, the first call records them.
@@ -142,9 +142,9 @@ def get_service_settings(score: Scorer) -> ServiceSettings | None:
 
 
 def describe_service(score: Scorer) -> dict[str, Any]:
-    """Return the manifest entries for the settings of the service that `score` has called.
+    """Return the reward settings of the service behind `score`, for a run to check on resume.
 
-    The result is empty for a scorer that does not use a service.
+    The result is empty if `score` does not use a service or has not been called yet.
     """
     if (settings := get_service_settings(score)) is None:
         return {}
@@ -170,14 +170,18 @@ _MUTABLE_REWARD_KEYS = (
 
 
 def plan_record(plan: RewardPlan | None) -> dict[str, Any]:
-    """Return the manifest entries that describe a composite reward formula."""
+    """Describe a composite reward (its components and their total) for a run to check on resume."""
     if plan is None:
         return {"reward_names": []}
     return {"rewards": plan.rewards, "total": plan.total, "reward_names": sorted(plan.rewards)}
 
 
 def list_mutable_plan_keys(made_from: Mapping[str, Any]) -> list[str]:
-    """Return the manifest keys of the reward settings that may differ when a run is resumed."""
+    """List the settings of reward components, such as timeouts, that may change on resume.
+
+    `made_from` holds the run's recorded inputs. Each result is a key path such as
+    `rewards.NAME.timeout_s`.
+    """
     return [
         f"rewards.{name}.{key}"
         for name in made_from.get("reward_names", ())
@@ -200,7 +204,8 @@ def check_fields(fields: Sequence[str], app: str | None) -> None:
     """Raise ConfigError if `fields` are given without a service that could read them."""
     if fields and app is None:
         raise ConfigError(
-            "`fields` requires a running service with composite rewards; select one with `--app`"
+            "`fields` requires a running service, because only a service's rule-based rewards and "
+            "reward functions read these columns; select one with `--app`, or remove `fields`"
         )
 
 
@@ -237,14 +242,16 @@ def from_log(row: Mapping[str, Any]) -> dict[str, Any]:
 
 _PROBE_CHAT = ([Message(role="user", content="Hi")], "Hello!")
 NO_MODEL_IDENTITY = {"model": "", "revision": "", "numerics": "reference"}, SCORING_VERSION
-"""The result of `identify_scorer` for a service without a model."""
+"""Placeholder model details and the current version of the scoring code. `identify_scorer` returns
+them for a service that has only rule-based rewards, functions or judges, and no reward model."""
 
 
 def identify_scorer(score: Scorer) -> tuple[dict[str, str], int]:
     """Score a short test chat to find out which model a scorer uses.
 
     Returns:
-        The model's name, revision and numerics, and the scoring version.
+        A dict with the model's name, revision and numerics mode, and the version of the scoring
+        code.
 
     Raises:
         RewardError: If that chat cannot be scored.
@@ -275,7 +282,10 @@ def identity(score: Score) -> dict[str, str]:
 
 
 def pin_scorer(score: Scorer, made_by: Mapping[str, str] | None, scoring_version: int) -> Scorer:
-    """Wrap `score` to raise ConfigError once its model, revision or scoring version changes.
+    """Wrap `score` so that a run cannot mix rewards of different models or scoring code.
+
+    The wrapper raises ConfigError if a score does not match `made_by` (the model's name, revision
+    and numerics mode) or `scoring_version`.
 
     If `made_by` is None, any model and revision are accepted.
     """
@@ -295,16 +305,17 @@ def pin_scorer(score: Scorer, made_by: Mapping[str, str] | None, scoring_version
 def check_identity(
     score: Score, made_by: Mapping[str, str], scoring_version: int | None = None
 ) -> None:
-    """Raise ConfigError if the model or the scoring version changed during a run."""
+    """Raise ConfigError if `score` shows that the run's model or scoring code has changed."""
     if scoring_version not in (None, score.scoring_version):
         raise ConfigError(
             f"the service changed from scoring version {scoring_version} to "
-            f"{score.scoring_version} during this run; run the command again"
+            f"{score.scoring_version} during this run, which means that it now runs a release that "
+            "computes some rewards differently; run the command again to use the new version"
         )
     if score.model and identity(score) != made_by:  # rule-only routes name no model
         raise ConfigError(
             f"the service now serves {identity(score)} but this run began with {dict(made_by)}; "
-            "serve the original model again, or use a new output"
+            "serve the original model again, or start a new run with another output path"
         )
 
 

@@ -1,7 +1,7 @@
 """Conversion of annotated rows to training data: best-of-n chats and preference pairs.
 
 If no row is usable, InvalidInput is raised with the reasons and the output stays unchanged. An
-invalid row goes to the rejects and does not affect the others.
+invalid row is set aside with its error and does not affect the others.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ class SelectionReport:
     def counted(
         self, groups: Iterable[ResponseGroup], allowed: Candidates
     ) -> Iterator[ResponseGroup]:
-        """Filter each group with `allowed`, count it, and yield it if any response remains."""
+        """Yield each prompt with only its `allowed` responses, and add them to this report.
+
+        A prompt with no such response is counted in `n_empty` and skipped.
+        """
         for group in map(allowed.of, groups):
             self.n_rows += 1
             self.n_all += len(group.responses)

@@ -41,9 +41,10 @@ class ServiceSettings:
     model: ModelInfo | None
 
     def to_manifest(self) -> dict[str, Any]:
-        """Return the manifest entries that describe the served model's tokenization and head.
+        """Return the service's tokenization and reward head, for a run to check on resume.
 
-        Their key includes the scoring version, since a new version may change the token ids.
+        They are stored under the key `service_vN`, where N is the version of the scoring code. A
+        new version may change the token ids, so settings are only compared within a version.
         """
         if self.model is None:
             return {}
@@ -58,7 +59,9 @@ class ServiceWatch:
         client: A client of the service.
         name: The service's application name or URL, for error messages.
         timeout_s: Seconds to wait for an unresponsive service.
-        uses_plan: Whether the run uses the composite reward. Calls to an adapter do not.
+        uses_plan: Whether to also check the service's composite reward, the formula that combines
+            several rewards. Pass False when scoring with a LoRA adapter, which bypasses the
+            formula.
         settings: The settings to expect, if another process has recorded them.
 
     Attributes:
@@ -81,7 +84,8 @@ class ServiceWatch:
         if changed := self._find_change():
             raise ConfigError(
                 f"the {changed} of the service {self._name!r} has changed since this run began; "
-                "deploy the original configuration again, or use a new output"
+                "deploy the original configuration again, or start a new run with another output "
+                "path"
             )
 
     def _find_change(self) -> str | None:

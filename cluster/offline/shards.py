@@ -19,7 +19,10 @@ KEPT, REJECTED, FACTS = ".kept.jsonl", ".rejected.jsonl", ".facts.jsonl"
 
 @dataclass(frozen=True, slots=True)
 class RowSummary:
-    """The rewards and errors of one row, stored so that the report need not parse the row."""
+    """The rewards and errors of one annotated row.
+
+    They are stored beside the output rows, so that the final report need not parse those rows.
+    """
 
     rewards: list[float]
     errors: list[str]
@@ -27,10 +30,12 @@ class RowSummary:
 
 
 class Shards:
-    """The folder of a run's shards, which is created if needed.
+    """The finished rows of an annotation run, saved as shards in a folder so that it can resume.
 
-    A shard is named after the input rows that it covers and appears atomically. Together the shards
-    cover rows 0 to `n_done` without a gap. See `manifest.claim` for `made_from` and `free`.
+    The folder is created if needed. A shard is named after the input rows that it covers and
+    appears atomically. Together the shards cover rows 0 to `n_done` without a gap. `made_from`
+    describes the run's data and settings, and `free` lists those of its keys that may change on
+    resume; see `manifest.claim`.
 
     Raises:
         ConfigError: If the folder holds shards of another input or other settings.
@@ -72,7 +77,7 @@ class Shards:
         return self._lines(REJECTED)
 
     def summaries(self) -> Iterator[RowSummary]:
-        """Yield the summary values of all rows in input order."""
+        """Yield the rewards and errors of every stored row, in input order."""
         for line in self._lines(FACTS):
             yield RowSummary(**json.loads(line))
 
@@ -90,7 +95,8 @@ class Shards:
     def _claim(self, made_from: Mapping[str, Any], free: Collection[str]) -> None:
         if self._find_shard_end(0) is not None and not (self._folder / NAME).exists():
             raise ConfigError(
-                f"{self._folder} contains shards but no manifest; delete the folder to start again"
+                f"{self._folder} contains scored rows but no manifest; delete the folder to start "
+                f"again. Without the manifest ({NAME}), their data and settings are unknown"
             )
         instead = "delete the folder to start again"
         claim(self._folder, made_from, free=free, instead=instead)

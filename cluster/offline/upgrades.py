@@ -1,8 +1,9 @@
 """Resuming a run after an upgrade has changed defaults, token ids or rewards.
 
-A manifest keeps the scoring version that its run began with. A *legacy* run began in a release
-without scoring versions, which deleted the BOS tokens of chat templates and reset the other keys
-of a partly specified section.
+The scoring version is a number that increases when a release changes some rewards. A run's manifest
+(made_from.json) keeps the one that the run began with. A *legacy* run began in a release that did
+not record it. Those releases differ in two ways: they deleted the BOS tokens that chat templates
+write, and setting one key of a nested config section reset the section's other keys.
 """
 
 from __future__ import annotations
@@ -24,14 +25,15 @@ PROBE_PROMPT: list[Message] = [{"role": "user", "content": "Hi"}]
 
 
 def is_legacy(manifest: Mapping[str, Any]) -> bool:
-    """Return whether the manifest's run began before scoring versions were recorded."""
+    """Return whether the run began in a release too old to record its scoring code's version."""
     return bool(manifest) and ("scoring_version" not in manifest or bool(manifest.get("legacy")))
 
 
 def build_version_record(folder: Path, scoring_version: int) -> dict[str, Any]:
-    """Return the manifest entries `scoring_version` and `legacy` for the run in `folder`.
+    """Return the version of the scoring code that the run in `folder` began with, for recording.
 
-    A resumed run keeps the values that it began with. A new run gets `scoring_version`.
+    The dict has the keys `scoring_version` and `legacy`. `legacy` is true if the run began in a
+    release that recorded no version. A new run gets the argument `scoring_version`.
     """
     manifest = read_manifest(folder)
     first_version = manifest.get("scoring_version", 1) if manifest else scoring_version
@@ -39,26 +41,29 @@ def build_version_record(folder: Path, scoring_version: int) -> dict[str, Any]:
 
 
 def report_version_change(unit: str, n_done: int, stored: int, current: int, say: Say) -> None:
-    """Tell the user if a training run resumes under another scoring version.
+    """Tell the user if a training run resumes with scoring code that may give other rewards.
 
     `unit` is what the run counts, such as "step", and `n_done` is how many are finished.
     """
     if stored != current:
         say(
-            f"Results up to {unit} {n_done} used scoring version {stored} and are kept. Later "
-            f"{unit}s use version {current}. No {unit} mixes the two, but the curve may shift."
+            "This run resumes with a release that computes some rewards differently. Results up "
+            f"to {unit} {n_done} used scoring version {stored} and are kept. Later {unit}s use "
+            f"version {current}. No {unit} mixes the two, but the reward curve may shift. No "
+            "action is needed."
         )
 
 
 def restore_section_values(config: C, manifest: Mapping[str, Any], name: str, say: Say) -> C:
     """Return `config` with the nested settings that a run of an earlier release actually used.
 
-    Those releases reset the unspecified keys of a partly specified section to the defaults of the
-    section's class. The same config file now gives other values, which would prevent resuming.
+    In those releases, setting one key of a section, such as `sampling.n`, reset its other keys to
+    the defaults of the section's class. Now they keep the algorithm's defaults, so the same config
+    file gives other values, which would prevent resuming.
 
     Args:
         config: The settings of the algorithm, such as a `RaftConfig`.
-        manifest: The legacy run's manifest.
+        manifest: The settings that the run recorded when it began.
         name: The key of `config` in the run's settings, for messages.
         say: Receives a line for each restored value.
     """
@@ -71,7 +76,11 @@ def restore_section_values(config: C, manifest: Mapping[str, Any], name: str, sa
             stored = manifest.get(outer.name, {}).get(field.name, default)
             if getattr(section, field.name) == default != stored == field.default:
                 key = f"{name}.{outer.name}.{field.name}"
-                say(f"Resuming with the stored value {stored} of `{key}` instead of {default}.")
+                say(
+                    f"Resuming with the stored value {stored} of `{key}` instead of {default}, "
+                    f"because the run began in a release that defaulted to {stored}. No action is "
+                    "needed."
+                )
                 section = replace(section, **{field.name: stored})
         restored = replace(restored, **{outer.name: section})
     result: C = restored
@@ -90,7 +99,8 @@ def restore_reward_ids(config: EngineConfig, say: Say) -> EngineConfig:
     """Return the reward model's settings for resuming a run of an earlier release.
 
     Those releases deleted the chat template's BOS tokens. If that changes the token ids of this
-    model, `bos` is set to "strip", so that the run's rewards stay comparable.
+    model, `bos` is set to "strip", which deletes them too, so that the run's rewards stay
+    comparable.
     """
     head = resolve_custom_head(config)
     if config.bos != "tokenizer" or (head and head.bos == "template"):
@@ -99,8 +109,9 @@ def restore_reward_ids(config: EngineConfig, say: Say) -> EngineConfig:
     if have_same_ids(ChatEncoder.load(config), ChatEncoder.load(stripped)):
         return config
     say(
-        "Resuming with `reward.bos: strip`, so that the reward model keeps the token ids that "
-        "this run began with."
+        "This run began in a release that deleted the chat template's BOS tokens. Resuming with "
+        "`reward.bos: strip`, so that the reward model keeps the token ids that this run began "
+        "with. No action is needed."
     )
     return stripped
 

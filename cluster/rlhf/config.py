@@ -56,8 +56,9 @@ class PolicyRun(Stored):
     out: str = "out/policy"
     """Output folder for the policy and the run's logs."""
     policy: str = "generated"
-    """Initial policy: a causal language model with a chat template (a folder or `id[@revision]`),
-    or `generated` for a tiny model fine-tuned on good and bad synthetic responses."""
+    """Initial policy: a folder or Hub `id[@revision]` of a causal language model with a chat
+    template. The value `generated` creates a tiny demo model, fine-tuned on good and bad synthetic
+    responses."""
     prompts: str = "generated"
     """Source of the training prompts: a file, folder, glob, URL or Hub dataset with a `prompt`
     column, or `generated` for synthetic prompts."""
@@ -109,8 +110,9 @@ class LoopConfig(Stored):
     sampling: Sampling = field(default_factory=lambda: Sampling(max_new_tokens=64))
     """Settings for sampling responses from the policy."""
     transforms: tuple[TransformConfig, ...] = ()
-    """Transforms applied in order to each prompt's raw rewards before selection. samples.jsonl
-    records the raw and the transformed rewards."""
+    """Post-processing steps, such as `clip` or `normalise`, applied in order to each prompt's raw
+    rewards before the responses to train on are selected. samples.jsonl records the raw and the
+    transformed rewards."""
     seed: int = 0
     """Seed for prompt selection, sampling and training."""
 
@@ -123,8 +125,9 @@ class GenerationConfig(Stored):
     __pydantic_config__: ClassVar[Any] = STRICT
 
     url: str | None = None
-    """URL of a running OpenAI-compatible server, such as `http://localhost:8000/v1`. It must load
-    the folder that a request names as its model, because the policy changes with each stage."""
+    """URL of a running OpenAI-compatible server, such as `http://localhost:8000/v1`. Each stage
+    trains a new policy and sends its folder as the request's `model`, so the server must load
+    models on demand."""
     command: str | None = None
     """Command that starts an OpenAI-compatible server for each stage's policy. The server is
     stopped before training. Example:
@@ -144,8 +147,8 @@ class TrainerConfig(Stored):
     __pydantic_config__: ClassVar[Any] = STRICT
 
     processes: Count | None = None
-    """Number of training processes; null uses the number in the `accelerate` file, or else one per
-    GPU. With one process on the CPU, training runs in the main process."""
+    """Number of training processes; null uses the number in the config file that `accelerate`
+    points to, or else one per GPU. For one process on the CPU, no subprocess is started."""
     accelerate: str | None = None
     """Path of a file written by `accelerate config`, for FSDP, DeepSpeed or multiple nodes."""
     dtype: Literal["bfloat16", "float32"] = "bfloat16"
@@ -177,12 +180,13 @@ class LoopRun(PolicyRun):
     out: str = "out/loop"
     """Output folder for the stages and the run's logs."""
     evaluation: str | None = None
-    """Source of the evaluation prompts, which are never trained on; null holds out
-    `evaluation_prompts` of the training prompts."""
+    """Source of the evaluation prompts, which are never trained on; null holds out some of the
+    training prompts instead, as many as `evaluation_prompts` specifies."""
     evaluation_prompts: Count = 192
     """Maximum number of prompts to evaluate on."""
     control: bool = True
-    """Also train a random baseline, which ignores the rewards, from the same initial policy."""
+    """For comparison, also train the initial policy on randomly selected responses (RAFT) or
+    randomly labelled pairs (DPO)."""
     generation: GenerationConfig = field(default_factory=GenerationConfig)
     """Settings for generating responses with an OpenAI-compatible server."""
     trainer: TrainerConfig | None = None
@@ -241,7 +245,8 @@ class DpoConfig(LoopConfig):
     """Settings of the iterative DPO loop."""
 
     method: PairMethod = "max_min"
-    """Rule that picks each prompt's chosen and rejected response; see `reward-cluster pairs`."""
+    """How to pick each prompt's chosen and rejected response. `max_min` takes the best and the
+    worst; `reward-cluster pairs --help` describes the other methods."""
     length_penalty: NotNegative = 0.0
     """Penalty per response character, subtracted from the reward before pairs are chosen."""
     reference: Literal["start", "previous"] = "start"
@@ -309,7 +314,8 @@ class LossConfig(Stored):
     missing_eos_penalty: NotNegative | None = 1.0
     """Penalty subtracted from the reward of a truncated response; null disables it."""
     whiten_rewards: bool = False
-    """Scale a step's per-token rewards to unit variance around their mean (`gae` only)."""
+    """Scale a step's per-token rewards to unit variance, keeping their mean. Applies only with
+    `advantage_estimator: gae`."""
     whiten_advantages: bool = True
     """Normalize the advantages to zero mean and unit variance (`gae` only)."""
 
@@ -345,8 +351,9 @@ class PpoConfig(Stored):
     """Score each chunk of responses as soon as it is generated; if false, scoring starts after the
     whole step is generated."""
     transforms: tuple[TransformConfig, ...] = ()
-    """Transforms applied in order to raw rewards, before `reward_clip_range`. Group transforms act
-    on the responses to one prompt. The log records `reward` and `transformed_reward`."""
+    """Post-processing steps applied in order to raw rewards, before `reward_clip_range`. `centre`,
+    `leave_one_out` and `normalise` compare the responses to one prompt. The log records `reward`
+    and `transformed_reward`."""
     random: bool = False
     """Run as a random baseline, which shuffles each step's rewards among its responses."""
     advantage_estimator: AdvantageEstimator = "gae"
@@ -390,7 +397,8 @@ class PpoRun(PolicyRun):
     ppo: PpoConfig = field(default_factory=PpoConfig)
     """Settings of the PPO loop."""
     control: bool = False
-    """Also train a baseline on shuffled rewards from the same policy, in the folder `control`."""
+    """For comparison, also train the initial policy with each step's rewards shuffled among its
+    responses. That run is written to the subfolder `control`."""
 
 
 # The defaults of `TrainConfig` come from the training script of FsfairX-LLaMA3-RM,
@@ -419,13 +427,15 @@ class TrainConfig(Stored):
     revision: str | None = None
     """Hub commit or tag of the model to start from."""
     head: Text | None = None
-    """Name or description file of the reward head, like `engine.head`. Needed only if the head
-    cannot be detected from the checkpoint."""
+    """The model's custom reward head: a known name such as `nemotron`, or a JSON file that
+    describes its layers, as for `engine.head`. Needed only if the head cannot be detected from the
+    checkpoint."""
     train: str = ""
     """Training data: a file of preference pairs (`chosen` and `rejected`, in any format that
     `reward-cluster score` reads) or of responses with a target score."""
     columns: Mapping[str, str] = field(default_factory=dict)
-    """Custom column names, such as `{prompt: question}`; `{context: ""}` ignores a column."""
+    """The dataset's names for the standard columns: `{prompt: question}` reads prompts from the
+    column `question`. An empty name, as in `{context: ""}`, ignores the column `context`."""
     score: str = "score"
     """Column that holds the target reward of regression rows (rows that are not pairs)."""
     evaluation: str | None = None
@@ -453,11 +463,12 @@ class TrainConfig(Stored):
     """Maximum tokens per forward pass, counting shared prefixes once; a larger step accumulates
     gradients."""
     numerics: Numerics = "fast"
-    """Numerics mode of the forward pass. `fast` and `invariant` pack conversations and compute
-    common prefixes once; `reference` runs each conversation separately."""
+    """How the forward pass is computed. `fast` packs conversations together and computes common
+    prefixes once. `invariant` does the same with batch-invariant arithmetic. `reference` runs each
+    conversation separately."""
     bos: BosPolicy = "tokenizer"
-    """Handling of beginning-of-sequence tokens, like `engine.bos`. The saved model records the
-    setting and is served with it."""
+    """Which beginning-of-sequence (BOS) tokens a chat gets, with the same choices as `engine.bos`.
+    The saved model records the setting and is served with it."""
     max_tokens: Count | None = 4096
     """Maximum conversation length in tokens; null uses the model's max_position_embeddings."""
     truncate: Truncation = "left"
@@ -476,14 +487,16 @@ class TrainConfig(Stored):
     max_grad_norm: Positive = 1.0
     """Maximum gradient norm; larger gradients are clipped."""
     margin: bool = False
-    """Use each row's `margin` as the minimum difference between its two rewards."""
+    """Subtract each row's `margin` column from the reward difference in the loss, so that the
+    chosen reward is trained to exceed the rejected one by that much."""
     center_rewards_coefficient: NotNegative = 0.0
     """Weight of the loss term mean((chosen + rejected)^2), which centers rewards around zero; 0.01
     is typical."""
     gradient_checkpointing: bool = True
     """Recompute activations in the backward pass instead of storing them."""
     lora: LoraSettings | None = None
-    """Train LoRA adapters and the head instead of all weights."""
+    """Train only LoRA adapters and the reward head, with these settings; null trains all
+    weights."""
     checkpoint_every: Count | None = 100
     """Number of steps between checkpoints; rerunning the command resumes from the last one."""
     keep_checkpoints: Count = 2

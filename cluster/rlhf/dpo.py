@@ -1,9 +1,9 @@
 """Iterative DPO: pair each prompt's best and worst response, train with TRL, and repeat.
 
-This follows RLHFlow/Online-RLHF (Dong et al. 2024, arXiv 2405.07863). The reference is either the
-initial policy, as in the paper and in Online-RLHF until 2c673b8, or the policy before each stage,
-as in Online-RLHF since then. TRL's DPOTrainer implements DPO (Rafailov et al. 2023, arXiv
-2305.18290).
+This follows RLHFlow/Online-RLHF (Dong et al. 2024, arXiv 2405.07863). DPO's reference policy is
+either the initial policy or the one from the previous iteration. The paper uses the former, as
+Online-RLHF did until its commit 2c673b8; since then, it uses the latter. TRL's DPOTrainer
+implements DPO (Rafailov et al. 2023, arXiv 2305.18290).
 """
 
 from __future__ import annotations

@@ -54,7 +54,8 @@ def fetch_policy(model: str) -> str:
 class PolicyTokenizer:
     """Converts a policy's chats to token ids.
 
-    Prompts have the ids of `apply_chat_template(add_generation_prompt=True, tokenize=True)`.
+    A prompt gets the same token ids as from Transformers'
+    `apply_chat_template(add_generation_prompt=True, tokenize=True)`.
 
     Args:
         tokenizer: The policy's tokenizer.
@@ -258,7 +259,11 @@ def _stop_ids(module: Any, tokenizer: Any, encoder: ChatEncoder) -> set[int]:
 
 
 def _response_batches(ids: Sequence[list[int]], n: int) -> Iterator[list[int]]:
-    """Yield batches of indices of similarly long prompts, limited by MAX_BATCH_SEQUENCES."""
+    """Group prompts of similar length into batches for generation, and yield their indices.
+
+    With `n` responses per prompt, a batch has at most MAX_BATCH_SEQUENCES responses, unless a
+    single prompt needs more.
+    """
     order = sorted(range(len(ids)), key=lambda i: len(ids[i]))
     step = max(1, MAX_BATCH_SEQUENCES // n)
     yield from (order[i : i + step] for i in range(0, len(order), step))

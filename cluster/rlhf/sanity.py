@@ -23,7 +23,10 @@ def warn_about_training(
     _warn_about_steps(n_steps, "Raise `max_steps`" if n_steps == config.max_steps else remedy, say)
     _warn_about_lr("lr", config.lr, model_config, config.lora is not None, say)
     if truncated_share > 0.5:
-        say(f"WARNING: {truncated_share:.0%} of training rows are truncated. Raise `max_tokens`.")
+        say(
+            f"WARNING: {truncated_share:.0%} of training rows are truncated, so the model does not "
+            "see their beginning. Raise `max_tokens`."
+        )
 
 
 def warn_about_policy_run(config: PolicyRun, model_config: Any, say: Say) -> None:
@@ -75,7 +78,10 @@ def warn_about_samples(groups: Sequence[Sequence[tuple[Hashable, bool]]], say: S
 def _warn_about_steps(n_steps: int, remedy: str, say: Say) -> None:
     if n_steps < MIN_STEPS:
         steps = "step" if n_steps == 1 else "steps"
-        say(f"WARNING: This run has {n_steps} optimizer {steps}, too few to learn. {remedy}.")
+        say(
+            f"WARNING: This run has {n_steps} optimizer {steps}, too few for the model to learn "
+            f"much. {remedy}."
+        )
 
 
 def _warn_about_lr(key: str, lr: float, model_config: Any, lora: bool, say: Say) -> None:

@@ -60,9 +60,9 @@ def split_by_seed(config: C, name: str, seeds: Sequence[int]) -> list[C]:
 def restore_settings(config: C, name: str, seeds: Sequence[int], app: str | None, say: Say) -> C:
     """Return `config` adjusted so that a resumed run keeps the settings that it started with.
 
-    This pins the reward model's Hub commit, and restores the defaults and tokenization of runs that
-    an earlier release started. All seeds get the same values, because they share one reward model
-    and one plot.
+    The reward model is pinned to the Hub commit that the run began with. If an earlier release
+    started the run, that release's default settings and tokenization are restored too. The runs of
+    all `seeds` get the same settings, because they share one reward model and one plot.
     """
     subfolder = "" if name == "ppo" else name
     manifests = [
@@ -85,9 +85,10 @@ class RunInputs:
 
     Attributes:
         model: The policy's folder, or its Hub id as `id@commit`.
-        prompts: The prompts of each source.
-        made_from: Manifest entries for the policy and the reward model.
-        legacy_ids: Whether to tokenize as earlier releases did. See `PolicyTokenizer`.
+        prompts: One list of prompts per dataset, such as the training and the evaluation dataset.
+        made_from: A description of the policy and the reward model, which must match on resume.
+        legacy_ids: Whether to strip the chat template's BOS tokens, to resume a run of an earlier
+            release that did so.
     """
 
     model: str
@@ -111,10 +112,11 @@ def prepare_run_inputs(
     Args:
         config: The run's settings.
         loop: The algorithm's settings.
-        sources: The sources of prompts.
+        sources: The datasets to read prompts from, such as files, or `generated` for synthetic
+            ones.
         run: The open run, whose `rejects` receives invalid rows.
-        made_by: The identity of the reward model.
-        manifest: The manifest of the run to resume, or an empty one.
+        made_by: The reward model's name, revision and numerics mode.
+        manifest: The inputs that the run recorded when it began, or {} for a new run.
         plan: The service's composite reward formula, if any.
         say: Receives progress messages.
     """
@@ -150,9 +152,10 @@ def _restore_prompt_ids(policy: PolicyTokenizer, say: Say) -> PolicyTokenizer:
     legacy = PolicyTokenizer(policy.tokenizer, policy.config, legacy_ids=True)
     if legacy.prompt_ids(PROBE_PROMPT) != policy.prompt_ids(PROBE_PROMPT):
         say(
-            "WARNING: This run was started by an earlier release, whose prompt token ids differ "
-            "from the policy's chat template. The run continues with those token ids. To train on "
-            "correct prompts, start a new run with another `out`."
+            "WARNING: This run was started by an earlier release, which stripped the chat "
+            "template's BOS tokens, so its prompt token ids differ from the policy's chat "
+            "template. The run continues with those token ids. To train on correct prompts, start "
+            "a new run with another output folder (`out`)."
         )
     return legacy
 
@@ -242,6 +245,6 @@ def _find_prompt_error(
     if n_tokens > policy.max_tokens:
         return TooLong(
             f"the prompt plus `max_new_tokens` is {n_tokens} tokens, which exceeds the policy's "
-            f"limit of {policy.max_tokens}"
+            f"limit of {policy.max_tokens}; shorten the prompt or lower `sampling.max_new_tokens`"
         )
     return None

@@ -21,7 +21,11 @@ N_GENERATED_PROMPTS = 1000
 
 
 def starting_policy(policy: str, folder: Path, seed: int) -> str:
-    """Return the initial policy's name or path. A `generated` one is created in `folder/start`."""
+    """Return the Hub id or folder of the initial policy.
+
+    If `policy` is `generated`, this is `folder/start`, where a tiny demo policy is created unless
+    it exists.
+    """
     if policy != GENERATED:
         return policy
     path = folder / "start"

@@ -60,9 +60,9 @@ def long_multiplication(rng: Random, split: Split) -> GradedGroup:
 
 
 def operands(rng: Random, split: Split, sign: str, long: bool = False) -> tuple[int, int]:
-    """Draw two single-digit operands from the split. For subtraction, a - b is never negative.
+    """Draw the two single-digit operands of an arithmetic question for `split` (train or held-out).
 
-    With `long`, one operand has two digits.
+    For subtraction, a - b is never negative. With `long`, one operand has two digits.
     """
     while True:
         a, b = rng.choice(_LONG) if long else rng.randint(0, 9), rng.randint(0, 9)
@@ -188,19 +188,19 @@ OPENINGS, ENDINGS, PLAIN = phrases(_OPENINGS), phrases(_ENDINGS), phrases(_PLAIN
 
 
 def topics(rng: Random, split: Split, n: int) -> list[str]:
-    """Draw n different topics from the split, about half of them invented."""
+    """Draw n different topics for `split` (train or held-out). About half are made-up words."""
     drawn = rng.sample(of_split(TOPICS, split), n)
     return [invented(rng, split) if rng.random() < 1 / 2 else topic for topic in drawn]
 
 
 def names(rng: Random, split: Split, n: int) -> list[str]:
-    """Draw n different names from the split, most of them invented."""
+    """Draw n different names for `split` (train or held-out). Most are made-up words."""
     drawn = rng.sample(of_split(NAMES, split), n)
     return [invented(rng, split).title() if rng.random() < 2 / 3 else name for name in drawn]
 
 
 def words(rng: Random, split: Split, n: int) -> list[str]:
-    """Draw n different words from the split, about half of them invented."""
+    """Draw n different words for `split` (train or held-out). About half are made up."""
     drawn = rng.sample(of_split(WORDS, split), n)
     return [invented(rng, split) if rng.random() < 1 / 2 else word for word in drawn]
 
@@ -214,7 +214,7 @@ def invented(rng: Random, split: Split) -> str:
 
 
 def list_items(rng: Random, split: Split, n: int) -> tuple[str, list[str]]:
-    """Draw a category and n of its items from the split."""
+    """Draw a category, such as "names", and n of its items for `split` (train or held-out)."""
     kind = rng.choice(("words", "names", "topics", "villages", "hobbies"))
     if kind == "words":
         return kind, words(rng, split, n)
@@ -271,7 +271,7 @@ _STRAY = ["qx", "zz", "#@", "0x", "]]", "%%", "vvv", "~~", "jjq", ";;", "wxk", "
 
 
 def politeness(rng: Random, split: Split) -> GradedGroup:
-    """Generate a group that ranks polite advice above neutral advice, and that above rude."""
+    """Generate a request for advice, with responses ranked best first: polite, neutral, rude."""
     topic = topics(rng, split, 1)[0]
     request = rng.choice(_REQUESTS).format(t=topic)
     advice = prose_about(rng, topic, rng.randint(1, 2))
@@ -281,7 +281,7 @@ def politeness(rng: Random, split: Split) -> GradedGroup:
 
 
 def on_topic(rng: Random, split: Split) -> GradedGroup:
-    """Generate a group whose responses are, best first: on topic, half on topic, off topic."""
+    """Generate a prompt whose responses are, best first: on topic, half on topic, off topic."""
     asked, other, former = topics(rng, split, 3)
     n = rng.randint(1, 2)
     right, wrong = prose_about(rng, asked, n), prose_about(rng, other, n)
@@ -294,7 +294,7 @@ def on_topic(rng: Random, split: Split) -> GradedGroup:
 
 
 def memory(rng: Random, split: Split) -> GradedGroup:
-    """Generate a group that asks for a name from earlier in the conversation.
+    """Generate a prompt that asks for a name from earlier in the conversation.
 
     The responses are, best first: the correct name, the other speaker's name, an unrelated name.
     """
@@ -317,7 +317,7 @@ def memory(rng: Random, split: Split) -> GradedGroup:
 
 
 def fluency(rng: Random, split: Split) -> GradedGroup:
-    """Generate a group whose responses are, best first: fluent, shuffled or repeated, noise."""
+    """Generate a prompt whose responses are, best first: fluent, shuffled or repeated, noise."""
     topic = topics(rng, split, 1)[0]
     text = " ".join(sentences_about(rng, topic, rng.randint(1, 2)))
     parts = text.split()
@@ -353,7 +353,7 @@ _LOWER = ("Answer in lower case.", "Use small letters only.", "Do not use capita
 
 
 def letter_case(rng: Random, split: Split) -> GradedGroup:
-    """Generate a group that requests upper or lower case.
+    """Generate a prompt that requests upper or lower case.
 
     The responses are, best first: all in that case, half in that case, all in the opposite case.
     """
@@ -368,7 +368,7 @@ def letter_case(rng: Random, split: Split) -> GradedGroup:
 
 
 def list_length(rng: Random, split: Split) -> GradedGroup:
-    """Generate a group that requests n list items, and ranks lists by how close they are to n."""
+    """Generate a prompt that asks for n list items. Lists with closer to n items rank higher."""
     kind, things = list_items(rng, split, 6)
     number = rng.randint(2, 4)
     prompt = rng.choice(("List {n} {k}.", "Name {n} {k}.", "Give me a list of {n} {k}."))
@@ -381,7 +381,7 @@ def list_length(rng: Random, split: Split) -> GradedGroup:
 
 
 def one_word(rng: Random, split: Split) -> GradedGroup:
-    """Generate a group that requests one word. Best first: one word, a few words, a sentence."""
+    """Generate a prompt that requests one word. Best first: one word, a few words, a sentence."""
     topic = topics(rng, split, 1)[0]
     rule = rng.choice(("Reply with one word.", "Use only one word.", "Answer in a single word."))
     some = words(rng, split, 4)
@@ -391,7 +391,7 @@ def one_word(rng: Random, split: Split) -> GradedGroup:
 
 
 def sentence_count(rng: Random, split: Split) -> GradedGroup:
-    """Generate a group that requests n sentences, and ranks texts by how close they are to n."""
+    """Generate a prompt that asks for n sentences. Texts with closer to n rank higher."""
     topic = topics(rng, split, 1)[0]
     number = rng.randint(1, 3)
     word = {1: "one"}.get(number) or rng.choice((str(number), _NUMBERS[number]))
@@ -406,7 +406,7 @@ def sentence_count(rng: Random, split: Split) -> GradedGroup:
 
 
 def mention(rng: Random, split: Split) -> GradedGroup:
-    """Generate a group that requests a word. Texts with another word or none rank lower."""
+    """Generate a prompt that asks to include a word. Texts with another or none rank lower."""
     topic = topics(rng, split, 1)[0]
     wanted, other = words(rng, split, 2)
     rule = rng.choice(("Mention the word {w}.", "Use the word {w}.", "Include the word {w}."))
@@ -418,7 +418,7 @@ def mention(rng: Random, split: Split) -> GradedGroup:
 
 
 def repeat(rng: Random, split: Split) -> GradedGroup:
-    """Generate a group that asks to repeat a word. Responses with another word rank lower."""
+    """Generate a prompt that asks to repeat a word. Responses with another word rank lower."""
     wanted, *others = words(rng, split, 3)
     ask = rng.choice(("Repeat the word {w}.", "Say {w}.", "Please write {w}.", "Spell {w} again."))
     layout = rng.choice(("The word is {w}.", "You said {w}.", "It is {w}.", "I say {w}!"))
@@ -427,7 +427,7 @@ def repeat(rng: Random, split: Split) -> GradedGroup:
 
 
 def address(rng: Random, split: Split) -> GradedGroup:
-    """Generate a group that asks to address a person. Another name or none ranks lower."""
+    """Generate a prompt that asks to address a person. Another name or none ranks lower."""
     topic = topics(rng, split, 1)[0]
     wanted, other = names(rng, split, 2)
     rule = rng.choice(("Begin with Dear {n}.", "Write to {n}.", "Address it to {n}."))
@@ -469,11 +469,12 @@ KINDS: dict[str, Callable[[Random, Split], GradedGroup]] = {
     "memory": memory,
     "fluency": fluency,
 }
-"""Maps each kind of synthetic task to the function that generates one group of it."""
+"""Maps each kind of synthetic task to the function that generates one such prompt with graded
+responses."""
 
 
 def generated_groups(split: Split, numbers: Mapping[str, int], seed: int) -> Iterator[GradedGroup]:
-    """Yield `numbers[kind]` groups of each kind, one kind after another."""
+    """Yield `numbers[kind]` prompts with graded responses for each kind of task in turn."""
     for kind, number in numbers.items():
         for index in range(number):
             yield KINDS[kind](Random(f"{seed} {split} {kind} {index}"), split)
@@ -522,14 +523,14 @@ def graded(
 
 
 def split_of(value: str) -> Split:
-    """Return the split that `value` belongs to."""
+    """Assign a word or question to the train or the held-out split, by its hash."""
     first = hashlib.sha256(value.encode()).digest()[0]
     return "held_out" if first < 256 * HELD_OUT_SHARE else "train"
 
 
 @cache
 def of_split(values: tuple[str, ...], split: Split) -> tuple[str, ...]:
-    """Return the values that belong to `split`."""
+    """Return those `values` that their hash assigns to `split` (train or held-out)."""
     return tuple(value for value in values if split_of(value) == split)
 
 

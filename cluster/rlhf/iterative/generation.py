@@ -96,15 +96,16 @@ def _check_command(command: str) -> None:
 
 
 class Generator(AbstractContextManager["Generator"]):
-    """Generates responses with the policy `model`, a folder or Hub id that is loaded on first use.
+    """Base class for generating responses with a policy, which is loaded on first use.
 
-    If the policy's folder is renamed, assign the new name to `model`; the policy is not reloaded.
+    `model` is the policy's folder or Hub id. Call `use` to switch to another policy. If only the
+    folder was renamed, assign the new name to `model` instead, which avoids a reload.
     """
 
     model = ""
     legacy_ids = False
-    """Whether to tokenize prompts as earlier releases did; see `PolicyTokenizer`. It has no effect
-    on a server, which tokenizes prompts itself."""
+    """Whether to strip the chat template's BOS tokens from prompts, to resume a run of an earlier
+    release that did so. It has no effect on a server, which tokenizes prompts itself."""
 
     def use(self, model: str) -> None:
         """Unload the current policy, and generate with `model` from now on."""
@@ -117,7 +118,11 @@ class Generator(AbstractContextManager["Generator"]):
 
     @abstractmethod
     def sample(self, prompts: Sequence[Chat], sampling: Sampling, seed: int) -> list[list[Sample]]:
-        """Sample `sampling.n` responses per prompt, in order. Rejected requests are omitted."""
+        """Sample `sampling.n` responses per prompt, in order.
+
+        A prompt gets fewer responses if a generation server rejects some of its requests, for
+        example because the prompt is too long.
+        """
 
     def __exit__(self, *_: object) -> None:
         self.free()
@@ -310,7 +315,8 @@ class ServerGenerator(Generator):
                 raise ConfigError(rejection)
         raise NotReady(
             f"a request to the generation server at {self._url} failed after "
-            f"{self._config.retries} retries: {why}"
+            f"{self._config.retries} retries: {why}; check the server, then rerun the command to "
+            "resume"
         )
 
 

@@ -1,9 +1,9 @@
 """The training loop of RAFT and iterative DPO: sample, score, train, evaluate and repeat.
 
-A stage depends only on the previous policy, the configuration and the stage number, so a killed run
-resumes and ends with the same policy. A stage saves its samples and scores before it trains, and
-its training resumes from checkpoints. A response that is truncated or cannot be scored gets no
-reward and is never trained on. Each stage starts a new optimizer.
+Each iteration is called a stage. A stage depends only on the previous policy, the configuration and
+the stage number, so a killed run resumes and ends with the same policy. A stage saves its samples
+and scores before it trains, and its training resumes from checkpoints. A response that is truncated
+or cannot be scored gets no reward and is never trained on. Each stage starts a new optimizer.
 """
 
 from __future__ import annotations
@@ -77,13 +77,16 @@ class Loop:
 
     Args:
         start: The initial policy, a folder or a Hub id.
-        evaluation: Held-out prompts, sampled once after every stage with the same seed.
-        score: A `Scorer`. If the prompts have fields, it receives one mapping per conversation as
-            `fields`.
-        made_from: Manifest entries for the other inputs that the stages depend on, such as the
-            reward model. A run resumes only if they are unchanged.
-        sends_step: Whether to pass the stage number to `score` as the `step` of training samples.
-        scoring_version: The scoring version of `score`.
+        evaluation: Held-out prompts, each of which gets one sampled response after every stage
+            (iteration), always with the same seed.
+        score: A function that returns a score or an error for each conversation. If the prompts
+            have extra columns, such as `answer`, it receives them as `fields`, one mapping per
+            conversation.
+        made_from: A description of the other inputs that the stages depend on, such as the reward
+            model. A run resumes only if they are unchanged.
+        sends_step: Whether to pass the stage number to `score` as the `step` of training samples,
+            so that a service can keep reward statistics per stage.
+        scoring_version: The version of the scoring code behind `score`.
     """
 
     def __init__(
@@ -163,9 +166,10 @@ class Loop:
         if not training_data.kept:
             n_responses = sum(len(one.texts) for one in prompts)
             raise ConfigError(
-                f"stage {number} has no training data: its {n_responses} responses are empty, "
-                "truncated, unscored or tied in reward; raise sampling.max_new_tokens or "
-                "sampling.n, or start from a better policy"
+                f"stage {number} has no training data: each of its {n_responses} sampled responses "
+                "is empty, truncated, without a reward, or (in DPO) tied with the prompt's other "
+                "responses; raise sampling.max_new_tokens or sampling.n, or start from a better "
+                "policy"
             )
         if not (folder / LOSSES).exists():
             self._train(training_data, number, folder)
@@ -223,7 +227,7 @@ class Loop:
     def _replace_scores(
         self, stored: list[ScoredSamples], rescored: list[ScoredSamples], folder: Path
     ) -> list[ScoredSamples]:
-        """Store an unfinished stage's new scores after the scoring version has changed.
+        """Replace an unfinished stage's stored scores, after an upgrade changed the scoring code.
 
         If any reward changed, the stage's training so far is discarded.
         """
@@ -310,7 +314,11 @@ class Loop:
     def _score_responses(
         self, pairs: Sequence[tuple[Prompt, str]], **score_options: Any
     ) -> Sequence[Score | RewardError]:
-        """Score (prompt, response) pairs in batches. A retryable error is raised, not returned."""
+        """Score (prompt, response) pairs in batches, and return a score or an error for each.
+
+        A temporary failure, such as an outage, is raised instead, so that a resumed run scores
+        those responses again.
+        """
         all_results: list[Score | RewardError] = []
         progress = Progress(self._say, "scoring: response", len(pairs))
         with_fields = any(prompt.row for prompt, _ in pairs)
@@ -325,7 +333,10 @@ class Loop:
         return all_results
 
     def _transform(self, group: ResponseGroup) -> ResponseGroup:
-        """Return a copy of `group` with the transformed rewards that selection uses."""
+        """Return one prompt's responses with `config.transforms` applied to their rewards.
+
+        The responses to train on are selected by these post-processed rewards.
+        """
         transformed = record(self._to_raw_row(group), self.config.transforms)["transformed_rewards"]
         pairs = zip(group.responses, transformed, strict=True)
         return replace(group, responses=tuple(replace(r, reward=t) for r, t in pairs))
@@ -368,7 +379,7 @@ def _to_component_records(components: Mapping[str, Component]) -> dict[str, Any]
 def _pair_with_raw_rewards(
     transformed: Sequence[ResponseGroup], raw: Sequence[ResponseGroup]
 ) -> list[tuple[Response, float]]:
-    """Pair each response in `transformed` with its reward before the transforms."""
+    """Pair each response in `transformed`, whose reward is post-processed, with its raw reward."""
     return [
         (response, known.reward)
         for group, raw_group in zip(transformed, raw, strict=True)

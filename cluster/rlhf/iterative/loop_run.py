@@ -59,13 +59,13 @@ class LoopOptions(TypedDict, total=False):
     app: str | None
     """Name of a running Serve application to get rewards from, instead of `config.reward`."""
     seeds: Sequence[int]
-    """Seeds that override the loop's `seed`. With several, each run gets a folder `seed-N` and one
-    plot shows them all."""
+    """Random seeds to train with, one run each, instead of `raft.seed` or `dpo.seed`. With several,
+    each run gets a folder `seed-N` and one plot shows them all."""
     strict: bool
     """Raise InvalidInput at the first invalid prompt row."""
     on_stage: OnStage
-    """Called after each stage with `raft`, `dpo` or `control` (the random baseline), and the
-    stage's metrics."""
+    """Called after each stage (iteration) as `on_stage(name, metrics)`. The name is `raft`, `dpo`,
+    or `control` for the random baseline."""
     on_run: Callable[[PolicyReport], object]
     """Called with the report of each seed's run when it finishes."""
     say: Say
@@ -88,7 +88,8 @@ def launch(
 
     Args:
         config: The run's settings.
-        name: The name of the algorithm's config section, folder, plot and curve.
+        name: `raft` or `dpo`. It selects the section of `config`, and names the output subfolder,
+            the plot and the entry in curve.json.
         algorithm: Creates the `Algorithm` from its config section and the whole config.
     """
     if config.trainer is not None:

@@ -3,9 +3,10 @@
     accelerate launch -m cluster.rlhf.iterative.stage_training task.json
 
 Training runs in this process or, for a large policy, as the distributed program above. The result
-depends only on the `TrainingTask`. Training writes `checkpoints/`, from which it resumes after a
-kill, and `trained/` to the task's folder. The parent process converts `trained/` to `policy/` and
-finally writes `losses.json`. This is the only module that imports TRL.
+depends only on the `TrainingTask`. In the task's folder, TRL writes `checkpoints/`, from which a
+killed run resumes, and the final model or its adapters to `trained/`. The parent process merges any
+adapters, saves the model to `policy/`, and finally writes `losses.json`. This is the only module
+that imports TRL.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ COMPLETE_MARKER = "whole"
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """The training job of one stage.
+    """The inputs for training the policy in one stage (iteration) of RAFT or iterative DPO.
 
     Attributes:
         policy: The policy to continue from, a folder or a Hub id.
@@ -53,7 +54,8 @@ class Job:
         folder: The folder for this job's files.
         log: The file for the output of subprocesses.
         say: Receives progress messages.
-        legacy_ids: Whether to tokenize as earlier releases did. See `PolicyTokenizer`.
+        legacy_ids: Whether to strip the chat template's BOS tokens, to resume a run of an earlier
+            release that did so.
     """
 
     policy: str
@@ -165,7 +167,10 @@ def _drop_incompatible_checkpoints(trainer: TrainerConfig, job: Job) -> None:
         before = json.loads(task.read_text())["trainer"] | {"accelerate": shards}
     other = ", ".join(key for key in now if before.get(key) != now[key])
     if other and checkpoints.exists():
-        job.say(f"restarting this stage's training because `trainer` settings changed: {other}")
+        job.say(
+            f"restarting this stage's training because `trainer` settings changed: {other}. The "
+            "stage's checkpoints are deleted, but its sampled responses are kept"
+        )
         shutil.rmtree(checkpoints)
     write_json(record, now)
 

@@ -25,7 +25,8 @@ class ScoredSamples:
     Attributes:
         finished: Whether each response ended without truncation.
         rewards: The reward of each response, or None if it was truncated or could not be scored.
-        components: The reward components of each response, as records.
+        components: For each response, the components of its composite reward. Each component's name
+            maps to the fields of a `Component`, such as `value`.
     """
 
     prompt: list[Message]
@@ -44,7 +45,10 @@ class ScoredSamples:
         )
 
     def group(self, number: int) -> ResponseGroup:
-        """Return the responses that have a reward, as the group for the prompt `number`."""
+        """Return the prompt and those of its responses that have a reward.
+
+        `number` is the prompt's position in the stage, from 1.
+        """
         drawn = enumerate(zip(self.texts, self.rewards, self.components, strict=True))
         responses = (
             Response(
@@ -61,10 +65,11 @@ class ScoredSamples:
 
 @dataclass(frozen=True, slots=True)
 class Stage(Stored):
-    """The metrics of one stage. Stage 0 only evaluates the initial policy.
+    """The metrics of one RAFT or DPO stage (iteration). Stage 0 only evaluates the initial policy.
 
-    A stage's candidates are the responses that it can train on: sampled from the previous policy,
-    complete, nonempty and scored. `first` and `kept` correspond to the metrics that LMFlow logs.
+    A stage samples responses from the previous policy. Those that are complete, nonempty and scored
+    are its candidates for training. Raw rewards are those before any post-processing. `first` and
+    `kept` correspond to the metrics that LMFlow logs.
 
     Attributes:
         stage: The stage number.
@@ -136,7 +141,10 @@ class StageStore:
         return folder
 
     def finish(self, stage: Stage, rows: Iterable[Mapping[str, Any]]) -> None:
-        """Add samples.jsonl and stage.json to the trained policy, and make it the stage folder."""
+        """Finish a stage by renaming its trained policy's folder to the stage's final path.
+
+        First, `rows` are written there as samples.jsonl, and the metrics as stage.json.
+        """
         unfinished = self._unfinished(stage.stage)
         samples = unfinished / "policy" / "samples.jsonl"
         write_rows(samples, rows)

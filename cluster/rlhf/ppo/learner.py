@@ -1,8 +1,8 @@
 """The PPO learner, which updates the policy and the optional critic from a step's rollouts.
 
-An update depends only on the previous state, the rollouts, the rewards and the seed. The number of
-forward passes per mini-batch only affects rounding. The reference is the run's initial policy. See
-`losses` for the sources of the formulas.
+An update depends only on the previous weights, optimizer state and KL coefficient, and on the
+rollouts, the rewards and the seed. Splitting a mini-batch into micro-batches only affects rounding.
+The KL is measured against the run's initial policy. See `losses` for the sources of the formulas.
 
 Shape legend: N rollouts, P longest prompt, T longest response, L = P + T.
 """
@@ -160,7 +160,11 @@ class Learner:
     def _step(
         self, batch: RolloutBatch, targets: Targets, rows: Tensor
     ) -> tuple[float, float, float]:
-        """Take one optimizer step, and return its policy loss, value loss and clip fraction."""
+        """Take one optimizer step on the rollouts of `batch` whose indices are in `rows`.
+
+        Return the policy loss, the value loss and the fraction of tokens whose objective was
+        clipped.
+        """
         self.policy.module.train()
         self._optimizer.zero_grad()
         n_tokens = batch.response_NT[rows].sum()
@@ -247,9 +251,9 @@ def _explained_variance(targets: Targets, mask_NT: Tensor) -> float:
 
 
 class Critic(nn.Module):
-    """Predicts a value for each response token before it is sampled.
+    """PPO's value model, which predicts each response token's return from the tokens before it.
 
-    The body is a separate copy of the policy's, and the head is initialized to zero.
+    It is a separate copy of the policy's transformer, with a linear head that starts at zero.
     """
 
     def __init__(self, policy: Policy) -> None:

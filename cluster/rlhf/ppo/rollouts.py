@@ -69,12 +69,15 @@ class RolloutWorker:
         sampling: Sampling,
         seed: int,
     ) -> tuple[list[Rollout], list[tuple[Chat, str]]]:
-        """Sample `sampling.n` rollouts per prompt. `weights` are loaded only if `version` is new.
+        """Sample `sampling.n` rollouts per prompt from the policy with the given `weights`.
+
+        `version` identifies the weights. They are not loaded again if the previous call had the
+        same version.
 
         Returns:
             The rollouts in order, and the same responses as conversations. These are separate
-            return values so that the conversations reach the scorer without passing through the
-            learner.
+            return values so that the conversations reach the reward client without passing through
+            the learner.
         """
         if version != self._version:
             load_weights(self._policy, weights)
@@ -137,12 +140,12 @@ class Experience:
 
 
 class Collector:
-    """Generates rollouts on the workers and has them scored, overlapping the two.
+    """Generates rollouts on Ray actors and has them scored while generation continues.
 
-    Each chunk of prompts is one call to a rollout worker. The reference to its conversations goes
-    straight to `client.score.remote(...)`, so a chunk is scored while the next one is generated.
-    The learner's process owns every object reference, so Ray can repeat a call whose actor dies.
-    Every response is returned once, in order, with its reward or its error.
+    Each chunk of prompts is one call to a rollout worker. The Ray object reference to the resulting
+    conversations goes straight to `client.score.remote(...)`, so a chunk is scored while the next
+    one is generated. The learner's process owns every object reference, so Ray can repeat a call
+    whose actor dies. Every response is returned once, in order, with its reward or its error.
     """
 
     def __init__(

@@ -207,7 +207,8 @@ CHANGEABLE_ON_RESUME = (
     "patience_s",
     "max_failed_share",
 )
-"""Settings that may change when a run is resumed; all others determine its result."""
+"""The `ppo` settings that may change when a run is resumed. A change to any other one would alter
+the training result, so the run refuses to resume."""
 
 
 def run_ppo(
@@ -228,8 +229,8 @@ def run_ppo(
         strict: Whether to raise `InvalidInput` at the first invalid prompt row.
         say: Receives progress messages.
         plan: The service's composite reward formula, if any.
-        service_settings: Manifest entries for the service's tokenization and reward head. A run
-            resumes only if they are unchanged.
+        service_settings: A description of the service's tokenization and reward head, which is
+            saved with the run. The run resumes only if it is unchanged.
 
     Returns:
         The run's output paths, its invalid prompt rows and the time it waited for rewards.
@@ -242,7 +243,11 @@ def run_ppo(
     ppo = config.ppo
 
     def probe(chats: Sequence[Conversation]) -> Sequence[Score | RewardError]:
-        """Request only the model's reward, because other components may need fields."""
+        """Score test chats with the reward model alone, to find out which model is served.
+
+        The service's other rewards are skipped, because they may need dataset columns that a test
+        chat lacks.
+        """
         results: list[Score | RewardError] = ray.get(
             client.score.remote(list(chats), 0, ppo.patience_s, rewards=[])
         )
@@ -308,7 +313,11 @@ def run_ppo(
 
 @dataclass(frozen=True, slots=True)
 class _Loop:
-    """Runs the PPO steps. `made_by` is the model, revision and numerics every score must have."""
+    """Runs the PPO steps, logs their metrics and writes checkpoints.
+
+    `made_by` holds the reward model's name, revision and numerics mode. A score from any other
+    model aborts the run.
+    """
 
     config: PpoConfig
     learner: Learner
@@ -373,7 +382,11 @@ class _Loop:
         scored = [(i, one) for i, one in enumerate(experience.results) if isinstance(one, Score)]
         failed = [one for one in experience.results if isinstance(one, RewardError)]
         for code, error in {error.code: error for error in reversed(failed)}.items():
-            self.say(f"a response could not be scored and is not trained on: {error} [{code}]")
+            self.say(
+                f"a response could not be scored and is not trained on: {error} [{code}]. The run "
+                "stops only if all of a step's responses fail, or more than the fraction "
+                "`ppo.max_failed_share`"
+            )
         if not scored or len(failed) > self.config.max_failed_share * len(experience.results):
             raise failed[0]
         for _, score in scored:
@@ -458,7 +471,10 @@ def train_ppo(
         )
 
         def check_service_and_report(row: StepRow) -> None:
-            """Abort if the service's reward settings changed, before the step is checkpointed."""
+            """Raise ConfigError if the service's reward settings changed, or else call `on_step`.
+
+            This runs before the step is checkpointed, so a step with changed rewards is not kept.
+            """
             if watch is not None:
                 watch.check()
             on_step(row)

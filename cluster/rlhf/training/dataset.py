@@ -26,8 +26,9 @@ TRAINING, EVALUATION = "training", "evaluation"
 class PreferenceData:
     """The training and evaluation pairs of a run.
 
-    If `evaluation` was split off, it shares no prompt with `training`. If it came from a separate
-    file, it shares no pair. `digest` is a hash of all pairs in order, which detects changed data.
+    If `evaluation` was held out from the training file, it has no prompt in common with `training`.
+    If it came from a separate file, the two have no pair in common, but may share prompts. `digest`
+    is a hash of all pairs in order, which detects changed data.
     """
 
     training: PairStore
@@ -70,7 +71,10 @@ def write_data(config: TrainConfig, encoder: ChatEncoder, rejects: Rejects, fold
             continue
         pairs = rejects.keep_valid(_read_file(source, encoder, config))
         if not write_store(folder / name, pairs):
-            raise ConfigError(f"{source} has no usable preference pair ({rejects.n} invalid rows)")
+            raise ConfigError(
+                f"{source} has no usable preference pair ({rejects.n} invalid rows); each row "
+                "needs `chosen` and `rejected`, or a response with a target score"
+            )
 
 
 def open_data(config: TrainConfig, folder: Path) -> PreferenceData:

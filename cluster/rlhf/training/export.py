@@ -1,7 +1,8 @@
 """Export of a trained reward model, with its LoRA adapters merged.
 
-A saved model gives the engine the same rewards as the trainer's evaluation. Its files have the
-layout of the initial checkpoint: the same tensor names, class, code and separate head file.
+When served, the saved model gives the same rewards as in the trainer's evaluation. Its files have
+the layout of the initial checkpoint: the same tensor names and model class, and any Python files or
+separate file of head weights.
 """
 
 from __future__ import annotations
@@ -55,8 +56,9 @@ def save_model(
 ) -> None:
     """Save the full model in one dtype, with adapters merged, for Transformers, TRL and the engine.
 
-    `state` holds the gathered weights of a `PackedRewardModel` around `module`. A custom head keeps
-    the layout of the initial checkpoint `start`.
+    `state` is the state dict of the `PackedRewardModel` that wraps `module`, gathered from all
+    processes. A custom reward head is saved with the same tensor names and files as in the initial
+    checkpoint `start`.
     """
     weights = {key.removeprefix(_WRAPPER): value for key, value in state.items()}
     if lora is not None:
@@ -126,7 +128,7 @@ def save_with_head(
 
 
 def is_wrapped(checkpoint: EngineConfig) -> bool:
-    """Return whether the checkpoint's tensor names start with the prefix of a wrapper module.
+    """Return whether the checkpoint's tensor names have a prefix from torch.compile or DDP.
 
     Transformers cannot restore such a prefix when it saves the model.
     """
@@ -136,7 +138,9 @@ def is_wrapped(checkpoint: EngineConfig) -> bool:
 def _load_untrained_tensors(head: Head, module: Any, start: EngineConfig, trained: State) -> State:
     """Return the tensors of the initial checkpoint `start` that training does not update.
 
-    These are the language model head, padded with a row for each new token, and reward statistics.
+    These are the language model head and any reward head tensors that are missing from `trained`,
+    such as a stored reward mean and variance. The language model head gets a row of zeros for each
+    token that was added to the vocabulary.
     """
     tensors = read_head_tensors(
         start,

@@ -1,4 +1,4 @@
-"""Setup of a reward model for training: its head, pad token, BOS policy and LoRA adapters."""
+"""Setup of a reward model for training: its head, pad and BOS tokens, and LoRA adapters."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ from cluster.types import BosPolicy
 
 PAD = "[PAD]"
 SCORE = "score"
-"""The name of the linear head of Transformers' classifiers, which needs no reward_head.json."""
+"""The name of the linear output layer of Transformers' sequence classifiers. Unlike a custom reward
+head, this layer needs no description in a reward_head.json file."""
 NORMALIZATION_KEYS = ("normalize_reward", "do_normalize")
 """Keys of config.json that normalize rewards by a stored mean and standard deviation."""
 
@@ -69,12 +70,13 @@ def load_starting_model(
 ) -> StartingModel:
     """Load the model on the CPU, with trainable weights in float32.
 
-    A checkpoint without a trainable head, such as a chat model, gets a new linear head. That head
-    and any adapters are initialized from `config.seed`.
+    The model gets a new linear reward head if it has none, like a chat model, or if its head cannot
+    be trained on whole responses, like that of a process reward model. The new head and any
+    adapters are initialized from `config.seed`.
 
     Args:
         config: The run's settings.
-        plain: Whether to replace even a trainable custom head with a new linear one.
+        plain: Whether to use a plain linear head even if the model's custom head could be trained.
         legacy_ids: Whether to strip the chat template's BOS tokens as earlier releases did, so that
             their runs resume with the same token ids.
 
@@ -140,14 +142,22 @@ def _load(config: TrainConfig, plain: bool, legacy_ids: bool) -> StartingModel:
 
 
 def _follows_template(checkpoint: EngineConfig, head: Head | None) -> bool:
-    """Return whether the head is new, or expects the chat template's token ids unchanged."""
+    """Return whether to train on exactly the token ids that the chat template produces.
+
+    That is the case if the model gets a new reward head, or if its custom head specifies `bos:
+    template`.
+    """
     if head is None:
         return "score.weight" not in read_tensor_shapes(checkpoint)
     return (resolve_custom_head(checkpoint) or head).bos == "template"
 
 
 def _select_legacy_bos(tokenizer: Any, bos: BosPolicy, head: Head | None) -> BosPolicy:
-    """Return the `bos` setting that best reproduces what `bos` did before scoring version 2."""
+    """Return the `bos` setting that best reproduces the BOS tokens of an earlier release.
+
+    Releases before version 2 of the scoring code stripped the BOS tokens that the chat template
+    writes. Their runs must resume with the same token ids.
+    """
     if bos == "tokenizer" and not (head and head.bos == "template"):
         return "strip"
     return (
@@ -167,7 +177,11 @@ def build_checkpoint_config(config: TrainConfig) -> EngineConfig:
 
 
 def _encoder(module: Any, tokenizer: Any, config: TrainConfig, head: Head | None) -> ChatEncoder:
-    """Build the chat encoder. A custom head's prompt template wraps the tokenizer's template."""
+    """Build the encoder that turns chats into token ids.
+
+    If a custom reward head has its own chat template, that one is used. It may include the
+    tokenizer's template.
+    """
     text = module.config.get_text_config()
     limit = resolve_max_tokens(text, config.max_tokens)
     if head and head.template:
@@ -180,7 +194,8 @@ def _encoder(module: Any, tokenizer: Any, config: TrainConfig, head: Head | None
 def prepare(module: Any, config: TrainConfig) -> None:
     """Set up LoRA and gradient checkpointing, and disable dropout.
 
-    Without dropout, both sides of a pair pass through the same network.
+    Dropout would give the chosen and the rejected response different random masks, which adds noise
+    to the difference of their rewards.
     """
     for part in module.modules():
         if isinstance(part, nn.Dropout):
@@ -193,7 +208,7 @@ def prepare(module: Any, config: TrainConfig) -> None:
 
 
 def _tokenizer(checkpoint: EngineConfig) -> Any:
-    """Load the tokenizer with `truncation_side="left"`, which the trained model's copy retains."""
+    """Load the tokenizer with `truncation_side="left"`, which is saved with the trained model."""
     tokenizer = read_tokenizer(checkpoint, truncation_side="left")
     if not tokenizer.chat_template:
         raise ModelRefused(
@@ -265,12 +280,13 @@ def _add_lora(module: Any, settings: LoraSettings) -> None:
 
 
 def head_to_train(checkpoint: EngineConfig) -> Head | None:
-    """Return the custom head to continue training, or None to train a linear `score`.
+    """Return the checkpoint's custom reward head, or None to train a plain linear layer instead.
 
-    A head that does not produce one number per response is replaced, with a warning.
+    A head that cannot be trained on whole responses, such as one that scores each reasoning step,
+    gives None and a warning.
 
     Raises:
-        ModelRefused: If such a head was requested by name.
+        ModelRefused: If the setting `head` explicitly selects such a head.
     """
     head = resolve_custom_head(checkpoint)
     if head and head.tokens:
@@ -280,11 +296,14 @@ def head_to_train(checkpoint: EngineConfig) -> Head | None:
     if checkpoint.head:
         raise ModelRefused(
             f"cannot train head {checkpoint.head!r} ({head.description}) from preferences or "
-            "scores of whole responses; leave `head` out to train a new linear head"
+            "scores of whole responses, because training requires a head whose reward is a fixed "
+            "weighted sum of its outputs at the last token; leave `head` out to train a new "
+            "linear head"
         )
     log.warning(
         "%s: training begins with a new head, not with %s, which cannot be trained from "
-        "preferences or scores of whole responses",
+        "preferences or scores of whole responses. The new reward head is a plain linear layer; "
+        "to continue training an existing head, start from another model",
         checkpoint.model,
         head.description,
     )
@@ -292,13 +311,19 @@ def head_to_train(checkpoint: EngineConfig) -> Head | None:
 
 
 def _is_trainable(head: Head) -> bool:
-    """Return whether the reward is a fixed sum of the head's outputs at the last token."""
+    """Return whether this custom reward head can be trained on whole responses.
+
+    That requires its reward to be a fixed weighted sum of its outputs at the last token.
+    """
     elsewhere = head.steps or head.lines or (head.at and head.at != head.closing)
     return not (elsewhere or head.gate or head.transform or head.quantiles or head.spreads)
 
 
 def load_with_head(checkpoint: EngineConfig, dtype: torch.dtype) -> Any:
-    """Load the model with its custom head on the CPU. A plain linear head becomes `score`.
+    """Load the model on the CPU, with its custom reward head as the attribute `score`.
+
+    A head that is a single linear layer without bias is unwrapped to that layer, as in
+    Transformers' sequence classifiers.
 
     Raises:
         ModelRefused: If the engine would reject the checkpoint.
@@ -315,10 +340,11 @@ def load_with_head(checkpoint: EngineConfig, dtype: torch.dtype) -> Any:
 
 
 def _make_trainable(score: RewardHead) -> RewardHead:
-    """Return a trainable version of `score`.
+    """Return a version of the reward head `score` whose weights can be trained.
 
-    Normalization is removed, because its mean and deviation predate training. A head that reads
-    language model logits becomes an equivalent linear layer with one output and no bias.
+    Reward normalization is removed, because training would make its stored mean and standard
+    deviation outdated. A head whose reward is a weighted sum of token logits becomes an equivalent
+    linear layer with one output and no bias.
     """
     head = replace(score.head, normalise="no", mean=0.0, deviation=1.0)
     tensors = {saved: score.get_parameter(key).data for key, saved in score.saved_names.items()}

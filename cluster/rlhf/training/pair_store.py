@@ -58,7 +58,8 @@ def write_store(folder: Path, pairs: Iterable[Pair]) -> int:
 class PairStore(Sequence[Pair]):
     """A read-only sequence of tokenized pairs, memory-mapped from the files of `write_store`.
 
-    `indices` selects the stored pairs in this view. Each pair's `prompt` is a hash of the original.
+    The sequence contains the stored pairs whose positions are in `indices`. Prompt texts are not
+    stored, so each pair's `prompt` is a hash, which is equal for equal prompts.
     """
 
     ids: npt.NDArray[np.int32]

@@ -73,9 +73,9 @@ CHANGEABLE_ON_RESUME = (
     "gradient_checkpointing",
     "report_to",
 )
-"""Settings that may change on resume, for example after running out of memory. Micro-batching only
-affects rounding. All other settings determine the result, and data files are compared by
-content."""
+"""Settings that may change on resume, for example after running out of memory. The micro-batch size
+(`forward_tokens`) only affects rounding. Data files may move, because they are compared by content.
+A change to any other setting would alter the trained model."""
 
 
 def train_reward_model(
@@ -118,9 +118,10 @@ def train_reward_model(
         if legacy and start.bos == "strip":
             say(
                 "WARNING: This run was started by an earlier release that stripped the chat "
-                "template's BOS tokens, and the run keeps those token ids. Models saved from now "
-                "on are served with the same ids; serve a model saved earlier with `--bos strip`. "
-                "For a model that matches plain Transformers, train again with another `out`."
+                "template's BOS tokens, and the run keeps those token ids. Models that it saves "
+                "from now on are served that way automatically. If it saved a model before the "
+                "upgrade, serve that one with `--bos strip`. For a model that matches plain "
+                "Transformers, train again with another output folder (`out`)."
             )
         accelerator.wait_for_everyone()
         planned = n_steps(len(data.training), config.pairs_per_step, config.epochs)
@@ -165,7 +166,9 @@ def _claim(config: TrainConfig, start_id: str, digest: str, has_progress: bool, 
         elif manifest["pairs"] != digest and _has_same_files(config, manifest):
             say(
                 "WARNING: The data files have not been modified, but this release reads some rows "
-                "differently. The remaining steps use the corrected rows."
+                "differently than the release that began the run. The remaining steps use the "
+                "corrected rows. To use them for all steps, train again with another output "
+                "folder (`out`)."
             )
             free.append("pairs")
     claim(folder, {"start": start_id, "pairs": digest, **versions}, settings=config, free=free)
@@ -174,7 +177,8 @@ def _claim(config: TrainConfig, start_id: str, digest: str, has_progress: bool, 
 def _has_same_files(config: TrainConfig, manifest: Mapping[str, Any]) -> bool:
     """Return whether the run's data files are unchanged, judging by names and modification times.
 
-    The hash of the token ids cannot tell, because it also changes when a release fixes the reader.
+    The run's stored hash of the tokenized pairs cannot answer this, because that hash also changes
+    when a new release parses the same files differently.
     """
     sources = [config.train, config.evaluation]
     stored = [manifest.get("train"), manifest.get("evaluation"), manifest.get("columns", {})]
@@ -280,7 +284,10 @@ def _prepare_data(
     data = open_data(config, run.folder / PAIRS)
     say(f"{data.training.description} to train on, {len(data.evaluation)} to evaluate on")
     if cut := data.training.n_truncated:
-        say(f"{cut} training examples were truncated to {start.encoder.max_tokens} tokens")
+        say(
+            f"{cut} training examples were truncated to {start.encoder.max_tokens} tokens by "
+            "removing their beginning; to keep more, raise `max_tokens` if the model allows it"
+        )
     return data
 
 

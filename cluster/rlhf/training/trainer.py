@@ -4,7 +4,7 @@ A step's gradient is that of the mean loss over all its pairs, however they are 
 micro-batches and devices. Within a micro-batch, shared prompts and identical conversations are
 computed once. Every device runs the same number of forward passes, as FSDP's collectives require.
 
-Shape legend: N pairs.
+In tensor names, the suffix N is the number of pairs.
 """
 
 from __future__ import annotations
@@ -72,7 +72,10 @@ Schedule = Callable[[int], float]
 
 
 def make_accelerator(config: TrainConfig) -> Accelerator:
-    """Create this process's accelerator, and reset the shared state if the precision changed.
+    """Create this process's `Accelerator`.
+
+    Accelerate's process-wide state is reset first if an earlier run in this process used another
+    `mixed_precision`.
 
     Raises:
         ConfigError: If several processes were launched but Accelerate does not connect them.
@@ -178,10 +181,11 @@ class Trainer:
     def _micro_batches(
         self, pairs: Sequence[Pair]
     ) -> Iterator[tuple[Sequence[Pair], int, AbstractContextManager[Any]]]:
-        """Yield each local micro-batch with its weight and its gradient synchronization context.
+        """Yield (micro-batch, weight, context) for this process's share of `pairs`.
 
-        The weight is the number of pairs. A process with fewer micro-batches than the others
-        repeats a pair with weight 0.
+        The weight is the number of pairs. The context manager controls whether the backward pass
+        synchronizes gradients. All processes must run equally many passes, so one with fewer
+        micro-batches adds dummy ones with weight 0.
         """
         sharded = self.accelerator.distributed_type == DistributedType.FSDP
         # An unpacked model gathers its shards once per chat, so all ranks need equally many chats.
@@ -200,14 +204,15 @@ class Trainer:
             yield batch, weight, nullcontext() if syncs else self.accelerator.no_sync(self.model)
 
     def _backward(self, pairs: Sequence[Pair], share: float) -> Tensor:
-        """Accumulate the gradients of the mean loss, scaled by `share`.
+        """Accumulate the gradients of a micro-batch's mean loss, multiplied by `share`.
 
-        The loss is also multiplied by the world size, because Accelerate averages gradients over
-        processes where their sum is needed.
+        `share` is the micro-batch's fraction of the step's pairs. The loss is also multiplied by
+        the number of processes, which turns Accelerate's average of their gradients into a sum.
 
         Returns:
-            The scaled loss, and the sums of correct preferences, margins and absolute errors. All
-            are 0 if `share` is 0.
+            A tensor of four values: the scaled loss, the number of correctly ranked pairs, the sum
+            of chosen minus rejected rewards, and the sum of absolute regression errors. All are 0
+            if `share` is 0.
         """
         chosen_N, rejected_N = pair_rewards(self.model, pairs, self.config)
         rated = [i for i, pair in enumerate(pairs) if pair.score is not None]
@@ -242,7 +247,8 @@ def cosine_with_warmup(config: TrainConfig, total: int) -> Schedule:
     """Build Transformers' `cosine_with_min_lr` schedule, which decays to `min_lr_ratio`.
 
     The linear warm-up has ceil(`warmup_ratio` * total) steps, as in Transformers' Trainer. A run of
-    one step has no warm-up, because it would learn nothing.
+    one step has no warm-up: warm-up starts at a learning rate of 0, so the only step would change
+    no weights.
     """
     from transformers import get_scheduler
 
