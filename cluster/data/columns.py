@@ -71,7 +71,8 @@ def normalize_name(key: Any) -> str:
 def is_null_cell(value: Any, name: str) -> bool:
     """Return whether a cell of the column `name` is empty.
 
-    None and NaN are always empty. Strings such as "nan" count only in `_NULLABLE_COLUMNS`.
+    None and NaN are always empty. A string such as "nan" counts as empty only in the columns that
+    `_NULLABLE_COLUMNS` lists. In other columns, such as a response, it is ordinary text.
     """
     if isinstance(value, str):
         return name in _NULLABLE_COLUMNS and value.strip() in _NULL_STRINGS
@@ -79,10 +80,10 @@ def is_null_cell(value: Any, name: str) -> bool:
 
 
 def first_value(fields: Mapping[str, Any], name: str) -> Any:
-    """Return the value of the standard field `name`, from the first of its columns that has one.
+    """Return a row's value for a field, such as "prompt", that has several accepted column names.
 
-    An empty string or list is returned only if there is no other value, and None if all the columns
-    are missing or null.
+    The columns in `NAMES[name]` are tried in order. An empty string or list is returned only if
+    there is no other value, and None if all the columns are missing or null.
     """
     values = [fields[alias] for alias in NAMES[name] if fields.get(alias) is not None]
     return next((value for value in values if value not in ("", [])), values[0] if values else None)

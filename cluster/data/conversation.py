@@ -46,7 +46,9 @@ Checked = list[Message] | ChatWithTools | str | TokenIds
 
 
 class Reader:
-    """Validates conversations. A prompt object that several pairs share is validated only once.
+    """Validates conversations and converts them to a standard form.
+
+    A prompt object that several (prompt, response) pairs share is validated only once.
 
     Args:
         vocab_size: The exclusive upper bound of token ids, or None if the vocabulary is unknown
@@ -190,8 +192,8 @@ def check_text(text: Any, location: str, generated: bool = False) -> str:
     Args:
         text: The value to validate.
         location: How error messages refer to the value, such as "the response".
-        generated: Whether the policy wrote the text. Invalid Unicode then counts as the sample's
-            fault, so a substitute reward may replace the error.
+        generated: Whether the policy wrote the text. An error for invalid Unicode is then blamed on
+            the sample, so a fallback reward, if the user configured one, may replace the error.
     """
     if not isinstance(text, str):
         raise InvalidInput(f"{location} must be a string, not {_describe_type(text)}")

@@ -1,8 +1,9 @@
-"""Decides when a configured substitute (`failed`, `if_failed`) may replace a failed reward.
+"""Decides when a failed sample may get a configured fallback reward instead of an error.
 
-Two conditions must hold. The code that raised the error identified the sample as the cause
-(`RewardError.sample_fault`), and the circuit breaker is closed. The breaker opens when nearly every
-sample fails, because the cause is then a broken backend or setting.
+The fallback, called a substitute, is set by a client's `failed` argument or a reward's `if_failed`
+setting. It is used under two conditions. The code that raised the error must have identified the
+sample as the cause (`RewardError.sample_fault`), and the circuit breaker must be closed. The
+breaker opens when nearly every sample fails, because the cause is then a broken backend or setting.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ MAX_FAILURE_RATE_VARIABLE = "REWARD_CLUSTER_MAX_FAILURE_RATE"
 WINDOW_SAMPLES = 128
 """Number of recent samples over which the failure rate is measured."""
 MIN_SAMPLES = 32
-"""The circuit breaker stays closed until it has seen this many samples.
+"""The fewest samples from which the circuit breaker may conclude that scoring is broken.
 
-A shorter run of failures may come from a single hard prompt.
+A shorter run of failures may come from the responses to a single hard prompt.
 """
 
 
@@ -83,5 +84,5 @@ def _read_max_failure_rate() -> float:
 
 
 def component_error(component: Component) -> RewardError:
-    """Rebuild the exception from the error code and message of a failed reward component."""
+    """Return the exception for a failed part of a composite reward, from its code and message."""
     return error_of(component.code, component.message, component.sample_fault)

@@ -76,9 +76,10 @@ _RESPONSE_COLUMNS = (
     *("responses", "response", "completions", "completion", "output"),
     *(*GENERATIONS_COLUMNS, *GENERATION_COLUMNS, "answer", "answers"),
 )
-"""The response columns in order of precedence.
+"""The names of the columns that may hold the response to score, in order of precedence.
 
-Only the first two take precedence over a `messages` column that ends with a response.
+If a row also has a `messages` column that ends with a response, `messages` is scored instead,
+unless the row has both a prompt and a `responses` or `response` column.
 """
 _MAYBE_REFERENCE = ("output", "answer", "answers")
 """Columns that hold the response in some datasets and the reference answer in others."""
@@ -106,8 +107,9 @@ class RowQuery:
     Attributes:
         fields: The field that each conversation came from, for error messages.
         conversations: The conversations.
-        keys: The output fields: one per conversation, or only `rewards`, which holds a list. With
-            several rejected responses, `rejected_reward` holds a list.
+        keys: The names of the output columns that receive the rewards: `reward` for one response,
+            `rewards` (a list) for a list of responses, or `chosen_reward` and `rejected_reward`
+            for a pair. With several rejected responses, `rejected_reward` holds a list.
     """
 
     fields: tuple[str, ...]
@@ -116,16 +118,16 @@ class RowQuery:
 
     @property
     def is_pair(self) -> bool:
-        """Whether the row is a preference pair: one chosen conversation, then the rejected ones."""
+        """Whether the row holds a preference: a chosen response and one or more rejected ones."""
         return self.keys == _PAIR_KEYS
 
     @property
     def column(self) -> str:
-        """The column that holds the first response."""
+        """The name of the input column that holds the row's first response."""
         return self.fields[0].partition("[")[0]
 
     def build_output(self, rewards: Sequence[float | None]) -> dict[str, Any]:
-        """Return the output fields for `rewards`, which has one entry per conversation."""
+        """Return the reward columns to add to the row, given one reward per conversation."""
         if self.keys == ("rewards",):
             return {"rewards": list(rewards)}
         if len(rewards) > len(self.keys):
@@ -169,9 +171,10 @@ def guess_reward_columns(row: Mapping[str, Any], columns: Columns | None = None)
 
 
 def _reject_reference(row: Mapping[str, Any], columns: Columns, scored: str) -> None:
-    """Raise InvalidInput if the column `scored` may hold the reference answer.
+    """Raise InvalidInput if the column about to be scored may hold the ground-truth answer.
 
-    That is the case if it has a name such as `answer` and another column looks like model output.
+    That is the case if its name, `scored`, is one such as `answer`, and another column has a name
+    that suggests model output, such as `prediction`.
     """
     if scored not in _MAYBE_REFERENCE or _is_verl_dump(row):
         return
@@ -183,16 +186,20 @@ def _reject_reference(row: Mapping[str, Any], columns: Columns, scored: str) -> 
         is_null = is_null_cell(value, name)
         if is_null or isinstance(value, str | list | Mapping):
             raise InvalidInput(
-                f"`{scored}` may be the reference for `{key}`{', which is null' * is_null}, rather "
-                "than the response to score; select the response column with --columns "
-                "response=NAME"
+                f"cannot tell which column to score: `{scored}` may be the reference for "
+                f"`{key}`{', which is null' * is_null} (the expected answer, not the model's "
+                "output); select the response column with --columns response=NAME"
             )
 
 
 def _reject_unscored_generation(
     row: Mapping[str, Any], columns: Columns, chat: Conversation
 ) -> None:
-    """Raise InvalidInput if scoring `messages` would ignore another column of model output."""
+    """Raise InvalidInput if the response to score may be in a column other than `messages`.
+
+    For example, `messages` may end with the ground-truth answer while the model's output is in
+    `prediction`.
+    """
     if "messages" in columns or not isinstance(chat, list) or not chat:
         return
     excluded = set(map(normalize_name, columns))
@@ -212,14 +219,19 @@ def _reject_unscored_generation(
             is_text_list(texts) and all(flatten_text(t) not in flatten_text(chat) for t in texts)
         ):
             raise InvalidInput(
-                f"`messages` may end with the reference for `{key}`{', which is null' * is_null}, "
-                "rather than the response to score; remove the last message, or ignore the column "
-                f"with --columns {name}="
+                "cannot tell which response to score: `messages` may end with the reference for "
+                f"`{key}`{', which is null' * is_null} (the expected answer, not the model's "
+                f"output). To score `{key}`, remove the last message; to score `messages`, ignore "
+                f"`{key}` with --columns {name}="
             )
 
 
 def find_reference_columns(row: Mapping[str, Any], query: RowQuery) -> set[str]:
-    """Return the columns such as `answer` that hold a reference, if `query` scores model output."""
+    """Return the names of the row's columns, such as `answer`, that hold a ground-truth answer.
+
+    The set is empty unless the column being scored has a name that suggests model output, such as
+    `prediction`.
+    """
     if not _GENERATION_NAME.fullmatch(query.column):
         return set()
     present = {normalize_name(key) for key, value in row.items() if value is not None}
@@ -291,13 +303,18 @@ def parse_responses(row: Mapping[str, Any]) -> dict[str, Any]:
     value = next((fields[name] for name in _RESPONSE_COLUMNS if fields.get(name) is not None), None)
     if value is None:
         raise InvalidInput(
-            "`responses` is missing; an annotated row needs `prompt`, `responses` and `rewards`"
+            "`responses` is missing; each row of a scored dataset needs `prompt`, `responses` and "
+            "`rewards`, as `reward-cluster annotate` writes them"
         )
     return _strip_leading_space(fields, _get_prompt(fields), _name_responses(value, "responses"))
 
 
 def _collect_fields(row: Mapping[str, Any], columns: Columns) -> dict[str, Any]:
-    """Return the non-null fields by normalized name. `columns` takes precedence over aliases."""
+    """Return the row's non-null values, keyed by their column names in snake case.
+
+    `columns` is the user's `--columns` mapping. A column that it maps to a field, such as `prompt`,
+    replaces every column that would otherwise be recognized as that field.
+    """
     fields: dict[str, Any] = {}
     for key, value in row.items():
         name = normalize_name(key)
@@ -334,7 +351,10 @@ def _build_query(fields: Mapping[str, Any], field_names: str) -> RowQuery:
             better = str(fields.get(label, "")).strip().removesuffix(".0").lower()
             if better not in " ".join(values).split():
                 known = " or ".join(value.replace(" ", ", ") for value in values)
-                raise InvalidInput(f"`{label}` must be {known} to identify the preferred response")
+                raise InvalidInput(
+                    f"`{label}` must be {known} to say which of `{sides[0]}` and `{sides[1]}` is "
+                    "the preferred response"
+                )
             first, second = sides if better in values[0].split() else sides[::-1]
             return _build_pair(fields, (first, fields[first]), (second, fields[second]))
     messages = first_value(fields, "messages")
@@ -367,7 +387,10 @@ def _build_query(fields: Mapping[str, Any], field_names: str) -> RowQuery:
 
 
 def _add_chosen(fields: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Add `chosen` to a row that names only the rejected side, as ms-swift's rows do."""
+    """Add `chosen` to a preference row that has only a rejected column, as in ms-swift's format.
+
+    The chosen response is the last message of `messages`, or else the row's response column.
+    """
     if first_value(fields, "chosen") is not None or not {*_REJECTED_COLUMNS} & fields.keys():
         return fields
     messages = deserialize(first_value(fields, "messages"), only_messages=True)
@@ -389,7 +412,10 @@ def _has_response(messages: Any) -> bool:
 def _build_pair(
     fields: Mapping[str, Any], better: tuple[str, Any], worse: tuple[str, Any]
 ) -> RowQuery:
-    """Build the query for one chosen response and one or more rejected responses."""
+    """Return the conversations to score for one chosen and one or more rejected responses.
+
+    `better` and `worse` are each a column name and its value.
+    """
     name, value = better
     if is_text_list(value):
         if len(value) > 1:
@@ -402,10 +428,11 @@ def _build_pair(
 
 
 def _split_hh_pair(sides: dict[str, Any], prompt: list[Message]) -> dict[str, Any]:
-    """Parse the sides of a preference pair as HH-RLHF dialogues, or return them unchanged.
+    """Parse chosen and rejected texts in the HH-RLHF format (`Human: ... Assistant: ...`).
 
-    Each response runs from the assistant turn in which the sides first differ to the end of its
-    text, even if it contains further `Human:` markers.
+    Texts in any other format are returned unchanged. Each response runs from the assistant turn in
+    which the texts first differ to the end of its text, even if it contains further `Human:`
+    markers.
     """
     if not all(isinstance(text, str) and parse_hh_dialogue(text) for text in sides.values()):
         return sides
@@ -479,7 +506,7 @@ def _build_conversations(
 def _strip_leading_space(
     fields: Mapping[str, Any], prompt: list[Message] | None, replies: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Remove the leading space from replies to a dialogue prompt that ends with `Assistant:`."""
+    """Remove the leading space from responses if the row's prompt text ends with `Assistant:`."""
     raw_prompt = first_value(fields, "prompt")
     opened = (
         prompt
@@ -496,9 +523,10 @@ def _strip_leading_space(
 def _reject_dropped_fields(
     fields: Mapping[str, Any], conversation: Conversation, extra_names: Sequence[str] = ()
 ) -> None:
-    """Raise InvalidInput for a field that belongs to the conversation but is missing from it.
+    """Raise InvalidInput if a column, such as `context`, has text that `conversation` lacks.
 
-    `extra_names` lists further fields to check when the conversation includes a response.
+    The row would otherwise be scored without that text. The prompt, context and `messages` columns
+    are always checked, and `extra_names` lists further columns to check.
     """
     names = (*NAMES["prompt"], *CONTEXT_COLUMNS, *extra_names)
     present = {

@@ -44,7 +44,8 @@ class Response(Stored):
         index: Its zero-based position in the row.
         messages: The messages that follow the prompt.
         reward: Its reward.
-        components: The components of `reward`, if a service has just computed them.
+        components: The named parts of a composite `reward`, such as a model and a rule. They are
+            set only if the response was just scored, not if it was read from a file.
     """
 
     index: int
@@ -96,11 +97,14 @@ class Reject:
 def read_groups(
     source: str | Path, component: str | None = None
 ) -> Iterator[ResponseGroup | Reject]:
-    """Yield a `ResponseGroup` for each annotated row, or a `Reject` if it is invalid, in order.
+    """Read a scored dataset, and yield the prompt and scored responses of each row, in order.
+
+    An invalid row is yielded as a `Reject`.
 
     Args:
         source: The input; see `cluster.data.input_files.find_input`.
-        component: Use this entry of `reward_components` instead of `rewards`.
+        component: The name of one part of a composite reward. Its values, from the row's
+            `reward_components` column, are then used instead of the totals in `rewards`.
     """
     return _parse_rows(source, partial(parse_group, component=component))
 
@@ -155,9 +159,10 @@ def parse_group(row: Row, component: str | None = None) -> ResponseGroup:
 
 
 def _drop_ignored_columns(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an annotated row without the columns that make its prompt ambiguous.
+    """Return an already scored row without the columns that `parse_prompt` would reject.
 
-    The row already has rewards, so scoring must have ignored these columns, either because of
+    An example is a `context` column whose text is not in the prompt. The row already has rewards,
+    so scoring must have ignored these columns, either because the user excluded them with
     `--columns NAME=` or because an earlier release did not check them.
     """
     usable = {"prompt": column(row, "prompt")}
@@ -180,7 +185,7 @@ def _get_rewards(row: Mapping[str, Any]) -> list[Any]:
 
 
 def _get_component_values(row: Mapping[str, Any], name: str) -> list[Any]:
-    """Return the component `name` of each response, or None where it failed."""
+    """Return the part `name` of each response's composite reward, or None where it failed."""
     value = deserialize(row.get("reward_components"))
     entries = value if isinstance(value, list) else [value]  # a row with one response
     if not any(isinstance(entry, Mapping) and name in entry for entry in entries):
@@ -210,7 +215,8 @@ class Prompt:
     Attributes:
         number: The row's one-based line number.
         messages: The messages of the prompt.
-        row: The whole row, or only the fields that the rewards need.
+        row: The dataset row, for rewards that read other columns, such as a reference answer. It
+            may be reduced to those columns.
     """
 
     number: int
@@ -240,7 +246,7 @@ def read_prompts(source: str | Path) -> Iterator[Prompt | Reject]:
 
 
 def digest(prompts: Sequence[Prompt]) -> str:
-    """Return a digest of the prompts, their fields and their order."""
+    """Return a short hash that changes if the prompts, their rows' columns or their order do."""
     content: list[Any] = [list(prompt.messages) for prompt in prompts]
     if any(prompt.row for prompt in prompts):
         content.append([prompt.row for prompt in prompts])

@@ -66,7 +66,7 @@ class InputDigest:
     stamps: str
 
     def same_as(self, recorded: Any) -> bool:
-        """Return whether `recorded`, from a run's manifest, identifies this input."""
+        """Return whether `recorded`, the hash that an earlier run saved, matches this input."""
         if isinstance(recorded, Mapping):
             return recorded.get("content") == self.content
         return bool(recorded == self.stamps)
@@ -111,7 +111,10 @@ class HubDataset:
             ) from None
         offline = datasets.config.HF_HUB_OFFLINE  # `datasets` reports offline mode itself
         if problem := "" if offline else unreachable(self.name, kind="dataset"):
-            raise InvalidInput(f"{source} is not a local file, and {problem}")
+            raise InvalidInput(
+                f"{source} is not a local file, and {problem}; check the path, or for a Hub "
+                "dataset, the network connection"
+            )
         try:
             return request(datasets)
         except Exception as error:  # the Hub, the network and the parsers raise many types
@@ -124,7 +127,7 @@ class HubDataset:
 
 @dataclass(frozen=True, slots=True)
 class InputFiles:
-    """A resolved input: either files in order, or one Hub dataset."""
+    """The data that a path, glob, URL or dataset name refers to: files, or one Hub dataset."""
 
     files: Sequence[InputFile] = ()
     hub: HubDataset | None = None
@@ -235,7 +238,9 @@ def _find_remote(url: str) -> list[InputFile]:
             children = filesystem.get_file_info(fs.FileSelector(root, recursive=True))
             entries = [entry for entry in children if _is_data(Path(entry.path), Path(root))]
     except (ArrowInvalid, OSError) as error:
-        raise InvalidInput(f"{url} cannot be opened: {error}") from error
+        raise InvalidInput(
+            f"{url} cannot be opened: {error}; check the URL and your access to it"
+        ) from error
     files = sorted(
         (entry for entry in entries if entry.type == fs.FileType.File), key=lambda entry: entry.path
     )

@@ -210,7 +210,10 @@ def _write_parquet(path: Path, lines: TextIO) -> None:
 
 
 def _batches(lines: TextIO, kind: Any = None) -> Iterator[Any]:
-    """Yield the rows as record batches of struct type `kind`, or of a type inferred per batch."""
+    """Yield the JSON lines of a file as Arrow record batches.
+
+    `kind` is the Arrow struct type of a row. Without it, the type is inferred for each batch.
+    """
     import pyarrow as pa
 
     lines.seek(0)

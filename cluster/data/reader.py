@@ -52,7 +52,10 @@ FIRST_ROWS = 1000
 """An input is rejected if none of this many leading rows is usable."""
 
 RawRow = bytes | dict[str, Any] | BrokenRow
-"""A row as a file reader yields it: an unparsed line, a dict, or an unnumbered `BrokenRow`."""
+"""A row as it is read from a file: an unparsed JSON line, a dict, or a `BrokenRow`.
+
+A `BrokenRow` describes unreadable input. Its line number is filled in later.
+"""
 NumberedRow = tuple[int, RawRow]
 
 
@@ -96,7 +99,7 @@ def usable_rows(
         else:
             return chain(seen, rows)
     which = "none of the rows" if len(seen) < FIRST_ROWS else f"none of the first {len(seen)} rows"
-    raise InvalidInput(f"{source}: {which} can be used; first error: {cause}")
+    raise InvalidInput(f"{source}: {which} can be used as input; the first error is in {cause}")
 
 
 def read_files(
@@ -111,7 +114,11 @@ def read_files(
 
 
 def read_texts(source: str | Path, skip: int = 0) -> Iterator[tuple[int, str, str]]:
-    """Yield (number, JSON text, error message or "") for each row after the first `skip`."""
+    """Yield the rows of an input as unparsed JSON text, omitting the first `skip` rows.
+
+    Each item is (row number, text, error message). The message is "" unless the row is already
+    known to be unreadable.
+    """
     for number, raw in islice(_raw_rows(source), skip, None):
         row = raw if isinstance(raw, BrokenRow) else _as_text(raw)
         if isinstance(row, BrokenRow):

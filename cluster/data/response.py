@@ -1,7 +1,8 @@
-"""The parsed response that rules, reward functions and judges share.
+"""Parses a response into reasoning and answer, for rules, reward functions and LLM judges.
 
-Reasoning arrives in three forms: inline between tags, opened by the prompt (a prefilled `<think>`),
-or in a message's `reasoning_content`. All three give the same `reasoning`, `answer` and `finished`.
+A model's reasoning arrives in one of three forms: between `<think>` tags in the response, with the
+opening tag at the end of the prompt instead, or in the message's `reasoning_content`. All three
+give a `Response` with the same `reasoning`, `answer` and `finished` properties.
 """
 
 from __future__ import annotations
@@ -143,7 +144,8 @@ def parse_response(
     Args:
         conversation: Messages, a (prompt, response) pair, or text in a known chat template.
         fields: The other columns of the row.
-        reader: A `Reader(None)` shared by a batch, which validates each distinct prompt once.
+        reader: The conversation validator. Pass the same `Reader(vocab_size=None)` for a whole
+            batch, so that a shared prompt is validated only once.
 
     Raises:
         IncompleteInput: The conversation is token ids, or text in an unknown chat template.
@@ -174,10 +176,10 @@ def parse_response(
 
 
 def _parse_text_pair(prompt: str, response: str) -> list[Message] | None:
-    """Convert a (prompt, response) pair of strings to messages, if the prompt needs parsing.
+    """Convert a prompt and response to messages, if the prompt is more than a user's plain text.
 
-    Returns None unless the prompt is in a known chat template or ends with an opening `<think>`
-    that the response continues.
+    That is the case if the prompt was rendered with a known chat template, or ends with an opening
+    `<think>` that the response continues. For any other prompt, None is returned.
     """
     if begins_templated(prompt) and (parsed := parse_templated_pair(prompt, response)) is not None:
         return parsed.messages

@@ -13,9 +13,10 @@ Scorer = Callable[[Sequence[Conversation]], Sequence[Score | RewardError]]
 """A function that scores conversations and returns a score or an error for each, in order."""
 
 Failed = float | None | Literal["raise"]
-"""The `failed` argument: the value that replaces an error that the sample itself caused.
+"""The type of the `failed` argument, which says what a sample gets if it cannot be scored.
 
-It is a reward, None, or "raise" to raise the error instead.
+A number or None is returned in place of the reward, and "raise" raises the error. Only errors that
+the sample itself caused, such as being too long, are replaced.
 """
 
 
@@ -49,17 +50,19 @@ def rewards_of(
     unrouted: Failed = "raise",
     breaker: CircuitBreaker | None = None,
 ) -> list[float] | list[float | None]:
-    """Return the reward of each result, with substitutes where they are allowed.
+    """Convert the results of a scoring call to plain rewards, raising errors by default.
 
     Args:
         results: The results of a scoring call.
-        failed: The substitute for a failure that the sample caused, such as a response that is too
-            long. Use None for trainers that mask such samples. Other failures are always raised.
-        component: The name of a component to return instead of the total. If it failed, its
-            `if_failed` substitute is used, where the service applied one.
-        unrouted: The value for a sample to which `total.routes` does not assign `component`.
-        breaker: A circuit breaker that tracks the failure rate across calls. Without it, the rate
-            is measured over `results` alone.
+        failed: The substitute for the reward of a sample that caused its own failure, for example
+            by being too long. Use None for trainers that mask such samples. Other failures are
+            always raised.
+        component: The name of one part of a composite reward, to return instead of the total. If
+            that part failed and the service applied its `if_failed` setting, that value is used.
+        unrouted: The value for a sample to which `component` does not apply, because the service's
+            `total.routes` setting selects other components for that kind of sample.
+        breaker: A circuit breaker, which disables `failed` while nearly all samples fail. Pass one
+            to track the failure rate across calls. Otherwise it is measured over `results` alone.
 
     Returns:
         One reward or substitute per result, in order.
@@ -89,9 +92,10 @@ def rewards_of(
 
 
 def _select_reward(result: Score | RewardError, name: str | None) -> float | RewardError:
-    """Return a result's total reward, or its component `name`, or the error that prevented it.
+    """Return a result's reward, or the error that explains why it has none.
 
-    A component can have a value even if another component made the total fail.
+    With `name`, that component of a composite reward is returned instead of the total. A component
+    can have a value even if another component made the total fail.
     """
     if name is None:
         return result.reward if isinstance(result, Score) else result
@@ -99,8 +103,9 @@ def _select_reward(result: Score | RewardError, name: str | None) -> float | Rew
     if component is None:
         if name in result.unrouted:
             return ConfigError(
-                f"the sample's route excludes the reward {name!r} (see `total.routes`); pass "
-                "`unrouted` to set a value for such samples"
+                f"the reward {name!r} was not computed, because the service's `total.routes` "
+                "setting selects other rewards for this sample; pass `unrouted=VALUE` to give "
+                "such samples a value"
             )
         if isinstance(result, RewardError) and not result.components:
             return result
@@ -124,11 +129,10 @@ def valid_items(items: Iterable[T | RewardError]) -> list[T]:
 def with_errors(
     items: Sequence[T | RewardError], results: Sequence[R | RewardError]
 ) -> list[R | RewardError]:
-    """Return `items` with each valid item replaced by its result, and its errors left in place.
+    """Merge the results for the valid items with the errors of the invalid ones, in input order.
 
-    `results` has one entry for each item that `valid_items` returns.
-
-    The `item` attribute of each error is set to its index.
+    `items` holds valid inputs and errors, and `results` has one entry per valid input. In the
+    merged list, each error's `item` attribute is set to its position.
     """
     remaining = iter(results)
     merged = [item if isinstance(item, RewardError) else next(remaining) for item in items]

@@ -34,7 +34,10 @@ def extract_reply(prompt: list[Message], reply: Any, name: str) -> list[Message]
     if not isinstance(whole, list) or list(map(turn_key, whole[: len(prompt)])) != [
         turn_key(m) for m in prompt
     ]:
-        raise InvalidInput("the response is a conversation that does not begin with the prompt")
+        raise InvalidInput(
+            "the response is a conversation that does not begin with the prompt of its row; "
+            "provide the response alone, or the prompt's messages followed by the response"
+        )
     return whole[len(prompt) :]
 
 
@@ -131,7 +134,11 @@ def join_reply(prompt: list[Message], reply: Any, field: str) -> Conversation:
 
 
 def parse_whole(value: Any, field: str, before: list[Message]) -> Conversation:
-    """Parse a whole conversation, and prepend `before`, the turns from the row's other fields."""
+    """Parse the value of the column `field` as a complete conversation: prompt and response.
+
+    `before` holds the system message and history from the row's other columns. It is prepended
+    unless the conversation already contains it.
+    """
     value = deserialize(value, only_messages=True)
     messages = parse_hh_dialogue(value) if isinstance(value, str) else to_messages(value, field)
     if messages is None:
@@ -151,7 +158,7 @@ def parse_whole(value: Any, field: str, before: list[Message]) -> Conversation:
 
 
 def prepend_missing(before: list[Message], messages: list[Message], field: str) -> list[Message]:
-    """Prepend `before` to `messages`, unless they already contain it."""
+    """Prepend the messages in `before` to `messages`, unless all of them are already there."""
     turns = iter([turn_key(m) for m in messages])
     if all(turn_key(m) in turns for m in before):
         return messages

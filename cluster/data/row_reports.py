@@ -1,4 +1,8 @@
-"""The error report of an output row that failed: an object with line, item, code and message."""
+"""Reads and writes the error column of an output row that could not be scored.
+
+The column holds a report with the keys `line` (the input line number), `item` (the input field at
+fault), `code` and `message`.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,10 @@ def _is_report(value: Any) -> bool:
 
 
 def make_report(number: int, error: RewardError, field: str | None) -> dict[str, Any]:
-    """Return the report for an error in `field` of the row on line `number`."""
+    """Return the error object to store in the output for a row that could not be scored.
+
+    `number` is the row's line number, and `field` is the input field that caused the error.
+    """
     return {"line": number, "item": field, "code": error.code, "message": error.message}
 
 

@@ -55,15 +55,17 @@ class _Markup:
     """The markup that one chat template puts around messages.
 
     Attributes:
-        turn: The pattern that opens a turn. Its group is the role.
+        turn: The regex that matches the start of a turn. Its capture group is the role.
         ends: The tokens that close a turn.
-        marks: Strings that no content may contain. The first occurs in every text of this template.
-        before: The pattern of the text before the first turn. Its group, if any, is the system
-            message.
+        marks: The template's marker strings, which a message's content must not contain. The first
+            one occurs in every text that this template renders.
+        before: The regex for the text before the first turn. Its capture group, if any, is the
+            system message.
         always_closed: Whether turns of every role need an end token. Otherwise only assistant
             turns do. The last turn may always lack it.
         space: Text that may appear between the content and its end token.
-        in_words: Whether turns open with plain words, which a response could also contain.
+        in_words: Whether turns open with plain words such as `User:` rather than special tokens. A
+            response could contain those words too.
     """
 
     turn: str
@@ -252,18 +254,22 @@ _GPT_OSS_FINAL = "<|channel|>final<|message|>"
 _LLAMA2_SYSTEM = re.compile(r"<<SYS>>\n(.*?)\n<</SYS>>\n\n", re.DOTALL)
 _EMPTY_REASONING = re.compile(r"\s*(?:<think>\s*)?</think>\s*")
 PROMPT_TAIL_CHARS = 32
-"""The number of final characters of a prompt that are searched for in a left-truncated query."""
+"""How many of a prompt's last characters are used to find where that prompt ends in a text.
+
+The text is a prompt plus its response, from which a trainer may have cut the start.
+"""
 MAX_TAIL_MATCHES = 16
-"""The most occurrences of the end of a prompt that are checked in a left-truncated query.
+"""The most matches to try when searching a prompt-plus-response text for the prompt's end.
 
 Each check is one pass over the text, so this bounds the time on repetitive input.
 """
 
 
 def find_template_marker(text: str) -> str | None:
-    """Return evidence that `text` was rendered with a known chat template, or None.
+    """Return a chat template marker found in `text`, such as `<|im_start|>`, or None.
 
-    The evidence is the first marker, or a phrase for error messages if only role names remain.
+    If the text looks like a chat that was decoded without special tokens, a phrase that says so is
+    returned instead, for use in error messages.
     """
     if marker := _MARK.search(text):
         return marker.group()
@@ -279,10 +285,10 @@ def first_token(text: str) -> str | None:
 
 
 def begins_templated(text: str) -> bool:
-    """Return whether `text` starts with a template's marker.
+    """Return whether `text` starts as if it was rendered with a chat template.
 
-    A plain-text template must also end where the response begins. Otherwise the text may be a
-    question about a dialogue.
+    If its markers are plain words (`User: ... Assistant:`), the text must also end where the
+    response would begin. Otherwise it may be an ordinary question that quotes a dialogue.
     """
     preamble = re.match(BEGINNING, text)
     assert preamble is not None
@@ -347,12 +353,12 @@ def _join_channels(response: str) -> str:
 
 
 def parse_query(query: str, prompt: str) -> Conversation:
-    """Convert `query` to a conversation whose only response is the text after `prompt`.
+    """Convert a trainer's decoded prompt-plus-response text, `query`, to a conversation to score.
 
-    `query` is a prompt followed by its response, as a trainer decoded it. The result is that text
-    with any truncated start of the prompt and the end-of-turn token restored. If the response
-    contains turn markers, the result is a chat instead, in which the encoder treats those markers
-    as plain text.
+    Everything after `prompt` counts as one response. Usually the result is `query` as text, with
+    the start of the prompt and the final end-of-turn token restored if the trainer cut them off. If
+    the response contains chat template markers that would start a new turn, messages are returned
+    instead, so that those markers are tokenized as plain text.
 
     Raises:
         InvalidInput: The response has turn markers and the prompt's template cannot be parsed.
@@ -382,10 +388,11 @@ def parse_query(query: str, prompt: str) -> Conversation:
 
 
 def _check_unparsed_query(query: str, prompt: str) -> Conversation:
-    """Handle a query whose prompt cannot be parsed, so that its response cannot forge a turn.
+    """Keep a response from faking extra turns when its prompt cannot be parsed into messages.
 
-    Returns the query, or a (prompt, response) pair if the query is plain text and the response
-    contains turn markers. Raises InvalidInput if such a response follows a templated prompt.
+    `query` is `prompt` followed by the response. It is returned unchanged if the response has no
+    chat template markers. If the response has some, a plain-text query is split into a (prompt,
+    response) pair, and a templated prompt raises InvalidInput.
     """
     response = strip_end_tokens(query.partition(prompt)[2]) if prompt else ""
     opening = first_token(prompt)
@@ -393,8 +400,9 @@ def _check_unparsed_query(query: str, prompt: str) -> Conversation:
         return query
     if begins_templated(prompt) or _MARK.search(prompt):
         raise InvalidInput(
-            "the response contains turn markers, which cannot be escaped because the prompt's "
-            "chat template cannot be parsed; send messages, or configure a reward for failed "
+            "the response contains turn markers (a chat template's special tokens), which could "
+            "fake extra turns and cannot be escaped because the prompt's chat template cannot be "
+            "parsed; send messages instead of text, or configure a fallback reward for failed "
             "samples"
         ).blame_sample()
     return query if begins_templated(query) else (prompt, response)
@@ -415,15 +423,19 @@ def strip_template_defaults(messages: list[Message]) -> list[Message]:
 
 
 def _restore_truncated(query: str, prompt: str, template: ForeignTemplate) -> str:
-    """Restore the start of the prompt and the end-of-turn token, which a trainer may truncate.
+    """Restore what a trainer may have cut from `query`, the text of a prompt and its response.
 
-    A reward model reads its score at the end-of-turn token.
+    That is the start of the prompt and the final end-of-turn token, at which a reward model reads
+    its score.
     """
     return close_turn(_restore_prompt(query, prompt), _MARKUP_BY_TEMPLATE[template].ends)
 
 
 def _restore_prompt(query: str, prompt: str) -> str:
-    """Prepend the missing start of `prompt` if `query` begins with only the end of it."""
+    """Restore the start of `prompt` in `query`, a prompt-plus-response text cut on the left.
+
+    `query` is returned unchanged if it does not begin with a suffix of `prompt`.
+    """
     text = query.lstrip("\ufffd")  # the remains of a truncated multi-byte character
     tail, limit = prompt[-PROMPT_TAIL_CHARS:], len(prompt)
     for _ in range(MAX_TAIL_MATCHES):

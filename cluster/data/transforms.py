@@ -70,7 +70,7 @@ def apply_step(step: TransformConfig, rewards: npt.ArrayLike) -> Rewards:
 
 
 def check(steps: Sequence[TransformConfig]) -> None:
-    """Validate transforms by applying them to dummy rewards. Raises ConfigError."""
+    """Validate reward transforms, such as `clip`, on dummy rewards. Raises ConfigError."""
     for step in steps:
         if step.name == "subtract_reference" and np.size(step.parameters.get("reference", 0)) != 1:
             raise ConfigError(
@@ -103,10 +103,11 @@ _REWARD_FIELDS = (("chosen_reward", "rejected_reward"), ("rewards",), ("reward",
 
 
 def record(row: Mapping[str, Any], steps: Sequence[TransformConfig]) -> dict[str, Any]:
-    """Transform the rewards of a scored row, as one group, and return the row with the results.
+    """Return a scored row with extra columns that hold its rewards after the transforms `steps`.
 
-    Each reward field gets a counterpart such as `transformed_rewards`, and `transforms` lists the
-    steps.
+    Transforms that compare rewards, such as `normalise`, treat the row's responses as one group.
+    Each reward column gets a counterpart such as `transformed_rewards`, and a `transforms` column
+    lists the steps.
 
     The raw rewards are unchanged, and a null stays null. Transforms that were recorded earlier are
     replaced, not stacked. A row without rewards is returned unchanged.
@@ -248,8 +249,8 @@ class RunningMoments:
             moments = cls(int(state["count"]), float(state["mean"]), float(state["squares"]))
         except (KeyError, TypeError, ValueError) as error:
             raise ConfigError(
-                "running whitening requires `moments` with the numbers count, mean and squares: "
-                f"{error!r}"
+                "the saved reward statistics (`moments`) for running whitening must have the "
+                f"numbers `count`, `mean` and `squares` (the sum of squared deviations): {error!r}"
             ) from None
         if (
             moments.count < 0
@@ -257,8 +258,8 @@ class RunningMoments:
             or not 0 <= moments.squares < np.inf
         ):
             raise ConfigError(
-                "running whitening requires finite `moments` with count and squares >= 0, got "
-                f"{moments}"
+                "the saved reward statistics (`moments`) for running whitening must be finite, "
+                f"with `count` and `squares` >= 0, got {moments}"
             )
         return moments
 
@@ -316,13 +317,19 @@ def _to_group_array(values: npt.ArrayLike) -> Rewards:
 
 
 Transforms = Sequence[str | Mapping[str, Any] | TransformConfig]
-"""The `transforms` argument of a call: names, {name, parameters} mappings, or configs."""
+"""The `transforms` argument of a scoring call: steps that post-process the rewards.
+
+Each is a name such as "clip", a {name, parameters} mapping, or a `TransformConfig`.
+"""
 
 
 def parse_transforms(transforms: Any) -> tuple[TransformConfig, ...]:
-    """Validate and parse the `transforms` argument of a call. Raises InvalidInput."""
+    """Parse a scoring call's reward post-processing steps, such as `clip`. Raises InvalidInput."""
     if isinstance(transforms, str) or not isinstance(transforms, Sequence):
-        raise InvalidInput("`transforms` must be a list of names or {name, parameters} objects")
+        raise InvalidInput(
+            "`transforms` must be a list of names or {name, parameters} objects, such as "
+            '["clip", "normalise"]'
+        )
     try:
         steps = tuple(map(_to_config, transforms))
         check(steps)
@@ -336,10 +343,11 @@ def add_transformed_rewards(
     results: Sequence[Score | RewardError],
     steps: Sequence[TransformConfig],
 ) -> list[Score | RewardError]:
-    """Return `results`, one per conversation, with `transformed_reward` set on each score.
+    """Apply the transforms `steps`, such as clipping, and set `transformed_reward` on each score.
 
-    Raw rewards and errors are unchanged. Conversations with the same prompt form a group, wherever
-    they are in the call.
+    `results` has one entry per conversation. Raw rewards and errors are unchanged. Transforms that
+    compare rewards, such as `normalise`, group the conversations by prompt, even if they are not
+    adjacent.
 
     Raises:
         InvalidInput: The parameters produce a reward that is not finite.

@@ -48,10 +48,11 @@ class EncodedTurns:
     """The token sequences that are scored to get the per-turn rewards of one conversation.
 
     Attributes:
-        encodings: One per assistant turn. The whole conversation is always last, as an extra
-            sequence if it does not end with an assistant turn.
+        encodings: For each assistant turn, the tokenized conversation up to the end of that turn.
+            If the conversation does not end with an assistant turn, all of it is added last.
         n_turns: The number of assistant turns.
-        n_tokens: The tokens of all sequences, without those shared with the previous sequence.
+        n_tokens: The total number of tokens, not counting the prefix that each sequence shares
+            with the previous one.
     """
 
     encodings: Sequence[Encoding]
@@ -81,9 +82,10 @@ class EncodedTurns:
 def encode_items(
     encode_all: EncodeAll, items: Sequence[Conversation | PerTurn], adapter: str = ""
 ) -> list[Encoding | EncodedTurns | RewardError]:
-    """Tokenize conversations for `adapter`. A `PerTurn` gets one sequence per assistant turn.
+    """Tokenize conversations, and tag them with the LoRA adapter that is to score them, if any.
 
-    Whole conversations are encoded first, so one that is too long is never expanded.
+    A conversation wrapped in `PerTurn` gets one token sequence per assistant turn. It is first
+    tokenized whole, so that one that is too long is rejected before that extra work.
     """
 
     def encode(conversations: Sequence[Conversation]) -> Sequence[Encoding | RewardError]:
@@ -156,8 +158,8 @@ def _split_turns(conversation: Conversation) -> tuple[list[Conversation], int]:
     if (n_chars := count_expanded_chars(chat)) > MAX_EXPANDED_CHARS:
         raise TooLong(
             f"scoring all {len(ends)} assistant turns would tokenize about {n_chars} characters, "
-            f"more than the {MAX_EXPANDED_CHARS} that per_turn allows; score selected prefixes "
-            "separately"
+            f"more than the {MAX_EXPANDED_CHARS} that per_turn allows; instead of using "
+            "per_turn, cut the conversation after each turn that you need and score those copies"
         )
     prefixes: list[Conversation] = [
         replace(chat, messages=messages[:end]) if isinstance(chat, ChatWithTools) else chat[:end]

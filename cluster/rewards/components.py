@@ -1,4 +1,4 @@
-"""Computes the components of a composite reward that need no reward model."""
+"""Computes the rule, Python function and LLM judge parts of a composite reward."""
 
 from __future__ import annotations
 
@@ -42,8 +42,9 @@ class Components:
     """Computes the rule, function and judge components of a composite reward.
 
     Args:
-        plan: The reward configuration.
-        count: Called with the token usage of each judge request.
+        plan: The settings of all components of the composite reward.
+        count: A metrics callback. After each request to an LLM judge, it receives the component's
+            name and the numbers of prompt and completion tokens.
 
     Raises:
         ConfigError: A reward cannot run in this environment.

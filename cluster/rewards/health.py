@@ -1,9 +1,10 @@
 """Reward statistics per training step, to detect reward hacking and weak learning signals.
 
-They cover spread, saturation, and correlation with the length and repetition of responses.
+They cover each reward's standard deviation, the fraction of responses at its maximum, and its
+correlation with the length and the repetitiveness of responses.
 
-Each step is stored as sums over its responses. The sums of several processes can be added, so no
-response is retained.
+Only sums over the responses of each step are stored, never the responses. Sums from several
+processes can be merged by adding them.
 """
 
 from __future__ import annotations
@@ -18,15 +19,19 @@ import numpy as np
 import numpy.typing as npt
 
 LENGTH, REPETITION = "@length", "@repetition"
-"""The column names for a response's length in characters and its fraction of repeated n-grams.
+"""The names under which two measures of a response are tracked alongside its rewards.
 
-They are not valid reward names, so they cannot collide with one.
+They are its length in characters and its fraction of repeated n-grams. Neither name is a valid
+reward name, so they cannot collide with one.
 """
 MAX_RETAINED_STEPS = 300
 MAX_LAG_STEPS = 3
-"""Statistics may arrive this many steps late. An older step means that training was restarted."""
+"""How many training steps behind the newest one a report of reward statistics may be.
+
+A report for an even older step is taken to mean that training was restarted.
+"""
 MIN_TREND_STEPS = 6
-"""The minimum number of training steps for a warning that length explains a rise in reward."""
+"""The fewest training steps needed before warning that a reward rose through longer responses."""
 
 Matrix = npt.NDArray[np.float64]
 
@@ -35,14 +40,16 @@ Matrix = npt.NDArray[np.float64]
 class Moments:
     """Mergeable sums over responses, from which means, variances and correlations are computed.
 
-    Each of the K columns is a reward, or the length or repetition of the responses.
+    The sums come from a table with one row per response and K columns: each reward, and the
+    response's length and repetitiveness. A `_KK` array has an entry [i, j] per pair of columns,
+    which covers the responses that have a value in both.
 
     Attributes:
         names: The column names.
-        n_KK: For each pair of columns, the number of responses that have both values.
-        sum_KK: The sum of the first column over those responses.
-        square_KK: The sum of its squares over those responses.
-        product_KK: The sum of the products of both columns.
+        n_KK: The number of those responses.
+        sum_KK: The sum of column i.
+        square_KK: The sum of the squares of column i.
+        product_KK: The sum of column i times column j.
         top_K: The maximum of each column.
         n_top_K: The number of responses that reach the maximum.
     """
@@ -175,7 +182,7 @@ Calls that specify no training step use ("minute", minutes since the epoch).
 
 @dataclass(slots=True)
 class Health:
-    """The statistics of the most recent steps of one training job."""
+    """The reward statistics, such as means and correlations, of a training job's recent steps."""
 
     steps: dict[Step, Moments] = field(default_factory=dict)
 
@@ -200,7 +207,10 @@ class Health:
             del self.steps[step]
 
     def latest(self) -> dict[int, Moments]:
-        """Return the statistics by step, or by minute if no call has specified a step."""
+        """Return the retained reward statistics, keyed by training step number, in order.
+
+        If no scoring call gave a step number, they are keyed by minutes since the epoch instead.
+        """
         unit = "step" if any(unit == "step" for unit, _ in self.steps) else "minute"
         return {n: self.steps[unit, n] for of, n in sorted(self.steps) if of == unit}
 
@@ -227,8 +237,9 @@ def report(moments: Moments) -> dict[str, RewardHealth]:
 def find_length_warnings(steps: Mapping[int, Moments]) -> list[str]:
     """Return a warning for each reward whose increase is mostly explained by longer responses.
 
-    The policy is constant within a step, so the slope of reward over length is estimated within
-    steps. That slope times the growth in length is the part of the increase that length explains.
+    The reward gained per extra character is estimated within each training step, where the policy
+    does not change. Multiplying it by the growth in mean length across steps gives the part of the
+    increase that length explains.
     """
     warnings = []
     if len(steps) < MIN_TREND_STEPS:

@@ -37,10 +37,10 @@ class Judge:
 
     Args:
         config: The judge's settings.
-        count: Receives the prompt tokens and completion tokens of each reply.
+        count: A metrics callback that gets the numbers of prompt and completion tokens per reply.
 
     Raises:
-        ConfigError: The key, the prompt template or the verdict pattern is unusable.
+        ConfigError: The API key, the prompt template or the regex for the verdict is unusable.
     """
 
     def __init__(self, config: JudgeConfig, count: RecordUsage = lambda _, __: None) -> None:
@@ -111,7 +111,7 @@ class Judge:
         return verdict
 
     async def _request_verdict(self, prompt: Prompt) -> float | ScoringFailed:
-        """Request a verdict from the judge, up to `attempts` times.
+        """Ask the judge until a reply contains a verdict, at most `judge.attempts` times.
 
         Returns:
             The reward, or ScoringFailed if no reply contains a verdict.
@@ -127,7 +127,10 @@ class Judge:
                 self._last_judged = prompt
                 return verdict
         if completion.server_fault:
-            raise NotReady(f"{self._client.name} did not complete its reply: {completion.excerpt}")
+            raise NotReady(
+                f"{self._client.name} did not complete its reply: {completion.excerpt}; retry, "
+                "and check the judge server's log if this continues"
+            )
         if self._parser.exceeds_range(completion.text, prompt.quotable):
             raise ScoringFailed(
                 f"the judge's score is above judge.range in the reply {completion.excerpt}; set "
@@ -139,9 +142,10 @@ class Judge:
         )
 
     async def _can_rate_control(self, response: Response) -> bool:
-        """Return whether the judge can still rate a different response.
+        """Return whether the judge works, by asking it to rate a response other than `response`.
 
-        If it can, the missing verdict is blamed on `response` rather than on the judge.
+        This is called after the judge gave no verdict for `response`. If it can rate the other one,
+        the failure is blamed on `response` rather than on the judge.
         """
         neutral = Response(response.messages, "I do not know.", response.fields)
         try:
@@ -157,7 +161,9 @@ def _combine_verdicts(tasks: Sequence[asyncio.Task[Result]]) -> Result:
     A pairwise judge makes two requests, one for each order, and the reward is the mean win rate.
     """
     if not all(task.done() for task in tasks):
-        return DeadlineExceeded("the deadline passed before the judge replied")
+        return DeadlineExceeded(
+            "the deadline passed before the judge replied; give the scoring call a longer timeout"
+        )
     results = [task.result() for task in tasks]
     if errors := [result for result in results if isinstance(result, RewardError)]:
         return min(errors, key=lambda error: error.sample_fault)

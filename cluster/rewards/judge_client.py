@@ -33,9 +33,9 @@ FIRST_PAUSE_S = 0.5
 COOLDOWN_S = 5.0
 """How long new requests fail immediately after the server was found unresponsive."""
 MIN_CONTEXT_TOKENS = 256
-"""Truncation is not inferred from a reported `prompt_tokens` below this value.
+"""The smallest `prompt_tokens` in a judge's reply that can indicate a truncated prompt.
 
-No judge has such a small context, so the number is probably a placeholder.
+No judge has a smaller context window, so a lower count is probably a placeholder.
 """
 
 _RETRYABLE_STATUSES = (408, 409, 425, 429)
@@ -236,8 +236,9 @@ class JudgeClient:
         if self._config.detect_truncation and is_truncated(prompt, prompt_tokens):
             raise TooLong(
                 f"{self.name} read only {prompt_tokens} tokens of a prompt of {len(prompt)} "
-                "characters; increase its context length, or set detect_truncation to false if it "
-                "does not count cached tokens"
+                "characters, so it probably truncated the prompt; increase the server's context "
+                "length. If the server merely omits cached tokens from its count, set "
+                "`judge.detect_truncation: false`"
             )
 
     def _quote(self, text: str) -> str:
@@ -245,7 +246,11 @@ class JudgeClient:
 
 
 def is_truncated(prompt: str, prompt_tokens: int) -> bool:
-    """Return whether a server reports clearly fewer tokens than the prompt has words."""
+    """Return whether the judge server appears to have truncated `prompt`.
+
+    That is the case if `prompt_tokens`, the count that it reports, is clearly below the number of
+    words in the prompt.
+    """
     if prompt_tokens < MIN_CONTEXT_TOKENS:
         return False
     n_words = max(len(prompt.split()), len(_AT_LEAST_ONE_TOKEN.findall(prompt)))

@@ -86,8 +86,9 @@ class PromptRenderer:
     def render(self, response: Response) -> list[Prompt]:
         """Return the prompts for judging a response.
 
-        A pairwise judge gets two: the first shows the response before the baseline, and the second
-        swaps them. Any other judge gets one.
+        A pairwise judge, which compares the response with a baseline response from the row, gets
+        two prompts: first with the response before the baseline, then in the opposite order. Any
+        other judge gets one.
 
         Raises:
             IncompleteInput: A field that the template needs is missing, null or of a wrong type.
@@ -140,8 +141,8 @@ def compile_prompt_template(config: JudgeConfig) -> Template:
     variables = _find_variables(config)
     if config.against is not None and not {"first", "second"} <= variables:
         raise ConfigError(
-            "judge.prompt does not use both responses; with `against`, it needs {{ first }} and "
-            "{{ second }}"
+            "judge.prompt does not use both responses, although judge.against makes the judge "
+            "compare two; add {{ first }} and {{ second }} to the prompt"
         )
     if config.against is None and not {"response", "parsed"} & variables:
         raise ConfigError(

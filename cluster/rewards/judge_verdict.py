@@ -80,9 +80,10 @@ class VerdictParser:
     def exceeds_range(self, reply: str, quotable: str) -> bool:
         """Return whether the judge's score is above the configured range.
 
-        Such a score means that the prompt and `range` disagree, and a substitute reward would
-        punish the best responses. A score that the response under evaluation suggested does not
-        count.
+        Such a score means that the judge's prompt asks for a larger scale than `judge.range`. It
+        must be reported as a configuration problem: a fallback reward would replace exactly the
+        highest scores. A score is ignored if `quotable`, the text under evaluation, states it like
+        a verdict, because the judge may have copied it from there.
         """
         if self._labels:
             return False
@@ -128,7 +129,7 @@ class VerdictParser:
         return reward
 
     def _ends_with_correction(self, matches: list[re.Match[str]]) -> bool:
-        """Return whether the last verdict overrides earlier ones that differ from it."""
+        """Return whether the last of a reply's conflicting verdicts is the judge's final one."""
         marked = [bool(re.search(r"(?i)final|overall", match[0])) for match in matches]
         if self._config.pattern or any(marked):
             return bool(self._config.pattern) or marked[-1]

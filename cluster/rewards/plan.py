@@ -1,7 +1,7 @@
-"""The reward plan: which components a sample gets, and how they are combined into a total.
+"""Selects the components of a composite reward for a sample, and combines them into a total.
 
-A failed component becomes a number only through its `if_failed`. This module does not compute
-components.
+A component is one model, rule, function or judge; other modules compute their values. A failed
+component gets a value only if its `if_failed` setting provides a fallback.
 """
 
 from __future__ import annotations
@@ -32,14 +32,19 @@ from cluster.rewards.portable_pickle import PortablePickle
 from cluster.types import Component, Score
 
 RewardSelection = Sequence[str] | Mapping[str, float] | None
-"""The `rewards` argument of a call: component names, weights by name, or None for all.
+"""The `rewards` argument of a scoring call: which components of a composite reward to compute.
 
-An empty value requests only the reward of the model, or of `RewardPlan.adapter`.
+It is a list of names, a mapping of names to weights, or None for all. An empty list or mapping
+requests only the score of the service's own model, or of the LoRA adapter that takes its place
+(`RewardPlan.adapter`).
 """
 
 NO_MODEL_MESSAGE = "this service has no reward model; add a reward with `model: true` to serve one"
 DEFAULT_ROUTE = "*"
-"""The key of the default route in `total.routes`."""
+"""The wildcard key in `total.routes`, the setting that picks rewards by the value of a row field.
+
+Its entry applies to values that have no entry of their own.
+"""
 
 
 def check_reward_selection(selection: Any) -> RewardSelection:
@@ -78,7 +83,7 @@ class RewardPlan:
 
     @classmethod
     def from_config(cls, config: ClusterConfig) -> RewardPlan | None:
-        """Return the plan of a config, or None if it has no composite rewards."""
+        """Return the composite reward that a service's config defines, or None if it has none."""
         return cls(config.rewards, config.total) if config.rewards else None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -91,7 +96,7 @@ class RewardPlan:
 
     @cached_property
     def local_models(self) -> frozenset[str]:
-        """The names of the components that this application's model or its adapters compute."""
+        """The names of the components computed by this service's model or its LoRA adapters."""
         rewards = self.rewards.items()
         return frozenset(name for name, c in rewards if c.model or (c.adapter and not c.app))
 
@@ -102,19 +107,23 @@ class RewardPlan:
 
     @cached_property
     def id(self) -> str:
-        """A hash of the settings, by which callers detect that the deployed plan has changed."""
+        """A hash of the reward settings, by which callers detect that the settings changed."""
         return hashlib.sha256(repr((dict(self.rewards), self.total)).encode()).hexdigest()[:16]
 
     @cached_property
     def non_base_names(self) -> frozenset[str]:
-        """The names of all components except the application's base model."""
+        """The names of all reward components other than the service's own model (`model: true`).
+
+        Components that use a LoRA adapter of that model are included.
+        """
         return frozenset(name for name, config in self.rewards.items() if not config.model)
 
     @cached_property
     def extra_models(self) -> dict[str, tuple[str | None, str]]:
-        """The (application, adapter) of each component that another model or an adapter computes.
+        """The components that another Ray Serve application or a LoRA adapter computes.
 
-        The application is None for this one, and the adapter is "" for a base model.
+        Each name maps to (application name, adapter name). The application is None for this
+        service, and the adapter is "" if none is used.
         """
         return {
             name: (config.app, config.adapter or "")
@@ -124,11 +133,11 @@ class RewardPlan:
 
     @cached_property
     def adapter(self) -> str:
-        """The adapter that produces the primary score, or "" for the base model.
+        """The LoRA adapter that stands in for the service's base model, or "" if none does.
 
-        The primary score is the `Score` that a call returns, with its reward replaced by the total.
-        It comes from an adapter if the base model is not a component, because that model may have
-        no reward head.
+        A scoring call returns one model's `Score`, with its reward replaced by the composite total.
+        That is normally the base model's. If the base model is not a component, it may have no
+        reward head, so the first component that is one of its adapters is used instead.
         """
         if self.non_base_names != self.rewards.keys():
             return ""
@@ -136,9 +145,10 @@ class RewardPlan:
 
     @cached_property
     def primary_names(self) -> frozenset[str]:
-        """The names of the components that come from the primary score; see `adapter`.
+        """The names of the components that can also provide a reward after each turn.
 
-        Only these components can provide per-turn rewards.
+        They are those that the service's base model computes, or, if a LoRA adapter stands in for
+        that model (see `adapter`), those that this adapter computes.
         """
         if not self.adapter:
             return frozenset(self.rewards.keys() - self.non_base_names)
@@ -166,12 +176,13 @@ class RewardPlan:
         return {name: self.rewards[name].weight for name in selection}
 
     def get_route_weights(self, fields: Mapping[str, Any]) -> dict[str, float]:
-        """Return the components and weights that `total.routes` assigns to a row.
+        """Return the weight, by name, of each reward component that applies to a row.
 
-        Without routes, all components are returned.
+        The `total.routes` setting selects components by the value of one of the row's fields, such
+        as its task. Without that setting, all components apply.
 
         Raises:
-            IncompleteInput: No route matches the row.
+            IncompleteInput: The row lacks that field, or `total.routes` has no entry for its value.
         """
         route, routes = self.total.route, self.total.routes
         if route is None:
@@ -182,12 +193,17 @@ class RewardPlan:
             known = ", ".join(routes)
             raise IncompleteInput(
                 f"no route matches the row, whose field {route!r} is {value!r:.60}; `total.routes` "
-                f"has {known}"
+                f"has {known}. That field selects the row's rewards: set it to one of these "
+                "values, or add its value to `total.routes`"
             )
         return self.get_weights(selected)
 
     def get_unrouted_names(self, fields: Mapping[str, Any]) -> tuple[str, ...]:
-        """Return the components that `total.routes` omits for a row, or () if no route applies."""
+        """Return the names of the reward components that do not apply to a row.
+
+        The `total.routes` setting selects components by the value of one of the row's fields. The
+        result is empty if that setting is unused or has no entry for the row.
+        """
         if self.total.route is None:
             return ()
         try:
@@ -199,9 +215,11 @@ class RewardPlan:
     def compose_score(
         self, score: Score, components: Mapping[str, Component], weights: Mapping[str, float]
     ) -> Score | RewardError:
-        """Return `score` with the total as its reward, or the error of a failed component.
+        """Combine a sample's reward components into a total, and return `score` with that reward.
 
-        The model's component defaults to the reward of `score` if it is not in `components`.
+        `weights` names the components to use. If one failed and has no fallback value, its error is
+        returned instead. If `components` lacks the one for the service's own model, the reward in
+        `score` is used for it.
         """
         used, values = {}, {}
         for name in weights:
@@ -220,7 +238,10 @@ class RewardPlan:
             return _make_total_error(used, [name for name in used if name not in values])
         total = self._compute_total(values, weights)
         if not math.isfinite(total):
-            error = NotFinite("the weighted total of the reward components is not finite")
+            error = NotFinite(
+                "the weighted total of the reward components is not finite; reduce their weights, "
+                "or limit their values with `clip`"
+            )
             return error.made_of(used)
         return replace(score, reward=total, components=used)
 
@@ -258,7 +279,7 @@ def needs_model(config: ClusterConfig) -> bool:
 
 
 def make_model_component(score: Score) -> Component:
-    """Return a score of the application's model as a component."""
+    """Wrap a reward model's score as one component of a composite reward."""
     return Component(score.reward, f"model {score.model}@{score.revision}", revision=score.revision)
 
 
@@ -273,10 +294,11 @@ def _clip(value: float, bounds: tuple[float, float] | None) -> float:
 
 
 def _make_total_error(components: Mapping[str, Component], failed: Sequence[str]) -> RewardError:
-    """Return the error to report for a sample whose components `failed` have no value.
+    """Return the one error to report for a sample, given the names of its failed components.
 
-    The error counts as the sample's fault only if every failure does. Among the other failures, a
-    permanent one takes precedence, because a retry cannot help then.
+    An error that the sample did not cause, such as an outage, is preferred, so that a fallback
+    reward cannot hide it. Next, a permanent error is preferred to a retryable one, because a retry
+    cannot help then.
     """
     errors = {name: component_error(components[name]) for name in failed}
     name, error = min(errors.items(), key=lambda pair: (pair[1].sample_fault, pair[1].retryable))
@@ -301,7 +323,11 @@ def describe_source(config: RewardConfig) -> str:
 
 
 def get_rule(config: RuleConfig) -> tuple[str, Any]:
-    """Return the name and settings of the rule. Raises ConfigError unless exactly one is set."""
+    """Return the kind of rule that a config selects, such as "math", and its settings.
+
+    Raises:
+        ConfigError: The config selects no kind, or several.
+    """
     candidates = [(f.name, getattr(config, f.name)) for f in fields(config)]
     given = [(name, rule) for name, rule in candidates if rule is not None]
     if len(given) != 1:

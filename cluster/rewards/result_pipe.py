@@ -1,7 +1,8 @@
-"""Carries results from a worker process to its parent.
+"""Carries rewards from the subprocess that runs a rule or reward function to its parent.
 
-The worker sends each result at once, so the parent knows which response made it hang or crash. The
-parent reads them in bulk, because waking up for each result costs more than a cheap rule does.
+The subprocess sends each result immediately, so the parent knows which response made it hang or
+crash. The parent reads several at a time, because waking up for each one costs more than a cheap
+rule does.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def send_result(fd: int, value: Any) -> None:
 
 
 class ResultReader:
-    """Reads a worker's results, as `send_result` wrote them, from the pipe `fd`."""
+    """Reads from the pipe `fd` the results that a reward subprocess wrote with `send_result`."""
 
     def __init__(self, fd: int) -> None:
         self._fd, self._buffer = fd, bytearray()
@@ -35,11 +36,12 @@ class ResultReader:
         self._poller.register(fd, select.POLLIN)
 
     def read(self, timeout_s: float, linger: bool = False) -> Any:
-        """Return the next result from the worker.
+        """Return the next result from the subprocess that runs the rule or reward function.
 
         Args:
             timeout_s: How long to wait for data.
-            linger: Wait briefly before reading, because many more values are expected.
+            linger: Whether to pause briefly so that several results can be read at once. Set it
+                when many more are expected.
 
         Raises:
             TimeoutError: No data arrived in time. Reading can be resumed.

@@ -12,7 +12,7 @@ from cluster.rewards.plan import get_rule, needs_model
 from cluster.rewards.rules import PACKAGES, describe_missing_package, make_rule
 
 SOURCES = ("model", "app", "adapter", "rule", "call", "judge")
-"""The keys of a `RewardConfig` that select the source of the reward."""
+"""The keys of a `RewardConfig` that say what computes the reward, such as a model or a rule."""
 
 
 def find_reward_problems(config: ClusterConfig) -> Iterator[str]:

@@ -26,9 +26,9 @@ from cluster.rewards.result_pipe import send_result
 from cluster.rewards.rules import make_rule
 
 RAISED = "it raised {}; the log of the deployment Rewards says more"
-"""The error for an exception in a reward function.
+"""The error message for a reward function that raised; `{}` is the exception's class name.
 
-Annotated files store this text and a resumed run must reproduce it, so do not reword it.
+Scored output files store this text, and a resumed run must reproduce it, so do not reword it.
 """
 OUT_OF_MEMORY = "the rule or function exceeded its memory limit (`memory_mib`)"
 PR_SET_PDEATHSIG = 1
@@ -39,7 +39,11 @@ IndexedResult = tuple[int, float | RewardError | None]
 
 @dataclass(frozen=True, slots=True)
 class WorkerConfig:
-    """The configuration of a worker: a `rule`, or else a `call` as `package.module:function`."""
+    """What a reward subprocess runs, and its time and memory limits.
+
+    It runs the built-in `rule` if that is set. Otherwise it runs the Python function that `call`
+    names as `package.module:function`.
+    """
 
     rule: RuleConfig | None
     call: str
@@ -112,7 +116,7 @@ async def _call_concurrently(
 
 def make_timeout_error(timeout_s: float) -> ScoringFailed:
     return ScoringFailed(
-        f"the rule or function returned no result within {timeout_s:g} s (`timeout_s`)"
+        f"the rule or function returned no result within {timeout_s:g} s (the reward's `timeout_s`)"
     )
 
 
@@ -157,7 +161,8 @@ def _to_finite(value: Any) -> float:
     if not math.isfinite(number):
         what = repr(value) if isinstance(value, float) else f"a {type(value).__name__}"
         raise ScoringFailed(
-            f"the reward function returned {what}, not a finite number"
+            f"the reward function returned {what}, not a finite number; make it return a finite "
+            "float for every response"
         ).blame_sample(False)
     return number
 

@@ -1,4 +1,4 @@
-"""Starts, calls and kills one worker process, and enforces its timeouts."""
+"""Runs a rule or reward function in one subprocess, and kills it if it hangs."""
 
 from __future__ import annotations
 
@@ -23,23 +23,27 @@ from cluster.rewards.worker_main import OUT_OF_MEMORY, WorkerConfig, make_timeou
 START_TIMEOUT_S = 120.0
 """The timeout for a process to start and import its rule or function."""
 GRACE_S = 1.0
-"""Extra seconds that the parent waits beyond a function's `timeout_s`.
+"""Extra seconds to wait for a reward function's subprocess after its `timeout_s` has passed.
 
-They let the worker of an async function report the timeout itself, without being killed.
+They let the subprocess of an async function report the timeout itself, without being killed.
 """
 BULK_RESULTS = 8
-"""While more results than this are pending, the parent pauses briefly to read several at once."""
+"""The number of outstanding results above which a reward subprocess is read in bulk.
+
+The parent then pauses briefly before each read, so that it gets several results at once.
+"""
 Result = float | RewardError
 
 
 class WorkerProcess:
-    """The parent's handle to one worker process.
+    """Starts and controls one subprocess that runs a rule or reward function.
 
     Attributes:
         in_order: Whether the worker scores responses one after another, rather than concurrently.
         died: Whether the process exited unexpectedly or ran out of memory.
         killed: Whether the process has been killed and must be replaced.
-        was_busy: Whether a rule timed out while computing, rather than while suspended or starved.
+        was_busy: Whether a rule that timed out had used the CPU for over half of its time limit.
+            The response is then to blame, rather than an overloaded machine.
 
     Raises:
         ConfigError: The rule or function cannot be loaded.
@@ -130,7 +134,10 @@ class WorkerProcess:
         if cancelled.is_set():
             raise Cancelled("the scoring call was cancelled")
         if deadline is not None and time.monotonic() >= deadline:
-            raise DeadlineExceeded("the deadline passed while the sample was being scored")
+            raise DeadlineExceeded(
+                "the deadline passed while the sample was being scored by a rule or function; "
+                "give the scoring call a longer timeout"
+            )
         return failure
 
     def kill(self) -> None:

@@ -28,12 +28,17 @@ MAX_BATCH = 64
 
 
 CONTROL_WINDOW = 128
-"""The number of recently scored responses that are retained as possible controls.
+"""The number of successfully scored responses to keep for testing the reward function later.
 
-A control is scored after a failure, to tell a bad response from an outage.
+After a failure, some are scored again as controls. If they now fail too, the cause is an outage
+rather than the response that failed first.
 """
 UNTESTED_CONTROLS = 3
-"""Before the first success, this many other responses of the batch are tried after a failure."""
+"""How many other responses of a batch to try when a reward function hangs or crashes on one.
+
+If they all fail too, the cause is an outage. This applies only until the first success, because
+responses that are known to work are tried from then on.
+"""
 NEUTRAL_TEXT = "0"
 """The response text that tests whether a function works, if no other response is available."""
 
@@ -106,7 +111,10 @@ class WorkerPool:
             if cancelled.is_set():
                 raise Cancelled("the scoring call was cancelled")
             if deadline is not None and time.monotonic() >= deadline:
-                raise DeadlineExceeded("the deadline passed while the sample was queued")
+                raise DeadlineExceeded(
+                    "the deadline passed while the sample was queued for a rule or function; give "
+                    "the scoring call a longer timeout, or increase the reward's `processes`"
+                )
             process = self._get_process()
             failure = process.score(batch, deadline, cancelled, results)
             self._recent.extend(
@@ -134,12 +142,13 @@ class WorkerPool:
     def _is_caused_by_text(
         self, response: Response, deadline: float | None, cancelled: Event
     ) -> bool:
-        """Return whether the response's text is the reason why the function raises ValueError.
+        """Return whether the response's text is why the reward function raises ValueError.
 
-        `int(response)` raises ValueError, but so do a malformed field and a broken backend. The row
-        must therefore fail repeatedly with its own text and succeed repeatedly with another. The
-        order of these trials is irregular, so that a backend that rejects every second request
-        cannot produce the same pattern.
+        A function that calls `int(response)` raises ValueError for bad text, but a malformed row
+        field or a broken backend can raise it too. So the row is scored again several times: it
+        must always fail with its own text, and always succeed with a different text. The order of
+        these trials is irregular, so that a backend that rejects every second request cannot
+        produce the same pattern.
         """
         controls = self._select_controls()
         other = replace(response, text=controls[0].text if controls else NEUTRAL_TEXT)
@@ -152,7 +161,10 @@ class WorkerPool:
     def _can_score_controls(
         self, failed: Response, others: Sequence[Response], deadline: float | None, cancelled: Event
     ) -> bool:
-        """Return whether a function that hung or crashed on `failed` can score other responses."""
+        """Return whether a reward function that hung or crashed on `failed` works on other input.
+
+        If it does not, the cause is an outage rather than the response `failed`.
+        """
 
         def succeeds(control: Response) -> bool:
             return isinstance(self._score_alone(control, deadline, cancelled), float)
@@ -165,11 +177,12 @@ class WorkerPool:
         return any(map(succeeds, untested))
 
     def _select_controls(self) -> list[Response]:
-        """Return the controls: the latest and the highest-rewarded of the recent successes.
+        """Return up to two recently scored responses with which to test for an outage.
 
-        During an outage, the latest success is a response that never reaches the function's
-        backend, such as one without code. The highest-rewarded response is the most likely to reach
-        it.
+        They are the latest success and the one with the highest reward. The latest alone is not
+        enough: a response that never reaches the function's backend, such as one without code for a
+        sandbox, succeeds even during an outage. The highest-rewarded response is the most likely to
+        need the backend.
         """
         if not (recent := self._recent.copy()):  # other threads append to the original
             return []
@@ -187,7 +200,7 @@ class WorkerPool:
         return results.get(0)
 
     def _get_process(self) -> WorkerProcess:
-        """Return this thread's process, starting it if necessary. Raises ConfigError."""
+        """Return this thread's reward subprocess, starting it if needed. Raises ConfigError."""
         process: WorkerProcess | None = getattr(self._local, "process", None)
         if process is None or process.killed:
             process = self._local.process = WorkerProcess(self._config)
