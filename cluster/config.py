@@ -279,14 +279,14 @@ class HttpConfig(Stored):
     listed first handles it."""
     retemplate: ForeignTemplate | None = None
     """The chat template, such as `chatml`, in which clients format the text that they send to the
-    emulated APIs of other servers (`http.dialects`). The text is parsed back into messages, and
+    APIs compatible with other servers (`http.dialects`). The text is parsed back into messages, and
     text in any other format is rejected. By default, the template is detected for each text; see
     `engine.retemplate`."""
     reward_for_failed: Reward | None = None
     """Fallback reward for a sample that can never be scored, such as one that is too long. It
-    applies only to the emulated APIs of other servers (`http.dialects`), and is meant for clients
-    that would otherwise keep retrying the request. By default, the request fails, so that a failure
-    never becomes a reward."""
+    applies only to the APIs compatible with other servers (`http.dialects`), and is meant for
+    clients that would otherwise keep retrying the request. By default, the request fails, so that a
+    failure never becomes a reward."""
     admin_keys_file: Text | None = None
     """File with one admin key per line. By default, they are read from REWARD_CLUSTER_ADMIN_KEYS
     (comma-separated). If there are admin keys, `/sleep` and `/wake_up` require one. Admin keys are

@@ -2,7 +2,7 @@
 
     RewardError
     ├── InvalidInput          400  the item is malformed; the message explains what to change
-    │   ├── EmptyInput        400  there is no text; some emulated APIs have their own error
+    │   ├── EmptyInput        400  there is no text; some compatible APIs have their own error
     │   ├── UnknownAdapter    400  no adapter has this name; the message lists the loaded ones
     │   ├── IncompleteInput   400  the sample lacks a field that a reward component requires
     │   └── TooLong           413  more tokens, bytes or items than allowed

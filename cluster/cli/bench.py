@@ -312,8 +312,9 @@ def cluster(
     "--count",
     "gpu",
     type=click.Choice(["h100", "h200"]),
-    help="Estimate the memory and time of an FSDP training step of an 8B model on this GPU type, "
-    "by counting operations. This takes minutes and requires no GPU.",
+    help="Estimate the memory and time of an FSDP training step on this GPU type by counting "
+    "operations. The model has 8B parameters unless --preset selects another. This takes minutes "
+    "and requires no GPU.",
 )
 @click.option("--gpus", type=click.IntRange(2, 512), help="Number of GPUs for --count. Default: 8.")
 @click.option(

@@ -211,7 +211,7 @@ class Engine:
         engine.info = replace(engine.info, model=source, revision=version)
         return engine
 
-    def find_changed_files(self) -> set[str]:
+    def changed(self) -> set[str]:
         """Return the names of the adapters whose local files have changed since loading.
 
         The result also contains "" if the base model's local files have changed.

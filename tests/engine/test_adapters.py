@@ -174,7 +174,7 @@ def test_editing_an_adapter_in_the_model_folder_changes_the_revision(tmp_path, r
     after = load_engine(folder)
     assert rewards_of_adapter(before) != rewards_of_adapter(after)
     assert before.info.revision != after.info.revision
-    assert (before.find_changed_files(), after.find_changed_files()) == ({""}, set())
+    assert (before.changed(), after.changed()) == ({""}, set())
 
 
 def test_an_adapter_that_is_saved_again_is_loaded_again(tmp_path, random_checkpoint, adapters):
@@ -186,7 +186,7 @@ def test_an_adapter_that_is_saved_again_is_loaded_again(tmp_path, random_checkpo
     before = rewards_of_adapter(engine, "kind")
     edit_weights(tmp_path, lambda weights: [each.mul_(2) for each in weights.values()], WEIGHTS)
     again, alone = engine.with_adapters(engine.config), load_engine(tmp_path)
-    assert (engine.find_changed_files(), again.find_changed_files()) == ({"kind"}, set())
+    assert (engine.changed(), again.changed()) == ({"kind"}, set())
     assert again.adapters["other"] is engine.adapters["other"]
     assert (
         rewards_of_adapter(engine, "kind")

@@ -176,7 +176,7 @@ def train_and_update(engine):
         parameter.data += 0.02 * torch.randn_like(parameter)
     for chunk in pack_into_chunks(module.state_dict()):
         engine.load_weights(chunk, "v2")
-    assert not engine.find_changed_files()
+    assert not engine.changed()
     return module
 
 

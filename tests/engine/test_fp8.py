@@ -52,7 +52,7 @@ def test_rewards_are_bitwise_equal_alone_in_a_batch_and_on_a_cache_hit(load, com
 def test_fp8_has_its_own_revision_and_uses_the_estimated_memory(load):
     engine, plain = load(compute="model", head_dtype="float32", **FP8), load()
     assert engine.score(CHATS)[0].revision == f"{plain.info.revision}+fp8"
-    assert (engine.find_changed_files(), engine.info.n_parameters) == (
+    assert (engine.changed(), engine.info.n_parameters) == (
         set(),
         plain.info.n_parameters,
     )

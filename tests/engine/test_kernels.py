@@ -225,9 +225,7 @@ def test_triton_compiles_each_kernel_once_for_all_row_counts(capability, monkeyp
         get_current_target=lambda: GPUTarget("cuda", capability, 32),
     )
     monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))
-    monkeypatch.setattr(
-        sys.modules["triton.runtime.jit"], "driver", SimpleNamespace(get_active_version=driver)
-    )
+    monkeypatch.setattr(sys.modules["triton.runtime.jit"], "driver", SimpleNamespace(active=driver))
     compiled = {}
 
     def compile_only(name, grid, arguments, constants, in_place=False):

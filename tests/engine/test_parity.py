@@ -40,7 +40,7 @@ def test_a_fault_below_the_noise_of_bfloat16_is_seen_in_float32(config, monkeypa
     correct, head = verify(config), PackedRewardModel.apply_head
     assert correct.passed
     assert "checked at load" in correct.findings[-1]
-    monkeypatch.setattr(self_checks.packing, "difference", lambda *_: None)
+    monkeypatch.setattr(self_checks.packing, "describe_difference", lambda *_: None)
     monkeypatch.setattr(
         PackedRewardModel, "apply_head", lambda *args: head(*args) + 3 * correct.ulp
     )
@@ -77,7 +77,7 @@ def test_chats_that_the_model_rejects_are_listed_as_skipped(config, tmp_path):
 
 
 def test_the_report_explains_a_skipped_comparison_and_the_fallback(config, monkeypatch):
-    monkeypatch.setattr(self_checks.packing, "n_layers", lambda module: 3)
+    monkeypatch.setattr(self_checks.packing, "count_layers", lambda module: 3)
     monkeypatch.setattr(parity, "read_free_bytes", lambda _: 0)
     result = verify(replace(config, numerics="invariant"))
     assert result.passed

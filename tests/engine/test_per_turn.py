@@ -83,7 +83,7 @@ def test_a_huge_expansion_is_rejected_before_its_prefixes_are_encoded(random_che
     with patch.object(scorer, "encode", wraps=scorer.encode) as encode:
         [error] = scorer.score([EPISODE[1:3] * 1000], per_turn=True)
     assert (type(error), encode.call_count) == (TooLong, 1)
-    assert "1000 turns" in error.message
+    assert "1000 assistant turns" in error.message
 
 
 def test_the_score_command_writes_the_rewards_of_the_turns(random_checkpoint):

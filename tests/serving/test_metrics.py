@@ -77,7 +77,7 @@ def test_gauges_are_refreshed_without_counting_anything_twice(sink, exported):
     for items in (3, 2):
         serving.record_queue(items, tokens=50)
     serving.record_batch_scored(1, queue_s=0.5, forward_s=0.25, rewards=[1.0])
-    serving.error("too_long", 2)
+    serving.record_error("too_long", 2)
     before = dict(exported)
     del exported["queued_items"], exported["quantile 0.5"]
     sink.repeat_gauges()

@@ -92,8 +92,8 @@ async def test_a_blocked_event_loop_in_the_caller_does_not_cause_a_timeout():
 
     burst = asyncio.create_task(block_event_loop())
     handle = Handle(Result(SERVED))
-    assert await ModelProbe(handle).info() == SERVED.info
+    assert await ModelProbe(handle).fetch_info() == SERVED.info
     assert await call_all_replicas(handle, "served") == [SERVED]
     with pytest.raises(NotReady):
-        await ModelProbe(Handle(Result(SERVED, NEVER_S))).info()
+        await ModelProbe(Handle(Result(SERVED, NEVER_S))).fetch_info()
     burst.cancel()

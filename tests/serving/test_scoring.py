@@ -233,7 +233,7 @@ async def test_a_stream_yields_results_before_all_items_have_arrived(service):
 
 
 async def test_an_unexpected_error_ends_a_call_and_a_stream(service):
-    service.results = Mock(side_effect=KeyError("a mistake of ours"))
+    service.iter_results = Mock(side_effect=KeyError("a mistake of ours"))
     with pytest.raises(KeyError):
         await service.rewards("a")
     with pytest.raises(KeyError):
@@ -281,14 +281,14 @@ TURN_REWARDS = tuple(sum(map(ord, str(EPISODE[:end]))) for end in (2, 4, 6))
 
 def alter_first_turn(service, *changes):
     """Apply one of `changes` to the first result of each of the next requests."""
-    results, changes = service.results, iter(changes)
+    results, changes = service.iter_results, iter(changes)
 
     async def altered(*arguments):
         change = next(changes, lambda result: result)
         async for i, result in results(*arguments):
             yield i, result if i else change(result)
 
-    service.results = altered
+    service.iter_results = altered
 
 
 async def test_turns_are_submitted_together_and_rescored_if_their_revisions_differ(service):

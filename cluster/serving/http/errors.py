@@ -1,7 +1,7 @@
 """Convert errors to HTTP responses.
 
 Each class in `cluster.errors` defines one status and one metric label. For any other exception the
-client gets only a request id, and the details go to the log. Clients of an emulated API, such as
+client gets only a request id, and the details go to the log. Clients of a compatible API, such as
 vLLM's, get errors in that API's format; see `set_error_formatter`.
 """
 

@@ -89,7 +89,7 @@ def parse_score_request(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQue
 def build_dialect_query(
     conversations: Sequence[Conversation | InvalidInput], priority: int, limits: HttpConfig
 ) -> ScoreQuery:
-    """Build the `ScoreQuery` for a request to an emulated API, such as vLLM's.
+    """Build the `ScoreQuery` for a request to a compatible API, such as vLLM's.
 
     Raises TooLong if the request has too many conversations or tokens.
     """

@@ -61,9 +61,12 @@ class SupportsSleep(Protocol):
 
 @runtime_checkable
 class SupportsFileChanges(Protocol):
-    """A backend loaded from files that may change later."""
+    """A backend loaded from files that may change later.
 
-    def find_changed_files(self) -> set[str]:
+    Custom backends (`make_backend`) implement these protocols, so their method names are public.
+    """
+
+    def changed(self) -> set[str]:
         """Return the names of the adapters whose files changed on disk, with "" for the model."""
 
 

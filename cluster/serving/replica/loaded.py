@@ -64,11 +64,7 @@ class LoadedWeights:
 
     def find_changed_files(self) -> set[str]:
         """Return the names of the adapters whose files changed on disk, with "" for the model."""
-        return (
-            self.backend.find_changed_files()
-            if isinstance(self.backend, SupportsFileChanges)
-            else set()
-        )
+        return self.backend.changed() if isinstance(self.backend, SupportsFileChanges) else set()
 
     def swap_adapters(self, engine: EngineConfig) -> LoadedWeights | None:
         """Return a copy of these weights with the adapters that the config `engine` lists.

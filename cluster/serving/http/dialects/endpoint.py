@@ -133,7 +133,7 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Description:
-    """An emulated endpoint that describes the model, such as `/v1/models`. It needs the API key.
+    """A compatible endpoint that describes the model, such as `/v1/models`. It needs the API key.
 
     Attributes:
         render: Builds the JSON response from the model's description, the HTTP settings and the

@@ -60,7 +60,7 @@ Those texts were parsed back into messages and scored with the reward model's ow
 
 
 def build_dialect_routes(service: Service) -> APIRouter:
-    """Build the scoring routes of the emulated APIs, such as vLLM's. They require the API key.
+    """Build the scoring routes of the compatible APIs, such as vLLM's. They require the API key.
 
     The `http.dialects` setting lists the APIs to serve.
     """
@@ -73,7 +73,7 @@ def build_dialect_routes(service: Service) -> APIRouter:
 
 
 def build_description_routes(service: Service) -> APIRouter:
-    """Build the emulated APIs' routes that describe the model, such as vLLM's `/v1/models`.
+    """Build the compatible APIs' routes that describe the model, such as vLLM's `/v1/models`.
 
     They require the API key. The `http.dialects` setting lists the APIs to serve.
     """
@@ -85,7 +85,7 @@ def build_description_routes(service: Service) -> APIRouter:
 
 
 def build_probe_routes(service: Service) -> APIRouter:
-    """Build the health and metadata routes of the emulated APIs, such as vLLM's and Triton's.
+    """Build the health and metadata routes of the compatible APIs, such as vLLM's and Triton's.
 
     They need no API key. The `http.dialects` setting lists the APIs to serve.
     """
@@ -145,7 +145,7 @@ def _make_scoring_handler(service: Service, endpoints: Sequence[Endpoint]) -> An
 async def handle_dialect_request(
     service: Service, endpoint: Endpoint, body: Body, request_id: str, n_bytes: int = 0
 ) -> Response:
-    """Score a request to an emulated API, such as vLLM's, and respond in that API's format.
+    """Score a request to a compatible API, such as vLLM's, and respond in that API's format.
 
     Args:
         n_bytes: The size of the request body. Large bodies are parsed in a thread, because

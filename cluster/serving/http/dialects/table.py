@@ -47,7 +47,7 @@ NATIVE_SCORE_PATH = "/v1/score"
 """The only path that the native API shares with a compatible API (vLLM's)."""
 
 UNREAD_BODY_DIALECTS: dict[str, Dialect] = {"/classify": "vllm"}
-"""For a path that several emulated APIs share, the API whose error format is used at first.
+"""For a path that several compatible APIs share, the API whose error format is used at first.
 
 Which API a request is for is known only once its body is parsed, so earlier errors need a default.
 A path that is not listed here uses the first API that serves it. vLLM's format suits `/classify`,
