@@ -83,7 +83,8 @@ def test_the_report_explains_a_skipped_comparison_and_the_fallback(config, monke
     assert result.passed
     assert (result.float32, result.info.forward) == (None, "own")
     assert "not compared in float32: the float32 weights need" in result.findings[-2]
-    assert "fallback, one chat at a time, because only 2 of its 3 layers" in result.findings[-1]
+    assert "because packed attention runs in 2 of the model's 3 layers" in result.findings[-1]
+    assert "fallback, one chat at a time" in result.findings[-1]
 
 
 def report(*pairs, exact=None, numerics="fast", same_ids=True, problem=None, **model):
