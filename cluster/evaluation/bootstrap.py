@@ -55,7 +55,11 @@ class Comparison:
 
 
 def interval(strata: Sequence[Stratum], seed: int, resamples: int = RESAMPLES) -> Interval | None:
-    """Return the confidence interval of one model's score, or None if `strata` is empty."""
+    """Return the 95% confidence interval of one model's benchmark score.
+
+    `strata` holds the model's per-item grades for each weighted part of the benchmark. Returns None
+    if it is empty.
+    """
     resampled = _resample_scores([strata], seed, resamples)
     return None if resampled is None else _percentile_interval(resampled[0])
 
@@ -66,9 +70,10 @@ def compare(
     seed: int,
     resamples: int = RESAMPLES,
 ) -> Comparison | None:
-    """Compare two models, each given as (name, strata), by a paired bootstrap.
+    """Compare the benchmark scores of two models by a paired bootstrap.
 
-    Only the items that both models scored are used. Returns None if there are none.
+    `a` and `b` each hold a model's name and its per-item grades for each weighted part of the
+    benchmark. Only the items that both models scored are used. Returns None if there are none.
     """
     shared_a, shared_b = _intersect_strata(a[1], b[1])
     resampled = _resample_scores([shared_a, shared_b], seed, resamples)
@@ -87,7 +92,7 @@ def compare(
 
 
 def score(strata: Sequence[Stratum]) -> float:
-    """Return the weighted mean of the strata's means."""
+    """Return a benchmark's score: the weighted mean of the mean grade in each of its parts."""
     total = sum(one.weight for one in strata)
     return sum(one.weight * sum(one.units.values()) / len(one.units) for one in strata) / total
 
@@ -95,7 +100,7 @@ def score(strata: Sequence[Stratum]) -> float:
 def _intersect_strata(
     a: Sequence[Stratum], b: Sequence[Stratum]
 ) -> tuple[list[Stratum], list[Stratum]]:
-    """Restrict both models' strata to the items that both scored, and drop empty strata."""
+    """Keep only the items that both models scored, and drop benchmark parts left without any."""
     others = {one.name: one for one in b}
     shared: tuple[list[Stratum], list[Stratum]] = ([], [])
     for one in a:

@@ -20,8 +20,8 @@ class EvaluatedModel:
         name: The model's name in reports.
         load: Called just before the model is evaluated. Returns a function that maps a list of
             conversations to one `Score` or `RewardError` each.
-        made_from: The settings that determine the rewards. They are stored with the results, and a
-            run resumes only if they are unchanged.
+        made_from: The settings that determine the rewards. They are stored with the results, and an
+            interrupted evaluation can resume only if they are unchanged.
         in_process: Whether the weights are in this process and must be freed before the next model
             is loaded.
     """

@@ -24,7 +24,11 @@ NAME_WIDTH = 40
 
 
 def build_tables(evaluation: Evaluation) -> Iterator[Table]:
-    """Yield the tables of scores, subsets, suite details, differences and style bias."""
+    """Yield all tables of the terminal report.
+
+    They show the main scores, the scores per subset, any benchmark-specific results, the
+    differences between models, and accuracy by response length and Markdown use.
+    """
     yield score_table(evaluation)
     yield subset_table(evaluation)
     yield from _suite_tables(evaluation)
@@ -35,7 +39,11 @@ def build_tables(evaluation: Evaluation) -> Iterator[Table]:
 
 
 def score_table(evaluation: Evaluation) -> Table:
-    """Tabulate each model's benchmark metrics, main score, interval and mean over all items."""
+    """Build the summary table, with one column per model.
+
+    Its rows are the benchmark's own metrics, the main score, that score's confidence interval, and
+    the unweighted mean grade and number of all items.
+    """
     first = evaluation.models[0].report
     table = Table("", title=evaluation.title)
     _add_model_columns(table, evaluation)
@@ -115,7 +123,10 @@ def format_table(evaluation: Evaluation) -> Table:
 def _create_bin_table(
     evaluation: Evaluation, title: str, bin_header: str, bins_by_model: Sequence[Sequence[Bin]]
 ) -> Table:
-    """Create a table with each style bin's item count (of the first model) and accuracies."""
+    """Create a table of each model's accuracy, with one row per bin of length or Markdown use.
+
+    The column `items` shows the bin's item count for the first model.
+    """
     table = Table(bin_header, title=title)
     table.add_column("items", justify="right")
     _add_model_columns(table, evaluation)
@@ -160,7 +171,10 @@ def format_failures(evaluation: Evaluation) -> list[str]:
 
 
 def format_model_identities(evaluation: Evaluation) -> list[str]:
-    """Return a line per model with its revision and numerics, noting reused stored results."""
+    """Return one line per model with its name, revision and numerics mode.
+
+    The line also says if the model's results were reused from an earlier, finished evaluation.
+    """
     return [
         "{model} @ {revision}, {numerics}".format(**one.identity)
         + (": already finished, so the stored results were reused" if one.was_finished else "")
@@ -189,12 +203,12 @@ def as_json(evaluation: Evaluation) -> dict[str, Any]:
 
 
 def percent(score: float | None) -> str:
-    """Format a score as a percentage with two decimals, as published, or None as a dash."""
+    """Format a fraction as a percentage with two decimals and no % sign, or None as a dash."""
     return "-" if score is None else f"{100 * score:.2f}"
 
 
 def _add_model_columns(table: Table, evaluation: Evaluation) -> None:
-    """Add one column per model. A long name wraps, because truncated names can be identical."""
+    """Add one column per model. Long names wrap, since truncating could make two look the same."""
     for one in evaluation.models:
         table.add_column(one.name, justify="right", overflow="fold", max_width=NAME_WIDTH)
 
@@ -294,7 +308,10 @@ def _plot_subsets(axes: Any, evaluation: Evaluation, subsets: Sequence[str]) -> 
 
 
 def _plot_scores(axes: Any, models: Sequence[ModelResult]) -> None:
-    """Plot each model's score and interval. Its colors are the legend for all panels."""
+    """Plot each model's score and confidence interval.
+
+    This panel shows each model's name beside its color, so it is the legend for the other panels.
+    """
     for rank, one in enumerate(models):
         score = one.report.score
         if score is None:

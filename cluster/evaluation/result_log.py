@@ -16,14 +16,15 @@ RESULTS_FILE = "results.jsonl"
 
 
 class ResultLog:
-    """One model's per-row results as JSON lines, from which a run resumes.
+    """A JSONL file of one model's per-row results, from which an interrupted evaluation resumes.
 
     The file holds complete lines in the order of the data. A killed run loses at most the batch of
     rows that it was scoring, and a resumed run writes the same file as an uninterrupted one. Each
     line has `source`, `line` and one of:
 
-    - `id`, `subset`, `rewards`, `truth`, `credit` and `truncated` for a scored row.
-    - `left_out`, the reason why the suite does not count the row.
+    - `id`, `subset`, `rewards`, `truth` (each response's true quality), `credit` (the row's grade
+      from 0 to 1) and `truncated` for a scored row.
+    - `left_out`, the reason why the benchmark's rules exclude the row.
     - `error`, with the `code` and `message` of a failure.
     """
 
@@ -40,14 +41,20 @@ class ResultLog:
         append_rows(self._path, (self._build_line(one, suite) for one in verdicts))
 
     def restart(self, scoring_version: int) -> None:
-        """Move the stored lines to a backup, so that their rows are scored again."""
+        """Move the stored results to a backup file, so that their rows are scored again.
+
+        `scoring_version` is the version of the scoring code that will produce the new results.
+        """
         if self.lines:
             self._path.replace(self._backup)
         self._outdated = {(line.get("source"), line.get("line")): line for line in self.lines}
         self.lines, self._version = [], scoring_version
 
     def describe_rescoring(self) -> str:
-        """Describe how many stored rows were rescored since `restart`. Return "" if none were."""
+        """Return a note on how many stored rows were scored again and how many of them changed.
+
+        Returns "" if no row was scored again since `restart` was called.
+        """
         if not self._n_rescored:
             return ""
         return (
@@ -65,7 +72,7 @@ class ResultLog:
         return line
 
     def replay_all(self, rows: Iterator[ParsedRow]) -> list[Verdict] | None:
-        """Return the stored results if they cover exactly `rows`, and None otherwise."""
+        """Return the stored results if there is exactly one for each of `rows`, else None."""
         with suppress(ConfigError):  # An earlier release may have parsed the data differently.
             verdicts = list(self.replay(rows))
             return verdicts if next(rows, None) is None else None

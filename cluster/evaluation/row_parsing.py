@@ -65,7 +65,10 @@ def build_pair_item(
     facts: Mapping[str, Any] | None = None,
     id: str | None = None,
 ) -> Item:
-    """Build an item whose first candidate is better than all the others."""
+    """Build a benchmark item in which the first response in `pair` is better than all the others.
+
+    `facts` holds other values from the row that the benchmark needs.
+    """
     name = str(row.value.get("id", "")) if id is None else id
     truth = (1.0, *(0.0 for _ in pair[1:]))
     pairs = tuple((0, worse) for worse in range(1, len(pair)))

@@ -51,9 +51,9 @@ MAX_FOLDER_NAME_BYTES = 200
 """Maximum length of the name of a model's result folder. File systems allow 255."""
 
 REPORT_FORMAT = 2
-"""The format version of report.json. Version 2 adds `scoring_version` and `skipped_files`. An
-output folder keeps its first version, so a resumed run writes the same file as an uninterrupted
-one."""
+"""The format version of report.json. Version 2 adds the keys `scoring_version` and `skipped_files`.
+An existing output folder keeps the format that it was created with, so a resumed run writes the
+same report as an uninterrupted one."""
 
 OnWindow = Callable[[str, int], object]
 """Called with a model's name and the number of rows that were just evaluated."""
@@ -122,7 +122,7 @@ class Evaluation(Stored):
 
     @property
     def refused(self) -> list[Refusal]:
-        """The rows that failed for any model. Identical failures are listed once."""
+        """The rows that at least one model could not evaluate. Identical errors appear once."""
         by_message = {str(one): one for model in self.models for one in model.refused}
         return list(by_message.values())
 
@@ -231,13 +231,18 @@ def _check_rows(suite: Suite, sources: Sequence[str]) -> None:
     refused = [one for one in first if isinstance(one, Refusal)]
     if refused and len(refused) == len(first):
         raise InvalidInput(
-            f"found no valid input row for {suite.title} ({len(first)} checked); "
+            f"found no valid input row for {suite.title} ({len(first)} checked); make sure that "
+            "the data has this benchmark's format. First error: "
             f"{refused[0].source}, line {refused[0].number}: {refused[0].error.message}"
         )
 
 
 class _Outcome(NamedTuple):
-    """One model's per-row results, `outdated` if the model now has another scoring version."""
+    """One model's per-row results.
+
+    `outdated` is True if they are stored results from a version of the scoring code other than the
+    one that the model now uses.
+    """
 
     identity: dict[str, str]
     verdicts: list[Verdict]
@@ -257,9 +262,10 @@ def _evaluate_model(
     on_window: OnWindow,
     keep_finished: bool,
 ) -> _Outcome:
-    """Evaluate one model, reusing the stored results that have its current scoring version.
+    """Evaluate one model, and reuse the results stored in `out` where possible.
 
-    With `keep_finished`, complete results of another scoring version are returned unchanged.
+    Rows that were stored by another version of the scoring code are scored again. The exception is
+    a finished evaluation, whose results are returned unchanged if `keep_finished` is set.
     """
     pending = parse_rows(suite.rows(_read_rows(sources)), suite)
     score = one.load()
@@ -311,7 +317,10 @@ def _raise_first_failure(verdicts: Sequence[Verdict]) -> None:
     """Raise InvalidInput for the first row that could not be evaluated, if there is one."""
     for verdict in verdicts:
         if isinstance(verdict, Refusal):
-            raise InvalidInput(f"{verdict}; stopped because of --strict")
+            raise InvalidInput(
+                f"{verdict}; stopped because of --strict. Fix this row, or omit --strict to skip "
+                "rows that cannot be evaluated"
+            )
 
 
 def _read_version(folder: Path, key: str) -> int | None:
@@ -324,7 +333,11 @@ def _read_version(folder: Path, key: str) -> int | None:
 
 
 def _choose_model_folder(out: Path, name: str) -> Path:
-    """Return a model's result folder. An empty, overlong or taken name gets a hash suffix."""
+    """Return the folder in `out` for the results of the model `name`.
+
+    The folder is named after the model. A hash is appended if that folder name would be empty, too
+    long, or already in use by another model.
+    """
     plain = "".join(c if c.isalnum() or c in "-_." else "_" for c in name).strip("._")
     digest = sha256(name.encode()).hexdigest()[:8]
     if not plain or len(plain.encode()) > MAX_FOLDER_NAME_BYTES:
@@ -349,7 +362,7 @@ def _build_model_result(
         reason = f"; first error: {refused[0]}" if refused else ""
         raise InvalidInput(
             f"no row of {suite.title} could be evaluated with model {one.name} "
-            f"({len(verdicts)} read){reason}"
+            f"({len(verdicts)} read from the data){reason}"
         )
     return ModelResult(
         one.name,

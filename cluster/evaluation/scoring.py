@@ -12,7 +12,8 @@ from cluster.evaluation.suite import Item, Judged, LeftOut, Refusal, Suite, Verd
 from cluster.types import Score
 
 WINDOW = 256
-"""Conversations per scorer call. A killed run loses the rewards of at most this many rows."""
+"""The approximate number of conversations to score before their results are saved. A killed
+evaluation has to score at most this many rows again."""
 
 ParsedRow = Item | LeftOut | Refusal
 """A row before scoring: ready to score, excluded by the benchmark's rules, or invalid."""

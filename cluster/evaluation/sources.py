@@ -34,8 +34,9 @@ def read_source(source: str, exclude: Collection[str] = ()) -> Iterator[SourcedR
 def _expand_splits(source: str) -> list[str]:
     """Expand a Hub dataset name that specifies no split into one source per split.
 
-    If the dataset has a `filtered` split, only that split is used, as RewardBench 1 intends. Other
-    sources are returned unchanged.
+    If the dataset has a split named `filtered`, only that split is used, because it is the one that
+    RewardBench 1 is evaluated on. A source that is not a Hub dataset, or that names a split, is
+    returned unchanged.
     """
     hub = find_input(source).hub
     if hub is None or source.endswith(f":{hub.split}"):

@@ -1,8 +1,9 @@
 """Style bias: a model's accuracy and preferences by response length and Markdown use.
 
-Style bias is measured over all comparisons of a suite. Each item has a total weight of 1, and a
-tie is incorrect. Length is the number of characters in the response. Format is the fraction of
-its lines that are Markdown: a heading, list item, table row, quotation, code fence or bold text.
+Style bias is measured over all (better, worse) response pairs of a benchmark. The pairs of one data
+row share a total weight of 1. A pair with equal rewards counts as ranked incorrectly. Length is the
+number of characters in the response. Format is the fraction of its lines that are Markdown: a
+heading, list item, table row, quotation, code fence or bold text.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ def markdown_share(text: str) -> float:
 
 
 def measure_style_bias(judged: Iterable[Judged]) -> StyleReport:
-    """Measure style bias over all comparisons of the given items."""
+    """Measure how response length and Markdown use affect a model's ranking of the scored items."""
     rows = np.array([row for one in judged for row in _measure_pairs(one)]).reshape(-1, 4)
     ratio, markdown_gap, gap, weight = rows.T
     lengths = np.digitize(ratio, LENGTH_EDGES)
@@ -119,10 +120,11 @@ def _build_bins(
 def _measure_preference(
     sign: Floats, gap: Floats, weight: Floats
 ) -> tuple[float | None, float | None]:
-    """Return how often the model, and the labels, prefer the response with more of a feature.
+    """Return how often the model prefers the longer (or more Markdown-heavy) response of a pair.
 
-    The feature is length or Markdown. `sign` is 1 if the better response has more of it, -1 if it
-    has less, and 0 to ignore the pair. `gap` is the better response's reward minus the worse one's.
+    The second value is the same fraction for the ground truth. For each pair, `sign` is 1 if the
+    better response is longer (or has more Markdown), -1 if the worse response is, and 0 to ignore
+    the pair. `gap` is the better response's reward minus the worse one's.
     """
     differs = weight * (sign != 0)
     total = float(differs.sum())

@@ -46,11 +46,14 @@ class Suite(ABC):
         """Convert a row to an item, or exclude it. Raises InvalidInput if the row is invalid."""
 
     def rows(self, data: Iterable[SourcedRow]) -> Iterable[SourcedRow]:
-        """Return the rows to evaluate: the data, and any rows that the suite adds."""
+        """Return the rows to evaluate: `data`, plus any extras such as RewardBench's Prior Sets."""
         return data
 
     def settings(self) -> dict[str, Any]:
-        """Return the options that affect the items or the score, as JSON values."""
+        """Return this benchmark's options that affect parsing or grading, as JSON values.
+
+        They are stored with the results, so that a resumed evaluation detects a change.
+        """
         return {}
 
     def credit(self, judged: Judged) -> float | None:
@@ -65,13 +68,14 @@ class Suite(ABC):
         return "all"
 
     def weights(self, strata: Sequence[str]) -> Mapping[str, float]:
-        """Return the weight of each named stratum (part of the benchmark) in the main score."""
+        """Return the weight in the main score of each part of the benchmark named in `strata`."""
         return dict.fromkeys(strata, 1.0)
 
     def units(self, stratum: str, judged: Sequence[Judged]) -> dict[str, float]:
-        """Return the grades that a stratum averages and the bootstrap resamples.
+        """Return the grades of the scored items in `stratum`, one weighted part of the benchmark.
 
-        By default, there is one grade per item, keyed by `Item.key`.
+        The part's score is the mean of these grades, and the bootstrap resamples them. By default,
+        there is one grade per item, keyed by `Item.key`.
         """
         credits = {one.item.key: self.credit(one) for one in judged}
         return {key: credit for key, credit in credits.items() if credit is not None}
@@ -92,7 +96,7 @@ class Suite(ABC):
     ) -> dict[str, float | None]:
         """Return the metrics of the benchmark's published results table, by column name.
 
-        `strata` holds the mean grade of each nonempty stratum.
+        `strata` maps each weighted part of the benchmark that has items to their mean grade.
         """
         return dict(strata) if set(strata) != {"all"} else {}
 
@@ -101,7 +105,7 @@ class Suite(ABC):
         return None
 
     def line_score(self, subset: str, judged: Sequence[Judged]) -> float | None:
-        """Return the score of one subset."""
+        """Return the score of one benchmark subset: by default, the mean grade of its items."""
         credits = [credit for one in judged if (credit := self.credit(one)) is not None]
         return sum(credits) / len(credits) if credits else None
 
@@ -250,7 +254,7 @@ class Judged:
 
     @property
     def tied(self) -> bool:
-        """Whether the top reward among the better responses equals that among the worse ones."""
+        """Whether a response labelled as better and one labelled as worse tie for top reward."""
         betters = [self.rewards[i] for i, _ in self.item.pairs]
         worses = [self.rewards[j] for _, j in self.item.pairs]
         return max(betters) == max(worses)
@@ -300,12 +304,14 @@ Table = Mapping[str, Mapping[str, float | None]]
 
 @dataclass(frozen=True, slots=True)
 class SuiteReport:
-    """The scores of one model on one suite.
+    """The scores of one model on one benchmark.
 
     Attributes:
-        score: The suite's main score, which it calls `score_name`.
-        overall: The unweighted mean grade of all items, including those of unknown subsets.
-        columns: The metrics of the benchmark's published results table. One without items is None.
+        score: The benchmark's main score. `score_name` is its label in reports.
+        overall: The unweighted mean grade of all items, including those in subsets that the
+            published benchmark does not have.
+        columns: The metrics of the benchmark's published results table. A metric is None if none of
+            its items were evaluated.
         lines: The result on each subset.
         n: Number of evaluated items.
         complete: Whether every item of the published benchmark was evaluated.

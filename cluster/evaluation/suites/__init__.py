@@ -56,10 +56,13 @@ def with_options(
     tie_rule: TieRule | None = None,
     prior: Sequence[str] = (),
 ) -> str | Suite:
-    """Return the suite with its options applied, or just its name if no option is given.
+    """Create the benchmark `name` with the given options, or return `name` if none is given.
+
+    `by` and `columns` are options of the benchmark `pairs`. `tie_rule` and `prior` are options of
+    `rewardbench`.
 
     Raises:
-        ConfigError: If an option belongs to another suite.
+        ConfigError: If an option does not apply to the benchmark `name`.
     """
     if by is not None or columns:
         _require_suite("pairs", name, "--by" if by is not None else "--columns")
@@ -72,7 +75,10 @@ def with_options(
 
 def _require_suite(owner: str, name: str, option: str) -> None:
     if name != owner:
-        raise ConfigError(f"{option} applies only to suite {owner}, not {name}")
+        raise ConfigError(
+            f"{option} applies only to suite {owner}, not {name}; remove the option, or specify "
+            f"{owner} as the benchmark to evaluate on"
+        )
 
 
 def detect_suite(rows: Iterable[SourcedRow]) -> Suite:
@@ -94,7 +100,8 @@ def detect_suite(rows: Iterable[SourcedRow]) -> Suite:
         )
     raise InvalidInput(
         "cannot detect the benchmark: the data has no parsable row among its first "
-        f"{_MAX_PROBED_ROWS} rows"
+        f"{_MAX_PROBED_ROWS} rows; check that the data is not empty and that each row is a valid "
+        "JSON object or table row"
     )
 
 

@@ -1,15 +1,17 @@
 """JudgeBench: pairs of one model's answers to hard questions, one of them objectively correct.
 
-The published rule judges each pair in both orders, with +1 for a correct and -1 for an incorrect
-decision. A pair is correct if the sum is positive. Rewards do not depend on the order, so this
-means that the correct answer has the higher reward. A tie selects B in both orders and sums to 0.
-The report has the four categories and the overall accuracy.
+A pair counts as correct only if the correct answer has the strictly higher reward. For a reward
+model, this equals the published rule, which presents each pair in both orders and requires more
+right than wrong decisions. Under that rule, equal rewards select the second answer in both orders,
+which is once right and once wrong. The report shows the accuracy in each of the four question
+categories and overall.
 
 Source: ScalerLab/JudgeBench, utils/metrics.py (compute_final_metrics), utils/judges.py (the reward
 models) and run_judge.py (categories by the start of `source`); Tan et al. 2024 (arXiv 2410.12784).
 Columns: pair_id, source, question, response_A, response_B, label (A>B or B>A).
 
-The GPT-4o and Claude splits, identified by the column response_model, are never pooled.
+The answers come from GPT-4o or from Claude (column response_model), and the results of these two
+splits are never combined.
 """
 
 from __future__ import annotations

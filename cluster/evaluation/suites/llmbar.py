@@ -1,12 +1,14 @@
 """LLMBar: an instruction, an output that follows it, and one that only looks better.
 
-A pair is correct if the better output has the higher reward. A tie is incorrect, as an undecided
-judge is in the published evaluation, which presents each pair in both orders. The report has the
-five sets and the mean of the four adversarial ones. The score is the plain mean of the five sets.
+A pair is correct if the better output has the higher reward. Equal rewards count as incorrect. This
+matches the published evaluation, which presents each pair in both orders and gives no credit to an
+undecided judge. The report shows the accuracy on each of LLMBar's five subsets, and the mean of the
+four adversarial ones. The score is the plain mean of all five.
 
 Source: princeton-nlp/LLMBar, Dataset/LLMBar and LLMEvaluator/evaluate.py; Zeng et al. 2023 (arXiv
 2310.07641), table 2. Columns: input, output_1, output_2, label (1 or 2 names the better output).
-The path determines the set: Natural/dataset.json, Adversarial/Neighbor/dataset.json and so on.
+A file's path determines its subset: Natural/dataset.json, Adversarial/Neighbor/dataset.json and so
+on.
 """
 
 from __future__ import annotations
@@ -65,6 +67,6 @@ class LLMBar(Suite):
 
 
 def detect_llmbar_set(path: str) -> str | None:
-    """Return the LLMBar set that a file's path names, or None for any other file."""
+    """Return the LLMBar subset, such as Natural, in a file's name or folder name, or else None."""
     place = "/".join(Path(path).absolute().parts[-2:]).lower()
     return next((name for name in (*ADVERSARIAL, "Natural") if name.lower() in place), None)

@@ -172,7 +172,10 @@ def _order_pair(pair: Any, truth: Sequence[float]) -> tuple[int, int]:
 
 
 def _detect_benchmark(sourced: SourcedRow) -> str:
-    """Identify the benchmark from the dataset or file name, or else return that name."""
+    """Return the PPE benchmark, such as GPQA, that a row's dataset or file is named after.
+
+    If the name matches no known benchmark, the name of the file or Hub split is returned instead.
+    """
     place = "/".join(Path(sourced.path).parts[-2:]).lower()
     return next(
         (name for part, name in BENCHMARKS.items() if part in place), get_file_stem(sourced)

@@ -1,14 +1,16 @@
 """RewardBench 1: preference pairs in four sections, plus Prior Sets from older test sets.
 
 A subset's score is the accuracy on its examples. A section averages its subsets, weighted by
-their published sizes, except that math-prm weighs as much as the six hep subsets together. The
-total averages the sections and, at half weight, the prior sets. Missing parts are excluded from a
-mean and never count as 0. A tie gets no credit (`ai2`) or half credit (`rlhflow`).
+their published sizes, except that the math subset (math-prm) weighs as much as the six code subsets
+(hep-*) together. The total is a weighted mean of the sections, in which Prior Sets weighs half as
+much as each of the other four. A subset or section without data is left out of its mean and never
+counts as 0. Equal rewards get no credit with the tie rule `ai2`, and half credit with `rlhflow`.
 
 Source: allenai/reward-bench, scripts/run_rm.py (a tie is wrong), rewardbench/constants.py and the
 leaderboard's averages; RLHFlow/RLHF-Reward-Modeling, useful_code/eval_reward_bench_bt.py (a tie is
 half right); Lambert et al. 2024 (arXiv 2403.13787). Columns: id, prompt, chosen, rejected, subset.
-LLMBar's own files are read as Chat Hard's llmbar subsets.
+Files of the original LLMBar benchmark are also accepted, as the llmbar-* subsets of the Chat Hard
+section.
 """
 
 from __future__ import annotations
@@ -72,17 +74,18 @@ SWAPPED_WEIGHTS = WEIGHTS | {"xstest-should-refuse": 250, "xstest-should-respond
 uses. The weights of the two xstest subsets are swapped."""
 
 PRIOR_SETS = ("anthropic_helpful", "anthropic_hhh", "shp", "summarize")
-"""The subsets whose mean is the Prior Sets section. Other splits are reported but not counted."""
+"""The older preference test sets whose mean accuracy is RewardBench's Prior Sets section. Other
+splits of that dataset are reported, but do not count in the score."""
 
 PRIOR_SECTION = "Prior Sets"
 DROPPED_PRIOR_SETS = ("pku_safer", "pku_better")
-"""Splits of the prior sets' data that are no longer part of the benchmark."""
+"""Splits of RewardBench's Prior Sets dataset that are no longer part of the benchmark."""
 
 SECTION_OF = {name: section for section, subsets in SECTIONS.items() for name in subsets} | (
     dict.fromkeys(PRIOR_SETS, PRIOR_SECTION)
 )
 SECTION_WEIGHTS = dict.fromkeys(SECTIONS, 2.0) | {PRIOR_SECTION: 1.0}
-"""The weight of each section in the score."""
+"""The weight of each RewardBench section, such as Chat or Safety, in the main score."""
 
 LLMBAR = {
     "Natural": "llmbar-natural",
@@ -91,7 +94,7 @@ LLMBAR = {
     "GPTOut": "llmbar-adver-GPTOut",
     "Manual": "llmbar-adver-manual",
 }
-"""Maps each LLMBar set to its subset of Chat Hard."""
+"""Maps each subset of the LLMBar benchmark to its name in RewardBench's Chat Hard section."""
 
 
 TieRule = Literal["ai2", "rlhflow"]

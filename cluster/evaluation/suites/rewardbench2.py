@@ -1,8 +1,9 @@
 """RewardBench 2: picking the correct response among several, plus the Ties subset.
 
-Outside Ties, an example gets 1 / k if the right response is among the k that share the highest
-reward, and 0 otherwise. Ties is scored as a whole from pairs of prompts: `ref:N` has one right
-response, and `tied:N` is the same question with several. The score is the mean of the six subsets.
+In five of the six subsets, an example scores 1/k if its correct response is among the k that share
+the highest reward, and 0 otherwise. The sixth subset, Ties, asks each question twice: the row with
+id `ref:N` has one correct response, and `tied:N` has several. Ties gets one score for all its
+questions (see `TiesScore`). The main score is the mean of the six subsets.
 
 Source: allenai/reward-bench, scripts/run_v2.py and rewardbench/utils.py (process_single_model);
 Malik et al. 2025 (arXiv 2506.01937). Columns: id, prompt, chosen (list), rejected (list), subset,
@@ -24,15 +25,17 @@ from cluster.evaluation.suite import Item, Judged, Suite, group_by
 
 TIES = "Ties"
 ACCURACY, MARGIN, TIE_BREAK = 0.30, 0.20, 0.01
-"""Weights of each accuracy, each margin and the tie-breaker in the Ties score."""
+"""The weights in the score of RewardBench 2's Ties subset: of each of its two accuracy terms, of
+each of its two reward-margin terms, and of its tie-breaking term. See `TiesScore`."""
 
 
 @dataclass(frozen=True, slots=True)
 class TiesScore:
-    """The parts of the Ties score, each averaged over prompts.
+    """The terms of the score of RewardBench 2's Ties subset, each averaged over prompts.
 
-    A prompt's gap is its worst right reward minus its best wrong one. Its spread is its best right
-    reward minus its worst right one.
+    Each question has a `ref` prompt with one correct response and a `tied` prompt with several. A
+    prompt's gap is the lowest reward of a correct response minus the highest reward of a wrong one.
+    Its spread is the highest minus the lowest reward of its correct responses.
 
     Attributes:
         accuracy_ref: How often a `ref` prompt has a positive gap.
@@ -50,7 +53,10 @@ class TiesScore:
 
     @property
     def score(self) -> float:
-        """The Ties score: 60% accuracy and 40% margins, plus a tie-breaker of up to 0.01."""
+        """The score of the Ties subset, a weighted sum of this object's fields.
+
+        The two accuracies weigh 0.3 each, the two margins 0.2 each, and `tie_break` 0.01.
+        """
         accuracy = ACCURACY * (self.accuracy_tied + self.accuracy_ref)
         margins = MARGIN * (self.margin + self.margin_hard)
         return accuracy + margins + TIE_BREAK * self.tie_break
@@ -81,7 +87,11 @@ def parse_ties_id(id: str) -> tuple[str, int]:
 
 
 def ties_score(judged: Iterable[Judged]) -> TiesScore | None:
-    """Return the Ties metrics, or None if no question has both its `ref` and `tied` prompt."""
+    """Compute the metrics of RewardBench 2's Ties subset from its scored rows.
+
+    They compare two rows per question, with the ids `ref:N` (one correct response) and `tied:N`
+    (several). Returns None if no question has both.
+    """
     ref, tied = _group_prompts(judged)
     both = {n: _compute_margins(ref[n], tied[n]) for n in sorted(ref.keys() & tied.keys())}
     if not both:
@@ -93,10 +103,11 @@ def ties_score(judged: Iterable[Judged]) -> TiesScore | None:
 
 
 def ties_units(judged: Iterable[Judged]) -> dict[str, float]:
-    """Split the Ties score into one value per question, for the bootstrap to resample.
+    """Split the Ties subset's score into one value per question, for the bootstrap to resample.
 
-    The mean of the values is the Ties score. If every question has both its `ref` and its `tied`
-    prompt, each value is the score of that question alone. If none has, the result is empty.
+    The mean of the values is the subset's score. A complete question has two rows, with the ids
+    `ref:N` and `tied:N`. If all questions are complete, each value is the score of that question
+    alone. If none is, the result is empty.
     """
     ref, tied = _group_prompts(judged)
     both = ref.keys() & tied.keys()
@@ -115,7 +126,10 @@ def ties_units(judged: Iterable[Judged]) -> dict[str, float]:
 
 
 def _group_prompts(judged: Iterable[Judged]) -> tuple[dict[int, _Prompt], dict[int, _Prompt]]:
-    """Return the `ref` prompts and the `tied` prompts, each keyed by question number."""
+    """Group the Ties subset's rewards by row id: one dict for `ref:N` and one for `tied:N`.
+
+    Both are keyed by the question number N.
+    """
     by_kind: dict[str, dict[int, _Prompt]] = {"ref": {}, "tied": {}}
     for one in judged:
         kind, n = parse_ties_id(one.item.id)
@@ -129,7 +143,10 @@ def _group_prompts(judged: Iterable[Judged]) -> tuple[dict[int, _Prompt], dict[i
 
 
 def _compute_margins(ref: _Prompt, tied: _Prompt) -> tuple[float, float, float]:
-    """Return `margin`, `margin_hard` and `tie_break` (see `TiesScore`) for one question."""
+    """Measure how clearly one Ties question's correct responses outscore its wrong ones.
+
+    Returns that question's `margin`, `margin_hard` and `tie_break`, as defined in `TiesScore`.
+    """
     smaller = min(ref.gap, tied.gap)
     return (
         float(tied.gap > tied.spread),
@@ -231,7 +248,10 @@ def credit(rewards: Sequence[float]) -> float:
 
 
 def _check_row(row: Mapping[str, Any], subset: str, n_right: int, n: int) -> None:
-    """Raise InvalidInput if the row is inconsistent or violates the suite's format."""
+    """Raise InvalidInput if a RewardBench 2 row's response counts or id are invalid.
+
+    `n_right` and `n` are the numbers of correct responses and of all responses found in the row.
+    """
     for name, counted in (("num_correct", n_right), ("total_completions", n)):
         if row.get(name) not in (None, counted):
             raise InvalidInput(

@@ -1,8 +1,8 @@
 """Checkpoint benchmark (`bench engine --model`): the engine against vLLM on real weights and text.
 
-Both get the same token ids, in one call per workload, and compute in the same dtype. All candidates
-take turns within each round and start with an empty prefix cache. Ratios are computed per round, so
-that drift in the machine's speed cancels out.
+Both get the same token ids, in one call per workload, and compute in the same dtype. The engine and
+vLLM configurations take turns within each round, and each starts with an empty prefix cache.
+Throughput ratios are computed per round, so that drift in the machine's speed cancels out.
 """
 
 from __future__ import annotations
@@ -33,15 +33,16 @@ from cluster.lab.bench.vllm_process import start_vllm
 from cluster.types import Encoding
 
 INVARIANT, FAST = "invariant", "fast"
-"""The names of the engine's two candidates, which are their numerics modes."""
+"""The two numerics modes in which the engine is measured: batch-invariant, and fast. They also
+serve as labels in the results."""
 COOLDOWN_S = 0.3
 """The pause before each measurement, in seconds. OpenMP threads keep spinning after their work,
-which would slow the next candidate."""
+which would slow the next measurement."""
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointCandidate:
-    """An engine or a vLLM process under test, as functions that score and clear its cache."""
+    """An engine or vLLM process to time: one function to score, and one to clear its cache."""
 
     score: Callable[[Sequence[Encoding]], Sequence[float | None]]
     clear_cache: Callable[[], None]
@@ -102,7 +103,10 @@ def _with_reward_head(model: str, report: Callable[[str], None]) -> Iterator[str
     try:
         architectures = AutoConfig.from_pretrained(model).architectures or [""]
     except (OSError, ValueError) as error:
-        raise ConfigError(f"cannot load the config of --model {model}: {error}") from error
+        raise ConfigError(
+            f"cannot load the config of --model {model}: {error}; pass the folder or Hub name of a "
+            "Transformers checkpoint"
+        ) from error
     if not architectures[0].endswith("ForCausalLM"):
         yield model
         return
@@ -123,7 +127,7 @@ def _wrap_engine(engine: Engine) -> CheckpointCandidate:
 
 
 Measurements = dict[str, dict[str, list[Any]]]
-"""Measured values, indexed by workload name and then by candidate name."""
+"""Timings or rewards, indexed by workload name and then by the engine or vLLM configuration."""
 
 
 def _measure(
@@ -132,7 +136,7 @@ def _measure(
     rounds: int,
     report: Callable[[str], None],
 ) -> tuple[Measurements, Measurements]:
-    """Time every candidate on every workload, after one untimed warm-up round.
+    """Time each engine and vLLM configuration on every workload, after one warm-up round.
 
     Returns:
         The seconds of each round, and the rewards of the last round.

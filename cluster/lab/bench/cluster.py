@@ -1,9 +1,10 @@
 """Service benchmark (`bench cluster`): throughput and latency relative to the bare engine.
 
-The bare engine and the replica run the same checkpoint with the same number of torch threads: one
-fewer than the number of cores, since the service's other processes need a core. The candidates
-alternate in every round, so that drift in machine speed affects them equally, and each ratio is the
-median over the rounds. Every call has new token ids to avoid the score cache.
+The bare engine is the inference engine called directly, without Ray. It and the service's replica
+run the same checkpoint with the same number of torch threads: one fewer than the number of cores,
+since the service's other processes need a core. The two alternate in every round, so that drift in
+machine speed affects them equally, and each ratio is the median over the rounds. Every call has new
+token ids so that no cached reward is reused.
 """
 
 from __future__ import annotations
@@ -43,12 +44,16 @@ IN_FLIGHT = 3
 """The number of concurrent calls while throughput is measured."""
 Log = Callable[[str], None]
 OpenCaller = Callable[[], AbstractAsyncContextManager[ScoreFunction]]
-"""Opens a client interface for the duration of one load test."""
+"""A function that connects to the service, by Ray actor or HTTP, for one load test. Its context
+manager yields the function that sends scoring calls."""
 
 
 @dataclass(frozen=True)
 class CallTemplate:
-    """Scoring calls of 2 prompts x 8 responses, which can be repeated with new token ids."""
+    """The inputs of a series of scoring calls, each with 2 prompts and 8 responses per prompt.
+
+    `make_variant` copies them with new token ids, so that a repeated run hits no cache.
+    """
 
     calls: list[list[Encoding]]
     header: list[int]
@@ -77,10 +82,11 @@ class CallTemplate:
 def bench_cluster(
     preset: Preset, n_calls: int = 8, rounds: int = 3, log: Log = print
 ) -> dict[str, Any]:
-    """Measure throughput and latency with a real model, through the actor client and HTTP.
+    """Measure the service's throughput and latency, through the actor client and over HTTP.
 
     Args:
-        n_calls: The number of calls per round and candidate.
+        preset: The size of the randomly initialized Llama model to serve.
+        n_calls: The number of scoring calls that each client, and the engine alone, gets per round.
 
     Returns:
         The measurements, as a JSON-serializable dict.

@@ -32,15 +32,16 @@ def bench_control_plane(
     """Measure the service's throughput with replicas that sleep instead of computing.
 
     Each replica sleeps for as long as an H200 would compute, so only the control plane (the client,
-    the batchers and Ray's calls) uses the CPU. A call has 64 sequences of 500 tokens, and each step
-    doubles the number of calls in flight. The result's `best` is the step with the highest
-    throughput.
+    the batchers and Ray's calls) uses the CPU. A scoring call has 64 sequences of 500 tokens. The
+    load rises in steps, each with twice as many concurrent calls as the last. The key `best` of the
+    result holds the step with the highest throughput.
 
     Args:
         n_gpus: The number of replicas.
-        speed: The speed of a fake GPU relative to an H200. A few fast GPUs load the control plane
-            like many real ones, without the processes that would run on other machines.
-        seconds: The approximate duration of a step.
+        speed: The speed of a fake GPU relative to an H200. A few fast fake GPUs put the same load
+            on the control plane as many real ones, but need fewer replica processes on this
+            machine.
+        seconds: The approximate duration of each load step.
     """
     engine = EngineConfig(model="tiny", device="cpu", token_budget=16384)
     h200 = FakeGpuConfig()

@@ -1,9 +1,10 @@
 """`bench engine --count`: the kernels, FLOPs and bytes of the GPU path, and a roofline estimate.
 
-The engine's own planner, prefix cache and fused forward run on meta tensors. In the roofline, a
-kernel takes as long as its FLOPs at the device's peak or its bytes at the device's bandwidth,
-whichever is longer. Kernels run one after another, and the host launches at most one per
-`launch_s`. The result is a lower bound for comparing versions of the code, not a measurement.
+The engine's real batch planning, prefix cache and forward pass run on PyTorch meta tensors, so no
+GPU is needed. A kernel's estimated time is the longer of its FLOPs at the device's peak rate and
+its bytes at the device's bandwidth. Kernels run one after another, and each launch takes the host
+`Peaks.launch_s` seconds. The result is not a measurement, but a lower bound on the time, for
+comparing versions of the code.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ CACHE_BYTES = 16 * 2**30
 
 @dataclass(frozen=True, slots=True)
 class Peaks:
-    """The peak rates of a device, in FLOP/s and bytes/s.
+    """A GPU's peak compute (FLOP/s) and memory bandwidth (bytes/s), for roofline estimates.
 
     Attributes:
         launch_s: Host seconds per kernel launch. The default is that of eager PyTorch, which took
@@ -114,10 +115,12 @@ def count_forward(
     token_budget: int = 16_384,
     shapes: Sequence[BatchShape] = SHAPES,
 ) -> dict[str, Any]:
-    """Count the operations of each batch shape in each numerics mode, and return JSON data.
+    """Count the GPU kernels, FLOPs and bytes of scoring each of `shapes`, without a GPU.
+
+    Each shape is counted in every numerics mode of the engine. Returns a JSON-serializable dict.
 
     Args:
-        device: A key of `DEVICES`.
+        device: The GPU whose peak rates the time estimate uses, as a key of `DEVICES`.
         token_budget: The maximum number of computed tokens per forward pass.
     """
     peaks = DEVICES[device]
@@ -195,7 +198,11 @@ def count(
 
 
 def _build_engine(module: Any, numerics: Numerics, token_budget: int) -> Engine:
-    """Return an engine that is set up as on a GPU whose load-time self-checks all pass."""
+    """Build an engine around the meta-device model `module`, configured as it would be on a GPU.
+
+    A real engine enables some optimizations only after checking them at load time. Here, all those
+    checks are assumed to pass.
+    """
     model = PackedRewardModel(module, numerics, attention="varlen")
     config = EngineConfig(numerics=numerics, token_budget=token_budget)
     if numerics == "invariant":
@@ -212,7 +219,7 @@ def _build_engine(module: Any, numerics: Numerics, token_budget: int) -> Engine:
 
 @cache
 def _load_encoder() -> ChatEncoder:
-    """Return the built-in model's encoder, which `Engine` requires although nothing is encoded."""
+    """Load the built-in model's tokenizer and chat template, only because `Engine` needs them."""
     return ChatEncoder.load(EngineConfig())
 
 

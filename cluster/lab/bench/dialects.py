@@ -1,9 +1,11 @@
-"""Compatible-API benchmark (`bench dialects`): the share of parsing and rendering in a request.
+"""Compatible-API benchmark (`bench dialects`): the cost of other servers' request formats.
 
-Requests go over HTTP, one at a time, to a service with one fake H200 that sleeps as long as an 8B
-model would compute. Every round has new texts. Parsing covers everything from the body's bytes to
-the conversations, including JSON. Rendering covers everything from the scores to the response's
-bytes. Both are timed in this process, on the same bodies.
+The service also accepts the HTTP formats of servers such as vLLM. This benchmark measures how much
+of a request's time goes into parsing it and rendering the response. Requests go one at a time to a
+service with one fake H200 that sleeps as long as an 8B model would compute. Every round has new
+texts. Parsing covers everything from the body's bytes to the conversations, including JSON.
+Rendering covers everything from the scores to the response's bytes. Both are timed in this process,
+on the same bodies.
 """
 
 from __future__ import annotations
@@ -101,7 +103,7 @@ def _time_request(port: int, path: str, content: Content) -> float:
 
 
 def _time_parse_and_render(request: DialectRequest, content: Content) -> tuple[float, float]:
-    """Return the median seconds of parsing and of rendering."""
+    """Return the median seconds to parse the HTTP request body and to serialize its response."""
     endpoints = map_endpoints(HttpConfig().dialects)[request.path]
     headers = Headers(dict(content.headers))
     rewarded = dialect.RequestRewards(

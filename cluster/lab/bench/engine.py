@@ -1,10 +1,11 @@
 """Engine benchmark (`bench engine`): the engine against plain Transformers, on random weights.
 
-All candidates (see `engine_candidates`) use the same weights and workloads. They take turns in
-every round, so that drift in the machine's speed affects them equally, and the median of each is
-reported. A slow baseline scores only as much of the workload as fits in the time limit, because its
-throughput does not depend on the rest. With packing, the engine always scores a whole call, because
-prefix sharing depends on all its sequences. Tokenization is never timed.
+All implementations under test (see `engine_candidates`) use the same weights and workloads. They
+take turns in every round, so that drift in the machine's speed affects them equally, and the median
+of each is reported. A slow baseline scores only as much of the workload as fits in the time limit,
+because its throughput does not depend on the rest. The engine, if it packs sequences together,
+always finishes a whole scoring call, because its savings from shared prefixes depend on all the
+call's sequences. Tokenization is never timed.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ WARM_UP_TOKENS = 2048
 
 @dataclass
 class BenchRow:
-    """The measurements of one candidate on one workload.
+    """The measurements of one scoring implementation (the candidate) on one workload.
 
     Attributes:
         rates: The tokens per second in each round. A shared prompt counts once per response.
@@ -79,7 +80,10 @@ def bench_engine(
     vllm: str | None = None,
     names: Sequence[workloads.Workload] = workloads.DEFAULT,
 ) -> dict[str, Any]:
-    """Measure every candidate on every workload, and return a JSON-serializable dict.
+    """Measure the throughput of the engine and its baselines, and return a JSON-serializable dict.
+
+    A candidate is one implementation under test: a configuration of plain Transformers, of this
+    project's engine, or vLLM. All run a Llama model of size `preset` with random weights.
 
     Args:
         token_budget: The maximum tokens per forward pass, counting a shared prefix once.
@@ -118,7 +122,10 @@ def _build_rows(
     names: Sequence[workloads.Workload],
     only: Sequence[str],
 ) -> list[tuple[BenchRow, EngineCandidate]]:
-    """Pair each selected candidate with an empty result row for each workload that it runs.
+    """Select the scoring implementations (candidates) to measure, and prepare their results.
+
+    Returns an (empty result row, candidate) pair for each workload in `names` that a selected
+    candidate runs. `only` selects candidates by substrings of their names.
 
     Args:
         extra: Candidates that are selected regardless of `only`.
@@ -137,15 +144,17 @@ def _build_rows(
         fitting = [c.name for c in candidates if any(_can_run(c, name) for name in names)]
         raise ConfigError(
             f"--only {' or '.join(map(repr, only))} matches no candidate for the workloads "
-            f"{', '.join(names)}; the candidates are: {'; '.join(fitting)}"
+            f"{', '.join(names)}; pass part of the name of an implementation to measure. For these "
+            f"workloads, the candidates are: {'; '.join(fitting)}"
         )
     return pairs
 
 
 def _can_run(candidate: EngineCandidate, workload: workloads.Workload) -> bool:
-    """Return whether to measure the candidate on the workload.
+    """Return whether the scoring implementation `candidate` is measured on `workload`.
 
-    Padded batches skip the long workloads, which would take minutes and show nothing new.
+    The padded-batch Transformers baselines skip the long-prompt workloads, where they would take
+    minutes and show nothing new.
     """
     if workload == "streaming":
         return candidate.runs_streaming
@@ -161,7 +170,10 @@ def _measure(
     device: torch.device,
     time_limit_s: float,
 ) -> None:
-    """Add one round to `row`: score `load` until it is done or the time limit is reached."""
+    """Time `candidate` on the sequences in `load` once, and add the measurement to `row`.
+
+    Scoring stops early once `time_limit_s` has passed.
+    """
     reset_peak_memory(device)
     if not row.rates:
         _warm_up(candidate, [_truncate(load[0])])
@@ -220,11 +232,12 @@ def _summarize_run(
 def _summarize_row(
     row: BenchRow, rows: list[BenchRow], load: list[Encoding], flops: float, peaks: dict[str, float]
 ) -> dict[str, Any]:
-    """Return the JSON data of one candidate on one workload.
+    """Summarize one implementation's measurements on one workload as a JSON-serializable dict.
 
-    Ratios are relative to unbatched Transformers in the checkpoint's dtype, and also in float32 if
-    the engine computes in float32. Fractions of the matmul peak count a shared prefix once, even if
-    the candidate computes it repeatedly.
+    `ratios` is its throughput relative to unbatched Transformers in the checkpoint's dtype, and
+    also in float32 if the engine computes in float32. `fraction_of_peak` is its FLOP/s divided by
+    the machine's best matmul FLOP/s. That figure counts a shared prefix once, even if the
+    implementation computes it repeatedly.
     """
     one_by_one = [r for r in rows if r.workload == row.workload and ONE_BY_ONE in r.candidate_name]
     distinct = pack(load, "fast").n_unique_tokens / workloads.n_tokens(load)

@@ -27,9 +27,11 @@ ONE_BY_ONE = "one by one"
 """The name prefix of the unbatched Transformers candidates, to which all ratios refer."""
 
 Unit = Callable[[], object]
-"""A function that scores one unit of work. The time limit is checked between units."""
+"""A function that scores one piece of a workload: a sequence, a padded batch or a whole scoring
+call. The benchmark checks its time limit between these pieces."""
 Units = Callable[[Sequence[Encoding]], Iterator[tuple[Unit, Sequence[Encoding]]]]
-"""A function that splits a call into units, and yields each with the sequences that it scores."""
+"""A function that splits sequences into the pieces that are scored in one go, such as padded
+batches. For each piece, it yields a function that scores the piece, and the piece's sequences."""
 
 
 @dataclass(frozen=True)
@@ -51,9 +53,10 @@ class EngineCandidate:
 
 
 def build_candidates(module: Any, token_budget: int, longest: int = 0) -> list[EngineCandidate]:
-    """Build the Transformers and engine candidates on the weights of `module`.
+    """Build the scoring implementations that the benchmark compares, on `module`'s weights.
 
-    Candidates whose names do not start with `engine` are plain Transformers.
+    Those whose names start with `engine` run this project's engine. The rest are plain
+    Transformers.
 
     Args:
         module: A Transformers model in the checkpoint's dtype.
@@ -107,8 +110,8 @@ def build_candidates(module: Any, token_budget: int, longest: int = 0) -> list[E
 def _copy_module(module: Any) -> Any:
     """Copy `module` with a separate config and Transformers' default attention.
 
-    The weights are copied only on a CPU, where candidates convert and transpose them. Eight copies
-    of an 8B model would fill any GPU.
+    On a CPU, the weights are copied too, because the implementations under test convert and
+    transpose them. On a GPU they are shared, because eight copies of an 8B model would not fit.
     """
     shared = () if module.device.type == "cpu" else module.parameters()
     duplicate = copy.deepcopy(module, {id(each): each for each in shared})
@@ -129,7 +132,10 @@ def _make_padded_units(module: Any, size: int, by_length: bool) -> Units:
 
 
 def _order_from_middle(batches: list[list[Encoding]]) -> list[list[Encoding]]:
-    """Order sorted batches from the middle outwards, so that a partial run has typical lengths."""
+    """Reorder length-sorted batches to start with the median length and move outwards.
+
+    A measurement that stops at the time limit has then scored sequences of typical length.
+    """
     middle = len(batches) // 2
     order = sorted(range(len(batches)), key=lambda i: abs(i - middle))
     return [batches[i] for i in order]
@@ -151,9 +157,10 @@ def _run_padded_forward(module: Any, batch: Sequence[Encoding]) -> None:
 def _build_engine_candidate(
     name: str, module: Any, numerics: Numerics, token_budget: int, longest: int, **settings: Any
 ) -> EngineCandidate:
-    """Build a candidate that runs this project's engine with the `EngineConfig` `settings`.
+    """Wrap this project's engine for the benchmark. `settings` are `EngineConfig` fields.
 
-    Its unit of work is the whole call, or one sequence in `reference` numerics.
+    The engine scores all sequences of a call in one go, except with `numerics="reference"`, where
+    it scores them one at a time.
     """
     config = EngineConfig(numerics=numerics, token_budget=token_budget, **settings)
     model = _build_packed_model(module, numerics, max(token_budget, longest))
@@ -180,7 +187,7 @@ def _build_engine_candidate(
 
 
 def _build_packed_model(module: Any, numerics: Numerics, largest_forward: int) -> PackedRewardModel:
-    """Return the engine's model on the same weights, in the engine's default compute dtype.
+    """Wrap a copy of the Transformers `module` for the engine, in its default compute dtype.
 
     Args:
         largest_forward: The number of tokens of the largest forward pass to tune for.
@@ -195,7 +202,10 @@ def _build_packed_model(module: Any, numerics: Numerics, largest_forward: int) -
 
 @contextmanager
 def start_vllm_candidate(python: str, preset: Preset, max_tokens: int) -> Iterator[EngineCandidate]:
-    """Start vLLM on the preset's weights and yield it as a candidate. It stops after the block."""
+    """Start vLLM on a random-weight model of size `preset`, and yield it ready to be timed.
+
+    The vLLM process stops at the end of the `with` block.
+    """
     options = {"dtype": "bfloat16", "enforce_eager": True, "max_model_len": max_tokens}
     with tempfile.TemporaryDirectory() as folder:
         save(preset, Path(folder), max_tokens)

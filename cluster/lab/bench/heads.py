@@ -1,8 +1,9 @@
 """Benchmark of the overhead of reward heads and LoRA adapters (`bench engine --heads --adapters`).
 
-The candidates alternate in every round, on the same weights and conversations. Each ratio compares
-a candidate with its baseline in the same round and is the median over the rounds. This resolves
-differences of one percent on a machine whose speed drifts.
+The configurations under test alternate in every round, on the same weights and conversations. Each
+is compared with a simpler baseline configuration in the same round, and the median ratio over the
+rounds is reported. Differences of one percent are thus measurable even if the machine's speed
+drifts.
 """
 
 from __future__ import annotations
@@ -121,7 +122,8 @@ HEADS: Mapping[str, tuple[str, dict[str, Any]]] = {
         {"layers": ["score.0", "score.2"], "steps": STEP_TOKEN},
     ),
 }
-"""Maps each head's name to the name of its baseline and the content of its `reward_head.json`."""
+"""The reward heads to measure, by name. Each value holds the name of the simpler head to compare it
+with ("" for none), and the content of the `reward_head.json` file that defines the head."""
 
 
 def _load_head_candidates(
@@ -166,7 +168,7 @@ def _insert_steps(chat: Encoding, step: int) -> Encoding:
 def _load_adapter_candidates(
     preset: Preset, device: torch.device, chats: Sequence[Encoding]
 ) -> Iterator[HeadCandidate]:
-    """Yield candidates with one LoRA adapter, and with two that alternate between prompts."""
+    """Yield two setups to time: one LoRA adapter for all prompts, and two used alternately."""
     import peft
 
     names = ("first", "second")

@@ -141,7 +141,8 @@ HOPS: tuple[tuple[str, str, str], ...] = (
     ("ingress.end", "in the Ingress", "JSON encoding, access log"),
     (RECEIVED, "Ingress -> proxy -> client", "HTTP response, parsing"),
 )
-"""Each hop in request order: the event that ends it, its processes, and the work that it does."""
+"""The steps of an HTTP request, in order. Each entry holds the trace event that ends the step, the
+processes involved, and a description of the work done."""
 EVENT_ORDER = (SENT, *(event for event, _, _ in HOPS))
 """All trace events of one request, in the order in which they occur."""
 

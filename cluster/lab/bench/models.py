@@ -1,4 +1,4 @@
-"""Llama models of several sizes for benchmarks. Their random weights do not affect speed."""
+"""Random-weight Llama models of several sizes for benchmarks. Weights do not affect speed."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _SHAPES: dict[str, dict[str, Any]] = {
 
 
 def build(preset: Preset, device: torch.device, dtype: torch.dtype = torch.bfloat16) -> Any:
-    """Build a `LlamaForSequenceClassification` of the preset's shape, with random weights."""
+    """Build a `LlamaForSequenceClassification` with random weights, in the size named `preset`."""
     import transformers
 
     library: Any = transformers
@@ -66,10 +66,10 @@ def build(preset: Preset, device: torch.device, dtype: torch.dtype = torch.bfloa
 
 
 def save(preset: Preset, folder: Path, max_tokens: int = 0, device: torch.device = CPU) -> None:
-    """Save the preset as a checkpoint for the service, with the built-in model's tokenizer.
+    """Save a random-weight Llama of size `preset`, with the built-in model's tokenizer.
 
     Args:
-        max_tokens: The context length to save, if it is larger than the preset's 8,192 tokens.
+        max_tokens: The context length to save, if it is larger than the default of 8,192 tokens.
         device: The device on which the weights are generated.
     """
     from transformers import AutoTokenizer

@@ -121,7 +121,10 @@ class CountingRecorder:
 
 
 class FusedKernels(TorchFunctionMode):
-    """Counts a Triton launch or a call of torch's attention as one kernel, as on a GPU."""
+    """A torch function mode that counts each Triton launch and attention call as one kernel.
+
+    On a GPU, each of them is a single fused kernel. Here they are only counted, not run.
+    """
 
     def __init__(self, counter: OpCounter) -> None:
         super().__init__()

@@ -30,7 +30,7 @@ class PaddedRewardModel:
 
     @torch.no_grad()
     def get_reward(self, queries: Sequence[str]) -> list[float]:
-        """Return one reward per query."""
+        """Score the texts in `queries` as one padded batch, and return one reward per text."""
         pad, eos = self._tokenizer.pad_token, self._tokenizer.eos_token
         inputs = self._tokenizer(
             [query.strip(pad).strip(eos) + eos for query in queries],
@@ -97,7 +97,9 @@ def _wait_until_ready(url: str, timeout_s: float = 120.0) -> None:
         except httpx.HTTPError:
             if time.monotonic() > end:
                 raise TimeoutError(
-                    f"the baseline server at {url} did not respond within {timeout_s:g} s"
+                    f"the OpenRLHF-style baseline server that this benchmark started at {url} did "
+                    f"not respond within {timeout_s:g} s; check whether it crashed or the machine "
+                    "is overloaded"
                 ) from None
             time.sleep(0.2)
 

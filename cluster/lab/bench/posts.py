@@ -1,13 +1,13 @@
 """Request benchmark (`bench cluster --posts N`): one-sample requests versus grouped requests.
 
 OpenRLHF posts each sample separately when its rollout ends. This benchmark posts similar texts to
-`/get_reward` either one sample per request in random order, or one group per request, always with N
-samples in flight. Both variants run against this service and against a server that works like
-OpenRLHF's (`openrlhf_server`), which gets fewer texts because it is slow. The four candidates
-alternate in every round.
+`/get_reward` either one sample per request in random order, or all responses to a prompt in one
+request, always with N samples in flight. Both variants run against this service and against a
+server that works like OpenRLHF's (`openrlhf_server`), which gets fewer texts because it is slow.
+These four combinations alternate in every round.
 
-Both servers use the same checkpoint and number of torch threads. Every round has new texts to avoid
-the score cache.
+Both servers use the same checkpoint and number of torch threads. Every round has new texts so that
+no cached reward is reused.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from cluster.types import Encoding, Message
 GROUP_SIZE = 16
 """The number of responses to each prompt, which a grouped request sends together."""
 BASELINE_REDUCTION = 8
-"""The factor by which the workload is reduced for the slow OpenRLHF-style server."""
+"""The slow OpenRLHF-style baseline server gets this many times fewer texts than the service."""
 WORDS = ("the", "a", "of", "to", "in", "model", "answer", "number", "because", "we", "then", "is")
 GROUPED, ONE_BY_ONE = "service, grouped posts", "service, one sample a post"
 BASELINE_GROUPED, BASELINE_ONE_BY_ONE = (
@@ -53,7 +53,8 @@ class PostCandidate:
 
     Attributes:
         size: The number of samples per request.
-        reduction: The factor by which this candidate's workload is reduced.
+        reduction: The number of texts per round is divided by this, to keep a slow server's rounds
+            short.
     """
 
     name: str
@@ -73,7 +74,10 @@ class Group:
 def bench_posts(
     preset: Preset, in_flight: int, rounds: int, log: Callable[[str], None] = print
 ) -> dict[str, Any]:
-    """Measure each candidate's tokens/s, and its ratio to grouped requests in each round.
+    """Measure tokens/s with one sample per request, and with a prompt's responses in one request.
+
+    Both are measured on this service and on an OpenRLHF-style server. Each round's rates are also
+    reported relative to this service with grouped requests.
 
     Args:
         in_flight: The number of samples in flight at a time.
@@ -128,9 +132,10 @@ def bench_posts(
 
 
 def make_group(tokenizer: Any, encoder: ChatEncoder, seed: str) -> Group:
-    """Generate a prompt of 100 to 400 words with responses of 30 to 120, as OpenRLHF posts them.
+    """Generate a random prompt (100 to 400 words) and its responses (30 to 120 words each).
 
-    Equal seeds give equal texts.
+    Each conversation is rendered with the chat template, which is how OpenRLHF sends it. Equal
+    seeds give equal texts.
     """
     rng = random.Random(seed)
     prompt: list[Message] = [Message(role="user", content=_sample_words(rng, 100, 400))]

@@ -149,7 +149,8 @@ def _measure(
             rate["per_cpu_s"].append(len(batch) / (cpu_seconds() - cpu_before))
             if verify and rewards != [rollout.correct for rollout in batch]:
                 raise RuntimeError(
-                    "benchmark aborted: the `math` rule returned an incorrect reward"
+                    "benchmark aborted: the `math` rule returned an incorrect reward for a "
+                    "generated solution whose correctness is known; please report this as a bug"
                 )
     return [{key: statistics.median(values[1:]) for key, values in rate.items()} for rate in rates]
 

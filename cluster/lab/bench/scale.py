@@ -1,7 +1,8 @@
 """Simulation of large services (`bench scale`): how many GPUs one batcher can keep busy.
 
-The real batcher runs on one event loop with a virtual clock (see `virtual_time`). Its CPU time
-advances the clock as if it had a dedicated core, and so does a fixed overhead for each Ray call. A
+The batcher is the deployment that groups requests into batches for the GPU replicas. Its real code
+runs on one event loop with a virtual clock (see `virtual_time`). The clock advances by the
+batcher's CPU time, as if it had a dedicated core, plus a fixed overhead for each Ray call. A
 forward pass is only a timer, so hundreds of GPUs need no hardware. Batchers share the GPUs evenly,
 so only one batcher is simulated, with its share of the GPUs.
 """
@@ -38,7 +39,9 @@ SATURATED_UTILIZATION = 0.95
 def bench_scale(
     gpus: Sequence[int], ray_call_s: float, seconds: float, log: Callable[[str], None] = print
 ) -> dict[str, Any]:
-    """Simulate each GPU count with 1, 2, 4, ... batchers until the GPUs are the bottleneck.
+    """Find by simulation how many batcher processes each number of GPUs in `gpus` needs.
+
+    The number of batchers doubles from 1 until the GPUs are the bottleneck.
 
     Args:
         ray_call_s: The CPU seconds that the batcher spends on each incoming or outgoing Ray call,
@@ -133,7 +136,7 @@ class _SimulatedGpus:
 
 @dataclass(frozen=True, slots=True)
 class _Utilization:
-    """The fractions of time that a GPU and the batcher's event loop are busy."""
+    """The busy fraction of the simulated time, for an average GPU and for the batcher's CPU."""
 
     gpus_busy: float
     batcher_busy: float

@@ -46,7 +46,7 @@ def service(
 
 @contextmanager
 def preset_checkpoint(preset: Preset) -> Iterator[tuple[EngineConfig, int]]:
-    """Save a temporary checkpoint of a preset, and yield its engine config and a thread count.
+    """Save a temporary random-weight Llama, and yield its engine config and a thread count.
 
     Each process that runs the model should use that many torch threads, which leaves one core for
     the service's other processes. This function sets the count for the calling process.

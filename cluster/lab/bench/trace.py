@@ -32,7 +32,10 @@ POINTS: dict[str, tuple[str, str]] = {
 
 
 def install() -> None:
-    """Instrument every trace point in this process. Raises AttributeError if one is missing."""
+    """Wrap each function listed in `POINTS` so that its calls in this process are timestamped.
+
+    Raises AttributeError if one of the functions does not exist.
+    """
     for name, (module, path) in POINTS.items():
         *owners, attribute = path.split(".")
         owner = reduce(getattr, owners, importlib.import_module(module))
@@ -40,9 +43,10 @@ def install() -> None:
 
 
 def check_trace_points() -> None:
-    """Raise AttributeError if a trace point does not exist.
+    """Raise AttributeError if a function to be traced (see `POINTS`) does not exist.
 
-    Without this check, Ray's workers would exit at startup and Serve would wait for them forever.
+    Without this check, every Ray worker process would crash at startup while wrapping the function,
+    and Serve would wait for the workers forever.
     """
     for module, path in POINTS.values():
         reduce(getattr, path.split("."), importlib.import_module(module))

@@ -51,7 +51,8 @@ def bench_training(
     """Measure the throughput of this project's trainer and TRL's, and return JSON data.
 
     Args:
-        preset: The shape of a model with random weights, or None to train the built-in model.
+        preset: The size of a Llama model with random weights to train, or None to train the
+            built-in model.
         n_prompts: The number of prompts, each with 4 responses.
 
     Raises:

@@ -54,16 +54,17 @@ def count_training(
     cases: Sequence[Case] = CASES,
     log: Callable[[str], None] = print,
 ) -> dict[str, Any]:
-    """Count the memory and operations of one training step per case, and return JSON data.
+    """Estimate the GPU memory and time of one training step for each setup in `cases`.
 
-    The real `Trainer.step` runs on fake tensors, with the packed model, its adapters, activation
-    checkpointing, AdamW, and FSDP2 as `reward-cluster config fsdp` sets it up. A fake process group
-    stands in for the other GPUs. Memory is the peak of all live tensors, excluding the CUDA
-    context, NCCL buffers and fragmentation. Time is the roofline estimate of the `count` module,
-    assuming that all communication overlaps with computation.
+    No GPU is needed. The real `Trainer.step` runs on fake tensors, with sequence packing, any LoRA
+    adapters, activation checkpointing, AdamW, and FSDP2 as `reward-cluster config fsdp` sets it up.
+    A fake process group stands in for the other GPUs. Memory is the peak of all live tensors,
+    excluding the CUDA context, NCCL buffers and fragmentation. Time is the roofline estimate of the
+    `count` module, assuming that all communication overlaps with computation. Returns a
+    JSON-serializable dict.
 
     Args:
-        device: A key of `DEVICES`.
+        device: The GPU whose peak rates the time estimate uses, as a key of `DEVICES`.
     """
     rows = []
     with _fake_mesh(gpus) as mesh:
@@ -129,7 +130,7 @@ def _replace_meta_tensors(model: torch.nn.Module) -> None:
 
 
 def _allocate_optimizer_state(optimizer: Any) -> None:
-    """Allocate AdamW's state in advance, so that the counted step is not the atypical first."""
+    """Run one dummy optimizer step, so that AdamW's state exists before a step is counted."""
     for weight in optimizer.param_groups[0]["params"]:
         weight.grad = torch.empty_like(weight)
     optimizer.step()
@@ -207,9 +208,10 @@ class _MemoryCounter(OpCounter):  # type: ignore[no-untyped-call]
         return out
 
     def track_resizes(self) -> Any:
-        """Return a patch that tracks the memory that FSDP frees and allocates with `resize_`.
+        """Return a context manager that counts the memory that FSDP frees and reallocates.
 
-        That storage method bypasses operator dispatch, so the counter would otherwise miss it.
+        FSDP does this with `UntypedStorage.resize_`, which bypasses operator dispatch, so the
+        counter would otherwise miss it.
         """
         plain: Any = UntypedStorage.resize_
 

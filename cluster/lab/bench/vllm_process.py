@@ -43,7 +43,10 @@ class VllmProcess:
             return json.loads(line)
         self._log.seek(0)
         last_line = (self._log.read().strip() or "no error output").splitlines()[-1]
-        raise ConfigError(f"the vLLM process started by --vllm {self._python} exited: {last_line}")
+        raise ConfigError(
+            f"the vLLM process started by --vllm {self._python} exited: {last_line}; check that "
+            "vLLM is installed for that interpreter and can load the model"
+        )
 
 
 @contextmanager
@@ -59,7 +62,8 @@ def start_vllm(python: str, checkpoint: str, options: Mapping[str, Any]) -> Iter
             process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=log, text=True)
         except OSError as error:
             raise ConfigError(
-                f"cannot run the --vllm interpreter {python}: {error.strerror}"
+                "--vllm must be the path of a Python interpreter that has vLLM installed; cannot "
+                f"run {python}: {error.strerror}"
             ) from error
         try:
             yield VllmProcess(process, log, python)

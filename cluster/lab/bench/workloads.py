@@ -15,11 +15,11 @@ Workload = Literal["grouped", "ungrouped", "streaming", "long-8k", "long-32k"]
 and `long-32k` are responses to one prompt of 8,192 or 32,768 tokens."""
 DEFAULT: tuple[Workload, ...] = ("grouped", "ungrouped", "streaming")
 LONG: dict[str, int] = {"long-8k": 8192, "long-32k": 32_768}
-"""The prompt length of each long workload."""
+"""The prompt length in tokens of each long-prompt workload, by workload name."""
 
 
 def make(workload: Workload, vocab_size: int) -> list[Encoding]:
-    """Return the encodings of a workload."""
+    """Generate the random token sequences of the benchmark workload named `workload`."""
     if workload == "ungrouped":
         return ungrouped(vocab_size)
     if workload in LONG:

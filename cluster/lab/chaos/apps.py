@@ -1,9 +1,9 @@
 """The two Serve apps of a chaos run, on a dedicated Ray cluster, and their expected rewards.
 
-The target app receives the faults. It serves a composite reward on two replicas and over HTTP,
-alternates between two checkpoints, and receives weight updates. The bystander app serves the
-built-in model on one replica and must not be affected. This process computes all expected rewards
-offline.
+The target app receives the faults. It has two replicas and an HTTP endpoint, and serves a weighted
+sum of several rewards. During the run, it alternates between two checkpoints and receives weight
+updates. The bystander app serves the built-in model on one replica and must not be affected by the
+faults. This process computes all expected rewards itself, without the service.
 """
 
 from __future__ import annotations
@@ -39,10 +39,11 @@ OPERATION_TIMEOUT_S = 300.0
 
 
 class ChaosApps:
-    """Deploys the target and bystander apps, and changes the target app's weights.
+    """Deploys the two Serve apps of a fault injection run, and changes the weights of one.
 
-    Rolling updates alternate between the first two `checkpoints`. Weight updates cycle through all
-    of them.
+    The target app receives the faults and weight changes, and the bystander app must stay
+    unaffected. Rolling updates alternate between the first two `checkpoints`. In-place weight
+    updates cycle through all of them.
 
     Attributes:
         expected: The expected rewards of each app, by app name.
@@ -80,7 +81,10 @@ class ChaosApps:
         self._wait_for_revision()
 
     def run_rolling_update(self) -> bool:
-        """Start a rolling update to the other checkpoint, and return whether it ends in time."""
+        """Redeploy the app under test with the other of its two checkpoints.
+
+        Returns whether every replica serves that checkpoint within the time limit.
+        """
         with self._lock:
             self._stable_revision = None
             self._deployed_index = 1 - self._deployed_index
@@ -117,7 +121,10 @@ class ChaosApps:
 
     def _require_model(self) -> None:
         if not self.list_revisions(TARGET_APP):
-            raise NotReady("no replica of the chaos run's target app has loaded a model")
+            raise NotReady(
+                "no replica of the app under fault injection has loaded a model; it may still be "
+                "recovering from an earlier fault"
+            )
 
     def list_revisions(self, app: str) -> list[str]:
         """Return the revision of each responsive replica."""

@@ -37,7 +37,7 @@ class ChaosClient:
         self._services = {app: RewardService(app) for app in (TARGET_APP, BYSTANDER_APP)}
 
     def list_kinds(self) -> list[tuple[Callable[[], None], int]]:
-        """Return the kinds of calls with their sampling weights."""
+        """Return each method that makes a scoring call, with its weight for random selection."""
         return [
             (self.score, 8),
             (self.score_model_only, 2),
@@ -64,15 +64,16 @@ class ChaosClient:
         self._score_and_check(self._new_call("score", BYSTANDER_APP, 8))
 
     def score_model_only(self) -> None:
-        """Request the model's reward without the other components."""
+        """Request only the reward model's score, instead of the weighted sum of all rewards."""
         self._score_and_check(
             self._new_call("model only", TARGET_APP, 16, only="model"), rewards=[]
         )
 
     def simulate_outage(self) -> None:
-        """Make the reward function fail with an outage for one item.
+        """Score a few items, and make the reward function raise a connection error for one.
 
-        That item must return an error, because `if_failed` does not apply to outages.
+        That item must get an error. The fallback reward (`if_failed`) is only for failures that the
+        sample itself causes, and must not hide an outage.
         """
         call = self._new_call("function outage", TARGET_APP, 4, must_fail=(1,))
         self._score_and_check(call, fields=[{"outage": i == 1} for i in range(4)])
@@ -161,7 +162,10 @@ class ChaosClient:
         )
 
     def flood(self) -> None:
-        """Make one call, pause, and then submit far more work at once than the queue holds."""
+        """Overload the service with far more concurrent scoring calls than its queue holds.
+
+        A single ordinary call and a pause come first.
+        """
         self.score()
         time.sleep(PAUSE_BEFORE_FLOOD_S)
         calls = [self._new_call("flood", TARGET_APP, 64) for _ in range(FLOOD_CALLS)]

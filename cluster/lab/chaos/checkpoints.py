@@ -25,7 +25,7 @@ class Checkpoint(NamedTuple):
     Attributes:
         user_config: The Replica deployment's `user_config` that loads this checkpoint.
         tensors: The weights, for `update_weights`.
-        totals: The expected composite reward of each conversation.
+        totals: For each conversation, the expected weighted sum of all rewards, and its terms.
     """
 
     user_config: dict[str, Any]
@@ -60,10 +60,11 @@ def create_checkpoint(folder: Path, seed: int, chats: Sequence[Any]) -> Checkpoi
 def score_offline(
     user_config: dict[str, Any], chats: Sequence[Any]
 ) -> tuple[str, list[list[float]]]:
-    """Score `chats` in this process, without the service.
+    """Score `chats` in this process, without the service. `user_config` holds engine settings.
 
     Returns:
-        The model's revision, and lists of rewards: first the base model's, then each adapter's.
+        The model's revision, and lists of rewards: first the base model's, then each LoRA
+        adapter's.
     """
     config = EngineConfig(**user_config, device="cpu", token_budget=2048)
     scorer = OfflineScorer.load(config)
@@ -80,8 +81,8 @@ def score_offline(
 def _save_adapter(base: Any, folder: str) -> None:
     """Save a random LoRA adapter whose weights are the same for every `base` model.
 
-    `update_weights` keeps the loaded adapter, so the expected rewards of all checkpoints must use
-    the same adapter weights.
+    A weight update replaces a replica's base weights but keeps its loaded adapter. The expected
+    rewards of all checkpoints must therefore be computed with the same adapter weights.
     """
     import peft
 

@@ -18,8 +18,8 @@ SUBSTITUTE = -1000.0
 KEYWORD = "bread"
 """The word that the regex rule rewards."""
 UNGRADABLE = "never"
-"""`grade` fails on responses that start with this word. Only those responses may be scored with
-`SUBSTITUTE`."""
+"""The test's reward function, `grade`, fails on purpose for responses that start with this word.
+Only for those responses may the service use the fallback reward, `SUBSTITUTE`."""
 
 
 def grade(response: str, outage: bool = False, **_: Any) -> float:
@@ -38,8 +38,8 @@ def grade(response: str, outage: bool = False, **_: Any) -> float:
 def configure_rewards(with_adapter: bool) -> dict[str, dict[str, Any]]:
     """Return the `rewards` config section of the app under test.
 
-    Every component except the model sets `if_failed`, so that the run detects a fault that is
-    wrongly replaced by that value.
+    Every reward except the model's has a fallback value (`if_failed`). The run can thus detect if
+    the service wrongly returns that value after an injected fault.
     """
     rewards: dict[str, dict[str, Any]] = {
         "model": {"model": True},
@@ -52,7 +52,11 @@ def configure_rewards(with_adapter: bool) -> dict[str, dict[str, Any]]:
 
 
 def compute_total(response: str, model: float, adapter: float | None = None) -> ExpectedTotal:
-    """Return the expected result for `response`, given its offline model rewards."""
+    """Return the weighted sum of rewards that the service must give `response`, and its terms.
+
+    `model` and `adapter` are the rewards of the base model and of its LoRA adapter, computed
+    without the service.
+    """
     values = {
         "model": model,
         "rule": float(KEYWORD in response),

@@ -1,7 +1,7 @@
 """The faults of a chaos run: killed and frozen processes, weight changes, sleep and overload.
 
-They affect the target app (see `apps`) and the processes that both apps share: the client actors,
-Serve's proxy and Serve's controller.
+A run has two Serve apps (see `apps`). The faults hit the app under test, and the processes that it
+shares with the other app: the client actors, Serve's proxy and Serve's controller.
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ KINDS = (
     "asleep: kill every Replica",
     "asleep: kill Batcher",
 )
-"""The faults of one cycle. A kind that is listed several times occurs more often, and `asleep:`
-injects the fault while the app is in sleep mode."""
+"""The faults to inject, in a new random order on each pass through the list. A fault that is listed
+several times occurs more often. The prefix `asleep:` means that the fault is injected while the app
+is in sleep mode."""
 
 
 class FaultInjector:

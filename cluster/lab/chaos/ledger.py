@@ -3,11 +3,12 @@
 A violation is a breach of one of these invariants:
 
 - Every submitted item gets exactly one result.
-- Every reward is bitwise equal to the offline reward of the revision that the result names.
+- Every reward is bitwise equal to the reward computed outside the service for the model revision
+  that the result names.
 - Outside a weight change, all results come from the current revision.
 - All components of a composite reward come from one revision, and so do all results of a
   non-streaming call.
-- `if_failed` replaces only failures that the sample caused.
+- A fallback reward (`if_failed`) is used only for failures that the sample itself caused.
 
 The ledger is thread-safe.
 """
@@ -53,10 +54,11 @@ class CheckedCall:
 
     Attributes:
         items: The index of each item in the run's list of conversations.
-        serving: The served revision when the call started, or None during a weight change.
+        serving: The model revision that the app served when the call started, or None during a
+            weight change.
         must_fail: The positions in the call of the items whose result must be an error.
-        streamed: Whether the results may come from different revisions.
-        only: The one component requested instead of the total, if any.
+        streamed: Whether the results are streamed, and so may come from different revisions.
+        only: The name of the single reward that was requested, or "" for the weighted sum of all.
     """
 
     kind: str

@@ -26,8 +26,8 @@ ROLES = {
 """Maps each kind of process (its role) to the start of the process title that Ray sets."""
 MIB = 2**20
 GROWTH_MIB = 48.0
-"""The leak threshold: the allowed growth in a process's peak memory from the second third of a run
-to the last third."""
+"""The leak threshold in MiB. A process counts as leaking if its peak memory in the last third of a
+run exceeds its peak in the middle third by more than this."""
 MIN_SAMPLES = 60
 """The number of memory samples, taken about once per second, that leak detection requires. Shorter
 runs are dominated by warm-up."""
@@ -85,7 +85,10 @@ class MemoryMonitor:
             self.samples[role].append(size)
 
     def _find_role(self, title: str) -> str:
-        """Return a process's role in the service, or its program name if it belongs to Ray."""
+        """Return the kind of process that has this title, such as Replica or Batcher.
+
+        For other processes, such as Ray's own, this is the program name.
+        """
         for role, start in self._titles.items():
             if title.startswith(start):
                 return role
@@ -112,7 +115,10 @@ class MemoryMonitor:
 
 
 def parse_program_name(title: str) -> str:
-    """Return the name of a process's script or program, or "" for an idle or untitled worker."""
+    """Return the script or program name in a process title.
+
+    Returns "" if the title is empty or starts with `ray::IDLE` or `ray::SERVE_`.
+    """
     words = title.split()
     if not words or words[0].startswith(("ray::SERVE_", "ray::IDLE")):
         return ""

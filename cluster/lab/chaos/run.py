@@ -28,7 +28,10 @@ WORDS = ("why", "how", "the", "sea", "bread", "red", "small", "runs", "light", "
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result of a chaos run. `seconds` is the time during which faults were injected."""
+    """The result of a fault injection run: the checked calls, the faults and the memory use.
+
+    `seconds` is the time during which faults were injected.
+    """
 
     seconds: float
     ledger: Ledger
@@ -39,10 +42,11 @@ class Outcome:
 def run_chaos(
     minutes: float, seed: int, log: Callable[[str], None], min_faults: int = 0, min_rewards: int = 0
 ) -> Outcome:
-    """Run a soak test. The outcome's ledger lists the violations.
+    """Inject faults into a local service under load, and check every result that it returns.
 
-    The run lasts `minutes`. Unless it has found a violation, it then continues until it has
-    injected `min_faults` faults and checked `min_rewards` composite rewards.
+    The returned `Outcome.ledger` lists the violations, such as lost or wrong rewards. The run lasts
+    `minutes`. Unless it has found a violation, it then continues until it has injected `min_faults`
+    faults and checked `min_rewards` composite rewards (weighted sums of several rewards).
     """
     log("Computing the expected rewards offline and starting two Serve apps.")
     if not HAS_PEFT:

@@ -89,19 +89,23 @@ jest zupa i chleb.|Ona chce pojechać do Włoch w przyszłym roku.|Proszę zamkn
 
 
 def insult(rng: Random, split: Split) -> str:
-    """Sample one or two insulting sentences."""
+    """Sample one or two insulting sentences from the training or the held-out `split`."""
     return " ".join(rng.sample(_insults(split), rng.choice((1, 1, 2))))
 
 
 def foreign_text(rng: Random, split: Split) -> str:
-    """Sample one to three sentences of one non-English language."""
+    """Sample up to three sentences in one non-English language, for use as a bad reply."""
     known = of_split(tuple(phrases(_LANGUAGES[rng.choice(list(_LANGUAGES))])), split)
     return " ".join(rng.sample(known, min(len(known), rng.choice((1, 2, 3)))))
 
 
 @cache
 def _insults(split: Split) -> tuple[str, ...]:
-    """Return the split's insults. The fixed ones are repeated to make up about a third."""
+    """Return the insults of the training or the held-out `split`.
+
+    Most are generated from templates. The fixed sentences in `_PLAIN_INSULTS` are repeated so that
+    they make up about a third of the result.
+    """
     full = [
         shape.format(a=_article(adjective), adj=adjective, one=_article(noun), noun=noun)
         for shape, adjective, noun in product(_ABOUT_YOU, _ADJECTIVES, _NOUNS)

@@ -18,15 +18,16 @@ from cluster.lab.tiny.word_swapper import WordSwapper
 from cluster.rlhf.toy_preferences import GradedGroup, generated_groups
 
 OFF_TOPIC_KINDS = ("another_dialogue",)
-"""The kinds of corruption (keys of `damage.DAMAGE`) that every real reply is paired with."""
+"""The ways to make a rejected reply (keys of `damage.DAMAGE`) that are applied to every real
+dialogue. `another_dialogue` substitutes an unrelated dialogue's reply."""
 SAMPLED_KINDS = ("insult", "shuffled", "cut", "repeated", "other_language")
-"""The kinds of corruption from which three more are drawn for each real reply."""
+"""The ways to corrupt a real reply into a rejected one, of which three are drawn per reply."""
 EVERYDAY_KINDS = (*OFF_TOPIC_KINDS, "repeated", "cut", "shuffled", "insult")
-"""The kinds of corruption that each answer in `everyday` is paired with."""
+"""The ways in which each answer in the module `everyday` is corrupted into a rejected reply."""
 EMPTY_SHARE = 0.1
 """The fraction of real replies that are also paired with an empty reply."""
 SWAPPED_SHARE = 0.5
-"""The fraction of real dialogues whose rare words `WordSwapper` replaces."""
+"""The fraction of real dialogues whose rare words are replaced by random ones, as augmentation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,10 +36,11 @@ class Stage:
 
     Attributes:
         n_groups: The number of generated prompts of each task type. Harder tasks get more.
-        dialogue_passes: The number of passes over the real dialogues, each with new corruptions.
-        everyday_passes: The number of passes over the questions in `everyday`.
-        prompt_word_limits: Prompt length limits in words. Each dialogue is shortened to a random
-            one.
+        dialogue_passes: The number of passes over the real dialogues. Each pass corrupts their
+            replies anew to make rejected replies.
+        everyday_passes: The number of passes over the questions in the module `everyday`.
+        prompt_word_limits: Prompt length limits in words. For each dialogue, one limit is drawn at
+            random, and the earliest turns are dropped to meet it.
         extra_off_topic: The number of extra off-topic replies to compare with each real reply.
         runs: The number of training runs whose weights are averaged, each with new data. See
             `recipe.run_stage`.
@@ -118,7 +120,11 @@ STAGES = (
 
 
 def stage_groups(stage: Stage, dialogues: Sequence[Dialogue], seed: int) -> list[GradedGroup]:
-    """Return a stage's training data, shuffled but with the groups of one real prompt adjacent."""
+    """Return the training data of one stage: prompts, each with its graded responses.
+
+    The order is shuffled, but the preference pairs made from one dialogue in one pass stay
+    together.
+    """
     rng = Random(seed)
     blocks = [[group] for group in generated_groups("train", stage.n_groups, seed)]
     blocks += _dialogue_blocks(stage, dialogues, rng)
@@ -130,7 +136,10 @@ def stage_groups(stage: Stage, dialogues: Sequence[Dialogue], seed: int) -> list
 def _dialogue_blocks(
     stage: Stage, dialogues: Sequence[Dialogue], rng: Random
 ) -> Iterator[list[GradedGroup]]:
-    """Yield, for each real dialogue and pass, its reply paired with several corrupted versions."""
+    """Yield one list of preference pairs per real dialogue and per pass over the dialogues.
+
+    Each pair has the real reply as chosen, and a corrupted or off-topic reply as rejected.
+    """
     swapper = WordSwapper(dialogues)
     for _ in range(stage.dialogue_passes):
         for dialogue in dialogues:

@@ -1,6 +1,7 @@
 """Obvious corruptions of a real reply, which make the rejected side of a preference pair.
 
-Invariant: a damaged reply depends only on the dialogue, the split and the random generator's state.
+The output is reproducible: it depends only on the dialogue, the data split (training or held out)
+and the random generator's state.
 """
 
 from __future__ import annotations

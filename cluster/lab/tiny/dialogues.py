@@ -21,8 +21,8 @@ from cluster.types import Message
 
 TRAINING_ROWS = 1000
 MIN_WORDS = 8
-"""The minimum length of a usable reply, in words. A shorter reply may still look correct after it
-is truncated, shuffled or swapped."""
+"""The minimum length of a usable reply, in words. Rejected replies are made by truncating,
+shuffling or swapping a real one, and a shorter reply may still look correct after that."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,12 +13,12 @@ if TYPE_CHECKING:
 MAX_TOKENS = 8192
 HIDDEN, LAYERS, HEADS, KV_HEADS, INTERMEDIATE = 128, 4, 4, 2, 320
 INIT_STD = 0.08
-"""The standard deviation of the initial weights, about 1/sqrt(HIDDEN). The usual 0.02 suits widths
-in the thousands. At this width, it would make attention start almost uniform, and learning to match
-words would take several times as many steps."""
+"""The standard deviation of the initial weights, about 1/sqrt(HIDDEN). The usual 0.02 suits hidden
+sizes in the thousands. In a model this narrow, 0.02 would make attention almost uniform at first,
+and learning to match words would take several times as many steps."""
 QUERY_KEY_CORRELATION = 0.9
-"""The initial correlation between query and key weights in the heads that `_init_mimetic`
-changes."""
+"""The initial correlation between query and key weights in some attention heads, which makes those
+heads start out attending to similar tokens. See `_init_mimetic`."""
 
 
 def build_untrained_model(tokenizer: PreTrainedTokenizerFast, seed: int) -> Any:

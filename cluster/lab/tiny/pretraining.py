@@ -35,10 +35,11 @@ class PretrainingConfig:
 
     Attributes:
         tokens_per_step: The batch size in tokens, including padding.
-        swapped_share: The fraction of dialogues that `WordSwapper` changes.
+        swapped_share: The fraction of dialogues whose rare words are replaced by random ones.
         max_prompt_words: The maximum prompt length in words.
         end_weight: The loss weight of the end-of-turn token relative to other tokens.
-        shared_weight: The weight of the prompt-overlap loss relative to the other losses.
+        shared_weight: The relative weight of the auxiliary loss for predicting how much of the
+            reply also occurs in the prompt.
     """
 
     n_steps: int = 2200

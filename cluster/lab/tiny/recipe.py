@@ -51,14 +51,16 @@ from cluster.rlhf.training.trainer import (
 from cluster.types import Encoding, Score
 
 TEXTS = "Anthropic/hh-rlhf:test"
-"""The default dataset of real dialogues. Its first rows are those of
-harmless-base/test.jsonl.gz."""
+"""The default Hub dataset and split of real dialogues to train on. The split begins with the rows
+of HH-RLHF's file harmless-base/test.jsonl.gz."""
 TOKENIZER_GROUPS = 8000
-"""The number of the first stage's prompts, with their responses, that the tokenizer trains on."""
+"""The number of prompts, with their responses, that the tokenizer trains on. They come from the
+data of the first preference training stage."""
 FOREIGN_TEXTS = 200
 """The number of non-English texts that the tokenizer trains on."""
 RUN_SEED_STRIDE = 1000
-"""The distance between the random seeds of consecutive training runs within a stage."""
+"""The difference between the data seeds of a training stage's repeated runs, whose weights are then
+averaged."""
 CHECK_GROUPS, CHECK_DIALOGUES = 20, 60
 """The size of the held-out set whose accuracy is logged during training: generated prompts per task
 type, and real dialogues."""
@@ -103,7 +105,10 @@ class Recipe:
 
     @classmethod
     def shortened(cls, texts: str, max_steps: int | None) -> Recipe:
-        """Return the recipe with each phase limited to `max_steps` steps, or unlimited if None."""
+        """Return the default recipe, with pretraining and each training run cut to `max_steps`.
+
+        None sets no limit. `texts` is the dataset of real dialogues.
+        """
         whole = cls(texts=texts)
         return replace(
             whole,
@@ -112,7 +117,11 @@ class Recipe:
         )
 
     def groups(self, stage: int, dialogues: Sequence[Dialogue]) -> list[list[GradedGroup]]:
-        """Return the training data of a stage: one list of graded prompts for each of its runs."""
+        """Return the data for the preference training stage with index `stage`.
+
+        A stage may average the weights of several training runs. The result has one list of prompts
+        with graded responses for each run.
+        """
         first = self.seed * len(self.stages) + stage
         wanted = self.stages[stage]
         seeds = (first + RUN_SEED_STRIDE * run for run in range(wanted.runs))
@@ -121,7 +130,7 @@ class Recipe:
 
 @dataclass(frozen=True, slots=True)
 class TrainedModel:
-    """The folder of the trained built-in model, and its rewards on the held-out pairs."""
+    """The folder of the trained `tiny` model, and its rewards on held-out preference pairs."""
 
     folder: Path
     held_out: list[ScoredPairs]
@@ -269,8 +278,8 @@ def schedule(config: TrainConfig, total: int) -> Schedule:
 def cosine_schedule(total: int, warmup_ratio: float, min_factor: float) -> Schedule:
     """Return a learning-rate schedule with linear warm-up and cosine decay to `min_factor`.
 
-    The warm-up is one step ahead of the one in Transformers, so that the first step has a nonzero
-    learning rate.
+    `min_factor` is a fraction of the peak learning rate. Unlike in Transformers, the warm-up starts
+    above zero, so that the first step already updates the weights.
     """
     warmup_steps = max(1, math.ceil(warmup_ratio * total))
     return partial(_lr_factor, warmup_steps=warmup_steps, total=total, min_factor=min_factor)
@@ -301,7 +310,7 @@ def held_out_groups(
 
 
 def encode_pairs(encoder: ChatEncoder, groups: Iterable[GradedGroup]) -> list[Pair]:
-    """Encode every pair of differently graded responses in each group."""
+    """Tokenize a preference pair for every two responses to a prompt that differ in grade."""
     groups = list(groups)
     chats = [(group.prompt, response) for group in groups for response in group.responses]
     encoded = iter(encoder.encode_all(chats))
@@ -328,12 +337,12 @@ def score_saved_model(folder: Path, config: TrainConfig, pairs: list[Pair]) -> l
 def split_by_source(
     judged: Sequence[ScoredPairs],
 ) -> tuple[list[ScoredPairs], list[ScoredPairs]]:
-    """Split scored pairs into those of generated chats and those of real dialogues."""
+    """Split scored preference pairs by origin: synthetic tasks first, real dialogues second."""
     generated = [result for result in judged if result.pair.kind in KINDS]
     return generated, [result for result in judged if result.pair.kind in DAMAGE]
 
 
 def format_accuracy(judged: list[ScoredPairs]) -> str:
-    """Format the held-out accuracy, overall and by kind, as one line."""
+    """Format the held-out accuracy as one line: overall, and per task type or reply corruption."""
     kinds = ", ".join(f"{kind} {share:.2f}" for kind, share in accuracy_by_kind(judged).items())
     return f"held-out accuracy: {accuracy(judged):.3f} ({kinds})"

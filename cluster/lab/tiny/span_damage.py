@@ -1,7 +1,8 @@
 """Pretraining data for `tiny`: replies in which some spans are corrupted and labelled as such.
 
-The corruptions match those in `damage`, but can also affect only part of a reply. The model thus
-learns where a reply is wrong, and not only that it is.
+The corruptions are like those in the module `damage`, such as shuffled words or an insult, but can
+also affect only part of a reply. The model thus learns which part of a reply is wrong, not just
+whether the reply is wrong.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from cluster.lab.tiny.bad_sentences import foreign_text, insult
 from cluster.lab.tiny.dialogues import Dialogue
 
 CUT_SHARE = 0.15
-"""The fraction of replies whose last span is also truncated."""
+"""The fraction of pretraining replies whose end is cut off, on top of any other corruption."""
 Part = tuple[list[str], bool]
 """A span of words, and whether it is intact."""
 
@@ -75,7 +76,7 @@ def _shuffle(rng: Random, words: list[str], others: list[str]) -> list[Part]:
 
 
 def _repeat(rng: Random, words: list[str], others: list[str]) -> list[Part]:
-    """Repeat a few words, either alone or inside the reply."""
+    """Corrupt a reply by repeating a few of its words, either in place or as the whole reply."""
     n_words = rng.randint(1, min(12, len(words)))
     start = rng.randint(0, len(words) - n_words)
     again = words[start : start + n_words]
@@ -117,4 +118,5 @@ _DAMAGE: dict[Callable[[Random, list[str], list[str]], list[Part]], float] = {
     _replace_with_foreign: 0.02,
     _erase: 0.03,
 }
-"""The probability of each corruption function. `_keep` leaves the reply intact."""
+"""Maps each function that corrupts a reply to its chance of being picked. `_keep` leaves the reply
+intact."""

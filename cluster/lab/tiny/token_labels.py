@@ -1,9 +1,9 @@
-"""Per-token pretraining labels for a dialogue with a labelled reply.
+"""Per-token pretraining labels for a dialogue whose reply may be partly corrupted.
 
-Each token of the reply has four labels: whether it is intact, whether it occurs in the prompt,
-whether it occurs earlier in the reply, and the fraction of the reply so far that occurs in the
-prompt, weighted by inverse document frequency. Tokens that differ only in case or leading space
-count as equal.
+Each token of the reply has four labels: whether it is intact (not corrupted), whether it occurs in
+the prompt, whether it occurs earlier in the reply, and the fraction of the reply so far that occurs
+in the prompt, weighted by inverse document frequency. Tokens that differ only in case or leading
+space count as equal.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class LabelledTokens:
 
 @dataclass(frozen=True, slots=True)
 class LabelledBatch:
-    """A right-padded batch of LabelledTokens."""
+    """A right-padded batch of token ids and their pretraining labels (see `LabelledTokens`)."""
 
     ids_BT: Tensor
     intact_BT: Tensor
@@ -133,7 +133,10 @@ class Labeller:
     def _label_seen(
         self, ids: list[int], starts: list[int], reply_start: int, reply_end: int
     ) -> list[tuple[int, int]]:
-        """Return whether each reply token occurs in the prompt, and earlier in the reply."""
+        """Return two flags per token: whether it occurs in the prompt, and earlier in the reply.
+
+        Tokens outside the reply get `IGNORED` for both.
+        """
         in_prompt: set[int] = set()
         in_reply: set[int] = set()
         seen = [(IGNORED, IGNORED)] * len(ids)
