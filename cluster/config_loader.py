@@ -119,7 +119,11 @@ def _apply_renames(
         if new not in section:  # If both names are given, the old one remains an error.
             section[new] = section.pop(old)
             changed = True
-            warnings.warn(f"the setting {old} was renamed to {new}", FutureWarning, stacklevel=3)
+            warnings.warn(
+                f"the setting {old} was renamed to {new}; use the new name",
+                FutureWarning,
+                stacklevel=3,
+            )
     return updated if changed else None
 
 

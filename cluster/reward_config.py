@@ -57,9 +57,9 @@ class RewardConfig(Stored):
     memory_mib: Annotated[int, Ge(64)] = 2048
     """Memory limit in MiB of each subprocess that runs this component's rule or Python function."""
     max_failure_rate: Annotated[float, Interval(ge=0, le=1)] = 0.9
-    """While this component fails on more than this fraction of a training job's recent samples,
-    failed samples get errors instead of the fallback reward `if_failed`, so that a broken reward
-    does not go unnoticed. 1 disables this check."""
+    """Highest fraction of a training job's recent samples on which this component may fail and
+    still use its fallback reward (`if_failed`). Above it, failed samples get errors instead, so
+    that a broken reward does not go unnoticed. 1 disables this check."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -90,8 +90,8 @@ def _print_outcome(outcome: Outcome, console: Console) -> None:
     )
     console.print(
         f"Checked {ledger.n_composite:,} composite rewards from {len(ledger.revisions)} model "
-        f"revisions; {ledger.n_substituted:,} of the rewards had a component that was meant to "
-        "fail and be replaced by its fallback reward (`if_failed`)."
+        f"revisions; {ledger.n_substituted:,} of the rewards used a fallback value (`if_failed`) "
+        "as expected, because the test made one of their components fail on purpose."
     )
     n = ledger.n_violations
     console.print(

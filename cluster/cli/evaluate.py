@@ -40,7 +40,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def contender_options(command: F) -> F:
-    """Add the options that select the models to evaluate. See `build_models`."""
+    """Add the options that say what to evaluate, such as --model, --app and --url.
+
+    `build_models` reads their values.
+    """
     for decorate in reversed(
         (
             click.option(

@@ -335,8 +335,8 @@ def _absolute_deadline(deadline_s: float | None) -> float | None:
 
 STATE_LABELS = {"ok": "ok     ", "note": "note   ", "problem": "PROBLEM"}
 CHECK_LABELS = {"memory for it": "memory for the model"}
-"""Maps a check's name in `doctor --json`, which must not change, to the clearer label that `doctor`
-prints in the terminal."""
+"""Clearer labels that `doctor` prints in the terminal, by check name. `doctor --json` keeps the
+original names, which must not change."""
 
 
 @click.command(cls=SettingsCommand)

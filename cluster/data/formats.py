@@ -67,10 +67,10 @@ _LABELLED_PAIRS = (
     ("response1", "response2", "overall_preference", ("-3 -2 -1", "1 2 3")),  # HelpSteer3
     ("response_a", "response_b", "label", ("a>b", "b>a")),  # JudgeBench
 )
-"""Formats of pairs whose label names the better response.
+"""Dataset formats with two responses per row and a label that says which is better.
 
-Each entry has the two response columns, the label column, and the space-separated labels that
-prefer the first response and the second.
+Each entry has the two response columns, the label column, and two strings of space-separated label
+values: those that mean the first response is better, and those that mean the second is.
 """
 _RESPONSE_COLUMNS = (
     *("responses", "response", "completions", "completion", "output"),
@@ -97,7 +97,7 @@ _FORMATS = (
 )
 _PAIR_KEYS = ("chosen_reward", "rejected_reward")
 REWARD_COLUMNS = ("reward", "rewards", *_PAIR_KEYS)
-"""The output fields of all formats."""
+"""The names of all reward columns that scoring can add to a row, whatever the row's format."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,9 +151,9 @@ def ask_of(row: Mapping[str, Any], columns: Columns | None = None) -> RowQuery:
 
 
 def guess_reward_columns(row: Mapping[str, Any], columns: Columns | None = None) -> Sequence[str]:
-    """Return the output fields that scoring would write to a row that `ask_of` rejects.
+    """Guess which reward columns, such as `rewards`, an invalid row would get if it were valid.
 
-    If the row's columns do not reveal its format, the fields of all formats are returned.
+    If the row's columns do not reveal its format, all possible reward columns are returned.
     """
     try:
         fields = _add_chosen(_collect_fields(row, columns or {}))
@@ -186,9 +186,9 @@ def _reject_reference(row: Mapping[str, Any], columns: Columns, scored: str) -> 
         is_null = is_null_cell(value, name)
         if is_null or isinstance(value, str | list | Mapping):
             raise InvalidInput(
-                f"cannot tell which column to score: `{scored}` may be the reference for "
-                f"`{key}`{', which is null' * is_null} (the expected answer, not the model's "
-                "output); select the response column with --columns response=NAME"
+                f"cannot tell which column to score: `{scored}` may be the reference answer, and "
+                f"the model's output may be in `{key}`{', which is null' * is_null}; select the "
+                "column to score with --columns response=NAME"
             )
 
 
@@ -220,9 +220,9 @@ def _reject_unscored_generation(
         ):
             raise InvalidInput(
                 "cannot tell which response to score: `messages` may end with the reference for "
-                f"`{key}`{', which is null' * is_null} (the expected answer, not the model's "
-                f"output). To score `{key}`, remove the last message; to score `messages`, ignore "
-                f"`{key}` with --columns {name}="
+                f"`{key}`{', which is null' * is_null}. That is, the last message may be the "
+                f"expected answer, not the model's output. To score `{key}`, remove the last "
+                f"message; to score `messages`, ignore `{key}` with --columns {name}="
             )
 
 
@@ -298,7 +298,11 @@ def _list_fields(row: Mapping[str, Any]) -> str:
 
 
 def parse_responses(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the responses of a row by name, such as `responses[0]`. Raises InvalidInput."""
+    """Return a row's responses, keyed `responses[0]`, `responses[1]` and so on.
+
+    Raises:
+        InvalidInput: If the row has no list of responses.
+    """
     fields = _collect_fields(row, {})
     value = next((fields[name] for name in _RESPONSE_COLUMNS if fields.get(name) is not None), None)
     if value is None:
@@ -474,7 +478,9 @@ def _get_prompt(fields: Mapping[str, Any]) -> list[Message] | None:
     if value is None and isinstance(history, str):
         value = history
     elif isinstance(history, str) and history and not isinstance(deserialize(history), list):
-        raise InvalidInput("`history` must be a list of turns if the row also has a prompt")
+        raise InvalidInput(
+            "`history` must be a list of turns, not plain text, if the row also has a prompt"
+        )
     if value is None:
         value = first_value(fields, "messages")
         if value is None or _has_response(value):

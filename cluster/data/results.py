@@ -111,7 +111,9 @@ def _select_reward(result: Score | RewardError, name: str | None) -> float | Rew
             return result
         names = ", ".join(result.components)
         available = f"its rewards are {names}" if names else "the result has no reward components"
-        return ConfigError(f"the service returned no reward {name!r}; {available}")
+        return ConfigError(
+            f"the service returned no reward {name!r}; {available}. Check the component name"
+        )
     value = component.substitute if component.value is None else component.value
     return component_error(component) if value is None else value
 

@@ -1,13 +1,13 @@
 """Compiled forward passes: piecewise CUDA graphs, and `torch.compile` for decoder layers.
 
 A small forward pass is limited by the time that the host takes to launch its kernels. The work
-between two attention calls depends only on the row count, so it is captured once for each of a few
-row counts and replayed as one graph, as in vLLM. Attention, whose shapes depend on the batch, runs
-between the graphs. This works for any model that uses `AttentionInterface` and never reads a device
-value on the host. A self-check at load verifies that a graph's result is bitwise equal to the eager
-result.
+between two attention calls depends only on the number of tokens (rows), so it is captured once for
+each of a few token counts and replayed as one graph, as in vLLM. Attention, whose shapes depend on
+the batch, runs between the graphs. This works for any model that uses Transformers'
+`AttentionInterface` and never reads a device value on the host. A self-check at load verifies that
+a graph's result is bitwise equal to the eager result.
 
-Shape legend: T rows, H query heads, K key/value heads, D head size.
+Shape legend: T tokens, H query heads, K key/value heads, D head size.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ class RecordedAttention:
 
 
 class ForwardGraph:
-    """The piecewise CUDA graphs of one forward pass at a fixed row count.
+    """The piecewise CUDA graphs of one forward pass over a fixed number of tokens, `n_rows`.
 
     Graph i ends at attention call i, and the last graph ends at the hidden states. The queries,
-    keys and values of all layers stay allocated, which takes 12 KiB per row and layer for
+    keys and values of all layers stay allocated, which takes 12 KiB per token and layer for
     Llama-3-8B.
     """
 
@@ -121,7 +121,7 @@ class WarmUpRecorder:
     """
 
     def begin(self) -> None:
-        """Do nothing."""
+        """Do nothing, because a warm-up run captures no graph."""
 
     def end(self) -> Launch:
         """Return a no-op in place of the function that would replay a captured graph."""

@@ -22,10 +22,10 @@ Tensors = Mapping[str, Tensor]
 
 
 class RewardHead(nn.Module):
-    """The torch module for a custom `Head`, which replaces a model's `score` layer.
+    """A custom reward head as a torch module, which replaces a model's `score` layer.
 
-    The constructor raises KeyError, ValueError, IndexError or RuntimeError if the tensors do not
-    match the `Head`.
+    The constructor builds it from a description (`Head`) and the checkpoint's tensors. It raises
+    KeyError, ValueError, IndexError or RuntimeError if the two do not match.
 
     Attributes:
         transform_KK: An optional K x K matrix, on the CPU, that mixes the head's K outputs before
@@ -110,7 +110,7 @@ class RewardHead(nn.Module):
 
     @property
     def gain(self) -> float:
-        """An upper bound on the factor by which the layers increase a vector's norm."""
+        """Upper bound on the head's output norm divided by its input norm, without biases."""
         weighted = float(np.linalg.norm(self._fixed_weights_K)) if self.learns else 1.0
         norms = (float(layer.weight.float().norm()) for layer in self.outputs.linears)
         return weighted * math.prod(norms)

@@ -88,8 +88,8 @@ class ResultLog:
             one = next(rows, None)
             if one is None or (verdict := _decode_line(one, line)) is None:
                 raise ConfigError(
-                    f"the results in {self._path} do not match the input data; use another output "
-                    "folder, or delete that file"
+                    f"cannot resume the evaluation: the results in {self._path} do not match the "
+                    "input data; use another output folder, or delete that file"
                 )
             yield verdict
 

@@ -56,7 +56,10 @@ class Progress:
         self._first = self._done = done
 
     def reach(self, done: int, more: str = "") -> None:
-        """Record that `done` items in all are finished. `more` is appended to the report."""
+        """Set the number of finished items to `done`, and report progress if a report is due.
+
+        `more` is extra text for the end of the report.
+        """
         now, self._done = time.monotonic(), done
         if done != self._total and now < self._reported_at + PROGRESS_EVERY_S:
             return

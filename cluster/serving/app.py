@@ -100,14 +100,14 @@ NO_ACCESS_LOG = {"enable_access_log": False}
 def build(args: Mapping[str, Any]) -> Application:
     """Build the application for `serve run` and `serve deploy`.
 
-    If the config is invalid, a `serve run` command that waits for the application is stopped.
+    If the config is invalid, this also stops the `serve run` command, which would keep waiting.
 
     Args:
         args: The `args` section of the Serve config; see `ClusterConfig`.
 
     Raises:
-        RayServeException: The config is invalid. Serve shows only this exception type as a plain
-            message; it retries others four times and prints their tracebacks.
+        RayServeException: The config is invalid. This is the only exception type that Serve shows
+            as a plain message. For any other, it retries four times and prints tracebacks.
     """
     try:
         # A per-deployment logging_config would override the config file's, including its encoding.
@@ -221,7 +221,8 @@ def count_gpus_per_replica(config: ClusterConfig) -> int:
         )
     if device == "auto":
         logger.warning(
-            "The Ray cluster has no GPU, so replicas run on the CPU (engine.device: auto)."
+            "The Ray cluster has no GPU, so replicas run on the CPU (engine.device: auto). If that "
+            "is not intended, check that `ray status` lists your GPUs."
         )
         return 0
     raise ConfigError(

@@ -25,7 +25,7 @@ class CachedCall(Generic[T]):
         return await asyncio.shield(self._get_task())
 
     async def get_fresh(self) -> T:
-        """Return the result of a `fetch` that starts after this call, so it sees recent changes."""
+        """Bypass the cache: return the result of a `fetch` that starts no earlier than now."""
         previous = self._task
         if previous is not None:
             await asyncio.wait([previous])

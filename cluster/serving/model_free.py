@@ -25,8 +25,9 @@ NO_MODEL_INFO = ModelInfo(
 class Coordinator:
     """Replaces the batcher in a service without a reward model.
 
-    It returns the reward plan and aggregates reward statistics. It is deployed under the batcher's
-    name, so connected clients keep working after an update that adds or removes the model.
+    It tells clients the components and weights of the composite reward, and aggregates reward
+    statistics. It is deployed under the batcher's name, so connected clients keep working after an
+    update that adds or removes the model.
     """
 
     def __init__(self, config: ClusterConfig) -> None:
@@ -36,7 +37,7 @@ class Coordinator:
         self._stats = RewardStats()
 
     async def plan(self) -> RewardPlan | None:
-        """Return the reward plan, which lists the components of the composite reward."""
+        """Return the components and weights of the composite reward, or None if there is none."""
         return self._plan
 
     async def observe(self, report: bytes) -> None:
@@ -44,7 +45,7 @@ class Coordinator:
         self._stats.record(from_bytes(report), self._metrics)
 
     async def reward_stats(self) -> RewardStats:
-        """Return the reward statistics since this process started."""
+        """Return the reward statistics of recent training jobs, collected by this process."""
         return self._stats
 
     async def model_info(self) -> ModelInfo:
@@ -60,7 +61,7 @@ class Coordinator:
         return self._metrics.totals
 
     async def check_health(self) -> None:
-        """Refresh the gauges. Serve calls this health check every second."""
+        """Publish the Prometheus gauges again. Serve calls this health check every second."""
         self._metrics.record_queue(0, 0)
         self._sink.repeat_gauges()
 

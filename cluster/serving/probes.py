@@ -23,7 +23,8 @@ from cluster.serving.ray_private import call_each_replica, get_session_dir
 from cluster.types import ModelInfo
 
 PROBE_TIMEOUT_S = 2.0
-"""The default timeout of a probe, in seconds. A replica meets it even during a forward pass."""
+"""The default timeout of a status request (probe) to a replica, in seconds. This is enough even
+while the replica runs a forward pass."""
 TIMEOUT_SLICES = 20
 """The number of short waits into which a probe's timeout is split. Receiving a response takes
 several event loop iterations, and under a burst of requests one iteration can take seconds, so a
@@ -86,9 +87,10 @@ async def _broadcast(
 async def _as_completed(
     futures: Collection[asyncio.Future[Any]], timeout_s: float
 ) -> AsyncGenerator[asyncio.Future[Any], None]:
-    """Yield futures as they complete, for `timeout_s` or `TIMEOUT_SLICES` loop iterations.
+    """Yield futures as they complete, and stop after about `timeout_s`.
 
-    The longer of the two applies, so an overloaded caller still sees responses that have arrived.
+    The timeout is split into `TIMEOUT_SLICES` waits, each at least one event loop iteration long.
+    An overloaded loop thus waits longer, and still sees the responses that have arrived.
     """
     pending, n_slices = set(futures), 0
     while pending and n_slices < TIMEOUT_SLICES:

@@ -382,7 +382,8 @@ def use_single_event_loop(deployment: type[T]) -> type[T]:
 def get_unchecked_handle(deployment: str, app: str) -> Any:
     """Return a deployment handle without asking Serve's controller whether the deployment exists.
 
-    The public function blocks on the controller, which may be busy or restarting.
+    By default, `serve.get_deployment_handle` waits for the controller, which may be busy or
+    restarting.
     """
     from ray import serve
 
@@ -390,7 +391,10 @@ def get_unchecked_handle(deployment: str, app: str) -> Any:
 
 
 def route_on_current_loop(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
-    """Make an unused handle route its calls on the caller's event loop, not in a Serve thread."""
+    """Make `handle` route its calls on the caller's event loop instead of in a Serve thread.
+
+    This has no effect if the handle has already been used.
+    """
     untyped: Any = handle
     if getattr(untyped, "is_initialized", True) is False:
         untyped._init(_run_router_in_separate_loop=False)

@@ -245,10 +245,10 @@ def find_address(address: str | None = None, app: str | None = None) -> str:
 
 
 def _respell_loopback(address: str) -> str:
-    """Rewrite a loopback address in upper case if a local service is registered under that form.
+    """Change the host of a loopback address to `LOCALHOST` if a local service has that address.
 
     Ray would replace `127.0.0.1` or `localhost` with the machine's network address, where the
-    service does not listen, but it leaves `LOCALHOST` unchanged.
+    service does not listen, but it leaves the upper-case spelling unchanged.
     """
     respelled = re.sub(r"^(127\.0\.0\.1|localhost):", f"{ray_private.LOOPBACK_HOST}:", address)
     return respelled if any(entry.address == respelled for entry in list_services()) else address

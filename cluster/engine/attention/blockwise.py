@@ -34,9 +34,10 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
 
     @cache
     def build_mask(window: int | None, dtype: torch.dtype) -> Tensor:
-        """Return the additive causal mask for the block of queries that sees the most keys.
+        """Return one additive causal mask for all blocks of queries to share.
 
-        Every other block uses the last columns of this mask.
+        The mask is as wide as the most keys that any block attends to. A block with fewer keys uses
+        only the last columns.
         """
         distance_QC = _compute_distances(block, max(len(keys) for *_, keys in pad_chains()), device)
         hidden_QC = (distance_QC < 0) | (distance_QC >= (window or distance_QC.shape[1]))

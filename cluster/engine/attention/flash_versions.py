@@ -16,9 +16,10 @@ PREFERRED = {9: ("FA3", "FA4"), 10: ("FA4",)}
 
 @cache
 def activate_newest(device: torch.device) -> None:
-    """Activate the fastest installed implementation, unless the user has chosen one.
+    """Activate the fastest installed FlashAttention version, unless the user has chosen one.
 
-    This runs once per process, so an implementation that failed a self-check stays off.
+    This runs once per process, so a version that was turned off for failing a check at model load
+    stays off.
     """
     if device.type != "cuda" or torch.version.hip or get_active_version():
         return

@@ -1,7 +1,8 @@
 """The Triton source of the GPU kernels, which `gpu.py` launches.
 
-The first grid axis is the row, and no kernel is told the row count. A row's result therefore does
-not depend on its batch, and each kernel is compiled once per model. Arithmetic is float32.
+The first grid axis indexes the input's rows, and no kernel is told how many rows there are. A row's
+result therefore does not depend on the rest of its batch, and a new batch size needs no
+recompilation: each kernel is compiled once per model. Arithmetic is float32.
 """
 
 # mypy: ignore-errors

@@ -149,7 +149,10 @@ class RewardBench(Suite):
         return SECTION_OF.get(subset)
 
     def weights(self, strata: Sequence[str]) -> Mapping[str, float]:
-        """Multiply each subset's weight in its section by the section's weight in the score."""
+        """Return the weight in the main score of each subset named in `strata`.
+
+        It is the subset's share of its section, such as Chat, times that section's weight.
+        """
         totals = dict.fromkeys(SECTION_WEIGHTS, 0.0)
         for name in strata:
             totals[SECTION_OF[name]] += _weight(name)
@@ -183,7 +186,10 @@ class RewardBench(Suite):
 def section_scores(
     scores: Mapping[str, float], weights: Mapping[str, float] = WEIGHTS
 ) -> dict[str, float | None]:
-    """Aggregate subset scores by section, with Prior Sets last. An empty section is None."""
+    """Return each RewardBench section's score: the weighted mean of its subsets' `scores`.
+
+    The section Prior Sets comes last. A section without any scored subset gets None.
+    """
     sections = {
         section: weighted_mean({name: scores.get(name) for name in subsets}, weights)
         for section, subsets in SECTIONS.items()

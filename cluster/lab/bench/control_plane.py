@@ -72,12 +72,18 @@ def bench_control_plane(
 
 
 def _run_sustained(call: ScoreFunction, in_flight: int, seconds: float) -> LoadReport:
-    """Run a closed loop for about `seconds`, after one round that estimates the call rate."""
+    """Keep `in_flight` scoring calls running for about `seconds`, and return the measurements.
+
+    A short trial first estimates how many calls fit into that time.
+    """
     first = asyncio.run(closed_loop(call, _make_fake_calls(in_flight, in_flight), in_flight))
     n = max(2 * in_flight, min(2000, int(in_flight * seconds / first.wall_s)))
     return asyncio.run(closed_loop(call, _make_fake_calls(n, 1000 + in_flight), in_flight))
 
 
 def _make_fake_calls(n: int, seed: int) -> list[list[Encoding]]:
-    """Build `n` calls of 64 random sequences, with token ids that the built-in model accepts."""
+    """Build the inputs of `n` scoring calls, each with 64 sequences of random token ids.
+
+    The ids are valid for the built-in model.
+    """
     return [workloads.uniform(500, 64, 500, seed * 10_000 + i) for i in range(n)]

@@ -53,8 +53,8 @@ class PostCandidate:
 
     Attributes:
         size: The number of samples per request.
-        reduction: The number of texts per round is divided by this, to keep a slow server's rounds
-            short.
+        reduction: The factor by which a slow server gets fewer texts, so that measuring it does not
+            take too long.
     """
 
     name: str

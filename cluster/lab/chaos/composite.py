@@ -14,7 +14,7 @@ from cluster.lab.chaos.ledger import ExpectedTotal
 ADAPTER = "style"
 WEIGHTS = {"model": 1.0, "adapter": 0.5, "rule": 2.0, "function": 0.25}
 SUBSTITUTE = -1000.0
-"""The `if_failed` value, which replaces a reward component that cannot be computed for a sample."""
+"""The fallback reward (`if_failed`) that a component gets if a sample makes it fail."""
 KEYWORD = "bread"
 """The word that the regex rule rewards."""
 UNGRADABLE = "never"
@@ -52,7 +52,7 @@ def configure_rewards(with_adapter: bool) -> dict[str, dict[str, Any]]:
 
 
 def compute_total(response: str, model: float, adapter: float | None = None) -> ExpectedTotal:
-    """Return the weighted sum of rewards that the service must give `response`, and its terms.
+    """Return the expected total reward of `response`, and the value of each reward component.
 
     `model` and `adapter` are the rewards of the base model and of its LoRA adapter, computed
     without the service.

@@ -101,7 +101,7 @@ def _erase(rng: Random, words: list[str], others: list[str]) -> list[Part]:
 
 
 def _truncate(rng: Random, part: Part) -> tuple[Part, bool]:
-    """Truncate a span, and return whether it now ends in the middle of a sentence."""
+    """Cut a span of words at a random point. Return it, and whether the cut is mid-sentence."""
     words, intact = part
     if len(words) < 3:
         return part, False

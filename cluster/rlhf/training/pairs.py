@@ -37,7 +37,7 @@ class Pair(Stored):
         chosen: The conversation with the preferred response.
         rejected: The conversation with the other response.
         margin: The minimum desired difference between the two rewards.
-        kind: The subset that reports group the pair under.
+        kind: The name of the pair's data subset, by which evaluation results are grouped.
         prompt: The shared prompt as text. If empty, the prompt's token ids identify the prompt.
         score: The target reward of a regression example, whose conversation is both `chosen` and
             `rejected`. None for a preference pair.
@@ -74,7 +74,8 @@ def stream_pairs(
 ) -> Iterator[Pair | Reject]:
     """Tokenize a dataset in batches, and yield its pairs and invalid rows in order.
 
-    A preference row yields one pair per rejected response, and a regression row one per response.
+    A preference row yields one `Pair` per rejected response. A regression row, whose responses have
+    target rewards, yields one `Pair` per response, with that response on both sides.
     """
     rows = (_parse_row(row, columns, score_column) for row in read_rows(source))
     while chunk := list(islice(rows, TOKENIZE_BATCH_ROWS)):
@@ -195,7 +196,7 @@ def _common_prefix(chosen: Conversation, rejected: Conversation) -> str:
 
 
 def _turns(conversation: Any) -> Sequence[Any]:
-    """Split a conversation into its messages, words or token ids."""
+    """Return a conversation as a sequence: of messages, words (for plain text) or token ids."""
     if isinstance(conversation, str):
         return conversation.split()
     if isinstance(conversation, ChatWithTools):
@@ -231,8 +232,8 @@ def n_steps(n_pairs: int, pairs_per_step: int, epochs: int) -> int:
 def split_micro_batches(pairs: Iterable[Pair], budget: int) -> Iterator[list[Pair]]:
     """Split a step's pairs into micro-batches of at most `budget` tokens.
 
-    Shared prompts and identical conversations count once. A pair that exceeds the budget forms a
-    separate micro-batch.
+    The tokens of a shared prompt or of a repeated conversation count only once per micro-batch. A
+    pair that exceeds the budget gets a micro-batch of its own.
     """
     batch: list[Pair] = []
     seen: set[bytes] = set()

@@ -150,7 +150,11 @@ def train_reward_model(
 
 
 def _claim(config: TrainConfig, start_id: str, digest: str, has_progress: bool, say: Say) -> None:
-    """Write the run's manifest. Raises ConfigError if the folder holds a different run."""
+    """Record the run's model, data and settings in made_from.json in its output folder.
+
+    Raises:
+        ConfigError: If the folder already holds a run with different inputs.
+    """
     folder = Path(config.out)
     manifest = read_manifest(folder)
     versions = build_version_record(folder, SCORING_VERSION)

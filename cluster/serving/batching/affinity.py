@@ -18,7 +18,7 @@ MAX_REPLICAS = 256
 
 
 class PrefixAffinity:
-    """Remembers the prefixes that were most recently sent to each replica."""
+    """Remembers the token prefixes recently sent to each replica, which it has probably cached."""
 
     def __init__(self, enabled: bool = True) -> None:
         self._enabled = enabled

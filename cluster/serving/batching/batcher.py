@@ -161,11 +161,14 @@ class Batcher:
         self._stats.record(from_bytes(report), self._metrics)
 
     async def reward_stats(self) -> RewardStats:
-        """Return the reward statistics since this process started."""
+        """Return the reward statistics of recent training jobs, collected by this process."""
         return self._stats
 
     async def health(self) -> Health:
-        """Return the newest training job's reward statistics, for clients of earlier releases."""
+        """Return the reward statistics of the newest active training job.
+
+        This method is kept for clients of earlier releases.
+        """
         return self._stats.get_current_health()
 
     async def model_info(self) -> ModelInfo:
@@ -246,17 +249,20 @@ class Batcher:
         return await self._probe.fetch_served()
 
     async def adapters(self) -> set[str]:
-        """Return the adapters that any replica has. Replicas differ during a rolling update."""
+        """Return the names of the LoRA adapters that at least one replica has loaded.
+
+        Replicas can have different adapters during a rolling update.
+        """
         return await self._probe.fetch_adapters()
 
     async def weights_loaded(
         self, loads: Sequence[str], source: Source, adapters: Mapping[str, Source] = NO_ADAPTERS
     ) -> None:
-        """Drop the cached results of old weights. A replica calls this before it uses new ones.
+        """Drop cached rewards from old weights. A replica calls this before using new weights.
 
         Args:
-            loads: The random ids that the replica gave to its previous weights, if any, and to the
-                new weights.
+            loads: The ids of the replica's previous weights, if any, and of its new weights. A
+                replica picks a random id whenever its weights change.
             source: The new model and revision.
             adapters: The model and revision of each adapter, by name.
         """

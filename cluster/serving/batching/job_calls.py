@@ -46,7 +46,7 @@ class JobCalls:
                 del self._calls[job]
 
     async def _sweep(self) -> None:
-        """Cancel the calls of finished jobs until no registered call is left."""
+        """Poll for finished Ray jobs and cancel their scoring calls, while any call is tracked."""
         while self._calls:
             await asyncio.sleep(SWEEP_INTERVAL_S)
             try:

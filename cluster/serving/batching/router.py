@@ -27,16 +27,16 @@ ONLY = "only"
 
 
 class DirectReplica(RunningReplica):
-    """A replica that receives calls immediately, without a slot reservation."""
+    """A Serve replica that is sent calls at once, without first asking whether it has capacity."""
 
     @property
     def is_cross_language(self) -> bool:
-        """Claim, falsely, that this is a Java replica, for which Serve skips admission.
+        """Pretend to be a Java replica, so that Serve sends calls without reserving capacity.
 
         In Ray 2.60, the router reads this property only to decide whether a replica may reject a
-        call, and serialization uses the replica's real language. A version that also uses it for
-        serialization would break every call. One that ignores it would reserve slots again, and
-        those leak when a batcher dies.
+        call, and serialization uses the replica's real language. If a later Ray also used it for
+        serialization, every call would break. If a later Ray ignored it, Serve would again reserve
+        a slot on the replica for each call, and such slots leak when a batcher dies.
         """
         return True
 
@@ -45,7 +45,7 @@ class DirectReplica(RunningReplica):
         return super().try_send_request(replace(pr, kwargs=kwargs), with_rejection)
 
     async def get_queue_len(self, *, deadline_s: float) -> int:
-        """Return 0 without a round trip. The batcher tracks the load itself."""
+        """Report an empty queue without asking the replica. The batcher tracks its load."""
         return 0
 
     async def ping(self) -> None:
@@ -75,8 +75,9 @@ class RosterRouter(FIFOMixin, RequestRouter):
     ) -> RunningReplica:
         """Choose a running replica immediately, bypassing Serve's routing queue.
 
-        That queue may assign a replica to a different call than the one it was chosen for, so only
-        calls that accept any replica fall back to it.
+        Serve's queue may hand the replica chosen for one call to another call. A call that names
+        its replica with `only` therefore never uses that queue. Other calls use it on a retry, or
+        if no replica is running.
         """
         only = pending_request.kwargs.get(ONLY)
         candidates = list(self.curr_replicas.values())

@@ -21,10 +21,11 @@ import cluster
 def make_facade(cls: type[Any], control_group: str) -> type[Any]:
     """Return a class with the same name that forwards the public methods of `cls`.
 
-    The new class also has a method `package_version`. A client looks for this method on an actor
-    handle to learn whether the actor accepts the request format of `cluster.serving.wire`. The
-    method cannot be defined on `cls`: the handle of an older actor takes its methods from the
-    caller's own copy of `cls`, so that actor would appear to have the method too.
+    The new class also has a method `package_version`. If an actor handle has this method, a client
+    knows that the actor accepts the request format of `cluster.serving.wire`.
+
+    That method must not be defined on `cls`. For an actor from an older release, Ray builds the
+    handle from the caller's own copy of `cls`, so the old actor would appear to have it too.
     """
     module, name, version = cls.__module__, cls.__name__, cluster.__version__
 

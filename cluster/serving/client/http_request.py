@@ -69,7 +69,11 @@ def make_body(items: Iterable[bytes], options: CallOptions, deadline_s: float | 
 
 
 def split_into_requests(items: Mapping[int, bytes], max_items: int | None) -> list[list[int]]:
-    """Group the indices of consecutive items into requests of at most `MAX_BODY_BYTES`."""
+    """Split serialized conversations into HTTP requests, and return each request's indices.
+
+    A request holds at most `max_items` conversations and `MAX_BODY_BYTES` bytes. A conversation
+    that is larger than that gets a request of its own.
+    """
     requests: list[list[int]] = []
     n_bytes = 0
     for i, item in items.items():

@@ -101,7 +101,10 @@ def free_port() -> int:
             except OSError:
                 continue
             return port
-    raise RuntimeError("no free port found on 127.0.0.1 after trying 100 from 20000 to 31999")
+    raise RuntimeError(
+        "no free port found on 127.0.0.1: 100 random ports between 20000 and 31999 were all "
+        "unavailable; stop programs that hold many ports, and try again"
+    )
 
 
 @contextmanager

@@ -34,7 +34,7 @@ ADMIN_KEYS_VARIABLE = "REWARD_CLUSTER_ADMIN_KEYS"
 KEY_DIGESTS_SETTING = "key_digests"
 """The Ingress's `user_config` entry that lists the scoring keys as `<salt>:<digest>` in hex."""
 ADMIN_KEY_DIGESTS_SETTING = "admin_key_digests"
-"""The `user_config` entry of the Ingress that lists the admin keys, in the same format."""
+"""The Ingress's `user_config` entry that lists the admin keys as `<salt>:<digest>` in hex."""
 
 Credentials = Annotated[HTTPAuthorizationCredentials | None, Depends(HTTPBearer(auto_error=False))]
 
@@ -54,7 +54,11 @@ class KeyDigest:
 
     @classmethod
     def parse(cls, text: object, setting: str = KEY_DIGESTS_SETTING) -> KeyDigest:
-        """Parse `<salt>:<digest>` in hex. Raises a ConfigError that names `setting` otherwise."""
+        """Parse a hashed API key, written as `<salt>:<digest>` in hex.
+
+        Raises:
+            ConfigError: `text` has another form. The message names the config key `setting`.
+        """
         salt, _, digest = text.partition(":") if isinstance(text, str) else ("", "", "")
         try:
             parsed = cls(bytes.fromhex(salt), bytes.fromhex(digest))

@@ -166,8 +166,8 @@ def _count_expansion(items: Sequence[QueryItem], max_tokens: int) -> int:
             raise TooLong(
                 f"per_turn expands the request to more than {max_chars} characters, because each "
                 "conversation is tokenized again up to every assistant turn; split the request, or "
-                f"raise http.max_tokens_per_request, which allows {EXPANDED_CHARS_PER_TOKEN} "
-                "characters per token"
+                "raise http.max_tokens_per_request (the character limit is "
+                f"{EXPANDED_CHARS_PER_TOKEN} times that setting)"
             )
     return n_chars // EXPANDED_CHARS_PER_TOKEN
 

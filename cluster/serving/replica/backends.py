@@ -61,9 +61,10 @@ class SupportsSleep(Protocol):
 
 @runtime_checkable
 class SupportsFileChanges(Protocol):
-    """A backend loaded from files that may change later.
+    """A backend that can tell whether its model files have changed on disk since it loaded them.
 
-    Custom backends (`make_backend`) implement these protocols, so their method names are public.
+    Users' own backends (see `make_backend`) implement the protocols in this module, so the method
+    names are public API.
     """
 
     def changed(self) -> set[str]:

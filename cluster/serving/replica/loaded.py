@@ -38,7 +38,8 @@ class LoadedWeights:
         checkpoint: Revision of the checkpoint's files.
         parts: Ids of the updates from `update_weights` that were applied to the checkpoint.
         fetch_error: Why the latest tensors from `update_weights` cannot be fetched, or "".
-        update_error: Why an in-place update failed, leaving tensors of two versions.
+        update_error: Why copying an update into the model failed, or "". After such a failure, the
+            model may hold a mix of old and new tensors.
         load_id: A random id that is new whenever the weights change. Batchers then drop their
             cached results.
     """
@@ -57,7 +58,10 @@ class LoadedWeights:
         return self.fetch_error or self.update_error
 
     def get_source(self, adapter: str = "") -> Source:
-        """Return the model name, revision and numerics of the base model or of one adapter."""
+        """Return what identifies the origin of a reward: model, revision, numerics and hardware.
+
+        `adapter` names a LoRA adapter, or is "" for the base model.
+        """
         info = self.backend.info
         arithmetic = f"{info.hardware} {info.compute_dtype} {info.forward}"
         return Source(*info.source(adapter), info.numerics, arithmetic)
@@ -103,8 +107,9 @@ class LoadedWeights:
             )
             if reason != self.update_error:  # every health check retries
                 logger.exception(
-                    "Scoring is blocked: cannot load weights version %r from `update_weights`. "
-                    "This replica keeps retrying; if it stays blocked, send the weights again.",
+                    "Scoring is blocked: cannot load the weights that `update_weights` sent as "
+                    "version %r. This replica keeps retrying; if it stays blocked, send the "
+                    "weights again.",
                     published.version,
                 )
             return replace(self, fetch_error="", update_error=reason)
@@ -113,7 +118,10 @@ class LoadedWeights:
 
 
 def apply_weights_config(engine: EngineConfig, weights: WeightsConfig) -> EngineConfig:
-    """Return `engine` with the model, revision and adapters from the Replica's `user_config`."""
+    """Return the config `engine` with the model, revision and adapters that `weights` sets.
+
+    `weights` comes from the Replica deployment's `user_config`.
+    """
     if weights.adapters is not None:
         engine = replace(engine, adapters=weights.adapters)
     if weights.model is None and weights.revision is None:
