@@ -47,10 +47,10 @@ class RewardError(Exception):
         sample_fault: Whether the sample itself, rather than the service, caused the error. Only
             then may a fallback reward replace the error: a client's `failed` argument, or the
             `if_failed` setting of a reward.
-        components: If the error prevented a weighted total of several rewards, the result of each
-            of those rewards, by name.
-        unrouted: Names of the reward components that were skipped, because the `total.routes`
-            setting does not assign them to this sample.
+        components: For a composite reward (a weighted total of several rewards) that failed, the
+            result of each of its component rewards, by name.
+        unrouted: Names of the component rewards that do not apply to this sample and were skipped.
+            The `total.routes` setting selects which ones apply.
     """
 
     code: ClassVar[str] = "internal"
@@ -86,7 +86,7 @@ class RewardError(Exception):
         return self.made_of(other.components)
 
     def made_of(self, components: Mapping[str, Component]) -> Self:
-        """Attach the item's reward components and return this error."""
+        """Attach the individual results of a failed composite reward, and return this error."""
         if components:
             self.components = components
         return self
@@ -106,10 +106,10 @@ class UnknownAdapter(InvalidInput):
 
     @classmethod
     def among(cls, adapter: str, known: Iterable[str]) -> UnknownAdapter:
-        """Build the error for an `adapter` that is not among the `known` ones.
+        """Build the error for a request whose LoRA `adapter` is not one of the `known` names.
 
-        If `adapter` is empty, the error says that the request must name a LoRA adapter, because the
-        base model has no reward head of its own.
+        An empty `adapter` means that the request named none although the base model has no reward
+        head. The message then asks the caller to name an adapter.
         """
         names = ", ".join(sorted(known))
         if not adapter:
@@ -246,9 +246,10 @@ def error_of(code: str, message: str, sample_fault: bool | None = None) -> Rewar
 
 
 def sample_fault_override(error: RewardError) -> bool | None:
-    """Return whether the sample caused `error`, or None if that equals its class's default.
+    """Return `error.sample_fault` if it differs from the error class's default, or else None.
 
-    `error_of` accepts this value to rebuild the error in another process.
+    That flag says whether the sample, rather than the service, caused the error. Pass the result to
+    `error_of` to rebuild the error in another process.
     """
     return None if error.sample_fault == type(error).sample_fault else error.sample_fault
 

@@ -21,7 +21,10 @@ Columns = Mapping[str, str | Callable[[Result], str]]
 
 
 def _build_table(title: str, rows: Iterable[Result], labels: Columns, figures: Columns) -> Table:
-    """Build a table with the text columns `labels`, then the right-aligned columns `figures`."""
+    """Build a table with one line per item of `rows`.
+
+    `labels` defines the text columns. `figures` defines the right-aligned columns after them.
+    """
     cells = [*labels.values(), *figures.values()]
     texts = ([c.format_map(row) if isinstance(c, str) else c(row) for c in cells] for row in rows)
     return table(title, list(labels), list(figures), texts)
@@ -92,7 +95,11 @@ def _render_checkpoint(result: Result) -> View:
 
 
 def _render_rules(result: Result) -> View:
-    """Yield one row per way of running the rules, then the ratios and the memory use."""
+    """Yield the report of the benchmark of rule-based rewards, such as math answer checks.
+
+    It has the throughput of each setup, the service's speed relative to a process pool, and the
+    peak memory.
+    """
     yield _build_table(
         f"{result['cores']} cores; load average {result['load_average']:.1f} at the end",
         _add_names(result["rows"]),
@@ -108,7 +115,7 @@ def _render_rules(result: Result) -> View:
 
 
 def _render_heads(result: Result) -> View:
-    """Yield a table of each reward head's or LoRA setup's throughput, relative to a baseline."""
+    """Yield a throughput table that compares reward heads and LoRA setups with baselines."""
     yield _describe_machine(result)
     yield _build_table(
         f"{result['sequences']} sequences, {result['tokens']:,} tokens",
@@ -123,7 +130,10 @@ def _render_heads(result: Result) -> View:
 
 
 def _render_count(result: Result) -> View:
-    """Yield one table of operation counts per batch shape, with one row per numerics mode."""
+    """Yield tables of the FLOPs, memory traffic and kernel launches of a forward pass.
+
+    Each batch shape gets a table. Its rows are the numerics modes, such as `invariant` and `fast`.
+    """
     peaks = result["peaks"]
     yield (
         f"Operation counts for the {result['preset']} preset on an {result['device']}, assuming "
@@ -208,7 +218,10 @@ def _render_hops(result: Result) -> View:
 
 
 def _render_posts(result: Result) -> View:
-    """Yield one row per server and request size, relative to this service with grouped requests."""
+    """Yield a table of HTTP throughput, with one row per server and request size.
+
+    The baseline for ratios is this service, with all responses to a prompt in one request.
+    """
     yield _describe_machine(result)
     yield (
         "A grouped post is one request with all responses to a prompt. OpenRLHF's loop is a server "

@@ -39,17 +39,20 @@ _BYTE_ORDER_MARKS = {
 _COMPRESSED_NAME = re.compile(r"\.(?:gz|bz2|xz|zst)\Z")
 _PEEK_BYTES = 4096
 _PROBE_LINES = 20
-"""A file is rejected if none of this many leading lines is a JSON object."""
+"""How many lines to check at the start of a JSON Lines file. At least one must be a JSON object, or
+the file is rejected."""
 _MAX_COLUMN_NAME_CHARS = 64
 """The longest plausible CSV column name.
 
-A first line with a longer cell is not taken for a header, unless the file is named .csv or .tsv.
+If a file's first line has a longer cell, the file is read as a table only if its name ends in .csv
+or .tsv.
 """
 _MAX_BUFFER_BYTES = 2**26
 _EXCEL_CELL_CHARS = 32767
 """The maximum number of characters in an Excel cell."""
 FIRST_ROWS = 1000
-"""An input is rejected if none of this many leading rows is usable."""
+"""How many rows to check at the start of an input. At least one must be valid, or the whole input
+is rejected."""
 
 RawRow = bytes | dict[str, Any] | BrokenRow
 """A row as it is read from a file: an unparsed JSON line, a dict, or a `BrokenRow`.

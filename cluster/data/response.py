@@ -123,7 +123,10 @@ class Response(Stored):
 
     @property
     def full_text(self) -> str:
-        """The reasoning in its tags followed by the answer, however the reasoning arrived."""
+        """The reasoning in its tags, followed by the answer.
+
+        Reasoning that was sent separately, in `reasoning_content`, is put between `<think>` tags.
+        """
         if not self.reasoning_content:
             return split_reasoning(self.text).prefill + self.text
         opened = f"<think>\n{self.reasoning_content.strip()}"
@@ -160,7 +163,8 @@ def parse_response(
         chat = parsed.messages
     if isinstance(chat, str | np.ndarray):
         raise IncompleteInput(
-            "rules, functions and judges need messages, or a (prompt, response) pair, not "
+            "rule-based rewards, reward functions and LLM judges must be able to read the "
+            "response; send messages or a (prompt, response) pair, not "
             + ("token ids" if isinstance(chat, np.ndarray) else "text in an unknown chat template")
         )
     if isinstance(conversation, tuple) and isinstance(conversation[0], str):
@@ -176,10 +180,10 @@ def parse_response(
 
 
 def _parse_text_pair(prompt: str, response: str) -> list[Message] | None:
-    """Convert a prompt and response to messages, if the prompt is more than a user's plain text.
+    """Convert a prompt and a response to messages, or return None for a plain-text prompt.
 
-    That is the case if the prompt was rendered with a known chat template, or ends with an opening
-    `<think>` that the response continues. For any other prompt, None is returned.
+    Two kinds of prompt are converted: one that was rendered with a known chat template, and one
+    that ends with an opening `<think>` tag. That tag moves to the start of the response.
     """
     if begins_templated(prompt) and (parsed := parse_templated_pair(prompt, response)) is not None:
         return parsed.messages

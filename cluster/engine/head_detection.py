@@ -113,13 +113,14 @@ def _resolve_label_head(config: EngineConfig) -> Head:
     ):
         raise ModelRefused(
             "--label and --activation require a *ForSequenceClassification model without a custom "
-            f"head, and {config.model!r} is not one; remove these options, or describe its head in "
-            f"{HEAD_DESCRIPTION_FILE}"
+            f"head, and {config.model!r} is not one; remove these options, or describe the model's "
+            f"reward head in a {HEAD_DESCRIPTION_FILE} file in its folder"
         )
     if "AutoModelForSequenceClassification" in (read_config_json(config).get("auto_map") or {}):
         raise ModelRefused(
             f"--label and --activation would bypass the custom Python code of {config.model!r}; "
-            f"remove these options, or describe its head in {HEAD_DESCRIPTION_FILE}"
+            "remove these options, or describe the model's reward head in a "
+            f"{HEAD_DESCRIPTION_FILE} file in its folder"
         )
     n_outputs, *_ = read_tensor_shapes(config).get("score.weight", (2,))
     return build_label_head(config, list_label_names(read_config_json(config), n_outputs))
@@ -186,14 +187,17 @@ def is_plain_classifier(config: EngineConfig) -> bool:
 
 
 def has_adapter_score(config: EngineConfig) -> bool:
-    """Return whether an adapter's weights include a `score` layer, which replaces the base's."""
+    """Return whether a LoRA adapter includes `score`, the linear layer that outputs the reward.
+
+    If it does, that layer replaces the one of the base model.
+    """
     return "score.weight" in map(
         normalize_adapter_tensor_name, read_shapes(find_adapter_weights(config))
     )
 
 
 def has_own_head(config: EngineConfig) -> bool:
-    """Return whether an adapter has a head, in its weights or in a separate file."""
+    """Return whether a LoRA adapter has a reward head, in its weights or in a separate file."""
     return has_adapter_score(config) or bool(
         find_file(config, HEAD_DESCRIPTION_FILE) or find_value_head_file(config)
     )

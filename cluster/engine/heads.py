@@ -43,8 +43,9 @@ class Gate:
     norms: tuple[Text, ...] = ()
     """The names of the gate's batch normalization layers, one after each activation."""
     at: str = ""
-    """A text that locates the gating network's input: the hidden state at the first token of this
-    text's last occurrence in the chat. If this is empty, the chat's last token is used."""
+    """A text that marks where in the chat the gating network is applied. The network gets the
+    hidden state of the text's first token. If the text occurs several times, the last occurrence
+    counts. By default, the chat's last token is used."""
     temperature: Positive | None = None
     """The temperature of a softmax over the gate's outputs. None applies no softmax."""
     scale: str = ""
@@ -66,7 +67,7 @@ class Head:
     maps each vocabulary token to its weight. `{"Yes": 1, "No": -1}` gives the log-odds of Yes
     against No."""
     dtype: Literal["model", "float32"] = "model"
-    """The dtype of the layers: that of the model's weights, or float32."""
+    """The dtype of the reward head's layers. `model` means the dtype of the model's weights."""
     quantiles: bool = False
     """Whether the last layer predicts several quantiles of each score instead of one value. The
     quantiles of a score are then averaged."""
@@ -76,10 +77,11 @@ class Head:
     objectives: tuple[Text, ...] = ()
     """A name for each of the head's outputs. Every score reports the outputs under these names."""
     transform: str = ""
-    """The name of a square matrix in the checkpoint. The vector of the head's outputs is multiplied
-    by it before the outputs are weighted and summed into the reward."""
+    """The tensor name of an optional square matrix in the checkpoint. The reward head's outputs are
+    multiplied by this matrix first, and then weighted and summed into the reward."""
     weights: tuple[float, ...] = ()
-    """The weight of each output in the reward. Leave it empty for one output or with a gate."""
+    """The weights with which the head's outputs are summed into the reward. Leave this empty if the
+    head has only one output, or if a gating network (`gate`) computes the weights."""
     gate: Gate | None = None
     """A gating network that computes the outputs' weights for each chat, instead of `weights`."""
     normaliser: str = ""
@@ -99,38 +101,44 @@ class Head:
     sigmoid of that sum; with the weights -1 and 1, this equals the softmax probability of the
     second output. `softmax` turns the outputs into probabilities before the weighted sum."""
     at: str | int = ""
-    """A text or a token id that locates the head's input: the hidden state at the first token of
-    its last occurrence in the chat. If this is empty, the chat's last token is used."""
+    """A text or a token id that marks where in the chat the reward head is applied. The head gets
+    the hidden state of the marker's first token. If the marker occurs several times, the last
+    occurrence counts. By default, the chat's last token is used."""
     steps: str = ""
-    """For a process reward model: the token that ends a step. The head reads each occurrence in the
-    last response. The tokenizer must not merge it with surrounding text."""
+    """For a process reward model: the separator token that ends each reasoning step. The head gives
+    a reward at each separator in the last response. The tokenizer must not merge the separator with
+    surrounding text."""
     step_offset: int = 0
     """For a process reward model whose step separator (`steps`) is several tokens long: which of
     those tokens the head is applied to, counted from 0."""
     lines: bool = False
-    """Whether each line of a response is a step. Each line is tokenized separately, and the head
-    reads the newline after it."""
+    """For a process reward model: whether each line of a response is a reasoning step. Each line is
+    then tokenized separately, and gets its reward at the newline that ends it."""
     reduce: Literal["min", "product", "mean", "last"] = "min"
     """How the step rewards are combined into the chat's reward."""
     closing: str | int = ""
     """A text or a token id that the model expects at the end of a chat. It is appended if it is
     missing, except to chats that a caller sends as token ids."""
     bos: Literal["tokenizer", "template"] = "tokenizer"
-    """Which BOS tokens a chat gets if `engine.bos` is left at its default. `tokenizer` keeps that
-    default, and `template` gives the ids of `apply_chat_template(tokenize=True)`."""
+    """How a chat gets its BOS tokens. `template` uses exactly the ids of
+    `apply_chat_template(tokenize=True)`. `tokenizer` leaves the choice to the `engine.bos` setting.
+    Any non-default value of `engine.bos` overrides this field."""
     template: str = ""
-    """A Jinja chat template to use instead of the tokenizer's. In it, `{% include 'own' %}` stands
-    for the tokenizer's template. For a process reward model, this template must itself write the
-    separator after each reasoning step."""
+    """A Jinja chat template to use instead of the tokenizer's. Write `{% include 'own' %}` in it to
+    insert the tokenizer's template. If you set this for a process reward model, your template must
+    write the separator after each reasoning step."""
 
     @property
     def step_ending(self) -> str:
-        """The text that a response must have after each step, or "" if it needs none."""
+        """The separator that a response must have after each reasoning step.
+
+        It is "" if the head has no step separator, or if the head's own chat template adds it.
+        """
         return "" if self.template else self.steps.replace("▁", " ")
 
     @property
     def texts(self) -> tuple[str | int | bool, ...]:
-        """The values of the fields that affect a chat's token ids, for comparing two heads."""
+        """The head's settings that affect tokenization, to compare with another head's."""
         return self.steps, self.step_offset, self.lines, self.closing, self.bos, self.template
 
     @property
@@ -148,8 +156,8 @@ class Head:
 LANGUAGE_HEADS = ("lm_head", "embed_out")
 """The tensor name prefixes of LM heads, which a reward model may contain without using them."""
 LOGITS = "logits"
-"""The layer name for a head that computes its reward from token logits (`Head.tokens`). Such a head
-has one layer, which consists of the LM head's rows for those tokens."""
+"""The name of the only layer of a reward head that sums token logits, such as Yes minus No (see
+`Head.tokens`). The layer consists of the LM head's rows for those tokens."""
 
 
 def is_tensor_of_head(head: Head, name: str) -> bool:
@@ -179,8 +187,8 @@ class HeadReader:
 
     Args:
         head: The head's description.
-        tokenize: Returns the ids of a text or token in the description, such as `head.at`. If
-            `head.at` has no ids, the last token is read.
+        tokenize: Converts the head's position markers, such as `head.at`, to token ids. If it
+            returns no ids for `head.at`, the head is applied to the chat's last token.
     """
 
     def __init__(self, head: Head, tokenize: Callable[[str | int], Sequence[int]]) -> None:
@@ -221,9 +229,9 @@ class HeadReader:
     def prepare_encoding(self, encoding: Encoding) -> Encoding | InvalidInput:
         """Check that `encoding` has the tokens at which the reward head is applied.
 
-        Its `prompt_len`, the number of ids that may come from the prefix cache, is also lowered to
-        exclude those tokens. The cache stores keys and values, but not the hidden states that the
-        head needs.
+        The head needs the hidden states of those tokens, which the prefix cache does not store.
+        Only the first `prompt_len` ids may come from the cache, so `prompt_len` is lowered to end
+        before those tokens.
 
         Returns:
             The adjusted encoding, or InvalidInput if a required token is missing.
@@ -243,7 +251,11 @@ class HeadReader:
     def _find_last(
         self, ids: TokenIds, wanted: Sequence[int], text: str | int
     ) -> npt.NDArray[np.int64]:
-        """Return the start of the last occurrence of `wanted`, or the last index if it is empty."""
+        """Return the index at which the token sequence `wanted` last occurs in `ids`.
+
+        An empty `wanted` gives the index of the last token. `text` names `wanted` in the error that
+        is raised if it does not occur.
+        """
         if not wanted:
             return np.array([len(ids) - 1])
         positions = find_occurrences(ids, wanted)

@@ -256,7 +256,10 @@ def has_tokenizer_file(config: EngineConfig) -> bool:
 
 
 def select_tokenizer_source(config: EngineConfig) -> EngineConfig:
-    """Return `config`, or its base model's config if it is an adapter without a tokenizer."""
+    """Return the config of the model from which to load the tokenizer.
+
+    This is `config` itself, except that a LoRA adapter without a tokenizer uses its base model's.
+    """
     base = find_base_model(config)
     return config if base is None or find_file(config, "tokenizer_config.json") else base
 

@@ -41,8 +41,8 @@ def build_tables(evaluation: Evaluation) -> Iterator[Table]:
 def score_table(evaluation: Evaluation) -> Table:
     """Build the summary table, with one column per model.
 
-    Its rows are the benchmark's own metrics, the main score, that score's confidence interval, and
-    the unweighted mean grade and number of all items.
+    Its rows are the benchmark's own metrics, the main score and its confidence interval, the
+    unweighted mean over all benchmark items, and the number of items.
     """
     first = evaluation.models[0].report
     table = Table("", title=evaluation.title)
@@ -110,7 +110,11 @@ def length_table(evaluation: Evaluation) -> Table:
 
 
 def format_table(evaluation: Evaluation) -> Table:
-    """Tabulate accuracy by relative use of Markdown, and the preference for more Markdown."""
+    """Build a table that shows whether a model is biased toward Markdown formatting.
+
+    Accuracy is split by whether the better response has more or less Markdown than the worse one.
+    Two more rows show how often the model, and the dataset's labels, prefer more Markdown.
+    """
     styles = [one.style for one in evaluation.models]
     table = _create_bin_table(
         evaluation, "accuracy by format", "better vs. worse response", [s.by_format for s in styles]
@@ -163,7 +167,10 @@ def format_notes(evaluation: Evaluation) -> list[str]:
 
 
 def format_failures(evaluation: Evaluation) -> list[str]:
-    """List the first rows that could not be evaluated, and how many more there are."""
+    """Return a line for each row that could not be evaluated, up to `MAX_LISTED_FAILURES`.
+
+    If there are more such rows, a last line counts them.
+    """
     failures = evaluation.refused
     more = len(failures) - MAX_LISTED_FAILURES
     lines = [str(one) for one in failures[:MAX_LISTED_FAILURES]]
@@ -171,7 +178,7 @@ def format_failures(evaluation: Evaluation) -> list[str]:
 
 
 def format_model_identities(evaluation: Evaluation) -> list[str]:
-    """Return one line per model with its name, revision and numerics mode.
+    """Return one line per model with its name, revision and `numerics` setting, such as `fast`.
 
     The line also says if the model's results were reused from an earlier, finished evaluation.
     """
@@ -282,7 +289,10 @@ def draw(evaluation: Evaluation, path: Path) -> None:
 
 
 def _subsets(evaluation: Evaluation) -> list[str]:
-    """Return the MAX_SUBSETS largest subsets, in the order of the table."""
+    """Return the names of the benchmark subsets to plot: the `MAX_SUBSETS` with the most items.
+
+    They keep the order that they have in the report.
+    """
     sizes = {line.subset: line.n for one in evaluation.models for line in one.report.lines}
     kept = sorted(sizes, key=lambda name: -sizes[name])[:MAX_SUBSETS]
     return [name for name in sizes if name in kept]

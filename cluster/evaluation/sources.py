@@ -32,11 +32,10 @@ def read_source(source: str, exclude: Collection[str] = ()) -> Iterator[SourcedR
 
 
 def _expand_splits(source: str) -> list[str]:
-    """Expand a Hub dataset name that specifies no split into one source per split.
+    """Return a `NAME:SPLIT` source for each split of the Hub dataset `source`.
 
-    If the dataset has a split named `filtered`, only that split is used, because it is the one that
-    RewardBench 1 is evaluated on. A source that is not a Hub dataset, or that names a split, is
-    returned unchanged.
+    If one split is named `filtered`, only that one is returned, because RewardBench 1 is evaluated
+    on it. A local path, or a source that already names a split, is returned unchanged.
     """
     hub = find_input(source).hub
     if hub is None or source.endswith(f":{hub.split}"):

@@ -102,7 +102,9 @@ def _parse_tool_json(value: Any) -> Any:
     try:
         return json.loads(value) if isinstance(value, str) and value else value
     except ValueError:
-        raise InvalidInput(f"`tools` must be valid JSON schemas, got {value!r:.60}") from None
+        raise InvalidInput(
+            f"`tools` must be valid JSON schemas, but this text is not JSON: {value!r:.60}"
+        ) from None
 
 
 def _convert_tool(tool: Any) -> Any:
@@ -122,7 +124,7 @@ def to_messages(trainer_messages: Iterable[Any]) -> list[Message]:
 
 
 def messages_to_conversation(trainer_messages: Iterable[Any]) -> Conversation:
-    """Convert messages that end with the response.
+    """Convert a trainer's messages to a conversation to score. The last message is the response.
 
     The result is a (prompt, response) pair where possible, so that samples can share their prompt.
     """

@@ -177,10 +177,10 @@ def plan_record(plan: RewardPlan | None) -> dict[str, Any]:
 
 
 def list_mutable_plan_keys(made_from: Mapping[str, Any]) -> list[str]:
-    """List the settings of reward components, such as timeouts, that may change on resume.
+    """List the reward settings, such as timeouts, that may differ when a run is resumed.
 
-    `made_from` holds the run's recorded inputs. Each result is a key path such as
-    `rewards.NAME.timeout_s`.
+    `made_from` is the run's record of its data and settings, which names its rewards. Each result
+    is a key path such as `rewards.NAME.timeout_s`.
     """
     return [
         f"rewards.{name}.{key}"
@@ -201,11 +201,15 @@ def raise_if_unavailable(results: Sequence[object], app: str, patience_s: float)
 
 
 def check_fields(fields: Sequence[str], app: str | None) -> None:
-    """Raise ConfigError if `fields` are given without a service that could read them."""
+    """Raise ConfigError if `fields` is set but `app`, the name of a running service, is not.
+
+    `fields` names dataset columns, which only a service's rules, functions and judges read.
+    """
     if fields and app is None:
         raise ConfigError(
-            "`fields` requires a running service, because only a service's rule-based rewards and "
-            "reward functions read these columns; select one with `--app`, or remove `fields`"
+            "the `fields` setting requires a running service: it sends dataset columns to that "
+            "service's rule-based rewards, reward functions and judges. Pass the service's name "
+            "with `--app`, or remove `fields`"
         )
 
 
@@ -242,8 +246,9 @@ def from_log(row: Mapping[str, Any]) -> dict[str, Any]:
 
 _PROBE_CHAT = ([Message(role="user", content="Hi")], "Hello!")
 NO_MODEL_IDENTITY = {"model": "", "revision": "", "numerics": "reference"}, SCORING_VERSION
-"""Placeholder model details and the current version of the scoring code. `identify_scorer` returns
-them for a service that has only rule-based rewards, functions or judges, and no reward model."""
+"""What `identify_scorer` returns for a service without a reward model: placeholder model details,
+and the current version of the scoring code. Such a service has only rule-based rewards, reward
+functions or judges."""
 
 
 def identify_scorer(score: Scorer) -> tuple[dict[str, str], int]:

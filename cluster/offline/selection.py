@@ -159,7 +159,7 @@ class PairsReport:
     dropped: Counter[str] = field(default_factory=Counter)
 
     def line(self) -> str:
-        """Summarize how many rows became pairs and why the others did not."""
+        """Summarize in one line how many rows gave a preference pair, and why others did not."""
         n_rows = self.n_pairs + self.dropped.total() + self.n_broken
         reasons = "".join(
             f", {self.dropped[why]} {why}" for why in get_args(DropReason) if self.dropped[why]

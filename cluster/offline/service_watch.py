@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 RETRY_INTERVAL_S = 1.0
 _UNSUPPORTED = (InvalidInput, MissingRoute, Unauthorized)
-"""The errors for a request that an older service (on Ray or HTTP) or a proxy does not accept."""
+"""Errors which mean that a service cannot report a setting, because it runs an older release or a
+proxy refuses the request. That setting is then not checked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,8 +32,9 @@ class ServiceSettings:
     """The reward settings that a service reported when a run began.
 
     Attributes:
-        plan: The composite reward, or None if there is none or it is unknown.
-        is_plan_known: False if the service cannot report its plan, or the run does not use it.
+        plan: The formula that combines several rewards into one, or None if the service has no such
+            formula or it is unknown.
+        is_plan_known: False if the service cannot report `plan`, or the run does not use it.
         model: The served model, or None if the service cannot report it.
     """
 
@@ -41,10 +43,11 @@ class ServiceSettings:
     model: ModelInfo | None
 
     def to_manifest(self) -> dict[str, Any]:
-        """Return the service's tokenization and reward head, for a run to check on resume.
+        """Return the service's tokenization and reward head settings, to be saved with a run.
 
-        They are stored under the key `service_vN`, where N is the version of the scoring code. A
-        new version may change the token ids, so settings are only compared within a version.
+        A resumed run checks that they are unchanged. Their key is `service_vN`, where N is the
+        version of the scoring code. A new version may change the token ids, so only settings with
+        the same N are compared.
         """
         if self.model is None:
             return {}
@@ -89,7 +92,10 @@ class ServiceWatch:
             )
 
     def _find_change(self) -> str | None:
-        """Name a setting that has changed. Only the settings that are known are requested."""
+        """Return the name of a service setting that differs from its recorded value, or None.
+
+        Settings that were not recorded are not checked.
+        """
         if self.settings.is_plan_known and self._request(self._fetch_plan) != self.settings.plan:
             return "reward configuration"
         if (expected := self.settings.model) is None:
@@ -114,9 +120,11 @@ class ServiceWatch:
         return self._client.reward_plan(self._timeout_s)
 
     def _request(self, call: Callable[[], T], is_supported: bool = True) -> T:
-        """Retry `call` until the timeout.
+        """Return the result of `call`, retrying while the service is unavailable, until the
+        timeout.
 
-        A 404 is retried only if the route `is_supported`: Serve sends it during a redeployment.
+        Serve answers 404 during a redeployment, so a 404 is retried too. Pass `is_supported=False`
+        if the service may lack the endpoint; a 404 is then raised at once.
         """
         deadline = time.monotonic() + self._timeout_s
         while True:

@@ -30,12 +30,15 @@ class RowSummary:
 
 
 class Shards:
-    """The finished rows of an annotation run, saved as shards in a folder so that it can resume.
+    """A folder of the rows that a job has scored so far, from which an interrupted job resumes.
 
-    The folder is created if needed. A shard is named after the input rows that it covers and
-    appears atomically. Together the shards cover rows 0 to `n_done` without a gap. `made_from`
-    describes the run's data and settings, and `free` lists those of its keys that may change on
-    resume; see `manifest.claim`.
+    Each shard holds a range of input rows, is named after that range and appears atomically.
+    Together the shards cover the first `n_done` rows.
+
+    Args:
+        folder: The folder, which is created if needed.
+        made_from: A description of the job's data and settings; see `manifest.claim`.
+        free: The keys of `made_from` whose values may change on resume.
 
     Raises:
         ConfigError: If the folder holds shards of another input or other settings.

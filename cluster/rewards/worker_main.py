@@ -34,7 +34,8 @@ OUT_OF_MEMORY = "the rule or function exceeded its memory limit (`memory_mib`)"
 PR_SET_PDEATHSIG = 1
 CONNECTION_ERRORS = (ConnectionRefusedError, ConnectionResetError, gaierror)
 IndexedResult = tuple[int, float | RewardError | None]
-"""A response's index in its batch, and its reward or error, or None if an async call timed out."""
+"""A pair of a response's index in its batch and its result. The result is a reward, an error, or
+None if an async reward function timed out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +130,8 @@ def _to_reward_error(error: BaseException) -> RewardError:
     if isinstance(error, MemoryError):
         return ScoringFailed(OUT_OF_MEMORY)
     # The exception's text goes only to the log, because it may contain a key or a reference answer.
-    print(f"a reward function raised {_describe_exception(error)}", file=sys.stderr, flush=True)
+    line = f"cannot score a response: a reward function raised {_describe_exception(error)}"
+    print(line, file=sys.stderr, flush=True)
     chain = (error, error.__cause__ or error.__context__)
     message = RAISED.format(" from ".join(type(one).__name__ for one in chain if one is not None))
     if _is_outage(error):
@@ -179,7 +181,8 @@ def _load_function(path: str) -> Callable[[Response], Any]:
         ) from None
     if not callable(function):
         raise ConfigError(
-            f"`call` must name a function, but {path!r} is a {type(function).__name__}"
+            f"a reward's `call` setting must name a function, but {path!r} is a "
+            f"{type(function).__name__}"
         )
 
     try:

@@ -42,9 +42,10 @@ C = TypeVar("C", bound=PolicyRun)
 
 
 def split_by_seed(config: C, name: str, seeds: Sequence[int]) -> list[C]:
-    """Return one config per seed, each with a separate folder if there are several.
+    """Return one config per seed. With several seeds, each gets its own output folder.
 
-    `name` is the algorithm's config section, such as `raft`. Its seed is used if `seeds` is empty.
+    `name` is the algorithm's config section, such as `raft`. If `seeds` is empty, the seed in that
+    section is used.
     """
     section = getattr(config, name)
     return [
@@ -60,9 +61,9 @@ def split_by_seed(config: C, name: str, seeds: Sequence[int]) -> list[C]:
 def restore_settings(config: C, name: str, seeds: Sequence[int], app: str | None, say: Say) -> C:
     """Return `config` adjusted so that a resumed run keeps the settings that it started with.
 
-    The reward model is pinned to the Hub commit that the run began with. If an earlier release
-    started the run, that release's default settings and tokenization are restored too. The runs of
-    all `seeds` get the same settings, because they share one reward model and one plot.
+    The reward model is pinned to the Hub commit that the run began with. If the run began under an
+    older release of this package, that release's defaults and tokenization are restored too. There
+    is one run per seed. All get the same settings, because they share a reward model and a plot.
     """
     subfolder = "" if name == "ppo" else name
     manifests = [
@@ -206,9 +207,10 @@ def training_prompts(
     rejects: Rejects,
     fields: Sequence[str] = (),
 ) -> list[Prompt]:
-    """Read or generate prompts. Invalid ones, or those too long for the policy, go to `rejects`.
+    """Read the prompts of the dataset `source`, or create synthetic ones if it is `generated`.
 
-    Each prompt retains the `fields` of its row.
+    Rows that are invalid or too long for the policy are recorded in `rejects` and skipped. Each
+    prompt keeps the dataset columns that `fields` names.
     """
     if source == GENERATED:
         return prompts("train", N_GENERATED_PROMPTS, seed)

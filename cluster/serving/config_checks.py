@@ -50,10 +50,10 @@ def find_missing_folders(config: ClusterConfig, weights: Mapping[str, Any]) -> I
 
 
 def find_model_conflict(args: Mapping[str, Any], weights: Mapping[str, Any]) -> Iterator[str]:
-    """Yield an error message if a Serve config names different models in two places.
+    """Yield an error message if a Serve config names two different models.
 
-    These are `engine.model` in the application's `args`, and `model` in `weights`, which is the
-    Replica deployment's `user_config`.
+    It compares `engine.model` in `args` (the application's arguments) with `model` in `weights`
+    (the Replica deployment's `user_config`).
     """
     engine = args.get("engine")
     named = engine.get("model") if isinstance(engine, Mapping) else None
@@ -91,7 +91,7 @@ def find_gpu_problems(config: ClusterConfig, block: Mapping[str, Any]) -> Iterat
 
 
 def find_exposure_problem(config: ClusterConfig, host: str, n_keys: int) -> str | None:
-    """Return an error message if the service would be exposed to the network without keys."""
+    """Return an error message if other machines could reach the service without an API key."""
     if n_keys or host in LOOPBACK or config.http.open_to_network:
         return None
     return (

@@ -5,10 +5,10 @@ object references, or a restart that reruns the call. Within a process it is a `
 value, converted once by `decode_deadline`.
 
 The clocks of two machines differ, so a `Deadline` also records how much time was left when it was
-sent. The receiver grants at most that much, and at most `SKEW_S` more than its own clock implies.
-While the clocks differ by less than `SKEW_S`, a deadline never expires early. It expires late by at
-most the time in transit and at most 2 x `SKEW_S`. A larger difference shifts deadlines by the
-excess, so run NTP.
+sent. The receiver uses the smaller of two times: that recorded time, and the time left by its own
+clock plus `SKEW_S`, the tolerated clock difference. Within this tolerance, a deadline never expires
+early. It can expire late, by the time in transit or 2 x `SKEW_S`, whichever is less. A larger clock
+difference shifts deadlines by the excess, so run NTP.
 """
 
 from __future__ import annotations

@@ -82,9 +82,10 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
 
 @torch.inference_mode()
 def is_cascade_correct(device: torch.device, dtype: torch.dtype) -> bool:
-    """Return whether attention that is merged from two calls matches a single call.
+    """Return whether cascade attention matches ordinary attention on this device.
 
-    This checks the kernel's log-sum-exp, on which the merge relies.
+    Cascade attention splits the keys between two kernel calls and merges the outputs by their
+    log-sum-exp. This therefore tests the log-sum-exp that the kernel returns.
     """
     ids = np.arange(CASCADE_DEPTH + 40, dtype=np.int32)
     batch = pack([Encoding(ids)], cached=[CASCADE_DEPTH - 1])
@@ -130,12 +131,14 @@ def _merge(
     part_QH: Tensor | None,
     rows_Q: Tensor | None,
 ) -> tuple[Tensor, Tensor]:
-    """Merge attention over additional keys into the rows `rows_Q` of `out_THD` and `lse_TH`.
+    """Combine the results of two attention calls that covered different keys.
 
     Args:
-        part_QHD: The attention output over the additional keys.
-        part_QH: The log-sum-exp of the scores of those keys.
-        rows_Q: The rows that have additional keys, or None for all rows.
+        out_THD: The output of the first call, which is updated in place.
+        lse_TH: The log-sum-exp of the first call's attention scores.
+        part_QHD: The output of the second call.
+        part_QH: The log-sum-exp of the second call's attention scores.
+        rows_Q: The rows of `out_THD` that were queries in the second call, or None for all rows.
     """
     assert lse_TH is not None
     assert part_QH is not None

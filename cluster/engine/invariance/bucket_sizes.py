@@ -1,4 +1,4 @@
-"""Finds the padded batch sizes at which a whole model gives bitwise the same results."""
+"""Finds token counts to pad batches to, so that a model's results do not depend on the batch."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ def find_invariant_sizes(
 def find_invariant_sizes_lazily(
     module: Any, largest: int, matmuls: Sequence[Matmul] | None = None, is_rowwise: bool = False
 ) -> tuple[tuple[int, ...], RowProbe]:
-    """Return candidate token counts to pad CPU batches to, and a probe that checks them later.
+    """List the token counts to pad CPU batches to, but test most of them only on first use.
 
-    This is for models without experts. Unlike `find_invariant_sizes`, it checks only the largest
-    size for batch invariance now, so loading is faster.
+    Unlike `find_invariant_sizes`, this tests only the largest size for batch invariance now, so
+    loading is faster. It does not support mixture-of-experts models.
 
-    Pass each batch's token count to the probe's `confirm`. The batch is then padded exactly as if
-    all sizes had been checked at load.
+    The result is the sizes and a `RowProbe`, which tests the others: pass each batch's token count
+    to its `confirm` method. The batch is then padded as if all sizes had been tested at load.
 
     Args:
         is_rowwise: Whether the elementwise kernels divide their work among threads by rows.
@@ -68,7 +68,7 @@ def find_invariant_sizes_lazily(
 
 
 def _find_widths(module: Any) -> set[int]:
-    """Return the column counts of the activations in a forward pass of `module`."""
+    """Return the feature sizes of the model's activations, such as its hidden and head sizes."""
     layers = list_linear_layers(module.base_model)
     widths = {n for layer in layers for n in (layer.in_features, layer.out_features)}
     head_dim = getattr(module.config.get_text_config(), "head_dim", None)

@@ -44,11 +44,11 @@ def is_batch_invariant(
 
 
 def list_trial_sizes(model: PackedRewardModel) -> tuple[int, ...]:
-    """Return the extra padded batch sizes at which to run the self-check on a GPU.
+    """Return extra batch sizes, in padded tokens, at which to test batch invariance on a GPU.
 
-    These are the model's sizes that are powers of two from 1,024 on, because any GPU reduction may
-    round differently at another token count. A CPU needs no additional sizes, because
-    `select_vector_aligned` has removed those that affect its elementwise kernels.
+    A GPU reduction may round differently at another token count. The result therefore has every
+    power of two, from 1,024 up, that the model pads batches to. On a CPU it is empty, because
+    `select_vector_aligned` has already removed the sizes that change elementwise results.
     """
     if model.device.type == "cpu":
         return ()

@@ -28,11 +28,13 @@ from cluster.engine.self_checks.trials import (
 )
 
 FP8_ROUNDING = 2.0**-4
-"""The largest allowed relative error of a row that the kernels have quantized to FP8."""
+"""The largest relative error that the self-check accepts when the fused kernels quantize a hidden
+state to FP8."""
 CHAT_TOKENS = 128
-"""The maximum length of a trial conversation."""
+"""The maximum number of tokens in each of the self-check's random test conversations."""
 LAYERS_NOISE = 2.0**-8
-"""The allowed difference between two equally accurate bfloat16 results."""
+"""The relative error that the self-check allows for bfloat16 rounding, when it compares the fused
+layers with the Transformers layers."""
 
 
 @disable_tf32()

@@ -16,10 +16,10 @@ from torch import nn
 from cluster.engine.weight_storage import find_deferred_weights, upcast
 
 MAX_UNREDUCED_PARAMETERS = 50_000_000
-"""A model with more parameters is reduced to its first layers."""
+"""For a model with more parameters than this, the self-checks run only its first layers."""
 WINDOW = 16
-"""In the self-checks' float32 copy of a model, sliding windows are shortened to this many tokens,
-so that short test conversations exceed them."""
+"""The sliding-window size, in tokens, of the model copy that the self-checks run. It is small so
+that even short test conversations are longer than the window."""
 _WINDOWS = ("sliding_window", "attention_chunk_size", "window_size")
 
 
@@ -52,9 +52,9 @@ def count_layers(module: Any) -> int:
 
 @contextmanager
 def limit_layers(module: Any, n_first: int | None = None) -> Iterator[None]:
-    """Limit `module` to its first `n_first` layers within the block.
+    """Temporarily remove all but the first `n_first` layers of `module`, as a context manager.
 
-    The default is the number that `count_trial_layers` returns.
+    By default, it keeps as many layers as the self-checks need; see `count_trial_layers`.
     """
     location, n_first = (
         locate_layers(module),

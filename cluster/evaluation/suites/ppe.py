@@ -46,7 +46,10 @@ BENCHMARKS = {
 
 
 class PPECorrectness(Suite):
-    """Measures preference for verifiably correct responses, in pairs and as best-of-k."""
+    """The PPE correctness benchmark: does a model reward right answers more than wrong ones?
+
+    It measures accuracy on right/wrong pairs, and how often the top-scoring of k answers is right.
+    """
 
     name = "ppe-correctness"
     title = "PPE correctness"

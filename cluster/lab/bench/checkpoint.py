@@ -42,7 +42,10 @@ which would slow the next measurement."""
 
 @dataclass(frozen=True, slots=True)
 class CheckpointCandidate:
-    """An engine or vLLM process to time: one function to score, and one to clear its cache."""
+    """One configuration to benchmark, of either this project's engine or vLLM.
+
+    `score` returns the rewards of tokenized chats, and `clear_cache` empties the prefix cache.
+    """
 
     score: Callable[[Sequence[Encoding]], Sequence[float | None]]
     clear_cache: Callable[[], None]
@@ -98,7 +101,10 @@ def bench_checkpoint(
 
 @contextmanager
 def _with_reward_head(model: str, report: Callable[[str], None]) -> Iterator[str]:
-    """Yield the folder of `model`, or of a copy with a random reward head if it is a causal LM."""
+    """Yield the folder or Hub name of a version of `model` that has a reward head.
+
+    A causal LM has none, so it is copied to a temporary folder and given a random head.
+    """
     model = str(locate(model))
     try:
         architectures = AutoConfig.from_pretrained(model).architectures or [""]
@@ -136,7 +142,9 @@ def _measure(
     rounds: int,
     report: Callable[[str], None],
 ) -> tuple[Measurements, Measurements]:
-    """Time each engine and vLLM configuration on every workload, after one warm-up round.
+    """Time each of `candidates` on every workload, `rounds` times after one warm-up round.
+
+    A candidate is one configuration of this project's engine or of vLLM.
 
     Returns:
         The seconds of each round, and the rewards of the last round.

@@ -59,11 +59,11 @@ data of the first preference training stage."""
 FOREIGN_TEXTS = 200
 """The number of non-English texts that the tokenizer trains on."""
 RUN_SEED_STRIDE = 1000
-"""The difference between the data seeds of a training stage's repeated runs, whose weights are then
-averaged."""
+"""A training stage may train several times on different data and average the weights. Each of these
+runs adds this number to the previous run's data seed."""
 CHECK_GROUPS, CHECK_DIALOGUES = 20, 60
-"""The size of the held-out set whose accuracy is logged during training: generated prompts per task
-type, and real dialogues."""
+"""The size of the held-out set whose accuracy is logged during training. It has `CHECK_GROUPS`
+generated prompts per task type, and `CHECK_DIALOGUES` real dialogues."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,10 +117,10 @@ class Recipe:
         )
 
     def groups(self, stage: int, dialogues: Sequence[Dialogue]) -> list[list[GradedGroup]]:
-        """Return the data for the preference training stage with index `stage`.
+        """Return the datasets for preference training stage number `stage`, counted from 0.
 
-        A stage may average the weights of several training runs. The result has one list of prompts
-        with graded responses for each run.
+        A stage may train several times and average the weights, so there is one dataset per
+        training run. Each dataset is a list of prompts with graded responses.
         """
         first = self.seed * len(self.stages) + stage
         wanted = self.stages[stage]
@@ -343,6 +343,9 @@ def split_by_source(
 
 
 def format_accuracy(judged: list[ScoredPairs]) -> str:
-    """Format the held-out accuracy as one line: overall, and per task type or reply corruption."""
+    """Format the held-out accuracy as one line: overall, then for each kind of pair.
+
+    A pair's kind is its synthetic task, or the way in which a real reply was corrupted.
+    """
     kinds = ", ".join(f"{kind} {share:.2f}" for kind, share in accuracy_by_kind(judged).items())
     return f"held-out accuracy: {accuracy(judged):.3f} ({kinds})"

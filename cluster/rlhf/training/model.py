@@ -153,10 +153,10 @@ def _follows_template(checkpoint: EngineConfig, head: Head | None) -> bool:
 
 
 def _select_legacy_bos(tokenizer: Any, bos: BosPolicy, head: Head | None) -> BosPolicy:
-    """Return the `bos` setting that best reproduces the BOS tokens of an earlier release.
+    """Return the `bos` setting with which to resume a run that an older release started.
 
-    Releases before version 2 of the scoring code stripped the BOS tokens that the chat template
-    writes. Their runs must resume with the same token ids.
+    Older releases (before scoring version 2) stripped the BOS tokens that the chat template writes.
+    The result is the setting that best reproduces their token ids.
     """
     if bos == "tokenizer" and not (head and head.bos == "template"):
         return "strip"
@@ -295,15 +295,14 @@ def head_to_train(checkpoint: EngineConfig) -> Head | None:
         return head
     if checkpoint.head:
         raise ModelRefused(
-            f"cannot train head {checkpoint.head!r} ({head.description}) from preferences or "
-            "scores of whole responses, because training requires a head whose reward is a fixed "
-            "weighted sum of its outputs at the last token; leave `head` out to train a new "
-            "linear head"
+            f"cannot train head {checkpoint.head!r}, which is {head.description}. Training "
+            "compares or scores whole responses, so the reward must be a fixed weighted sum of the "
+            "head's outputs at the last token; leave `head` out to train a new linear head"
         )
     log.warning(
-        "%s: training begins with a new head, not with %s, which cannot be trained from "
-        "preferences or scores of whole responses. The new reward head is a plain linear layer; "
-        "to continue training an existing head, start from another model",
+        "%s: training begins with a new head, not with %s. The checkpoint's reward head cannot be "
+        "trained from preferences or scores of whole responses, so a plain linear layer replaces "
+        "it. No action is needed, unless you want to keep a trained head; then use another model",
         checkpoint.model,
         head.description,
     )

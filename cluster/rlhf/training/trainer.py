@@ -373,7 +373,11 @@ def _success_rates(outcomes: Iterable[tuple[str, bool]]) -> dict[str, float]:
 
 
 def evaluation_row(step: int, judged: Sequence[ScoredPairs]) -> dict[str, Any]:
-    """Build the log row of an evaluation. Its loss has no margin or centering term."""
+    """Return the metrics of a held-out evaluation as a row for the training log.
+
+    The loss is the plain Bradley-Terry loss, without training's optional margin or reward
+    centering.
+    """
     pairs = [one for one in judged if one.pair.score is None]
     errors = [abs(one.chosen - one.pair.score) for one in judged if one.pair.score is not None]
     metrics: dict[str, Any] = {}
@@ -403,7 +407,11 @@ def format_evaluation(evaluation: Mapping[str, Any]) -> str:
 
 
 def draw(rows: Sequence[Mapping[str, Any]], path: Path) -> None:
-    """Plot loss, accuracy, margin and error by step, with evaluations as markers."""
+    """Plot the training metrics by step, and mark the results of held-out evaluations.
+
+    The metrics are the loss, the accuracy, the reward margin (chosen minus rejected) and the
+    regression error.
+    """
     from matplotlib.figure import Figure
 
     steps = [row for row in rows if "evaluation" not in row]

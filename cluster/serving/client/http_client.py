@@ -140,7 +140,8 @@ class HttpClient(Client):
                 raise DeadlineExceeded(TIMEOUT_MESSAGES[route]) from None
             raise NotReady(
                 f"cannot reach the reward service at {self.url}: "
-                f"{str(error) or type(error).__name__}"
+                f"{str(error) or type(error).__name__}; check the URL and that the service is "
+                "running, then try again"
             ) from error
         received = HttpResponse(response.status_code, response.content)
         return parse_control_response(self.url, route[1], received)

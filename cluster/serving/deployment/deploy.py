@@ -122,13 +122,13 @@ def _find_missing_python(runtime_env: Mapping[str, Any]) -> str | None:
 
 
 def with_key_digests(schema: ServeDeploySchema) -> tuple[ServeDeploySchema, str]:
-    """Add digests of this process's API keys to each Ingress's `user_config`.
+    """Add hashes of the configured API keys to each HTTP Ingress deployment's `user_config`.
 
     Returns:
         The new config, and a description of its keys, such as `2 keys`.
 
     Raises:
-        ConfigError: A key source is unreadable or empty.
+        ConfigError: A file or environment variable with API keys is unreadable or empty.
     """
     schema, summaries = schema.model_copy(deep=True), []
     for app, config in iter_reward_apps(schema):
@@ -320,8 +320,8 @@ def check_http_options(schema: ServeDeploySchema) -> None:
         host, port = running
         raise ConfigError(
             f"Serve already listens on {host}:{port} in this Ray cluster and would ignore "
-            f"http_options {requested.host}:{requested.port}; use the same host and port, or run "
-            "`serve shutdown` first"
+            f"http_options {requested.host}:{requested.port}; set http_options to the address "
+            "that Serve already uses, or run `serve shutdown` first"
         )
 
 
