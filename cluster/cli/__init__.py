@@ -82,7 +82,10 @@ class LazyGroup(click.Group):
         except RewardError as error:
             raise _FatalError(f"{error} [{error.code}]") from error
         except OSError as error:  # For example, a full disk or a read-only directory.
-            raise _FatalError(f"{error}; files that were already complete are intact") from error
+            raise _FatalError(
+                f"the command stopped on an operating system error: {error}. Files that were "
+                "already complete are intact; fix the cause and run the command again"
+            ) from error
 
 
 @click.command(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})

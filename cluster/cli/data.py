@@ -303,7 +303,8 @@ def annotate(
     "--top-k",
     type=click.IntRange(min=1),
     metavar="K",
-    help="Keep the K best responses of each prompt. The default rule is --top-k 1.",
+    help="Keep the K best responses of each prompt. Without --top-k, --top-fraction or "
+    "--threshold, only the best one is kept.",
 )
 @click.option(
     "--top-fraction",

@@ -43,7 +43,10 @@ NATIVE_ROW_STEP = 8
 
 @dataclass(frozen=True, slots=True)
 class ExecutionPlan:
-    """How a model runs, and each faster option that was rejected, with the reason."""
+    """The kernels and optimizations that were selected for a model when it was loaded.
+
+    `fallbacks` lists each faster option that was rejected, with the reason.
+    """
 
     layers: str
     attention: str
@@ -74,9 +77,7 @@ def select_execution_plan(
     is_sharded = model.n_devices > 1
     if not is_sharded:  # `load_sharded` has already run the packing self-check.
         _select_attention(model, max_tokens)
-    progress.log.info(
-        "Selecting kernels for %s, and the token counts to pad batches to.", model.device
-    )
+    progress.log.info("Selecting kernels and padded batch sizes for device %s.", model.device)
     max_rows = largest_forward(config, model.device, max_tokens)
     configure_layers(model, max_rows, "model" if is_sharded else config.layers)
     enforce_batch_invariance(model, max_tokens)

@@ -105,7 +105,7 @@ class Llama3Frame:
 
 
 def _require_ids(texts: dict[str, TokenIds | InvalidInput], text: str) -> TokenIds:
-    """Look up the token ids of `text` in `texts`, and raise if an error is stored there instead."""
+    """Return the token ids stored for `text`, or raise the error from its failed tokenization."""
     ids = texts[text]
     if isinstance(ids, InvalidInput):
         raise InvalidInput(ids.message).blame_sample(ids.sample_fault)

@@ -97,7 +97,11 @@ class QuantizationCost:
 
     @property
     def share(self) -> float:
-        """The root-mean-square difference, in standard deviations of the reference rewards."""
+        """The size of the quantization error, relative to how much rewards vary between chats.
+
+        It is the root-mean-square difference between the quantized and the unquantized rewards,
+        divided by the standard deviation of the unquantized ones.
+        """
         rms_difference = math.sqrt(fmean(row.difference**2 for row in self.rows))
         spread = float(np.std([row.pipeline for row in self.rows]))
         return rms_difference / spread if spread else math.inf
@@ -292,7 +296,7 @@ def verify(config: EngineConfig) -> VerifyReport:
 def _verify_quantized(config: EngineConfig, name: str) -> VerifyReport:
     """Verify the unquantized model, and measure the effect of quantization separately.
 
-    Quantization noise would hide the errors that the usual bounds detect.
+    Quantization changes rewards so much that a tolerance wide enough for it would hide real bugs.
     """
     unquantized, device = replace(config, quantization=None), resolve_device(config.device)
     needed_bytes, available_bytes = (
@@ -303,15 +307,15 @@ def _verify_quantized(config: EngineConfig, name: str) -> VerifyReport:
         raise ModelRefused(
             f"cannot verify {name} quantization: the unquantized {config.dtype} reference needs "
             f"{needed_bytes / GIB:.1f} GiB, but only {available_bytes / GIB:.1f} GiB are free on "
-            f"{device}. Verify on a device with more memory, such as --device cpu, and serve "
-            "without verify_at_start"
+            f"{device}. Run `reward-cluster verify` on a device with more memory, such as "
+            "--device cpu. To serve on this device, turn off the `verify_at_start` setting"
         )
     rows = _compare(config).rows
     return replace(verify(unquantized), quantized=QuantizationCost(name, rows) if rows else None)
 
 
 def _compare(config: EngineConfig, other_recipes: bool = False) -> VerifyReport:
-    """Score the test chats with the reference and then with the engine, and build the report."""
+    """Score the test chats with plain Transformers, then with the engine, and report on both."""
     chats = [(name, _mark_steps(chat, resolve_custom_head(config))) for name, chat in CHATS]
     expected, recipes = _run_reference(config, [chat for _, chat in chats], other_recipes)
     gc.collect()  # The reference's weights must be gone before the engine loads its own.
@@ -386,7 +390,10 @@ def _run_reference(
 
 
 def _mark_steps(chat: Chat | ChatWithTools, head: Head | None) -> Chat | ChatWithTools:
-    """Append the step token to each response of `chat`, if `head` scores steps and needs one."""
+    """Append a process reward model's end-of-step marker to each assistant message.
+
+    `chat` is returned unchanged if the reward `head` needs no such marker.
+    """
     if head is None or not head.step_ending:
         return chat
     if isinstance(chat, ChatWithTools):
@@ -400,7 +407,11 @@ def _mark_steps(chat: Chat | ChatWithTools, head: Head | None) -> Chat | ChatWit
 
 
 def require_parity(config: EngineConfig) -> VerifyReport:
-    """Run `verify` before a replica starts serving, and raise ModelRefused if it fails."""
+    """Check that the engine matches plain Transformers, before a replica starts serving.
+
+    Raises:
+        ModelRefused: The comparison (`verify`) failed.
+    """
     report = verify(config)
     if not report.passed:
         raise ModelRefused(

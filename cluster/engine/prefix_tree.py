@@ -22,7 +22,10 @@ whose cache has room for very many tokens."""
 
 @dataclass(eq=False, slots=True)
 class Node:
-    """A run of cached tokens and their slots, empty for a root. Children are keyed by first id."""
+    """A radix tree node: consecutive cached tokens and the KV cache slot of each.
+
+    A root has no tokens. `children` maps each child's first token id to that child.
+    """
 
     ids: TokenIds = field(default_factory=lambda: np.zeros(0, np.int32))
     slots: IntArray = field(default_factory=lambda: np.zeros(0, np.int64))
@@ -47,7 +50,10 @@ def match_prefix(root: Node, ids: TokenIds) -> tuple[list[Node], int]:
 
 
 class PrefixTree:
-    """Allocates `capacity` KV slots to tree nodes, with LRU eviction. Each adapter has a root."""
+    """A radix tree of cached token prefixes, which manages `capacity` KV cache slots.
+
+    The least recently used prefixes are evicted first. Each LoRA adapter has its own root node.
+    """
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
@@ -91,10 +97,11 @@ class PrefixTree:
         self._n_free += len(slots)
 
     def insert(self, root: Node, ids: TokenIds, slots: IntArray) -> None:
-        """Add `ids` to the tree. The reserved `slots` hold the keys and values of its last tokens.
+        """Add the token sequence `ids` to the prefix cache, under `root`.
 
-        The slots of tokens that are already cached are released. All `slots` are released if the
-        tokens before them are not cached.
+        `slots` are reserved KV cache slots that hold the last `len(slots)` tokens of `ids`. If one
+        of those tokens is already cached, its duplicate slot is released. If the earlier tokens of
+        `ids` are not all cached, nothing is added and all `slots` are released.
         """
         path, length = match_prefix(root, ids)
         n_known = length - (len(ids) - len(slots))

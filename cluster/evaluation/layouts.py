@@ -1,4 +1,4 @@
-"""Recognition of the file names and duplicate files in published benchmark downloads."""
+"""File layouts of downloaded benchmarks: what a file's name means, and which files to skip."""
 
 from __future__ import annotations
 

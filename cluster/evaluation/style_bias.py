@@ -87,7 +87,11 @@ def measure_style_bias(judged: Iterable[Judged]) -> StyleReport:
 
 
 def _measure_pairs(judged: Judged) -> list[tuple[float, float, float, float]]:
-    """Return each pair's length ratio, Markdown difference, reward difference and weight."""
+    """Compare the two responses of each (better, worse) pair in a scored benchmark item.
+
+    Each tuple has the ratio of their lengths, the difference in their fractions of Markdown lines,
+    the difference in their rewards, and the pair's weight, which is 1 / the number of pairs.
+    """
     candidates = judged.item.candidates
     lengths = [max(1, len(one.text)) for one in candidates]
     shares = [markdown_share(one.text) for one in candidates]

@@ -63,10 +63,11 @@ class RewardColumns:
         component: str | None = None,
         unrouted: float | None = 0.0,
     ) -> list[float | None]:
-        """Return the total reward of each result, or the value of its reward named `component`.
+        """Return one reward per result: the total, or only the component named `component`.
 
-        `failed` replaces an error that the sample itself caused. `unrouted` is returned for a
-        sample to which the service does not apply `component`. See `rewards_of`.
+        `failed` is the reward for a sample that itself caused scoring to fail, for example by being
+        too long. `unrouted` is the reward for a sample whose `component` the service skipped,
+        because the `total.routes` setting selects other components for it. See `rewards_of`.
         """
         breaker = self._breakers[component]
         if component is None:
@@ -176,7 +177,10 @@ class HookService:
         return partial(service.score, deadline_s=DEFAULT_TIMEOUT_S, adapter=get_default_adapter())
 
     def _connect_async(self) -> Callable[..., Awaitable[Results]]:
-        """Connect only once, however many calls arrive first. This can block for seconds."""
+        """Return the async scoring function, and connect to the service on the first call.
+
+        Concurrent first calls share one connection. Connecting can block for seconds.
+        """
         with self._connecting:
             if self._async_call is None:
                 self._async_call = self._create_async_client()
@@ -192,7 +196,10 @@ class HookService:
         return partial(service.score, deadline_s=DEFAULT_TIMEOUT_S, adapter=get_default_adapter())
 
     def _discover(self) -> tuple[str | None, str, str | None]:
-        """Return the URL (None for the actor client), the application and the key."""
+        """Find the reward service, and return its URL, Serve application name and API key.
+
+        The URL is None if the service is to be called through Ray instead of HTTP.
+        """
         url, app, key = self._arguments
         key = key or os.environ.get(KEY_VARIABLE)
         if not url and not app:

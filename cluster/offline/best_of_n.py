@@ -116,7 +116,7 @@ class Candidates:
     forbidden: tuple[str, ...] = ()
 
     def of(self, group: ResponseGroup) -> ResponseGroup:
-        """Return `group` with only its accepted responses, which may be none."""
+        """Return a copy of `group` with only the responses that pass this filter, possibly none."""
         kept = (r for r in group.responses[: self.first_n] if self._allows(r))
         return replace(group, responses=tuple(kept))
 

@@ -53,7 +53,10 @@ class Trackers:
             tracker.finish()
 
     def log(self, row: Mapping[str, Any]) -> None:
-        """Log the numbers in a row at its `step`. Nested values are named by their path."""
+        """Send the numeric values of `row` to each tracker, at training step `row["step"]`.
+
+        Nested keys are joined with a slash: `{"a": {"b": 1}}` is logged as `a/b`.
+        """
         values = {
             key: value
             for key, value in _flatten(row).items()

@@ -222,7 +222,7 @@ def _mark_null(value: Any, name: Any) -> Any:
 
 
 class _Environment(ImmutableSandboxedEnvironment):
-    """A Jinja sandbox that wraps null attributes and items, so that printing one is an error."""
+    """A Jinja sandbox in which printing a null attribute or item raises an error."""
 
     def getattr(self, obj: Any, attribute: str) -> Any:
         return _mark_null(super().getattr(obj, attribute), attribute)

@@ -48,7 +48,11 @@ Its entry applies to values that have no entry of their own.
 
 
 def check_reward_selection(selection: Any) -> RewardSelection:
-    """Validate and return the `rewards` argument of a call. Raises InvalidInput."""
+    """Validate and return a scoring call's `rewards` argument: the components to compute.
+
+    Raises:
+        InvalidInput: It is not None, a list of names, or a mapping of names to finite weights.
+    """
     if selection is None:
         return None
     if isinstance(selection, str) or not isinstance(selection, Sequence | Mapping):
@@ -133,11 +137,11 @@ class RewardPlan:
 
     @cached_property
     def adapter(self) -> str:
-        """The LoRA adapter that stands in for the service's base model, or "" if none does.
+        """The LoRA adapter to score with instead of the base model, or "" to use the base model.
 
         A scoring call returns one model's `Score`, with its reward replaced by the composite total.
-        That is normally the base model's. If the base model is not a component, it may have no
-        reward head, so the first component that is one of its adapters is used instead.
+        Normally that model is the base model. But a base model that the composite reward does not
+        use may have no reward head, so the first of its adapters in the composite reward is used.
         """
         if self.non_base_names != self.rewards.keys():
             return ""
@@ -145,10 +149,10 @@ class RewardPlan:
 
     @cached_property
     def primary_names(self) -> frozenset[str]:
-        """The names of the components that can also provide a reward after each turn.
+        """The names of the reward components that support `per_turn` (a reward after each turn).
 
-        They are those that the service's base model computes, or, if a LoRA adapter stands in for
-        that model (see `adapter`), those that this adapter computes.
+        These are the components that the service's base model computes. If the `adapter` property
+        names a LoRA adapter, they are that adapter's components instead.
         """
         if not self.adapter:
             return frozenset(self.rewards.keys() - self.non_base_names)
@@ -162,7 +166,11 @@ class RewardPlan:
         return self.non_base_names - self.extra_models.keys()
 
     def get_weights(self, selection: RewardSelection) -> dict[str, float]:
-        """Return the weight of each requested component. Raises InvalidInput."""
+        """Return the weight, by name, of each reward component in `selection` (None selects all).
+
+        Raises:
+            InvalidInput: `selection` is malformed or names an unknown component.
+        """
         if selection is None:
             return {name: config.weight for name, config in self.rewards.items()}
         for name in check_reward_selection(selection) or ():
@@ -192,9 +200,9 @@ class RewardPlan:
         if selected is None:
             known = ", ".join(routes)
             raise IncompleteInput(
-                f"no route matches the row, whose field {route!r} is {value!r:.60}; `total.routes` "
-                f"has {known}. That field selects the row's rewards: set it to one of these "
-                "values, or add its value to `total.routes`"
+                f"cannot choose the rewards for this row: its field {route!r} is {value!r:.60}, "
+                f"but the `total.routes` setting lists rewards only for the values {known}. Set "
+                "the field to one of these, or add its value to `total.routes`"
             )
         return self.get_weights(selected)
 
@@ -218,8 +226,8 @@ class RewardPlan:
         """Combine a sample's reward components into a total, and return `score` with that reward.
 
         `weights` names the components to use. If one failed and has no fallback value, its error is
-        returned instead. If `components` lacks the one for the service's own model, the reward in
-        `score` is used for it.
+        returned instead. `components` may omit the service's own model, whose reward is then taken
+        from `score`.
         """
         used, values = {}, {}
         for name in weights:
@@ -307,7 +315,7 @@ def _make_total_error(components: Mapping[str, Component], failed: Sequence[str]
 
 
 def make_failed_component(source: str, error: RewardError) -> Component:
-    """Return a component that reports `error` instead of a value."""
+    """Return the result of a reward component, such as a rule, that failed with `error`."""
     return Component(
         None, source, error.code, error.message, sample_fault=sample_fault_override(error)
     )

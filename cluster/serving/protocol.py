@@ -33,7 +33,7 @@ def from_bytes(data: bytes) -> Any:
 
 
 class NotBegun(Exception):
-    """The replica did not run the batch and never will, so it can be sent again."""
+    """The replica did not start the batch and never will, so the batch can safely be resent."""
 
 
 class Asleep(NotBegun):

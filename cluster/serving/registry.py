@@ -41,7 +41,10 @@ def get_registry_dir() -> Path:
 
 @contextmanager
 def register_service(address: str, apps: Sequence[str], http: str | None) -> Iterator[None]:
-    """Register a service while the block runs."""
+    """List a service in this user's registry directory for the duration of the `with` block.
+
+    Clients on this machine read that directory to find the service's Ray address and URL.
+    """
     entry = ServiceEntry(address, tuple(apps), http, os.getpid())
     with contextlib.suppress(FileExistsError):
         get_registry_dir().mkdir(mode=0o700)

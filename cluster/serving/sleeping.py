@@ -51,7 +51,7 @@ class ReplicaSyncState(NamedTuple):
         level: 0 if the replica is awake, 1 if its weights are in host memory, and 2 if they are
             discarded.
         problem: Why the replica cannot score or wake up, or "" if nothing is wrong.
-        part: The id of the last update from `update_weights` that it has applied, or "".
+        part: The id of the last `update_weights` call that the replica has applied, or "".
     """
 
     level: int
@@ -141,7 +141,7 @@ async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | 
         if not await sleep_before_retry(POLL_INTERVAL_S, deadline):
             raise DeadlineExceeded(
                 f"some replicas did not {action} before the deadline; they continue in the "
-                "background"
+                "background, so repeat the call to wait for them"
             )
 
 

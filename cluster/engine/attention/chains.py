@@ -16,7 +16,7 @@ from cluster.engine.packing import Batch, IntArray, Segment
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """Tokens that are consecutive both in a packed batch and in one of its sequences.
+    """A stretch of one sequence whose tokens are also stored next to each other in the batch.
 
     Attributes:
         row: The index of the first token among the batch's computed tokens.
@@ -35,7 +35,10 @@ class Chain:
 
 
 def find_chains(batch: Batch) -> list[Chain]:
-    """Return chains that cover the rows of `batch` in order."""
+    """Split the tokens that `batch` computes into chains, in batch order.
+
+    A chain is a stretch of one sequence whose tokens are stored next to each other in the batch.
+    """
     segments, chains, first = batch.segments, [], batch.n_cached_segments
     for index in range(first, len(segments)):
         if index + 1 < len(segments) and segments[index + 1].parent == index:

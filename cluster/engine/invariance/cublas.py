@@ -17,7 +17,11 @@ WORKSPACES = {"CUBLAS_WORKSPACE_CONFIG": ":16:8", "CUBLASLT_WORKSPACE_SIZE": "1"
 
 
 def forbid_split_k() -> None:
-    """Disable split-K on all devices of this process. Variables that are set are kept."""
+    """Disable cuBLAS's split-K matmuls in this process, because they are not batch-invariant.
+
+    This sets torch flags and the environment variables in `WORKSPACES`. A variable that is already
+    set keeps its value.
+    """
     for name, value in WORKSPACES.items():
         os.environ.setdefault(name, value)
     matmul = torch.backends.cuda.matmul

@@ -1,8 +1,9 @@
 """The linear layers of a model, and the memory layout of their weights on a CPU.
 
-oneDNN chooses the order of a matmul's sums by its row count, so on a CPU with AMX the same row
-can be rounded in two ways. oneDNN reads a weight that is transposed in memory (the same values with
-other strides) without reordering it, and nearly all row counts then give the same result.
+oneDNN picks a matmul's summation order from the number of input rows. On a CPU with AMX, a row's
+result can therefore depend on the batch size. Storing the weight transposed (the same values with
+other strides) mostly avoids this: oneDNN then reads the weight without reordering it, and nearly
+all batch sizes give the same result.
 """
 
 from __future__ import annotations

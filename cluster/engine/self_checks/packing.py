@@ -70,10 +70,13 @@ def select_forward_mode(model: PackedRewardModel, max_tokens: int) -> None:
 
 @disable_tf32()
 def check_packing(model: PackedRewardModel, max_tokens: int) -> str | None:
-    """Return why `model` cannot be packed, or None if it can. The model is not changed.
+    """Return why `model` cannot score conversations packed into one batch, or None if it can.
+
+    The model is not changed.
 
     Raises:
-        ModelRefused: The Transformers forward pass fails, or its logit is not the head's output.
+        ModelRefused: The Transformers forward pass fails, or its reward is not the linear head
+            applied to the last hidden state.
     """
     module = model.module
     switch = find_rope_switch_length(module.config)
@@ -95,7 +98,7 @@ def check_packing(model: PackedRewardModel, max_tokens: int) -> str | None:
 
 
 def _require_outputs(module: Any, chats: Sequence[Encoding]) -> ReferenceOutputs:
-    """Call `run_transformers_forward`, and turn any exception into ModelRefused."""
+    """Run each chat through plain Transformers, and raise ModelRefused on any failure."""
     try:
         return run_transformers_forward(module, chats)
     except ModelRefused:
@@ -158,7 +161,10 @@ def describe_difference(
 def _build_float32_copy(
     model: PackedRewardModel, chats: Sequence[Encoding]
 ) -> tuple[PackedRewardModel, ReferenceOutputs] | None:
-    """Return a float32 copy of `model` and its reference outputs, or None if the copy fails."""
+    """Return a float32 copy of `model`, and that copy's plain Transformers outputs for `chats`.
+
+    The result is None if the copy cannot be built or run.
+    """
     try:
         float32_copy = copy_to_float32(model.module)
         float32_copy.set_attn_implementation(model.transformers_attention)
@@ -168,7 +174,12 @@ def _build_float32_copy(
     except ModelRefused:
         raise
     except Exception as error:  # The model itself is checked instead.
-        log.debug("Cannot run a float32 copy of %s: %s", type(model.module).__name__, error)
+        log.debug(
+            "Cannot run a float32 copy of %s, so the startup check against Transformers uses the "
+            "model's own dtype. No action is needed. Cause: %s",
+            type(model.module).__name__,
+            error,
+        )
         return None
     trial.row_sizes = TRIAL_BUCKET_SIZES
     return trial, truth

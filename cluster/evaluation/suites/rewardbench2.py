@@ -64,7 +64,7 @@ class TiesScore:
 
 @dataclass(frozen=True, slots=True)
 class _Prompt:
-    """The rewards of one prompt. Rows with the same id belong to one prompt."""
+    """The rewards of one prompt's correct and wrong responses, from all rows with its id."""
 
     right: tuple[float, ...]
     wrong: tuple[float, ...]
@@ -255,7 +255,9 @@ def _check_row(row: Mapping[str, Any], subset: str, n_right: int, n: int) -> Non
     for name, counted in (("num_correct", n_right), ("total_completions", n)):
         if row.get(name) not in (None, counted):
             raise InvalidInput(
-                f"`{name}` is {row[name]!r:.40}, but the row has {counted} such responses"
+                f"`{name}` is {row[name]!r:.40}, but the row has {counted}; `num_correct` must "
+                "count the responses in `chosen`, and `total_completions` those in `chosen` and "
+                "`rejected` together"
             )
     if subset == TIES:
         parse_ties_id(str(row.get("id", "")))

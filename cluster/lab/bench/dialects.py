@@ -147,7 +147,7 @@ class Content:
 
 @dataclass(frozen=True, slots=True)
 class DialectRequest:
-    """A request in the format of another server's or trainer's client.
+    """A request to benchmark, in the HTTP format of a compatible API such as vLLM's.
 
     Attributes:
         content: Builds the body and headers from `n_items` texts.

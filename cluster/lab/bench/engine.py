@@ -122,16 +122,19 @@ def _build_rows(
     names: Sequence[workloads.Workload],
     only: Sequence[str],
 ) -> list[tuple[BenchRow, EngineCandidate]]:
-    """Select the scoring implementations (candidates) to measure, and prepare their results.
-
-    Returns an (empty result row, candidate) pair for each workload in `names` that a selected
-    candidate runs. `only` selects candidates by substrings of their names.
+    """Select the scoring implementations to benchmark, and create an empty result for each run.
 
     Args:
-        extra: Candidates that are selected regardless of `only`.
+        candidates: The implementations to select from.
+        extra: Implementations that are selected regardless of `only`.
+        names: The workloads to run.
+        only: If not empty, select only implementations whose name contains one of these strings.
+
+    Returns:
+        An (empty result, implementation) pair for each implementation and each workload it runs.
 
     Raises:
-        ConfigError: No candidate is selected.
+        ConfigError: No selected implementation runs any of the workloads.
     """
     chosen = [c for c in candidates if not only or any(part in c.name for part in only)]
     pairs = [
@@ -143,9 +146,9 @@ def _build_rows(
     if not pairs:
         fitting = [c.name for c in candidates if any(_can_run(c, name) for name in names)]
         raise ConfigError(
-            f"--only {' or '.join(map(repr, only))} matches no candidate for the workloads "
-            f"{', '.join(names)}; pass part of the name of an implementation to measure. For these "
-            f"workloads, the candidates are: {'; '.join(fitting)}"
+            f"--only {' or '.join(map(repr, only))} matches no implementation that runs the "
+            f"workloads {', '.join(names)}. Pass one of these names, or a part of one: "
+            f"{'; '.join(fitting)}"
         )
     return pairs
 

@@ -25,9 +25,10 @@ PAUSE_BEFORE_FLOOD_S = 2.0
 
 
 class ChaosClient:
-    """A client that makes one thread's scoring calls and has the `Ledger` check their results.
+    """Makes the scoring calls of one thread in a fault-injection test.
 
-    Each method that `list_kinds` returns makes one call.
+    A `Ledger` records each call and checks its results against the expected rewards. Each method
+    that `list_kinds` returns makes one call.
     """
 
     def __init__(self, apps: ChaosApps, ledger: Ledger, seed: int) -> None:
@@ -60,7 +61,7 @@ class ChaosClient:
         self._score_and_check(self._new_call("score", TARGET_APP, 16))
 
     def score_on_bystander(self) -> None:
-        """Score conversations on the app that receives no faults."""
+        """Score conversations on a second Serve application, into which no faults are injected."""
         self._score_and_check(self._new_call("score", BYSTANDER_APP, 8))
 
     def score_model_only(self) -> None:

@@ -25,7 +25,7 @@ class Checkpoint(NamedTuple):
     Attributes:
         user_config: The Replica deployment's `user_config` that loads this checkpoint.
         tensors: The weights, for `update_weights`.
-        totals: For each conversation, the expected weighted sum of all rewards, and its terms.
+        totals: For each conversation, the expected composite reward and each component's value.
     """
 
     user_config: dict[str, Any]
@@ -35,7 +35,10 @@ class Checkpoint(NamedTuple):
 
 
 def create_checkpoint(folder: Path, seed: int, chats: Sequence[Any]) -> Checkpoint:
-    """Save the built-in model with noise on its weights, and an adapter if peft is installed."""
+    """Save a randomly perturbed copy of the built-in model, and compute its rewards for `chats`.
+
+    If peft is installed, a LoRA adapter is saved too.
+    """
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
     auto: Any = AutoModelForSequenceClassification

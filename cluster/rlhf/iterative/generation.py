@@ -269,7 +269,7 @@ class ServerGenerator(Generator):
         except (LookupError, TypeError, AttributeError):
             raise ConfigError(
                 f"the generation server at {self._url} returned no chat completion: "
-                f"{response!r:.300}"
+                f"{response!r:.300}; check that the server implements OpenAI's chat completions API"
             ) from None
         # `transformers serve` appends the revision to the name.
         if served_model not in (self._served, f"{self._served}@main"):

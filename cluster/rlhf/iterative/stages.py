@@ -103,9 +103,9 @@ class Stage(Stored):
 
 
 class StageStore:
-    """Reads and writes the stage folders of one run.
+    """Reads and writes the folder of each stage (iteration) of a RAFT or DPO run.
 
-    A stage is built in `unfinished-00i` and renamed into place once all its files are written.
+    Stage 1, for example, is written to `unfinished-001` and renamed to `stage-001` once complete.
 
     Raises:
         ConfigError: If the folder holds a run with different inputs.

@@ -58,7 +58,9 @@ class AppHandle:
                     self._calls.discard(timeout)
         except TimeoutError:
             if timeout.expired():
-                raise NotReady("Ray Serve shut down during the call") from None
+                raise NotReady(
+                    "Ray Serve shut down during the call; retry once the service is running again"
+                ) from None
             raise
         except RayServeException as error:
             if type(error) is RayServeException:  # Serve found no controller.
@@ -69,12 +71,18 @@ class AppHandle:
         if self._handle is None:
             self._controller = find_serve_controller_id()
             if self._controller is None:
-                raise NotReady("Ray Serve is not running on this Ray cluster")
+                raise NotReady(
+                    "Ray Serve is not running on this Ray cluster; start the service with "
+                    "`reward-cluster serve`, or retry if it is still starting"
+                )
             self._handle = route_on_current_loop(get_unchecked_handle(self._deployment, self._app))
         return self._handle
 
     async def _watch_controller(self) -> None:
-        """Interrupt the calls in flight if the controller changes."""
+        """Interrupt the calls in flight if Serve's controller stops or is replaced.
+
+        Those calls would otherwise wait forever.
+        """
         while self._calls:
             await asyncio.sleep(CONTROLLER_CHECK_INTERVAL_S)
             try:

@@ -55,7 +55,7 @@ class SubmitOptions:
 
 
 class BatcherClient:
-    """Calls the batcher of one application.
+    """A client of one Serve application's batcher, which queues and batches scoring requests.
 
     Args:
         app: The name of the application.
@@ -108,7 +108,7 @@ class BatcherClient:
         return await self._call_with_retries(deadline, lambda h: h.served.remote())
 
     async def fetch_reward_plan(self, deadline: float | None) -> RewardPlan | None:
-        """Return the reward plan, or None if the service has no composite rewards."""
+        """Return the settings of the service's composite reward, or None if it has none."""
         plan: RewardPlan | None = await self._call_with_retries(deadline, lambda h: h.plan.remote())
         self.plan_id = "" if plan is None else plan.id
         return plan

@@ -52,7 +52,7 @@ STARTUP_POLL_S = 1.0
 """Seconds between checks while no replica is running and Serve has not reported a failure."""
 SUSPENSION_S = 1.0
 """Seconds for which a replica gets no batch after it reports that it is asleep or has no weights.
-The batcher's health check reads the service's sleep state within this time."""
+This gives the batcher's health check time to find out whether the whole service is asleep."""
 
 
 class Dispatcher:
@@ -153,7 +153,9 @@ class Dispatcher:
             return
         except Exception as error:
             logger.warning(
-                "The first replica is not ready yet, so queued items keep waiting for it: %s", error
+                "No replica is ready yet. Queued items keep waiting; if this persists, check the "
+                "Replica deployment's log. Cause: %s",
+                error,
             )
         await asyncio.sleep(CAPACITY_POLL_S)  # let the router learn about the replica
 
@@ -267,8 +269,8 @@ class Dispatcher:
         verdict = classify_failure(error, alone)
         unit.failures += verdict.counts
         logger.warning(
-            "A batch of %d items failed (%d failures so far). A failing batch is retried "
-            "automatically up to scheduler.max_attempts, then split so that only the faulty item "
+            "A batch of %d items failed (%d failures so far). Retries are automatic: after "
+            "`scheduler.max_attempts` failures, a batch is split so that only the faulty item "
             "gets an error. Cause: %s",
             len(sequences),
             unit.failures,

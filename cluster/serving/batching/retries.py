@@ -94,7 +94,10 @@ class DispatchUnit:
 
 
 class RetryQueue:
-    """Batches to retry or hedge. They are sent before any new batch."""
+    """Batches to send again, because they failed or their replica is slow or unresponsive.
+
+    They are sent before any new batch.
+    """
 
     def __init__(self, max_attempts: int) -> None:
         self._max_attempts = max_attempts
@@ -123,7 +126,8 @@ class RetryQueue:
         """Requeue a batch after a failed attempt, or its two halves if it has no attempts left.
 
         Args:
-            unit: The batch. Nothing happens if another copy is queued, in flight or done.
+            unit: The batch. Nothing happens if it is already queued, is still running on another
+                replica, or has its results.
             conclusive: Whether the batch's sequences are known to have caused the failure.
 
         Returns:

@@ -20,7 +20,8 @@ from cluster.types import Conversation, Score
 RESPONSE_GRACE_S = 5.0
 """Seconds after a deadline in which the actor's response may still arrive."""
 MAX_ACTOR_DEATHS = 5
-"""How many attempts in a row may find the client actor dead before a stream gets a new actor."""
+"""A streaming call switches to a new client actor once more than this many consecutive attempts
+have failed with ActorDiedError."""
 
 
 def compute_response_timeout_s(deadline: float | None) -> float | None:
@@ -131,17 +132,18 @@ class StreamState:
         return [(i, make_deadline_error(i)) for i in indices]
 
     def end_attempt(self, error: BaseException | None) -> tuple[float, bool]:
-        """Record that an attempt ended before every item had a result.
+        """Record that an attempt at the streaming call ended with conversations still unscored.
 
         Returns:
-            The seconds to wait before the next attempt, and whether that attempt needs a new actor.
+            The seconds to wait before the next attempt, and whether that attempt needs a new
+            client actor because the current one stays dead.
         """
         progressed = len(self.missing) < len(self._requested)
         died = not progressed and isinstance(error, ActorDiedError)
         self._n_deaths = self._n_deaths + 1 if died else 0
         self._n_stalled_attempts = 0 if progressed else self._n_stalled_attempts + 1
         seconds = compute_backoff_s(
-            error or NotReady("the result stream ended before every item was scored"),
+            error or NotReady("a streaming call ended early; the unscored items are retried"),
             self._n_stalled_attempts,
         )
         return cap_wait_s(self._options.deadline, seconds), self._n_deaths > MAX_ACTOR_DEATHS

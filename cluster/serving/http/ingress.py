@@ -113,7 +113,10 @@ class ServiceScorer:
         return self._scorer.encoder.is_loaded()
 
     def make_inspector(self) -> ServiceInspector:
-        """Return the backend of the tokenize and status routes, which shares this tokenizer."""
+        """Return the object that answers `/v1/tokenize`, `/v1/status` and `/v1/reward_plan`.
+
+        It shares this scorer's tokenizer.
+        """
         return ServiceInspector(self._app, self._scorer.encoder, self._max_tokens)
 
 
@@ -164,10 +167,13 @@ class ServiceSleeper:
 
 
 class ServiceInspector:
-    """Implements the tokenize, status and reward plan routes for this Serve application."""
+    """Implements `/v1/tokenize`, `/v1/status` and `/v1/reward_plan` for this Serve application."""
 
     def __init__(self, app: str, encoder: ServedEncoder, max_tokens: int) -> None:
-        """Create an inspector that accepts up to `max_tokens` tokens per request."""
+        """Inspect the Serve application `app`.
+
+        `max_tokens` limits the total tokens of one `/v1/tokenize` request.
+        """
         self._encoder = encoder
         self._max_tokens = max_tokens
         self._status = CachedCall(functools.partial(read_status, app), PROBE_CACHE_TTL_S)

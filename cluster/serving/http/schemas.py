@@ -164,7 +164,7 @@ class RequestOptions(StrictBody):
         StrictStr | None,
         Field(
             pattern=JOB_NAME_PATTERN,
-            description="The training job, used to group reward statistics.",
+            description="A name for the training job. Reward statistics are grouped by this name.",
         ),
     ] = None
     per_turn: Annotated[
@@ -284,9 +284,9 @@ Failures = Annotated[
 Unrouted = Annotated[
     list[str] | None,
     Field(
-        description="The names of the reward components that were skipped for this sample, "
-        "because the `total.routes` setting selects other components for its "
-        "metadata."
+        description="The names of the reward components that were skipped for this sample. The "
+        "service's `total.routes` setting chooses a sample's components by the value of one of its "
+        "`fields`, such as its task."
     ),
 ]
 

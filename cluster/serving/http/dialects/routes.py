@@ -173,11 +173,13 @@ async def handle_dialect_request(
 def _extract_rewards(
     results_N: Sequence[Score | RewardError], substitute: float | None, breaker: CircuitBreaker
 ) -> list[float]:
-    """Return a reward for each result, with `substitute` for a sample that is itself unscorable.
+    """Return the reward of each result, or the fallback `substitute` for a failed sample.
+
+    The fallback is only for failures that the sample itself caused, such as being too long.
 
     Raises:
-        RewardError: A failure cannot be replaced. That is the case if `substitute` is None, if the
-            sample did not cause it, or if `breaker` finds that nearly all samples fail.
+        RewardError: A sample failed, and `substitute` is None, or the sample did not cause the
+            failure, or `breaker` finds that nearly all samples fail.
     """
     errors = [r.at(i) for i, r in enumerate(results_N) if isinstance(r, RewardError)]
     if fatal := [error for error in errors if substitute is None or not error.sample_fault]:
