@@ -34,12 +34,14 @@ CONTEXT_COLUMNS = (
     *("context", "contexts", "document", "documents", "passage", "passages", "background"),
     *("article", "post", "dialogue", "dialog", "chat_history", "conversation_history"),
 )
-"""Columns with conversation content, such as documents, that has no standard place in a chat.
+"""Columns with extra input for the model, such as documents or images.
 
-A row whose messages omit this content is rejected, so that it is not scored without it.
+A chat has no standard place for this input. If a row has such a column and its messages do not
+include the content, the row is rejected rather than scored incompletely.
 """
 REASONING_COLUMNS = ("reasoning_content", "reasoning", "thinking")
-"""Columns with reasoning, which may be part of the response or may be a judge's explanation."""
+"""Columns with reasoning text. It may belong to the response, or it may be a judge's explanation of
+its rating."""
 _NULL_STRINGS = ("nan", "NaN", "<NA>", "None", "<noinput>")
 """Strings that exporters write for an empty cell. In a response column, they are ordinary text."""
 _NULLABLE_COLUMNS = {
@@ -51,7 +53,7 @@ _CAMEL = re.compile(r"(?<=[a-z])(?=[A-Z][a-z])")
 
 
 def check_columns(columns: Columns) -> Columns:
-    """Return `columns`, or raise ConfigError if it maps an unknown field."""
+    """Return the `--columns` mapping, or raise ConfigError if it maps an unknown field name."""
     for name, column in columns.items():
         if column and name not in NAMES:
             raise ConfigError(f"columns: unknown field {name!r}; use one of {', '.join(NAMES)}")
@@ -59,7 +61,10 @@ def check_columns(columns: Columns) -> Columns:
 
 
 def column(row: Mapping[str, Any], name: str) -> Any:
-    """Return a column's value by its normalized name, or None if the row has no such column."""
+    """Return the row's value in the column `name`, or None if there is no such column.
+
+    The row's column names are converted to snake case before they are compared with `name`.
+    """
     return next((value for key, value in row.items() if normalize_name(key) == name), None)
 
 

@@ -55,7 +55,7 @@ class Response(Stored):
 
     @property
     def n_chars(self) -> int:
-        """The number of content characters, which length penalties use."""
+        """The response's length in characters, over all its messages. Length penalties use it."""
         return sum(len(message["content"]) for message in self.messages)
 
 
@@ -83,7 +83,7 @@ class Reject:
     error: RewardError
 
     def as_row(self) -> dict[str, Any]:
-        """Return the row with its `error`, in the format that `score` writes."""
+        """Return the invalid row plus an `error` field, as `reward-cluster score` writes it."""
         item = None if self.error.item is None else f"responses[{self.error.item}]"
         report = {
             "line": self.number,
@@ -254,7 +254,7 @@ def digest(prompts: Sequence[Prompt]) -> str:
 
 
 MAX_LISTED_REJECTS = 20
-"""The number of rejected rows that a summary lists."""
+"""The maximum number of invalid rows to list in the summary that the user sees."""
 
 
 class Rejects:

@@ -19,7 +19,8 @@ _HH_TURN_WITH_CR = re.compile(r"(?:\r\n?){2}(?:Human|Assistant):")
 """A turn marker with CRLF or CR line endings."""
 _HH_ROLES = {"Human": "user", "Assistant": "assistant"}
 _TEMPLATED = re.compile(r"<\|\S{1,64}?\|>|</?s>|<\w+_of_turn>|\[/?INST\]", re.I)
-"""Tokens that distinguish templated text from a bare response."""
+"""Matches chat template tokens such as `<|im_start|>`, which show that a text is a rendered
+conversation rather than a bare response."""
 _HELPSTEER_TURN = re.compile(r"\n<extra_id_1>(User|Assistant)\n")
 _TEXT_KEYS = ("text", "response", "content", "completion", "generated_text", "answer")
 
@@ -144,7 +145,8 @@ def parse_whole(value: Any, field: str, before: list[Message]) -> Conversation:
     if messages is None:
         if not (_TEMPLATED.search(value) or find_template_marker(value)):
             raise InvalidInput(
-                f"`{field}` is text without a prompt; add `prompt`, or pass --columns prompt=NAME"
+                f"`{field}` is text without a prompt; add a `prompt` column, or name the column "
+                "that holds the prompt with --columns prompt=NAME"
             )
         if before and flatten_text(before) not in flatten_text(value):
             raise InvalidInput(
@@ -165,7 +167,8 @@ def prepend_missing(before: list[Message], messages: list[Message], field: str) 
     if messages[:1] and messages[0]["role"] == "system":
         raise InvalidInput(
             f"`{field}` starts with a system message that conflicts with the row's other system "
-            "message or history; remove one"
+            "message or history, given in separate columns; remove either that first message or "
+            "those columns"
         )
     return [*before, *messages]
 

@@ -158,9 +158,9 @@ def require_exact_tensors(model: str, report: Any, module: Any, head: Head | Non
     if unused:
         raise ModelRefused(
             f"the checkpoint {model!r} has {format_names(unused)}, which {architecture} does not "
-            "use, so the rewards would be wrong. Its config.json probably lacks a "
+            "use, so the rewards would be wrong. The checkpoint's config.json probably lacks a "
             "quantization_config or names another architecture; save the model again with the "
-            "class that it was trained as"
+            "model class used in training"
         )
 
 

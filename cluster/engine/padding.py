@@ -39,10 +39,11 @@ def round_up_to_bucket(n_rows: int, sizes: Sequence[int]) -> int:
 
 
 def pad_rows(batch: Batch, sizes: Sequence[int], min_rows: int = 0) -> Batch:
-    """Pad `batch` with dummy tokens to the smallest of `sizes` that fits it and `min_rows`.
+    """Pad `batch` with dummy tokens, so that its token count is one of `sizes`.
 
-    The dummy tokens have id 0 and position 0. A batch beyond the largest size is padded as
-    `round_up_to_bucket` describes, and marked to run its matmuls in pieces.
+    The smallest size that holds the batch and is at least `min_rows` is used. The dummy tokens have
+    id 0 and position 0. A batch beyond the largest size is padded as `round_up_to_bucket`
+    describes, and marked to run its matmuls in pieces.
     """
     n_rows = batch.n_unique_tokens
     size = round_up_to_bucket(max(n_rows, min_rows), sizes)

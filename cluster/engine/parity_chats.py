@@ -1,4 +1,4 @@
-"""The fixed conversations that `verify` scores."""
+"""The fixed test chats on which `reward-cluster verify` compares the engine with Transformers."""
 
 from __future__ import annotations
 
@@ -111,4 +111,4 @@ CHATS: tuple[tuple[str, Chat | ChatWithTools], ...] = (
         ),
     ),
 )
-"""The test chats, each with the name under which the report lists it."""
+"""The test chats of `reward-cluster verify`, each with its name in that command's report."""

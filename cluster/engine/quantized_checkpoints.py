@@ -34,9 +34,10 @@ def require_dequantizable(config: EngineConfig) -> None:
         )
     if quantized := _find_quantized_head_tensors(config, full_model):
         raise ModelRefused(
-            f"{full_model.model!r} has a quantized head ({format_names(quantized)}), which is "
-            "supported only for a single linear `score` layer without --label or --activation. "
-            "Exclude the head from quantization, or use the unquantized checkpoint"
+            f"{full_model.model!r} has a quantized head ({format_names(quantized)}). That is "
+            "supported only if the head is a single linear `score` layer and neither --label nor "
+            "--activation is set. Exclude the head from quantization, or use the unquantized "
+            "checkpoint"
         )
     paths = list_weight_files(full_model)
     parts = (name.rpartition(".") for path in paths for name in read_shapes(path))

@@ -18,7 +18,8 @@ from cluster.engine.tensor_files import Shapes, read_shapes
 WRAPPER_PREFIXES = ("_orig_mod.", "module.")
 """The prefixes that torch.compile and DDP add to the name of every saved tensor."""
 HEAD_NAMES_BY_CLASS = {"LlamaRewardModel": "regression_head"}
-"""The name of the linear head, by class in config.json, where it is not `score` (UltraRM)."""
+"""The name of the linear head for each model class (in config.json) that does not call it `score`.
+`LlamaRewardModel` is the class of UltraRM."""
 HEAD_WORDS = ("score", "head", "classifier", "regression", "reward", "gating", "summary")
 """Substrings that identify a tensor as part of a head."""
 
@@ -55,7 +56,8 @@ def read_tensor_shapes(config: EngineConfig) -> Shapes:
 def get_head_layer_name(config: EngineConfig) -> str:
     """Return the checkpoint's name for the linear head that Transformers calls `score`.
 
-    OpenRLHF writes this name into config.json, and some classes imply it.
+    OpenRLHF records the name in config.json. Otherwise it is looked up by model class in
+    `HEAD_NAMES_BY_CLASS`, and defaults to `score`.
     """
     fields = read_config_json(config)
     known = [

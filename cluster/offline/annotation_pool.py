@@ -22,7 +22,10 @@ from cluster.types import Conversation, Score
 ROWS_PER_BLOCK = 64
 T = TypeVar("T")
 RowText = tuple[int, str, str]
-"""An unparsed row from `read_texts`: its number, its JSON text, and an error message or ""."""
+"""An unparsed dataset row: (row number, JSON text, error message).
+
+The message is "" unless the row is already known to be unreadable.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +78,8 @@ class PoolConfig:
     """Columns to send with each response, for the service's rule-based rewards and reward
     functions. An example is `answer`, the reference answer."""
     service: ServiceSettings | None = None
-    """The reward settings that `app` had when the run began. Workers may start much later."""
+    """The reward settings that the service `app` had when the run began. An actor that starts later
+    still requires these settings."""
     scoring_version: int | None = None
     """The version of the scoring code that every score must come from, so that an upgrade of the
     service during the run is detected. None accepts any version."""

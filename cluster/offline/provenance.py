@@ -37,7 +37,10 @@ def write_provenance(path: Path | None, model: Mapping[str, str], scoring_versio
 
 
 def read_provenance(path: Path) -> dict[str, Any]:
-    """Return the provenance record of `path`, or {} if it has none or has changed since."""
+    """Return the record of which model and scoring code produced the rewards in `path`.
+
+    The result is {} if there is no record, or if the file has changed since it was scored.
+    """
     try:
         record: dict[str, Any] = json.loads(_get_record_path(path).read_text())
     except (OSError, ValueError):

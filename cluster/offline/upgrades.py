@@ -25,15 +25,16 @@ PROBE_PROMPT: list[Message] = [{"role": "user", "content": "Hi"}]
 
 
 def is_legacy(manifest: Mapping[str, Any]) -> bool:
-    """Return whether the run began in a release too old to record its scoring code's version."""
+    """Return whether the run began in an old release that did not record `scoring_version`."""
     return bool(manifest) and ("scoring_version" not in manifest or bool(manifest.get("legacy")))
 
 
 def build_version_record(folder: Path, scoring_version: int) -> dict[str, Any]:
-    """Return the version of the scoring code that the run in `folder` began with, for recording.
+    """Return the scoring code version to record for the run in `folder`.
 
-    The dict has the keys `scoring_version` and `legacy`. `legacy` is true if the run began in a
-    release that recorded no version. A new run gets the argument `scoring_version`.
+    A resumed run keeps the version that it began with, and a new run gets `scoring_version`. The
+    dict has the keys `scoring_version` and `legacy`. `legacy` is true if the run began in a release
+    that recorded no version.
     """
     manifest = read_manifest(folder)
     first_version = manifest.get("scoring_version", 1) if manifest else scoring_version

@@ -1,1 +1,1 @@
-"""Composite rewards: rules, functions, judges and their total. This package does not use Ray."""
+"""Composite rewards that combine rules, Python functions and LLM judges. Ray is not used here."""

@@ -64,7 +64,10 @@ class Moments:
 
     @classmethod
     def from_columns(cls, columns: Mapping[str, Sequence[float]]) -> Moments:
-        """Compute the sums of equally long columns, in which NaN marks a missing value."""
+        """Compute the sums from per-response values, such as rewards and lengths, given by name.
+
+        Each sequence has one value per response, and NaN marks a missing value.
+        """
         values = np.array(list(columns.values()), np.float64)
         known = (~np.isnan(values)).astype(np.float64)
         values = np.nan_to_num(values)
@@ -94,7 +97,7 @@ class Moments:
         )
 
     def _reindex(self, names: tuple[str, ...]) -> Moments:
-        """Return the same sums with the columns `names`, a superset of the current ones."""
+        """Return these sums extended to all of `names`. An added name has no responses yet."""
         if names == self.names:
             return self
         indices = [names.index(name) for name in self.names]
@@ -135,7 +138,10 @@ class Moments:
         return float(self.product_KK[i, j] / n - self.sum_KK[i, j] / n * self.sum_KK[j, i] / n)
 
     def correlations(self) -> Matrix:
-        """Return Pearson's r for each pair of columns, or 0 where either column is constant."""
+        """Return Pearson's r for each pair of tracked quantities, such as a reward and length.
+
+        An entry is 0 if either quantity is constant.
+        """
         n = np.maximum(self.n_KK, 1)
         mean, square = self.sum_KK / n, self.square_KK / n
         variance = square - mean**2
@@ -145,7 +151,7 @@ class Moments:
         return r.clip(-1.0, 1.0)
 
     def fraction_at_max(self, name: str) -> float:
-        """Return the fraction of responses that have the maximum value of the column `name`."""
+        """Return the fraction of responses that tie for the highest value of the reward `name`."""
         i = self.names.index(name)
         return float(self.n_top_K[i] / self.n_KK[i, i])
 
@@ -199,7 +205,7 @@ class Health:
         self.add(update)
 
     def add(self, update: Mapping[Step, Moments]) -> None:
-        """Merge statistics without checking for a restart."""
+        """Merge reward statistics by step, without checking whether training was restarted."""
         for step, moments in update.items():
             known = self.steps.get(step)
             self.steps[step] = moments if known is None else known + moments
@@ -216,7 +222,7 @@ class Health:
 
 
 def report(moments: Moments) -> dict[str, RewardHealth]:
-    """Compute each reward's mean, spread, saturation and correlations from the sums of a step."""
+    """Compute each reward's statistics, such as mean and correlations, for one training step."""
     names = [name for name in moments.names if name not in (LENGTH, REPETITION) and moments.n(name)]
     rows = moments.correlations().tolist()
     stats = {}

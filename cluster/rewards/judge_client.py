@@ -31,7 +31,7 @@ MAX_PAUSE_S = 60.0
 FIRST_PAUSE_S = 0.5
 """The delay before the first retry of a judge request. It doubles with each retry, up to 16 s."""
 COOLDOWN_S = 5.0
-"""How long new requests fail immediately after the server was found unresponsive."""
+"""Seconds for which new requests fail immediately after a judge's server is found unresponsive."""
 MIN_CONTEXT_TOKENS = 256
 """The smallest `prompt_tokens` in a judge's reply that can indicate a truncated prompt.
 
@@ -184,8 +184,14 @@ class JudgeClient:
             context = re.search(r"context length (?:is|of)(?: only)? (\d+)", body)
             budget = self._options.get("max_completion_tokens", self._options.get("max_tokens"))
             if context and isinstance(budget, int) and budget >= int(context[1]):
-                raise ConfigError(f"{message}; lower the token limit in the judge's options")
-            raise TooLong(f"{message}; shorten the sample or increase the judge's context length")
+                raise ConfigError(
+                    f"{message}; the token limit for the judge's reply fills its whole context, so "
+                    "lower max_tokens or max_completion_tokens in judge.options"
+                )
+            raise TooLong(
+                f"{message}; the prompt is too long for the judge, so shorten the sample or "
+                "increase the judge's context length"
+            )
         if status == 400 and _CONTENT_FILTERED.search(body):
             raise ScoringFailed(message).blame_sample()
         if status < 500 and status not in _RETRYABLE_STATUSES:

@@ -20,7 +20,8 @@ from math_verify import parse, verify
 logging.getLogger("math_verify").setLevel(logging.ERROR)
 
 SMALL_MAGNITUDE = 1e-3
-"""Below this magnitude, math-verify's six decimal places leave too few significant digits."""
+"""Numbers below this magnitude are also compared with a relative tolerance, because math-verify
+rounds to six decimal places, which leaves them too few significant digits."""
 DECIMAL_TOLERANCE, EXACT_TOLERANCE = 1e-3, 1e-25
 """Relative tolerances for comparing small numbers.
 
@@ -48,7 +49,7 @@ _INTEGER = re.compile(r"\\boxed\{(-?\d{1,100})\}")
 
 
 def is_valid_reference(reference: str) -> bool:
-    """Return whether a reference can be parsed and is equal to itself."""
+    """Return whether math-verify can parse a reference answer and match it against itself."""
     return _parse_reference(reference) is not None
 
 
@@ -144,7 +145,11 @@ def _verify(expected: Any, actual: Any) -> bool:
 
 
 def _small_values_match(expected: Any, actual: Any) -> bool:
-    """Compare the small numbers of two otherwise equal results by their relative difference."""
+    """Return whether two results that math-verify finds equal also agree in their tiny numbers.
+
+    math-verify rounds to six decimal places, so numbers below `SMALL_MAGNITUDE` are compared again
+    here, with a relative tolerance.
+    """
     if expected == actual:
         return True
     left, right = _collect_real_values(expected), _collect_real_values(actual)

@@ -1,4 +1,4 @@
-"""Validates the `rewards` and `total` sections of a config."""
+"""Validates the config of a composite reward: the `rewards` and `total` sections."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SOURCES = ("model", "app", "adapter", "rule", "call", "judge")
 
 
 def find_reward_problems(config: ClusterConfig) -> Iterator[str]:
-    """Yield a message for each invalid setting in `rewards` and `total`."""
+    """Yield a message for each invalid composite reward setting, in `rewards` or `total`."""
     if not config.rewards:
         if config.total != TotalConfig():
             yield "`total` requires at least one reward; add `rewards`, or remove `total`"

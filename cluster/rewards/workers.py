@@ -177,12 +177,11 @@ class WorkerPool:
         return any(map(succeeds, untested))
 
     def _select_controls(self) -> list[Response]:
-        """Return up to two recently scored responses with which to test for an outage.
+        """Return up to two responses that were recently scored, to test the reward function with.
 
-        They are the latest success and the one with the highest reward. The latest alone is not
-        enough: a response that never reaches the function's backend, such as one without code for a
-        sandbox, succeeds even during an outage. The highest-rewarded response is the most likely to
-        need the backend.
+        If they fail now, the function has an outage. One is the latest success. That alone is not
+        enough, because it may not need the function's backend: a response without code never
+        reaches a sandbox. The other has the highest reward, so it most likely needs the backend.
         """
         if not (recent := self._recent.copy()):  # other threads append to the original
             return []

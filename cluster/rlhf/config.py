@@ -31,8 +31,10 @@ class Sampling(Stored):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SftConfig(Stored):
-    """Settings for supervised fine-tuning, with a constant learning rate and a new AdamW optimizer
-    in each stage."""
+    """Settings for supervised fine-tuning.
+
+    The learning rate is constant, and each stage (iteration) starts a new AdamW optimizer.
+    """
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
@@ -97,14 +99,14 @@ class LoraSettings(Stored):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopConfig(Stored):
-    """Settings of the RAFT and iterative DPO loop. The defaults suit the tiny generated policy."""
+    """Settings of the RAFT and iterative DPO loop. The defaults suit the tiny demo policy."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
     stages: Count = 8
     """Number of stages (iterations); each one samples responses, scores them and trains on them."""
     prompts: Count = 96
-    """Number of prompts per stage, sampled without replacement."""
+    """Number of prompts per stage (iteration), sampled without replacement."""
     random: bool = False
     """Run as a random baseline: RAFT selects random responses, and DPO uses random labels."""
     sampling: Sampling = field(default_factory=lambda: Sampling(max_new_tokens=64))
@@ -163,9 +165,10 @@ class TrainerConfig(Stored):
     gradient_checkpointing: bool = True
     """Recompute activations in the backward pass instead of storing them."""
     lora: LoraSettings | None = None
-    """Train LoRA adapters instead of all weights; they are merged after each stage."""
+    """Train LoRA adapters instead of all weights; they are merged after each stage (iteration)."""
     save_steps: Count = 50
-    """Number of optimizer steps between checkpoints, from which an interrupted stage resumes."""
+    """Number of optimizer steps between checkpoints; interrupted training resumes from the last
+    one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,7 +181,7 @@ class LoopRun(PolicyRun):
     }
 
     out: str = "out/loop"
-    """Output folder for the stages and the run's logs."""
+    """Output folder for the results of each stage (iteration) and the run's logs."""
     evaluation: str | None = None
     """Source of the evaluation prompts, which are never trained on; null holds out some of the
     training prompts instead, as many as `evaluation_prompts` specifies."""
@@ -208,14 +211,14 @@ class RaftRun(LoopRun):
     """Settings of a RAFT run."""
 
     out: str = "out/raft"
-    """Output folder for the stages and the run's logs."""
+    """Output folder for the results of each stage (iteration) and the run's logs."""
     raft: RaftConfig = field(default_factory=RaftConfig)
     """Settings of the RAFT loop."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DpoLossConfig(Stored):
-    """Settings that are passed to TRL's DPOConfig. Each stage starts a new AdamW optimizer."""
+    """Settings for TRL's DPOConfig. Each stage (iteration) starts a new AdamW optimizer."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
     inserted_fields: ClassVar[InsertedFields] = {7: ("lr_scheduler_type", "warmup_ratio")}
@@ -260,7 +263,7 @@ class DpoRun(LoopRun):
     """Settings of an iterative DPO run."""
 
     out: str = "out/dpo"
-    """Output folder for the stages and the run's logs."""
+    """Output folder for the results of each stage (iteration) and the run's logs."""
     dpo: DpoConfig = field(default_factory=DpoConfig)
     """Settings of the iterative DPO loop."""
 

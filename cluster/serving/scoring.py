@@ -83,7 +83,7 @@ class ConversationScorer:
     async def stream(
         self, n: int, feed: ConversationFeed, options: CallOptions
     ) -> AsyncIterator[tuple[int, ScoreResult]]:
-        """Yield (index, result) for items 0 to n-1 as they complete."""
+        """Score `n` conversations, and yield (index, score or error) as each one finishes."""
         queue: asyncio.Queue[tuple[int, ScoreResult] | None] = asyncio.Queue()
 
         def emit(i: int, item: ScoreResult) -> None:
@@ -106,7 +106,7 @@ class ConversationScorer:
         emit: EmitResult,
         stream: bool = False,
     ) -> None:
-        """Emit a result for each of the n items, exactly once."""
+        """Score the `n` conversations from `feed`, and call `emit` exactly once for each."""
         missing = set(range(n))
         tokens = CallTokens(self._max_tokens)
 
@@ -193,12 +193,12 @@ class ConversationScorer:
 
 
 async def feed_at_once(conversations: Mapping[int, Any]) -> ConversationFeed:
-    """Return a feed that yields all of `conversations` immediately."""
+    """Yield all of `conversations` in one mapping, for callers that already have them all."""
     yield conversations
 
 
 async def _stop_at_deadline(feed: ConversationFeed, deadline: float | None) -> ConversationFeed:
-    """Yield from `feed` until the deadline."""
+    """Yield the conversations that arrive from `feed`, and stop waiting at the deadline."""
     while True:
         try:
             async with asyncio.timeout_at(deadline):

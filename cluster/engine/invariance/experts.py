@@ -27,7 +27,7 @@ _EXPERT_COUNT_FIELDS = ("num_experts", "num_local_experts", "n_routed_experts", 
 
 
 def has_experts(module: Any) -> bool:
-    """Return whether `module` routes tokens to experts, whose row counts depend on the batch."""
+    """Return whether `module` is a mixture-of-experts model."""
     text = module.config.get_text_config()
     configs = (text, getattr(text, "ffn_config", None))
     counts = [getattr(config, name, None) for config in configs for name in _EXPERT_COUNT_FIELDS]
@@ -35,13 +35,14 @@ def has_experts(module: Any) -> bool:
 
 
 def enable_expert_padding(module: Any, largest: int) -> bool:
-    """Make each expert of a CPU model pad its tokens to a count that is batch-invariant.
+    """Make a mixture-of-experts model batch-invariant on the CPU, by padding each expert's input.
 
-    The counts go up to about `largest`.
+    The input is padded to one of a few token counts that all give identical results. These counts
+    go up to about `largest`.
 
     Returns:
-        Whether that succeeded. It fails if the architecture does not use `ExpertsInterface`, or if
-        no token count is batch-invariant.
+        Whether that succeeded. It fails if the architecture does not use Transformers'
+        `ExpertsInterface`, or if no such token count is found.
     """
     experts = _find_experts(module)
     if not experts:
@@ -62,7 +63,7 @@ def _pad_experts_to(module: Any, sizes: tuple[int, ...]) -> None:
 
 
 def find_expert_widths(module: Any) -> set[int]:
-    """Return the column counts of the experts' inputs and outputs."""
+    """Return the input and output sizes of the experts' weight matrices."""
     return {
         n
         for part in _find_experts(module)
@@ -86,7 +87,7 @@ class _FirstExperts(nn.Module):
 
 
 def _find_experts(module: Any) -> list[Any]:
-    """Return the submodules that get their experts function from Transformers."""
+    """Return the mixture-of-experts submodules that use Transformers' `ExpertsInterface`."""
     return [
         part
         for part in module.modules()

@@ -76,7 +76,7 @@ def capture_graphs(
 
 
 def _capture(model: PackedRewardModel, batch: Batch, recorder: Recorder) -> ForwardGraph:
-    """Capture and check a graph for the row count of `batch`. Capture errors propagate.
+    """Capture a CUDA graph for the token count of `batch`, and check it. Capture errors propagate.
 
     Raises:
         ModelRefused: The graph's result differs from the eager result.

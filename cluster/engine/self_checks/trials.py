@@ -1,4 +1,4 @@
-"""Trial conversations, reference outputs and tolerances that the self-checks share.
+"""Test conversations, expected outputs and tolerances for the engine's checks of its own results.
 
 Shape legend: N conversations, D hidden size.
 """
@@ -31,12 +31,12 @@ state's norm. For a reward, the limit is this fraction of the hidden state's nor
 the head's weights."""
 PROMPT_TOKENS = 24
 RESPONSE_TOKENS = (9, 14)
-"""The lengths of two responses to one prompt."""
+"""The lengths in tokens of the responses in the two test conversations that share a prompt."""
 UNRELATED_TOKENS = (11, 40)
-"""The lengths of two unrelated conversations."""
+"""The lengths in tokens of the two test conversations that share no prompt."""
 MIN_SHARED_TOKENS = 8
-"""The shortest common prefix, in tokens, that the self-checks' batches compute only once. It is low
-enough that their short test prompt is shared."""
+"""The shortest common prefix, in tokens, that is computed only once in a batch of test
+conversations. It is low enough to apply to their short prompt."""
 
 
 @contextmanager
@@ -51,7 +51,10 @@ def disable_tf32() -> Iterator[None]:
 
 
 def build_trial_chats(config: Any, max_tokens: int) -> list[Encoding]:
-    """Return four conversations of random ids other than the pad id. Two share a prompt."""
+    """Return four test conversations of random token ids, two of which share a prompt.
+
+    The pad id never occurs in them.
+    """
     text = config.get_text_config()
     rng = np.random.default_rng(0)
     ids = rng.integers(0, text.vocab_size, 128, dtype=np.int32)
@@ -68,7 +71,7 @@ def build_trial_chats(config: Any, max_tokens: int) -> list[Encoding]:
 
 @dataclass(frozen=True, slots=True)
 class ReferenceOutputs:
-    """The last tokens' hidden states and the rewards of N conversations."""
+    """The expected outputs for N conversations: last-token hidden states and rewards."""
 
     hidden_ND: Tensor
     rewards_N: Tensor
@@ -107,7 +110,10 @@ def run_transformers_forward(module: Any, chats: Sequence[Encoding]) -> Referenc
 
 
 def rewards_differ(difference_N: Tensor, truth: ReferenceOutputs, module: Any) -> bool:
-    """Return whether any reward difference is too large to be rounding in the dtype of `module`."""
+    """Return whether any reward differs from `truth` by more than rounding can explain.
+
+    The tolerance depends on the dtype in which `module` computes.
+    """
     head = module.score
     gain = head.gain if isinstance(head, RewardHead) else float(head.weight[0].float().norm())
     scale_N = truth.hidden_ND.norm(dim=-1) * gain

@@ -1,4 +1,4 @@
-"""The registry of suites, and detection of a suite from a row's columns."""
+"""The registry of evaluation benchmarks (suites), and their detection from a row's columns."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _MAX_PROBED_ROWS = 100
 
 
 def make_suite(name: str) -> Suite:
-    """Create the suite `name`. Raises ConfigError if it is unknown."""
+    """Create the evaluation benchmark `name`. Raises ConfigError if it is unknown."""
     if name not in SUITES:
         raise ConfigError(
             f"unknown evaluation suite {name!r}; specify {AUTO} or one of {', '.join(SUITES)}"
@@ -56,10 +56,10 @@ def with_options(
     tie_rule: TieRule | None = None,
     prior: Sequence[str] = (),
 ) -> str | Suite:
-    """Create the benchmark `name` with the given options, or return `name` if none is given.
+    """Create the benchmark `name` with the given options.
 
-    `by` and `columns` are options of the benchmark `pairs`. `tie_rule` and `prior` are options of
-    `rewardbench`.
+    If no option is given, the string `name` is returned instead. `by` and `columns` apply to the
+    benchmark `pairs`, and `tie_rule` and `prior` to `rewardbench`.
 
     Raises:
         ConfigError: If an option does not apply to the benchmark `name`.
@@ -77,12 +77,16 @@ def _require_suite(owner: str, name: str, option: str) -> None:
     if name != owner:
         raise ConfigError(
             f"{option} applies only to suite {owner}, not {name}; remove the option, or specify "
-            f"{owner} as the benchmark to evaluate on"
+            f"{owner} as the suite"
         )
 
 
 def detect_suite(rows: Iterable[SourcedRow]) -> Suite:
-    """Detect the suite from the first readable row. Raises InvalidInput if none matches."""
+    """Detect which benchmark the rows belong to, from the columns of the first readable row.
+
+    Raises:
+        InvalidInput: No row is readable, or no benchmark has those columns.
+    """
     for sourced in islice(rows, _MAX_PROBED_ROWS):
         if not isinstance(sourced.row, Row):
             continue
@@ -96,7 +100,7 @@ def detect_suite(rows: Iterable[SourcedRow]) -> Suite:
         columns = ", ".join(sourced.row.value) or "none"
         raise InvalidInput(
             f"{sourced.source}: cannot detect the benchmark from the columns ({columns}); specify "
-            "the suite by name, or rename the columns to prompt, chosen and rejected"
+            "its name instead of `auto`, or rename the columns to prompt, chosen and rejected"
         )
     raise InvalidInput(
         "cannot detect the benchmark: the data has no parsable row among its first "
@@ -106,7 +110,7 @@ def detect_suite(rows: Iterable[SourcedRow]) -> Suite:
 
 
 def _match_suite(row: Row) -> Suite | None:
-    """Return the first suite that recognises the row's columns."""
+    """Return the first benchmark whose data format matches the row's columns, or None."""
     return next(
         (suite for make in SUITES.values() if (suite := make()).recognises(row.value)), None
     )

@@ -32,7 +32,7 @@ from cluster.rlhf.training.pairs import Pair
 from cluster.rlhf.training.trainer import Trainer
 
 PROMPT, RESPONSE = 400, 300
-"""The length in tokens of each prompt and each response."""
+"""The lengths in tokens of each prompt and each response in the simulated training step."""
 DEFAULT_CONFIG = TrainConfig()
 """The default training settings, which come from FsfairX-LLaMA3-RM's published training script."""
 Case = tuple[str, TrainConfig, int]
@@ -130,7 +130,7 @@ def _replace_meta_tensors(model: torch.nn.Module) -> None:
 
 
 def _allocate_optimizer_state(optimizer: Any) -> None:
-    """Run one dummy optimizer step, so that AdamW's state exists before a step is counted."""
+    """Run a dummy optimizer step, so that the memory estimate includes AdamW's state."""
     for weight in optimizer.param_groups[0]["params"]:
         weight.grad = torch.empty_like(weight)
     optimizer.step()

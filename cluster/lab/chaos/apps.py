@@ -75,7 +75,10 @@ class ChaosApps:
         )
 
     def start(self) -> None:
-        """Deploy both apps. Raises ConfigError or NotReady if one does not start."""
+        """Deploy the app that receives the faults and the app that must stay unaffected.
+
+        Raises ConfigError or NotReady if one does not start.
+        """
         for _ in wait_until_running(self._deploy(), START_TIMEOUT_S):
             pass
         self._wait_for_revision()
@@ -92,7 +95,10 @@ class ChaosApps:
             return self._wait_for_revision()
 
     def update_weights(self) -> None:
-        """Send new weights to the target app. Afterwards, new calls must use the new revision."""
+        """Send new weights to the app that receives the faults.
+
+        Calls that start afterwards must be scored with these weights.
+        """
         with self._lock:
             self._stable_revision = None
             self._epoch += 1
@@ -110,7 +116,7 @@ class ChaosApps:
 
     @contextmanager
     def asleep(self, level: int) -> Iterator[None]:
-        """Put the target app into sleep mode at `level`, and wake it after the block."""
+        """Keep the app that receives the faults in sleep mode at `level` during the block."""
         _retry(self._require_model)  # Replicas that start asleep cannot validate new weights.
         service = RewardService(TARGET_APP)
         _retry(lambda: service.sleep(level, deadline_s=OPERATION_TIMEOUT_S))
@@ -164,7 +170,7 @@ class ChaosApps:
 
 @contextmanager
 def start_apps(conversations: list[Conversation]) -> Iterator[ChaosApps]:
-    """Start a Ray cluster with both apps, and shut it down at the end of the block."""
+    """Run a Ray cluster with the two Serve apps of a fault injection test, for the `with` block."""
     torch.set_num_threads(1)  # Compute the expected rewards with the replicas' thread count.
     with tempfile.TemporaryDirectory() as folder:
         apps = ChaosApps(

@@ -31,9 +31,9 @@ class InFlightBatches:
         replicas: The handle of the Replica deployment.
         hedge: Called with a batch that should also be sent to another replica.
         rate: The measured throughput of one replica.
-        stuck_after_s: The wait before a copy is sent, until `rate` has a measurement. Afterwards
-            the wait follows the expected duration, up to this value or twice that duration,
-            whichever is longer.
+        stuck_after_s: Seconds to wait before sending a copy while the throughput is unknown. Once
+            it is known, the wait scales with the expected duration of the replica's batches. It is
+            then capped at this value or at twice that duration, whichever is longer.
     """
 
     def __init__(

@@ -45,8 +45,11 @@ class Request(Protocol):
 
 R = TypeVar("R", bound=Request)
 WAITING_LIMIT_FACTOR = 64
-"""The hard limit on queued tokens, as a multiple of `max_queued_tokens`. It applies to calls that
-wait for capacity or would be first in the queue. By default it amounts to 1 GB of token ids."""
+"""The hard limit on queued tokens, as a multiple of `max_queued_tokens`.
+
+A call may exceed `max_queued_tokens` up to this limit if it passes `wait=True`, or if its priority
+puts it first in the queue. By default, the limit amounts to 1 GB of token ids.
+"""
 MAX_SKIPPED = 16
 """A batch is closed after skipping this many requests that do not fit. On long-tailed lengths (mean
 1.5k tokens, budget 16k), batches are then 99% full, against 92% without skipping."""
@@ -156,8 +159,8 @@ class Scheduler(Generic[R]):
             entered: The time at which the call arrived.
             tokens_per_s: How fast the replicas drain the queue, or 0 if that is unknown.
             wait: Whether to accept the requests beyond `max_queued_tokens`, up to a much higher
-                hard limit. Otherwise the queue must have room for all their tokens. For a large
-                call, it is enough that a quarter of the queue is free.
+                hard limit. Otherwise the requests are accepted if their tokens fit within
+                `max_queued_tokens`, or if at least a quarter of that limit is free.
 
         Raises:
             Overloaded: The queue is too full. The error says when to retry.

@@ -84,8 +84,8 @@ def parse_single_conversation(item: Any) -> Conversation:
     parsed = list(parse_item(0, item))
     if len(parsed) != 1:
         raise InvalidInput(
-            "a dataset row can have only one response to score; use `response` instead of "
-            "`responses`"
+            "a Ray Data row gets one reward, so it cannot have several responses; put each in its "
+            "own row, as `response` instead of `responses`"
         )
     conversation = parsed[0].conversation
     if isinstance(conversation, InvalidInput):

@@ -128,12 +128,12 @@ class RequestLimit:
     def admit(self, min_tokens: int) -> Iterator[None]:
         """Count a request as in flight while the `with` block runs, or reject it.
 
-        `http.max_tokens_per_request` also limits the sum of `min_tokens` over all requests in
-        flight. The true number of tokens can be a few times larger, because `min_tokens` assumes 16
-        characters per token and English has 4 to 5.
+        The sum of `min_tokens` over all requests in flight is limited too, by the same setting that
+        limits one request: `http.max_tokens_per_request`.
 
         Args:
-            min_tokens: A lower bound on the request's tokens, estimated without tokenizing.
+            min_tokens: A lower bound on the request's tokens, which assumes 16 characters per
+                token. English has 4 to 5, so the true count can be a few times larger.
 
         Raises:
             Overloaded: Too many requests or tokens are in flight.
@@ -153,7 +153,7 @@ class RequestLimit:
         if self.n_in_flight and self._tokens + min_tokens > self._max_tokens:
             raise Overloaded(
                 "too many tokens are in flight in other requests; retry later, or raise "
-                "http.max_tokens_per_request",
+                "http.max_tokens_per_request, which also limits the total over all requests",
                 retry_after_s=1.0,
             )
         self.n_in_flight += 1

@@ -1,4 +1,4 @@
-"""Coordinates a replica with its application: state in the GCS, batchers and other replicas."""
+"""Connects a replica to its application's batchers, other replicas and state in Ray's GCS."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class ReplicaCoordinator:
         self._published = AppRecord(app, "weights")
 
     def read_sleep(self) -> Sleep:
-        """Return whether the application should be asleep, and whether sleep keeps the weights."""
+        """Return whether the service should be in sleep mode, and if so with its weights kept."""
         return self._sleep.read() if self._app else Sleep()
 
     def read_published(self) -> Published | None:
