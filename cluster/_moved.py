@@ -134,9 +134,10 @@ class MovedModules(MetaPathFinder, Loader):
 
 
 class _Parent(ModuleType):
-    """A parent module that keeps its attribute `x` when the old path `parent.x` is imported.
+    """A module whose existing attributes are not replaced by submodules of the same name.
 
-    Python would otherwise overwrite that attribute, such as a function, with the submodule.
+    Importing the old path `parent.x` would otherwise overwrite `parent.x`, which may now be a
+    function.
     """
 
     def __setattr__(self, name: str, value: object) -> None:

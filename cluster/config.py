@@ -261,10 +261,10 @@ class HttpConfig(Stored):
     max_items: Count = 4096
     """Maximum number of conversations per request."""
     max_tokens_per_request: Count = 4_000_000
-    """Maximum number of tokens per request, counting a shared prompt once per response. Together
-    with `max_body_bytes`, this limits the memory that one request uses in the HTTP ingress, to 256
-    MiB at the defaults. A request whose chats share no prompt uses up to 32 times the size of its
-    body."""
+    """Maximum number of tokens per request, counting a shared prompt once per response. This
+    setting and `max_body_bytes` bound the memory that the HTTP ingress needs for one request: 256
+    MiB at the defaults. If the conversations share no prompt, that memory is up to 32 times the
+    body size."""
     max_priority: Annotated[int, Interval(ge=0, le=MAX_PRIORITY)] = MAX_PRIORITY
     """Highest queue priority that an HTTP request may ask for; higher priorities are scored first.
     Clients that connect through Ray may always use up to 1000."""
@@ -274,8 +274,8 @@ class HttpConfig(Stored):
     """Post-processing steps for rewards, such as clipping or normalisation, for requests that
     specify no `transforms` of their own. HTTP responses also include the raw rewards."""
     dialects: tuple[Dialect, ...] = get_args(Dialect)
-    """The HTTP APIs of other servers and trainers, such as vLLM or OpenRLHF, that this service
-    emulates; an empty list disables all. If a request body is valid in two of these APIs, the one
+    """The compatible APIs to serve: the HTTP APIs of other servers and trainers, such as vLLM or
+    OpenRLHF. An empty list disables all. If a request body is valid in two of these APIs, the one
     listed first handles it."""
     retemplate: ForeignTemplate | None = None
     """The chat template, such as `chatml`, in which clients format the text that they send to the
@@ -295,7 +295,8 @@ class HttpConfig(Stored):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FakeGpuConfig(Stored):
-    """The speed that the `sleep` backend simulates. The defaults are an 8B model on an H200."""
+    """The speed of the GPU that `backend: sleep` simulates instead of running a model. The defaults
+    describe an 8B model on an H200."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 

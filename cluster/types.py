@@ -104,9 +104,9 @@ _NAMES_KEY = "__fields__"
 
 @cache
 def _names_entry(cls: type[Any]) -> dict[str, tuple[str, ...]]:
-    """Return `{"__fields__": field names}`, the last element of a `Stored` instance's pickle.
+    """Return `{"__fields__": field names}`, which is pickled after the field values of `cls`.
 
-    It is cached, so a pickle of many instances of `cls` contains it only once.
+    The dict is cached, so a pickle of many instances of `cls` contains it only once.
     """
     return {_NAMES_KEY: tuple(one.name for one in fields(cls))}
 
@@ -119,7 +119,7 @@ def _get_state(self: Any) -> list[Any]:
 
 
 def restore_state(self: Any, state: Any) -> None:
-    """Set the fields of a `Stored` instance from a state that any release pickled."""
+    """Unpickle a dataclass from `state`, which any release of this package may have written."""
     names, set_field = _names_entry(self.__class__)[_NAMES_KEY], object.__setattr__
     if isinstance(state, tuple):  # The default state of a mutable dataclass: (None, values).
         stored_names, state = tuple(state[1]), state[1].values()
@@ -276,9 +276,9 @@ class ModelInfo(Stored):
     head_settings: str = ""
 
     def source(self, adapter: str = "") -> tuple[str, str]:
-        """Return the model name and revision to report in scores from the LoRA adapter `adapter`.
+        """Return the `model` and `revision` values for a `Score`.
 
-        An empty `adapter` means the base model.
+        `adapter` is the LoRA adapter that computed the score, or "" for the base model.
         """
         if not adapter:
             return self.model, self.revision
@@ -434,7 +434,7 @@ class EncodedBatch(Stored):
 
     @classmethod
     def from_encodings(cls, encodings: Sequence[Encoding]) -> EncodedBatch:
-        """Concatenate encodings; the inverse of `encodings()`."""
+        """Concatenate tokenized conversations into one batch, which `encodings()` splits again."""
         offsets = np.zeros(len(encodings) + 1, np.int64)
         np.cumsum([e.n_tokens for e in encodings], out=offsets[1:])
         ids = [e.input_ids for e in encodings]

@@ -105,7 +105,10 @@ def roles_alternate(turns: list[Message]) -> bool:
 
 
 def extract_tool_results(turn: Message) -> list[Message]:
-    """Convert a user turn made of `<tool_response>` elements to tool messages."""
+    """Convert a user message that holds only `<tool_response>` tags to one tool message per tag.
+
+    Any other message is returned unchanged, in a list.
+    """
     match = re.fullmatch(r"(?s)<tool_response>(.*)</tool_response>", turn["content"].strip())
     if turn["role"] != "user" or match is None:
         return [turn]

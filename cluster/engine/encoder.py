@@ -191,8 +191,9 @@ class ChatEncoder:
         if differs:
             raise ModelRefused(
                 f"the adapter {adapter.model!r} encodes chats differently from its base model "
-                f"{config.model!r} (its tokenizer, chat template or head tokens differ), but all "
-                "adapters share the base model's token ids. Serve it separately, as engine.model"
+                f"{config.model!r} (the tokenizer, the chat template or the tokens that the "
+                "reward head requires differ). Chats are tokenized only for the base model, so "
+                "serve this adapter in a separate service, as its engine.model"
             )
 
     @classmethod
@@ -443,7 +444,8 @@ class PairEncoder(ChatEncoder):
     Every token attends to the response, so encodings have no prompt prefix to share.
 
     Attributes:
-        separator_id: The token that ends the first segment, if the model takes token type ids.
+        separator_id: The token, such as `[SEP]`, after which the token type id changes from 0 to 1.
+            It is None if token type ids are not used.
     """
 
     def __init__(self, tokenizer: Any, model_config: Any, config: EngineConfig) -> None:
@@ -570,7 +572,10 @@ def hash_encoder(
 
 
 def _serialize_rules(tokenizer: Any) -> str:
-    """Serialize the vocabulary, merges and normalization, without padding and truncation."""
+    """Serialize the tokenizer's vocabulary, merges and normalization, for hashing.
+
+    Its padding and truncation settings are left out.
+    """
     backend = getattr(tokenizer, "backend_tokenizer", None)
     if backend is None:
         return json.dumps(sorted(tokenizer.get_vocab().items()))

@@ -46,8 +46,8 @@ def load_head(head: Head, module: Any, config: EngineConfig) -> RewardHead:
     except (RuntimeError, ValueError, IndexError) as error:
         cause = str(error)
     raise ModelRefused(
-        f"cannot load the reward head of {config.model!r}: {cause}. Describe the checkpoint's "
-        f"actual head in {HEAD_DESCRIPTION_FILE}"
+        f"cannot load the reward head of {config.model!r}: {cause}. Describe the head that the "
+        f"checkpoint contains in a file {HEAD_DESCRIPTION_FILE} in the checkpoint's folder"
     )
 
 
@@ -66,7 +66,9 @@ def read_head_tensors(config: EngineConfig, wanted: Callable[[str], bool]) -> di
 
 
 def _select_token_rows(head: Head, module: Any, config: EngineConfig) -> dict[str, Tensor]:
-    """Return the rows of the LM head, or of the tied embedding, for `head.tokens`.
+    """Return the LM head's weights for the tokens whose logits give the reward (`head.tokens`).
+
+    A model with tied weights may store no LM head; its input embedding is used then.
 
     Raises:
         ModelRefused: The model has no LM head, scales its logits, or lacks one of the tokens.
@@ -81,13 +83,15 @@ def _select_token_rows(head: Head, module: Any, config: EngineConfig) -> dict[st
     if any(getattr(text_config, name, None) for name in scaling_keys):
         raise ModelRefused(
             f"{config.model!r} scales or soft-caps its logits, which is not supported for a reward "
-            "head that reads token logits (`tokens`); use a head with `layers`"
+            "head that reads token logits (`tokens`); use another checkpoint, or a head with its "
+            "own weights (`layers` in the head's JSON description)"
         )
     vocabulary = load_tokenizer(config).get_vocab()
     if unknown := [token for token in head.tokens if token not in vocabulary]:
         raise ModelRefused(
             f"the reward head reads the logit of the token {unknown[0]!r}, which is not in the "
-            f"vocabulary of {config.model!r}; check --head or the head's `tokens`"
+            f"vocabulary of {config.model!r}; check --head, or correct the `tokens` list in the "
+            "head's JSON description"
         )
     saved = read_head_tensors(config, lambda name: name.partition(".")[0] in LANGUAGE_HEADS)
     if not saved and getattr(text_config, "tie_word_embeddings", False):

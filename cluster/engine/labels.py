@@ -24,7 +24,9 @@ def list_label_names(fields: Mapping[str, Any], n_outputs: int = 2) -> list[str]
 
 
 def select_label(config: EngineConfig, names: list[str]) -> int:
-    """Return the index in `names` of `config.label`, which is tried as a name, then as an index.
+    """Return the index of the classifier label to use as the reward.
+
+    `config.label` is looked up in `names` first, and otherwise read as an index.
 
     Raises:
         ModelRefused: The label is missing or unknown, or softmax is applied to a single label.

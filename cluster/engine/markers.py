@@ -23,7 +23,8 @@ from cluster.types import TokenIds
 
 _WHITESPACE = " \t\r\n\u2581"
 _NONCE = secrets.token_hex(8)
-"""A random string that callers cannot guess, which makes placeholders unique."""
+"""A random string in the placeholders that stand in for special tokens during templating. Callers
+cannot guess it, so their text cannot contain a placeholder."""
 _CONTEXT = f"<context {_NONCE}>"
 """A dummy token that is put before a fragment from the middle of a chat, and dropped after
 tokenization. Tokenizers treat the start of a text differently, for example by adding a space."""

@@ -32,10 +32,10 @@ computed only once."""
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A run of consecutive tokens that one or more sequences of a batch contain.
+    """A node of a batch's prefix tree: consecutive tokens that one or more sequences share.
 
     Attributes:
-        start: The index of the first token among the batch's keys, in which cached ones come first.
+        start: The index of the first token in the batch, counting cached tokens first.
         end: The index after the last token.
         depth: The position of the first token in its sequences.
         parent: The index of the parent segment, or -1 for a root.
@@ -54,8 +54,9 @@ class Batch:
     """The input of one forward pass.
 
     Attributes:
-        segments: The cached segments, then the computed ones. Parents precede their children.
-        last_token_N: The row of each sequence's last token.
+        segments: The runs of tokens that form the batch's prefix tree. Those from the prefix cache
+            come first, then those to compute. Parents precede their children.
+        last_token_N: The index in `input_ids_T` of each sequence's last token.
         n_tokens: The total length of all sequences, before prefix sharing.
         n_cached_segments: How many leading segments come from the prefix cache.
         max_matmul_rows: If it is not 0, matmuls run in pieces of this many rows.
@@ -77,7 +78,7 @@ class Batch:
     def n_cached(self) -> int:
         """The number of tokens whose keys and values come from the prefix cache.
 
-        They precede the computed tokens, so key i belongs to computed token i - n_cached.
+        They come first in attention's keys, so the key of computed token i has index n_cached + i.
         """
         return self.segments[self.n_cached_segments - 1].end if self.n_cached_segments else 0
 
@@ -90,7 +91,10 @@ class Batch:
         return self.segments[self.n_cached_segments :]
 
     def find_rows(self, index: int, positions: IntArray) -> IntArray:
-        """Return the batch rows that hold the ascending `positions` of sequence `index`."""
+        """Map token `positions` in sequence `index` to indices in the packed `input_ids_T`.
+
+        `positions` must be in ascending order.
+        """
         last = int(self.last_token_N[index]) + self.n_cached
         at = bisect_right(self.segments, last, key=lambda segment: segment.start) - 1
         runs = []
@@ -213,7 +217,10 @@ def _deduplicate(sequences: Sequence[TokenIds]) -> list[_Sequence]:
 
 
 class _BatchBuilder:
-    """Builds a `Batch` one segment at a time, and tracks the segment that ends each sequence."""
+    """Builds a `Batch` by adding runs of tokens (segments) to its prefix tree, one at a time.
+
+    It also tracks the last segment of each sequence.
+    """
 
     def __init__(self, n_sequences: int) -> None:
         self.segments: list[Segment] = []
@@ -221,16 +228,16 @@ class _BatchBuilder:
         self._runs: list[TokenIds] = []
 
     def find_child_depth(self, parent: int) -> int:
-        """Return the position at which a child of the segment `parent` starts."""
+        """Return the token position that follows `parent`, a run of tokens in the prefix tree."""
         if parent < 0:
             return 0
         segment = self.segments[parent]
         return segment.depth + segment.end - segment.start
 
     def append(self, sequence: _Sequence, stop: int, parent: int) -> int:
-        """Add a child of the segment `parent`, and return the new segment's index.
+        """Add a run of tokens (a segment) to the prefix tree below `parent`; return its index.
 
-        It holds the tokens of `sequence` between the end of `parent` and position `stop`.
+        The segment holds the tokens of `sequence` from the end of `parent` to position `stop`.
         """
         depth, index = self.find_child_depth(parent), len(self.segments)
         start = self.segments[-1].end if self.segments else 0

@@ -29,7 +29,7 @@ from cluster.types import Encoding, PromptCacheStats, TokenIds
 
 
 class SlotFormat(NamedTuple):
-    """The format of a cache slot, which holds one token's key heads and value heads in a layer."""
+    """The shape, dtype and device of one token's cached keys and values in one layer."""
 
     shape: tuple[int, int]
     dtype: torch.dtype
@@ -37,7 +37,7 @@ class SlotFormat(NamedTuple):
 
 
 Layout = Mapping[int, SlotFormat]
-"""The slot format of each layer, by layer index."""
+"""Maps each layer index to the shape, dtype and device of one token's KV cache entry."""
 
 
 def count_bytes_per_token(layout: Layout) -> int:
@@ -78,8 +78,8 @@ class PrefixCache:
     """A KV cache of at most `max_bytes`, which evicts the least recently used tokens first.
 
     Args:
-        layout: The slot format of each layer. If it is not given, the first forward pass records it
-            and caches nothing.
+        layout: The shape, dtype and device of one token's keys and values in each layer. If it is
+            not given, the first forward pass records it and caches nothing.
         share_with: The cache of another adapter of the same model. The two share their memory and
             statistics, but neither matches the other's prefixes.
     """
@@ -164,7 +164,7 @@ class PrefixCache:
             self._storage.reset()
 
     def _look_up(self, batch: Batch, encodings: list[Encoding]) -> tuple[IntArray, set[Node]]:
-        """Return the cache slots of the batch's cached tokens, and the tree nodes that own them."""
+        """Return the KV cache indices of the batch's cached tokens, and their prefix tree nodes."""
         slots_C, nodes = np.empty(batch.n_cached, np.int64), set[Node]()
         for segment in batch.cached:
             stop = segment.depth + segment.end - segment.start
@@ -195,9 +195,9 @@ class PrefixCache:
 
 
 def _assign_slots(batch: Batch, reserved: IntArray) -> list[tuple[Segment, IntArray]]:
-    """Distribute the `reserved` cache slots over the runs of tokens that `batch` computes.
+    """Assign the `reserved` KV cache slots, one per token, to the batch's uncached tokens.
 
-    There may be too few slots, so prefixes that other runs continue, such as prompts, come first.
+    There may be too few slots, so shared prefixes, such as prompts, get theirs first.
     """
     parents = {segment.parent for segment in batch.segments}
     indices = range(batch.n_cached_segments, len(batch.segments))
@@ -216,7 +216,7 @@ class CachedForward:
     """The cache reads and writes of one forward pass.
 
     Attributes:
-        layout: The slot format of each layer that has run.
+        layout: The shape, dtype and device of one token's keys and values in each layer so far.
         discard: Set this to keep the new tokens out of the cache.
     """
 

@@ -20,7 +20,7 @@ from cluster.engine.fp8 import ALIGNMENT, Fp8Linear, find_quantizable_paths
 from cluster.errors import ModelRefused
 
 SHARDED_DIM = {"colwise": 0, "rowwise": 1}
-"""The weight dimension that each style of a Transformers tensor-parallel plan shards."""
+"""Maps a sharding style in Transformers' `base_model_tp_plan` to the weight dimension to split."""
 REPLICATED = ("replicate", "replicated_with_grad_allreduce")
 
 

@@ -1,4 +1,4 @@
-"""Helpers with which suites convert benchmark rows to items."""
+"""Helpers that parse the rows of a benchmark's dataset into responses to compare."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ def build_candidates(prompt: Any, responses: Mapping[str, Any]) -> tuple[Candida
 
 
 def parse_pair(row: Mapping[str, Any], columns: Columns | None = None) -> tuple[Candidate, ...]:
-    """Return a row's chosen and rejected candidates, in any format of `cluster.data.formats`.
+    """Return the chosen and the rejected response of a preference dataset's row.
+
+    The row may have any format that `cluster.data.formats` reads.
 
     Raises:
         InvalidInput: If the row is not a pair.
@@ -65,7 +67,7 @@ def build_pair_item(
     facts: Mapping[str, Any] | None = None,
     id: str | None = None,
 ) -> Item:
-    """Build a benchmark item in which the first response in `pair` is better than all the others.
+    """Build a benchmark item from `pair`: the chosen response, then one or more rejected ones.
 
     `facts` holds other values from the row that the benchmark needs.
     """

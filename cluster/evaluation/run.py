@@ -238,10 +238,10 @@ def _check_rows(suite: Suite, sources: Sequence[str]) -> None:
 
 
 class _Outcome(NamedTuple):
-    """One model's per-row results.
+    """One model's result for each row of a benchmark.
 
-    `outdated` is True if they are stored results from a version of the scoring code other than the
-    one that the model now uses.
+    `outdated` is True if the results were read from disk, and the scoring code that produced them
+    has another version than the current one.
     """
 
     identity: dict[str, str]
@@ -264,8 +264,8 @@ def _evaluate_model(
 ) -> _Outcome:
     """Evaluate one model, and reuse the results stored in `out` where possible.
 
-    Rows that were stored by another version of the scoring code are scored again. The exception is
-    a finished evaluation, whose results are returned unchanged if `keep_finished` is set.
+    If another version of the scoring code produced the stored results, the rows are scored again.
+    With `keep_finished`, a completed evaluation is kept even then.
     """
     pending = parse_rows(suite.rows(_read_rows(sources)), suite)
     score = one.load()

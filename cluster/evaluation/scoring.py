@@ -12,8 +12,8 @@ from cluster.evaluation.suite import Item, Judged, LeftOut, Refusal, Suite, Verd
 from cluster.types import Score
 
 WINDOW = 256
-"""The approximate number of conversations to score before their results are saved. A killed
-evaluation has to score at most this many rows again."""
+"""The approximate number of conversations to score between two saves of the results. An evaluation
+that is killed loses only the work since the last save."""
 
 ParsedRow = Item | LeftOut | Refusal
 """A row before scoring: ready to score, excluded by the benchmark's rules, or invalid."""

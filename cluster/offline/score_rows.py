@@ -118,8 +118,8 @@ def _reject_reference(
     if isinstance(query, RowQuery) and query.column in references:
         return InvalidInput(
             f"the row has no model output to score (`{query.column}` is the reference in other "
-            "rows, that is, the expected answer, so it is not scored). Add the output, or select "
-            "the response column with --columns response=NAME"
+            "rows, so it is taken as the expected answer here too). Add the model's response to "
+            "the row, or select the response column with --columns response=NAME"
         )
     return query
 

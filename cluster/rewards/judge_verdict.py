@@ -1,4 +1,8 @@
-"""Parsing of a judge's reply. Drafts, quotations and ambiguous replies give no verdict."""
+"""Extracts the final verdict from an LLM judge's reply.
+
+A verdict in the judge's reasoning, or one quoted from the judged text, does not count. An ambiguous
+reply gives no verdict.
+"""
 
 from __future__ import annotations
 
@@ -81,9 +85,11 @@ class VerdictParser:
         """Return whether the judge's score is above the configured range.
 
         Such a score means that the judge's prompt asks for a larger scale than `judge.range`. It
-        must be reported as a configuration problem: a fallback reward would replace exactly the
-        highest scores. A score is ignored if `quotable`, the text under evaluation, states it like
-        a verdict, because the judge may have copied it from there.
+        must be reported as a configuration error. If it counted as a failed sample, the best
+        responses would get the fallback reward.
+
+        `quotable` is the text under evaluation. A score that also appears there as a verdict is
+        ignored, because the judge may have copied it.
         """
         if self._labels:
             return False
@@ -129,7 +135,7 @@ class VerdictParser:
         return reward
 
     def _ends_with_correction(self, matches: list[re.Match[str]]) -> bool:
-        """Return whether the last of a reply's conflicting verdicts is the judge's final one."""
+        """Return whether the last verdict in a judge's reply overrides earlier, different ones."""
         marked = [bool(re.search(r"(?i)final|overall", match[0])) for match in matches]
         if self._config.pattern or any(marked):
             return bool(self._config.pattern) or marked[-1]
@@ -143,7 +149,7 @@ class VerdictParser:
         return self._to_reward(match[match.lastindex or 0])
 
     def _find_mentions(self, text: str) -> set[float | None]:
-        """Return every verdict that a text states, formally or in prose."""
+        """Return all verdicts in `text`, whether written as `Score: 2` or as "a score of 2"."""
         matches = [*self._pattern.finditer(text), *self._mention.finditer(text)]
         return set(map(self._parse_match, matches))
 
@@ -165,7 +171,9 @@ class VerdictParser:
 
 
 def compile_verdict_pattern(config: JudgeConfig) -> re.Pattern[str]:
-    """Compile the pattern whose last matched group is the verdict.
+    """Compile the regex that finds the verdict, such as `Score: 7`, in a judge's reply.
+
+    The last group that matched holds the verdict's value.
 
     Raises:
         ConfigError: A custom pattern is invalid or does not have exactly one group.
@@ -194,9 +202,10 @@ def compile_verdict_pattern(config: JudgeConfig) -> re.Pattern[str]:
 
 
 def _compile_mention_pattern(config: JudgeConfig) -> re.Pattern[str]:
-    """Compile a pattern for verdicts in prose, such as "a score of 2".
+    """Compile a regex for verdicts in prose, such as "a score of 2".
 
-    Such a mention never becomes the reward, but it can invalidate a verdict that it contradicts.
+    Such a phrase is never used as the reward. It only serves to detect that a reply contradicts its
+    own verdict.
     """
     value = _build_value_pattern(config)
     if _get_labels(config):
@@ -218,7 +227,11 @@ def _get_labels(config: JudgeConfig) -> Mapping[str, float]:
 
 
 def _parse_object(reply: str, quotable: str) -> dict[str, Any]:
-    """Return the one JSON object of a reply, which may be in a code block, or an empty dict."""
+    """Return the JSON object in a judge's reply, or an empty dict if there is none.
+
+    The object may be in a code block. An object amid other text is ignored if it also occurs in
+    `quotable`, the text under evaluation, because the judge may have copied it.
+    """
     # Reasoning tags inside a JSON string are ordinary text.
     with suppress(ValueError, RecursionError):
         whole = json.loads(reply.strip().strip("`").removeprefix("json"))

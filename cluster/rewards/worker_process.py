@@ -28,10 +28,8 @@ GRACE_S = 1.0
 They let the subprocess of an async function report the timeout itself, without being killed.
 """
 BULK_RESULTS = 8
-"""The number of outstanding results above which a reward subprocess is read in bulk.
-
-The parent then pauses briefly before each read, so that it gets several results at once.
-"""
+"""If a reward subprocess has more than this many responses left to score, the parent pauses briefly
+before each read of the pipe, so that it gets several results at once."""
 Result = float | RewardError
 
 

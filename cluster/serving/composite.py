@@ -1,8 +1,8 @@
 """Composite scoring: computes the weighted total of several rewards for each sample of a call.
 
-The reward plan (`RewardPlan`) lists the deployed components and their weights. A call uses one plan
-and one revision of each model. The model scores only the samples whose total includes it, so other
-samples are neither tokenized nor subject to its limits.
+The reward plan (`RewardPlan`) lists the deployed rewards (models, rules, functions and judges) and
+their weights. A call uses one plan and one revision of each model. If a sample's total does not
+include the reward model, the sample is not tokenized, and the model's limits do not apply to it.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ from cluster.serving.window_scorer import MIXED_REVISIONS_TIMEOUT_S
 
 PLAN_TTL_S = 1.0
 """Seconds for which the composite reward config (`RewardPlan`) is cached. The batcher's responses
-normally reveal a config change, but a call that does not use the model never reaches the
-batcher."""
+normally announce a config change. The cache must also expire, because a call that uses only rules,
+functions or judges never reaches the batcher."""
 MAX_BREAKERS = 1024
-"""The number of circuit breakers to retain. A breaker stops a reward's failures from being replaced
-by its fallback value while too many samples fail. There is one per deployed reward config, training
-job and reward."""
+"""The maximum number of circuit breakers to keep in memory. Each combination of reward config,
+training job and reward component has one. A breaker disables the component's fallback reward while
+too many samples fail."""
 _STALE_PLAN_CODES = ("revision_changed", "unknown_adapter", "config_error")
 """Error codes that may mean that the cached composite reward config (`RewardPlan`) is outdated."""
 
@@ -111,7 +111,10 @@ class CompositeScorer:
     async def stream(
         self, n: int, feed: ConversationFeed, options: CallOptions
     ) -> AsyncIterator[tuple[int, ScoreResult]]:
-        """Yield (index, result) as samples complete. No single total mixes model revisions."""
+        """Yield (index, result) as each sample is scored.
+
+        Each sample's total reward uses one revision of each model, even during a rolling update.
+        """
         received: dict[int, Any] = {}
         feed = _record_feed(feed, received)
         plan = await self._get_plan(options)
@@ -185,7 +188,9 @@ class CompositeScorer:
             return self._compute_totals(plan, call, range(n), options)
 
     def _start_call(self, plan: RewardPlan | None, options: CallOptions) -> CompositeCall | None:
-        """Return a new `CompositeCall`, or None if the call needs only a single model's reward.
+        """Return the object that collects the components of one scoring call's composite reward.
+
+        Returns None if the call needs only a single model's reward.
 
         Raises:
             InvalidInput: The call requests a reward that the service does not have.
@@ -201,8 +206,8 @@ class CompositeScorer:
             return CompositeCall(plan, self._fetcher, options)
         if not plan.has_model:
             raise InvalidInput(
-                "the call passes `adapter` or an empty `rewards` list, which requests a reward "
-                f"model's score alone, but {NO_MODEL_MESSAGE}"
+                "a call with `adapter` or an empty `rewards` list needs a reward model, but "
+                f"{NO_MODEL_MESSAGE}"
             )
         return None
 
@@ -282,5 +287,5 @@ def _make_model_options(plan: RewardPlan | None, options: CallOptions) -> CallOp
 
 
 def _is_model_only(options: CallOptions) -> bool:
-    """Return whether the call requests the reward of the model or of one adapter, not a total."""
+    """Return whether the call wants only the model's or an adapter's score, not a composite."""
     return bool(options.adapter) or (options.rewards is not None and not options.rewards)

@@ -23,7 +23,7 @@ from cluster.types import PromptCacheStats
 LATENCY_WINDOW_SIZE = 512
 """The number of recent batches from which latency quantiles are computed."""
 SUMMARY_INTERVAL_S = 1.0
-"""Seconds between updates of the quantiles, which take 0.4 ms to compute."""
+"""Seconds between updates of the reward and latency quantiles. An update takes 0.4 ms."""
 
 
 class Sink(Protocol):
@@ -59,7 +59,7 @@ class Totals:
 
 
 class ServingMetrics:
-    """Records the metrics of one process. Without a sink, it only updates `totals`."""
+    """Records the metrics of one process in `totals`, and exports them to `sink` if given."""
 
     def __init__(
         self, sink: Sink | None = None, clock: Callable[[], float] = time.monotonic
@@ -134,7 +134,11 @@ class ServingMetrics:
             self._record(definitions.SUBSTITUTIONS, n, reward=name)
 
     def record_reward_health(self, rewards: Mapping[str, RewardHealth]) -> None:
-        """Export each reward's mean, spread, saturation and correlations for the latest step."""
+        """Export each reward's statistics for the latest training step.
+
+        They are the mean, the standard deviation, the fraction of responses with the highest value,
+        and the correlations with response length, repetition and the other rewards.
+        """
         for name, health in rewards.items():
             self._record(definitions.COMPONENT_MEAN, health.mean, reward=name)
             self._record(definitions.COMPONENT_STD, health.std, reward=name)
@@ -236,7 +240,7 @@ class HasPrefixCache(Protocol):
 
     @property
     def prompt_stats(self) -> PromptCacheStats:
-        """The cache statistics since the weights were loaded."""
+        """The prefix cache's statistics, such as hits and misses, since the model was loaded."""
 
 
 class PrefixCacheMetrics:
@@ -247,9 +251,9 @@ class PrefixCacheMetrics:
         self._last = PromptCacheStats()
 
     def record(self, stats: PromptCacheStats) -> None:
-        """Record the statistics after a batch.
+        """Export how much the cumulative `stats` have grown since the previous batch.
 
-        Totals that have decreased belong to newly loaded weights and are counted from zero.
+        Loading new weights resets the statistics, so after a decrease they are counted from zero.
         """
         last = (
             self._last if stats.hits + stats.misses >= self._last.hits + self._last.misses else None

@@ -110,12 +110,15 @@ class Rewards:
         return self._plan_id
 
     async def check_health(self) -> None:
-        """Refresh the gauges. Serve calls this health check every few seconds."""
+        """Export the metric gauges again, because Ray drops those that are not set regularly.
+
+        Serve calls this health check every few seconds.
+        """
         self._sink.repeat_gauges()
 
 
 class _CancellableCall:
-    """Wraps a task, so that `JobCalls` can cancel it when the caller's Ray job finishes."""
+    """Wraps the asyncio task of a request, to cancel it when the caller's Ray job finishes."""
 
     def __init__(self, task: asyncio.Task[ComponentRows]) -> None:
         self._task = task
@@ -141,10 +144,10 @@ class RewardFunctionsClient:
     async def compute_components(
         self, plan: RewardPlan, questions: Sequence[Question], deadline: float | None, job: str = ""
     ) -> ComponentRows:
-        """Return a value or an error for each requested rule, function and judge of each sample.
+        """Run the requested rules, functions and judges; return their values or errors per sample.
 
-        Lost requests are retried. The error is RevisionChanged if the service's reward config is no
-        longer `plan`.
+        Requests that get lost are retried. If the service's reward config has changed from `plan`,
+        the error is RevisionChanged.
         """
         requests = asyncio.gather(
             *(

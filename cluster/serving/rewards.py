@@ -1,4 +1,7 @@
-"""The former location of composite scoring. Deployed applications refer to `Rewards` here."""
+"""Old import paths of the composite reward classes, kept for backward compatibility.
+
+Deployed applications import the `Rewards` deployment from this module.
+"""
 
 from cluster.serving.component_fetcher import ComponentFetcher as OtherRewards
 from cluster.serving.composite import CompositeScorer as ComposedScorer

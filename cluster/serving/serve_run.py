@@ -33,9 +33,10 @@ LOG_DELAY_S = 2.0
 
 
 def stop_serve_run(reason: str) -> None:
-    """Log `reason` and stop `serve run`. Call this in the task that builds the application.
+    """Log `reason` and end the `serve run` process whose application failed to build.
 
-    Nothing happens if any replica is running, or if this node runs several such commands.
+    Call this in the Ray task that builds the application. Nothing happens if any replica is
+    running, or if this node has several `serve run` processes.
     """
     if not ray.is_initialized():  # Getting the runtime context would start or join a cluster.
         return

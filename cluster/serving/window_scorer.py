@@ -172,7 +172,10 @@ class WindowScorer:
                 yield i, result if isinstance(item, Encoding) else item.combine(results)
 
     async def _any_replica_has_adapter(self, options: CallOptions) -> bool:
-        """Return whether any replica has the call's adapter. Replicas differ during an update."""
+        """Return whether any replica has loaded the LoRA adapter that `options` requests.
+
+        During a rolling update, only some of the replicas may have it.
+        """
         try:
             return options.adapter in await self._batcher.fetch_adapters(options.deadline)
         except RewardError:
@@ -180,7 +183,10 @@ class WindowScorer:
 
     @asynccontextmanager
     async def _acquire_slot(self, options: CallOptions) -> AsyncIterator[None]:
-        """Wait for one of the `WINDOWS_PER_PRIORITY` slots. Raises DeadlineExceeded."""
+        """Wait until fewer than `WINDOWS_PER_PRIORITY` conversation groups are in flight.
+
+        Each priority is counted separately. Raises DeadlineExceeded if the deadline passes first.
+        """
         slots = self._semaphores.setdefault(
             options.priority, asyncio.Semaphore(WINDOWS_PER_PRIORITY)
         )
@@ -199,7 +205,10 @@ class WindowScorer:
 
 
 def _check_adapter(score: Score, adapter: str) -> Score | UnknownAdapter:
-    """Return `score` if `adapter` produced it, else an error. Old releases ignore adapters."""
+    """Return `score` if the LoRA adapter `adapter` produced it, and otherwise an error.
+
+    A service that runs an old release ignores the requested adapter and uses the base model.
+    """
     return score if score.model.endswith(f":{adapter}") else UnknownAdapter.among(adapter, ())
 
 

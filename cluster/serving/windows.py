@@ -10,8 +10,8 @@ from cluster.types import ChatWithTools
 
 WINDOW_ITEMS = 4096
 WINDOW_CHARS = 2_000_000
-"""The maximum conversations and characters per window, a group that is tokenized and submitted
-together. A token id counts as one character."""
+"""The size limits of a window: a group of conversations that is tokenized and submitted together.
+`WINDOW_ITEMS` counts conversations. `WINDOW_CHARS` counts characters of text, or token ids."""
 
 
 def split_into_windows(conversations: Mapping[int, Any]) -> Iterator[dict[int, Any]]:

@@ -35,7 +35,10 @@ class _Rectangle:
 
 
 def prepare(batch: Batch, device: torch.device) -> AttentionFn:
-    """Return the attention function of one batch, which runs one call per group of segments."""
+    """Return the attention function for `batch`.
+
+    Runs of tokens (segments) of similar size are padded and computed in one attention call.
+    """
     by_size: dict[tuple[int, int], list[Segment]] = defaultdict(list)
     for segment in batch.segments:
         n_queries = segment.end - segment.start

@@ -1,4 +1,7 @@
-"""The `native` kernels: bindings for `cpu.cpp` and `matmul.cpp`. See `Kernels`."""
+"""The `native` layer kernels for CPUs: Python bindings for `cpu.cpp` and `matmul.cpp`.
+
+They implement the `Kernels` protocol of this package.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,12 @@ INSTRUCTION_SETS = (
 )
 """The CPU features to compile for, fastest first. The last entry suits any CPU."""
 ALIGNMENT = 32
-"""Row widths and head sizes must be multiples of this."""
+"""The C++ kernels require tensor widths, such as the hidden size and the attention head size, to be
+multiples of this."""
 
 
 def supports(dtype: torch.dtype, widths: Collection[int]) -> bool:
-    """Return whether the kernels take rows of `dtype` with these `widths`."""
+    """Return whether the C++ kernels support `dtype` and tensor `widths`, such as hidden size."""
     return dtype in (torch.bfloat16, torch.float32) and not any(n % ALIGNMENT for n in widths)
 
 

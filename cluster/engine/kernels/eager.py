@@ -1,4 +1,7 @@
-"""The `torch` kernels: plain torch operations for any device and dtype. See `Kernels`."""
+"""Layer kernels, such as RMSNorm and RoPE, in plain torch for any device and dtype.
+
+They implement the `Kernels` protocol of this package, under the name `torch`.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from torch.nn.functional import rms_norm, silu
 FP8 = torch.float8_e4m3fn
 FP8_MAX = torch.finfo(FP8).max
 MIN_SCALE = 1e-30
-"""The smallest FP8 scale. It prevents a division by zero for a row of zeros."""
+"""The lower bound of an FP8 quantization scale, so that all-zero input is not divided by zero."""
 
 
 def add_norm(x_TD: Tensor, delta_TD: Tensor | None, weight_D: Tensor, eps: float) -> Tensor:

@@ -62,7 +62,10 @@ class CallTemplate:
 
     @classmethod
     def from_config(cls, config: EngineConfig, n_calls: int) -> CallTemplate:
-        """Build `n_calls` calls that use the assistant header of the engine's chat template."""
+        """Build `n_calls` scoring calls of random token ids.
+
+        Each prompt ends with the tokens that the model's chat template puts before a response.
+        """
         header = _find_assistant_header(config)
         return cls(
             [workloads.grouped(TOKEN_ID_LIMIT, 2, 8, 100 + i, header) for i in range(n_calls)],
@@ -70,7 +73,7 @@ class CallTemplate:
         )
 
     def make_variant(self, offset: int) -> list[list[Encoding]]:
-        """Return the calls with their ids shifted by `offset`, so that no cache recognizes them."""
+        """Copy the scoring calls with `offset` added to their token ids, to avoid cache hits."""
         return [[self._shift_ids(one, offset) for one in call] for call in self.calls]
 
     def _shift_ids(self, one: Encoding, offset: int) -> Encoding:

@@ -85,6 +85,9 @@ def save(preset: Preset, folder: Path, max_tokens: int = 0, device: torch.device
 
 
 def flops_per_token(model: Any) -> float:
-    """Return the matmul FLOPs per token in the layers, excluding attention scores and values."""
+    """Return the FLOPs per token of the decoder layers' linear projections.
+
+    The products within attention (queries by keys, weights by values) are not counted.
+    """
     weights = (p.numel() for n, p in model.base_model.layers.named_parameters() if p.dim() == 2)
     return 2.0 * float(sum(weights))

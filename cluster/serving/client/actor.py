@@ -312,7 +312,11 @@ class RewardClient:
         return wire.make_response(asdict(value) if name == "model" else value)
 
     async def handle_stream(self, request: Mapping[str, Any]) -> AsyncIterator[wire.Record]:
-        """Run a `score_stream` request in the format of `cluster.serving.wire`. See `handle`."""
+        """Run `score_stream` with plain dicts as its request and results.
+
+        `cluster.serving.wire` defines the dicts, which work even if the caller runs another
+        release.
+        """
         try:
             _, arguments = self._read_request(request, {"score_stream": "score_stream"})
             async with aclosing(self.score_stream(**arguments)) as results:
@@ -410,10 +414,10 @@ _WIRE_METHODS = {"status": "_read_status"} | {
 async def _resolve_items(
     conversations: Sequence[Any], options: CallOptions
 ) -> AsyncIterator[Mapping[int, Any]]:
-    """Yield dicts from position to conversation as the `ObjectRef`s in `conversations` resolve.
+    """Yield the conversations as their `ObjectRef`s resolve, in dicts of {index: conversation}.
 
-    ShareGPT roles are renamed. If the call asks for a reward after each turn, each conversation is
-    wrapped in `PerTurn`.
+    The ShareGPT roles `human` and `gpt` become `user` and `assistant`. If the call asks for a
+    reward after each turn, each conversation is wrapped in `PerTurn`.
     """
     async for resolved in resolve_refs(conversations):
         items = {i: rename_sharegpt_roles(item) for i, item in resolved.items()}
@@ -424,7 +428,10 @@ async def _resolve_items(
 
 
 def _make_shutdown_error(index: int) -> NotReady:
-    return NotReady("the service is shutting down and accepts no new calls", index)
+    return NotReady(
+        "the service is shutting down and accepts no new calls; retry once it is running again",
+        index,
+    )
 
 
 def _count_conversations(conversations: Any) -> int:

@@ -50,7 +50,7 @@ TIMEOUT_MESSAGES = {
     WAKE_ROUTE: "timed out waiting for the replicas to wake; they continue in the background",
     REWARD_PLAN_ROUTE: "timed out waiting for the reward plan; check `reward-cluster status`",
 }
-"""The error message for a timeout on each route whose client method takes a `deadline_s`."""
+"""Maps an HTTP route to the error message to use when the caller's `deadline_s` expires."""
 CONNECT_TIMEOUT_S = 10.0
 MIN_TIMEOUT_S = 1.0
 """The minimum timeout of an HTTP request, in seconds, however little time the caller has left."""
@@ -170,7 +170,7 @@ class ScoreCall:
             self._split_request()
 
     def collect_results(self) -> list[ScoreResult]:
-        """Return the result of each conversation, in order, with the transforms applied."""
+        """Return all results in order, after any requested post-processing, such as clipping."""
         results = [self._results[i] for i in range(len(self._conversations))]
         if not self._transforms:
             return results

@@ -27,9 +27,9 @@ from cluster.serving.names import BATCHER, DRAINING, INGRESS
 
 POLL_INTERVAL_S = 0.2
 CLIENT_TIMEOUT_S = 2.0
-"""Seconds to wait, during shutdown, for the Ray actors through which trainers submit scoring calls
-to report their calls in flight. An actor that does not answer may be restarting and would then
-rerun its calls, so it counts as still busy."""
+"""Seconds to wait at shutdown for a client actor (the Ray actor that trainers call) to report its
+calls in flight. An actor that does not answer counts as busy, because it may be restarting and
+would then rerun its calls."""
 RESULT_FETCH_DELAY_S = 1.0
 """Seconds for callers to fetch large results from the object store before Ray stops."""
 
@@ -83,7 +83,10 @@ def drain(schema: ServeDeploySchema, drain_s: float) -> PendingWork:
 
 
 def poll_pending_work(names: list[str]) -> PendingWork:
-    """Close the applications' client actors to new calls, and return the work in flight."""
+    """Return the unfinished work of the Serve applications `names`.
+
+    This also makes their client actors, the Ray actors that trainers call, reject new calls.
+    """
     calls, stuck_clients = _close_clients(names)
     states = [state for name in names for state in call_replicas(name, BATCHER, "state")]
     requests = [n for name in names for n in call_replicas(name, INGRESS, "n_inside")]

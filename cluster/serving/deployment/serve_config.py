@@ -36,8 +36,8 @@ FREE_FORM_SECTIONS: dict[str, type[BaseModel]] = {
     "autoscaling_config": AutoscalingConfig,
     "request_router_config": RequestRouterConfig,
 }
-"""The sections of a deployment's config whose keys Serve's schema does not check, each with the
-pydantic model that this module validates it against."""
+"""Maps a section of a deployment's config to the pydantic model that validates it. Serve's own
+schema does not check the keys of these sections."""
 
 
 def load_config_file(
@@ -75,8 +75,9 @@ def load_config_file(
             app.deployments = [block for block in app.deployments if block.name != REPLICA]
             if checkpoint:
                 raise ConfigError(
-                    f"--model has no effect, because no entry of `args.rewards` in {path} uses "
-                    "this application's model; add an entry with `model: true`, or omit --model"
+                    f"--model has no effect, because no entry of `args.rewards` in {path} has "
+                    "`model: true`, so the model is never loaded; add such an entry, or omit "
+                    "--model"
                 )
     return schema
 
@@ -107,10 +108,9 @@ def uses_default_model(schema: ServeDeploySchema) -> bool:
 
 
 def find_admin_key_warnings(schema: ServeDeploySchema) -> Iterator[str]:
-    """Yield a warning for each application that any client that can score could put to sleep.
+    """Yield a warning for each application in which any client may call `/sleep`.
 
-    That is an application with API keys or `http.open_to_network`, but without an admin key to
-    protect `/sleep`.
+    This applies if the application has API keys or `http.open_to_network`, but no admin key.
     """
     for app, config in iter_reward_apps(schema):
         if schema.proxy_location == "Disabled" or app.route_prefix is None:
@@ -135,8 +135,9 @@ def _get_only_app(schema: ServeDeploySchema, path: Path) -> ServeApplicationSche
     apps = [app for app in schema.applications if app.import_path == APP_IMPORT_PATH]
     if len(apps) != 1:
         raise ConfigError(
-            f"{path} has {len(apps)} applications of `{APP_IMPORT_PATH}`, so it is unclear which "
-            "one the flags should change; put the settings into that application's `args`"
+            f"{path} has {len(apps)} applications of `{APP_IMPORT_PATH}`, but command-line flags "
+            "can override settings only if there is exactly one; omit the flags, and set the "
+            "values in each application's `args`"
         )
     return apps[0]
 
@@ -296,7 +297,7 @@ def _find_unknown_keys(
 
 
 _ARGS = re.compile(r"(?m)^( *)args:\n(?:\1 +.*\n)+")
-"""Matches the `args:` block of a Serve config with one application."""
+"""Matches an application's `args:` line in a Serve YAML file, and the lines nested under it."""
 
 
 def format_full_config() -> str:

@@ -184,10 +184,10 @@ class WeightManager:
         self._background_change = asyncio.create_task(change, context=Context())
 
     async def synchronize(self) -> ReplicaSyncState:
-        """Sleep or wake as the application requests, and load any new `update_weights` tensors.
+        """Apply any pending sleep or wake request, and load new tensors from `update_weights`.
 
         Returns:
-            The replica's resulting sleep level and last applied update, and any problem.
+            The replica's sleep level afterwards, its last applied weight update, and any error.
         """
         async with self._transition:
             if self.state in (WeightState.EMPTY, WeightState.FAILED):
@@ -199,7 +199,11 @@ class WeightManager:
                 try:
                     await self._wake_up()
                 except Exception as error:
-                    logger.warning("This replica cannot wake up yet and will retry: %s", error)
+                    logger.warning(
+                        "This replica cannot wake up yet and will retry: %s. If this continues, "
+                        "check whether another process is using its device memory.",
+                        error,
+                    )
                     return ReplicaSyncState(self._sleep.level, f"{type(error).__name__}: {error}")
             else:
                 await self._update_in_place()
@@ -316,7 +320,7 @@ class WeightManager:
             if error.message != loaded.fetch_error:
                 logger.warning(
                     "Scoring is blocked on this replica, because it cannot fetch the latest "
-                    "weights from `update_weights`: %s",
+                    "weights from `update_weights` (it will keep trying): %s",
                     error.message,
                 )
             return replace(loaded, fetch_error=error.message), None
@@ -376,7 +380,11 @@ class WeightManager:
         self._finish_transition()
 
     async def _restore_weights(self) -> None:
-        """Load the model deployed during sleep, if any, and otherwise the one served before."""
+        """Put a model back on the device when the replica wakes.
+
+        If a new model was deployed while the replica slept, that one is loaded. Otherwise the
+        previous model is restored.
+        """
         if self.loaded is not None and isinstance(self.loaded.backend, SupportsSleep):
             await self._device.run(self.loaded.backend.wake)
         if (target := self._load_on_wake) is not None:

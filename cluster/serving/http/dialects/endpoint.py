@@ -63,7 +63,10 @@ class RequestRewards:
     activated: bool = False
 
     def get_values(self, as_probability: bool) -> list[float]:
-        """Return the rewards. With `as_probability`, apply the sigmoid unless already activated."""
+        """Return the rewards, as probabilities if `as_probability` is set.
+
+        The sigmoid converts them, unless the engine has already returned probabilities.
+        """
         if as_probability and not self.activated:
             return [sigmoid(reward) for reward in self.rewards_N]
         return list(self.rewards_N)

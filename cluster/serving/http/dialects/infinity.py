@@ -1,7 +1,7 @@
-"""The infinity-compatible API: `POST /classify` with `input`.
+"""The API compatible with the Infinity inference server: `POST /classify` with `input`.
 
-The `raw_scores` key distinguishes a request from vLLM's. As the protocol specifies, the score is
-the sigmoid of the logit unless `raw_scores` is true.
+vLLM has the same route, so a request is treated as Infinity's if it has the key `raw_scores`. As in
+Infinity, the score is the sigmoid of the logit unless `raw_scores` is true.
 """
 
 from __future__ import annotations

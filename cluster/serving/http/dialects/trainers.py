@@ -93,7 +93,10 @@ SLIME = (
 
 
 def _parse_llamafactory(body: Body) -> Parsed:
-    """Parse LLaMA-Factory's `reward_model_type: api` request: templated texts in `messages`."""
+    """Parse the request that LLaMA-Factory sends with `reward_model_type: api`.
+
+    Its `messages` field holds strings that are already formatted with a chat template.
+    """
     if body.get("max_length") is not None:
         raise InvalidInput(f"`max_length` must be null; {TRUNCATION_HINT}")
     return Parsed(parse_texts(body["messages"], "messages"))

@@ -48,7 +48,7 @@ INPUT_DATATYPES = {
 """The datatype of each input tensor. PyTriton matches positional arguments in this order."""
 OUTPUT_NAME = "rewards"
 INPUT_WIDTHS = {"tokens": -1}
-"""The elements per sample of each input tensor, if not 1. A value of -1 means a variable length."""
+"""The second dimension of each input tensor's shape; -1 means variable. Unlisted inputs have 1."""
 
 
 def _format_error(error: RewardError) -> tuple[int, Any]:
