@@ -21,8 +21,8 @@ class MathRule(Stored):
     __pydantic_config__: ClassVar[Any] = STRICT
 
     reference: Text = "answer"
-    """Field of the row that holds the reference, such as `\\frac{1}{2}` or `0.5`, or a list of
-    accepted answers. Dots select a nested field."""
+    """Name of the dataset field with the correct answer. The field holds one answer, such as
+    `\\frac{1}{2}` or `0.5`, or a list of accepted ones. `a.b` selects a nested field."""
     require_reasoning: bool = False
     """Give 0 unless the response contains reasoning that has ended, for example with `</think>`.
     Set this if the policy's chat template puts `<think>` into the prompt. A response that is cut
@@ -36,7 +36,8 @@ class ExactRule(Stored):
     __pydantic_config__: ClassVar[Any] = STRICT
 
     reference: Text = "answer"
-    """Field of the row that holds the reference or a list of them. Dots select a nested field."""
+    """Name of the dataset field with the correct answer, or with a list of accepted answers. `a.b`
+    selects a nested field."""
     after: Text | None = None
     """Compare only what follows the last occurrence of this text, such as `####`. A response
     without it gets 0."""
@@ -58,8 +59,8 @@ class RegexRule(Stored):
     """A Python regular expression. `(?s)` lets a dot match newlines; `\\A` and `\\Z` match the
     start and end of the text."""
     part: ResponsePart = "full"
-    """Part of the response to evaluate: `reasoning`, the final `answer`, or `full` for the
-    reasoning in its tags followed by the answer."""
+    """Part of the response to evaluate: `reasoning`, `answer` (the final answer) or `full` (both,
+    including the reasoning's tags, such as `<think>`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,8 +89,8 @@ class LengthRule(Stored):
     """Margin for responses that are too long, in words or characters: the reward falls linearly
     from 1 at length `max` to 0 at length `max + soft`."""
     part: ResponsePart = "full"
-    """Part of the response to evaluate: `reasoning`, the final `answer`, or `full` for the
-    reasoning in its tags followed by the answer."""
+    """Part of the response to evaluate: `reasoning`, `answer` (the final answer) or `full` (both,
+    including the reasoning's tags, such as `<think>`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,8 +103,8 @@ class RepetitionRule(Stored):
     """Length of the n-grams, in words. A response with fewer words than this gets the reward 1, as
     if it had no repetition."""
     part: ResponsePart = "full"
-    """Part of the response to evaluate: `reasoning`, the final `answer`, or `full` for the
-    reasoning in its tags followed by the answer."""
+    """Part of the response to evaluate: `reasoning`, `answer` (the final answer) or `full` (both,
+    including the reasoning's tags, such as `<think>`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -74,7 +74,8 @@ def check(steps: Sequence[TransformConfig]) -> None:
     for step in steps:
         if step.name == "subtract_reference" and np.size(step.parameters.get("reference", 0)) != 1:
             raise ConfigError(
-                "`reference` of the transform subtract_reference must be a single number"
+                "the transform subtract_reference requires its `reference` parameter (the reward "
+                "to subtract) to be a single number"
             )
         apply_step(step, [0.0, 1.0])
 
@@ -99,7 +100,8 @@ def apply_by_group(
 
 
 _REWARD_FIELDS = (("chosen_reward", "rejected_reward"), ("rewards",), ("reward",))
-"""The reward fields of each row format in `cluster.data.formats`, in order of precedence."""
+"""The columns in which a scored row may hold its rewards: for a preference pair, for several
+responses, or for one. The first set of columns that the row has is used."""
 
 
 def record(row: Mapping[str, Any], steps: Sequence[TransformConfig]) -> dict[str, Any]:
@@ -178,7 +180,8 @@ def leave_one_out(rewards_K: npt.ArrayLike) -> Rewards:
     rewards = _to_group_array(rewards_K)
     if rewards.size < 2:
         raise InvalidInput(
-            "the transform leave_one_out requires at least 2 rewards per group; use centre"
+            "the transform leave_one_out requires at least 2 rewards per prompt; score more "
+            "responses, or use the transform `centre`, which accepts one"
         )
     return rewards - (float(rewards.sum()) - rewards) / (rewards.size - 1)
 

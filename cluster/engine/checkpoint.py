@@ -177,8 +177,8 @@ def _check_encoder_head(config: EngineConfig) -> None:
     if find_file(config, HEAD_DESCRIPTION_FILE):
         raise ModelRefused(
             f"{config.model!r} is an encoder model, which does not support "
-            f"{HEAD_DESCRIPTION_FILE}; remove that file, and select the reward with --label and "
-            "--activation"
+            f"{HEAD_DESCRIPTION_FILE} (a custom reward head); remove that file from the model, and "
+            "use --label and --activation to turn a classifier output into the reward"
         )
     try:
         select_label(config, list_label_names(fields))
@@ -235,7 +235,7 @@ def _resolve_num_labels(config: EngineConfig, model_config: Any) -> None:
 
 
 def _list_head_tensors(config: EngineConfig) -> list[str]:
-    """Return the names of head tensors, including those that a trainer saved separately."""
+    """Return the names of the reward head's tensors, including any in separate weight files."""
     files = sorted(
         {*resolve_model_folder(config).glob("*.safetensors"), *list_weight_files(config)}
     )

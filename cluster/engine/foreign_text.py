@@ -101,8 +101,7 @@ class ForeignText:
             raise InvalidInput(
                 f"the text was rendered with another model's chat template (detected by {marker}) "
                 "and cannot be read back into messages reliably; send messages, or set "
-                "engine.retemplate to never, which turns this conversion off and scores every text "
-                "as it was sent"
+                "`engine.retemplate: never` to score every text as it was sent"
             )
         return parsed.messages, parsed.template
 
@@ -149,12 +148,11 @@ def _try_render(tokenizer: Any, chat: list[Message]) -> str:
 
 
 def _find_preamble(rendered: str) -> str:
-    """Return the fixed text with which a chat starts, if its template inserts instructions.
+    """Return the fixed opening of a chat template that adds instructions to the first user turn.
 
-    `rendered` is a sample chat in the reward model's template. Some templates insert instructions
-    into the first user turn. Parsing such a chat and rendering it again would duplicate them, so
-    input that starts with the returned text is not parsed. The result is "" for all other
-    templates.
+    `rendered` is a sample chat in the reward model's template. The result is "" if the template
+    adds none. Input with this opening is not parsed and rendered again, because that would
+    duplicate the instructions.
     """
     parsed = parse_templated(rendered)
     users = [m["content"] for m in parsed.messages if m["role"] == "user"] if parsed else []

@@ -125,7 +125,10 @@ class PackedRewardModel(nn.Module):
 
     @classmethod
     def load(cls, config: EngineConfig, upcast_per_layer: bool = False) -> PackedRewardModel:
-        """Load the weights onto `config.device`. See `MemoryPlan` for `upcast_per_layer`.
+        """Load the weights onto `config.device`.
+
+        With `upcast_per_layer`, the weights stay in 16 bits to save memory. Each is converted to
+        float32 just before its matmul.
 
         Raises:
             ModelRefused: The checkpoint is missing or is not a scalar reward model.
@@ -193,7 +196,7 @@ class PackedRewardModel(nn.Module):
             )
 
     def record_fallback(self, message: str) -> None:
-        """Log that a faster option is not used, and keep the message for `status`."""
+        """Log why an optimization is disabled, and keep the message for `reward-cluster status`."""
         self.fallbacks.append(message)
         log.warning("%s: %s", type(self.module).__name__, message)
 
@@ -205,7 +208,11 @@ class PackedRewardModel(nn.Module):
 
     @property
     def forward_path(self) -> ForwardPath:
-        """How a batch runs: packed, one conversation at a time, or through Transformers."""
+        """Which forward pass scores a batch.
+
+        `packed` runs all conversations in one pass, and `alone` runs one pass for each. `own` is
+        the model's plain Transformers forward pass.
+        """
         if self.numerics == "reference":
             return "own"
         return "alone" if self.numerics == "invariant" and not self.row_sizes else "packed"

@@ -105,8 +105,8 @@ def load_sharded(config: EngineConfig, max_tokens: int) -> PackedRewardModel:
     whole = PackedRewardModel(module, config.numerics)
     if reason := check_packing(whole, max_tokens):
         raise ModelRefused(
-            f"{name} does not support tensor parallelism, because it failed the packing "
-            f"self-check: {reason}. Set tensor_parallel to 1"
+            f"{name} does not support tensor parallelism, because it cannot score several "
+            f"conversations packed into one forward pass: {reason}. Set tensor_parallel to 1"
         )
     batch = pack(build_trial_chats(module.config, max_tokens), config.numerics, MIN_SHARED_TOKENS)
     n_first, bound = count_trial_layers(module), MAX_RELATIVE_ERROR[FP8 if fp8 else whole.dtype]

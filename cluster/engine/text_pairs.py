@@ -33,7 +33,7 @@ class TextPairs:
         self._prefix, self._suffix = find_added_ids(self._tokenizer)
 
     def encode(self, conversation: str | Chat | ChatWithTools) -> TokenIds:
-        """Return the ids of a text or a chat. Raises InvalidInput."""
+        """Return the token ids of a text or a chat. Raises InvalidInput if it cannot be encoded."""
         if isinstance(conversation, str):
             return self._tokenize([conversation])
         if self.template is None:

@@ -36,7 +36,7 @@ Contender = EvaluatedModel  # The class's name in earlier releases.
 
 
 def engine(config: EngineConfig) -> EvaluatedModel:
-    """Return a model to evaluate that is loaded into an engine in this process."""
+    """Return an `EvaluatedModel` that loads the model's weights into this process."""
     name = config.model if config.revision is None else f"{config.model}@{config.revision}"
     if config.chat_template:  # Store the text: a path would not reveal edits to the file.
         config = replace(config, chat_template=read_chat_template(config.chat_template))
@@ -45,10 +45,10 @@ def engine(config: EngineConfig) -> EvaluatedModel:
 
 
 def application(app: str) -> EvaluatedModel:
-    """Return a model to evaluate that the running Ray Serve application `app` serves."""
+    """Return an `EvaluatedModel` that gets its rewards from the Ray Serve application `app`."""
     return EvaluatedModel(f"app {app}", lambda: app_scorer(app), {"app": app})
 
 
 def service(url: str, key: str | None = None) -> EvaluatedModel:
-    """Return a model to evaluate that is served over HTTP at `url`. `key` is the API key."""
+    """Return an `EvaluatedModel` that calls the service at `url`, with the API key `key`."""
     return EvaluatedModel(url, lambda: UrlScorer(url, key, DEFAULT_TIMEOUT_S), {"url": url})

@@ -43,7 +43,11 @@ class Suite(ABC):
 
     @abstractmethod
     def item(self, sourced: SourcedRow, row: Row) -> Item | LeftOut:
-        """Convert a row to an item, or exclude it. Raises InvalidInput if the row is invalid."""
+        """Parse a dataset row into a benchmark item: a prompt's responses and their true ranking.
+
+        Returns `LeftOut` if the benchmark's rules exclude the row. Raises InvalidInput if the row
+        is invalid.
+        """
 
     def rows(self, data: Iterable[SourcedRow]) -> Iterable[SourcedRow]:
         """Return the rows to evaluate: `data`, plus any extras such as RewardBench's Prior Sets."""
@@ -64,11 +68,14 @@ class Suite(ABC):
         return pair_accuracy(judged)
 
     def stratum(self, item: Item) -> str | None:
-        """Return the weighted part of the score that an item counts in, or None for no part."""
+        """Return the name of the item's stratum, or None if the main score ignores the item.
+
+        A stratum is a group of items whose mean grade has a fixed weight in the main score.
+        """
         return "all"
 
     def weights(self, strata: Sequence[str]) -> Mapping[str, float]:
-        """Return the weight in the main score of each part of the benchmark named in `strata`."""
+        """Return how much each stratum (a named group of items) weighs in the main score."""
         return dict.fromkeys(strata, 1.0)
 
     def units(self, stratum: str, judged: Sequence[Judged]) -> dict[str, float]:
@@ -81,7 +88,10 @@ class Suite(ABC):
         return {key: credit for key, credit in credits.items() if credit is not None}
 
     def strata(self, judged: Iterable[Judged]) -> list[Stratum]:
-        """Group the items' grades into the weighted parts of the score, omitting empty parts."""
+        """Grade the items and sort them into strata, omitting empty ones.
+
+        A stratum is a group of items whose mean grade has a fixed weight in the main score.
+        """
         members = group_by(judged, lambda one: self.stratum(one.item))
         members.pop(None, None)
         units = {name: self.units(name, ones) for name, ones in members.items() if name}
@@ -96,7 +106,8 @@ class Suite(ABC):
     ) -> dict[str, float | None]:
         """Return the metrics of the benchmark's published results table, by column name.
 
-        `strata` maps each weighted part of the benchmark that has items to their mean grade.
+        `strata` holds the mean grade of each stratum, a group of items that has a fixed weight in
+        the main score. Empty strata are omitted.
         """
         return dict(strata) if set(strata) != {"all"} else {}
 

@@ -1,4 +1,4 @@
-"""The HTTP client of asynchronous hooks, which may be called from any event loop."""
+"""The HTTP client behind trainers' async reward functions; it works in any event loop."""
 
 from __future__ import annotations
 

@@ -90,9 +90,10 @@ class AsyncRewardCluster(RewardCluster):
 
 
 def _needs_media(score: Score) -> bool:
-    """Return whether a model or a judge contributed to `score`.
+    """Return whether a reward model or an LLM judge contributed to `score`.
 
-    They would have to see the sample's media, whereas rules and functions do not.
+    Those would need the sample's images, video or audio to rate it correctly. Rule-based rewards
+    and custom reward functions do not.
     """
     sources = [component.source for component in score.components.values()]
     if not sources:

@@ -104,7 +104,7 @@ class AnnotationReport(Stored):
     n_changed: int = 0
 
     def lines(self) -> Iterator[str]:
-        """Yield the listed failures, the failure counts and the reward summary."""
+        """Yield the report as lines of text: error messages, failure counts and mean rewards."""
         yield from self.errors
         if self.n_rescored:
             yield f"Rescored {self.n_rescored} stored rows; {self.n_changed} of them changed."
@@ -300,7 +300,7 @@ def _open_shards(
 
 @contextmanager
 def _ray_session(address: str, engines: int | None, app: str | None) -> Iterator[tuple[int, float]]:
-    """Start or join Ray, and yield the number of engines and the GPUs per engine."""
+    """Start or join Ray, and yield how many model copies (engines) to run and the GPUs for each."""
     import ray
 
     starts_ray = not ray.is_initialized()

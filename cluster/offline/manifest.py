@@ -38,9 +38,10 @@ because the model name and revision that scores report are checked separately.
 """
 _FINISHED = "finished_step"
 _HAS_ADAPTER_REVISIONS = "adapter_revisions"
-"""Marks a manifest whose revisions identify an adapter in a full model's folder."""
+"""A manifest key that earlier releases did not write. If it is set, a recorded model revision also
+covers any LoRA adapter that is stored in the model's folder."""
 _INPUTS = {"prompts_digest": "prompts", "data.0": "prompts", "data.1": "evaluation prompts"}
-"""The names that error messages use for the manifest keys that hold digests of input data."""
+"""Readable names for error messages, by manifest key. Each key holds a hash of input data."""
 LOCAL_REVISION_PREFIX = "local-"
 """The prefix of a model revision that is a hash of local files rather than a Hub commit."""
 
@@ -147,12 +148,12 @@ def _was_unresolved(key: str, stored: Any, now: Any) -> bool:
 
 
 def finished(folder: Path) -> int:
-    """Return the step at which the run in `folder` last completed, or 0 if it never did."""
+    """Return the final training step of the run in `folder`, or 0 if it has never completed."""
     return int(read_manifest(folder).get(_FINISHED, 0))
 
 
 def finish(folder: Path, step: int) -> None:
-    """Record in the manifest of `folder` that its run has completed at `step`."""
+    """Record in the manifest of `folder` that training is complete, after `step` steps."""
     path = folder / NAME
     _write(path, json.loads(path.read_text()) | {_FINISHED: step})
 

@@ -42,7 +42,10 @@ class AppRecord:
         if self._created_at_ms is None:
             self._created_at_ms = find_app_created_at_ms(self._app)
             if self._created_at_ms is None:
-                raise NotReady(f"application {self._app!r} not found on this Ray cluster")
+                raise NotReady(
+                    f"application {self._app!r} not found on this Ray cluster; check the name, or "
+                    "start it with `reward-cluster serve`"
+                )
         return self._created_at_ms
 
 

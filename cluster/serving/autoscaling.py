@@ -133,7 +133,9 @@ def read_load(context: Any, stale_s: float, ages: ReportAges) -> QueueLoad:
         if age > stale_s:
             raise LoadUnknown(f"the last report of batcher {batcher.unique_id} is {age:.0f} s old")
         if (asleep := reports.get(ASLEEP_KEY, {}).get(batcher)) and asleep[-1].value:
-            raise LoadUnknown("the application is asleep")
+            raise LoadUnknown(
+                "the application is asleep; autoscaling resumes after `reward-cluster wake`"
+            )
         waiting += points[-1].value
         rates += [rate[-1].value] if rate[-1].value > 0 else []
         seconds = forward[-1].timestamp - forward[0].timestamp

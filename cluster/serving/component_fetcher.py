@@ -36,7 +36,11 @@ class ComponentFetcher:
     async def fetch(
         self, plan: RewardPlan, questions: Sequence[Question], options: CallOptions
     ) -> ComponentRows:
-        """Return one dict per sample that maps each requested reward's name to a value or error."""
+        """Fetch the reward components, such as rules and judges, that each sample needs.
+
+        `questions` has one request per sample. The result has one dict per sample, which maps a
+        component's name to its value or error.
+        """
         rows: ComponentRows = [{} for _ in questions]
 
         async def fetch_computed() -> None:

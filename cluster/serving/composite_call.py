@@ -23,8 +23,8 @@ from cluster.types import SCORING_VERSION, Component, Score
 NO_MODEL_SCORE = Score(
     0.0, 0, 0, False, 0.0, 0.0, "", "", "reference", scoring_version=SCORING_VERSION
 )
-"""A blank `Score` that carries a sample's total reward when the reward model did not score the
-sample."""
+"""A blank `Score` for a sample that the reward model did not score. The sample's composite reward
+is returned in a copy of it."""
 _SKIP_MODEL = RewardError(
     "not a failure: the reward model skips this sample, because the sample's composite reward does "
     "not include the model"
@@ -75,10 +75,11 @@ class CompositeCall:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start_fetching(self, feed: ConversationFeed, names: Set[str]) -> ConversationFeed:
-        """Start fetching the components `names` for each conversation as it arrives.
+        """Start computing the reward components `names`, such as rules, as conversations arrive.
 
         Yields:
-            The conversations for the model, with `_SKIP_MODEL` in place of those that it must skip.
+            The same conversations, for the reward model to score. One that does not need the model
+            is replaced by the placeholder `_SKIP_MODEL`.
         """
         select = cache(frozenset(names).intersection)  # shared sets are pickled only once
         async for arrived in feed:
@@ -96,7 +97,7 @@ class CompositeCall:
             yield model_input
 
     async def collect(self, i: int, model_result: ScoreResult) -> None:
-        """Store the model's result for sample `i`, and wait for its other components."""
+        """Store the reward model's result for sample `i`, then await its other rewards."""
         sample = self._samples.get(i) or self._add_sample(i, model_result)
         if sample.uses_model:
             sample.base = model_result
@@ -117,7 +118,7 @@ class CompositeCall:
             await sample.fetch
 
     def has_mixed_revisions(self, indices: Iterable[int]) -> bool:
-        """Return whether these samples were scored by two versions of any model or adapter."""
+        """Return whether the samples' rewards mix two weight revisions of one model or adapter."""
         used: set[tuple[str | None, str, str]] = set()
         for i in indices:
             sample = self._samples[i]
@@ -133,7 +134,7 @@ class CompositeCall:
         return len(used) > len({(app, adapter) for app, adapter, _ in used})
 
     def fail_model_samples(self, error: RevisionChanged) -> None:
-        """Fail every sample that has a component from any reward model."""
+        """Set `error` as the result of every sample whose composite reward uses a reward model."""
         for sample in self._samples.values():
             if sample.weights.keys() - self._plan.function_names:
                 sample.base = error
@@ -164,7 +165,10 @@ class CompositeCall:
                     row[name] = replace(row[name], message=message, sample_fault=False)
 
     def compute_result(self, i: int) -> ScoreResult:
-        """Return the score with the total of sample `i`, or its error. Call `collect` first."""
+        """Return the composite reward of sample `i` as a `Score`, or the sample's error.
+
+        Call `collect` first.
+        """
         sample = self._samples[i]
         result, unrouted = sample.base, self._plan.get_unrouted_names(self._get_fields(i))
         if isinstance(result, Score):

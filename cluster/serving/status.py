@@ -175,7 +175,10 @@ def _summarize_rewards(parts: Sequence[RewardStats], n_replaced_totals: int) -> 
 
 
 def _describe_deployment(name: str, overview: Any, n_unresponsive: int) -> Deployment:
-    """Build a `Deployment` from Serve's status. Only running replicas count as unresponsive."""
+    """Summarize one deployment from Serve's status `overview`.
+
+    `n_unresponsive` is capped at the number of running replicas.
+    """
     replicas = {str(state): n for state, n in overview.replica_states.items()}
     return Deployment(
         name, str(overview.status.value), replicas, min(n_unresponsive, replicas.get("RUNNING", 0))

@@ -18,7 +18,8 @@ from cluster.types import Encoding, Score
 
 PROMPT_TOKENS = 64
 LONGEST_WINDOW = 1024
-"""The trial prompt is made longer than the model's sliding window, up to a window of this size."""
+"""The self-check lengthens its prompt by the model's sliding attention window, but by at most this
+many tokens."""
 RESPONSE_TOKENS = 8
 TOLERANCE = 2.0**-4
 """With `numerics: fast`, how far a reward from a cache hit may be from that of a miss, relative to
@@ -55,7 +56,10 @@ def hit_matches_miss(
 
 
 def _build_responses(config: Any, max_tokens: int) -> tuple[Encoding, Encoding]:
-    """Return two random responses to one prompt that is longer than the sliding window."""
+    """Return two random conversations that share a prompt.
+
+    Where length limits allow, the prompt is longer than the model's sliding attention window.
+    """
     text = config.get_text_config()
     window = getattr(text, "sliding_window", None) or 0
     length = PROMPT_TOKENS + min(int(window), LONGEST_WINDOW)

@@ -227,7 +227,10 @@ def _load_encoder() -> ChatEncoder:
 def _run_counted(
     engine: Engine, encodings: Sequence[Encoding], graphs: bool
 ) -> tuple[OpCounter, list[Batch]]:
-    """Run `encodings` as `Engine.score` does, and return the counts and the padded batches."""
+    """Run `encodings` as `Engine.score` does, counting kernels, FLOPs and bytes.
+
+    Returns the counter and the padded batches.
+    """
     model, batches = engine.model, []
     with OpCounter() as counter, FusedKernels(counter):
         if graphs:

@@ -38,10 +38,10 @@ N_LABELS = 64
 
 @dataclass(frozen=True)
 class HeadCandidate:
-    """An engine under test and the conversations that it scores.
+    """One setup that the benchmark times: an engine and the conversations that it scores.
 
     Attributes:
-        against: The name of the candidate that is its baseline, or "" if it has none.
+        against: The name of the baseline setup to compare it with, or "" if there is none.
         seconds: The duration of each round.
     """
 
@@ -168,7 +168,11 @@ def _insert_steps(chat: Encoding, step: int) -> Encoding:
 def _load_adapter_candidates(
     preset: Preset, device: torch.device, chats: Sequence[Encoding]
 ) -> Iterator[HeadCandidate]:
-    """Yield two setups to time: one LoRA adapter for all prompts, and two used alternately."""
+    """Yield two setups to time.
+
+    In the first, one LoRA adapter scores all prompts. In the second, the prompts alternate between
+    two adapters.
+    """
     import peft
 
     names = ("first", "second")

@@ -191,7 +191,10 @@ def find_event_times(stamps: Sequence[Stamp], sent: int, received: int) -> list[
 
 
 def summarize_hops(requests: Sequence[Sequence[int]]) -> list[Hop]:
-    """Compute the duration of each hop from the event times of one or more requests."""
+    """Return the median and 90th percentile duration of each step (hop) of an HTTP request.
+
+    `requests` holds the event times of each measured request, in nanoseconds.
+    """
     summaries = []
     for i, (event, between, what) in enumerate(HOPS):
         durations = sorted((times[i + 1] - times[i]) / 1e6 for times in requests)

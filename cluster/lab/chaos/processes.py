@@ -95,7 +95,7 @@ class MemoryMonitor:
         return parse_program_name(title)
 
     def peak_by_third(self, role: str) -> tuple[float, float, float]:
-        """Return the largest sample in each third of the run, in MiB."""
+        """Return the peak memory in MiB in each third of the run, for processes of kind `role`."""
         samples = self.samples[role]
         cut = max(1, len(samples) // 3)
         parts = samples[:cut], samples[cut : 2 * cut] or samples, samples[2 * cut :] or samples

@@ -1,4 +1,4 @@
-"""Real dialogues for `tiny`, read from preference pairs in HH-RLHF's format.
+"""Real dialogues for the built-in model `tiny`, read from HH-RLHF preference pairs.
 
 The data is from "Training a Helpful and Harmless Assistant with Reinforcement Learning from Human
 Feedback" (arXiv 2204.05862), github.com/anthropics/hh-rlhf, MIT. Invariant: the first
@@ -67,9 +67,9 @@ def read_dialogues(source: str | Path) -> Dialogues:
     held_out = tuple(_last_replies(islice(rows, TRAINING_ROWS, None)))
     if len(training) < 2 or len(held_out) < 2:
         raise InvalidInput(
-            f"{source} has too few usable dialogues in its {len(rows)} rows. Training the built-in "
-            f"model uses the first {TRAINING_ROWS} rows, and evaluation uses the rest; pass "
-            "HH-RLHF's harmless-base test file or a similar one"
+            f"{source} has too few usable dialogues in its {len(rows)} rows. The built-in model "
+            f"needs at least 2 in the first {TRAINING_ROWS} rows for training, and 2 in later rows "
+            "for evaluation; pass HH-RLHF's harmless-base test file or a similar one"
         )
     return Dialogues(training, held_out)
 

@@ -112,7 +112,8 @@ class Loop:
             )
         if not evaluation:
             raise ConfigError(
-                "no usable evaluation prompts were found; check the `evaluation` source"
+                "no usable evaluation prompts were found; set `evaluation` to a file or dataset "
+                "with valid prompts, or to null to hold out some training prompts"
             )
         self.config = config
         self._algorithm = algorithm
@@ -130,7 +131,10 @@ class Loop:
         self._stages = StageStore(folder, {**made_from, **versions, "data": data}, config)
 
     def run(self, on_stage: Callable[[Stage], object] = lambda _: None) -> list[Stage]:
-        """Run the missing stages, call `on_stage` with every stage, and return them all."""
+        """Run the training iterations (stages) that are not finished yet, and return all stages.
+
+        `on_stage` is called with each stage's metrics, even if an earlier run finished that stage.
+        """
         done: list[Stage] = []
         begun = False
         for number in range(self.config.stages + 1):
@@ -284,7 +288,7 @@ class Loop:
     def _score_samples(
         self, prompts: Sequence[Prompt], samples: Sequence[Sequence[Sample]], stage: int
     ) -> Iterator[ScoredSamples]:
-        """Score the finished responses, and yield each prompt with its results."""
+        """Score the responses that were not truncated, and yield each prompt with its results."""
         requests = [
             [(prompt, sample.text) for sample in drawn if sample.finished]
             for prompt, drawn in zip(prompts, samples, strict=True)
@@ -342,7 +346,7 @@ class Loop:
         return replace(group, responses=tuple(replace(r, reward=t) for r, t in pairs))
 
     def _to_output_row(self, group: ResponseGroup) -> dict[str, Any]:
-        """Convert a prompt's scored responses to a row in the output format of `annotate`."""
+        """Convert a prompt's scored responses to a row like those of `reward-cluster annotate`."""
         row = self._to_raw_row(group)
         return record(row, self.config.transforms) if self.config.transforms else row
 
@@ -379,7 +383,10 @@ def _to_component_records(components: Mapping[str, Component]) -> dict[str, Any]
 def _pair_with_raw_rewards(
     transformed: Sequence[ResponseGroup], raw: Sequence[ResponseGroup]
 ) -> list[tuple[Response, float]]:
-    """Pair each response in `transformed`, whose reward is post-processed, with its raw reward."""
+    """Return (response, raw reward) for each response in `transformed`.
+
+    `transformed` and `raw` hold the same responses, after and before reward post-processing.
+    """
     return [
         (response, known.reward)
         for group, raw_group in zip(transformed, raw, strict=True)

@@ -207,7 +207,8 @@ def _split_prompts(
 
 
 Curves = Mapping[str, Sequence[Sequence[Stage]]]
-"""Stage metrics as `curves[name][seed_index][stage]`. `raft` or `dpo` precedes `control`."""
+"""The metrics of each training iteration (stage), as `curves[name][seed_index][stage]`. The first
+name is the algorithm, `raft` or `dpo`. It may be followed by `control`, the random baseline."""
 _TITLES = {"raft": "RAFT", "dpo": "iterative DPO", "control": "random control"}
 _SAMPLE_CURVES = (
     ("kept", "learnt from"),

@@ -77,7 +77,7 @@ class PairStore(Sequence[Pair]):
 
     @property
     def prompt_keys(self) -> list[bytes]:
-        """The `prompt_key` of each pair, without reading token ids."""
+        """A hash of each pair's prompt, for grouping pairs by prompt. No token ids are read."""
         keys: list[bytes] = self.table["prompt"][self.indices].tolist()
         return keys
 

@@ -42,13 +42,19 @@ class LoadTracker:
         return unique
 
     def record_finished(self, unique: int) -> None:
-        """Record that a batch is no longer in flight, whether it was scored or lost."""
+        """Record that a batch is no longer in flight, whether it was scored or lost.
+
+        `unique` is the batch's token count, as `record_sent` returned it.
+        """
         self.running_tokens -= unique
 
     def record_result(
         self, sequences: Sequence[QueuedSequence], result: BatchResult, unique: int
     ) -> None:
-        """Update the throughput estimates and the metrics with a scored batch."""
+        """Update the throughput estimates and the metrics with a scored batch.
+
+        `unique` is the batch's token count, with shared prefixes counted once.
+        """
         forward_s = result.wall_s
         scored = [i for i in range(len(result)) if i not in result.errors]
         now = time.monotonic()
@@ -79,7 +85,7 @@ TOKENS_PER_S_KEY = "replica_tokens_per_s"
 FORWARD_S_KEY = "forward_seconds"
 ASLEEP_KEY = "asleep"
 ON_CPU_KEY = "on_cpu"
-"""The keys of the statistics that a batcher reports to the autoscaling policy."""
+"""In a batcher's report to the autoscaling policy, the key for whether the model runs on a CPU."""
 
 
 @dataclass(frozen=True, slots=True)

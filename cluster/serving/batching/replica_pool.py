@@ -22,12 +22,12 @@ from ray.exceptions import ActorDiedError, RayError
 from cluster.serving.names import routers
 
 MAX_BATCHES_PER_REPLICA = 2
-"""One batch runs while the other waits on the replica."""
+"""The limit on batches in flight per replica: one that runs, and one queued behind it."""
 PING_AFTER_S = 0.25
 PING_TIMEOUT_S = 0.75
 """Seconds after which an unanswered ping marks a replica as unresponsive."""
 UNAVAILABLE_LOAD = 1_000
-"""The load assigned to a replica that must not receive batches."""
+"""The batch count assumed for an unresponsive or suspended replica, so that it looks full."""
 
 
 class PingableReplica(Protocol):
@@ -127,7 +127,7 @@ class ReplicaPool:
         self._n_suspensions -= Counter((replica_id,))
 
     def reserve(self, replica_id: str) -> None:
-        """Treat the replica as full until `release`, so that one batch runs alone."""
+        """Treat the replica as full until `release`, so that one batch has it to itself."""
         self._reserved.add(replica_id)
 
     def release(self, replica_id: str) -> None:

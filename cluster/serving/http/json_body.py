@@ -67,7 +67,7 @@ def reject_unknown_keys(body: Mapping[str, Any], known: set[str]) -> None:
 
 
 def describe_keys(value: Mapping[str, Any]) -> str:
-    """List the first few keys for an error message, shortened and escaped."""
+    """List a JSON object's first 5 keys, shortened and escaped, for use in an error message."""
     keys = [ascii(key if len(key) <= 40 else key[:40] + "...") for key in list(value)[:5]]
     return f"keys {', '.join(keys)}" if keys else "no keys"
 
@@ -115,7 +115,10 @@ def _parse(body: bytes) -> Any:
             f"the request body is not UTF-8: {error.reason} at byte {error.start}"
         ) from None
     except RecursionError:
-        raise InvalidInput("the request body is nested too deeply") from None
+        raise InvalidInput(
+            "the JSON in the request body is nested too deeply; use fewer levels of lists and "
+            "objects"
+        ) from None
     except ValueError as error:
         raise InvalidInput(f"the request body is not JSON: {error}") from None
 
@@ -130,4 +133,4 @@ def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _reject_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is not a JSON number")
+    raise ValueError(f"{name} is not a JSON number; send only finite numbers")

@@ -129,7 +129,10 @@ def _is_proxy_error(start: Message, path: str) -> bool:
 
 
 def _find_error_formatter(path: str) -> ErrorFormatter | None:
-    """Return the error formatter of the route that `path` ends with, after any route prefix."""
+    """Return the function that formats errors for the API endpoint at `path`, or None.
+
+    Only the end of `path` is matched, so that any Serve route prefix works.
+    """
     suffix = max(
         (each for each in (*NATIVE_PATHS, *ERROR_FORMATTERS) if path.endswith(each)),
         key=len,

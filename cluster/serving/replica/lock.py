@@ -50,7 +50,10 @@ class ExclusiveAccess:
             self._notify_waiters()
 
     async def hold(self) -> str:
-        """Reserve exclusive access once all others have finished; return a token for `use_hold`."""
+        """Wait for the lock's current users to finish, then reserve exclusive access.
+
+        Returns the reservation id to pass to `use_hold`.
+        """
         await self._wait_until(lambda: self._holder is None)
         token = self._holder = uuid.uuid4().hex
         try:
@@ -101,7 +104,7 @@ class DeviceWorker(ExclusiveAccess):
 
     @asynccontextmanager
     async def acquire_exclusive(self) -> AsyncIterator[None]:
-        """Wait for all admitted batches, and admit none until the block ends."""
+        """Get sole use of the device: wait for earlier batches, and make later ones wait."""
         async with self.use_hold(await self.hold()):
             yield
 

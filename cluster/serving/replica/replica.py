@@ -93,7 +93,10 @@ class Replica:
         return to_bytes(await self.score(from_bytes(batch), hold))
 
     async def hold(self) -> str:
-        """Wait for all earlier batches, and return a token with which one batch runs alone."""
+        """Wait for all earlier batches, then reserve this replica for a single batch.
+
+        Returns the reservation id to pass to `score` as `hold`.
+        """
         await self._synchronize_once()
         return await self._device.hold()
 
@@ -102,7 +105,10 @@ class Replica:
         return (await self.served()).info
 
     async def served(self) -> ServedModel:
-        """Describe the served model and its encoder config. Raises NotReady if none is loaded."""
+        """Return the served model's description and tokenization settings.
+
+        Raises NotReady if no model is loaded.
+        """
         return self._weights.describe()
 
     async def is_changing_model(self) -> bool:
@@ -110,7 +116,10 @@ class Replica:
         return self._weights.is_changing_model
 
     async def load_ticket(self) -> LoadTicket | None:
-        """Return this replica's place in line to load a new model, or None if it is not in line."""
+        """Return this replica's place in the queue of replicas that take turns to load a model.
+
+        The result is None if this replica is not in that queue.
+        """
         return self._coordinator.ticket
 
     async def base(self, shapes: Shapes, partial: bool) -> Base:
@@ -122,12 +131,13 @@ class Replica:
         return self._weights.check_shapes(shapes, partial)
 
     async def follow(self) -> ReplicaSyncState:
-        """Sleep or wake as the application requests, and load any new `update_weights` tensors.
+        """Apply the application's latest `sleep`, `wake` and `update_weights` calls to this
+        replica.
 
         Every health check does this too, in case the replica missed a notification.
 
         Returns:
-            The replica's resulting sleep level and last applied update, and any problem.
+            The replica's sleep level, the last weight update that it applied, and any error.
         """
         return await self._synchronizing.get_fresh()
 
@@ -169,8 +179,9 @@ class Replica:
                 await self.follow()
             except Exception as error:  # not the batch's fault
                 logger.warning(
-                    "Cannot check whether this replica should be asleep or has newer weights to "
-                    "load. It rejects this batch, which the batcher will resend. Cause: %s",
+                    "This replica rejected a batch, because it could not check for a missed "
+                    "`sleep` or `update_weights` call. The batcher will resend the batch, so no "
+                    "action is needed unless this repeats. Cause: %s",
                     error,
                 )
                 raise Loading(
@@ -262,9 +273,9 @@ def validate_batch(batch: EncodedBatch, info: ModelInfo) -> dict[int, RewardErro
     ]
     for i in np.flatnonzero(np.isin(batch.fingerprint_N, mismatched)).tolist():
         errors[i] = EncoderChanged(
-            "the item was encoded with a different tokenizer, template or length limit than "
-            f"{info.model!r} uses at revision {info.revision}; the served model may have changed, "
-            "so encode it again by resending the conversation",
+            "the conversation was tokenized with a different tokenizer, template or length limit "
+            f"than the served model uses ({info.model!r}, revision {info.revision}). The model may "
+            "have just changed; send the conversation again",
             i,
         )
     for i, encoding in enumerate(batch.encodings()):
