@@ -45,8 +45,8 @@ PRESET_SETTINGS = {"out", "max_steps"}
     "--texts",
     metavar="FILE|NAME",
     show_default="Anthropic/hh-rlhf:test",
-    help="File or Hub dataset with HH-RLHF's harmless-base/test.jsonl.gz. With --preset tiny, the "
-    "built-in test model is trained on these dialogues in addition to synthetic chats.",
+    help="Real dialogues that --preset tiny trains on in addition to synthetic chats: HH-RLHF's "
+    "harmless-base/test.jsonl.gz, as a file or a Hub dataset.",
 )
 @click.option("--strict", is_flag=True, help="Stop at the first invalid row.")
 @columns_option
@@ -70,7 +70,10 @@ def train(
     """
     overrides = collect_settings(options)
     if (config is None and not overrides.keys() - PRESET_SETTINGS) == (preset is None):
-        raise click.UsageError("pass either CONFIG (or its settings as flags) or --preset tiny")
+        raise click.UsageError(
+            "pass either CONFIG (a YAML file, or its settings as flags) to train your own model, "
+            "or --preset tiny to train the built-in test model, but not both"
+        )
     if texts is not None and preset is None:
         raise click.UsageError(
             "--texts requires --preset tiny; otherwise pass the data with --train"

@@ -39,8 +39,8 @@ def deserialize(value: Any, only_messages: bool = False) -> Any:
         except (ValueError, SyntaxError, MemoryError, RecursionError, tokenize.TokenError):
             if is_chat and not value.lstrip().startswith("{"):
                 raise InvalidInput(
-                    f"cannot parse the messages that are stored as the text {value:.60}; store "
-                    "them as valid JSON"
+                    "cannot parse the messages: they are stored as a string that is neither JSON "
+                    f"nor a Python literal; store them as valid JSON. Got: {value:.60}"
                 ) from None
             return value
     return parsed if not only_messages or _are_messages(parsed) else value

@@ -259,7 +259,7 @@ PROMPT_TAIL_CHARS = 32
 The text is a prompt plus its response, from which a trainer may have cut the start.
 """
 MAX_TAIL_MATCHES = 16
-"""The most matches to try when searching a prompt-plus-response text for the prompt's end.
+"""The maximum number of positions to check when finding where the prompt ends in a longer text.
 
 Each check is one pass over the text, so this bounds the time on repetitive input.
 """
@@ -400,10 +400,10 @@ def _check_unparsed_query(query: str, prompt: str) -> Conversation:
         return query
     if begins_templated(prompt) or _MARK.search(prompt):
         raise InvalidInput(
-            "the response contains turn markers (a chat template's special tokens), which could "
-            "fake extra turns and cannot be escaped because the prompt's chat template cannot be "
-            "parsed; send messages instead of text, or configure a fallback reward for failed "
-            "samples"
+            "the response contains turn markers (a chat template's special tokens) that could "
+            "fake extra turns. They cannot be escaped, because the prompt text cannot be parsed "
+            "into messages. Send messages instead of text, or configure a substitute reward for "
+            "failed samples"
         ).blame_sample()
     return query if begins_templated(query) else (prompt, response)
 
@@ -423,10 +423,10 @@ def strip_template_defaults(messages: list[Message]) -> list[Message]:
 
 
 def _restore_truncated(query: str, prompt: str, template: ForeignTemplate) -> str:
-    """Restore what a trainer may have cut from `query`, the text of a prompt and its response.
+    """Restore the prompt's start and the final end-of-turn token if a trainer cut them off.
 
-    That is the start of the prompt and the final end-of-turn token, at which a reward model reads
-    its score.
+    `query` is the text of the prompt and its response. The end-of-turn token matters because a
+    reward model reads its score there.
     """
     return close_turn(_restore_prompt(query, prompt), _MARKUP_BY_TEMPLATE[template].ends)
 

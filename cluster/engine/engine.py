@@ -83,8 +83,9 @@ log = logging.getLogger(__name__)
 TRIAL_CACHE_TOKENS = 2048
 """The capacity of the temporary cache that the prefix cache self-check uses."""
 FORWARDS_PER_STEP = 4
-"""`OfflineScorer` reports its progress each time it has scored about this many times `token_budget`
-tokens. The same token count limits each batch of an encoder model such as BERT."""
+"""A multiple of `token_budget`, the tokens per forward pass. The product is roughly the number of
+tokens between `OfflineScorer`'s progress reports. It also limits the tokens in each batch of an
+encoder model such as BERT."""
 
 
 class Engine:
@@ -283,7 +284,7 @@ class Engine:
         self.prefix_cache = PrefixCache(n_bytes, layout if n_bytes else None, base_cache)
 
     def _check_prefix_cache(self) -> str | None:
-        """Run the prefix cache self-check. Return why it failed, or None if it passed."""
+        """Test that a prefix cache hit gives the same reward as a miss. Return why not, or None."""
         module, exact = self.model.module, self.config.numerics == "invariant"
         trial, layout = copy.copy(self), self.prefix_cache.layout
         trial.prefix_cache = PrefixCache(TRIAL_CACHE_TOKENS * count_bytes_per_token(layout), layout)
@@ -507,8 +508,9 @@ class Engine:
                 self.prefix_cache.resize(self.prefix_cache.max_bytes // 2)
                 size = progress.format_bytes(self.prefix_cache.max_bytes)
                 log.warning(
-                    "A batch ran out of memory and was scored on a retry; reducing the prefix "
-                    "cache to %s. If this happens on every start, lower prompt_cache_mib.",
+                    "A batch ran out of memory but fit after the prefix cache was cleared, so the "
+                    "cache is reduced to %s. If this happens after every start, lower its "
+                    "configured size, prompt_cache_mib.",
                     size,
                 )
         if scores is not None:

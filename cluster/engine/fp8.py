@@ -89,7 +89,9 @@ def require_fp8_matmul(device: torch.device, dtype: torch.dtype) -> None:
         exact_RO = x_RI @ weight_OI.t()
         deviation = float((actual_RO - exact_RO).norm() / exact_RO.norm())
         if not deviation < 0.01:
-            raise ValueError(f"a test matmul is off by {deviation:.0%}")
+            raise ValueError(
+                f"a test FP8 matmul differs from the float32 result by {deviation:.0%}"
+            )
     except (RuntimeError, ValueError) as error:
         cause = str(error).strip().partition("\n")[0].rstrip(".")
         raise ModelRefused(

@@ -120,11 +120,11 @@ ARMORM_OBJECTIVES = (
 
 
 def _build_prompt_gate(*layers: int, norms: Sequence[int] = ()) -> Gate:
-    """Describe a gating network like ArmoRM's, which weights the head's outputs by the prompt.
+    """Describe a gating network like ArmoRM's, which computes a weight for each head output.
 
-    Its input is the hidden state of the token that ends the last user turn. `layers` and `norms`
-    are the indices of its linear and batch normalization layers in the checkpoint's
-    `gating.layers`.
+    The weights depend only on the prompt: the input is the hidden state at the end of the last user
+    turn. `layers` and `norms` are the indices of the network's linear and batch normalization
+    layers in the checkpoint's `gating.layers`.
     """
     return Gate(
         layers=tuple(f"gating.layers.{i}" for i in layers),
@@ -201,11 +201,12 @@ KNOWN_HEADS: Mapping[str, Head] = {
 """Heads by the name that `engine.head` accepts."""
 
 BEAVER_NORMALISATION = {"reward": "shift-and-scale", "cost": "scale"}
-"""The `Head.normalise` mode of PKU's Beaver models, by the `score_type` in config.json."""
+"""How PKU's Beaver models normalize their output (`Head.normalise`), for each `score_type` in
+config.json."""
 
 
 def _describe_beaver(config: Mapping[str, Any]) -> Head:
-    """Return the head of PKU's `LlamaForScore`."""
+    """Describe the reward head of PKU's Beaver models, whose class is `LlamaForScore`."""
     configured = BEAVER_NORMALISATION.get(config.get("score_type", "reward"), "no")
     normalise: Any = configured if config.get("do_normalize") else "no"
     return Head(layers=("score_head",), normaliser="normalizer", normalise=normalise)
@@ -226,10 +227,11 @@ HEADS_BY_CLASS: Mapping[str, Sequence[str]] = {
     "LlamaForRewardModelWithGating": ("armorm", "qrm"),
     "LlamaForSequenceClassificationWithNormal_Weights": ("urm",),
 }
-"""The candidate heads for each class in config.json."""
+"""Maps a model class in config.json to the reward heads that it may have (keys of
+`KNOWN_HEADS`)."""
 
 TRAINER_HEADS = ("value-head", "grm")
-"""The names of the known heads that training libraries add to a model of any class."""
+"""The value heads (keys of `KNOWN_HEADS`) that libraries such as TRL can add to any model class."""
 Shapes = Mapping[str, Sequence[int]]
 
 
@@ -264,10 +266,10 @@ def get_known_head(name: str, config: Mapping[str, Any]) -> Head:
 
 
 def detect_head_by_tensors(tensors: Shapes) -> Head | None:
-    """Detect a head from tensor shapes alone, or return None.
+    """Detect the reward head from a checkpoint's tensor names and shapes, or return None.
 
-    The head is a known value head (TRL, LLaMA-Factory or GRM), or else the only linear layer with
-    one output outside the transformer blocks.
+    Known value heads (TRL, LLaMA-Factory or GRM) are tried first. Otherwise, the head is a linear
+    layer outside the transformer blocks that has one output, if there is exactly one such layer.
     """
     for name in TRAINER_HEADS:
         if _has_layers_of(KNOWN_HEADS[name], tensors):
@@ -283,11 +285,14 @@ def detect_head_by_tensors(tensors: Shapes) -> Head | None:
 
 
 def apply_openrlhf_normalisation(head: Head, config: Mapping[str, Any]) -> Head:
-    """Return `head` with the mean and standard deviation that OpenRLHF writes into config.json."""
+    """Return a copy of `head` that normalizes rewards with OpenRLHF's `mean` and `std`.
+
+    OpenRLHF writes these values into config.json.
+    """
     return replace(head, mean=config.get("mean", 0.0), deviation=config.get("std", 1.0))
 
 
 def _has_layers_of(head: Head, tensors: Shapes) -> bool:
-    """Return whether `tensors` has the weights of all layers of `head` and of its gate."""
+    """Return whether `tensors` has a weight for every layer of `head` and its gating network."""
     layers = (*head.layers, *(head.gate.layers if head.gate else ()))
     return all(f"{layer}.weight" in tensors for layer in layers)

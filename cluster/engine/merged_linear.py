@@ -89,7 +89,7 @@ class NativeLinear(nn.Linear):
 
 
 class NativeUpcastLinear(NativeLinear, UpcastLinear):
-    """A `NativeLinear` with a 16-bit weight and float32 arithmetic."""
+    """A batch-invariant linear layer that stores its weight in 16 bits and computes in float32."""
 
     def forward(self, input: Tensor) -> Tensor:
         # The kernel widens bfloat16 as it reads it.
@@ -135,7 +135,7 @@ def _is_faster_transposed(layer: Matmul) -> bool:
 
 
 def _concatenate(parts: Sequence[Tensor], transposed: bool = False, move: bool = False) -> Tensor:
-    """Concatenate `parts` along their first dimension, and make them views of the result."""
+    """Concatenate `parts` along dimension 0, and turn each part into a view of the result."""
     if not move and (whole := _view_concatenated(parts, transposed)) is not None:
         return whole
     shape, strides = _compute_layout(parts, transposed)

@@ -1,4 +1,4 @@
-"""The `ModelInfo` of a loaded model: its weights, hardware and forward path."""
+"""Builds the description of a loaded model (`ModelInfo`) that `/v1/model` returns."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ def _describe_hardware(model: PackedRewardModel) -> str:
 def describe_model(
     model: PackedRewardModel, encoder: ChatEncoder, config: EngineConfig
 ) -> ModelInfo:
-    """Return the `ModelInfo` of `model`, without its adapters and execution plan."""
+    """Describe the weights, hardware and limits of `model`.
+
+    The fields `adapters` and `execution_plan` (the kernels in use) are left empty.
+    """
     return ModelInfo(
         model=config.model,
         revision=compute_revision(config),

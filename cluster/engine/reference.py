@@ -108,10 +108,10 @@ class TransformersReference:
         self.recipe = Recipe.TEMPLATE if tokenizer.chat_template else Recipe.PAIR
 
     def list_valid_recipes(self, chats: Sequence[Chat | ChatWithTools]) -> list[Recipe]:
-        """Return the published ways of tokenizing a chat that could be correct for this model.
+        """Return the tokenization methods from model cards that could be correct for this model.
 
-        A way that would delete a BOS inside the conversation or duplicate the leading BOS is
-        excluded, unless the `engine.bos` setting asks for it.
+        A method is excluded if it would delete a BOS inside one of `chats` or duplicate the leading
+        BOS. If the `engine.bos` setting selects a method, only that method is returned.
         """
         if not self._tokenizer.chat_template:
             return [Recipe.PAIR]
@@ -129,7 +129,7 @@ class TransformersReference:
         return [Recipe.TEMPLATE, Recipe.FSFAIRX]
 
     def encode(self, chat: Chat | ChatWithTools) -> tuple[int, ...] | None:
-        """Return the ids up to the token that the head reads, or None if `chat` is not scored."""
+        """Return the token ids of `chat` without trailing padding, or None if it is rejected."""
         inputs = self._tokenize(chat)
         return None if isinstance(inputs, NotScored) else self._strip_padding(inputs["input_ids"])
 

@@ -32,8 +32,9 @@ LOCAL_REVISION_PREFIX = "local-"
 def compute_revision(config: EngineConfig, commit: str | None = None) -> str:
     """Return the Hub commit of `config.model`, or a fingerprint of its local weights and config.
 
-    An adapter's revision is `ADAPTER+BASE`. If `commit` is given, it replaces the Hub commit. The
-    tokenizer and the chat template have a separate fingerprint, `ModelInfo.encoder`.
+    For an adapter, the result joins its own revision and its base model's with `+`. If `commit` is
+    given, it replaces the Hub commit. The tokenizer and the chat template have a separate
+    fingerprint, `ModelInfo.encoder`.
     """
     base = find_base_model(config)
     if base is not None:
@@ -69,7 +70,10 @@ def describe_head_settings(config: EngineConfig) -> str:
 
 
 def append_quantization(config: EngineConfig, version: str) -> str:
-    """Append any quantization method to the revision `version`, because it changes the rewards."""
+    """Append a suffix such as `+fp8` to the revision `version` if the model is quantized.
+
+    Quantization changes the rewards, so the quantized model needs a revision of its own.
+    """
     return f"{version}+{config.quantization}" if config.quantization else version
 
 
@@ -93,7 +97,7 @@ def fingerprint_local_folders(config: EngineConfig) -> str:
 
 
 def identify_adapter(config: EngineConfig, name: str, base_revision: str) -> tuple[str, str]:
-    """Return the (model name, revision) with which scores from the adapter `name` are labelled."""
+    """Return the model name and revision that identify the adapter `name` in its scores."""
     return (
         f"{config.model}:{name}",
         f"{_compute_adapter_revision(build_adapter_configs(config)[name])}+{base_revision}",
@@ -103,9 +107,9 @@ def identify_adapter(config: EngineConfig, name: str, base_revision: str) -> tup
 def reject_other_base(config: EngineConfig, base: EngineConfig) -> None:
     """Raise ModelRefused unless `config.model` is an adapter that was trained on `base`.
 
-    If the adapter's config names a base model other than `base`, the two models must have the same
-    weight files. If the named model's weights are not on this machine, the two names must be equal
-    after their last slash.
+    The adapter's config may name its base model differently. The weight files of the two models are
+    then compared. If the named model is not on this machine, the last path components of the two
+    names are compared instead.
     """
     reject_unreachable(config)
     trained_on = find_base_model(config)

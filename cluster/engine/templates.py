@@ -88,7 +88,7 @@ class ChatTemplate:
         tokenizer: The tokenizer with the template.
         response_tokens: Special tokens that a response may contain although the template does not
             write them, such as a process reward model's step token.
-        removal: The BOS tokens to remove from the rendered text.
+        removal: Which BOS tokens to remove from the rendered text: "none", "leading" or "all".
 
     Attributes:
         at_fixed_date: Whether a template that writes today's date gets a fixed date. It is True
@@ -157,7 +157,7 @@ class ChatTemplate:
                 )
 
     def prompt_len(self, ids: TokenIds) -> int:
-        """Return the index after the last turn's header in `ids`, or 0 if it cannot be found."""
+        """Return the index in `ids` just after the last turn's role header, or 0 if not found."""
         if self._llama3 is not None:
             return self._llama3.prompt_len(ids)
         if self._header_ids is None:
@@ -279,10 +279,7 @@ class ChatTemplate:
         return ids if isinstance(ids, InvalidInput) else TemplatedIds((ids,))
 
     def _strip_bos(self, text: str) -> str:
-        """Remove every BOS from `text` if this template removes them all from rendered chats.
-
-        This makes `text` comparable with the output of `_render`.
-        """
+        """Remove every BOS from `text` if `_render` does so too, to make the texts comparable."""
         return (
             remove_bos(text, self._tokenizer.bos_token, "all") if self._removal == "all" else text
         )
@@ -323,7 +320,7 @@ class ChatTemplate:
             return f"{value} {[*witnesses][-1]}"
 
         def add_witness_to_name(function: Any, description: str) -> Any:
-            """Return a tool or a call with a unique word added to its name."""
+            """Add a unique word to the name of a tool or tool call, to find it after rendering."""
             inner = function.get("function")
             if isinstance(inner, Mapping):
                 return {**function, "function": add_witness_to_name(inner, description)}
@@ -360,7 +357,11 @@ class ChatTemplate:
     def _render(
         self, chat: Chat | ChatWithTools, generation_prompt: bool = False
     ) -> str | InvalidInput:
-        """Render `chat`, retrying with its tool call arguments in the other format if needed."""
+        """Render `chat` to text, or return the error if the template rejects it.
+
+        After a failure, tool call arguments are converted from JSON text to objects or the reverse,
+        and rendering is tried again.
+        """
         if isinstance(chat, ChatWithTools) and chat.template_kwargs:
             rejection = self._check_variables(chat.template_kwargs)
             if rejection is not None:
@@ -385,7 +386,7 @@ class ChatTemplate:
             return rejection
 
     def _check_variables(self, variables: Mapping[str, Any]) -> InvalidInput | None:
-        """Return an error for a variable that is reserved or that the template does not read."""
+        """Return an error if `template_kwargs` sets a variable that is reserved or never read."""
         reserved = {*inspect.signature(self._tokenizer.apply_chat_template).parameters}
         reserved |= {"messages", *self._tokenizer.special_tokens_map}
         for name in variables:
@@ -417,7 +418,7 @@ class ChatTemplate:
         return [text for text in texts if not isinstance(text, InvalidInput)]
 
     def _build_piece_tokenizer(self, rendered: list[str]) -> PiecewiseTokenizer | None:
-        """Build a tokenizer that encodes the text between special tokens piece by piece.
+        """Build a tokenizer that splits a text at special tokens and encodes each piece separately.
 
         The result is None if the model's tokenizer does not support that, or if the ids differ from
         Transformers' for any of the `rendered` test chats.
@@ -432,10 +433,10 @@ class ChatTemplate:
         return piece_tokenizer
 
     def _find_header_ids(self) -> TokenIds | None:
-        """Return the ids of the assistant turn's role header, from its first special token on.
+        """Return the ids that open an assistant turn, such as those of `<|im_start|>assistant`.
 
-        The result is None if the header has no special token, or does not reliably locate the
-        response.
+        They start at this header's first special token. The result is None if the header has no
+        special token, or does not reliably locate the response.
         """
         chat: list[Message] = [
             {"role": "user", "content": "Hi"},
@@ -470,10 +471,11 @@ class ChatTemplate:
         )
 
     def _build_llama3_fast_path(self) -> Llama3Frame | None:
-        """Return the Llama-3 fast path if the template renders exactly that format.
+        """Return a faster encoder for the plain Llama-3 format, or None if the template differs.
 
-        The comparison uses chats with every role and word that the template mentions, which reveals
-        additional rules such as dropped reasoning, tool roles or alternating roles.
+        The two are compared on test chats that use every role and word in the template's source.
+        This reveals extra rules in the template, such as dropping reasoning, handling tool roles or
+        requiring alternating roles.
         """
         frame = Llama3Frame.from_markers(self._markers, self._piece_tokenizer)
         if frame is None or self._markers.response_markers:
@@ -497,7 +499,7 @@ def _list_template_sources(tokenizer: Any) -> list[str]:
 
 
 def _set_prompt_len(templated: TemplatedIds, prompt_ids: TokenIds | InvalidInput) -> TemplatedIds:
-    """Return `templated` with `prompt_len` set to the length of its overlap with `prompt_ids`.
+    """Return `templated` with `prompt_len` set to how many leading ids match `prompt_ids`.
 
     This locates the response for templates that do not start the assistant turn with a special
     token. The length is 0 if the chat does not start with the prompt's ids.

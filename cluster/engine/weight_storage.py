@@ -50,7 +50,10 @@ class UpcastEmbedding(nn.Embedding):
 
 
 def defer_upcast(body: nn.Module) -> None:
-    """Make the plain linear layers and embeddings of `body` convert to float32 on each use."""
+    """Keep the linear layers and embeddings of `body` in 16 bits, but compute in float32.
+
+    They convert their values on each use. LoRA layers and subclasses of these layers are skipped.
+    """
     for path, layer in body.named_modules():
         if ".lora_" in path:
             continue
@@ -62,13 +65,13 @@ def defer_upcast(body: nn.Module) -> None:
 
 
 def find_deferred_weights(module: nn.Module) -> dict[int, Tensor]:
-    """Return the weights that `defer_upcast` has left in 16 bits, by their `id`."""
+    """Return the 16-bit weights that are converted to float32 on each use, keyed by `id()`."""
     layers = (part for part in module.modules() if isinstance(part, UpcastLinear | UpcastEmbedding))
     return {id(layer.weight): layer.weight for layer in layers}
 
 
 def upcast(module: nn.Module) -> None:
-    """Convert `module` to float32 in place, except for the weights left to `defer_upcast`."""
+    """Convert `module` to float32 in place, except weights that `defer_upcast` keeps in 16 bits."""
     deferred = find_deferred_weights(module)
     for tensor in (*module.parameters(), *module.buffers()):
         is_half = tensor.dtype in (torch.bfloat16, torch.float16)
@@ -77,7 +80,7 @@ def upcast(module: nn.Module) -> None:
 
 
 def copy_mapped_weights(module: nn.Module) -> None:
-    """Copy the tensors that are still mapped from a checkpoint file, which may be overwritten.
+    """Copy memory-mapped tensors into RAM, because their checkpoint file may be overwritten.
 
     Each copy keeps the tensor's alignment, because the rounding of CPU matmuls depends on it.
     """

@@ -196,10 +196,10 @@ def _load_model(
 
 
 def _use_service(service: Scorer, on_tokens: Callable[[int], None]) -> tuple[Scorer, ScoreReport]:
-    """Return a scoring function that calls `service`, and a new `ScoreReport` for its model.
+    """Return a scoring function that calls `service`, and an empty report that names its model.
 
-    The function raises if the service is down or changes its model. That aborts the run, instead of
-    recording the problem as an error of individual rows.
+    The scoring function raises if the service is down or switches to another model. That aborts the
+    run, instead of recording the problem as an error of individual rows.
     """
     made_by, scoring_version = identify_scorer(service)
     pinned = pin_scorer(service, made_by, scoring_version)

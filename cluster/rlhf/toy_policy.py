@@ -1,4 +1,4 @@
-"""The tiny policy and the synthetic prompts that the setting `generated` selects."""
+"""A tiny demo policy and synthetic prompts, for `policy: generated` and `prompts: generated`."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ N_GENERATED_PROMPTS = 1000
 def starting_policy(policy: str, folder: Path, seed: int) -> str:
     """Return the Hub id or folder of the initial policy.
 
-    If `policy` is `generated`, this is `folder/start`, where a tiny demo policy is created unless
-    it exists.
+    The special value `generated` selects a tiny demo policy in `folder/start`, which is created on
+    first use.
     """
     if policy != GENERATED:
         return policy

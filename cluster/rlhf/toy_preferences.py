@@ -481,7 +481,7 @@ def generated_groups(split: Split, numbers: Mapping[str, int], seed: int) -> Ite
 
 
 def of_each(number: int) -> dict[str, int]:
-    """Map every kind of task to `number`, as the group counts for `generated_groups`."""
+    """Return `{kind: number}` for every kind of synthetic task, to generate that many of each."""
     return dict.fromkeys(KINDS, number)
 
 

@@ -44,8 +44,7 @@ class Part(NamedTuple):
     """The description of one `update_weights` call, without the tensor data.
 
     Attributes:
-        id: A random id, under which the tensors are kept by `Owner`, the actor that holds all
-            weight updates.
+        id: A random id. The `Owner` actor stores the call's tensors under this id.
         names: The names of the tensors that the call replaced.
         digests: A (name, digest) pair for each tensor.
     """
@@ -78,7 +77,11 @@ class Published:
         return (model, unquantized(checkpoint)) == (self.model, unquantized(self.checkpoint))
 
     def compute_fingerprint(self) -> str:
-        """Return a digest of the resulting weights, regardless of how many updates made them."""
+        """Return a digest of the checkpoint with all weight updates applied.
+
+        Only each tensor's latest value counts, so the digest does not depend on the number of
+        updates.
+        """
         tensors: dict[str, str] = {}
         for part in self.parts:
             tensors |= dict(part.digests) or dict.fromkeys(part.names, part.id)
@@ -108,7 +111,7 @@ class Published:
 
 
 class Base(NamedTuple):
-    """A replica's answer to whether a weight update fits its model, and which checkpoint it has.
+    """A replica's report on its loaded checkpoint and on whether a weight update fits it.
 
     Attributes:
         model: The loaded model, or "" if none is loaded.
@@ -122,9 +125,10 @@ class Base(NamedTuple):
 
 
 class Owner:
-    """The actor that owns an application's published weights and exits with the application.
+    """The actor that holds the tensors sent to a Serve application with `update_weights`.
 
-    It handles one update at a time, so each update applies on top of all earlier ones.
+    It handles one update at a time, so each update applies on top of all earlier ones. It exits
+    with the application.
 
     Args:
         name: The actor's name, by which replicas find it.
@@ -269,8 +273,8 @@ async def publish(
     base = await _validate_on_replicas(replicas, shapes, partial, deadline)
     if unquantized(version) == unquantized(base.checkpoint):
         raise InvalidInput(
-            f"version {version!r} is the checkpoint's revision; choose another version for the "
-            "new weights"
+            f"version {version!r} is the checkpoint's revision, so it already names the original "
+            "weights; pass another `version` to `update_weights`"
         )
     dtype = (await _call_replicas(replicas, ModelInfo, deadline, "info"))[0].dtype
     for ref in refs:
@@ -361,5 +365,5 @@ async def _wait_for_replicas(replicas: Any, published: Published, deadline: floa
         if not await sleep_before_retry(0.2, deadline):
             raise DeadlineExceeded(
                 "the deadline passed before every replica had loaded the new weights; loading "
-                "continues in the background"
+                "continues in the background, and `/v1/model` shows the revision being served"
             )

@@ -63,7 +63,11 @@ def is_retryable(error: BaseException, attempt: int = 0) -> bool:
 
 
 def unwrap_ray_error(error: BaseException) -> BaseException:
-    """Return the RewardError or lost-process error inside RayTaskErrors, or else `error`."""
+    """Return the cause inside nested RayTaskErrors if it is a RewardError or a lost request.
+
+    A request is lost if its process died or Serve did not accept it. Any other `error` is returned
+    unchanged.
+    """
     inner: BaseException | None = error
     while isinstance(inner, RayTaskError):
         cause: BaseException | None = getattr(inner, "cause", None)
@@ -91,7 +95,7 @@ def compute_backoff_s(error: BaseException, attempt: int) -> float:
 
 
 def _is_lost(error: BaseException) -> bool:
-    """Return whether the request was lost or not accepted."""
+    """Return whether `error` means that the called process died or Serve refused the request."""
     return is_process_lost(error) or _is_serve_error(error, SERVE_BUSY_ERRORS)
 
 

@@ -24,8 +24,8 @@ logger = logging.getLogger("ray.serve.reward_cluster")
 
 REPORT_INTERVAL_S = 1.0
 MAX_SAMPLES = 4096
-"""The maximum number of samples per training job from which one report's statistics are computed.
-The counts of scored, failed and substituted rewards still include every sample."""
+"""Each statistics report uses at most this many of a training job's most recent samples. The counts
+of scored, failed and substituted rewards still include every sample."""
 MAX_REPETITION_SAMPLES = 256
 """The maximum number of responses per training job that one report checks for repeated n-grams.
 Checking a response costs as much as running a rule on it, so a random subset is used."""
@@ -36,8 +36,9 @@ JOB_ACTIVE_S = 300.0
 OUTCOMES = ("scored", "failed", "substituted")
 
 ScoredSample = tuple[Step, str, Any, Score]
-"""(training step or minute, name, conversation, score). The statistics list `score.reward` under
-`name`. If `name` is "", they include only the score's components."""
+"""One sample for the reward statistics: (step, name, conversation, score). `step` is the training
+step, or the current minute if the call has no step. `name` labels the total reward in the
+statistics. If it is "", only the reward's components are counted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +133,7 @@ class RewardStatsReporter:
         conversations: Sequence[Any],
         results: Sequence[Score | RewardError],
     ) -> None:
-        """Queue the results of a call for the next report."""
+        """Keep the results of a scoring call for the next statistics report."""
         step = (
             ("minute", int(time.time() // 60)) if options.step is None else ("step", options.step)
         )
@@ -164,13 +165,13 @@ class RewardStatsReporter:
                 }
                 await self._send(StatsReport(jobs, outcomes))
             except Exception as error:  # the service may be shutting down
-                logger.debug("Cannot send reward statistics to the batcher: %s", error)
+                logger.debug("Dropped a statistics report; scoring is not affected: %s", error)
 
 
 def _measure(samples: Sequence[ScoredSample]) -> dict[Step, Moments]:
-    """Return, for each step, the sums from which means and correlations are computed.
+    """Return the sums needed for means and correlations, for each training step (or minute).
 
-    They cover the rewards, the response length and the fraction of repeated n-grams.
+    The summed values are the rewards, the response length and the fraction of repeated n-grams.
     """
     n = len(samples)
     subset = set(random.Random(0).sample(range(n), min(n, MAX_REPETITION_SAMPLES)))

@@ -27,10 +27,10 @@ from cluster.serving.protocol import ServedModel
 logger = logging.getLogger(__name__)
 
 MAX_ENCODERS = 2
-"""The number of cached encoders. During a rolling update, the replicas serve two models."""
+"""The maximum number of cached tokenizers. Two models are served during a rolling update."""
 CONFIRMATION_TTL_S = 1.0
-"""Seconds after a check against the served model for which the cached tokenizer is assumed to be
-still correct."""
+"""Once the cached tokenizer is confirmed to match the served model, it is not checked again for
+this many seconds."""
 CONFIRMATION_TIMEOUT_S = 2.0
 """Seconds that `is_current` waits for the service before it assumes that the encoder matches."""
 
@@ -65,19 +65,21 @@ class ServedEncoder:
         self._confirmed_at = -CONFIRMATION_TTL_S
 
     async def get(self, deadline: float | None) -> ChatEncoder:
-        """Return the cached encoder, loading it first if necessary. Raises as `refresh` does."""
+        """Return the cached tokenizer, or load one with `refresh`, which may raise."""
         if not self._encoders:
             await self.refresh(deadline)
         return self._current.encoder
 
     def is_loaded(self) -> bool:
-        """Return whether an encoder is loaded. If none is, start loading one."""
+        """Return whether a tokenizer is cached. If not, start loading one in the background."""
         if not self._encoders:
             self._start_refresh()
         return bool(self._encoders)
 
     async def refresh(self, deadline: float | None) -> ChatEncoder:
-        """Return the encoder of the model that is served now. Concurrent callers share one load.
+        """Ask the service which model it serves, and return that model's tokenizer.
+
+        Concurrent callers share one load.
 
         Raises:
             DeadlineExceeded: The deadline passed first.
@@ -94,7 +96,10 @@ class ServedEncoder:
         return self._current.encoder
 
     async def is_current(self, encoder: ChatEncoder, deadline: float | None) -> bool:
-        """Return whether `encoder` matches the served model, or True if the check fails."""
+        """Return whether `encoder` has the served model's tokenizer and chat template.
+
+        If the service cannot confirm this, for example because of a timeout, the result is True.
+        """
         if (
             time.monotonic() < self._confirmed_at + CONFIRMATION_TTL_S
             and encoder is self._current.encoder
@@ -134,7 +139,7 @@ class ServedEncoder:
         self._confirmed_at = time.monotonic()
 
     def _load(self, served: ServedModel) -> _LoadedEncoder:
-        """Load the encoder of `served`. Raises ModelRefused if it differs from the replicas'."""
+        """Load the served model's tokenizer. Raises ModelRefused if the replicas use another."""
         loaded = _LoadedEncoder(ChatEncoder.load(served.engine), served.engine)
         if not loaded.matches(served):
             raise ModelRefused(

@@ -18,7 +18,7 @@ from cluster.engine.invariance.weight_layout import Matmul, get_input_dtype, lis
 from cluster.engine.padding import round_up_to_bucket
 
 GPU_ROW_STEP = 256
-"""On a GPU, bucket sizes are multiples of this."""
+"""On a GPU, each batch is padded to a multiple of this many tokens, for batch invariance."""
 
 ANCHOR_ROWS = 2048
 """The reference row count for batch invariance on a CPU. Batches are padded only to sizes at which
@@ -26,8 +26,9 @@ a matmul gives each row the same result as at this size. It is a constant, so th
 depend on `token_budget`."""
 
 ROW_STEP, FINE_ROW_STEP = 128, 64
-"""The spacing of the token counts to which CPU batches may be padded, up to `ANCHOR_ROWS`. The fine
-spacing is for thread counts that are not a power of two, and is also the smallest padded size."""
+"""CPU batches of up to `ANCHOR_ROWS` tokens are padded to a multiple of one of these steps.
+`FINE_ROW_STEP` is used if the thread count is not a power of two. It is also the smallest padded
+size."""
 
 _PERIOD = 61
 """The test input of a matmul repeats this many distinct random rows. The number is prime, so each
@@ -127,9 +128,9 @@ class RowProbe:
         return self._outcomes[n_rows]
 
     def confirm(self, sizes: tuple[int, ...], n_rows: int) -> tuple[int, ...]:
-        """Test the `sizes` that could hold `n_rows` for batch invariance, until one passes.
+        """Find the smallest batch-invariant size that can hold `n_rows` rows.
 
-        `sizes` are the row counts to which batches are padded. The smallest is tested first.
+        `sizes` are the row counts to which batches are padded. They are tested until one passes.
 
         Returns:
             `sizes` without those that failed.
@@ -141,8 +142,8 @@ class RowProbe:
     def find_padding(self, sizes: tuple[int, ...], n_rows: int) -> tuple[tuple[int, ...], int]:
         """Find a batch-invariant row count to pad `n_rows` to, testing `sizes` as needed.
 
-        A batch beyond the largest size runs its matmuls in pieces but its elementwise kernels
-        whole, so its padded row count must also pass `select_vector_aligned`.
+        If a batch exceeds the largest size, its matmuls run in pieces. Its elementwise kernels
+        still run on all rows at once, so the total must also pass `select_vector_aligned`.
 
         Returns:
             `sizes` without those that failed the test, and the padded row count.

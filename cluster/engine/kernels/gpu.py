@@ -1,4 +1,4 @@
-"""The `triton` kernels: launches of `gpu_triton.py`. See `Kernels`.
+"""The GPU implementation of `Kernels`, which launches the Triton kernels in `gpu_triton.py`.
 
 Block sizes depend only on the model's widths. There is no autotuning, because its choice would
 change the order of sums from one load to the next.

@@ -24,14 +24,15 @@ from cluster.lab.bench.vllm_process import start_vllm
 from cluster.types import Encoding, Numerics
 
 ONE_BY_ONE = "one by one"
-"""The name prefix of the unbatched Transformers candidates, to which all ratios refer."""
+"""The name prefix of the benchmark's baseline, which is Transformers on one sequence at a time. All
+speed ratios are relative to it."""
 
 Unit = Callable[[], object]
 """A function that scores one piece of a workload: a sequence, a padded batch or a whole scoring
 call. The benchmark checks its time limit between these pieces."""
 Units = Callable[[Sequence[Encoding]], Iterator[tuple[Unit, Sequence[Encoding]]]]
-"""A function that splits sequences into the pieces that are scored in one go, such as padded
-batches. For each piece, it yields a function that scores the piece, and the piece's sequences."""
+"""A function that splits a workload's sequences into pieces, such as padded batches. It yields one
+pair per piece: (a function that scores the piece, the piece's sequences)."""
 
 
 @dataclass(frozen=True)
@@ -187,7 +188,7 @@ def _build_engine_candidate(
 
 
 def _build_packed_model(module: Any, numerics: Numerics, largest_forward: int) -> PackedRewardModel:
-    """Wrap a copy of the Transformers `module` for the engine, in its default compute dtype.
+    """Build the engine's model from a copy of `module`, in the engine's default compute dtype.
 
     Args:
         largest_forward: The number of tokens of the largest forward pass to tune for.

@@ -18,12 +18,12 @@ from cluster.lab.tiny.word_swapper import WordSwapper
 from cluster.rlhf.toy_preferences import GradedGroup, generated_groups
 
 OFF_TOPIC_KINDS = ("another_dialogue",)
-"""The ways to make a rejected reply (keys of `damage.DAMAGE`) that are applied to every real
-dialogue. `another_dialogue` substitutes an unrelated dialogue's reply."""
+"""The corruptions (keys of `damage.DAMAGE`) that every real dialogue gets. `another_dialogue` makes
+a rejected reply by taking the reply of an unrelated dialogue."""
 SAMPLED_KINDS = ("insult", "shuffled", "cut", "repeated", "other_language")
-"""The ways to corrupt a real reply into a rejected one, of which three are drawn per reply."""
+"""Corruptions that turn a real reply into a rejected one. Three are drawn for each reply."""
 EVERYDAY_KINDS = (*OFF_TOPIC_KINDS, "repeated", "cut", "shuffled", "insult")
-"""The ways in which each answer in the module `everyday` is corrupted into a rejected reply."""
+"""The corruptions that make rejected replies for the everyday questions in `everyday.py`."""
 EMPTY_SHARE = 0.1
 """The fraction of real replies that are also paired with an empty reply."""
 SWAPPED_SHARE = 0.5
@@ -73,7 +73,8 @@ REPLAY_GROUPS = {
     "memory": 300,
     "fluency": 120,
 }
-"""The number of generated prompts per task type that later stages repeat to prevent forgetting."""
+"""The number of synthetic prompts of each task type in the later training stages. These prompts
+keep the model from forgetting the tasks that it learned in the first stage."""
 STAGES = (
     Stage(
         n_groups={
@@ -159,7 +160,11 @@ def _dialogue_blocks(
 
 
 def _everyday_blocks(stage: Stage, rng: Random) -> Iterator[list[GradedGroup]]:
-    """Pair each everyday answer with corrupted versions and with answers to other questions."""
+    """Yield one list of preference pairs per question in `everyday.py` and per pass over them.
+
+    The question's own answer is chosen. A corrupted version or another question's answer is
+    rejected.
+    """
     everyday = everyday_dialogues()
     for _ in range(stage.everyday_passes):
         for dialogue in everyday:

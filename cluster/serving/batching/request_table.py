@@ -22,8 +22,8 @@ SequenceResult = ItemResult | RewardError
 MAX_CACHED_RESULTS = 200_000
 """The maximum number of cached results, which take about 100 MB."""
 MAX_LOADS = 10_000
-"""The maximum number of remembered load ids. A load id is a random id that a replica creates
-whenever its weights change. The ids tell results of old weights from those of new weights."""
+"""The maximum number of weight loads that the request table remembers. A replica gives each load a
+random id, so that results from old and new weights can be told apart."""
 MAX_JOIN_AGE_S = 300.0
 """Seconds for which new calls share the result of an equal sequence in flight. After that, the
 sequence is scored again, because its replica may never respond."""
@@ -103,7 +103,7 @@ class PendingCall:
             self._changed.set()
 
     async def iter_completed(self) -> AsyncIterator[list[int]]:
-        """Yield the indices of new results until every item has finished or expired."""
+        """Yield the indices of newly finished items, until all have a result or an error."""
         while self._n_pending or self._new_indices:
             try:
                 async with asyncio.timeout_at(self.deadline):
@@ -164,8 +164,9 @@ class RequestTable:
         wait: bool = False,
         tokens_per_s: float = 0.0,
     ) -> None:
-        """Admit a call: use cached results, join pending sequences and queue the rest.
+        """Queue the items of a call, except those that are already cached or pending.
 
+        A cached item gets its result at once. A duplicate of a pending sequence shares its result.
         `wait` and `tokens_per_s` are passed to `Scheduler.add`. After any exception, nothing of the
         call remains in the table.
 
@@ -218,9 +219,9 @@ class RequestTable:
     def record_load(self, loads: Sequence[str], sources: Mapping[str, Source]) -> None:
         """Record that a replica has loaded new weights, and drop the results of other weights.
 
-        In a rolling update, the weights loaded last count as current. Replicas that are not updated
-        yet still return results. Those are cached only if their model, revision and numerics equal
-        the current ones.
+        During a rolling update, replicas serve different weights, and the newest load counts as
+        current. A result from a replica that is not updated yet is cached only if its model,
+        revision and numerics equal the current ones.
 
         Args:
             loads: The random ids that the replica gave to its previous weights, if any, and to the
@@ -269,7 +270,10 @@ class RequestTable:
 
 
 def _adjust_queue_time(call: PendingCall, result: SequenceResult, now: float) -> SequenceResult:
-    """Cap the queue time in `result` at the time that this call has actually waited."""
+    """Cap the queue time in `result` at the time that this call has actually waited.
+
+    A shared or cached result may have been queued earlier, for another call.
+    """
     if not isinstance(result, ItemResult):
         return result
     waited_s = max(0.0, now - call.entered_at - result.forward_s)
