@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 
 CPU_PADDING, GPU_PADDING = (4, 128), (32, 4096)
 """Batch shapes on a CPU and on a GPU, each as (m, n): sequences are padded to a multiple of m
-tokens, and a batch of them holds at most n tokens."""
+tokens, and a forward pass holds up to n tokens. A longer sequence runs alone."""
 FAST_BATCH_FACTOR = 8
 """The factor by which `numerics: fast` raises the token limit of a forward pass. The default,
 batch-invariant mode fills every batch to a fixed size with dummy sequences, so large batches would

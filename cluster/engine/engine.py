@@ -83,9 +83,8 @@ log = logging.getLogger(__name__)
 TRIAL_CACHE_TOKENS = 2048
 """The capacity of the temporary cache that the prefix cache self-check uses."""
 FORWARDS_PER_STEP = 4
-"""A multiple of `token_budget`, the tokens per forward pass. The product is roughly the number of
-tokens between `OfflineScorer`'s progress reports. It also limits the tokens in each batch of an
-encoder model such as BERT."""
+"""`OfflineScorer` reports progress after about this many times `token_budget` tokens. The same
+number of tokens limits each batch of an encoder model such as BERT."""
 
 
 class Engine:
@@ -446,7 +445,7 @@ class Engine:
         return [results[i] for i in range(len(encodings))]
 
     def plan_batches(self, encodings: Sequence[Encoding]) -> Iterator[list[int]]:
-        """Divide `encodings` into batches for one forward pass each, and yield their indices.
+        """Divide `encodings` into batches within the token budget, and yield each one's indices.
 
         Score each batch before requesting the next, so that later batches can reuse the prefixes
         that earlier ones added to the prefix cache.

@@ -47,7 +47,7 @@ def load_head(head: Head, module: Any, config: EngineConfig) -> RewardHead:
         cause = str(error)
     raise ModelRefused(
         f"cannot load the reward head of {config.model!r}: {cause}. Describe the head that the "
-        f"checkpoint contains in a file {HEAD_DESCRIPTION_FILE} in the checkpoint's folder"
+        f"checkpoint contains in {HEAD_DESCRIPTION_FILE} in its folder, or correct --head"
     )
 
 

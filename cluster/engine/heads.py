@@ -125,8 +125,8 @@ class Head:
     Any non-default value of `engine.bos` overrides this field."""
     template: str = ""
     """A Jinja chat template to use instead of the tokenizer's. Write `{% include 'own' %}` in it to
-    insert the tokenizer's template. If you set this for a process reward model, your template must
-    write the separator after each reasoning step."""
+    insert the tokenizer's template. If `steps` is set too, this template must write that separator
+    after each reasoning step."""
 
     @property
     def step_ending(self) -> str:

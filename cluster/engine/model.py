@@ -380,7 +380,7 @@ class PackedRewardModel(nn.Module):
         return hidden_GD if head.gate is None else self._apply_by_row(head.gate, hidden_GD)
 
     def _apply_by_row(self, layers: Mlp, hidden_RD: Tensor) -> Tensor:
-        """Apply `layers` to the hidden states, one token at a time if batch invariance is on."""
+        """Apply `layers` to the hidden states, one token at a time with `numerics: invariant`."""
         if self.numerics != "invariant":
             return layers(hidden_RD)  # type: ignore[no-any-return]
         return torch.cat([layers(row_1D) for row_1D in torch.split(hidden_RD, 1)])

@@ -57,8 +57,8 @@ def load_library(source: Path, features: tuple[str, ...]) -> ctypes.CDLL | None:
     except (OSError, RuntimeError, subprocess.SubprocessError) as error:
         reason = getattr(error, "stderr", None) or str(error)
         log.warning(
-            "Cannot compile the CPU kernels in %s, so scoring is slower. Scoring still works; for "
-            "full speed, fix this error and restart: %s",
+            "Cannot compile the CPU kernels in %s, so scoring is slower. For full speed, fix "
+            "this error and restart: %s",
             source.name,
             reason.strip(),
         )
@@ -118,10 +118,7 @@ def _load(command: list[str], library: Path) -> ctypes.CDLL:
             return ctypes.CDLL(str(library))
         except OSError as error:
             log.info(
-                "Recompiling the cached kernel library %s, which cannot be loaded: %s. No action "
-                "is needed.",
-                library,
-                error,
+                "Recompiling the kernel library %s, which cannot be loaded: %s", library, error
             )
     _compile(command, library)
     return ctypes.CDLL(str(library))

@@ -228,7 +228,7 @@ class _BatchBuilder:
         self._runs: list[TokenIds] = []
 
     def find_child_depth(self, parent: int) -> int:
-        """Return the token position that follows `parent`, a run of tokens in the prefix tree."""
+        """Return the token position just after the segment with index `parent`, or 0 for -1."""
         if parent < 0:
             return 0
         segment = self.segments[parent]

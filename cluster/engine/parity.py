@@ -307,8 +307,8 @@ def _verify_quantized(config: EngineConfig, name: str) -> VerifyReport:
         raise ModelRefused(
             f"cannot verify {name} quantization: the unquantized {config.dtype} reference needs "
             f"{needed_bytes / GIB:.1f} GiB, but only {available_bytes / GIB:.1f} GiB are free on "
-            f"{device}. Run `reward-cluster verify` on a device with more memory, such as "
-            "--device cpu. To serve on this device, turn off the `verify_at_start` setting"
+            f"{device}. Verify on a device with more memory (`reward-cluster verify --device "
+            "cpu`). To serve on this device, turn off the `verify_at_start` setting"
         )
     rows = _compare(config).rows
     return replace(verify(unquantized), quantized=QuantizationCost(name, rows) if rows else None)

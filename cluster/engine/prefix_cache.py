@@ -244,8 +244,8 @@ class CachedForward:
                 return attend(query_HTD, key_KTD, value_KTD, layer)
             if (pool := unused.pop(layer.layer, None)) is None:
                 raise LookupError(
-                    f"layer {layer.layer} called attention twice in one forward pass, or has no KV "
-                    "storage, so the prefix cache cannot be used; set `prompt_cache_mib: 0`"
+                    f"layer {layer.layer} ran attention twice or has no KV storage; the prefix "
+                    "cache requires each layer to call attention exactly once per forward pass"
                 )
             states = pool.new_empty(n_read + n_rows, 2 * n_kv, size)
             if n_read:

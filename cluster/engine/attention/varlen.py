@@ -32,10 +32,10 @@ from cluster.engine.packing import Batch, IntArray, pack
 from cluster.types import Encoding
 
 CASCADE_DEPTH = 4096
-"""Attention over a longer context is split at a multiple of this many tokens, so that the keys
-before the split are gathered once for all responses that share them. Without the split, gathering a
-prompt of 32k tokens for 64 responses would take 8.6 GB per layer. The value is about the prompt
-length at which splitting starts to move fewer bytes, for responses of 200 tokens on an 8B model."""
+"""Attention over more than this many tokens is split into two calls, at a multiple of this value.
+The keys before the split are then gathered once for all responses that share them. Otherwise, a
+prompt of 32k tokens with 64 responses would take 8.6 GB per layer. Splitting starts to move fewer
+bytes at about this prompt length, for responses of 200 tokens on an 8B model."""
 
 
 def prepare(batch: Batch, device: torch.device) -> AttentionFn:

@@ -93,7 +93,6 @@ def _capture(model: PackedRewardModel, batch: Batch, recorder: Recorder) -> Forw
     model.graphs = {n_rows: graph}
     if not torch.equal(model.compute_pooled(batch), expected_ND):
         raise ModelRefused(
-            f"the graph for {n_rows} tokens gives different results than the eager forward pass, "
-            "so CUDA graphs cannot be used for this model"
+            f"the graph for {n_rows} tokens gives different results than the eager forward pass"
         )
     return graph

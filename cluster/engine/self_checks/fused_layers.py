@@ -33,8 +33,8 @@ state to FP8."""
 CHAT_TOKENS = 128
 """The maximum number of tokens in each of the self-check's random test conversations."""
 LAYERS_NOISE = 2.0**-8
-"""The relative error that the self-check allows for bfloat16 rounding, when it compares the fused
-layers with the Transformers layers."""
+"""A margin for bfloat16 rounding. The fused layers' relative error may be twice that of the
+Transformers layers, plus at most this much."""
 
 
 @disable_tf32()

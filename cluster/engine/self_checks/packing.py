@@ -176,7 +176,7 @@ def _build_float32_copy(
     except Exception as error:  # The model itself is checked instead.
         log.debug(
             "Cannot run a float32 copy of %s, so the startup check against Transformers uses the "
-            "model's own dtype. No action is needed. Cause: %s",
+            "model's own dtype: %s",
             type(model.module).__name__,
             error,
         )
