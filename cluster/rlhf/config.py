@@ -150,7 +150,8 @@ class TrainerConfig(Stored):
 
     processes: Count | None = None
     """Number of training processes; null uses the number in the config file that `accelerate`
-    points to, or else one per GPU. For one process on the CPU, no subprocess is started."""
+    points to, or else one per GPU. With 1 on the CPU and no such file, training runs in the main
+    process."""
     accelerate: str | None = None
     """Path of a file written by `accelerate config`, for FSDP, DeepSpeed or multiple nodes."""
     dtype: Literal["bfloat16", "float32"] = "bfloat16"
@@ -466,9 +467,8 @@ class TrainConfig(Stored):
     """Maximum tokens per forward pass, counting shared prefixes once; a larger step accumulates
     gradients."""
     numerics: Numerics = "fast"
-    """How the forward pass is computed. `fast` packs conversations together and computes common
-    prefixes once. `invariant` does the same with batch-invariant arithmetic. `reference` runs each
-    conversation separately."""
+    """How the forward pass is computed. `fast` and `invariant` pack conversations together and
+    compute common prefixes once. `reference` runs each conversation separately."""
     bos: BosPolicy = "tokenizer"
     """Which beginning-of-sequence (BOS) tokens a chat gets, with the same choices as `engine.bos`.
     The saved model records the setting and is served with it."""

@@ -60,8 +60,9 @@ class PolicyTokenizer:
     Args:
         tokenizer: The policy's tokenizer.
         config: The model's Transformers config.
-        legacy_ids: Whether to strip the chat template's BOS tokens as earlier releases did, so that
-            their runs resume with the same token ids.
+        legacy_ids: Whether to tokenize as earlier releases did, so that their runs resume with the
+            same token ids. They stripped the chat template's BOS tokens, and could omit a prefill
+            such as `<think>`.
     """
 
     def __init__(self, tokenizer: Any, config: Any, legacy_ids: bool = False) -> None:

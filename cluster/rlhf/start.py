@@ -88,8 +88,8 @@ class RunInputs:
         model: The policy's folder, or its Hub id as `id@commit`.
         prompts: One list of prompts per dataset, such as the training and the evaluation dataset.
         made_from: A description of the policy and the reward model, which must match on resume.
-        legacy_ids: Whether to strip the chat template's BOS tokens, to resume a run of an earlier
-            release that did so.
+        legacy_ids: Whether to tokenize as earlier releases did, so that their runs resume with the
+            same token ids. See `PolicyTokenizer`.
     """
 
     model: str
@@ -153,10 +153,9 @@ def _restore_prompt_ids(policy: PolicyTokenizer, say: Say) -> PolicyTokenizer:
     legacy = PolicyTokenizer(policy.tokenizer, policy.config, legacy_ids=True)
     if legacy.prompt_ids(PROBE_PROMPT) != policy.prompt_ids(PROBE_PROMPT):
         say(
-            "WARNING: This run was started by an earlier release, which stripped the chat "
-            "template's BOS tokens, so its prompt token ids differ from the policy's chat "
-            "template. The run continues with those token ids. To train on correct prompts, start "
-            "a new run with another output folder (`out`)."
+            "WARNING: This run was started by an earlier release, whose prompt token ids differ "
+            "from the policy's chat template. The run continues with those token ids. To train on "
+            "correct prompts, start a new run with another output folder (`out`)."
         )
     return legacy
 
@@ -247,6 +246,6 @@ def _find_prompt_error(
     if n_tokens > policy.max_tokens:
         return TooLong(
             f"the prompt plus `max_new_tokens` is {n_tokens} tokens, which exceeds the policy's "
-            f"limit of {policy.max_tokens}; shorten the prompt or lower `sampling.max_new_tokens`"
+            f"limit of {policy.max_tokens}"
         )
     return None

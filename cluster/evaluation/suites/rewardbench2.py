@@ -255,9 +255,7 @@ def _check_row(row: Mapping[str, Any], subset: str, n_right: int, n: int) -> Non
     for name, counted in (("num_correct", n_right), ("total_completions", n)):
         if row.get(name) not in (None, counted):
             raise InvalidInput(
-                f"`{name}` is {row[name]!r:.40}, but the row has {counted}; `num_correct` must "
-                "count the responses in `chosen`, and `total_completions` those in `chosen` and "
-                "`rejected` together"
+                f"`{name}` is {row[name]!r:.40}, but the row has {counted} such responses"
             )
     if subset == TIES:
         parse_ties_id(str(row.get("id", "")))

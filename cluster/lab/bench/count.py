@@ -2,9 +2,9 @@
 
 The engine's real batch planning, prefix cache and forward pass run on PyTorch meta tensors, so no
 GPU is needed. A kernel's estimated time is the longer of its FLOPs at the device's peak rate and
-its bytes at the device's bandwidth. Kernels run one after another, and each launch takes the host
-`Peaks.launch_s` seconds. The result is not a measurement, but a lower bound on the time, for
-comparing versions of the code.
+its bytes at the device's bandwidth. Kernels run one after another. Meanwhile, the host launches at
+most one per `Peaks.launch_s` seconds, and the slower side sets the total. The result is not a
+measurement, but a lower bound on the time, for comparing versions of the code.
 """
 
 from __future__ import annotations

@@ -168,11 +168,7 @@ def _insert_steps(chat: Encoding, step: int) -> Encoding:
 def _load_adapter_candidates(
     preset: Preset, device: torch.device, chats: Sequence[Encoding]
 ) -> Iterator[HeadCandidate]:
-    """Yield two setups to time.
-
-    In the first, one LoRA adapter scores all prompts. In the second, the prompts alternate between
-    two adapters.
-    """
+    """Yield two setups to time: one LoRA adapter for all prompts, and two that alternate."""
     import peft
 
     names = ("first", "second")

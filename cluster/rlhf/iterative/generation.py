@@ -104,8 +104,9 @@ class Generator(AbstractContextManager["Generator"]):
 
     model = ""
     legacy_ids = False
-    """Whether to strip the chat template's BOS tokens from prompts, to resume a run of an earlier
-    release that did so. It has no effect on a server, which tokenizes prompts itself."""
+    """Whether to tokenize prompts as earlier releases did, so that their runs resume with the same
+    token ids (see `PolicyTokenizer`). It has no effect on a server, which tokenizes prompts
+    itself."""
 
     def use(self, model: str) -> None:
         """Unload the current policy, and generate with `model` from now on."""

@@ -170,10 +170,9 @@ class Loop:
         if not training_data.kept:
             n_responses = sum(len(one.texts) for one in prompts)
             raise ConfigError(
-                f"stage {number} has no training data: each of its {n_responses} sampled responses "
-                "is empty, truncated, without a reward, or (in DPO) tied with the prompt's other "
-                "responses; raise sampling.max_new_tokens or sampling.n, or start from a better "
-                "policy"
+                f"stage {number} has no training data: its {n_responses} sampled responses are "
+                "empty, truncated or unscored, or (in DPO) form no pair with different rewards; "
+                "raise sampling.max_new_tokens or sampling.n, or start from a better policy"
             )
         if not (folder / LOSSES).exists():
             self._train(training_data, number, folder)

@@ -54,8 +54,8 @@ class Job:
         folder: The folder for this job's files.
         log: The file for the output of subprocesses.
         say: Receives progress messages.
-        legacy_ids: Whether to strip the chat template's BOS tokens, to resume a run of an earlier
-            release that did so.
+        legacy_ids: Whether to tokenize as earlier releases did, so that their runs resume with the
+            same token ids. See `PolicyTokenizer`.
     """
 
     policy: str

@@ -384,8 +384,7 @@ class _Loop:
         for code, error in {error.code: error for error in reversed(failed)}.items():
             self.say(
                 f"a response could not be scored and is not trained on: {error} [{code}]. The run "
-                "continues unless a step's share of failed responses exceeds "
-                "`ppo.max_failed_share` or reaches 100%"
+                "aborts if all of a step's responses fail, or more than `ppo.max_failed_share`"
             )
         if not scored or len(failed) > self.config.max_failed_share * len(experience.results):
             raise failed[0]

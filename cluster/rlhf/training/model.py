@@ -142,10 +142,9 @@ def _load(config: TrainConfig, plain: bool, legacy_ids: bool) -> StartingModel:
 
 
 def _follows_template(checkpoint: EngineConfig, head: Head | None) -> bool:
-    """Return whether to train on exactly the token ids that the chat template produces.
+    """Return whether the reward head calls for exactly the chat template's token ids.
 
-    That is the case if the model gets a new reward head, or if its custom head specifies `bos:
-    template`.
+    That is the case for a new head, and for a custom head that specifies `bos: template`.
     """
     if head is None:
         return "score.weight" not in read_tensor_shapes(checkpoint)
@@ -300,9 +299,8 @@ def head_to_train(checkpoint: EngineConfig) -> Head | None:
             "head's outputs at the last token; leave `head` out to train a new linear head"
         )
     log.warning(
-        "%s: training begins with a new head, not with %s. The checkpoint's reward head cannot be "
-        "trained from preferences or scores of whole responses, so a plain linear layer replaces "
-        "it. No action is needed, unless you want to keep a trained head; then use another model",
+        "%s: training begins with a new head, not with %s, which cannot be trained from "
+        "preferences or scores of whole responses. No action is needed",
         checkpoint.model,
         head.description,
     )

@@ -176,10 +176,7 @@ def _pair(
     if chosen.input_ids.tobytes() == rejected.input_ids.tobytes():
         cut = chosen.truncated or rejected.truncated
         when = " after left truncation" if cut else ""
-        same = InvalidInput(
-            f"`chosen` and `rejected` have identical tokens{when}, so the pair cannot be trained "
-            "on; fix or remove the row"
-        )
+        same = InvalidInput(f"`chosen` and `rejected` have identical tokens{when}")
         return Reject(parsed.number, parsed.row, same)
     kind = str(parsed.row.get("subset", ""))
     prompt = _common_prefix(parsed.conversations[0], parsed.conversations[place])
