@@ -70,8 +70,8 @@ def compute_target_replicas(
 ) -> int:
     """Return the number of replicas, at least 1, that drains the queue in `target_drain_s`.
 
-    The result is never below the number of busy replicas. Under a steady load that the replicas
-    just keep up with, the queue is short, so its length alone would scale down and then up again.
+    Scaling down never removes busy replicas. Under a steady load that the replicas just keep up
+    with, the queue is short, so its length alone would scale down and then up again.
 
     Args:
         load: The current load.

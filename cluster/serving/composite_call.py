@@ -25,10 +25,7 @@ NO_MODEL_SCORE = Score(
 )
 """A blank `Score` for a sample that the reward model did not score. The sample's composite reward
 is returned in a copy of it."""
-_SKIP_MODEL = RewardError(
-    "not a failure: the reward model skips this sample, because the sample's composite reward does "
-    "not include the model"
-)
+_SKIP_MODEL = RewardError("this sample's composite reward does not include the reward model")
 """A placeholder for a conversation that the model must skip. It is an error because
 `ConversationScorer` returns errors unchanged, without tokenizing them."""
 _NO_TURN_REWARDS = (

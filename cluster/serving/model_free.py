@@ -1,4 +1,4 @@
-"""The stand-in for the batcher in a service that has only rules, functions or judges."""
+"""The stand-in for the batcher in a service that has no reward model, and so no `Replica`."""
 
 from __future__ import annotations
 

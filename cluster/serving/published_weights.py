@@ -33,7 +33,7 @@ from cluster.serving.weight_chunks import Chunk, hash_tensors, require_finite
 from cluster.types import ModelInfo, unquantized
 
 APP_POLL_S = 10.0
-"""How often the actor that holds updated weights checks that its Serve application still exists."""
+"""Seconds between checks, by the actor that holds updated weights, that its application exists."""
 HASH_THREADS = 4
 
 T = TypeVar("T")

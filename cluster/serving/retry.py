@@ -65,8 +65,8 @@ def is_retryable(error: BaseException, attempt: int = 0) -> bool:
 def unwrap_ray_error(error: BaseException) -> BaseException:
     """Return the cause inside nested RayTaskErrors if it is a RewardError or a lost request.
 
-    A request is lost if its process died or Serve did not accept it. Any other `error` is returned
-    unchanged.
+    A request is lost if its process, node or response was lost, or if Serve did not accept it. Any
+    other `error` is returned unchanged.
     """
     inner: BaseException | None = error
     while isinstance(inner, RayTaskError):
@@ -95,7 +95,7 @@ def compute_backoff_s(error: BaseException, attempt: int) -> float:
 
 
 def _is_lost(error: BaseException) -> bool:
-    """Return whether `error` means that the called process died or Serve refused the request."""
+    """Return whether `error` means that a process or response was lost, or Serve refused a call."""
     return is_process_lost(error) or _is_serve_error(error, SERVE_BUSY_ERRORS)
 
 

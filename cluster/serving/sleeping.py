@@ -27,7 +27,7 @@ ASLEEP_MESSAGE = (
 )
 LEVELS = (1, 2)
 SYNC_TIMEOUT_S = 10.0
-"""Seconds to wait for a replica to confirm a sleep or wake request before asking it again."""
+"""Seconds to wait for a replica to confirm a sleep, wake or weight update before asking again."""
 POLL_INTERVAL_S = 0.2
 
 

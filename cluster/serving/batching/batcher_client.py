@@ -64,7 +64,7 @@ class BatcherClient:
 
     Attributes:
         plan_id: The id of the service's composite reward config (`RewardPlan`), as given in the
-            last response. It is None before the first response.
+            last response. It is "" if the service has none, and None before the first response.
     """
 
     def __init__(self, app: str, *, wait: bool = True) -> None:

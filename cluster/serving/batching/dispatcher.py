@@ -269,9 +269,8 @@ class Dispatcher:
         verdict = classify_failure(error, alone)
         unit.failures += verdict.counts
         logger.warning(
-            "A batch of %d items failed (%d failures so far). Retries are automatic: after "
-            "`scheduler.max_attempts` failures, a batch is split so that only the faulty item "
-            "gets an error. Cause: %s",
+            "A batch of %d items failed (%d failures so far). After `scheduler.max_attempts` "
+            "failures, a batch is split in half, and a single item gets an error. Cause: %s",
             len(sequences),
             unit.failures,
             error,

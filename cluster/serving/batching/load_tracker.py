@@ -85,7 +85,7 @@ TOKENS_PER_S_KEY = "replica_tokens_per_s"
 FORWARD_S_KEY = "forward_seconds"
 ASLEEP_KEY = "asleep"
 ON_CPU_KEY = "on_cpu"
-"""In a batcher's report to the autoscaling policy, the key for whether the model runs on a CPU."""
+"""These five keys name the statistics that a batcher reports to the autoscaling policy."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -131,8 +131,8 @@ class RetryQueue:
             conclusive: Whether the batch's sequences are known to have caused the failure.
 
         Returns:
-            None, unless the batch has a single sequence and no attempts left. That sequence is then
-            returned, for the caller to give it an error.
+            The batch's only sequence if it has no attempts left and `conclusive` is true. The
+            caller gives that sequence an error. In every other case, None.
         """
         if unit.replica_ids or unit.queued or unit.done:
             return None

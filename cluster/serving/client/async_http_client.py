@@ -171,7 +171,8 @@ class AsyncHttpClient(AsyncClient):
                 raise DeadlineExceeded(TIMEOUT_MESSAGES[route]) from None
             raise NotReady(
                 f"cannot reach the reward service at {self.url}: "
-                f"{str(error) or type(error).__name__}"
+                f"{str(error) or type(error).__name__}; check the URL and that the service is "
+                "running, then try again"
             ) from error
         return parse_control_response(self.url, route[1], response)
 

@@ -76,8 +76,7 @@ def load_config_file(
             if checkpoint:
                 raise ConfigError(
                     f"--model has no effect, because no entry of `args.rewards` in {path} has "
-                    "`model: true`, so the model is never loaded; add such an entry, or omit "
-                    "--model"
+                    "`model: true`; add such an entry, or omit --model"
                 )
     return schema
 

@@ -67,8 +67,8 @@ class KeyDigest:
         if not parsed.salt or len(parsed.digest) != hashlib.sha256().digest_size:
             raise ConfigError(
                 f"each value of Ingress.user_config.{setting} must be a key digest of the form "
-                "<salt>:<digest>, not a plain key; put plain API keys in http.keys_file or "
-                "http.admin_keys_file instead"
+                "<salt>:<digest>, not a plain key; put plain keys in the file that http.keys_file "
+                "or http.admin_keys_file names"
             )
         return parsed
 

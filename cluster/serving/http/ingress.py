@@ -123,9 +123,8 @@ class ServiceScorer:
 class ModelFreeScorer(ServiceScorer):
     """The `Scorer` of a service without a reward model.
 
-    Its rewards come from rules, custom functions or LLM judges.
-
-    It is ready when a replica of the `Rewards` deployment, which computes them, responds.
+    Its rewards come from rules, custom functions, LLM judges or other applications' models. If the
+    service has a `Rewards` deployment, it is ready when a replica of that deployment responds.
     """
 
     def __init__(self, app: str, max_tokens: int, metrics: ServingMetrics, rewards: Any) -> None:

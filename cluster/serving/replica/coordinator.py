@@ -42,7 +42,7 @@ class ReplicaCoordinator:
         self._published = AppRecord(app, "weights")
 
     def read_sleep(self) -> Sleep:
-        """Return whether the service should be in sleep mode, and if so with its weights kept."""
+        """Return the application's requested sleep state, whose level is 0 for awake."""
         return self._sleep.read() if self._app else Sleep()
 
     def read_published(self) -> Published | None:

@@ -108,8 +108,8 @@ class LoadedWeights:
             if reason != self.update_error:  # every health check retries
                 logger.exception(
                     "Scoring is blocked: cannot load the weights that `update_weights` sent as "
-                    "version %r. This replica keeps retrying; if it stays blocked, send the "
-                    "weights again.",
+                    "version %r. This replica keeps retrying; if it stays blocked, fix the error "
+                    "below.",
                     published.version,
                 )
             return replace(self, fetch_error="", update_error=reason)

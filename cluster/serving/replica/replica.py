@@ -131,8 +131,7 @@ class Replica:
         return self._weights.check_shapes(shapes, partial)
 
     async def follow(self) -> ReplicaSyncState:
-        """Apply the application's latest `sleep`, `wake` and `update_weights` calls to this
-        replica.
+        """Catch up with the application's latest `sleep`, `wake` and `update_weights` calls.
 
         Every health check does this too, in case the replica missed a notification.
 
