@@ -75,7 +75,7 @@ class JudgeConfig(Stored):
     labels: Mapping[Text, FiniteFloat] | None = None
     """Maps each word that the judge may reply with to its reward, such as `{"Yes": 1, "No": 0}`.
     Case is ignored. In pairwise judging (the `against` setting), a value instead says how much the
-    word favours the response shown first: 1 if it wins, 0 if it loses."""
+    word favours the response shown first, from 0 (it loses) to 1 (it wins)."""
     key_header: Text | None = None
     """HTTP header that carries the API key. The default is `api-key` if the URL has an
     `api-version`, and otherwise `Authorization` with a bearer token."""

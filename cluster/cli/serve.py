@@ -136,9 +136,8 @@ def serve(
 
     if (local and config) or not (local or config or model):
         raise click.UsageError(
-            "pass either CONFIG or --local, but not both: CONFIG is a Ray Serve YAML file, and "
-            "--local serves on this machine's CPU. To serve a model on this machine, --model "
-            "alone is enough"
+            "pass either CONFIG or --local, or only --model. CONFIG is a Ray Serve YAML file, and "
+            "--local serves on this machine's CPU"
         )
     if model and options["engine__model"]:
         raise click.UsageError("--model and --engine.model are mutually exclusive; remove one")

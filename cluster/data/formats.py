@@ -220,9 +220,8 @@ def _reject_unscored_generation(
         ):
             raise InvalidInput(
                 "cannot tell which response to score: `messages` may end with the reference for "
-                f"`{key}`{', which is null' * is_null}. That is, the last message may be the "
-                f"expected answer, not the model's output. To score `{key}`, remove the last "
-                f"message; to score `messages`, ignore `{key}` with --columns {name}="
+                f"`{key}`{', which is null' * is_null}, rather than the model's output. To score "
+                f"`{key}`, remove the last message; to score `messages`, pass --columns {name}="
             )
 
 

@@ -180,10 +180,10 @@ def parse_response(
 
 
 def _parse_text_pair(prompt: str, response: str) -> list[Message] | None:
-    """Convert a prompt and a response to messages, or return None for a plain-text prompt.
+    """Convert a prompt and a response to messages, or return None if neither case below applies.
 
-    Two kinds of prompt are converted: one that was rendered with a known chat template, and one
-    that ends with an opening `<think>` tag. That tag moves to the start of the response.
+    Either the prompt was rendered with a known chat template, or it ends with a `<think>` tag that
+    the response does not repeat. That tag then moves to the start of the response.
     """
     if begins_templated(prompt) and (parsed := parse_templated_pair(prompt, response)) is not None:
         return parsed.messages

@@ -6,8 +6,8 @@ Before OpenRLHF 0.11, the flag was `--remote_rm_url`.
 
 OpenRLHF sends texts in the policy's chat template, truncated to its length limits. Truncation can
 remove the start of a prompt, or a response's end-of-turn token, at which a reward model reads its
-score. If the template is recognized, the missing template tokens are restored. Other texts are sent
-unchanged, unless `reward_func_of` is given a `parse` function.
+score. Both are restored if the template is recognized. Other texts are sent unchanged, unless
+`reward_func_of` is given a `parse` function.
 
 If the function raises, OpenRLHF only logs the exception and leaves the sample without a reward,
 which makes the training step fail later. Use `reward_func_of(failed=...)` if some responses may be

@@ -148,7 +148,7 @@ def _was_unresolved(key: str, stored: Any, now: Any) -> bool:
 
 
 def finished(folder: Path) -> int:
-    """Return the final training step of the run in `folder`, or 0 if it has never completed."""
+    """Return the step at which training in `folder` last completed, or 0 if it never did."""
     return int(read_manifest(folder).get(_FINISHED, 0))
 
 

@@ -120,8 +120,7 @@ class ServiceWatch:
         return self._client.reward_plan(self._timeout_s)
 
     def _request(self, call: Callable[[], T], is_supported: bool = True) -> T:
-        """Return the result of `call`, retrying while the service is unavailable, until the
-        timeout.
+        """Return the result of `call`, retrying until the timeout if the service is unavailable.
 
         Serve answers 404 during a redeployment, so a 404 is retried too. Pass `is_supported=False`
         if the service may lack the endpoint; a 404 is then raised at once.

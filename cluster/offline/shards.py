@@ -99,7 +99,7 @@ class Shards:
         if self._find_shard_end(0) is not None and not (self._folder / NAME).exists():
             raise ConfigError(
                 f"{self._folder} contains scored rows but no manifest; delete the folder to start "
-                f"again. Without the manifest ({NAME}), their data and settings are unknown"
+                f"again, because the rows cannot be resumed without {NAME}"
             )
         instead = "delete the folder to start again"
         claim(self._folder, made_from, free=free, instead=instead)

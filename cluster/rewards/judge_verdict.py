@@ -84,9 +84,9 @@ class VerdictParser:
     def exceeds_range(self, reply: str, quotable: str) -> bool:
         """Return whether the judge's score is above the configured range.
 
-        Such a score means that the judge's prompt asks for a larger scale than `judge.range`. It
-        must be reported as a configuration error. If it counted as a failed sample, the best
-        responses would get the fallback reward.
+        Such a score means that the judge's prompt asks for a larger scale than `judge.range`. The
+        failure must not be blamed on the sample, or the best responses would get the fallback
+        reward.
 
         `quotable` is the text under evaluation. A score that also appears there as a verdict is
         ignored, because the judge may have copied it.

@@ -190,7 +190,8 @@ class RewardPlan:
         as its task. Without that setting, all components apply.
 
         Raises:
-            IncompleteInput: The row lacks that field, or `total.routes` has no entry for its value.
+            IncompleteInput: The row lacks that field, or `total.routes` has neither an entry for
+                its value nor a `*` entry.
         """
         route, routes = self.total.route, self.total.routes
         if route is None:
