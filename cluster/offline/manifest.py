@@ -40,7 +40,12 @@ _FINISHED = "finished_step"
 _HAS_ADAPTER_REVISIONS = "adapter_revisions"
 """A manifest key that earlier releases did not write. If it is set, a recorded model revision also
 covers any LoRA adapter that is stored in the model's folder."""
-_INPUTS = {"prompts_digest": "prompts", "data.0": "prompts", "data.1": "evaluation prompts"}
+_INPUTS = {
+    "data": "dataset",
+    "prompts_digest": "prompts",
+    "data.0": "prompts",
+    "data.1": "evaluation prompts",
+}
 """Readable names for error messages, by manifest key. Each key holds a hash of input data."""
 LOCAL_REVISION_PREFIX = "local-"
 """The prefix of a model revision that is a hash of local files rather than a Hub commit."""

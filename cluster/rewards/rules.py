@@ -242,7 +242,7 @@ def _get_references(response: Response, name: str, decode_list: bool = False) ->
     if value is None:
         raise IncompleteInput(
             f"the row has no field {name!r}, or it is null; pass it in `fields`, as "
-            f"{{{name!r}: ...}}"
+            f"{{{name!r}: ...}}, or with `--field {name}` on the command line"
         )
     if decode_list and isinstance(value, str) and value.startswith('["'):
         with suppress(ValueError):

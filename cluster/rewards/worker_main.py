@@ -208,7 +208,8 @@ def _load_function(path: str) -> Callable[[Response], Any]:
             given.setdefault("parsed", response)
         if missing := required - given.keys():
             raise IncompleteInput(
-                f"the row has no field {min(missing)!r}, which {path} requires; pass it in `fields`"
+                f"the row has no field {min(missing)!r}, which {path} requires; pass it in "
+                f"`fields`, or with `--field {min(missing)}` on the command line"
             )
         return given
 

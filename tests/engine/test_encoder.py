@@ -202,7 +202,7 @@ def test_text_in_another_template_is_parsed_into_messages(text):
     ],
 )
 def test_ambiguous_templated_text_is_rejected_unless_retemplate_is_never(text):
-    with pytest.raises(InvalidInput, match=r"send messages, or set engine\.retemplate to never"):
+    with pytest.raises(InvalidInput, match=r"send messages, or set `engine\.retemplate: never`"):
         ids_of(text)
     assert encoder(retemplate="never").encode(text).n_tokens > 1
 

@@ -4,6 +4,8 @@
 const { uPlot } = /** @type {any} */ (window);
 
 const HEIGHT = 220;
+/** A y scale that starts at 0, so that heights are proportional to values. */
+const FROM_ZERO = { range: (/** @type {any} */ _, /** @type {number} */ low, /** @type {number} */ high) => [0, high > 0 ? high * 1.1 : 1] };
 const COLORS = ["--accent", "--second", "--third"];
 /** @type {WeakMap<HTMLElement, any>} */
 const drawn = new WeakMap();
@@ -37,8 +39,7 @@ export function lines(container, times, curves) {
     return;
   }
   const series = curves.map(([label], i) => ({ label, stroke: color(COLORS[i]), width: 2, points: { show: false } }));
-  const scales = { y: { range: (/** @type {any} */ _, /** @type {number} */ low, /** @type {number} */ high) => [0, high > 0 ? high * 1.1 : 1] } };
-  draw(container, { series: [{}, ...series], scales, legend: { show: curves.length > 1, live: false }, axes: [{ values: clock, space: 80 }, { size: 60 }] }, data);
+  draw(container, { series: [{}, ...series], scales: { y: FROM_ZERO }, legend: { show: curves.length > 1, live: false }, axes: [{ values: clock, space: 80 }, { size: 60 }] }, data);
 }
 
 /** @param {any} _ @param {number[]} times */
@@ -52,7 +53,7 @@ export function histogram(container, values, label) {
   const centers = counts.map((_, i) => low + (i + 0.5) * width);
   const series = [{ label }, { label: "count", stroke: color("--accent"), fill: `${color("--accent")}66`,
     paths: uPlot.paths.bars({ size: [0.95, 100] }), points: { show: false } }];
-  draw(container, { series, scales: { x: { time: false } }, axes: [{ label }, { size: 60 }], legend: { show: false } }, [centers, counts]);
+  draw(container, { series, scales: { x: { time: false }, y: FROM_ZERO }, axes: [{ label }, { size: 60 }], legend: { show: false } }, [centers, counts]);
 }
 
 /** @param {ArrayLike<number>} values @param {number} [n] */
