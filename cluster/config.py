@@ -70,7 +70,7 @@ class EngineConfig(Stored):
     """The dtype of the weights. The default follows the model card of FsfairX-LLaMA3-RM."""
     quantization: Literal["fp8"] | None = None
     """The quantization method, if any. `fp8` quantizes the layers' weights and inputs to 8-bit
-    floats, which halves the memory. Rewards then differ from the unquantized model's;
+    floats, which halves those weights' memory. Rewards then differ from the unquantized model's;
     `reward-cluster verify` reports by how much."""
     compute: Literal["auto", "model", "float32"] = "auto"
     """The dtype that the forward pass computes in. The value `model` uses the weights' dtype.

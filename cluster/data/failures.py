@@ -29,10 +29,11 @@ A shorter run of failures may come from the responses to a single hard prompt.
 
 
 class CircuitBreaker:
-    """Stops failed rewards from being replaced by substitutes while nearly all samples fail.
+    """Detects that nearly all samples fail, which suggests a fault in the service or its config.
 
-    Samples are still scored while the breaker is open, so it closes again when they succeed. It is
-    thread-safe, and a pickled copy starts without history.
+    While the breaker is open, a failed sample gets its error instead of a substitute reward.
+    Samples are still scored, so the breaker closes again when they succeed. It is thread-safe, and
+    a pickled copy starts without history.
 
     Args:
         max_failure_rate: The breaker opens above this rate, so 1 disables it. Defaults to

@@ -1,7 +1,7 @@
 """The index of the prefix cache: a radix tree from token prefixes to slots of the KV pool.
 
 Invariants: a slot is free, reserved by a running forward pass, or in exactly one node; and a node
-was used at least as recently as its children, so the least recently used node is a leaf.
+was used at least as recently as its children, so evicting the oldest leaf is LRU eviction.
 """
 
 from __future__ import annotations

@@ -26,11 +26,14 @@ class SingleTurn:
 
     Args:
         env_config: SkyRL's environment config, which may hold defaults for `settings`.
-        extras: The other columns of the sample's row.
-        **settings: `url`, `app` and `key` select the service. `failed` is the reward to use for a
-            sample that itself causes scoring to fail, for example by being too long; by default,
-            the error is raised. `components` names entries of the service's `rewards` config to log
-            alongside the total. `fields` lists the dataset columns to send to those rewards.
+        extras: The dataset row's columns other than the prompt.
+        **settings: These keys, all optional:
+
+            - `url`, `app`, `key`: The service to call.
+            - `failed`: The reward for a sample that cannot be scored through its own fault, such
+              as one that is too long. By default, the error is raised.
+            - `components`: Names from the service's `rewards` config to log alongside the total.
+            - `fields`: The dataset columns that the service's rules, functions and judges need.
     """
 
     def __init__(

@@ -109,10 +109,12 @@ class Ledger:
     def check_results(
         self, call: CheckedCall, results: Sequence[Any], serving: ServedRevision | None
     ) -> None:
-        """Check the results of a finished call, which must be in the order of its items.
+        """Compare a finished call's results with the expected rewards, and record each violation.
 
         Args:
-            serving: The served revision when the call ended, or None during a weight change.
+            results: One result per item of the call, in the same order.
+            serving: The model revision that was deployed when the call ended, or None while the
+                weights were being changed.
         """
         with self._lock:
             self._pending.pop(id(call), None)

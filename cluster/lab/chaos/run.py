@@ -28,7 +28,7 @@ WORDS = ("why", "how", "the", "sea", "bread", "red", "small", "runs", "light", "
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result of a fault injection run: the checked calls, the faults and the memory use.
+    """The result of a fault injection run: any lost or wrong rewards, the faults, and memory use.
 
     `seconds` is the time during which faults were injected.
     """

@@ -49,7 +49,7 @@ logger = logging.getLogger("ray.serve.reward_cluster")
 CAPACITY_POLL_S = 0.1
 """Seconds between checks for a new replica while all known replicas are full."""
 STARTUP_POLL_S = 1.0
-"""Seconds between checks while no replica is running and Serve has not reported a failure."""
+"""Seconds between checks for whether the first replica has started or has failed to start."""
 SUSPENSION_S = 1.0
 """Seconds for which a replica gets no batch after it reports that it is asleep or has no weights.
 This gives the batcher's health check time to find out whether the whole service is asleep."""

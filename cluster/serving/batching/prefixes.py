@@ -1,8 +1,9 @@
-"""Prefix keys: hashes by which the batcher estimates what sequences share, without a prefix tree.
+"""Prefix keys: hashes of token blocks, from which the batcher estimates shared prefixes.
 
-The engine shares prefixes token by token. The batcher counts them in blocks, which costs it far
-less CPU time and overestimates a sequence's unshared tokens by less than two blocks. The hashes are
-valid in one process only, and a collision changes a batch's size but never a reward.
+The engine finds shared prefixes token by token. The batcher compares only whole blocks of tokens,
+which takes far less CPU time. It may therefore overestimate a sequence's unshared tokens, by less
+than two blocks. The hashes are valid in one process only, and a collision changes a batch's size
+but never a reward.
 """
 
 from __future__ import annotations

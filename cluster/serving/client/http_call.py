@@ -57,8 +57,8 @@ MIN_TIMEOUT_S = 1.0
 SMALL_BODY_BYTES = 2**20
 """The body size above which a request that got no response is split in half for the retry.
 
-If the service rejects a larger body before reading it, the connection can break, and the client
-never sees the rejection.
+A missing response may mean that the body was too large: a server that rejects a body before reading
+it can break the connection, and the client then never sees the rejection.
 """
 STREAM_REQUEST_ITEMS = 128
 """The maximum conversations per request in `stream`. Smaller requests return results sooner."""

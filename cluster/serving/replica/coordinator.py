@@ -29,10 +29,13 @@ POLL_INTERVAL_S = 0.5
 
 
 class ReplicaCoordinator:
-    """Connects a replica to its application's shared state, batchers and other replicas.
+    """Reads an application's shared state for one replica, and notifies the other processes.
 
-    The shared state, such as the sleep level, is stored in Ray's GCS, and synchronous methods block
-    on the GCS. Outside Serve, `app` is "", and there is no shared state and no process to notify.
+    The shared state, such as the sleep level, is stored in Ray's GCS, so synchronous methods block.
+    The batchers are notified when the replica loads new weights.
+
+    Args:
+        app: The Serve application's name. Outside Serve it is "", and nothing is read or sent.
     """
 
     def __init__(self, app: str) -> None:

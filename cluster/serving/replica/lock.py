@@ -26,9 +26,10 @@ class HoldLost(NotBegun):
 
 
 class ExclusiveAccess:
-    """A readers-writer lock whose exclusive access is reserved (`hold`) before it is used.
+    """A readers-writer lock that a writer acquires in one remote call and uses in a later one.
 
-    A reservation waits for earlier users, and later users wait for it.
+    `hold` waits for the current readers and writer, and then blocks all others. `use_hold` runs the
+    writer's work and releases the lock. An unused hold expires.
     """
 
     def __init__(self, hold_timeout_s: float = HOLD_TIMEOUT_S) -> None:
