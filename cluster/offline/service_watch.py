@@ -123,14 +123,15 @@ class ServiceWatch:
         """Return the result of `call`, retrying until the timeout if the service is unavailable.
 
         Serve answers 404 during a redeployment, so a 404 is retried too. Pass `is_supported=False`
-        if the service may lack the endpoint; a 404 is then raised at once.
+        if the service may lack the endpoint; a 404 then raises MissingRoute at once.
         """
         deadline = time.monotonic() + self._timeout_s
         while True:
             try:
                 return call()
             except (NotReady, DeadlineExceeded) as error:
-                is_final = isinstance(error, MissingRoute) and not is_supported
-                if is_final or time.monotonic() >= deadline:
+                if isinstance(error.__cause__, MissingRoute) and not is_supported:
+                    raise error.__cause__ from None
+                if time.monotonic() >= deadline:
                     raise
             time.sleep(RETRY_INTERVAL_S)

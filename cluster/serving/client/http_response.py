@@ -83,8 +83,8 @@ def parse_results(entries: Sequence[Any]) -> list[ScoreResult]:
         return []
 
 
-class MissingRoute(NotReady):
-    """The server responded with 404: the URL is wrong, or the service is too old for the route."""
+class MissingRoute(LookupError):
+    """The `__cause__` of a NotReady for a 404: the URL is wrong, or the service is too old."""
 
 
 def make_missing_path_error(url: str, path: str, error: Mapping[str, Any]) -> NotReady:
@@ -98,4 +98,6 @@ def make_missing_path_error(url: str, path: str, error: Mapping[str, Any]) -> No
             f"{reason}. If the URL is correct, the service is too old for reward_plan(); "
             f"{wire.UPGRADE_SERVICE}"
         )
-    return MissingRoute(f"the server at {url} has no {path}: {reason}")
+    not_ready = NotReady(f"the server at {url} has no {path}: {reason}")
+    not_ready.__cause__ = MissingRoute(path)
+    return not_ready
