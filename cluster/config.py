@@ -263,8 +263,7 @@ class HttpConfig(Stored):
     max_tokens_per_request: Count = 4_000_000
     """Maximum number of tokens per request, counting a shared prompt once per response. This
     setting and `max_body_bytes` bound the memory that the HTTP ingress needs for one request: 256
-    MiB at the defaults. If the conversations share no prompt, that memory is up to 32 times the
-    body size."""
+    MiB at the defaults. Without shared prompts, a request needs up to 32 times its body size."""
     max_priority: Annotated[int, Interval(ge=0, le=MAX_PRIORITY)] = MAX_PRIORITY
     """Highest queue priority that an HTTP request may ask for; higher priorities are scored first.
     Clients that connect through Ray may always use up to 1000."""

@@ -22,7 +22,7 @@ LENGTH_EDGES = (0.5, 0.8, 1.25, 2.0)
 """Bin edges for the length of the better response divided by that of the worse one."""
 LENGTH_BINS = ("under 1/2", "1/2 to 4/5", "about equal", "5/4 to 2", "over 2")
 FORMAT_EDGE = 0.05
-"""Responses count as alike if their Markdown fractions differ by at most this much."""
+"""Two responses count as equally formatted if their shares of Markdown differ by at most this."""
 FORMAT_BINS = ("less Markdown", "alike", "more Markdown")
 
 

@@ -216,8 +216,8 @@ def count_gpus_per_replica(config: ClusterConfig) -> int:
     if available >= 1:
         raise ConfigError(
             f"engine.tensor_parallel is {wanted} but the Ray cluster has only {available:g} "
-            "GPU(s), so a replica would stay pending. Add GPUs, or lower engine.tensor_parallel to "
-            "the number of GPUs on one node"
+            "GPU(s), so a replica would stay pending. Add a node with that many GPUs, or lower "
+            "engine.tensor_parallel to the number of GPUs on one node"
         )
     if device == "auto":
         logger.warning(

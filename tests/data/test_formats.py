@@ -161,7 +161,10 @@ def test_the_columns_option_takes_precedence_over_aliases():
 
 
 INVALID_ROWS = [
-    ({"question": "hi", "answer": "yes", "response": None}, "reference for `response`, which is"),
+    (
+        {"question": "hi", "answer": "yes", "response": None},
+        "output may be in `response`, which is",
+    ),
     ({"question": "hi", "answer": "yes", "model_answer": "no"}, "--columns response=NAME"),
     ({"instruction": "hi", "output": "yes", "prediction": "no"}, "`output` may be the reference"),
     ({"messages": GOOD, "prediction": "no"}, "`messages` may end with the reference for `pred"),

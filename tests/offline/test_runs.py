@@ -63,7 +63,7 @@ CLIP = TransformConfig("clip", {"low": -1})
     ("settings", "message"),
     [
         (Settings(), None),
-        (Settings(lr=0.1), r"another lr \(0.5, now 0.1\); restore the original settings"),
+        (Settings(lr=0.1), r"another lr \(0.5, now 0.1\).*; restore the original settings"),
         (Settings(added=1), r"added \(7, now 1\)"),
         (Settings(inner={"n": 2}), r"inner \({\"n\": 8}, now {\"n\": 2}\)"),
         (Settings(transforms=(CLIP,)), r"transforms \(\[\], now"),

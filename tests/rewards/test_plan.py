@@ -90,7 +90,7 @@ def test_a_field_of_the_row_chooses_its_rewards():
     assert found == [{"b": 3}, {"a": 2, "b": 1}, {"a": 1}]
     with pytest.raises(InvalidInput, match="field 'source' is None"):
         plan.get_route_weights({})
-    with pytest.raises(InvalidInput, match=r"is 'else'; .* has gsm8k"):
+    with pytest.raises(InvalidInput, match=r"is 'else', .* only for the values gsm8k"):
         make_plan({"route": "source", "routes": {"gsm8k": ["a"]}}, a=MODEL).get_route_weights(
             {"source": "else"}
         )

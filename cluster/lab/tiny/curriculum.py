@@ -25,7 +25,7 @@ SAMPLED_KINDS = ("insult", "shuffled", "cut", "repeated", "other_language")
 EVERYDAY_KINDS = (*OFF_TOPIC_KINDS, "repeated", "cut", "shuffled", "insult")
 """The corruptions that make rejected replies for the everyday questions in `everyday.py`."""
 EMPTY_SHARE = 0.1
-"""The fraction of real replies that are also paired with an empty reply."""
+"""The fraction of dataset replies that get an extra training pair, against an empty reply."""
 SWAPPED_SHARE = 0.5
 """The fraction of real dialogues whose rare words are replaced by random ones, as augmentation."""
 

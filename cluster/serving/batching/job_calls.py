@@ -53,8 +53,8 @@ class JobCalls:
                 finished = await asyncio.to_thread(list_finished_jobs)
             except Exception:
                 logger.warning(
-                    "Cannot list the finished Ray jobs, whose leftover calls should be cancelled; "
-                    "retrying. Scoring continues.",
+                    "Cannot list Ray's jobs; retrying. Scoring continues, but the queued calls of "
+                    "finished jobs are not cancelled meanwhile.",
                     exc_info=True,
                 )
                 continue

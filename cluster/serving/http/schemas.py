@@ -305,7 +305,9 @@ class Scored(ResultPosition):
         ),
     ] = None
     n_tokens: Annotated[int, Field(description="The number of tokens scored.")]
-    n_bos: Annotated[int, Field(description="The number of leading BOS tokens.")]
+    n_bos: Annotated[
+        int, Field(description="The number of BOS tokens that the input ids start with.")
+    ]
     truncated: Annotated[
         bool, Field(description="Whether tokens were cut from the start to fit the length limit.")
     ]
@@ -398,7 +400,9 @@ class Tokenized(ResultPosition):
     prompt_len: Annotated[
         int, Field(description="The number of tokens before the response, or 0 if unknown.")
     ]
-    n_bos: Annotated[int, Field(description="The number of leading BOS tokens.")]
+    n_bos: Annotated[
+        int, Field(description="The number of BOS tokens that the input ids start with.")
+    ]
     truncated: Annotated[
         bool, Field(description="Whether tokens were cut from the start to fit the length limit.")
     ]
@@ -440,10 +444,7 @@ class RewardPlanSettings(BaseModel):
     ]
     total: Annotated[
         dict[str, Any],
-        Field(
-            description="The settings for combining the components' rewards into one weighted "
-            "total."
-        ),
+        Field(description="How the named rewards are combined into one weighted total."),
     ]
 
 

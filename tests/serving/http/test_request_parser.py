@@ -120,7 +120,7 @@ def test_a_malformed_body_is_rejected_and_later_requests_succeed(client, message
 def test_many_tiny_json_values_are_rejected_but_braces_in_a_string_are_not(client, value):
     many = ",".join([value] * 100_000)
     tiny_values = client.post("/v1/score", content=f'{{"conversations": [{many}]}}')
-    assert "each 16 bytes" in get_error_message(tiny_values, 413, "too_long")
+    assert "per 16 bytes" in get_error_message(tiny_values, 413, "too_long")
     assert client.post("/v1/score", json={"conversations": [{"text": many}, GOOD]}).is_success
 
 
