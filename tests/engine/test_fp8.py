@@ -91,7 +91,7 @@ def test_a_model_with_too_many_unquantizable_weights_is_rejected(tmp_path, kind,
 
 
 @pytest.mark.parametrize(
-    "message", ["no working FP8 matmul .*capability 8.9.*remove the quant", "off by 2%"]
+    "message", ["no working FP8 matmul .*capability 8.9.*remove the quant", "float32 result by 2%"]
 )
 def test_a_missing_or_inaccurate_fp8_kernel_is_rejected(monkeypatch, message):
     right, missing = torch._scaled_mm, Mock(side_effect=RuntimeError("needs capability 8.9"))
