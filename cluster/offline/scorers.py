@@ -89,11 +89,15 @@ class _ServiceScorer:
         """
         results = self._client.score(conversations, **{"adapter": self._adapter, **more})
         raise_if_unavailable(results, self._name, self._timeout_s)
+        self.check_settings()
+        return results
+
+    def check_settings(self) -> None:
+        """Record the service's reward settings or, if they are recorded, compare with them."""
         if self.watch is None:
             self.watch = ServiceWatch(self._client, self._name, self._timeout_s, not self._adapter)
         else:
             self.watch.check()
-        return results
 
     def has_model(self) -> bool:
         """Return whether the service has a reward model, not only rules, functions and judges."""
@@ -270,6 +274,7 @@ def identify_scorer(score: Scorer) -> tuple[dict[str, str], int]:
         except InvalidInput:
             if score.has_model():
                 raise
+            score.check_settings()  # The rejected call did not record them.
             return NO_MODEL_IDENTITY
     return identity(source), source.scoring_version
 

@@ -267,3 +267,18 @@ def test_clients_of_vllm_get_parts_or_the_total(scorer, url, scores, path, optio
     scorer.instead = scores
     answer = httpx.post(f"{url}/{path}", json={"input": ["templated"] * len(scores), **options})
     assert [entry[key] for entry in answer.json()["data"]] == values
+
+
+@pytest.mark.ray
+def test_a_service_without_a_model_cannot_resume_with_another_rule(ray_cluster, tmp_path):
+    source = write_lines(tmp_path / "in.jsonl", [{"prompt": "Hi", "response": "Yes"}] * 40)
+    annotate = partial(annotate_file, str(source), tmp_path / "out.jsonl", app=APP, part_rows=10)
+
+    def serve_rule(weight):
+        config = parse_config(ClusterConfig, {"rewards": {"brief": brief(4, weight)}})
+        return deployed(config, APP, {})
+
+    with serve_rule(1), pytest.raises(KeyboardInterrupt):
+        annotate(on_row=Mock(side_effect=[None] * 25 + [KeyboardInterrupt]))
+    with serve_rule(2), pytest.raises(ConfigError, match=r"another rewards.brief.weight"):
+        annotate()
