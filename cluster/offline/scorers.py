@@ -12,6 +12,7 @@ from cluster.data.results import Scorer
 from cluster.engine.checkpoint import require_adapter
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady, RewardError
 from cluster.offline.service_watch import ServiceSettings, ServiceWatch
+from cluster.serving.client.plan_json import redact_rewards
 from cluster.types import SCORING_VERSION, Conversation, Message, Score
 
 if TYPE_CHECKING:
@@ -146,13 +147,17 @@ def get_service_settings(score: Scorer) -> ServiceSettings | None:
 
 
 def describe_service(score: Scorer) -> dict[str, Any]:
-    """Return the reward settings of the service behind `score`, for a run to check on resume.
+    """Return the reward settings of the service behind `score`, for an evaluation's manifest.
 
-    The result is empty if `score` does not use a service or has not been called yet.
+    Judges' credentials are omitted, because evaluation folders are often shared. The result is
+    empty if `score` does not use a service or has not been called yet.
     """
     if (settings := get_service_settings(score)) is None:
         return {}
-    return (plan_record(settings.plan) if settings.is_plan_known else {}) | settings.to_manifest()
+    record = plan_record(settings.plan) if settings.is_plan_known else {}
+    if settings.plan is not None:
+        record["rewards"] = redact_rewards(settings.plan)
+    return record | settings.to_manifest()
 
 
 def reward_plan(app: str, patience_s: float) -> RewardPlan | None:

@@ -17,7 +17,7 @@ from cluster.config import ClusterConfig, EngineConfig, HttpConfig
 from cluster.config_loader import parse_config
 from cluster.engine.encoder import ChatEncoder
 from cluster.errors import ConfigError, NotReady
-from cluster.evaluation.models import service
+from cluster.evaluation.models import application, service
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.http.app import build_http_app
 
@@ -144,3 +144,16 @@ def test_an_annotation_worker_that_starts_after_a_redeployment_aborts(
     monkeypatch.setattr("cluster.offline.annotate.annotate", start_worker)
     with pytest.raises(ConfigError, match=change):
         annotate_file(source, tmp_path / "out.jsonl", app="reward")
+
+
+def test_an_evaluation_does_not_store_a_judges_credentials(url, source, tmp_path, monkeypatch):
+    judge = {"url": "http://127.0.0.1:1/v1?key=hunter2", "options": {"api_key": "hunter2"}}
+    config = parse_config(ClusterConfig, {"rewards": {"style": {"judge": judge}}})
+    client = HttpClient(url)
+    client.reward_plan = lambda _: RewardPlan.from_config(config)  # Ray clients see the whole plan.
+    monkeypatch.setattr("cluster.serving.ray_session.join_service", Mock())
+    monkeypatch.setattr("cluster.serving.client.connect.RewardService", lambda _: client)
+    evaluate("pairs", source, [application("reward")], out=tmp_path / "out", resamples=10)
+    [manifest] = (path.read_text() for path in (tmp_path / "out").glob("*/made_from.json"))
+    assert "127.0.0.1:1/v1" in manifest
+    assert "hunter2" not in manifest

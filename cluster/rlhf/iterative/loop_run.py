@@ -26,7 +26,7 @@ from cluster.offline.runs import Say, open_run
 from cluster.offline.scorers import (
     DEFAULT_TIMEOUT_S,
     check_fields,
-    describe_service,
+    get_service_settings,
     identify_scorer,
     pin_scorer,
     reward_plan,
@@ -141,7 +141,8 @@ def _run_seed(
         start = prepare_run_inputs(
             config, main, sources, run, made_by, read_manifest(run.folder / name), plan, say
         )
-        made_from = start.made_from | describe_service(score)
+        service = get_service_settings(score)
+        made_from = start.made_from | (service.to_manifest() if service else {})
         source.legacy_ids = start.legacy_ids
         score = pin_scorer(score, made_by, version)
         training, evaluation = _split_prompts(config, main.seed, *start.prompts)

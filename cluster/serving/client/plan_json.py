@@ -31,8 +31,10 @@ def plan_to_json(plan: RewardPlan | None) -> dict[str, Any]:
     """
     if plan is None:
         return {"plan": None}
-    rewards = {name: _strip_credentials(reward) for name, reward in plan.rewards.items()}
-    settings = {"rewards": _omit_defaults(rewards), "total": _omit_defaults(plan.total)}
+    settings = {
+        "rewards": _omit_defaults(redact_rewards(plan)),
+        "total": _omit_defaults(plan.total),
+    }
     return {"plan": {"id": plan.id, **settings}}
 
 
@@ -64,6 +66,11 @@ def plan_from_json(url: str, body: Mapping[str, Any]) -> RewardPlan | None:
             "expected format; check the URL"
         ) from error
     return plan
+
+
+def redact_rewards(plan: RewardPlan) -> dict[str, RewardConfig]:
+    """Return the settings of each reward by name, without the credentials of LLM judges."""
+    return {name: _strip_credentials(reward) for name, reward in plan.rewards.items()}
 
 
 def _strip_credentials(reward: RewardConfig) -> RewardConfig:
