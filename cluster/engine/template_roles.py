@@ -17,12 +17,16 @@ def to_template_roles(
 
     A template that handles only `human` and `gpt` would otherwise drop or mislabel the messages.
     """
-    template = tokenizer.chat_template or ""
-    source = "\n".join(template.values()) if isinstance(template, dict) else template
-    names = _find_role_names(source)
+    names = _find_role_names("\n".join(list_template_sources(tokenizer)))
     return [
         {**message, "role": names.get(message["role"], message["role"])} for message in messages
     ]
+
+
+def list_template_sources(tokenizer: Any) -> list[str]:
+    """Return the Jinja source of each of the tokenizer's chat templates."""
+    template = tokenizer.chat_template or ""
+    return list(template.values()) if isinstance(template, dict) else [template]
 
 
 def has_role(source: str, role: str) -> bool:

@@ -34,7 +34,7 @@ from cluster.engine.rendering import (
     to_chat_with_tools,
 )
 from cluster.engine.rendering import render as render
-from cluster.engine.template_roles import has_role
+from cluster.engine.template_roles import has_role, list_template_sources
 from cluster.errors import InvalidInput
 from cluster.types import Chat, ChatWithTools, Message, TokenIds
 
@@ -103,7 +103,7 @@ class ChatTemplate:
         self._removal = removal
         self._tokenizer = tokenizer
         self._llama3: Llama3Frame | None = None
-        self._sources = _list_template_sources(tokenizer)
+        self._sources = list_template_sources(tokenizer)
         self._source = "\n".join(self._sources)
         plain_texts = [*self._render_all(PROBES), *self._render_all(PROBES, generation_prompt=True)]
         tool_call_texts = self._render_all(_TOOL_CALL_PROBES)
@@ -491,11 +491,6 @@ class ChatTemplate:
             ):
                 return None
         return frame
-
-
-def _list_template_sources(tokenizer: Any) -> list[str]:
-    template = tokenizer.chat_template
-    return list(template.values()) if isinstance(template, dict) else [template]
 
 
 def _set_prompt_len(templated: TemplatedIds, prompt_ids: TokenIds | InvalidInput) -> TemplatedIds:

@@ -12,6 +12,7 @@ from typing import Any
 from cluster import __version__
 from cluster.data.input_files import InputDigest
 from cluster.data.jsonl import atomic_writer
+from cluster.engine.revisions import LOCAL_REVISION_PREFIX
 from cluster.errors import ConfigError
 
 NAME = "made_from.json"
@@ -47,8 +48,6 @@ _INPUTS = {
     "data.1": "evaluation prompts",
 }
 """Readable names for error messages, by manifest key. Each key holds a hash of input data."""
-LOCAL_REVISION_PREFIX = "local-"
-"""The prefix of a model revision that is a hash of local files rather than a Hub commit."""
 
 
 def claim(

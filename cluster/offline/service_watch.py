@@ -111,18 +111,18 @@ class ServiceWatch:
         plan, is_plan_known, model = None, False, None
         if uses_plan:
             with suppress(*_UNSUPPORTED):
-                plan, is_plan_known = self._request(self._fetch_plan, is_supported=False), True
+                plan, is_plan_known = self._request(self._fetch_plan, retry_404=False), True
         with suppress(*_UNSUPPORTED):
-            model = self._request(self._client.model, is_supported=False)
+            model = self._request(self._client.model, retry_404=False)
         return ServiceSettings(plan, is_plan_known, model)
 
     def _fetch_plan(self) -> RewardPlan | None:
         return self._client.reward_plan(self._timeout_s)
 
-    def _request(self, call: Callable[[], T], is_supported: bool = True) -> T:
+    def _request(self, call: Callable[[], T], retry_404: bool = True) -> T:
         """Return the result of `call`, retrying until the timeout if the service is unavailable.
 
-        Serve answers 404 during a redeployment, so a 404 is retried too. Pass `is_supported=False`
+        Serve answers 404 during a redeployment, so a 404 is retried too. Pass `retry_404=False`
         if the service may lack the endpoint; a 404 then raises MissingRoute at once.
         """
         deadline = time.monotonic() + self._timeout_s
@@ -130,7 +130,7 @@ class ServiceWatch:
             try:
                 return call()
             except (NotReady, DeadlineExceeded) as error:
-                if isinstance(error.__cause__, MissingRoute) and not is_supported:
+                if isinstance(error.__cause__, MissingRoute) and not retry_404:
                     raise error.__cause__ from None
                 if time.monotonic() >= deadline:
                     raise
