@@ -64,8 +64,8 @@ class EngineConfig(Stored):
     """The device that runs the model: `auto` (the first GPU, otherwise the CPU), `cpu`, `cuda` or
     `cuda:N`."""
     tensor_parallel: Annotated[int, Interval(ge=1, le=64)] = 1
-    """The tensor-parallel size (single node), for a model that does not fit on one GPU. Set the
-    replica's `num_gpus` to the same number."""
+    """The tensor-parallel size (single node), for a model that does not fit on one GPU. A replica
+    reserves that many GPUs. If you set its `ray_actor_options`, set `num_gpus` to that number."""
     dtype: Dtype = "bfloat16"
     """The dtype of the weights. The default follows the model card of FsfairX-LLaMA3-RM."""
     quantization: Literal["fp8"] | None = None

@@ -6,9 +6,10 @@
     GRPOTrainer(..., reward_funcs=reward_funcs("quality", "correct", fields=["answer"]))
 
 A sample that itself causes scoring to fail raises an error, unless you set a fallback reward with
-`failed`. With `failed=None`, TRL ignores this function for that response, whose reward is then 0 if
-no other function scores it. Both the conversational and the standard dataset format are supported.
-OnlineDPOTrainer needs a synchronous function.
+`failed`. With `failed=None`, TRL ignores this function for that response. If no other function
+scores it, GRPO and RLOO mask it; before TRL 1.6, and in online DPO, its reward is 0. Both the
+conversational and the standard dataset format are supported. OnlineDPOTrainer needs a synchronous
+function.
 
 The interface follows TRL 1.16: `_calculate_rewards` in trl/trainer/grpo_trainer.py and
 rloo_trainer.py, and `_calculate_rewards_from_functions` in
