@@ -16,6 +16,7 @@ from typing import Any
 import sympy
 from math_verify import parse, verify
 
+from cluster.rewards.math_quantities import read_quantity
 from cluster.rewards.math_results import find_readings, read_formula
 
 # math-verify reports its own timeouts as "not equal". They are disabled, which it warns about, so
@@ -37,7 +38,10 @@ _CJK_UNIT = re.compile(rf"(?<=\d) ?(?![十百千万萬亿億만억])[{_CJK}]{{1,
 _CJK_ANSWER = re.compile("答案|答え|答(?=:)|정답")
 _TO_ASCII: dict[int, int | str] = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)}
 _TO_ASCII |= {0x2212: "-", 0xFF0C: ", ", 0xFF1A: ": "}
-_E_NOTATION = re.compile(r"(?<![\w.^])(?:\d+\.?\d*|\.\d+)[eE][+-]?\d{1,3}(?!\w|\.\d)")
+_E_NOTATION = re.compile(
+    r"(?<![\w.^])(?P<number>(?:\d+\.?\d*|\.\d+)[eE][+-]?\d{1,3})(?P<unit>[^\W\d_]*)(?!\w|\.\d)"
+)
+_HEXADECIMAL = re.compile(r"[\dA-F]+|[\da-f]+")
 _POWER_OF_TEN = re.compile(
     r"(?<![\w.,^/÷])(?<![/^÷] )(?<!div )(\d+(?:\.\d+)?) ?(?:\\times|\\cdot|[\xd7x*]) ?10\^"
     r"(?:\{([+-]?\d{1,3})\}|\(([+-]?\d{1,3})\)|([+-]?\d{1,3}))(?![\d^]|\.\d)"
@@ -143,7 +147,15 @@ def _normalize(text: str) -> str:
         text = _CJK_RUN.sub(r" \g<0> ", re.sub(r"(?<=[\d)])=", " = ", text))
         text = _SUPERSCRIPT_OF_TEN.sub(lambda m: f"^{{{m[0].translate(_FROM_SUPERSCRIPT)}}}", text)
     text = _POWER_OF_TEN.sub(lambda m: _format_decimal(f"{m[1]}e{m[2] or m[3] or m[4]}"), text)
-    return _E_NOTATION.sub(lambda m: _format_decimal(m[0]), text).strip()
+    return _E_NOTATION.sub(_expand_e_notation, text).strip()
+
+
+def _expand_e_notation(match: re.Match[str]) -> str:
+    """Write `5e-3m` as `0.005m`, but keep a formula such as `3e-2x` and hexadecimal digits."""
+    unit = match["unit"]
+    if unit and (_HEXADECIMAL.fullmatch(match[0]) or not read_quantity(f"1{unit}")):
+        return match[0]
+    return _format_decimal(match["number"]) + unit
 
 
 def _format_decimal(number: str) -> str:
