@@ -88,7 +88,8 @@ class LazyGroup(click.Group):
         try:
             return super().invoke(ctx)
         except RewardError as error:
-            raise _FatalError(f"{error} [{error.code}]") from error
+            code = f" [{error.code}]"  # A message that Serve relayed already ends with it.
+            raise _FatalError(str(error).removesuffix(code) + code) from error
         except OSError as error:  # For example, a full disk or a read-only directory.
             raise _FatalError(
                 f"the command stopped on an operating system error: {error}. Files that were "

@@ -64,7 +64,7 @@ def check_resources(schema: ServeDeploySchema) -> None:
                     f"{max_node_gpus:g}, so replicas would stay pending. Run `ray start` on a "
                     "machine with enough GPUs first, set `replica.gpus_may_join: true` if an "
                     "autoscaler will add such a machine, or serve on the CPU with "
-                    "`reward-cluster serve --local`"
+                    "`reward-cluster serve --local --model MODEL`"
                 )
 
 

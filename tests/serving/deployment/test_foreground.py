@@ -104,7 +104,10 @@ def test_replicas_scale_with_the_queued_tokens_and_no_call_is_lost(run_serve, by
 
 @pytest.mark.ray
 def test_without_a_gpu_the_command_ends_with_the_remedy_unless_one_may_join(run_serve):
-    assert "reward-cluster serve --local" in run_serve({}, base=SHIPPED, status=2)
+    printed = run_serve({}, base=SHIPPED, status=2)
+    assert "reward-cluster serve --local --model MODEL" in printed
+    assert "[config_error]" in printed
+    assert "[config_error] [config_error]" not in printed
     cuda = {"args.engine.device": "cuda", "app.deployments": []}
     assert re.search(r"no node of the Ray .* serve --local", run_serve(cuda, status=2))
     auto = {"args.engine.device": "auto", "Replica.ray_actor_options.num_gpus": 1}
