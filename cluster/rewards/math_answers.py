@@ -41,7 +41,8 @@ _TO_ASCII |= {0x2212: "-", 0xFF0C: ", ", 0xFF1A: ": "}
 _E_NOTATION = re.compile(
     r"(?<![\w.^])(?P<number>(?:\d+\.?\d*|\.\d+)[eE][+-]?\d{1,3})(?P<unit>[^\W\d_]*)(?!\w|\.\d)"
 )
-_HEXADECIMAL = re.compile(r"[\dA-F]+|[\da-f]+")
+_NOT_A_QUANTITY = re.compile(r"[\dA-F]+|[\da-f]+|[\d.]+e[+-]\d+[fhlot]")
+"""Matches hexadecimal digits, and a sum such as `14e+21f` whose last variable is also a unit."""
 _POWER_OF_TEN = re.compile(
     r"(?<![\w.,^/÷])(?<![/^÷] )(?<!div )(\d+(?:\.\d+)?) ?(?:\\times|\\cdot|[\xd7x*]) ?10\^"
     r"(?:\{([+-]?\d{1,3})\}|\(([+-]?\d{1,3})\)|([+-]?\d{1,3}))(?![\d^]|\.\d)"
@@ -49,7 +50,9 @@ _POWER_OF_TEN = re.compile(
 _SUPERSCRIPTS = "\u207a\u207b\u2070\xb9\xb2\xb3\u2074\u2075\u2076\u2077\u2078\u2079"
 _FROM_SUPERSCRIPT = str.maketrans(_SUPERSCRIPTS, "+-0123456789")
 _SUPERSCRIPT_OF_TEN = re.compile(rf"(?<=(?<![\d.,])10)[{_SUPERSCRIPTS}]+")
-_MAYBE_EULER = re.compile(r"(?<![\w.])([2-9]e)([+-][1-9]\d?)(?!\d)")
+_MAYBE_EULER = re.compile(
+    r"(?<![\w.])([2-9]e(?=[+-][1-9]\d?(?!\d))|\d+(?:\.\d+)?e(?=[+-]\d{1,3}[gms]\b))([+-]\d+)"
+)
 """Matches ambiguous notation such as `2e-1`: either 0.2, or twice Euler's number minus 1."""
 _LATEX_COMMAND = re.compile(r"\\(?:text\w*|mathrm|mbox|begin|end)\s*\{[^{}]*\}|\\[A-Za-z]+")
 _WORD = re.compile(rf"(?<!\S)(?:[^\W\d_]{{3,}}|is|or|[Ss]o|\w+'s)[.,:!]?(?!\S)|[A-Za-z]:|[{_CJK}]")
@@ -153,7 +156,7 @@ def _normalize(text: str) -> str:
 def _expand_e_notation(match: re.Match[str]) -> str:
     """Write `5e-3m` as `0.005m`, but keep a formula such as `3e-2x` and hexadecimal digits."""
     unit = match["unit"]
-    if unit and (_HEXADECIMAL.fullmatch(match[0]) or not read_quantity(f"1{unit}")):
+    if unit and (_NOT_A_QUANTITY.fullmatch(match[0]) or not read_quantity(f"1{unit}")):
         return match[0]
     return _format_decimal(match["number"]) + unit
 
