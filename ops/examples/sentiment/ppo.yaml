@@ -8,10 +8,10 @@ reward:  # the probability that the response is positive
   activation: softmax
   chat_template: "{{ messages[-1].content }}"
 ppo:
-  steps: 8
+  steps: 16
   prompts: 8
   sampling: {n: 2, max_new_tokens: 16}
-  lr: 3.0e-5
+  lr: 2.0e-5
   value_lr: 1.0e-5
   num_ppo_epochs: 1
   mini_batch_size: 8
