@@ -41,7 +41,7 @@ _TO_ASCII |= {0x2212: "-", 0xFF0C: ", ", 0xFF1A: ": "}
 _E_NOTATION = re.compile(
     r"(?<![\w.^])(?P<number>(?:\d+\.?\d*|\.\d+)[eE][+-]?\d{1,3})(?P<unit>[^\W\d_]*)(?!\w|\.\d)"
 )
-_NOT_A_QUANTITY = re.compile(r"[\dA-F]+|[\da-f]+|[\d.]+e[+-]\d+[fhlot]")
+_NOT_A_QUANTITY = re.compile(r"[\dA-F]+|[\da-f]+|\d+e[+-][1-9]\d*[fhlot]")
 """Matches hexadecimal digits, and a sum such as `14e+21f` whose last variable is also a unit."""
 _POWER_OF_TEN = re.compile(
     r"(?<![\w.,^/÷])(?<![/^÷] )(?<!div )(\d+(?:\.\d+)?) ?(?:\\times|\\cdot|[\xd7x*]) ?10\^"
@@ -51,7 +51,7 @@ _SUPERSCRIPTS = "\u207a\u207b\u2070\xb9\xb2\xb3\u2074\u2075\u2076\u2077\u2078\u2
 _FROM_SUPERSCRIPT = str.maketrans(_SUPERSCRIPTS, "+-0123456789")
 _SUPERSCRIPT_OF_TEN = re.compile(rf"(?<=(?<![\d.,])10)[{_SUPERSCRIPTS}]+")
 _MAYBE_EULER = re.compile(
-    r"(?<![\w.])([2-9]e(?=[+-][1-9]\d?(?!\d))|\d+(?:\.\d+)?e(?=[+-]\d{1,3}[gms]\b))([+-]\d+)"
+    r"(?<![\w.])([2-9]e(?=[+-][1-9]\d?(?!\d))|\d+(?:\.\d+)?e(?=[+-]\d{1,3}[a-z]\b))([+-]\d+)"
 )
 """Matches ambiguous notation such as `2e-1`: either 0.2, or twice Euler's number minus 1."""
 _LATEX_COMMAND = re.compile(r"\\(?:text\w*|mathrm|mbox|begin|end)\s*\{[^{}]*\}|\\[A-Za-z]+")

@@ -46,6 +46,8 @@ def apply_rule(rule, text, answer):
         (MATH, 0.005, {"x=5e-3m": 1, "So it is 5e-3kg.": 1, "Answer: 5e-3m/s": 1, "#### 5e-3A": 1}),
         (MATH, 5, {"x=5e-3m": 0, "So it is 5e3Pa.": 0, "It is 5e-6\u03bcm.": 0, "It is 5m.": 1}),
         (MATH, "1.6e-19", {"The charge is 1.6e-19C.": 1, "The charge is 1.6e-18C.": 0}),
+        (MATH, 0.0025, {"It takes 2.5e-3h.": 1, "It holds 25e-04l.": 1, "It takes 2.5e-2h.": 0}),
+        (MATH, "0.5e + 2f", {"\\boxed{0.5e+2f}": 1}),
         (MATH, "3e - 2x", {"\\boxed{3e-2x}": 1, "\\boxed{0.03x}": 0}),
         (MATH, "2e + 3m", {"\\boxed{2e+3m}": 1}),
         (MATH, "14e+21f", {"\\boxed{7(2e + 3f)}": 1, "\\boxed{140e+20f}": 0}),
