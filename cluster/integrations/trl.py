@@ -99,6 +99,12 @@ class AsyncRewardFunc(partial[Any]):
     ) -> AsyncRewardFunc:
         return super().__new__(cls, _rewards_async, _Settings(service, failed, group_size, fields))
 
+    def __setstate__(self, state: tuple[Any, ...]) -> None:
+        function, args, *rest = state
+        if not isinstance(args[0], _Settings):  # Earlier releases stored (service, failed).
+            args = (_Settings(*args),)
+        super().__setstate__((function, args, *rest))  # type: ignore[misc]
+
     @property
     def service(self) -> HookService:
         """The service that this function calls."""
