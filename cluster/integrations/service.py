@@ -44,8 +44,10 @@ from cluster.integrations.samples import (
     select_fields,
     to_messages,
 )
+from cluster.integrations.wait_log import WaitLog
 from cluster.serving.calls import Fields
 from cluster.serving.client.coalescer import Coalescer as Coalescer
+from cluster.serving.client.contract import Client
 from cluster.serving.client.http_call import DEFAULT_TIMEOUT_S, DEFAULT_URL
 from cluster.serving.client.route_table import STARTUP_GRACE_S
 from cluster.serving.names import APP
@@ -112,6 +114,7 @@ class HookService:
         self._policy = policy
         self.columns = RewardColumns()
         self._connecting = threading.Lock()
+        self._wait_log = WaitLog()
         self._wait_until: float | None = None
         self._call: Callable[..., Results] | None = None
         self._async_call: Callable[..., Awaitable[Results]] | None = None
@@ -136,18 +139,25 @@ class HookService:
         Raises:
             NotReady: No service was found, or it did not respond within the client's retry timeout.
         """
-        with self._connecting:  # SkyRL and NeMo-RL make their first calls from many threads.
-            if self._call is None:
-                find_converter(self._policy)
-                self._call = self._create_client()
-        return score_samples(self._call, as_list(conversations), self.converter, **more)
+        with self._wait_log.waiting():
+            with self._connecting:  # SkyRL and NeMo-RL make their first calls from many threads.
+                if self._call is None:
+                    find_converter(self._policy)
+                    self._call = self._create_client()
+            results = score_samples(self._call, as_list(conversations), self.converter, **more)
+            self._wait_log.record(results)
+        return results
 
     async def score_async(self, conversations: Sequence[Sample], **more: Any) -> Results:
         """Score like `score`, asynchronously. This can be called from any event loop."""
-        call = self._async_call
-        if call is None:
-            call = await asyncio.to_thread(self._connect_async)
-        return await score_samples_async(call, as_list(conversations), self.converter, **more)
+        with self._wait_log.waiting():
+            call = self._async_call
+            if call is None:
+                call = await asyncio.to_thread(self._connect_async)
+            samples = as_list(conversations)
+            results = await score_samples_async(call, samples, self.converter, **more)
+            self._wait_log.record(results)
+        return results
 
     def rewards(
         self,
@@ -195,14 +205,24 @@ class HookService:
 
     def _create_client(self) -> Callable[..., Results]:
         url, app, key = self._discover()
+        client = self._open(url, app, key)
+        if url is not None:
+            return partial(client.score, adapter=get_default_adapter())
+        return partial(client.score, deadline_s=DEFAULT_TIMEOUT_S, adapter=get_default_adapter())
+
+    def _open(self, url: str | None, app: str, key: str | None) -> Client:
+        """Create a blocking client, through which the wait log also learns the service's state."""
         if url is not None:
             from cluster.serving.client.http_client import HttpClient
 
-            return partial(HttpClient(url, key).score, adapter=get_default_adapter())
+            client = HttpClient(url, key)
+            self._wait_log.set_service(f"at {client.url}", client)
+            return client
         from cluster.serving.client.connect import RewardService
 
         service = RewardService(app)
-        return partial(service.score, deadline_s=DEFAULT_TIMEOUT_S, adapter=get_default_adapter())
+        self._wait_log.set_service(f"{app!r} on this Ray cluster", service)
+        return service
 
     def _connect_async(self) -> Callable[..., Awaitable[Results]]:
         """Return the async scoring function, and connect to the service on the first call.
@@ -217,6 +237,7 @@ class HookService:
 
     def _create_async_client(self) -> Callable[..., Awaitable[Results]]:
         url, app, key = self._discover()
+        self._open(url, app, key)
         if url is not None:
             return PerLoopClient(url, key).score
         from cluster.serving.client.connect import AsyncRewardService

@@ -15,7 +15,7 @@ from support.http_server import listening
 
 from cluster.config import HttpConfig
 from cluster.errors import NotReady, TooLong
-from cluster.integrations import service
+from cluster.integrations import service, wait_log
 from cluster.integrations.service import HookService, hook_service
 from cluster.serving.client.coalescer import Coalescer
 from cluster.serving.http.app import build_http_app
@@ -69,6 +69,42 @@ def test_a_hook_waits_while_serve_has_no_application_yet(scorer, monkeypatch, st
         monkeypatch.setattr(service, "DEFAULT_URL", f"http://{host}:{port}")
         with nullcontext() if is_found else pytest.raises(NotReady, match="no reward service"):
             assert len(HookService().score([CHAT])) == 1
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(("hangs", "reason"), [(False, "502"), (True, "does not respond")])
+def test_a_hook_logs_an_outage_and_its_end_once(
+    scorer, monkeypatch, caplog, is_async, hangs, reason
+):
+    app, is_up = build_http_app(scorer, HttpConfig()), threading.Event()
+
+    async def gateway(scope, receive, send):
+        while hangs and not is_up.is_set():
+            await asyncio.sleep(0.01)
+        down = Response(status_code=502, headers={"Retry-After": "0.05"})
+        await (app if is_up.is_set() else down)(scope, receive, send)
+
+    def score():
+        return asyncio.run(hook.score_async([CHAT])) if is_async else hook.score([CHAT])
+
+    monkeypatch.setattr(wait_log, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(wait_log, "REASON_TIMEOUT_S", 0.05 if hangs else 60)
+    with listening(gateway) as (host, port), ThreadPoolExecutor(3) as pool:
+        hook = HookService(f"http://{host}:{port}")
+        is_up.set()
+        expected = score()
+        is_up.clear()
+        monkeypatch.setattr(wait_log, "FIRST_WARNING_S", 0)
+        calls = [pool.submit(score) for _ in range(3)]
+        while "Waiting" not in caplog.text and not calls[0].done():
+            time.sleep(0.01)
+        monkeypatch.setattr(wait_log, "FIRST_WARNING_S", 600)
+        is_up.set()
+        assert [call.result() for call in calls] == [expected] * 3
+    waiting, again = [r.getMessage() for r in caplog.records if r.name == wait_log.__name__]
+    assert waiting.startswith(f"Waiting for the reward service at http://{host}:{port}")
+    assert reason in waiting
+    assert again.startswith("Rewards arrive again")
 
 
 def test_the_environment_names_the_adapter_for_calls_of_both_kinds(url, scorer, monkeypatch):
