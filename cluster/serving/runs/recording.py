@@ -1,6 +1,7 @@
 """The folder of recorded samples: one subfolder per run, and one JSON lines file per step.
 
-One thread does all file access, so a slow or full disk holds up nothing else.
+One thread does all file access, so a slow or full disk holds up nothing else. A file is deleted
+only if its first row names the place where it is, which that of a copy does not.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ class Recording:
                 return
             self._pending_bytes += size
         name = f"{run.unit}-{number:07d}-{step.file_suffix}.jsonl"
-        head = {"job": run.job, "run": recording, run.unit: number}
+        head = {"job": run.job, "run": recording, run.unit: number, "file": name}
 
         def write_file() -> None:
             try:
@@ -140,7 +141,7 @@ class Recording:
         files: dict[str, dict[str, _File]] = {}
         for path in self._folder.glob("*/*.jsonl"):
             match = _FILE_NAME.fullmatch(path.name)
-            if match and RECORDING_ID.fullmatch(path.parent.name):
+            if match and RECORDING_ID.fullmatch(path.parent.name) and _is_original(path):
                 with suppress(OSError):
                     file = _File(int(match[1]), _round_up(path.stat().st_size))
                     files.setdefault(path.parent.name, {})[path.name] = file
@@ -172,7 +173,8 @@ class Recording:
         names = sorted(files, key=lambda name: files[name].number)
         numbers = [-math.inf, *(files[name].number for name in names), math.inf]
         name = names[min(range(len(names)), key=lambda i: numbers[i + 2] - numbers[i])]
-        (self._folder / recording / name).unlink(missing_ok=True)
+        if _is_original(path := self._folder / recording / name):
+            path.unlink(missing_ok=True)
         with self._lock:
             del files[name]
             if not files:
@@ -180,6 +182,18 @@ class Recording:
         if not files:
             with suppress(OSError):
                 (self._folder / recording).rmdir()
+
+
+def _is_original(path: Path) -> bool:
+    """Return whether a service wrote the file at `path`. Rows of earlier releases lack `file`."""
+    try:
+        if path.is_symlink() or path.parent.is_symlink() or not path.is_file():
+            return False
+        with path.open("rb") as file:
+            head = json.loads(file.readline(BLOCK_BYTES).partition(b', "kept": ')[0] + b"}")
+    except (OSError, ValueError):
+        return False
+    return (head.get("run"), head.get("file", path.name)) == (path.parent.name, path.name)
 
 
 def _round_up(n_bytes: int) -> int:

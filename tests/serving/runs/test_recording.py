@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import shutil
 import threading
 
 import numpy as np
@@ -114,6 +115,23 @@ async def test_the_folder_stays_within_its_size_and_spans_the_run(job):
     steps = [row["step"] for row in await job.rows()]
     assert (steps[0], steps[-1], mine.exists()) == (0, 299, True)
     assert max(np.diff(steps)) <= 16
+
+
+async def test_the_size_limit_deletes_only_what_a_service_wrote(job, monkeypatch, tmp_path):
+    for name in ("copied", "linked", "released"):
+        await job.call([("Q", "é" * 100_000)], [score(0.0)], step=0, job_name=name)
+    await job.settle()
+    copied, linked, released = sorted(job.folder.glob("*/*.jsonl"))
+    released.write_text(released.read_text().replace(f', "file": "{released.name}"', ""))
+    linked.parent.symlink_to(linked.parent.rename(tmp_path / "archive"))
+    shutil.copytree(released.parent, f"{released.parent}-20261227")
+    shutil.copy(copied, copied.with_name("step-0000000-20261227.jsonl"))
+    users = {*job.folder.glob("*/*.jsonl"), linked} - {copied, released}
+    successor = Watched(monkeypatch, job.folder, max_mib=1)
+    for i in range(20):
+        await successor.call([("Q", "x" * 100_000)], [score(0.0)], step=0, job_name=f"{i}")
+    await successor.settle()
+    assert [path.exists() for path in (copied, released, *users)] == [False] * 2 + [True] * 3
 
 
 async def test_a_full_disk_is_reported_and_recording_resumes(job, monkeypatch):
