@@ -152,6 +152,11 @@ class EngineConfig(Stored):
     """For a replica that has its GPU to itself: the fraction of the GPU's memory to fill. The
     prefix cache gets what the weights, other processes and a full batch leave of it. This setting
     is ignored on a CPU, and if `prompt_cache_mib` is set."""
+    max_memory_gib: Annotated[float, Interval(gt=0, le=2**20)] | None = None
+    """The memory in GiB that the model's process takes on each of its GPUs, including the CUDA
+    context. All of it is taken at load, and the prefix cache gets what a full batch leaves. With
+    `replica.shared_gpus`, the default is what the model needs; otherwise there is no limit. This
+    setting is ignored on a CPU."""
 
 
 def find_conflicts(config: EngineConfig) -> Iterator[str]:
@@ -187,7 +192,12 @@ def find_conflicts(config: EngineConfig) -> Iterator[str]:
             "use cuda, which selects the first GPUs",
         ),
     ]
+    unsupported_by_limit = [
+        ("gpu_memory_utilization", config.gpu_memory_utilization, "remove one of them"),
+        ("verify_at_start", config.verify_at_start, "run `reward-cluster verify` instead"),
+    ]
     for key, is_set, others in (
+        ("max_memory_gib", config.max_memory_gib, unsupported_by_limit),
         ("quantization", config.quantization, unsupported_by_both),
         (
             "tensor_parallel",
@@ -320,8 +330,8 @@ class FakeGpuConfig(Stored):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaConfig(Stored):
-    """Settings of a replica's backend and of hang detection. Its GPUs and the replica count are set
-    in Serve's deployment block."""
+    """Settings of a replica's backend, hang detection and shared GPUs. The replica count and the
+    GPUs that it reserves are set in Serve's deployment block."""
 
     __pydantic_config__: ClassVar[Any] = STRICT
 
@@ -338,6 +348,10 @@ class ReplicaConfig(Stored):
     gpus_may_join: bool = False
     """Deploy even if no node has a GPU yet, because an autoscaler (KubeRay, Ray's own) will add
     one."""
+    shared_gpus: tuple[Annotated[int, Ge(0)] | Text, ...] = ()
+    """Run one replica on these GPUs of a trainer, without reserving them from Ray. They are indices
+    or UUIDs, as in CUDA_VISIBLE_DEVICES, and there are `engine.tensor_parallel` of them. See also
+    `engine.max_memory_gib`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,6 +18,7 @@ CONFIGS: dict[str, tuple[str | None, str | None]] = {
     "raft": ("cluster.rlhf.config:RaftRun", "raft.yaml"),
     "dpo": ("cluster.rlhf.config:DpoRun", "dpo.yaml"),
     "fake-gpu": (None, "serve_fake_gpu.yaml"),
+    "shared": (None, "serve_shared.yaml"),
     "vllm": (None, "serve_vllm.yaml"),
     "fsdp": (None, "fsdp.yaml"),
 }
@@ -40,6 +41,7 @@ def config(name: str, example: bool) -> None:
       rewards    one entry in the `rewards` section of `serve`
       head       a file for --head, which describes a custom reward head
       fake-gpu   an example service that simulates GPU latency
+      shared     an example service on a trainer's GPU
       vllm       an example service whose replicas run vLLM
       fsdp       example `accelerate launch` settings for 8 GPUs
     """

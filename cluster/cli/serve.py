@@ -46,7 +46,7 @@ ENGINE_FLAGS = {
 
 COMMON_OPTIONS = (
     *("revision", "host", "port", "address", "local", "check"),
-    *("api_keys", "num_replicas"),
+    *("api_keys", "num_replicas", "shared_gpus"),
     *("engine__dtype", "engine__device", "engine__max_tokens"),
 )
 
@@ -75,6 +75,14 @@ COMMON_OPTIONS = (
     metavar="N",
     show_default="as in CONFIG",
     help="Fixed number of model replicas.",
+)
+@click.option(
+    "--shared-gpus",
+    "--replica.shared-gpus",
+    "shared_gpus",
+    metavar="GPU,...",
+    help="Run one replica on these GPUs of a trainer, without reserving them from Ray: indices or "
+    "UUIDs, or `none`. Overrides CONFIG's autoscaling and gpu_memory_utilization.",
 )
 @click.option(
     "--host",
@@ -128,7 +136,7 @@ COMMON_OPTIONS = (
     help="Let other machines join a new Ray cluster and scrape its metrics. "
     "By default Ray listens on loopback only. The HTTP host is not affected.",
 )
-@setting_options(ClusterConfig, short=ENGINE_FLAGS)
+@setting_options(ClusterConfig, skip=["replica.shared_gpus"], short=ENGINE_FLAGS)
 def serve(
     config: str | None,
     model: str | None,
@@ -137,6 +145,7 @@ def serve(
     check: bool,
     api_keys: tuple[str, ...],
     num_replicas: int | None,
+    shared_gpus: str | None,
     host: str | None,
     port: int | None,
     address: str,
@@ -184,6 +193,9 @@ def serve(
         )
     if allow_remote and address != "local":
         raise click.UsageError("--allow-remote applies only to a new Ray cluster; omit --address")
+    gpus = options["replica__shared_gpus"] = _parse_gpus(shared_gpus)
+    if gpus and local:
+        raise click.UsageError("--local serves on the CPU; omit it or --shared-gpus")
     if api_keys:
         from cluster.serving.http.api_keys import KEYS_VARIABLE
 
@@ -199,16 +211,16 @@ def serve(
         iter_reward_apps,
         list_hub_models,
         load_config_file,
-        set_num_replicas,
         uses_default_model,
     )
 
-    on_gpu = not (file or local) and _selects_gpu(options["engine__device"])
+    on_gpu = not (file or local) and (bool(gpus) or _selects_gpu(options["engine__device"]))
     path = file or (packaged("serve.yaml") if on_gpu else LOCAL)
     checkpoint = {} if model is None else {"revision": None, **split_revision(model)}
     if revision := revision or (model and options["engine__revision"]):
         checkpoint["revision"] = revision
-    if on_gpu and options["engine__gpu_memory_utilization"] is None:
+    may_share = on_gpu or gpus or options["engine__max_memory_gib"]
+    if may_share and options["engine__gpu_memory_utilization"] is None:
         options["engine__gpu_memory_utilization"] = NULL  # A trainer may share this machine's GPU.
     if isinstance(folder := options["recording__folder"], str) and not folder.startswith("~"):
         options["recording__folder"] = str(Path(folder).absolute())
@@ -219,13 +231,12 @@ def serve(
         files_here=runs_here or check,
         checkpoint=checkpoint,
         host=host,
+        num_replicas=num_replicas or (1 if gpus else None),
     )
     if uses_default_model(schema) or (local and not model and not options["engine__model"]):
         warn_default_model()
     if api_keys and any(each.http.keys_file for _, each in iter_reward_apps(schema)):
         raise click.UsageError("--api-key and http.keys_file are mutually exclusive; remove one")
-    if num_replicas:
-        set_num_replicas(schema, path, num_replicas)
     if port is not None:
         schema.http_options.port = port
     for warning in (*find_revision_warnings(schema), *find_admin_key_warnings(schema)):
@@ -261,6 +272,14 @@ def _read_target(target: str | None, model: str | None) -> tuple[Path | None, st
     if model or Path(target).suffix in (".yaml", ".yml", ".json"):
         raise click.UsageError(f"the config file {target!r} does not exist")
     return None, target
+
+
+def _parse_gpus(text: str | None) -> list[int | str] | None:
+    """Parse --shared-gpus, which may also be written as a YAML list."""
+    if text is None:
+        return None
+    ids = [] if text in ("none", "[]") else [each.strip() for each in text.strip("[]").split(",")]
+    return [int(each) if each.isdecimal() else each for each in ids]
 
 
 def _selects_gpu(device: str | None) -> bool:

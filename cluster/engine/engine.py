@@ -49,8 +49,10 @@ from cluster.engine.lm_head import (
     get_token_rows,
     update_token_rows,
 )
+from cluster.engine.loading.footprint import make_limit_error, require_weights_fit
 from cluster.engine.loading.loading import require_loadable
 from cluster.engine.loading.memory import plan_memory
+from cluster.engine.memory_limit import MemoryLimit
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.model_info import describe_model
 from cluster.engine.out_of_memory import count_failed_allocations, run_if_it_fits
@@ -59,6 +61,8 @@ from cluster.engine.prefix_cache import CachedForward, PrefixCache
 from cluster.engine.self_checks import check_prefix_cache, enable_cuda_graphs
 from cluster.engine.tensor_parallel import load_sharded
 from cluster.engine.tuning import (
+    fits_full_batch,
+    fits_longest_chat,
     measure_activation_bytes,
     resolve_forward_tokens,
     resolve_prefix_cache_bytes,
@@ -121,6 +125,7 @@ class Engine:
         self.lacked_memory = False
         self._activation_bytes = 0
         self._has_new_lm_head = False
+        self._limit: MemoryLimit | None = None
 
     @classmethod
     def load(cls, config: EngineConfig) -> Engine:
@@ -135,12 +140,42 @@ class Engine:
         require_device(config.device)
         device, started = resolve_device(config.device), time.monotonic()
         n_failed = count_failed_allocations(device)
-        engine = run_if_it_fits(cls._load, config)
+        if (limit := MemoryLimit(config, device)).n_bytes:
+            engine: Engine | None = cls._load_within(limit, config)
+        else:
+            engine = run_if_it_fits(cls._load, config)
         if engine is None:
             raise _build_load_memory_error(f"model {config.model!r}", device)
         engine.lacked_memory = count_failed_allocations(device) > n_failed
         engine.size_prefix_cache()
         progress.log.info("Loaded %s in %.0f s.", config.model, time.monotonic() - started)
+        return engine
+
+    @classmethod
+    def _load_within(cls, limit: MemoryLimit, config: EngineConfig) -> Engine:
+        """Load the model, and prove that the limit changes neither its plan nor what it accepts."""
+        require_weights_fit(config)
+        limit.enforce()
+        device, engine, what = resolve_device(config.device), None, "its load-time checks"
+        n_failed = count_failed_allocations(device)
+        try:
+            engine = cls._load(config)
+            if count_failed_allocations(device) == n_failed:
+                engine._limit = limit
+                model = next(iter(engine.adapters.values()), engine).model
+                longest = engine.encoder.max_tokens
+                what = f"a chat of {longest} tokens"
+                engine.release_prefix_cache()
+                limit.hold()
+                if fits_longest_chat(model, config, longest):
+                    what = "a full batch and the prefix cache"
+                    engine.size_prefix_cache()
+                    fits_full_batch(model, config, longest)
+        except (RewardError, RuntimeError):  # Loaders and ranks wrap torch's out-of-memory error.
+            if count_failed_allocations(device) == n_failed:
+                raise
+        if engine is None or count_failed_allocations(device) > n_failed:
+            raise make_limit_error(config, what)
         return engine
 
     @classmethod
@@ -186,6 +221,13 @@ class Engine:
             activations = max(each._activation_bytes for each in (self, *self.adapters.values()))
             n_layers = len(cache.layout)
             cache.resize(resolve_prefix_cache_bytes(self.config, device, activations, n_layers))
+        self._hold_memory()
+
+    def _hold_memory(self) -> None:
+        """With a memory limit, take back whatever part of it has been released."""
+        if self._limit is not None:
+            run_if_it_fits(self.prefix_cache.allocate)
+            self._limit.hold()
 
     def with_adapters(self, config: EngineConfig) -> Engine:
         """Return an engine on the same weights with the adapters of `config`.
@@ -444,12 +486,16 @@ class Engine:
 
         Raises:
             torch.OutOfMemoryError: The weights do not fit. The engine then holds no device memory.
+            ModelRefused: Less than `max_memory_gib` is free.
         """
+        if self._limit is not None:
+            self._limit.enforce()
         if self._host_memory is not None:
             self._host_memory.restore()
         for each in self._engines_with_graphs:
             enable_cuda_graphs(each.model, each.config.cuda_graph_rows, each.encoder.max_tokens)
         self._engines_with_graphs = []
+        self._hold_memory()
 
     def score(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
         """Score each encoding with the adapter that it names, or with the base model.
@@ -465,6 +511,7 @@ class Engine:
         for name, indices in by_adapter.items():
             scores = self._score_with_adapter(name, [encodings[i] for i in indices])
             results.update(zip(indices, scores, strict=True))
+        self._hold_memory()
         in_order = (results[i] for i in range(len(encodings)))
         return [r.at(i) if isinstance(r, RewardError) else r for i, r in enumerate(in_order)]
 
@@ -554,6 +601,7 @@ class Engine:
             is_ordinary = self.pack_batch(encodings).n_unique_tokens <= self.config.token_budget
             self.prefix_cache.clear()
             torch.cuda.empty_cache()
+            MemoryLimit(self.config, self.model.device).hold()
             scores = run_if_it_fits(self._score_batch, encodings, False)
             if scores is not None and is_ordinary:  # The next batch would not fit either.
                 self.prefix_cache.shrink()
@@ -567,7 +615,10 @@ class Engine:
             self._longest_scored = max([self._longest_scored, *(e.n_tokens for e in encodings)])
             return scores
         if len(encodings) == 1:
-            return [_build_out_of_memory_error(encodings[0], self._longest_scored)]
+            error = _build_out_of_memory_error(encodings[0], self._longest_scored)
+            # Under a limit, the longest chat has fit at load.
+            is_limited = MemoryLimit(self.config, self.model.device).n_bytes
+            return [error.blame_sample(False) if is_limited else error]
         middle = len(encodings) // 2
         halves = encodings[:middle], encodings[middle:]
         return [score for half in halves for score in self._score_within_memory(half, False)]

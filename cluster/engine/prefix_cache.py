@@ -125,6 +125,11 @@ class PrefixCache:
         """Drop all prefixes, including those of other adapters, and free the device memory."""
         self._storage.reset()
 
+    def allocate(self) -> None:
+        """Take the cache's memory now, instead of at the next batch."""
+        if self.max_bytes:
+            self._storage.allocate()
+
     def resize(self, max_bytes: int) -> None:
         """Clear the cache and change its size limit."""
         self._storage.max_bytes, self._storage.withheld_bytes = max_bytes, 0

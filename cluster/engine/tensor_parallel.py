@@ -39,6 +39,7 @@ from cluster.engine.device import compute_dtype, configure_cublas, resolve_devic
 from cluster.engine.fp8 import FP8, require_fp8_matmul
 from cluster.engine.invariance import transpose_weights
 from cluster.engine.loading.loading import load_module
+from cluster.engine.memory_limit import MemoryLimit
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.packing import Batch, pack
 from cluster.engine.self_checks import (
@@ -286,7 +287,11 @@ def main(connection: Connection) -> None:
     Thread(target=_receive, args=(connection, batches), daemon=True).start()
     torch.set_num_threads(settings.threads)
     configure_cublas(settings.config)
+    limit = MemoryLimit(settings.config, settings.device)
     try:
+        if settings.device.type == "cuda":
+            torch.cuda.set_device(settings.device)  # or this rank would get a context on GPU 0
+        limit.enforce()
         module = _load_unsharded(settings.config)
     except RewardError as error:
         connection.send(error)
@@ -298,6 +303,7 @@ def main(connection: Connection) -> None:
         copy_mapped_weights(module)
     connection.send(None)
     while True:
+        limit.hold()
         batch, n_layers = batches.get()
         with torch.inference_mode(), limit_layers(module, n_layers):
             model.compute_pooled(batch)

@@ -6,10 +6,12 @@ import numpy as np
 import torch
 
 from cluster.config import EngineConfig
+from cluster.engine.loading.footprint import FRAGMENTATION, SLACK_BYTES, estimate_activation_bytes
 from cluster.engine.loading.memory import read_free_bytes
+from cluster.engine.memory_limit import MemoryLimit
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.out_of_memory import run_if_it_fits
-from cluster.engine.packing import pack
+from cluster.engine.packing import Batch, pack
 from cluster.types import Encoding
 
 CPU_FORWARD_TOKENS = 2048
@@ -19,6 +21,7 @@ CACHE_SHARE = 0.25
 """The prefix cache's default share of the memory that is free once the weights are loaded. The rest
 is for activations, and for a second copy of the weights during a rolling update."""
 MAX_CPU_CACHE_BYTES = 256 * 2**20
+MIN_LIMITED_CACHE_BYTES = 16 * 2**20
 
 
 def resolve_forward_tokens(config: EngineConfig, device: torch.device) -> int:
@@ -51,9 +54,13 @@ def resolve_prefix_cache_bytes(
     small = min(int(CACHE_SHARE * free), MAX_CPU_CACHE_BYTES)
     if device.type != "cuda":
         return small
-    if config.gpu_memory_utilization is None:
+    if limit := MemoryLimit(config, device).n_bytes:
+        small, free = MIN_LIMITED_CACHE_BYTES, limit - torch.cuda.memory_reserved(device)
+        unused = float(SLACK_BYTES)
+    elif config.gpu_memory_utilization is None:
         return int(CACHE_SHARE * free)
-    unused = (1 - config.gpu_memory_utilization) * torch.cuda.mem_get_info(device)[1]
+    else:
+        unused = (1 - config.gpu_memory_utilization) * torch.cuda.mem_get_info(device)[1]
     # A forward pass copies the cached tokens that it reads, one layer at a time.
     return max(small, int((free - unused - activation_bytes) * n_layers / (n_layers + 1)))
 
@@ -67,15 +74,45 @@ def measure_activation_bytes(
     The result is 0 for other configs, and all free memory if the batch does not fit.
     """
     device = model.device
-    is_needed = config.gpu_memory_utilization is not None and config.prompt_cache_mib is None
+    is_sized = config.gpu_memory_utilization or config.max_memory_gib
+    is_needed = is_sized and config.prompt_cache_mib is None
     if not is_needed or device.type != "cuda" or not model.shares_prefixes or model.n_devices > 1:
         return 0
-    budget = min((config.token_budget, *model.row_sizes[-1:]))
-    length, vocab_size = min(budget, max_tokens), model.module.config.get_text_config().vocab_size
-    ids = np.random.default_rng(0).integers(0, vocab_size, budget, dtype=np.int32)
-    batch = pack([Encoding(ids[at : at + length]) for at in range(0, budget, length)])
+    batch = _build_batch(model, _count_batch_tokens(model, config), max_tokens)
     before = torch.cuda.memory_allocated(device)
     torch.cuda.reset_peak_memory_stats(device)
     if run_if_it_fits(model.compute_pooled, batch) is None:
         return read_free_bytes(str(device))
-    return torch.cuda.max_memory_allocated(device) - before
+    peak = torch.cuda.max_memory_allocated(device) - before
+    if not config.max_memory_gib:
+        return peak
+    # A hard limit also has to allow for fragmentation, and for batches of other shapes.
+    text_config = model.module.config.get_text_config()
+    estimate = estimate_activation_bytes(config, text_config, config.token_budget)
+    return max(estimate, int(FRAGMENTATION * peak))
+
+
+def fits_full_batch(model: PackedRewardModel, config: EngineConfig, max_tokens: int) -> bool:
+    """Run a full batch, and return whether there was enough memory."""
+    return _fits(model, _build_batch(model, _count_batch_tokens(model, config), max_tokens))
+
+
+def fits_longest_chat(model: PackedRewardModel, config: EngineConfig, max_tokens: int) -> bool:
+    """Run a chat of `max_tokens` if it exceeds a batch, and return whether it had enough memory."""
+    is_in_batch = max_tokens <= _count_batch_tokens(model, config)
+    return is_in_batch or _fits(model, _build_batch(model, max_tokens, max_tokens))
+
+
+@torch.inference_mode()
+def _fits(model: PackedRewardModel, batch: Batch) -> bool:
+    return run_if_it_fits(model.forward, batch) is not None
+
+
+def _count_batch_tokens(model: PackedRewardModel, config: EngineConfig) -> int:
+    return min((config.token_budget, *model.row_sizes[-1:]))
+
+
+def _build_batch(model: PackedRewardModel, n_tokens: int, max_tokens: int) -> Batch:
+    vocab_size = model.module.config.get_text_config().vocab_size
+    ids = np.random.default_rng(0).integers(0, vocab_size, n_tokens, dtype=np.int32)
+    return pack([Encoding(ids[at : at + max_tokens]) for at in range(0, n_tokens, max_tokens)])

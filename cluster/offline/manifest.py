@@ -30,6 +30,7 @@ MUTABLE_ENGINE_KEYS = tuple(
         "token_budget",
         "prompt_cache_mib",
         "gpu_memory_utilization",
+        "max_memory_gib",
         "cuda_graph_rows",
         "verify_at_start",
     )

@@ -30,6 +30,7 @@ from cluster.serving.model_free import Coordinator
 from cluster.serving.names import BATCHER, INGRESS, REPLICA, REWARDS
 from cluster.serving.replica.backends import BackendFactory, get_backend_factory
 from cluster.serving.replica.replica import Replica
+from cluster.serving.replica.shared_gpus import SharedGpuFactory, SharedGpus
 from cluster.serving.reward_functions import Rewards
 from cluster.serving.runtime.placement import place_deployment
 from cluster.serving.runtime.ray_private import is_loopback_address, with_loopback_server
@@ -181,16 +182,20 @@ def _with_placement(options: Mapping[str, Any]) -> dict[str, Any]:
 def _bind_replicas(
     config: ClusterConfig, make_backend: BackendFactory | None, overrides: Mapping[str, Any]
 ) -> Application:
+    shared = SharedGpus.locate(config.replica) if config.replica.shared_gpus else None
+    if shared and config.replica.backend == "engine":
+        make_backend = make_backend or SharedGpuFactory()
     factory = make_backend or get_backend_factory(config.replica.backend, config.replica.fake_gpu)
     engine = config.engine
     options = {
         **REPLICA_OPTIONS,
         "user_config": {"model": engine.model, "revision": engine.revision},
         "ray_actor_options": {"num_gpus": count_gpus_per_replica(config)},
+        **(shared.to_options() if shared else {}),
         **overrides,
     }
     return _make_deployment(Replica, REPLICA, options).bind(
-        engine, factory, config.replica.stuck_after_s
+        engine, factory, config.replica.stuck_after_s, shared
     )
 
 
@@ -228,7 +233,7 @@ def _make_deployment(cls: type, name: str, options: Mapping[str, Any]) -> serve.
 def count_gpus_per_replica(config: ClusterConfig) -> int:
     """Return the GPUs that each replica reserves. Raises ConfigError if the cluster lacks them."""
     device = config.engine.device
-    if config.replica.backend == "sleep" or device == "cpu":
+    if config.replica.backend == "sleep" or device == "cpu" or config.replica.shared_gpus:
         return 0
     resources: dict[str, float] = ray.cluster_resources()  # type: ignore[no-untyped-call]
     available, wanted = resources.get("GPU", 0), config.engine.tensor_parallel

@@ -20,6 +20,7 @@ from cluster.rewards.validation import find_reward_problems as reward_problems
 
 LOOPBACK = frozenset({"127.0.0.1", "::1", "localhost"})
 _DEVICE = re.compile(r"auto|cpu|cuda(:\d+)?")
+_GPU_ID = re.compile(r"0|[1-9][0-9]*|(GPU|MIG)-[0-9a-fA-F-]+")
 VLLM_SETTINGS = frozenset(
     {"model", "revision", "adapters", "device", "tensor_parallel", "dtype", "compute", "numerics"}
     | {"head_dtype", "layers", "prompt_cache_mib", "gpu_memory_utilization", "max_tokens"}
@@ -42,6 +43,7 @@ def check_cluster_config(config: ClusterConfig) -> None:
     problems = [
         *_find_budget_problems(config),
         *_find_device_problems(config),
+        *_find_shared_gpu_problems(config),
         *_find_vllm_problems(config),
         *reward_problems(config),
     ]
@@ -102,6 +104,9 @@ def find_model_conflict(args: Mapping[str, Any], weights: Mapping[str, Any]) -> 
 
 def find_gpu_problems(config: ClusterConfig, block: Mapping[str, Any]) -> Iterator[str]:
     """Yield each conflict between the Replica's `ray_actor_options` and the engine's device."""
+    if config.replica.shared_gpus:
+        yield from find_shared_replica_problems(block)
+        return
     options, device = block.get("ray_actor_options"), config.engine.device
     if options is None and device.startswith("cuda"):
         options = {"num_gpus": config.engine.tensor_parallel}
@@ -109,7 +114,10 @@ def find_gpu_problems(config: ClusterConfig, block: Mapping[str, Any]) -> Iterat
         return
     n_gpus, n_devices = options.get("num_gpus") or 0, config.engine.tensor_parallel
     if device.startswith("cuda") and not n_gpus:
-        yield f"engine.device is {device!r} but replicas reserve no GPU; set num_gpus: {n_devices}"
+        yield (
+            f"engine.device is {device!r} but replicas reserve no GPU; set num_gpus: {n_devices}, "
+            "or name a trainer's GPU in replica.shared_gpus"
+        )
     elif device == "cpu" and n_gpus:
         yield f"engine.device is 'cpu' but each replica reserves {n_gpus:g} GPU; remove num_gpus"
     if n_devices > 1 and n_gpus not in (0, n_devices):
@@ -128,6 +136,22 @@ def find_gpu_problems(config: ClusterConfig, block: Mapping[str, Any]) -> Iterat
         yield (
             f"engine.device is {device!r} but each replica sees only {n_gpus:g} GPU, numbered from "
             "0; set engine.device to cuda, and Ray assigns the GPUs"
+        )
+
+
+def find_shared_replica_problems(block: Mapping[str, Any]) -> Iterator[str]:
+    """Yield each conflict between the Replica's block and `replica.shared_gpus`."""
+    scaling = block.get("autoscaling_config") or {}
+    counts = [scaling.get("min_replicas"), scaling.get("max_replicas"), block.get("num_replicas")]
+    if any(count not in (None, 1) for count in counts):
+        yield (
+            "replica.shared_gpus runs exactly one replica; remove the Replica's num_replicas and "
+            "autoscaling_config"
+        )
+    if (block.get("ray_actor_options") or {}).get("num_gpus"):
+        yield (
+            "with replica.shared_gpus, the trainer reserves the GPUs; remove num_gpus from the "
+            "Replica's ray_actor_options"
         )
 
 
@@ -170,6 +194,38 @@ def _find_device_problems(config: ClusterConfig) -> Iterator[str]:
     device = config.engine.device
     if not _DEVICE.fullmatch(device):
         yield f"engine.device must be auto, cpu, cuda or cuda:N, got {device!r}"
+
+
+def _find_shared_gpu_problems(config: ClusterConfig) -> Iterator[str]:
+    engine, ids = config.engine, [str(each) for each in config.replica.shared_gpus]
+    if not ids:
+        return
+    if len(set(ids)) < len(ids) or not all(map(_GPU_ID.fullmatch, ids)):
+        yield (
+            f"replica.shared_gpus is {ids}; list each GPU once, by the index or UUID that "
+            "`nvidia-smi -L` prints"
+        )
+    elif len(ids) != engine.tensor_parallel:
+        yield (
+            f"replica.shared_gpus names {len(ids)} GPU(s) for its one replica, but "
+            f"engine.tensor_parallel is {engine.tensor_parallel}; make them equal"
+        )
+    for name, is_set, remedy in (
+        ("a numbered engine.device", ":" in engine.device, "set it to cuda"),
+        ("engine.verify_at_start", engine.verify_at_start, "run `reward-cluster verify` instead"),
+        (
+            "engine.gpu_memory_utilization",
+            engine.gpu_memory_utilization,
+            "remove it, and set engine.max_memory_gib if you want a larger prefix cache",
+        ),
+        (
+            "replica.backend: vllm",
+            config.replica.backend == "vllm",
+            "use the backend `engine`, whose memory can be limited",
+        ),
+    ):
+        if is_set:
+            yield f"replica.shared_gpus cannot be combined with {name}; {remedy}"
 
 
 def _find_vllm_problems(config: ClusterConfig) -> Iterator[str]:

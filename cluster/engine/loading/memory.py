@@ -93,7 +93,7 @@ def _count_bytes(config: EngineConfig, upcast_per_layer: bool) -> int:
         resolve_load_dtype(config), resolve_device(config.device)
     ).itemsize
     total = 0
-    for name, n_dims, n_values in _list_loaded_tensors(config):
+    for name, n_dims, n_values in list_loaded_tensors(config):
         is_matrix = n_dims == 2 and ".lora_" not in name and ".experts." not in name
         if is_matrix and config.quantization and re.search(r"\.\d+\.", name):
             total += n_values
@@ -102,7 +102,7 @@ def _count_bytes(config: EngineConfig, upcast_per_layer: bool) -> int:
     return total // config.tensor_parallel
 
 
-def _list_loaded_tensors(config: EngineConfig) -> Iterator[tuple[str, int, int]]:
+def list_loaded_tensors(config: EngineConfig) -> Iterator[tuple[str, int, int]]:
     """Yield the name, dimension count and element count of each loaded tensor, dequantized."""
     quantization = (
         read_config_json(find_base_model(config) or config).get("quantization_config") or {}

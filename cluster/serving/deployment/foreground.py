@@ -20,8 +20,10 @@ import ray
 from ray.serve.schema import ServeDeploySchema
 from ray.util.annotations import RayDeprecationWarning
 
+from cluster.rewards.plan import needs_model
 from cluster.serving.config_checks import LOOPBACK
 from cluster.serving.deployment.deploy import (
+    call_replicas,
     check_http_options,
     check_resources,
     check_runtime_envs,
@@ -37,6 +39,7 @@ from cluster.serving.deployment.ports import check_metrics_port, reserve_http_po
 from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.deployment.terminal_log import hide_startup_lines, log_to_file
 from cluster.serving.http.proxy_errors import enable_proxy_errors
+from cluster.serving.names import REPLICA
 from cluster.serving.runtime import ray_session
 from cluster.serving.runtime.ray_private import disable_auto_init
 from cluster.serving.runtime.registry import register_service
@@ -104,6 +107,8 @@ def serve_until_signalled(
         wait_until_ready(schema)
         if not owns_ray:
             check_weights(schema, started + timeout_s)
+        for line in _list_footprints(schema):
+            echo(line)
         ray_address = ray.get_runtime_context().gcs_address
         endpoint, stop_hint = _describe_endpoint(schema), _describe_how_to_stop(schema, owns_ray)
         echo(f"Serving {endpoint}, {access}, Ray at {ray_address}. {stop_hint}")
@@ -124,6 +129,12 @@ def serve_until_signalled(
             with contextlib.suppress(KeyboardInterrupt):
                 if remaining := drain(schema, drain_s):
                     echo(f"Stopped after {drain_s:g} s with work still in flight: {remaining}.")
+
+
+def _list_footprints(schema: ServeDeploySchema) -> Iterator[str]:
+    for app, config in iter_reward_apps(schema):
+        if config.replica.shared_gpus and needs_model(config):
+            yield from filter(None, call_replicas(app.name, REPLICA, "footprint"))
 
 
 def _expects_other_machines(schema: ServeDeploySchema, metrics_port: int | None) -> bool:

@@ -55,6 +55,7 @@ def load_config_file(
     files_here: bool = True,
     checkpoint: Mapping[str, Any] | None = None,
     host: str | None = None,
+    num_replicas: int | None = None,
 ) -> ServeDeploySchema:
     """Load and validate a Serve config file.
 
@@ -64,6 +65,7 @@ def load_config_file(
         files_here: Whether to reject model folders that do not exist on this machine.
         checkpoint: A `model`, a `revision` or both, which replace those in the file.
         host: The address to listen on, instead of the file's `http_options.host`.
+        num_replicas: A fixed number of model replicas, instead of the file's.
 
     Raises:
         ConfigError: The file is invalid. The message lists every problem.
@@ -79,7 +81,10 @@ def load_config_file(
         app.args = merged(app.args, args)
     if checkpoint:
         _replace_checkpoint(_get_only_app(schema, path), checkpoint)
-    problems = list(_find_problems(schema, values, files_here))
+    problems = list(_find_unknown_keys_recursively(schema, values, ""))
+    if num_replicas:
+        set_num_replicas(schema, path, num_replicas)
+    problems += _find_problems(schema, files_here)
     if problems:
         raise ConfigError("\n  ".join([f"invalid config file {path}:", *problems]))
     for app, config in iter_reward_apps(schema):
@@ -107,7 +112,10 @@ def set_num_replicas(schema: ServeDeploySchema, path: Path, n: int) -> None:
     """Fix the number of model replicas. Raises ConfigError if the config at `path` has no model."""
     app = _get_only_app(schema, path)
     if not needs_model(parse_config(ClusterConfig, app.args)):
-        raise ConfigError(f"--num-replicas has no effect, because {path} has no model; omit it")
+        raise ConfigError(
+            f"--num-replicas has no effect, nor has --shared-gpus, because {path} has no model; "
+            "omit it"
+        )
     block = _get_block(app, REPLICA) | {"name": REPLICA}
     if scaling := block.get("autoscaling_config"):
         bounds = dict.fromkeys(("min_replicas", "initial_replicas", "max_replicas"), n)
@@ -210,10 +218,7 @@ def _validate_schema(model: type[ServeDeploySchema], values: Any, path: Path) ->
         raise ConfigError(f"{path} is not a valid Serve config: {error}") from None
 
 
-def _find_problems(
-    schema: ServeDeploySchema, values: Mapping[str, Any], files_here: bool
-) -> Iterator[str]:
-    yield from _find_unknown_keys_recursively(schema, values, "")
+def _find_problems(schema: ServeDeploySchema, files_here: bool) -> Iterator[str]:
     for app in schema.applications:
         for deployment in app.deployments:
             block = deployment.model_dump(exclude_unset=True)

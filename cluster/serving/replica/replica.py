@@ -31,6 +31,7 @@ from cluster.serving.replica.backends import Backend, BackendFactory
 from cluster.serving.replica.coordinator import LoadTicket, ReplicaCoordinator
 from cluster.serving.replica.loaded import LoadedWeights
 from cluster.serving.replica.lock import DeviceWorker
+from cluster.serving.replica.shared_gpus import SharedGpus
 from cluster.serving.replica.weights import WeightManager, WeightState
 from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.probes import find_full_disks
@@ -49,10 +50,14 @@ class Replica:
     """The Serve deployment that holds the model and scores one batch at a time."""
 
     def __init__(
-        self, engine: EngineConfig, make_backend: BackendFactory, stuck_after_s: float
+        self,
+        engine: EngineConfig,
+        make_backend: BackendFactory,
+        stuck_after_s: float,
+        shared_gpus: SharedGpus | None = None,
     ) -> None:
         """Set up without loading a model. Serve calls `reconfigure` next, which loads it."""
-        self._stuck_after_s = stuck_after_s
+        self._stuck_after_s, self._shared_gpus = stuck_after_s, shared_gpus
         self._device = DeviceWorker()
         self._coordinator = ReplicaCoordinator(_get_app_name())
         self._weights = WeightManager(
@@ -69,6 +74,8 @@ class Replica:
         if _get_app_name():
             hide_retry_tracebacks()
             forward_engine_progress()
+        if shared_gpus:
+            shared_gpus.select(_get_app_name())
 
     async def reconfigure(self, user_config: Mapping[str, Any]) -> None:
         """Load the model and adapters that Serve's `user_config` (a `WeightsConfig`) names."""
@@ -76,6 +83,13 @@ class Replica:
         await self._weights.configure(user_config)
         self._user_config = user_config
         self._may_have_missed_calls = _is_inside_serve()
+        if footprint := await self.footprint():
+            logger.info("%s", footprint)
+
+    async def footprint(self) -> str:
+        """Describe the memory that the loaded model takes on shared GPUs, or return ""."""
+        loaded, shared = self._weights.loaded, self._shared_gpus
+        return shared.describe(loaded.engine) if shared and loaded else ""
 
     async def score(self, batch: EncodedBatch, hold: str | None = None) -> BatchResult:
         """Score `batch` after the batches admitted before it.

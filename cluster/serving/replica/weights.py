@@ -243,7 +243,8 @@ class WeightManager:
         engine = apply_weights_config(self._engine, weights)
         if self._fetch is not None:
             engine = await asyncio.to_thread(self._coordinator.fetch_pinned, engine, self._fetch)
-        return DownloadedModel(engine, weights.drop_old_first)
+        is_limited = bool(engine.max_memory_gib) and engine.device != "cpu"
+        return DownloadedModel(engine, weights.drop_old_first or is_limited)
 
     async def _change_in_background(self, download: asyncio.Task[DownloadedModel]) -> None:
         try:
@@ -283,9 +284,20 @@ class WeightManager:
             async with self._device.acquire_exclusive():
                 self._set_state(WeightState.LOADING)
             try:
-                await self._load(target)
+                await self._load_or_restore(target)
             finally:
                 self._finish_transition()
+
+    async def _load_or_restore(self, target: DownloadedModel) -> None:
+        """Load a model. If that fails after a memory limit has displaced the old one, reload it."""
+        try:
+            return await self._load(target)
+        except Exception as error:
+            if self.loaded or self._last_good is None or not target.engine.max_memory_gib:
+                raise
+            failure = _drop_tracebacks(error)
+        await self._load(self._last_good)
+        raise failure
 
     async def _is_loaded(self, target: DownloadedModel) -> bool:
         if self.loaded is None or self.loaded.engine != target.engine:
@@ -450,6 +462,7 @@ class WeightManager:
                     "Cannot load the new model; keeping the previous one. Fix the error below, and "
                     "deploy again."
                 )
+                _drop_tracebacks(error)
         if self.loaded is None:
             assert self._last_good is not None
             await self._load(self._last_good)
@@ -474,3 +487,9 @@ class WeightManager:
     def _set_load_error(self, error: Exception | None) -> None:
         self.load_error = None if error is None else f"{type(error).__name__}: {error}"
         self._report_rejection(error is not None)
+
+
+def _drop_tracebacks(error: Exception) -> Exception:
+    """Release the frames of a failed load, which hold its tensors."""
+    error.__cause__ = error.__context__ = None
+    return error.with_traceback(None)

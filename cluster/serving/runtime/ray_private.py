@@ -391,14 +391,29 @@ def get_deployment_start_ms(app: str, deployment: str) -> int | None:
 
     Redeploying keeps the time unless the deployment was deleted in between.
     """
+    info = _get_deployment_info(app, deployment)
+    return None if info is None else int(info.start_time_ms)
+
+
+def get_deployment_block(app: str, deployment: str) -> dict[str, Any]:
+    """Return an existing deployment's replica count and actor options, as in a config file."""
+    info = _get_deployment_info(app, deployment)
+    config, scaling = info.deployment_config, info.deployment_config.autoscaling_config
+    block = {"ray_actor_options": info.replica_config.ray_actor_options}
+    if scaling is None:
+        return block | {"num_replicas": config.num_replicas}
+    bounds = {"min_replicas": scaling.min_replicas, "max_replicas": scaling.max_replicas}
+    return block | {"autoscaling_config": bounds}
+
+
+def _get_deployment_info(app: str, deployment: str) -> Any:
     from ray import serve
 
     client: Any = serve.context._get_global_client()
     try:
-        info, _ = client.get_deployment_info(deployment, app)
+        return client.get_deployment_info(deployment, app)[0]
     except KeyError:
         return None
-    return int(info.start_time_ms)
 
 
 class DeploymentTarget(NamedTuple):
@@ -416,12 +431,7 @@ class DeploymentTarget(NamedTuple):
 
 def get_deployment_target(app: str, deployment: str) -> DeploymentTarget | None:
     """Return a deployment's current settings, or None if it does not exist."""
-    from ray import serve
-
-    client: Any = serve.context._get_global_client()
-    try:
-        info, _ = client.get_deployment_info(deployment, app)
-    except KeyError:
+    if (info := _get_deployment_info(app, deployment)) is None:
         return None
     scaling = info.deployment_config.autoscaling_config
     may_be_zero = scaling is not None and scaling.min_replicas == 0 and info.target_capacity != 0

@@ -1,5 +1,6 @@
 """`reward-cluster serve` on an existing Ray cluster, its port reservation, and draining."""
 
+import os
 import re
 import shutil
 import socket
@@ -15,7 +16,7 @@ from ray.exceptions import ActorDiedError
 from ray.serve.schema import ServeDeploySchema
 from support.serving import SHIPPED, TEST_TIMEOUT_S, Ledger, client_of, config_file, get, until
 
-from cluster import disconnect
+from cluster import HttpClient, Score, disconnect
 from cluster.cli import main
 from cluster.errors import ConfigError, NotReady
 from cluster.serving.deployment.deploy import deploy
@@ -100,6 +101,37 @@ def test_replicas_scale_with_the_queued_tokens_and_no_call_is_lost(run_serve, by
         until(lambda: replicas_under(30, 64) == 2)  # 6 s of work for one replica
         until(lambda: replicas_under(1, 4) == 1)
         ledger.check("r1")
+
+
+@pytest.fixture
+def gpu_node(ray_cluster):
+    node = ray_cluster.add_node(num_cpus=2, num_gpus=2, object_store_memory=80 * 2**20)
+    yield node
+    ray_cluster.remove_node(node)
+
+
+@pytest.mark.ray
+def test_a_shared_replica_runs_while_a_trainer_holds_the_whole_node(gpu_node, run_serve, http_port):
+    def find_replica():
+        names = [each["name"] for each in ray.util.list_named_actors(all_namespaces=True)]
+        (name,) = [name for name in names if f"{APP}#Replica" in name]
+        return ray.get_actor(name, namespace="serve")
+
+    def locate(_):
+        return ray.get_runtime_context().get_node_id(), os.environ["CUDA_VISIBLE_DEVICES"]
+
+    printed = run_serve({}, "--model=tiny", "--shared-gpus=63", base=SHIPPED, status=2)
+    assert "cannot use replica.shared_gpus (63)" in printed
+    flags = "--model=tiny", "--device=cpu"
+    assert "GPU 1 is not used" in run_serve({}, *flags, "--shared-gpus=1", base=SHIPPED)
+    trainer = ray.util.placement_group([{"CPU": 1, "GPU": 1}] * 2, "STRICT_PACK")
+    get(trainer.ready())
+    with HttpClient(f"http://{HOST}:{http_port}/{APP}") as client:
+        assert isinstance(client.score([("Hi", "Hello")])[0], Score)
+        ray.kill(find_replica())
+        assert isinstance(client.score([("Hi", "Hello again")])[0], Score)
+    assert get(find_replica().__ray_call__.remote(locate)) == (gpu_node.node_id, "1")
+    ray.util.remove_placement_group(trainer)
 
 
 @pytest.mark.ray

@@ -30,6 +30,42 @@ def load(tmp_path):
     return lambda changes, **how: load_config_file(config_file(tmp_path, changes, SHIPPED), **how)
 
 
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"args.replica.shared_gpus": [6, 7]}, "tensor_parallel is 1; make them equal"),
+        ({"args.replica.shared_gpus": [7, "7"]}, "each GPU once"),
+        ({"args.replica.shared_gpus": ["cuda:7"]}, "index or UUID"),
+        ({"args.replica.shared_gpus": [-1]}, "shared_gpus"),
+        ({"args.replica.backend": "vllm"}, "use the backend `engine`"),
+        ({"args.engine.device": "cuda:7"}, "set it to cuda"),
+        ({"args.engine.gpu_memory_utilization": 0.9}, "set engine.max_memory_gib"),
+        ({"Replica.num_replicas": 2}, "exactly one replica"),
+        ({"Replica.autoscaling_config": {"min_replicas": 0}}, "exactly one replica"),
+        ({"Replica.ray_actor_options": {"num_gpus": 0.5}}, "remove num_gpus"),
+    ],
+)
+def test_settings_that_cannot_share_a_gpu_are_rejected(tmp_path, changes, message):
+    with pytest.raises(ConfigError, match=message):
+        load_config_file(config_file(tmp_path, changes, packaged("serve_shared.yaml")))
+
+
+@pytest.mark.parametrize(
+    ("words", "status"),
+    [
+        ([SHIPPED, "--shared-gpus=7"], 0),
+        (["tiny", "--shared-gpus=6,GPU-5ebe9f43", "--tensor-parallel=2"], 0),
+        ([packaged("serve_shared.yaml"), "--max-memory-gib=24"], 0),
+        (["tiny", "--shared-gpus=7", "--num-replicas=2"], 2),
+        (["tiny", "--shared-gpus="], 2),
+        (["--local", "--shared-gpus=7"], 2),
+    ],
+)
+def test_one_flag_shares_a_gpu(words, status):
+    done = CliRunner().invoke(main, ["serve", *map(str, words), "--check"])
+    assert done.exit_code == status, done.output
+
+
 def test_the_shipped_configs_are_valid():
     for file in (SHIPPED, LOCAL):
         assert load_config_file(file).http_options.host == "127.0.0.1"

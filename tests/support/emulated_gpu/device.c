@@ -52,7 +52,7 @@ const char *cudaGetErrorName(cudaError_t error) { return cudaGetErrorString(erro
 
 cudaError_t cudaGetDeviceCount(int *count) {
   const char *visible = getenv("CUDA_VISIBLE_DEVICES");
-  *count = !visible || *visible;
+  *count = !visible || *visible == '0';
   return *count ? cudaSuccess : emulated_fail(cudaErrorNoDevice);
 }
 

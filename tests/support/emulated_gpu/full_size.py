@@ -47,7 +47,12 @@ def save_sparse_checkpoint(folder, model_type="llama", **changes):
 
 def read_counter(name):
     """Return `launches`, or the latest matmul's `workspace_bytes` or `reduction_mask`."""
-    return ctypes.c_longlong.in_dll(ctypes.CDLL("libcuda.so.1"), f"emulated_{name}").value
+    return get_variable(name).value
+
+
+def get_variable(name):
+    """Return a variable of the emulator, such as `peak_bytes` or `foreign_bytes`."""
+    return ctypes.c_longlong.in_dll(ctypes.CDLL("libcuda.so.1"), f"emulated_{name}")
 
 
 @contextmanager

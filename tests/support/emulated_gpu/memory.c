@@ -15,6 +15,8 @@ typedef struct {
 static Block blocks[MAX_BLOCKS];
 static int n_blocks;
 static size_t used_bytes = CONTEXT_BYTES;
+// The highest value of used_bytes, and the memory of other processes. Tests set both.
+size_t emulated_peak_bytes, emulated_foreign_bytes;
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 
 // The caller holds the lock.
@@ -36,12 +38,13 @@ static cudaError_t allocate(void **pointer, size_t size, enum cudaMemoryType typ
   size_t charged = type == cudaMemoryTypeDevice ? size : 0;
   void *start = MAP_FAILED;
   pthread_mutex_lock(&lock);
-  if (n_blocks < MAX_BLOCKS && used_bytes + charged <= emulated_total_bytes())
+  if (n_blocks < MAX_BLOCKS && used_bytes + emulated_foreign_bytes + charged <= emulated_total_bytes())
     start = mmap(NULL, size ? size : 1, PROT_READ | PROT_WRITE,
                  MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (start != MAP_FAILED) {
     blocks[n_blocks++] = (Block){*pointer = start, size, type};
     used_bytes += charged;
+    if (used_bytes > emulated_peak_bytes) emulated_peak_bytes = used_bytes;
   }
   pthread_mutex_unlock(&lock);
   return start == MAP_FAILED ? emulated_fail(cudaErrorMemoryAllocation) : cudaSuccess;
@@ -71,7 +74,7 @@ cudaError_t cudaFreeHost(void *pointer) { return cudaFree(pointer); }
 
 cudaError_t cudaMemGetInfo(size_t *free_bytes, size_t *total_bytes) {
   *total_bytes = emulated_total_bytes();
-  *free_bytes = *total_bytes - used_bytes;
+  *free_bytes = *total_bytes - used_bytes - emulated_foreign_bytes;
   return cudaSuccess;
 }
 

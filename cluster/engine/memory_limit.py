@@ -1,0 +1,85 @@
+"""The GPU memory limit of a process that shares its GPU (`engine.max_memory_gib`).
+
+torch's allocator is capped before the weights load, and afterwards holds all that it may. The
+footprint is thus constant: a trainer that sizes itself from free memory never sees it grow.
+"""
+
+from __future__ import annotations
+
+import math
+
+import torch
+
+from cluster.config import EngineConfig
+from cluster.engine.host_memory import release_cuda_cache
+from cluster.engine.out_of_memory import run_if_it_fits
+from cluster.engine.progress import format_bytes
+from cluster.errors import ModelRefused
+
+GIB = 2**30
+CONTEXT_BYTES = 3 * GIB // 4
+NCCL_BYTES = GIB
+"""Allowances for the memory that torch's allocator does not count. `gpu-check` tests the first."""
+SMALL_POOL_BYTES = 32 * 2**20
+"""Memory that is not held, because torch cannot cut tensors under 1 MiB from a large block."""
+
+
+def count_overhead_bytes(config: EngineConfig) -> int:
+    """Return the memory on each GPU that a process needs outside torch's allocator."""
+    return CONTEXT_BYTES + NCCL_BYTES * (config.tensor_parallel > 1)
+
+
+class MemoryLimit:
+    """The limit on one device. It does nothing on a CPU, or if the config has no limit.
+
+    Attributes:
+        n_bytes: The memory that torch may reserve, or 0 if there is no limit.
+    """
+
+    def __init__(self, config: EngineConfig, device: torch.device) -> None:
+        self._gib, self._index = config.max_memory_gib or 0, device.index or 0
+        self.n_bytes = 0
+        if self._gib and device.type == "cuda":
+            self.n_bytes = max(1, int(self._gib * GIB) - count_overhead_bytes(config))
+
+    def enforce(self) -> None:
+        """Cap this process's allocations. Raises ModelRefused if less than the limit is free."""
+        if not self.n_bytes:
+            return
+        release_cuda_cache()
+        free, total = torch.cuda.mem_get_info(self._index)
+        free += torch.cuda.memory_reserved(self._index)
+        if free < self.n_bytes:
+            raise ModelRefused(
+                f"the model is to hold {self._gib:g} GiB of its GPU (max_memory_gib), but only "
+                f"{format_bytes(free)} of {format_bytes(total)} are free. Start the service "
+                "before the trainer, lower the trainer's gpu_memory_utilization, or lower the limit"
+            )
+        torch.cuda.set_per_process_memory_fraction(self.n_bytes / total, self._index)
+
+    def hold(self) -> bool:
+        """Reserve the rest of the limit, and return whether it was still free."""
+        return not self.n_bytes or bool(run_if_it_fits(self._fill))
+
+    def _fill(self) -> bool:
+        if self._count_unreserved() > 2 * SMALL_POOL_BYTES:
+            torch.cuda.empty_cache()  # One large block fragments less than the cached ones.
+        device, blocks = torch.device("cuda", self._index), []
+        # A block may come from memory that is already reserved.
+        while (missing := self._count_unreserved()) > 2 * SMALL_POOL_BYTES:
+            blocks.append(torch.empty(missing - SMALL_POOL_BYTES, dtype=torch.uint8, device=device))
+        return True
+
+    def _count_unreserved(self) -> int:
+        return self.n_bytes - torch.cuda.memory_reserved(self._index)
+
+
+def describe_footprint(gib: float, device: torch.device) -> str:
+    """Describe a footprint of `gib` on the GPU `device`, and what it leaves to a trainer."""
+    total = torch.cuda.get_device_properties(device).total_memory
+    left = max(0, total - int(gib * GIB) - CONTEXT_BYTES)  # vLLM has a context of its own.
+    return (
+        f"{gib:g} GiB of {total / GIB:.1f}. The trainer's gpu_memory_utilization can be at most "
+        f"{math.floor(100 * left / total) / 100:.2f}, less the share that its training state keeps "
+        "on the GPU"
+    )

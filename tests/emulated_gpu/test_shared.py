@@ -1,0 +1,104 @@
+"""The memory of a replica on a trainer's GPU, as the emulated driver counts it."""
+
+import pytest
+import torch
+from support.emulated_gpu.full_size import GIB, get_variable, save_sparse_checkpoint
+from support.scoring import group, load_engine, rewards, unrelated
+
+from cluster import EngineConfig, Score
+from cluster.engine.loading.footprint import estimate_footprint_gib
+from cluster.errors import ModelRefused
+from cluster.serving.replica.replica import Replica
+from cluster.serving.replica.shared_gpus import SharedGpuFactory
+from cluster.types import EncodedBatch
+
+pytestmark = pytest.mark.cards("H100")
+FSFAIRX = {"device": "cuda", "max_tokens": 8192}
+QWEN3_06B = {
+    "model_type": "qwen3",
+    "vocab_size": 151_669,
+    "max_position_embeddings": 40_960,
+    "hidden_size": 1024,
+    "intermediate_size": 3072,
+    "num_hidden_layers": 28,
+    "num_attention_heads": 16,
+    "head_dim": 128,
+}
+BATCHES = (unrelated(*[512] * 32), unrelated(8192, 8192), group(1000, prompt=3900, response=12))
+
+
+@pytest.fixture(autouse=True)
+def _reset():
+    get_variable("peak_bytes").value = 0
+    yield
+    get_variable("foreign_bytes").value = 0
+    torch.cuda.set_per_process_memory_fraction(1.0)
+
+
+def used_gib():
+    free, total = torch.cuda.mem_get_info()
+    return (total - free - get_variable("foreign_bytes").value) / GIB
+
+
+def leave_free(gib):
+    get_variable("foreign_bytes").value += torch.cuda.mem_get_info()[0] - int(gib * GIB)
+
+
+async def test_figure_the_footprint_is_final_and_survives_model_changes(llama_8b, tmp_path):
+    second = save_sparse_checkpoint(tmp_path / "second")
+    replica = Replica(EngineConfig(**FSFAIRX), SharedGpuFactory(), 600)
+    await replica.reconfigure({"model": llama_8b})
+    ready, limit = used_gib(), (await replica.served()).engine.max_memory_gib
+    leave_free(limit - ready)
+
+    async def check(model, batches):
+        n_failed = torch.cuda.memory_stats()["num_ooms"]
+        for chats in batches:
+            result = await replica.score(EncodedBatch.from_encodings(chats))
+            assert all(isinstance(each, Score) for each in result.to_scores(chats))
+            assert used_gib() == pytest.approx(ready, abs=0.07)
+        assert torch.cuda.memory_stats()["num_ooms"] == n_failed
+        info = await replica.info()
+        assert (info.model, info.fallbacks) == (model, ()), info.load_error
+        return info.load_error
+
+    await check(llama_8b, BATCHES)
+    await replica.reconfigure({"model": second})
+    assert await check(second, BATCHES[:1]) is None
+    for n_layers, cause in ((48, "its weights"), (40, "its load-time checks")):
+        larger = save_sparse_checkpoint(tmp_path / str(n_layers), num_hidden_layers=n_layers)
+        await replica.reconfigure({"model": larger})
+        assert f"no room for {cause}. Raise" in await check(second, BATCHES[:1])
+    peak, cache = get_variable("peak_bytes").value / GIB, (await replica.prompt_cache()).max_bytes
+    print(f"\nlimit {limit}, ready {ready:.2f}, peak {peak:.2f}, cache {cache / GIB:.2f} GiB")
+    assert peak <= limit <= 19
+
+
+def test_figure_a_small_model_keeps_its_footprint_through_its_longest_chat_and_sleep(tmp_path):
+    model = save_sparse_checkpoint(tmp_path, **QWEN3_06B)
+    limit = estimate_footprint_gib(EngineConfig(model=model))
+    engine, ready = load_engine(model, device="cuda", max_memory_gib=limit), used_gib()
+    print(f"\nQwen3-0.6B: limit {limit}, ready {ready:.2f} GiB")
+    rewards(engine, unrelated(40_960))
+    assert used_gib() == pytest.approx(ready, abs=0.07)
+    engine.sleep()
+    leave_free(2)
+    with pytest.raises(ModelRefused, match=r"only 2\.0 GiB .* Start the service before"):
+        engine.wake()
+    assert torch.cuda.memory_reserved() == 0
+    leave_free(limit)
+    engine.wake()
+    assert used_gib() == pytest.approx(ready, abs=0.07)
+    rewards(engine, BATCHES[0])
+    assert get_variable("peak_bytes").value <= limit * GIB
+
+
+@pytest.mark.parametrize(
+    ("settings", "cause"),
+    [({"max_tokens": 200_000}, "a chat of 200000"), ({"prompt_cache_mib": 4000}, "a full batch")],
+)
+def test_a_limit_that_is_too_small_fails_at_load(tmp_path, settings, cause):
+    shapes = QWEN3_06B | {"num_hidden_layers": 2, "max_position_embeddings": 200_000}
+    model, settings = save_sparse_checkpoint(tmp_path, **shapes), FSFAIRX | settings
+    with pytest.raises(ModelRefused, match=rf"no room for {cause}.* engine.max_memory_gib to \d"):
+        load_engine(model, max_memory_gib=3, **settings)
