@@ -31,9 +31,10 @@ UNSEEN = {
 }
 """Imported by accelerate for trackers, by transformers for chat templates and quantized
 checkpoints, and by Ray for metrics."""
-ELSEWHERE = {"vllm", "httpx2", "triton"}
+ELSEWHERE = {"vllm", "httpx2", "triton", "verl", "hydra"}
 """vllm is imported only by the interpreter that `bench engine --vllm PYTHON` names.
 httpx2 is used if a trainer's environment has it instead of httpx.
+verl and hydra are imported only by the entry point `verl_sleep`.
 triton is installed by GPU builds of torch."""
 
 

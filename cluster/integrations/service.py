@@ -203,6 +203,10 @@ class HookService:
         )
         return self.columns.select(results, failed, component, unrouted=None)
 
+    def open_client(self) -> Client:
+        """Find the service and return a new blocking client for it, which the caller closes."""
+        return self._open(*self._discover())
+
     def _create_client(self) -> Callable[..., Results]:
         url, app, key = self._discover()
         client = self._open(url, app, key)

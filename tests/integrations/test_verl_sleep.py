@@ -1,0 +1,26 @@
+"""The configs that `verl_sleep` rejects. tests/trainers trains with it."""
+
+import pytest
+
+from cluster.errors import ConfigError
+from cluster.integrations.verl_sleep import check_config
+
+
+def make_config(use_v1=True, trainer_mode="sync", enable=False, **sync):
+    trainer = {"use_v1": use_v1, "v1": {"trainer_mode": trainer_mode, "sync": sync}}
+    return {"trainer": trainer, "reward": {"reward_model": {"enable": enable}}}
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("use_v1", False),
+        ("trainer_mode", "colocate_async"),
+        ("parameter_sync_step", 2),
+        ("enable", True),
+    ],
+)
+def test_a_trainer_that_could_score_during_sleep_is_rejected(key, value):
+    check_config(make_config())
+    with pytest.raises(ConfigError, match=rf"set \S+\.{key}="):
+        check_config(make_config(**{key: value}))
