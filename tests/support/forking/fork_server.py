@@ -61,6 +61,7 @@ def import_serve():
     with patch("ray.actor.ActorClassID") as ids:
         ids.from_random = lambda: ActorClassID(os.urandom(ActorClassID.nil().size()))
         import_each("ray.serve", "ray.serve._private.replica", "cluster.serving.app")
+        import_each(*os.environ.get("RAY_FORK_IMPORTS", "").split())  # a job's own libraries
 
 
 def serve(listener):

@@ -1,0 +1,64 @@
+"""verl's rollout backend "vllm", on Transformers: one server actor beside each worker."""
+
+import ray
+import torch
+from cpu_generation import Generator, wait_at_gate
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from verl.workers.rollout.base import BaseRollout
+from verl.workers.rollout.replica import RolloutReplica, TokenOutput
+
+
+class Server:
+    def __init__(self, path, limit, seed):
+        self.generator, self.limit = Generator(path, seed), limit
+
+    def load(self, weights, step):
+        wait_at_gate(self.generator.gates / f"update-{step}")
+        for name, weight in weights.items():
+            self.generator.load(name, weight)
+        if step is not None:
+            self.generator.version = step
+
+    async def generate(self, prompt_ids, sampling_params, **_):
+        ids, log_probs = await self.generator.sample(
+            prompt_ids, self.limit, sampling_params["temperature"]
+        )
+        return TokenOutput(
+            token_ids=ids,
+            log_probs=log_probs if sampling_params.get("logprobs") else None,
+            stop_reason="completed",
+            extra_fields={"global_steps": self.generator.version},  # as verl's vLLM server does
+        )
+
+
+async def ignore(*_, **__):
+    pass
+
+
+class Replica(RolloutReplica):
+    sleep = wake_up = clear_kv_cache = release_kv_cache = resume_kv_cache = ignore
+    abort_all_requests = resume_generation = ignore
+
+    async def launch_servers(self):
+        node = await self.workers[0].__ray_call__.remote(
+            lambda _: ray.get_runtime_context().get_node_id()
+        )
+        self._server_address = f"generator-{self.replica_rank}"
+        place = NodeAffinitySchedulingStrategy(node, soft=False)
+        server = ray.remote(Server).options(name=self._server_address, scheduling_strategy=place)
+        self._server_handle = server.remote(
+            self.model_config.path,
+            self.config.response_length,
+            self.config.seed + self.replica_rank,
+        )
+        self.servers = [self._server_handle]
+
+
+class WeightSender(BaseRollout):
+    resume = release = ignore
+
+    async def update_weights(self, weights, global_steps=None, **_):
+        server = ray.get_actor(f"generator-{torch.distributed.get_rank()}")
+        await server.load.remote(
+            {name: weight.detach().float().clone() for name, weight in weights}, global_steps
+        )
