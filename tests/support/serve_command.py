@@ -13,6 +13,7 @@ COMMAND = [sys.executable, "-c", "from cluster.cli import main; main()"]
 QUIET = {
     "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.25",
     "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "2000",
+    "RAY_enable_pipe_based_agent_to_parent_health_check": "1",  # see forking/sitecustomize.py
     "RAY_task_events_report_interval_ms": "0",
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_USAGE_STATS_REPORT_URL": "none:",  # Ray sends one report even if they are disabled.

@@ -5,9 +5,9 @@ imports. Forked processes can be killed and frozen like any other. They differ i
 parent is this server, and they have imported extra modules. A test that depends on either must
 unset FORK_SERVERS, the folder of the servers' sockets.
 
-    python fork_server.py base    for any program
-    python fork_server.py ray     for the Ray workers of one job and node, because Ray reads the
-                                  job and node ids at import; this server is forked from `base`
+    python fork_server.py base     imports torch and Transformers; the others are forked from it
+    python fork_server.py ray      also imports Ray Serve, for commands and Ray's own processes
+    python fork_server.py worker   also imports the service and the modules in RAY_FORK_IMPORTS
 
 Standard input is the listening socket. A server exits when that folder is removed, or after ten
 idle minutes.
@@ -41,6 +41,7 @@ LIBRARIES = (
     "transformers.models.auto.tokenization_auto",
     "transformers.models.llama.modeling_llama",
 )
+SERVICE = ("cluster.serving.app", "cluster.engine.engine")
 IDLE_S = 600
 
 
@@ -50,8 +51,8 @@ def import_each(*names):
             importlib.import_module(name)
 
 
-def import_serve():
-    """Import Ray Serve without seeding Ray's id generator.
+def import_serve(*others):
+    """Import Ray Serve and other modules without seeding Ray's id generator.
 
     Serve's actor classes draw ids at import. If that seeded the generator, all children would give
     their tasks the same ids.
@@ -60,8 +61,8 @@ def import_serve():
 
     with patch("ray.actor.ActorClassID") as ids:
         ids.from_random = lambda: ActorClassID(os.urandom(ActorClassID.nil().size()))
-        import_each("ray.serve", "ray.serve._private.replica", "cluster.serving.app")
-        import_each(*os.environ.get("RAY_FORK_IMPORTS", "").split())  # a job's own libraries
+        import_each("ray.serve", "ray.serve._private.replica", "ray.serve._private.controller")
+        import_each(*others)
 
 
 def serve(listener):
@@ -76,7 +77,10 @@ def serve(listener):
                 os.kill(children[ready], number)
                 continue
             connection, _ = listener.accept()
-            start, streams, *_ = socket.recv_fds(connection, 2**20, 3)
+            start, streams, *_ = socket.recv_fds(connection, 2**20, 4)
+            if not start:  # the client was killed before it sent its program
+                connection.close()
+                continue
             children[connection] = os.fork()
             if not children[connection]:
                 for each in (listener, *children):
@@ -125,13 +129,15 @@ def main():
     import_each(*LIBRARIES)
     if sys.argv[1] == "ray":
         import_serve()
+    elif sys.argv[1] == "worker":
+        import_serve(*SERVICE, *os.environ.get("RAY_FORK_IMPORTS", "").split())
     gc.freeze()
     gc.enable()
     added = dict(os.environ.items() - own_variables.items())
 
     start, streams = serve(socket.socket(fileno=os.dup(0)))
     os.setpgid(0, 0)  # Ray kills a worker's whole process group
-    for number, stream in enumerate(streams):
+    for number, stream in enumerate(streams[:3]):
         os.dup2(stream, number)
         os.close(stream)
     os.chdir(start["cwd"])
@@ -144,6 +150,8 @@ def main():
     if "torch" in sys.modules:  # otherwise unseeded code would look reproducible
         sys.modules["torch"].seed()
         sys.modules["numpy"].random.seed()
+    if "ray" in sys.modules:  # Ray's native code has read the job and node ids of another process
+        sys.modules["ray"]._config.initialize("")
     status = run(*start["words"])
     threading._shutdown()
     atexit._run_exitfuncs()

@@ -13,48 +13,85 @@ import socket
 import sys
 import zlib
 
-PROGRAMS = re.compile(
-    r"\S*/ray/\S*/(default_worker|monitor|log_monitor|dashboard|agent/main)\.py"
-    r"|\S*/fork_server\.py ray"
-    r"|\S*/(two_processes|test_restart)\.py"
-    r"|-c (from cluster\.cli import main|import glob, torch)"
-    r"|-m cluster\.lab\.bench\.openrlhf_server"
-    r"|-m (accelerate\.commands\.launch|cluster\.rlhf\.iterative\.stage_training|cluster train)"
-    r"|-m support\.dying"
-)
+PROGRAMS = {
+    "base": (
+        r"\S*/(\w+_processes|sentiment/report)\.py"
+        r"|-c import glob, torch"
+        r"|-m cluster\.lab\.bench\.openrlhf_server"
+        r"|-m (accelerate\.commands\.launch|cluster\.rlhf\.iterative\.stage_training|cluster train)"
+        r"|-m support\.dying"
+    ),
+    "ray": (
+        r"\S*/ray/\S*/(monitor|log_monitor|dashboard|agent/main)\.py"
+        r"|\S*/(bin/reward-cluster|test_restart\.py)"
+        r"|-c from cluster\.cli import main"
+    ),
+    "worker": r"\S*/ray/\S*/default_worker\.py",
+}
+"""The programs that each kind of server runs."""
+# By default, this agent exits if its parent is not the raylet.
+if os.environ.get("RAY_enable_pipe_based_agent_to_parent_health_check") == "1":  # noqa: SIM112
+    PROGRAMS["ray"] += r"|\S*/ray/dashboard/agent\.py"
+
 READ_AT_IMPORT = {
     "base": ("HF_HUB_", "OMP_NUM_THREADS"),
-    "ray": ("HF_HUB_", "OMP_NUM_THREADS", "RAY_"),
+    "ray": ("HF_HUB_", "OMP_NUM_THREADS", "CUDA_", "RAY_"),
+    "worker": ("HF_HUB_", "OMP_NUM_THREADS", "CUDA_", "RAY_", "PYTHONPATH"),
 }
 """Prefixes of the variables that libraries read at import. Each set of values needs a server."""
+READ_LATER = (
+    "RAY_ADDRESS",
+    "RAY_JOB_ID",
+    "RAY_NODE_ID",
+    "RAY_RAYLET_PID",
+    "RAY_TMPDIR",
+    "RAY_worker_niceness",
+)
+"""Exceptions to those prefixes, which let all jobs and clusters share a server."""
 
 
 def connect(folder, kind):
     """Connect to the server for this interpreter and environment, and start it if necessary."""
-    names = READ_AT_IMPORT[kind]
-    variables = sorted(each for each in os.environ.items() if each[0].startswith(names))
-    path = os.path.join(folder, str(zlib.crc32(repr((sys.prefix, variables)).encode())))
+    variables = sorted(
+        (name, value)
+        for name, value in os.environ.items()
+        if name.startswith(READ_AT_IMPORT[kind]) and name not in READ_LATER
+    )
+    path = os.path.join(folder, f"{kind}-{zlib.crc32(repr((sys.prefix, variables)).encode())}")
     with open(f"{path}.log", "a") as log:
         fcntl.lockf(log, fcntl.LOCK_EX)
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if connection.connect_ex(path):
-            import subprocess  # lazy, because every Python process of the tests loads this file
-
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)
             with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
                 listener.bind(path)
                 listener.listen()
-                server = os.path.join(os.path.dirname(__file__), "fork_server.py")
-                streams = {"stdin": listener, "stdout": log, "stderr": log}
-                subprocess.Popen([sys.executable, "-u", server, kind], process_group=0, **streams)
+                start_server(folder, kind, listener, log)
             connection.connect(path)
     return connection
 
 
-def hand_over(connection, words):
+def start_server(folder, kind, listener, log):
+    words = [os.path.join(os.path.dirname(__file__), "fork_server.py"), kind]
+    if kind == "base":
+        import subprocess  # lazy, because every Python process of the tests loads this file
+
+        streams = {"stdin": listener, "stdout": log, "stderr": log}
+        subprocess.Popen([sys.executable, "-u", *words], process_group=0, **streams)
+        return
+    # The new server inherits this connection, so it outlives this process and its Ray cluster.
+    with connect(folder, "base") as base:
+        request_fork(base, words, [each.fileno() for each in (listener, log, log, base)])
+
+
+def request_fork(connection, words, descriptors):
     start = {"words": words, "cwd": os.getcwd(), "path": sys.path, "variables": dict(os.environ)}
-    socket.send_fds(connection, [json.dumps(start).encode()], [0, 1, 2])
+    socket.send_fds(connection, [json.dumps(start).encode()], descriptors)
+
+
+def hand_over(connection, words):
+    request_fork(connection, words, [0, 1, 2])
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda number, _: connection.send(b"%d" % number))
     status = int(connection.recv(16) or 1)
@@ -66,5 +103,7 @@ def hand_over(connection, words):
 
 
 words = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
-if (folder := os.environ.get("FORK_SERVERS")) and PROGRAMS.match(" ".join(words)):
-    hand_over(connect(folder, "ray" if "default_worker" in words[0] else "base"), words)
+if folder := os.environ.get("FORK_SERVERS"):
+    for kind, pattern in PROGRAMS.items():
+        if re.match(pattern, " ".join(words)):
+            hand_over(connect(folder, kind), words)
