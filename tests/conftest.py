@@ -21,6 +21,7 @@ from support.serve_command import QUIET, offline_home
 pytest_plugins = [
     "support.ast_parse",
     "support.hub",
+    "support.progress",
     "support.shared_service",
     "support.skips",
     "support.vocabularies",
@@ -173,15 +174,6 @@ def _same_threads_afterwards(_threads_at_start: int) -> Iterator[None]:
     yield
     if _threads_at_start:
         assert sys.modules["torch"].get_num_threads() == _threads_at_start
-
-
-@pytest.fixture(scope="session")
-def shared_data() -> Path:
-    """Return the folder of real datasets next to the repository, or skip if it is missing."""
-    folder = REPOSITORY.parent / "shared" / "data"
-    if not folder.is_dir():
-        pytest.skip("no ../shared/data beside the repository")
-    return folder
 
 
 @pytest.fixture(scope="session")
