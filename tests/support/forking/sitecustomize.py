@@ -5,6 +5,7 @@ This process then acts as a proxy: it forwards signals and exits with the progra
 
 import contextlib
 import fcntl
+import gc
 import json
 import os
 import re
@@ -104,6 +105,7 @@ def hand_over(connection, words):
 
 words = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
 if folder := os.environ.get("FORK_SERVERS"):
+    gc.set_threshold(10_000)  # At the default of 700, imports spend much of their time collecting.
     for kind, pattern in PROGRAMS.items():
         if re.match(pattern, " ".join(words)):
             hand_over(connect(folder, kind), words)
