@@ -1,0 +1,71 @@
+"""`.ci/run` runs every chosen stage and fails if one does. Stand-ins replace the stages."""
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from support.serve_command import run
+
+ROOT = Path(__file__).resolve().parents[1]
+SCRIPTS = ("setup", "test", "test-oldest", "test-trainers", "emulated-gpu", "../.ci/install-tools")
+STAGES = ("setup", "lint", "types", "trainers", "gpu", "oldest", "avx2", "tests")
+PASSED = dict.fromkeys(STAGES, "passed")
+
+
+@pytest.fixture
+def run_ci(tmp_path):
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    (tmp_path / "ops").mkdir()
+    for name in SCRIPTS:
+        (tmp_path / "ops" / name).write_text('echo "$0 $*"; [[ "$0 $*" != "$FAILING"* ]]')
+
+    def start(stages, failing="nothing"):
+        env = os.environ | {"FAILING": failing, "PYTHON": sys.executable}
+        return run(stages, env, program=["bash", tmp_path / ".ci/run"])
+
+    return start
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("stages", "failing", "expected"),
+    [
+        (["oldest"], "nothing", {"setup": "passed", "oldest": "passed", "all": "passed"}),
+        ([], "ops/test --lint", PASSED | {"lint": "FAILED", "all": "FAILED"}),
+        ([], "ops/emulated-gpu", PASSED | {"gpu": "FAILED", "all": "FAILED"}),
+        ([], "ops/setup", {"setup": "FAILED"}),
+        ([], ".ci/install-tools", {"setup": "FAILED"}),
+    ],
+)
+def test_only_a_failed_setup_stops_other_stages(run_ci, tmp_path, stages, failing, expected):
+    process = run_ci(stages, failing)
+    summary = (tmp_path / "out/ci/summary.txt").read_text().splitlines()
+    assert dict(line.split()[:2] for line in summary) == expected
+    assert process.returncode == ("FAILED" in expected.values())
+    assert ("[tests] ops/test --all" in process.stdout) == ("tests" in expected)
+
+
+def test_an_unknown_stage_is_rejected(run_ci):
+    process = run_ci(["lint", "test"])
+    assert (process.returncode, process.stdout) == (2, "")
+    assert "unknown stage 'test'" in process.stderr
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_failures_and_durations_are_reported_before_the_summary(tmp_path, workers):
+    (tmp_path / "test_a.py").write_text("def test_a(): assert 1 + 1 == 3")
+    env = os.environ | {
+        "CI": "true",
+        "TEST_DURATIONS": str(tmp_path / "durations"),
+        "PYTHONPATH": str(ROOT / "tests"),
+        "PYTEST_PLUGINS": "xdist.plugin,support.progress",
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+    }
+    arguments = ["-m", "pytest", "--no-summary", "-n", workers, tmp_path]
+    output = run(arguments, env, program=[sys.executable]).stdout
+    assert "FAILED test_a.py::test_a" in output
+    assert "assert (1 + 1) == 3" in output
+    [line] = (tmp_path / "durations").read_text().splitlines()
+    assert line.endswith("\ttest_a.py::test_a")
