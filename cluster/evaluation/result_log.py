@@ -12,6 +12,7 @@ from cluster.errors import ConfigError, error_of
 from cluster.evaluation.position_bias import Orders
 from cluster.evaluation.scoring import ParsedRow
 from cluster.evaluation.suite import Item, Judged, LeftOut, Refusal, Suite, Verdict
+from cluster.offline.runs import find_unused_path
 
 RESULTS_FILE = "results.jsonl"
 
@@ -47,7 +48,7 @@ class ResultLog:
         `scoring_version` is the version of the scoring code that will produce the new results.
         """
         if self.lines:
-            self._path.replace(self._backup)
+            self._backup = self._path.rename(find_unused_path(self._backup))
         self._outdated = {(line.get("source"), line.get("line")): line for line in self.lines}
         self.lines, self._version = [], scoring_version
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -118,6 +120,12 @@ def open_run(
         yield Run(folder, Rejects(folder / "rejects.jsonl", strict), report_to, main)
 
 
+def find_unused_path(path: Path) -> Path:
+    """Return `path`, with a number after its stem if it exists."""
+    paths = (path.with_stem(f"{path.stem}-{n}") if n else path for n in count())
+    return next(each for each in paths if not os.path.lexists(each))
+
+
 @dataclass(frozen=True, slots=True)
 class Checkpoints:
     """The checkpoints of a run, one folder per step.
@@ -140,9 +148,12 @@ class Checkpoints:
         return self.folder / f"step-{step:06}"
 
     def steps(self) -> list[int]:
-        """Return the steps that have a checkpoint, in ascending order."""
-        paths = self.folder.glob("step-*")
-        return sorted(int(path.name.removeprefix("step-")) for path in paths)
+        """Return the steps that have a checkpoint, in ascending order.
+
+        A copy under another name, such as `step-000100-best`, is neither resumed nor deleted.
+        """
+        numbers = (path.name.removeprefix("step-") for path in self.folder.glob("step-*"))
+        return sorted(int(n) for n in numbers if n.isdecimal() and n == f"{int(n):06}")
 
     def newest(self) -> int:
         """Return the step of the newest checkpoint, or 0 if there is none."""

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import json
-import shutil
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 from cluster.data.files.jsonl import atomic_writer, to_json_line
+from cluster.data.files.output_lock import LOCK_FILE
 from cluster.errors import ConfigError, InvalidInput
 from cluster.offline.annotation_pool import Annotated
 from cluster.offline.manifest import NAME, claim
 
 KEPT, REJECTED, FACTS = ".kept.jsonl", ".rejected.jsonl", ".facts.jsonl"
+_OWN_FILE = re.compile(r"\d{12}-\d{12}\.(?:kept|rejected|facts)\.jsonl|\.[0-9a-f]{32}\.tmp")
+_OWN_FOLDER = re.compile(r"scoring-version-\d+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +96,8 @@ class Shards:
             yield Annotated(line, summary.rewards, summary.errors, summary.rejected, 0)
 
     def remove(self) -> None:
-        """Delete the folder. Call this once the output is complete."""
-        shutil.rmtree(self._folder)
+        """Delete the shards once the output is complete, and the folder if it has no other file."""
+        _remove_shards(self._folder)
 
     def _claim(self, made_from: Mapping[str, Any], free: Collection[str]) -> None:
         if self._find_shard_end(0) is not None and not (self._folder / NAME).exists():
@@ -122,3 +126,15 @@ class Shards:
             with (self._folder / f"{start:012d}-{end:012d}{suffix}").open(encoding="utf-8") as part:
                 yield from part
             start = end
+
+
+def _remove_shards(folder: Path) -> None:
+    for path in sorted(folder.iterdir()):
+        if _OWN_FILE.fullmatch(path.name):
+            path.unlink()
+        elif _OWN_FOLDER.fullmatch(path.name) and path.is_dir() and not path.is_symlink():
+            _remove_shards(path)
+    for name in (NAME, LOCK_FILE, f"{LOCK_FILE}.owner"):
+        (folder / name).unlink(missing_ok=True)
+    with suppress(OSError):
+        folder.rmdir()

@@ -13,9 +13,12 @@ from support.groups import write_lines
 from cluster.config import TransformConfig
 from cluster.data.files.input_files import find_input
 from cluster.errors import ConfigError
+from cluster.evaluation.result_log import ResultLog
 from cluster.offline import runs
+from cluster.offline.annotation_pool import Annotated
 from cluster.offline.manifest import NAME, claim
 from cluster.offline.runs import Checkpoints, open_run
+from cluster.offline.shards import Shards
 
 
 def expect_error(message):
@@ -128,6 +131,34 @@ def test_a_checkpoint_is_renamed_only_after_every_process_has_written(tmp_path):
     main.write(5, lambda _: other.write(5, lambda folder: (folder / "part").write_text("o")))
     assert (main.path(5) / "part").read_text() == "o"
     assert waited == [[]] * 4
+
+
+def test_copies_of_checkpoints_are_not_deleted(tmp_path):
+    copies = ["step-000001-best", "step-1"]
+    for name in copies:
+        (tmp_path / name).mkdir()
+    for step in (1, 2):
+        Checkpoints(tmp_path, keep=1).write(step, lambda _: None)
+    assert {path.name for path in tmp_path.iterdir()} == {*copies, "step-000002"}
+
+
+@pytest.mark.parametrize("others", [[], ["0001.jsonl"]])
+def test_only_shards_are_deleted_from_their_folder(tmp_path, others):
+    with open_run(folder := tmp_path / "out.parts"):
+        for name in others:
+            (folder / name).touch()
+        for path in (folder / "scoring-version-2", folder):
+            (shards := Shards(path, {})).add([Annotated("{}\n", [1.0], [], False, 1)])
+        shards.remove()
+    assert [path.name for path in tmp_path.glob("*/*")] == others
+    assert folder.exists() == bool(others)
+
+
+def test_a_backup_of_results_replaces_no_file(tmp_path):
+    (tmp_path / "results.jsonl").write_text("{}\n")
+    (tmp_path / "results.v1.jsonl").write_text("mine")
+    ResultLog(tmp_path / "results.jsonl").restart(2)
+    assert {path.read_text() for path in tmp_path.iterdir()} == {"mine", "{}\n"}
 
 
 def test_the_log_and_the_trackers_discard_steps_that_are_repeated(tmp_path):

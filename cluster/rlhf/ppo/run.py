@@ -8,6 +8,7 @@ rejects.jsonl, made_from.json and, at the end, policy/.
 
 from __future__ import annotations
 
+import os
 import shutil
 import time
 from collections import Counter
@@ -29,7 +30,7 @@ from cluster.errors import ConfigError, RewardError
 from cluster.offline.identity import IdentityCheck
 from cluster.offline.manifest import claim, finish, finished, read_manifest
 from cluster.offline.plots import save_figure
-from cluster.offline.runs import Checkpoints, StepLog, open_run
+from cluster.offline.runs import Checkpoints, StepLog, find_unused_path, open_run
 from cluster.offline.scorers import (
     check_fields,
     component_means,
@@ -308,9 +309,7 @@ def run_ppo(
                 collector = Collector(ppo, start.model, client, say, start.legacy_ids, has_groups)
                 loop.run(done, collector, log, on_step)
             draw({_label(ppo): [run.folder]}, run.folder / "ppo.png")
-            shutil.rmtree(policy_folder, ignore_errors=True)
-            with atomic_folder(policy_folder) as temp:
-                learner.policy.save(temp)
+            _save_policy(learner.policy, policy_folder, steps > 0, say)
             finish(run.folder, ppo.steps)
         return PpoReport(
             folder=run.folder,
@@ -517,3 +516,15 @@ def _open_client(config: PpoRun, app: str | None) -> Iterator[Any]:
         replica_options={"ray_actor_options": {"num_cpus": 1}},
     ) as client:
         yield client
+
+
+def _save_policy(policy: Policy, folder: Path, was_saved: bool, say: Say) -> None:
+    """Write the policy to `folder`, deleting only what this run has saved there before."""
+    with atomic_folder(folder) as temp:
+        policy.save(temp)
+        is_own = was_saved and folder.is_dir() and not folder.is_symlink()
+        if is_own and all((temp / path.name).exists() for path in folder.iterdir()):
+            shutil.rmtree(folder)
+        elif os.path.lexists(folder):
+            kept = folder.rename(find_unused_path(folder.with_name(f"{folder.name}-before")))
+            say(f"{folder} had files that this run may not have written; they are now in {kept}")

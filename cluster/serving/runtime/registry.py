@@ -66,7 +66,8 @@ def list_services() -> list[ServiceEntry]:
     """Return the services that this user is running on this machine."""
     if not _is_private(get_registry_dir()):
         return []
-    return [entry for path in sorted(get_registry_dir().glob("*.json")) if (entry := _read(path))]
+    paths = sorted(path for path in get_registry_dir().glob("*.json") if path.stem.isdecimal())
+    return [entry for path in paths if (entry := _read(path))]
 
 
 def _read(path: Path) -> ServiceEntry | None:

@@ -216,6 +216,16 @@ def test_the_example_trains_on_a_model_a_rule_and_a_judge(settings, configure, m
     assert row["reward"] == pytest.approx(0.1 * quality + brevity + 0.1 * style)
 
 
+def test_only_the_runs_own_policy_is_replaced(settings, client):
+    out = Path(settings["out"])
+    (out / "policy").mkdir(parents=True)
+    (out / "policy/config.json").write_text("mine")
+    for steps in (1, 2):
+        train(settings, client, steps=steps)
+    assert sorted(path.name for path in out.glob("policy*")) == ["policy", "policy-before"]
+    assert (out / "policy-before/config.json").read_text() == "mine"
+
+
 def test_both_the_raw_and_the_transformed_reward_are_logged(settings, client, uninterrupted):
     [row] = train(settings, client, steps=1, transforms=[{"name": "centre"}])
     (plain, *_), _ = uninterrupted
