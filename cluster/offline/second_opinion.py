@@ -1,12 +1,14 @@
 """Scores a scored file or a recording again with another model or service, and keeps both rewards.
 
 The new rewards go to columns named after the old: `other_reward`, `other_rewards`, or
-`chosen_other_reward` and `rejected_other_reward`.
+`chosen_other_reward` and `rejected_other_reward`. A row with one response also gets `other_group`,
+so that the console compares the same responses as the command.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
@@ -17,7 +19,7 @@ from cluster.config import EngineConfig
 from cluster.data.conversation import Reader
 from cluster.data.converter import get_reading
 from cluster.data.fields import get_named_column
-from cluster.data.files.columns import Columns, column
+from cluster.data.files.columns import NAMES, Columns, column, normalize_name
 from cluster.data.files.formats import RowQuery, ask_of
 from cluster.data.files.groups import check_reward, read_rewards
 from cluster.data.files.jsonl import BrokenRow, Row, check_writable, row_writer, to_json_line
@@ -37,6 +39,13 @@ from cluster.types import Score
 WINDOW = 1024
 """The approximate number of conversations per call."""
 ERRORS_COLUMN = "other_errors"
+GROUP_COLUMN = "other_group"
+_RESPONSE_FIELDS = {
+    "reward": "response",
+    "rewards": "response",
+    "chosen_reward": "chosen",
+    "rejected_reward": "rejected",
+}
 _OTHER_COLUMNS = {
     "reward": "other_reward",
     "rewards": "other_rewards",
@@ -75,6 +84,7 @@ class SecondOpinion:
 
 
 class _Parsed(NamedTuple):
+    value: dict[str, Any]
     query: RowQuery
     rewards: list[float | None]
     fields: list[Mapping[str, Any]]
@@ -131,9 +141,10 @@ def rescore_file(
 def _parse_row(
     row: Mapping[str, Any], by: str | None, columns: Columns | None, names: Sequence[str]
 ) -> _Parsed:
+    row = _restore_cells(row, columns or {})
     query = ask_of(row, columns)
     n = len(query.conversations)
-    cells = [deserialize(column(row, key)) for key in query.keys]
+    cells = [column(row, key) for key in query.keys]
     if None in cells:
         raise InvalidInput(
             f"`{query.keys[cells.index(None)]}` is missing, so there is no reward to compare with; "
@@ -150,7 +161,30 @@ def _parse_row(
         recorded = [{}] * n
     shared = {name: v for name in names if (v := get_named_column(row, name, ...)) is not ...}
     fields = [{**(each if isinstance(each, Mapping) else {}), **shared} for each in recorded]
-    return _Parsed(query, rewards, list(fields))
+    return _Parsed(row, query, rewards, list(fields))
+
+
+def _restore_cells(row: Mapping[str, Any], columns: Columns) -> dict[str, Any]:
+    """Restore what a CSV file stores as text or as null: rewards, lists and empty responses."""
+    restored = dict(row)
+    keys = {normalize_name(key): key for key in row}
+    for name, response in _RESPONSE_FIELDS.items():
+        if not isinstance(cell := column(row, name), str):
+            continue
+        restored[keys[name]] = reward = deserialize(cell)
+        with suppress(ValueError):
+            restored[keys[name]] = float(cell)
+        aliases = [normalize_name(columns[response])] if response in columns else NAMES[response]
+        if (key := next((keys[alias] for alias in aliases if alias in keys), None)) is None:
+            continue
+        if isinstance(reward, list):
+            restored[key] = deserialize(row[key])
+        elif row[key] is None and isinstance(catch_invalid(ask_of, row, columns), InvalidInput):
+            restored[key] = ""
+    for name in row.keys() & {"responses", "reward_components"}:  # The console reads these.
+        if isinstance(value := deserialize(row[name]), list) or name != "responses":
+            restored[name] = value
+    return restored
 
 
 def _split_into_windows(
@@ -178,12 +212,13 @@ def _add_opinion(
     parsed: _Parsed,
     results: Sequence[Score | RewardError],
 ) -> dict[str, Any]:
-    assert isinstance(row, Row)
+    row = Row(row.number, parsed.value)
     others = [result.reward if isinstance(result, Score) else None for result in results]
-    step, group = _find_step(row.value), _find_group(opinion.n_rows, parsed.query)
+    step = _find_step(row.value)
+    group = _find_group(step, parsed.query)
     for reward, other in zip(parsed.rewards, others, strict=True):
         if reward is not None and other is not None:
-            opinion.table.add(step, group, reward, other)
+            opinion.table.add(step, group or opinion.n_rows, reward, other)
             opinion.n_compared += 1
             opinion.n_equal += reward == other
     reports = [
@@ -192,7 +227,7 @@ def _add_opinion(
         if isinstance(result, RewardError)
     ]
     output = {_OTHER_COLUMNS[k]: value for k, value in parsed.query.build_output(others).items()}
-    return _add_errors(opinion, row, reports) | output
+    return _add_errors(opinion, row, reports) | output | ({GROUP_COLUMN: group} if group else {})
 
 
 def _add_errors(
@@ -201,7 +236,7 @@ def _add_errors(
     """Return the row with `reports`, and without the columns of an earlier second opinion."""
     opinion.bad += ["line {line}: {message} [{code}]".format_map(report) for report in reports]
     value = {"text": row.text} if isinstance(row, BrokenRow) else row.value
-    stale = {ERRORS_COLUMN, *_OTHER_COLUMNS.values()}
+    stale = {ERRORS_COLUMN, GROUP_COLUMN, *_OTHER_COLUMNS.values()}
     kept = {name: cell for name, cell in value.items() if name not in stale}
     return kept | {ERRORS_COLUMN: list(reports)} if reports else kept
 
@@ -215,10 +250,10 @@ def _find_step(row: Mapping[str, Any]) -> StepKey:
     return StepKey("", "", None)
 
 
-def _find_group(position: int, query: RowQuery) -> Hashable:
-    """A row with several responses is a group. Single responses are grouped by their prompt."""
+def _find_group(step: StepKey, query: RowQuery) -> str | None:
+    """Return a hash of a single response's step and prompt, or None if the row is its own group."""
     if query.keys != ("reward",):
-        return position
+        return None
     reading = get_reading(Sample.of(query.conversations[0]), Reader(vocab_size=None))
     messages = reading.messages if isinstance(reading, Reading) else ()
-    return hash_prompt(messages) if messages else position
+    return hash_prompt(messages, repr(step)).hex() if messages else None

@@ -10,7 +10,9 @@ from support.runs import Watched, score
 
 from cluster.cli import main
 from cluster.config import EngineConfig
+from cluster.data.files.jsonl import Row, row_writer, to_json_line
 from cluster.engine.offline import OfflineScorer
+from cluster.offline.score_rows import score_rows
 
 WORDS = ["the", "sea", "is", "red", "and", "bread", "never", "runs", "small", "light"]
 FIRST_EXPLOIT = 6
@@ -77,6 +79,7 @@ def test_every_scored_format_keeps_its_rewards(tiny, tmp_path):
     (source := tmp_path / "in.jsonl").write_text("\n".join([*map(json.dumps, given), "{broken"]))
     done, rows = rescore(source, tmp_path / "out.jsonl")
     del given[0]["other_errors"]
+    assert rows[0].pop("other_group") == rows[1].pop("other_group")
     added = [
         {"other_reward": a},
         {"other_reward": b},
@@ -88,6 +91,28 @@ def test_every_scored_format_keeps_its_rewards(tiny, tmp_path):
     assert (done.exit_code, rows[5]["text"]) == (1, "{broken")
     assert "50% of 2 pairs" in done.stdout
     assert "100% of 1 pairs" in rescore(source, tmp_path / "by.jsonl", "--by", "quality")[0].stdout
+
+
+@pytest.mark.parametrize("suffix", ["csv", "tsv.gz", "parquet"])
+def test_every_table_that_score_writes_is_read(tiny, tmp_path, suffix):
+    given = [
+        {"prompt": "Q", "response": "A"},
+        {"prompt": "Q", "response": ""},
+        {"prompt": "Q", "responses": ["A", ""]},
+        {"prompt": "Q", "chosen": "A", "rejected": ""},
+        {"messages": [{"role": "user", "content": "Q"}, {"role": "assistant", "content": "B"}]},
+    ]
+    if suffix != "parquet":  # Its columns have one type.
+        given.append({"prompt": "Q", "chosen": "A", "rejected": ["B", "C"]})
+        given.append({"prompt": "Q", "response": ["A", "B"]})
+    with row_writer(source := tmp_path / f"scored.{suffix}") as out:
+        scored = score_rows([Row(1, row) for row in given], tiny.score)
+        out.writelines(to_json_line(row.value) for row in scored)
+    done, rows = rescore(source, tmp_path / "out.jsonl")
+    assert (done.exit_code, len(rows)) == (0, len(given))
+    for name in ("reward", "rewards", "chosen_reward", "rejected_reward"):
+        other = name.replace("reward", "other_reward")
+        assert [row.get(other) for row in rows] == [row[name] for row in rows]
 
 
 def test_a_file_without_rewards_or_a_missing_model_is_an_error(tmp_path):

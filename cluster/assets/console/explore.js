@@ -103,7 +103,7 @@ function samplesTitle(table) {
 function show(view, title, table, compare) {
   const { rows } = table;
   const names = [...table.columns.keys()];
-  const scored = names.find((name) => table.columns.get(name)?.some(Number.isFinite)) ?? names[0];
+  const scored = (table.columns.has(OTHER) ? ["reward", ...names] : names).find((name) => table.columns.get(name)?.some(Number.isFinite)) ?? names[0];
   const rival = [OTHER, ...names].find((name) => table.columns.has(name) && name !== scored && !table.components.has(name));
   const unit = rows.map(stepOf).find(Boolean)?.unit;
   const runOf = (/** @type {any} */ row) => [row.job, row.run].filter(Boolean).join(" · ") || "Unnamed callers";

@@ -150,8 +150,16 @@ export function stepOf(row) {
 
 /** Return the responses that a row's rewards refer to, as text or messages. @param {any} row @returns {any[]} */
 export function rawResponsesOf(row) {
+  const found = findResponses(row);
+  // A second opinion shows the number of responses even in a layout that this page does not know.
+  const others = row.other_rewards ?? [row.other_reward, row.chosen_other_reward, row.rejected_other_reward].flat().filter((v) => v !== undefined);
+  return Array.isArray(others) && others.length && others.length !== found.length ? others.map(() => "") : found;
+}
+
+/** @param {any} row @returns {any[]} */
+function findResponses(row) {
   if (Array.isArray(row.responses)) return row.responses;
-  if (row.chosen !== undefined && row.rejected !== undefined) return [row.chosen, row.rejected];
+  if (row.chosen != null && row.rejected != null) return [row.chosen].concat(Array.isArray(row.rejected_reward) ? row.rejected : [row.rejected]);
   if (row.output_1 !== undefined && row.output_2 !== undefined) return [row.output_1, row.output_2];
   return [row.response ?? row.messages ?? row.text ?? ""];
 }
@@ -180,10 +188,10 @@ function rewardsOf(row, n) {
       rewards.set(columnName(name), value.map((v) => (isNumber(v) ? v : NaN)));
     } else if (n === 1 && isNumber(value)) {
       rewards.set(columnName(name), [value]);
-    } else if (n === 2 && /^chosen_/.test(name)) {
-      const other = row[name.replace("chosen_", "rejected_")];
-      if (isNumber(value) || isNumber(other)) {
-        rewards.set(columnName(name.slice(7)), [value, other].map((v) => (isNumber(v) ? v : NaN)));
+    } else if (/^chosen_/.test(name)) {
+      const values = [value, row[name.replace("chosen_", "rejected_")]].flat();
+      if (values.length === n && values.some(isNumber)) {
+        rewards.set(columnName(name.slice(7)), values.map((v) => (isNumber(v) ? v : NaN)));
       }
     }
   }

@@ -31,7 +31,7 @@ export function correlation(xs, ys) {
   return sum / xs.length / (a.spread * b.spread);
 }
 
-/** Return the reward range of each row that has several responses. @param {Table} table @param {Float64Array} column */
+/** Return the reward range of each group that has several responses. @param {Table} table @param {Float64Array} column */
 export function spreads(table, column) {
   const ranges = [];
   for (const items of groups(table, validItems(column))) {
@@ -42,14 +42,16 @@ export function spreads(table, column) {
   return Float64Array.from(ranges);
 }
 
-/** Group items by row; a row's items are adjacent. @param {Table} table @param {Int32Array} items */
-function* groups(table, items) {
-  for (let start = 0; start < items.length; ) {
-    let end = start;
-    while (end < items.length && table.row[items[end]] === table.row[items[start]]) end++;
-    yield Array.from(items.subarray(start, end));
-    start = end;
+/** Group items as the rescore command did, or else by row. @param {Table} table @param {Iterable<number>} items */
+export function groups(table, items) {
+  /** @type {Map<string | number, number[]>} */
+  const found = new Map();
+  for (const item of items) {
+    const key = table.rows[table.row[item]].other_group ?? table.row[item];
+    if (!found.has(key)) found.set(key, []);
+    found.get(key)?.push(item);
   }
+  return [...found.values()];
 }
 
 /**
@@ -67,8 +69,8 @@ export function disagreements(a, b, n) {
 }
 
 /**
- * Return the fraction of rows in which one response is the best in both columns.
- * A row in which a column has one value throughout has no best response, and does not count.
+ * Return the fraction of groups in which one response is the best in both columns.
+ * A group in which a column has one value throughout has no best response, and does not count.
  * @param {Table} table @param {Float64Array} a @param {Float64Array} b
  */
 export function agreement(table, a, b) {
@@ -98,7 +100,7 @@ export function orderedPairs(items, a, b) {
   return { alike, opposite };
 }
 
-/** Return the fraction of pairs within `groups` that two columns order alike. @param {number[][]} groups @param {Float64Array} a @param {Float64Array} b */
+/** Count the untied pairs within `groups`, with the share that two columns order alike. @param {number[][]} groups @param {Float64Array} a @param {Float64Array} b */
 export function pairAgreement(groups, a, b) {
   let [same, all] = [0, 0];
   for (const items of groups) {
@@ -106,5 +108,5 @@ export function pairAgreement(groups, a, b) {
     same += alike;
     all += alike + opposite;
   }
-  return same / all;
+  return { share: same / all, n: all };
 }

@@ -5,7 +5,7 @@ import { comparisonOf } from "./conversation.js";
 import { count, el, number, shortened } from "./dom.js";
 import { compareButton } from "./groups.js";
 import { responsesOf } from "./rows.js";
-import { agreement, correlation, disagreements, meanAndSpread, pairAgreement, picked, validItems, spreads } from "./statistics.js";
+import { agreement, correlation, disagreements, groups, meanAndSpread, pairAgreement, picked, validItems, spreads } from "./statistics.js";
 
 /** @typedef {import("./rows.js").Table} Table */
 /** @typedef {import("./groups.js").Column} Column */
@@ -42,11 +42,12 @@ export function drawDistributions(place, table, { name, values: column }) {
 
 /** Say how often two rewards rank a group alike. @param {Table} table @param {Column[]} columns */
 export function agreementLine(table, [first, second]) {
-  const pairs = second ? pairAgreement(table.rows.map((_, row) => table.items(row)), first.values, second.values) : NaN;
-  if (Number.isNaN(pairs)) return "";
+  if (!second) return "";
+  const { share, n } = pairAgreement(groups(table, validItems(first.values, second.values)), first.values, second.values);
+  if (!n) return "";
   const same = agreement(table, first.values, second.values);
   return el("p", { class: "agreement" },
-    `${first.name} and ${second.name} order ${number(100 * pairs, 1)}% of the pairs alike, `,
+    `${first.name} and ${second.name} order ${number(100 * share, 1)}% of the pairs alike (${count(n, "pair")} without ties), `,
     `and rank the same response first for ${number(100 * same, 1)}% of the prompts.`);
 }
 

@@ -2,7 +2,7 @@
 
 import { percent, stepName } from "./dom.js";
 import { stepOf } from "./rows.js";
-import { meanAndSpread, pairAgreement } from "./statistics.js";
+import { groups as groupsOf, meanAndSpread, pairAgreement } from "./statistics.js";
 
 /** @typedef {import("./rows.js").Table} Table */
 
@@ -27,7 +27,7 @@ export function rowsByStep(table, indices) {
  * @returns {import("./curves.js").Plot[]}
  */
 export function trendPlots(table, unit, steps, columns) {
-  const groups = steps.map(([, rows]) => rows.map((row) => table.items(row)));
+  const groups = steps.map(([, rows]) => groupsOf(table, rows.flatMap(table.items)));
   const curve = (/** @type {Float64Array} */ values, /** @type {number} */ color) => {
     const moments = groups.map((step) => meanAndSpread(Float64Array.from(step.flat(), (item) => values[item]).filter(Number.isFinite)));
     return { label: "", color, values: moments.map(({ mean }) => mean), spread: moments.map(({ spread }) => spread) };
@@ -35,7 +35,7 @@ export function trendPlots(table, unit, steps, columns) {
   const [first, second] = columns;
   const agreement = second && {
     title: "Agreement", format: percent, top: 1, wide: true,
-    curves: [{ label: "", color: 2, values: groups.map((step) => pairAgreement(step, first.values, second.values)) }],
+    curves: [{ label: "", color: 2, values: groups.map((step) => pairAgreement(step, first.values, second.values).share) }],
     note: `Pairs in a group that both rewards order alike, without ties; chance is 50%. Choose a ${unit} to read it.`,
   };
   return [

@@ -7,6 +7,10 @@ from urllib.parse import parse_qsl, urlsplit
 import pytest
 from support.console import HOSTILE, texts
 
+from cluster.config import EngineConfig
+from cluster.data.files.jsonl import read_log, write_rows
+from cluster.offline.second_opinion import rescore_file
+
 START = 1_800_000_000
 SHA = "0123456789abcdef0123456789abcdef01234567"
 
@@ -244,6 +248,22 @@ def test_a_second_opinion_leads_to_the_groups_of_disagreement(page, explore):
     assert texts(page, ".group .warn") == [f"{n} of 3 pairs in opposite order" for n in (3, 1)]
     page.get_by_label("Kept as").select_option("best")
     assert texts(page, ".group .asked") == ["prompt 2"]
+
+
+def test_the_agreement_is_that_of_the_rescore_command(explore, tmp_path):
+    words = ["Paris.", "no no no", "I like trains."]
+    rows = [
+        {"score": 1, "prompt": f"Q{i // 3}", "response": words[i % 3], "reward": reward}
+        for i, reward in enumerate([3, 1, 2, 1, 3, 2])
+    ]
+    rows.append({"prompt": "Q0", "completions": words, "rewards": [1, 0, 2]})
+    pair = {"chosen": words[0], "rejected": words[1:], "rejected_reward": [0, 2]}
+    rows.append({"prompt": "Q0", "chosen_reward": 1, **pair})
+    write_rows(source := tmp_path / "scored.jsonl", rows)
+    config, out = EngineConfig(model="tiny", device="cpu"), tmp_path / "second.jsonl"
+    [printed] = rescore_file(str(source), out, config).table.by_step().values()
+    assert printed.n_pairs == 12
+    assert f"{printed.share:.1%} of the pairs alike (12 pairs" in explore(read_log(out))
 
 
 def test_the_steps_of_two_runs_are_not_mixed(page, explore):
