@@ -92,14 +92,16 @@ class AsyncRewardFunc(partial[Any]):
 
     def __new__(
         cls,
-        service: Any,
+        service: Any = None,
         failed: Failed = "raise",
         group_size: int | None = None,
         fields: Sequence[str] = (),
     ) -> AsyncRewardFunc:
         return super().__new__(cls, _rewards_async, _Settings(service, failed, group_size, fields))
 
-    def __setstate__(self, state: tuple[Any, ...]) -> None:
+    def __setstate__(self, state: tuple[Any, ...] | dict[str, Any]) -> None:
+        if isinstance(state, dict):  # In the first release, this was a dataclass.
+            state = (_rewards_async, (_Settings(**state),), {}, None)
         function, args, *rest = state
         if not isinstance(args[0], _Settings):  # Earlier releases stored (service, failed).
             args = (_Settings(*args),)
