@@ -17,6 +17,7 @@ import numpy as np
 from cluster.data.conversation import Reader
 from cluster.data.converter import BUILT_IN, SET_POLICY, Converter
 from cluster.data.sample import Checked, Reading, Sample
+from cluster.data.text.generation import find_plain_prefill
 from cluster.data.text.reasoning import REASONING_TAGS, tag_pattern
 from cluster.errors import IncompleteInput, InvalidInput
 from cluster.types import ChatWithTools, Conversation, Message, Stored
@@ -27,7 +28,6 @@ _OPENING_TAGS = {tags.closing: tags.opening for tags in REASONING_TAGS}
 _CONTROL_TAGS = {tags.opening for tags in REASONING_TAGS if tags.frame}
 _TAG = re.compile("|".join(f"{tag_pattern(tag)}()" for tag in _TAGS))
 """The number of the empty group says which tag matched. A group around a tag would be slower."""
-_PREFILL = re.compile(r"(?:[\n>]|Assistant: ?)(<think>\s*)\Z")
 
 
 class ReasoningSplit(NamedTuple):
@@ -203,12 +203,12 @@ def move_prefill(sample: Sample, reading: Reading) -> Checked:
     if sample.text_prompt is None or len(reading.messages) != 2:
         return reading.chat
     prompt, reply = reading.messages
-    prefill = _PREFILL.search(prompt["content"][-40:])
-    if prefill is None or reply["content"].lstrip().startswith("<think>"):
+    prefill = find_plain_prefill(prompt["content"])
+    if not prefill or reply["content"].lstrip().startswith("<think>"):
         return reading.chat
     moved: list[Message] = [
-        {**prompt, "content": prompt["content"].removesuffix(prefill[1])},
-        {**reply, "content": prefill[1] + reply["content"]},
+        {**prompt, "content": prompt["content"].removesuffix(prefill)},
+        {**reply, "content": prefill + reply["content"]},
     ]
     chat = reading.chat
     return replace(chat, messages=moved) if isinstance(chat, ChatWithTools) else moved

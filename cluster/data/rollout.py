@@ -15,12 +15,13 @@ from typing import Any
 
 from cluster.data.conversation import check_messages, check_text, make_user_message
 from cluster.data.converter import POLICY, Converter, Reading, find_tool_use
+from cluster.data.forced_text import is_forced, split_output
 from cluster.data.replies import Part, get_reply_reader, has_only_tags
 from cluster.data.response import split_reasoning
 from cluster.data.text.assembly import assemble
-from cluster.data.text.frames import opens_with_space
 from cluster.data.text.generation import THINK, continue_turn
 from cluster.data.text.grammar import Match, compile_alternatives
+from cluster.data.text.reasoning import REASONING_TAGS
 from cluster.data.text.template_parser import TemplateParser
 from cluster.errors import InvalidInput
 from cluster.types import ChatWithTools
@@ -78,7 +79,7 @@ def read_masked_rollout(
     *,
     hides_replies: bool = False,
 ) -> Reading:
-    """Convert a rollout whose trainer has recorded the author of each token.
+    """Convert a rollout whose trainer has masked the tokens that the policy did not sample.
 
     Args:
         converter: A converter with a policy.
@@ -93,8 +94,11 @@ def read_masked_rollout(
     parser = _get_parser(converter)
     check_text("".join(pieces), "the response", generated=True)
     parts = _split_at_markup(parser, pieces[0], None) if hides_replies else [pieces[0]]
-    for reply, turn in zip(pieces[1::2], [*pieces[2::2], ""], strict=False):
-        *read, start = _read_reply(parser, str(parts.pop()), reply)
+    prefill = THINK * prompt.rstrip().endswith(THINK)
+    for masked, turn in zip(pieces[1::2], [*pieces[2::2], ""], strict=False):
+        before = str(parts.pop())
+        end = _find_forced_end(parser, before if parts else prefill + before, masked, turn)
+        *read, start = _read_reply(parser, before + masked[:end], masked[end:])
         is_repeated = str(start).strip() == THINK and turn.lstrip().startswith(THINK)
         parts += [*read, turn if is_repeated else f"{start}{turn}"]
     return _assemble_rollout(converter, prompt, parts, messages)
@@ -134,6 +138,20 @@ def _get_parser(converter: Converter) -> TemplateParser:
     return converter.policy
 
 
+def _find_forced_end(parser: TemplateParser, before: str, masked: str, after: str) -> int:
+    """Return how many characters of `masked` continue the policy's turn `before`."""
+    closings = tuple(tags.closing for tags in REASONING_TAGS)  # gpt-oss's starts with a stop token.
+    stops = (stop.start() for stop in parser.markup.stop.finditer(masked))
+    end = next((i for i in stops if not masked.startswith(closings, i)), len(masked))
+    text, after = masked[:end], masked[end:] or after
+    is_separate = (
+        parser.generation.strip_stops(before) != before
+        or parser.has_markers(text)
+        or get_reply_reader(parser.markup).count_openings(text)
+    )
+    return end if text.strip() and not is_separate and is_forced(before, text, after) else 0
+
+
 def _read_reply(parser: TemplateParser, turn: str, reply: str) -> list[Part]:
     """Return `turn`, the `reply` to it, and the text with which the reply starts the next turn."""
     if has_only_tags(parser.markup.stop.sub("", reply)):
@@ -147,10 +165,11 @@ def _read_reply(parser: TemplateParser, turn: str, reply: str) -> list[Part]:
         rest = rest[match.end :]
     if len(parts) > 1 and not parser.has_markers(rest):
         return [*parts[:-1], rest]
+    reply, forced = split_output(reply)
     whole = reader.wrap(reply)
     # Without markup or a stop token, the policy goes on with reasoning that it has not closed.
     is_reasoning = body == turn and THINK in turn and not split_reasoning(turn).closed
-    return [turn, whole, reply[whole.end :] or f"{THINK}\n" * is_reasoning]
+    return [turn, whole, (reply[whole.end :] or f"{THINK}\n" * is_reasoning) + forced]
 
 
 def _split_at_markup(parser: TemplateParser, text: str, n_replies: int | None) -> list[Part]:
@@ -246,7 +265,7 @@ def _assemble_rollout(
         chat, prefill = ChatWithTools([make_user_message(prompt)]), parser.infer_prefill(first)
     if later and parser.is_unstarted(str(later[-1])):
         later.pop()  # The rollout stopped after a reply.
-    first = continue_turn(prefill, first.removeprefix(" " * opens_with_space(prompt)))
+    first = continue_turn(prefill, first.removeprefix(" " * converter.opens_with_space(prompt)))
     for part in (first, *later):
         if isinstance(part, str):
             added = [parser.read_response(chat, part)]

@@ -8,7 +8,7 @@ and per-turn rewards all use that one reading.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -32,12 +32,14 @@ class Reading(NamedTuple):
             still text because the policy's template is unknown.
         verbatim: The text that the reward model scores in place of `chat`, because it is in the
             model's own template already.
+        has_prefill: Whether the input was a pair whose untemplated prompt ends with `<think>`.
     """
 
     chat: Checked
     template: str = ""
     tools: ToolUse = ""
     verbatim: str | None = None
+    has_prefill: bool = False
 
     @property
     def messages(self) -> Sequence[Message]:
@@ -45,6 +47,14 @@ class Reading(NamedTuple):
         if isinstance(self.chat, ChatWithTools):
             return self.chat.messages
         return self.chat if isinstance(self.chat, list) else ()
+
+    def to_conversation(self) -> Conversation:
+        """Return an input that a service reads in the same way without knowing the policy."""
+        if not self.has_prefill or "reasoning_content" in self.messages[-1]:
+            return self.chat
+        # In a message, the tag would be the user's text.
+        pair: Any = tuple(message["content"] for message in self.messages)
+        return replace(self.chat, messages=pair) if isinstance(self.chat, ChatWithTools) else pair
 
 
 @dataclass(slots=True, eq=False)

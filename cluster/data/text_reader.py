@@ -18,7 +18,7 @@ from cluster.data.conversation import append_response
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, ToolUse
 from cluster.data.text import frames
-from cluster.data.text.generation import continue_turn, strip_empty_reasoning
+from cluster.data.text.generation import continue_turn, find_plain_prefill, strip_empty_reasoning
 from cluster.data.text.template_parser import ParsedPrompt, TemplateParser
 from cluster.errors import InvalidInput
 from cluster.types import ChatWithTools, ForeignTemplate, Message
@@ -91,12 +91,19 @@ class TextReader:
         """Read a validated pair. `messages` are the prompt's, unless it is templated text."""
         parsed = self._parse_prompt(prompt) if isinstance(prompt, str) else None
         if parsed is None:
-            return Reading(append_response(messages, self._read_bare_response(response)))
+            chat = append_response(messages, self._read_bare_response(response))
+            has_prefill = isinstance(prompt, str) and bool(find_plain_prefill(prompt))
+            return Reading(chat, has_prefill=has_prefill)
         if parsed.rest is None:
             prompt, response, parsed = self._move_header(prompt, response, parsed)
-        if response.startswith(" ") and frames.opens_with_space(prompt):
+        if response.startswith(" ") and self.opens_with_space(prompt):
             response = response[1:]
         return parsed.complete(continue_turn(parsed.rest or "", response))
+
+    def opens_with_space(self, prompt: str) -> bool:
+        """Return whether a space after `prompt` comes from the template or from decoding."""
+        is_decoded = self.policy and self.policy.spacing.ends_with_decoded_header(prompt)
+        return is_decoded or frames.opens_with_space(prompt)
 
     def _move_header(self, prompt: str, response: str, parsed: _Prompt) -> tuple[str, str, _Prompt]:
         """Move the header of the policy's turn to a prompt that lacks the generation prompt."""

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from cluster.data import responses_api
 from cluster.data.fields import to_builtin
+from cluster.data.serialized import deserialize, load_json
 from cluster.errors import InvalidInput
 
 MESSAGE_FIELDS = (
@@ -101,6 +103,9 @@ def _convert_message(fields: Mapping[str, Any], earlier: list[Any]) -> dict[str,
 
 def _convert_call(call: Any) -> Any:
     """Return a tool call in OpenAI's nested form, with `{}` for null or blank arguments."""
+    if isinstance(call, str):  # verifiers saves each call as JSON.
+        with suppress(ValueError):
+            call = load_json(call)
     if isinstance(call, Mapping) and "function" not in call and "name" in call:
         named = {name: call[name] for name in ("name", "arguments") if name in call}
         identity = {"id": call["id"]} if call.get("id") else {}
@@ -112,6 +117,22 @@ def _convert_call(call: Any) -> Any:
     if arguments is None or (isinstance(arguments, str) and not arguments.strip()):
         return {**call, "function": {**function, "arguments": {}}}
     return call
+
+
+def find_saved_tools(row: Mapping[str, Any]) -> list[Any]:
+    """Return the tool definitions of a rollout that verifiers saved, in OpenAI's form."""
+    if "completion" not in row:
+        return []
+    info = row.get("info")
+    info = deserialize(info) if isinstance(info, str) and "oai_tools" in info else info
+    nested = info.get("oai_tools") if isinstance(info, Mapping) else None
+    tools = deserialize(row.get("tool_defs") or row.get("oai_tools") or nested)
+    return [
+        {"type": "function", "function": {k: v for k, v in tool.items() if v is not None}}
+        if isinstance(tool, Mapping) and "function" not in tool
+        else tool
+        for tool in map(deserialize, tools if isinstance(tools, list) else ())
+    ]
 
 
 def _is_value_part(part: Any) -> bool:

@@ -72,7 +72,7 @@ def _get_conversation(sample: Sample) -> Any:
     """
     if isinstance(sample, InvalidInput):
         return [] if sample.sample_fault else [{}]
-    return sample.chat if isinstance(sample, Reading) else sample
+    return sample.to_conversation() if isinstance(sample, Reading) else sample
 
 
 class _Call:

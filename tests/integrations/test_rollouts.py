@@ -19,12 +19,14 @@ from cluster import ChatWithTools
 from cluster.data.converter import Converter
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import read_masked_rollout, read_rollout, warn_about_replies
+from cluster.data.text.reasoning import REASONING_TAGS
 from cluster.engine.encoding.policy import build_policy_parser
 from cluster.errors import InvalidInput
 from cluster.integrations import slime, verl
 
 pytestmark = pytest.mark.usefixtures("url")
 FAILED = -5.0
+HARMONY = next(tags for tags in REASONING_TAGS if tags.frame == "gpt-oss")
 END, HEADER = "<|im_end|>", "<|im_start|>assistant\n"
 QWEN_CALL = generate("qwen2_5", "tool call").response.removesuffix(END)
 CODE, OUTPUT = "<code>print(12)</code>", "\n\n<interpreter>\n12\n</interpreter>\n\n"
@@ -125,6 +127,64 @@ def test_reasoning_goes_on_after_output_without_markup(by_slime, sent):
 def test_masked_tokens_that_only_end_the_reasoning_are_no_reply(by_slime, sent):
     by_slime("<think>Hm", "</think>", "12", END)
     assert sent() == [WEATHER, answer("<think>Hm</think>12")]
+
+
+@pytest.mark.parametrize(
+    ("name", "pieces"),
+    [
+        ("qwen2_5", ("<think>Add", "\nTime is up.\n</think>\n\n", "12")),
+        ("qwen2_5", ("<think>Take sqrt(144)", "\n</think>\nFinal answer:", " 12")),
+        ("qwen2_5", ("<think>Add", "</think>\n<answer>", "12</answer>")),
+        ("qwen2_5", ("<think>\\boxed{13}", " Wait,", " no.", "\nOnce more.\n", "Hm</think>12")),
+        ("qwen2_5", ("<think>```\nx = 13\n```", "\nWait", ", no.</think>12")),
+        ("qwen2_5", ("Add.", "\nAnswer: \\boxed{", "12}")),
+        ("qwen2_5", ("It is", f" 12.{END}")),
+        ("qwen3_6", ("Add", "\nTime is up.\n</think>\n\n", "12")),
+        ("qwen3_6", ("Add", "\nOnce more.\n", "Perhaps 12")),
+        ("gemma4", ("<|channel>thought\nAdd", "\nTime is up.\n<channel|>", "12")),
+        ("gptoss", (HARMONY.opening + "Add", f" Time is up.{HARMONY.closing}", "12<|return|>")),
+    ],
+)
+def test_forced_text_is_read_as_without_a_mask(by_slime, scorer, name, pieces):
+    for each in (pieces, ["".join(pieces)]):
+        by_slime(*each, name=name)
+    masked, plain = (chats for chats, *_ in scorer.asked)
+    assert masked == plain
+
+
+def test_forced_text_stays_in_verls_turn(sent):
+    by_verl("<think>Add", " Time is up.</think>", "12", has_mask=True, n_turns=2)
+    assert sent() == [WEATHER, answer("<think>Add Time is up.</think>12")]
+
+
+@pytest.mark.parametrize(
+    ("call", "output"),
+    [
+        (f"<think>{CODE}", "12"),
+        (f"<think>{CODE}", "<out></think>12</out>"),
+        ("<think>Look it up.", "<information>12"),
+        ("<think>```python\nprint(12)\n```", "\n12\n"),
+        ('<think>{"name": "add", "arguments": {}}', "12"),
+        ("<think>Hm.", "\nThat is no action. Write <search> and </search>.\n"),
+        ("Action: add 7 5", "\nObservation: 12\nThought:"),
+        ("calc(7 + 5)", " 12 "),
+        ("I guess 5.", "\nToo low.\n"),
+        (f"I guess 5.{END}", "Guess again:"),
+    ],
+)
+def test_output_is_not_taken_for_forced_text(by_slime, sent, call, output):
+    by_slime(call, output, "So 12")
+    assert sent()[2] == result(output.strip())
+
+
+def test_a_budget_may_end_right_after_output(by_slime, sent):
+    by_slime(f"<think>{CODE}", f"{OUTPUT}Time is up.</think>", "12")
+    assert sent()[2:] == [result(OUTPUT.strip()), answer("<think>\nTime is up.</think>12")]
+
+
+def test_a_reply_may_follow_forced_text(by_slime, sent):
+    by_slime("<think>Hm", f"</think>I give up.{END}\n{qwen_reply('1')}", "12")
+    assert sent()[1:] == [answer("<think>Hm</think>I give up."), result("1"), answer("12")]
 
 
 def test_a_prefill_that_the_policy_did_not_see_is_not_its_response(by_slime, sent):

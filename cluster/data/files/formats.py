@@ -28,6 +28,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from cluster._moved import moved_names
+from cluster.data.conversation import make_user_message
 from cluster.data.decoded_turns import roles_alternate, split_decoded_turns
 from cluster.data.files.columns import (
     CONTEXT_COLUMNS,
@@ -54,10 +55,12 @@ from cluster.data.files.row_messages import (
     to_messages,
 )
 from cluster.data.responses_api import unpack_row
-from cluster.data.sample import with_tools
+from cluster.data.sample import is_pair, with_tools
 from cluster.data.serialized import deserialize
 from cluster.data.text.frames import ANY_GENERATION, begins_templated, strip_template_defaults
-from cluster.data.trainer_messages import convert_messages, get_message_fields
+from cluster.data.text.generation import THINK
+from cluster.data.text.reasoning import HARMONY_ANSWER, REASONING_TAGS
+from cluster.data.trainer_messages import convert_messages, find_saved_tools, get_message_fields
 from cluster.errors import InvalidInput
 from cluster.types import Conversation, Message
 
@@ -97,6 +100,8 @@ _GENERATION_NAME = re.compile(
 
 _REJECTED_COLUMNS = ("rejected_response", "rejected_messages")
 _ASSISTANT_SUFFIX = re.compile(r"(?:Assistant|ASSISTANT):\Z")
+_RESPONSE_STARTS = (HARMONY_ANSWER, *(tags.opening for tags in REASONING_TAGS))
+"""Control tokens that start a response, and never a whole conversation."""
 _FORMATS = (
     "`messages`, `prompt` + `response`, `prompt` + `responses`, or `prompt` + `chosen` + `rejected`"
 )
@@ -150,6 +155,8 @@ def ask_of(row: Mapping[str, Any], columns: Columns | None = None) -> RowQuery:
         _reject_unscored_generation(row, columns or {}, query.conversations[0])
     _reject_dropped_fields(fields, query.conversations[0], REASONING_COLUMNS)
     options = [deserialize(first_value(fields, name)) for name in ("tools", "chat_template_kwargs")]
+    if not options[0] and "tools" not in (columns or {}):
+        options[0] = find_saved_tools(fields)
     conversations = tuple(
         with_tools(_strip_end_tokens(one), *options) for one in query.conversations
     )
@@ -522,7 +529,16 @@ def _build_conversations(
     if prompt is None:
         return tuple(parse_whole(reply, name, []) for name, reply in replies.items())
     replies = _strip_leading_space(fields, prompt, replies)
-    return tuple(join_reply(prompt, reply, name) for name, reply in replies.items())
+    chats: list[Any] = [join_reply(prompt, reply, name) for name, reply in replies.items()]
+    raw = first_value(fields, "prompt")
+    if isinstance(raw, str) and _opens_turn(raw) and prompt == [make_user_message(raw)]:
+        return tuple((raw, chat[1]) if is_pair(chat) else chat for chat in chats)
+    return tuple(chats)
+
+
+def _opens_turn(prompt: str) -> bool:
+    """Return whether a plain prompt ends like `Answer:` or `<think>`, which only text can show."""
+    return prompt.rstrip().endswith((":", THINK))
 
 
 def _get_templated_prompt(fields: Mapping[str, Any], replies: Mapping[str, Any]) -> str | None:
@@ -532,7 +548,10 @@ def _get_templated_prompt(fields: Mapping[str, Any], replies: Mapping[str, Any])
         return None
     are_responses = all(
         isinstance(reply, str)
-        and not begins_templated(reply)
+        and (
+            reply.startswith(_RESPONSE_STARTS)
+            or not begins_templated(ANY_GENERATION.strip_stops(reply))
+        )
         and deserialize(reply, only_messages=True) is reply
         for reply in replies.values()
     )

@@ -22,6 +22,7 @@ THINK = "<think>"
 _BLANK_LINES = r"(?:\s*\n)?"
 """Separates reasoning from the answer. The indentation of the answer's first line is its own."""
 _EMPTY_REASONING = re.compile(rf"\s*+(?:<think>\s*+)?</think>{_BLANK_LINES}")
+_PREFILL = re.compile(r"(?:[\n>]|Assistant: ?)(<think>\s*)\Z")
 _GLUED = r"(?=[^\sa-z_:;,.!?/)])(?![-–—'’][a-z]|\w*+(?: ?=|\(|\.\w))"
 """Follows a channel name whose special tokens were removed, as in `analysisWe add`. It excludes
 ordinary text such as `final-year`, and identifiers such as `finalCount = 3`."""
@@ -128,6 +129,12 @@ def _split_channels(text: str, closings: Sequence[re.Pattern[str]]) -> Message:
     if reasoning.strip():
         message["reasoning_content"] = reasoning.strip()
     return message
+
+
+def find_plain_prefill(prompt: str) -> str:
+    """Return the `<think>` tag with which an untemplated prompt starts the response, or ""."""
+    prefill = _PREFILL.search(prompt[-40:])
+    return prefill[1] if prefill else ""
 
 
 def continue_turn(prefill: str, response: str) -> str:

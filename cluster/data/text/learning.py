@@ -41,6 +41,7 @@ class Template:
         other_stops: Further tokens that end a turn.
         skips_reasoning: Whether an empty `<think>` block only says that there is no reasoning.
             Otherwise it is part of what the policy wrote.
+        round_trip: Encodes a text and decodes it again.
     """
 
     render: Render
@@ -51,6 +52,7 @@ class Template:
     padding: tuple[str, ...]
     other_stops: tuple[str, ...]
     skips_reasoning: bool
+    round_trip: Callable[[str], str] = str
 
 
 class Markup:

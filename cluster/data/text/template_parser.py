@@ -39,6 +39,7 @@ from cluster.data.text.learning import DATE_VARIABLE, Markup, Template, Variable
 from cluster.data.text.notation import DEFINITION_KINDS, UNREAD, Notation, list_unread_edges
 from cluster.data.text.probes import ECHO, ESCAPED, Probes
 from cluster.data.text.reasoning import tag_pattern
+from cluster.data.text.spacing import Spacing
 from cluster.errors import InvalidInput
 from cluster.types import ChatWithTools, Message
 
@@ -118,10 +119,12 @@ class TemplateParser:
             is_target: Whether this template will render the result, so that every chat with this
                 text is as good as the original.
         """
+        prompt = self.spacing.restore(prompt)
         return self._parse(prompt, self._ends_prompt, is_target, is_prompt=True)
 
     def parse_text(self, text: str, is_target: bool = False) -> ParsedPrompt | None:
         """Parse a prompt followed by its response, which is returned as `rest`."""
+        text = self.spacing.restore(text)
         parsed = self._parse(self._strip_end(text), self._is_turn, is_target)
         if parsed is not None and parsed.rest is not None:
             return parsed
@@ -207,6 +210,17 @@ class TemplateParser:
         """Return the template's text for `chat` without its BOS, or "" if the template fails."""
         text = self._template.render(replace(chat, template_kwargs=variables), False)
         return self.markup.strip_start(text or "")
+
+    @cached_property
+    def spacing(self) -> Spacing:
+        """How decoding changes the whitespace of the template's markup."""
+        round_trip = self._template.round_trip if self.markup.markers else str
+        return Spacing(round_trip, self.markup.header, self._list_openings())
+
+    def _list_openings(self) -> Iterator[str]:
+        for source, text, target in self._edges:
+            if source != CLOSED and target != END and self._strip_special(text) != text:
+                yield text
 
     @cached_property
     def generation(self) -> GenerationFormat:

@@ -108,22 +108,31 @@ def build_policy_parser(tokenizer: Any, stop_ids: Iterable[int] = ()) -> Templat
     stops = [added[id_].content for id_ in stop_ids if id_ in added]
     known = tokenizer.get_added_vocab()
     stops += [token for token in frames.PADDING_TOKENS if token in known]
-    return _build_parser(tokenizer, stops, (), "think>" in str(tokenizer.chat_template))
+    template = _build_template(tokenizer, stops, (), "think>" in str(tokenizer.chat_template))
+    return TemplateParser(replace(template, round_trip=partial(_round_trip, tokenizer)))
 
 
 def build_own_parser(tokenizer: Any) -> TemplateParser:
     """Return the parser for a reward model's template, which an unknown policy may share."""
-    return _build_parser(tokenizer, frames.PADDING_TOKENS, frames.ANY_GENERATION.stops, True)
+    stops = frames.ANY_GENERATION.stops
+    return TemplateParser(_build_template(tokenizer, frames.PADDING_TOKENS, stops, True))
 
 
-def _build_parser(
+def _round_trip(tokenizer: Any, text: str) -> str:
+    with suppress(Exception):  # A vocabulary without an unknown token rejects some texts.
+        ids = tokenizer.encode(text, add_special_tokens=False)
+        return str(tokenizer.decode(ids, clean_up_tokenization_spaces=False))
+    return text
+
+
+def _build_template(
     tokenizer: Any, padding: Iterable[str], other_stops: Iterable[str], skips_reasoning: bool
-) -> TemplateParser:
+) -> Template:
     added = tokenizer.added_tokens_decoder.values()
     tokens = {token.content for token in added}
     probe = ChatWithTools([{"role": "user", "content": _WITNESS}])
     in_parts = _WITNESS not in (_try_render(tokenizer, False, probe, True) or "")
-    template = Template(
+    return Template(
         render=partial(_try_render, tokenizer, in_parts),
         source="\n".join(list_template_sources(tokenizer)),
         tokens=tokens,
@@ -133,7 +142,6 @@ def _build_parser(
         other_stops=tuple(stop for stop in other_stops if stop in tokens),
         skips_reasoning=skips_reasoning,
     )
-    return TemplateParser(template)
 
 
 def _try_render(

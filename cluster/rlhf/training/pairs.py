@@ -16,11 +16,13 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from cluster.data.conversation import make_user_message
 from cluster.data.files.formats import Columns, RowQuery, ask_of, column
 from cluster.data.files.groups import Reject
 from cluster.data.files.jsonl import BrokenRow, Row
 from cluster.data.files.reader import read_rows
 from cluster.data.results import call_groups
+from cluster.data.text.frames import begins_templated
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, RewardError
 from cluster.types import ChatWithTools, Conversation, Encoding, Stored
@@ -200,7 +202,8 @@ def _turns(conversation: Any) -> Sequence[Any]:
         conversation = conversation.messages
     if isinstance(conversation, tuple) and len(conversation) == 2:
         prompt, response = conversation
-        return [*prompt, response]
+        is_plain = isinstance(prompt, str) and not begins_templated(prompt)
+        return [make_user_message(prompt), response] if is_plain else [*prompt, response]
     return [*conversation]
 
 
