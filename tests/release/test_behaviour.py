@@ -20,7 +20,7 @@ import pytest
 from support.behaviour.corpus import AREAS, compute_results
 from support.behaviour.records import read_records
 
-COMMITS = {"0.2.0": "4734fb2", "0.3.0": "6470f96e", "0.4.0": "c4804704"}
+COMMITS = {"0.2.0": "4734fb2", "0.3.0": "6470f96e", "0.3.1": "c4804704"}
 FOLDER = Path(__file__).parent / "behaviour"
 CHANGELOG = Path(__file__).parents[2] / "ops/docs/changelog.md"
 RECORDS = read_records(FOLDER)
