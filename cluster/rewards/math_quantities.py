@@ -23,7 +23,7 @@ _MATH_AFTER = re.compile(
     r"|\d|[*\xb1\xd7] ?[a-z]\b|\+ ?[A-Za-z]| - [A-Za-z]\b|\A ?[-/] ?[abknxyz]\b|\A, ?[a-z][)\]]"
 )
 _DASH_AS_MINUS = re.compile(r"[\u2010-\u2013](?=\.?\d)")
-_EXPONENT = re.compile(r"(?<=[^\W\d])(?:\^-?\d|[23]\b)")
+_EXPONENT = re.compile(r"(?<=[^\W\d_])(?:\^-?\d|[23]\b)")
 _FACTOR = r"\((?:[a-z] ?[+-] ?\d+|\d+ ?[+-] ?(?:[a-z]|(?:\\sqrt|\u221a)\d+))\)"
 _REMARK = re.compile(
     rf"(?<![{_OPERATORS}=]) (?:(?!{_FACTOR})\([^()]*\)?|[\u2013\u2014](?! ?\d).*)\Z"

@@ -1,21 +1,28 @@
-r"""Finds the result that a response to a math problem commits to.
+r"""Finds the result that a response commits to: the first stage of the `math` rule.
 
 math-verify's own search takes one number out of a final statement such as `Answer: 2\sqrt{3}` or
 `11 or 12`, and joins a corrected `\boxed{}` with the one that it replaces. This module finds the
-whole result in those cases, and leaves all other text to that search.
+whole result of a box or a statement, and leaves all other text to that search.
 """
 
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
+from cluster.rewards.math_markers import (
+    Box,
+    extract_marked_result,
+    find_boxes,
+    has_words,
+    join_boxes,
+)
+from cluster.rewards.math_notation import normalize, normalize_numbers
 from cluster.rewards.math_quantities import read_quantity
+from cluster.rewards.math_units import MAX_UNIT_WORDS
 
-Reading = list[str]
-"""One way to read a response: texts for math-verify, each of which must match the reference."""
-MAX_UNIT_WORDS = 3
-"""A number with more words after it is the subject of a sentence, which may not be the result."""
+MAX_LITERAL_CHARS = 1000
+"""A longer response is a solution, and is not itself compared with the reference."""
 
 _BOX = "\\boxed"
 _ANSWER_LABEL = re.compile(r"(?m)(?:\bAnswer|\bANSWER|(?:^|(?i:final ))answer)[* ]{0,3}:")
@@ -35,10 +42,8 @@ _PROSE = re.compile(
 )
 """A word, as opposed to a variable, a function or a short unit."""
 _HAS_VALUE = re.compile(r"\d|\\[A-Za-z]|\A\(?[A-Z]\)?\Z")
-_PLAIN_NUMBERS = re.compile(r"[^\\^A-Za-z]*")
-_FORMATTED_NUMBER = re.compile(r"[€£¥][\d.,]+|-?\d{1,3}(?:[ ,]\d{3})+(?:\.\d+)?|-?\d+[.,]\d+")
+_DELIMITER = re.compile(r"(?<!\\)(?:\$|\\[()\[\]])|\\boxed")
 _OPTION = re.compile(r"\(?([A-J])\) +(\S.*)")
-_WITH_COMPOUND_UNIT = re.compile(r"(-?[\d.,]*\d)[ -](?!pi|[a-ex-z]/)[a-z]+(?:[/.-][a-z]+)+")
 _GUESS = "maybe|perhaps|possibly|alternatively"
 _ALTERNATIVE = re.compile(
     rf"(?i)(?:or(?: (?:{_GUESS}|else))?|{_GUESS}|oder|ou?|или|或者?|または|또는)"
@@ -49,12 +54,35 @@ _LAST_CORRECTION = re.compile(
     r"(?=-?\d[\d.,/]*+(?: ?[^\s\d]{1,20})?\Z)"
 )
 """Matches the start of a last sentence that replaces the result, as in "Wait, it is 13 mL."."""
-_CHECK = re.compile(r"(?i)(?<=[.!\n])\s?(?:to |let's )?(?:check|verify)\b(?=[:,])")
+_ASIDE = re.compile(
+    r"(?i)(?:\A|(?<=[.!\n]))[ *#(]{0,6}"
+    r"(?:(?:note|confidence|indeed|this (?:uses|follows|is because))\b(?:[^\n.]|\.\d)*"
+    r"|(?:to |let's |let me )?"
+    r"(?:(?:\w+[ -])?check|verif\w+|explanation|reason\w*|proof)\**[:,\n](?s:.*))"
+)
+"""Matches a note, or a check or an explanation with all that follows it."""
+_CONCLUSIONS = {"so", "thus", "therefore", "hence", "finally"}
+_OUTCOMES = {"equals", "get", "gives", "makes", "leaves", "total"}
+_LINKS = _OUTCOMES | {"is", "are", "has", "have"}
+"""Words that lead to a result."""
+_NEXT_STEPS = _CONCLUSIONS | _OUTCOMES | {"then", "now", "sum", "answer", "result", "altogether"}
+_RETRACTIONS = {"wait", "actually", "sorry", "mistake", "correction", "wrong"}
 _REASONS = {"because", "since", "as"}
-_DOUBT = re.compile(rf"(?i)\b(?:or|{_GUESS}|also)\b")
-_ROOT = re.compile(r"(?:\u221a|(?<![\\\w])sqrt|(?<=\d)sqrt) ?(?:\(([^()]*)\)|(\d+(?:\.\d+)?|\w))")
-_SYMBOLS = {0x3C0: "\\pi ", 0x221E: "\\infty ", 0xD7: "\\times ", 0xB7: "\\cdot ", 0xB0: "^\\circ "}
-_SYMBOLS |= {0xB2: "^2", 0xB3: "^3"}
+_PREPOSITIONS = {"in", "for", "per", "after", "over", "every"}
+_COMPOUND_UNITS = {("day", "hour"), ("hour", "minute"), ("minute", "second"), ("year", "month")}
+_DOUBT = re.compile(rf"(?i)\b(?:or|{_GUESS}|also|might|could)\b")
+
+
+class Candidate(NamedTuple):
+    """Text that may be the result."""
+
+    text: str
+    kind: Literal["formula", "literal", "prose"] = "formula"
+    """A formula is parsed whole, a literal is only compared as text, and prose is searched."""
+
+
+Reading = list[Candidate]
+"""One way to read a response. Each of its candidates must match the reference."""
 
 
 class _Formula(NamedTuple):
@@ -64,42 +92,69 @@ class _Formula(NamedTuple):
     words_before: list[str]
 
 
-def find_readings(text: str, is_marked: bool) -> list[Reading]:
-    """Return the ways to read the result in `text`. It is correct if any of them is.
-
-    Args:
-        text: A response, or the part of it that an `<answer>` element or `####` marks.
-        is_marked: Whether `text` is such a part.
-    """
-    anchor, last_box = _LAST_CORRECTION.search(text) or _find_anchor(text), text.rfind(_BOX)
-    if anchor and (readings := _read_statement(text, anchor, last_box)):
-        return readings
-    if last_box >= 0:
-        return _read_boxes(text, last_box)
-    return _read_end(text, is_marked)
+def find_reference(reference: str) -> str:
+    """Return the result that a reference marks, or else all of it."""
+    text = normalize_numbers(extract_marked_result(reference))
+    boxes = find_boxes(text)
+    if not boxes:
+        anchor = _find_anchor(text, -1)
+        return text[anchor.end() :] or text if anchor else text
+    return join_boxes(text, boxes)
 
 
-def read_formula(formula: str) -> list[Reading]:
-    """Read a formula as a whole, and a quantity also without its unit."""
+def find_readings(response: str) -> list[Reading]:
+    """Return the ways to read the result of a response. It is correct if any of them is."""
+    marked = extract_marked_result(response)
+    is_marked = marked != response
+    text = normalize_numbers(re.sub(r"\\boxed ?\{\s*\}", "", marked))
+    boxes = find_boxes(text)
+    last_box = boxes[-1].start if boxes else -1
+    anchor = _LAST_CORRECTION.search(text) or _find_anchor(text, last_box)
+    literals = _read_literal(text) if boxes or _BOX not in text else []
+    if anchor and anchor.end() > last_box:
+        literals += _read_literal(text[anchor.end() :])
+        if readings := _read_statement(text, anchor, has_box=bool(boxes)):
+            return literals + readings
+    if boxes:
+        return _read_hedged_box(text, boxes[-1]) or literals[: len(boxes) == 1] + _read_boxes(
+            text, boxes
+        )
+    if (is_marked or "\\" in text) and _is_bare_formula(text):
+        return _read_formula(text.removesuffix("."))
+    return literals + _read_end(text, is_marked)
+
+
+def _read_literal(text: str) -> list[Reading]:
+    return [[Candidate(text.strip("* \n"), "literal")]] if len(text) <= MAX_LITERAL_CHARS else []
+
+
+def _read_formula(formula: str) -> list[Reading]:
+    """Read a formula in a sentence as a whole, and a quantity also as its number."""
     # An exclamation mark may or may not be a factorial.
-    texts = [_box(formula), _box(formula.rstrip("!"))]
+    readings = [[Candidate(text)] for text in dict.fromkeys([formula, formula.rstrip("!")])]
     if quantity := read_quantity(formula):
-        # In plain text, math-verify lets "0.5%" equal both 0.5 and 0.005.
-        texts.append(quantity.number if "%" in quantity.number else _box(quantity.number))
-    return [[text] for text in dict.fromkeys(texts)]
+        # The search knows decimal commas.
+        readings.append(
+            [Candidate(quantity.number, "prose" if "," in quantity.number else "formula")]
+        )
+    return readings
+
+
+def _search(prose: str) -> list[Reading]:
+    return [[Candidate(prose, "prose")]]
 
 
 def _find_last(pattern: re.Pattern[str], text: str) -> re.Match[str] | None:
     return max(pattern.finditer(text), key=re.Match.start, default=None)
 
 
-def _find_anchor(text: str) -> re.Match[str] | None:
+def _find_anchor(text: str, last_box: int) -> re.Match[str] | None:
     """Return the words that introduce the final statement, such as `Answer:`."""
     label, phrase = _find_last(_ANSWER_LABEL, text), _find_last(_ANSWER_IS, text)
     if phrase is None or (label and label.start() > phrase.start()):
         return label
     if label is None:
-        return None if _BOX in text else phrase
+        return phrase if last_box < 0 or phrase["final"] else None
     is_final = phrase["final"] or _CORRECTION.search(text, label.end(), phrase.start())
     return phrase if is_final and _HAS_VALUE.search(text[phrase.end() :]) else label
 
@@ -108,69 +163,138 @@ def _read_end(text: str, is_marked: bool = False) -> list[Reading]:
     """Leave `text` to math-verify's search, unless its last sentence is a hedge."""
     formulas, words_after = _split(_SENTENCE_END.split(text.rstrip())[-1])
     hedge = _read_alternatives(formulas, words_after, len(formulas) - 1, is_marked)
-    if not hedge and is_marked and formulas and _needs_box(formulas[-1].text) and "\n" not in text:
-        is_formula = len(formulas) == 1 or not read_quantity(formulas[-1].text)
-        return read_formula(formulas[-1].text) if is_formula else [[text]]
-    return hedge or [[text]]
+    if hedge or not is_marked or not formulas or "\n" in text:
+        return hedge or _search(text)
+    if len(formulas) > 1 and _leads_phrase(formulas):
+        return (
+            [[Candidate(text)]]
+            if _is_compound(formulas, words_after)
+            else _read_formula(formulas[0].text)
+        )
+    last = formulas[-1].text
+    is_formula = _has_notation(last) and (len(formulas) == 1 or not read_quantity(last))
+    return _read_formula(last) if is_formula else _search(text)
 
 
-def _read_statement(text: str, anchor: re.Match[str], last_box: int) -> list[Reading]:
+def _leads_phrase(formulas: list[_Formula]) -> bool:
+    """Return whether later formulas only describe the first, as in "84 loaves in 7 days"."""
+    words = {word for formula in formulas[1:] for word in formula.words_before}
+    if formulas[1].words_before[-1] in _REASONS - {"as"}:
+        return True
+    if (
+        words & (_LINKS | _NEXT_STEPS)
+        or _CORRECTION.search(" ".join(words))
+        or _DOUBT.search(" ".join(words))
+        or "=" in formulas[-1].text
+    ):
+        return False
+    is_direct = not formulas[0].words_before and all(map(str.isascii, words))
+    return is_direct or formulas[-1].words_before[-1] in _PREPOSITIONS
+
+
+def _is_compound(formulas: list[_Formula], words_after: list[str]) -> bool:
+    """Return whether the formulas are one quantity, as in "6 hours 40 minutes"."""
+    units = [*formulas[-1].words_before, *words_after]
+    return (
+        len(formulas) == 2
+        and formulas[1].text.isdigit()
+        and tuple(unit.removesuffix("s") for unit in units if unit != "and") in _COMPOUND_UNITS
+    )
+
+
+def _read_statement(text: str, anchor: re.Match[str], has_box: bool) -> list[Reading]:
     """Read the result after `anchor`, or return [] if it states none."""
     match = _STATEMENT.match(text, anchor.end())
-    if match is None or last_box >= anchor.end():
-        return []
-    statement, *rest = _SENTENCE_END.split(match[1].replace("\n", " "))
+    assert match is not None
+    statement = _SENTENCE_END.split(match[1].replace("\n", " "))[0]
     formulas, words_after = _split(statement)
-    if last_box >= 0 and (not formulas or formulas[0].words_before):
+    if has_box and (not formulas or formulas[0].words_before):
         return []  # a sentence about the boxed result
-    is_last = not _HAS_VALUE.search(" ".join([*rest, text[match.end() :]]))
+    end = match.start(1) + len(statement)
+    later = text[end:] if _find_words(text[end:]) & _RETRACTIONS else _ASIDE.sub("", text[end:])
     is_direct = bool(formulas) and not formulas[0].words_before
     is_stated = is_direct or (bool(formulas) and formulas[0].words_before[-1] == "is")
+    is_last = not _HAS_VALUE.search(later) or (is_stated and not _continues(formulas[-1], later))
     # In "We add 7 and 5. That is 12", "and" joins no results.
     if hedge := _read_alternatives(formulas, words_after, 0, is_stated or is_last):
         return hedge
     if not formulas:  # a name, a variable, or an opening such as "Okay."
         bare = _strip(_DECORATION.sub("", statement))
         is_bare = bare and (" " not in bare or not words_after)
-        return [[_box(bare)], *_read_end(text)] if is_bare else []
+        return [[Candidate(bare)], *_read_end(text)] if is_bare else []
+    if _is_compound(formulas, words_after) and is_last:
+        return [[Candidate(statement)]]
     first = formulas[0]
-    is_formula = _needs_box(first.text) and not read_quantity(first.text)
+    is_formula = _has_notation(first.text) and not read_quantity(first.text)
     if len(formulas) > 1:
         is_result = is_direct and (is_formula or bool(_REASONS & {*formulas[1].words_before}))
     else:
         is_short = is_direct and len(words_after) <= MAX_UNIT_WORDS
         is_result = is_formula or is_short or is_last
     if option := (is_stated or is_last) and _OPTION.fullmatch(first.text):
-        return [[_box(part)] for part in option.groups()]
+        return [[Candidate(part)] for part in option.groups()]
     if is_result:
-        readings = read_formula(first.text + "\\%" * (words_after[:1] == ["percent"]))
-        return readings if is_formula or is_direct else [*readings, [f"answer: {statement}"]]
+        readings = _read_formula(first.text + "\\%" * (words_after[:1] == ["percent"]))
+        return (
+            readings if is_formula or is_direct else [*readings, *_search(f"answer: {statement}")]
+        )
     if is_last:
-        return [[f"answer: {statement}"]]
+        return _search(f"answer: {statement}")
     # A worked solution follows the anchor.
-    solution = f"answer: {text[match.start(1) :]}" if is_direct else text[anchor.start() :]
-    return _read_end(_CHECK.split(solution)[0])
+    return _read_conclusion(later) or _read_end(
+        (f"answer: {statement}" if is_direct else text[anchor.start() : end]) + later
+    )
 
 
-def _read_boxes(text: str, last_box: int) -> list[Reading]:
-    """Read all boxes together, as math-verify does, or the last if it replaces the others."""
-    line_start = text.rfind("\n", 0, last_box) + 1
-    line = _SENTENCE_END.split(text[line_start:last_box])[-1]
-    line += _SENTENCE_END.split(text[last_box:])[0]
-    formulas, words_after = _split(line)
+def _continues(stated: _Formula, later: str) -> bool:
+    """Return whether later text concludes from a stated value, corrects it or computes with it."""
+    number = stated.text.rpartition("=")[2].strip().partition(" ")[0]
+    return bool(_find_words(later) & _RETRACTIONS) or any(
+        _find_words(sentence) & _NEXT_STEPS
+        or number in re.findall(r"\d(?:[\d.,]*\d)?", sentence.rpartition("=")[0])
+        for sentence in _SENTENCE_END.split(later)
+        if _HAS_VALUE.search(sentence)
+    )
+
+
+def _read_conclusion(solution: str) -> list[Reading]:
+    """Read a last sentence such as "So the area is 12", or return []."""
+    formulas, _ = _split(_SENTENCE_END.split(solution.rstrip())[-1])
+    words = formulas[0].words_before if len(formulas) == 1 else []
+    is_conclusion = words and words[0].lower() in _CONCLUSIONS and words[-1] in _LINKS
+    return _read_formula(formulas[0].text) if is_conclusion else []
+
+
+def _read_hedged_box(text: str, box: Box) -> list[Reading]:
+    """Read the alternatives that the sentence of a box offers, or return []."""
+    before = _SENTENCE_END.split(text[text.rfind("\n", 0, box.start) + 1 : box.start])[-1]
+    after = _SENTENCE_END.split(text[box.end :], maxsplit=1)[0]
+    if not _PROSE.search(_TEXT_OR.sub(" or ", f"{before} {after}")):
+        return []
+    formulas, words_after = _split(before + text[box.start : box.end] + after)
     boxed = max((i for i, one in enumerate(formulas) if _BOX in one.text), default=-1)
-    if hedge := _read_alternatives(formulas, words_after, boxed, False):
-        return hedge
-    previous = text.rfind(_BOX, 0, last_box)
-    if previous < 0:
-        return [[text]]
-    between = text[previous:last_box]
+    return _read_alternatives(formulas, words_after, boxed, False)
+
+
+def _read_boxes(text: str, boxes: list[Box]) -> list[Reading]:
+    """Read the boxes of a final list together, and the last alone if it replaces the others."""
+    last, together = Candidate(boxes[-1].content), Candidate(join_boxes(text, boxes))
+    if len(boxes) == 1 or boxes[-2].content == last.text == together.text:
+        return [[last]]
+    between = text[boxes[-2].end : boxes[-1].start]
+    if _CORRECTION.search(between):
+        return [[last], [together]]
     *earlier, sentence = re.split(r"[.?!][\s*$]|\n\n", between.rstrip("$\\[( \n"))
-    last = text[last_box:]
-    if _CORRECTION.search(between) or (earlier and _PROSE.search(sentence)):
-        is_hedged = _DOUBT.search(sentence) and not _CORRECTION.search(between)
-        return [[between, last]] if is_hedged else [[last], [text]]
-    return [[text]]
+    has_prose = bool({*_PROSE.findall(sentence)} - {"and", "or"})
+    if has_prose and _DOUBT.search(sentence):
+        return _read_options([boxes[-2].content, last.text])
+    is_listed = not has_prose and ("," in between or _find_words(between) & {"and", "or"})
+    is_apart = (earlier and has_prose) or (_DELIMITER.search(between) and not is_listed)
+    return [[last], [together]] if is_apart else [[together]]
+
+
+def _find_words(text: str) -> set[str]:
+    return {*re.findall("[a-z]+", text.lower())}
 
 
 def _split(statement: str) -> tuple[list[_Formula], list[str]]:
@@ -231,25 +355,19 @@ def _read_alternatives(
         last += 1
     if first == last:
         return []
-    parts = [one.text.replace(_BOX, "") for one in formulas[first : last + 1]]
-    return [[_box(part) for part in parts], [_box(" \\text{ or } ".join(parts))]]
+    return _read_options([one.text for one in formulas[first : last + 1]])
 
 
-def _needs_box(formula: str) -> bool:
+def _read_options(parts: list[str]) -> list[Reading]:
+    return [[Candidate(part) for part in parts], [Candidate(" or ".join(parts))]]
+
+
+def _has_notation(formula: str) -> bool:
     """Return whether math-verify's search in plain text would find only a part of `formula`."""
-    return not _PLAIN_NUMBERS.fullmatch(_to_latex(formula))
+    return re.search(r"[\\^A-Za-z]|\d:\d", normalize(formula.replace("%", ""))) is not None
 
 
-def _to_latex(formula: str) -> str:
-    return _ROOT.sub(lambda m: f"\\sqrt{{{m[1] or m[2]}}}", formula.translate(_SYMBOLS)).replace(
-        "**", "^"
-    )
-
-
-def _box(formula: str) -> str:
-    """Return a text from which math-verify reads all of `formula`."""
-    if quantity := _WITH_COMPOUND_UNIT.fullmatch(formula):
-        formula = quantity[1]
-    if _FORMATTED_NUMBER.fullmatch(formula):
-        return formula  # the search in plain text knows currencies and separators of thousands
-    return f"{_BOX}{{{_to_latex(formula)}}}"
+def _is_bare_formula(text: str) -> bool:
+    if "\n" in text or not text.isascii() or _DELIMITER.search(text) or "**" in text:
+        return False
+    return text.isalpha() or not (has_words(text) or len(_split(text)[0]) > 1)

@@ -1,4 +1,4 @@
-"""`math` accepts what math-verify alone accepts, unless it is hedged or replaced later."""
+"""`math` finds a whole result, normalizes it, and compares it by value or as text."""
 
 import random
 
@@ -102,3 +102,84 @@ def test_math_does_not_take_other_mathematics_for_a_unit_or_a_remark(formula):
 def test_math_takes_a_final_correction_but_not_a_check(first):
     corrected, checked = f"{first} Wait, it is 13 mL.", f"{first} Actually, it is 5 more than 7."
     assert [grade(corrected, "12"), grade(corrected, "13"), grade(checked, "12")] == [0, 1, 1]
+
+
+@pytest.mark.parametrize(
+    ("spellings", "others"),
+    [
+        ([r"\{y \mid 2 < y \leq 9\}", r"\left\{y|2<y≤9\right\}"], ["9", r"\{y|1<y\le9\}"]),
+        ([r"2, 4, \ldots, 50", r"2,4,\dots,50"], ["50", "2", "2, 4, 50"]),
+        ([r"\begin{cases}1&x>0\\3&x<0\end{cases}"], ["0", r"\begin{cases}2&x>0\\3&x<0\end{cases}"]),
+        (["9:00", "09:00", r"9:00 \text{ a.m.}"], ["8:00", "0"]),
+        ([r"6:40 \text{ p.m.}", "6:40 PM", "18:40"], ["3:20 PM", "6:40 AM", "6"]),
+        (["8:30"], ["4:15"]),
+        (["10:15", "2:3"], ["3:2"]),
+        (["1:2:5", "2:4:10"], ["1:5:2"]),
+        (["4*y**3 + 7*y", "4y^3+7y", "7y + 4y³"], ["7", "3"]),
+        (["5√2", r"\sqrt{50}", "5*sqrt(2)", r"5\sqrt2."], ["5", "2", "5√3"]),
+        (["(-∞, 1] \u222a [4, ∞)", r"(-\infty,1]\cup[4,+\infty)"], ["4"]),
+        (
+            [r"2 \text{ hours } 15 \text{ minutes}", "2 hours 15 minutes"],
+            ["2", "15", r"15 \text{ hours } 2 \text{ minutes}"],
+        ),
+        ([r"3 \text{ cm or } 8 \text{ cm}", "8, 3"], ["3", "8"]),
+        (["a+3t", "3t+a"], ["a+3", "a+3s"]),
+        ([r"\frac{3}{4} m", r"\frac{3m}{4}"], [r"\frac{3}{4} t"]),
+        ([r"1+2\mathrm{i}", "2i+1"], ["3"]),
+        ([r"n \text{ is even}", "n is even."], [r"n \text{ is odd}", "n"]),
+        (["Ann beats Bob.", r"\text{Ann beats Bob}"], ["Bob beats Ann."]),
+        ([r"7.5\%", "7.5"], ["7.6"]),
+        ([r"7.5\%", "0.075"], [r"750\%"]),
+        (["E_1+E_2", "E_{2}+E_{1}"], ["E_1+E_3"]),
+        ([r"3^{\text{rd}}", "3rd", "3"], ["4th"]),
+        (["110_2", "110_{2}", "110"], ["111_2"]),
+        (["110_2", "110₂"], ["110_3"]),
+        ([r"\angle A = 40^\circ", "40"], ["50"]),
+        ([r"1{,}500 \text{ kg m}^{-3}", r"1,\!500", r"\$1500"], ["500", "-3"]),
+        ([r"f(x) = 2x \text{ for all } x", "f(x)=2x"], ["2"]),
+    ],
+    ids=lambda texts: texts[0],
+)
+def test_references_boxes_and_statements_share_one_notation(spellings, others):
+    for form in (r"So $\boxed{@}$.", "Answer: @", "<answer>@</answer>"):
+        for reference in spellings:
+            texts = [form.replace("@", one) for one in spellings + others]
+            assert [t for t in texts if grade(t, reference)] == texts[: len(spellings)], reference
+    assert not [(a, b) for a in spellings for b in others if grade(rf"\boxed{{{a}}}", b)]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "#### 30 pages in 4 hours",
+        "<answer>She reads 30 pages in 4 hours</answer>",
+        "<answer>4 plus 26 is 30</answer>",
+        "<answer>After 4 hours she read 30 pages</answer>",
+        "Answer: The length is 30. Here $k = 4$.",
+        "Answer: The length is 30.\n\nVerification: $30 - 26 = 4$",
+        "Answer:\nShe reads 30 pages.\n\nConfidence: 4",
+        "Answer: The width is 4. So the length is 30.",
+        "Answer: The width is 4. $4 + 26 = 30$",
+        "Answer: The length is 4. Check: that fails. Wait, it is 30.",
+        r"\boxed{4}. The final answer is 30.",
+        r"\boxed{30}, which goes in \boxed{}. That took 4 steps.",
+        r"\boxed{30}. Or rather \boxed{4",
+    ],
+)
+def test_the_stated_result_stands_unless_later_text_concludes_or_corrects(text):
+    assert [grade(text, "30"), grade(text, "4")] == [1, 0]
+
+
+@pytest.mark.parametrize(("box", "reward"), [(r"\boxed{} ", 0), (r"$\boxed{3}$. ", 1)])
+def test_a_box_that_repeats_up_to_the_token_limit_is_graded(box, reward):
+    assert grade("Find $x - y$. " + box * 5000, "3") == reward
+
+
+def test_a_reference_is_usable_by_value_as_text_or_not_at_all():
+    from cluster.rewards.math_answers import check_reference
+
+    uses = {"2√3": "value", "9:00": "value", "#### 5": "value", "All odd n": "text"}
+    uses |= {r"1, 2, \ldots": "text", "1/0": "unusable", "$$": "unusable"}
+    checks = {reference: check_reference(reference) for reference in uses}
+    assert {reference: check.use for reference, check in checks.items()} == uses
+    assert all(bool(check.reason) == (check.use != "value") for check in checks.values())
