@@ -7,10 +7,11 @@ from unittest.mock import Mock
 import pytest
 
 from cluster.serving.autoscaling.bursts import MAX_JOBS, Burst, BurstTracker
-from cluster.serving.autoscaling.decision import QueueLoad
+from cluster.serving.autoscaling.decision import QueueLoad, Reaction, Replicas, Settings, decide
 from cluster.serving.autoscaling.forecast import make_forecast
 from cluster.serving.autoscaling.history import History, StartTimer
 from cluster.serving.autoscaling.reports import Reports
+from cluster.serving.autoscaling.spare_gpus import RESTART_S, SpareGpus
 from cluster.serving.autoscaling.summary import JobSummary, summarize
 from cluster.serving.batching.autoscaling_metrics import record_summary
 from cluster.serving.metric_definitions import AUTOSCALING_METRICS
@@ -167,3 +168,17 @@ def test_the_summary_counts_each_report_once_and_survives_a_restart():
     assert tuple(call.args[0] for call in sink.record.call_args_list) == AUTOSCALING_METRICS
     assert summarize(restored, 5, "why", 2, now=2100).jobs["a"].next_burst_s is None
     assert summarize(restored, 5, "why", 2, now=2600).jobs == {}
+
+
+def test_the_gpus_of_a_trainer_that_has_exited_are_taken_only_for_queued_work():
+    def target(held, now, backlog_s=0):
+        gpus.observe(8, held, now)
+        replicas = Replicas(5, 5 - held // 2, (), 60, gpus.find_room(1))
+        load, settings = QueueLoad(backlog_s, 1, 0), Settings(25, 5, 8, 10, 300)
+        return decide(now, load, {}, replicas, settings, Reaction(5)).target
+
+    gpus = SpareGpus()
+    assert target(held=6, now=0) == 2
+    assert target(held=0, now=10) == 2
+    assert target(held=0, now=20, backlog_s=25) == 5
+    assert target(held=0, now=RESTART_S + 1) == 5

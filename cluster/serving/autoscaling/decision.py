@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from cluster.serving.autoscaling.bursts import QUIET_S
 from cluster.serving.autoscaling.forecast import Forecast, Rhythm
+from cluster.serving.autoscaling.spare_gpus import Room
 
 HEADROOM = 0.1
 """The fraction by which a step may be larger, or a start slower, than predicted."""
@@ -52,12 +53,14 @@ class Replicas:
         running: The number that can score.
         requested_at: The time at which each starting replica was requested.
         start_s: The expected time from a request until the replica runs, including a new node.
+        room: What trainers leave of the cluster's GPUs, if they hold any.
     """
 
     target: int
     running: int
     requested_at: Sequence[float]
     start_s: float
+    room: Room | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +118,11 @@ def decide(
         return Decision(target, _describe_load(load), Reaction(replicas.target))
     planned = {name: job for name, job in jobs.items() if job.is_on_schedule(now)}
     other_load = _leave_out(planned, jobs, load, now)
+    room = replicas.room
+    if room is not None:  # A replica that waits for a GPU would take the trainer's when it exits.
+        fitting = room.replicas if room.is_trainer_away else max(room.replicas, replicas.running)
+        needed = follow_queue(other_load, replicas.target, settings.target_drain_s)
+        reaction = reaction._replace(replicas=min(reaction.replicas, max(needed, fitting)))
     reaction = _react(now, other_load, tuple(planned), replicas.target, settings, reaction)
     if not planned:
         return Decision(reaction.replicas, _describe_load(load), reaction)
@@ -122,6 +130,8 @@ def decide(
     # One replica is not reserved for other traffic, which may be a mere health probe.
     reserved = reaction.replicas if reaction.replicas > 1 else 0
     n_steps, reason = _plan_steps(now, planned, replicas, reserved, settings.acceptable_wait_s)
+    if room is not None and room.is_trainer_away and n_steps > room.replicas:
+        n_steps, reason = room.replicas, "the other GPUs are left for a trainer that has exited"
     was_in_use = replicas.target > 0 and any(job.burst.is_open(now) for job in planned.values())
     is_in_use = load.waiting_tokens > 0 or load.waiting_calls > 0 or was_in_use
     target, reason = max(

@@ -18,6 +18,7 @@ from typing import Any
 from cluster.serving.autoscaling.decision import Reaction, Replicas, Settings, decide
 from cluster.serving.autoscaling.history import History
 from cluster.serving.autoscaling.reports import LoadUnknown, ReportAges, Reports, read_reports
+from cluster.serving.autoscaling.spare_gpus import SpareGpus
 from cluster.serving.autoscaling.store import Store
 from cluster.serving.autoscaling.summary import summarize
 from cluster.serving.names import BATCHER, REPLICA
@@ -71,6 +72,7 @@ class TokenPolicy:
         self._report_ages = ReportAges()
         self._history = History()
         self._store: Store | None = None
+        self._spare_gpus: SpareGpus | None = None
         self._reaction: Reaction | None = None
         self._target: int | None = None
         self._reason = self._change_reason = "the initial number of replicas"
@@ -129,7 +131,14 @@ class TokenPolicy:
             0.0 if config.downscale_delay_s else DOWNSCALE_DELAY_S,
         )
         start_s = history.starts.start_s + config.upscale_delay_s
-        replicas = Replicas(current, ctx.current_num_replicas, history.starts.requested_at, start_s)
+        room = None
+        if ctx.app_name is not None and not reports.on_cpu:
+            self._spare_gpus = self._spare_gpus or SpareGpus()
+            self._spare_gpus.poll(now)
+            room = self._spare_gpus.find_room(reports.gpus)
+        replicas = Replicas(
+            current, ctx.current_num_replicas, history.starts.requested_at, start_s, room
+        )
         target, reason, self._reaction = decide(
             now, reports.load, history.forecasts, replicas, settings, self._reaction
         )
