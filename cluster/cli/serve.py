@@ -70,6 +70,12 @@ COMMON_OPTIONS = (
     "process lists show flags.",
 )
 @click.option(
+    "--drop-keys",
+    is_flag=True,
+    help="Remove the API and admin keys of the running service. By default, they stay until new "
+    "ones replace them.",
+)
+@click.option(
     "--num-replicas",
     type=click.IntRange(min=1),
     metavar="N",
@@ -144,6 +150,7 @@ def serve(
     local: bool,
     check: bool,
     api_keys: tuple[str, ...],
+    drop_keys: bool,
     num_replicas: int | None,
     shared_gpus: str | None,
     host: str | None,
@@ -258,8 +265,14 @@ def serve(
         return
     from cluster.serving.deployment.foreground import serve_until_signalled
 
+    is_off = {
+        "keys": drop_keys,
+        "recording": options["recording__folder"] is NULL,
+        "shared_gpus": gpus == [],
+    }
+    dropped = [name for name in is_off if is_off[name]]
     serve_until_signalled(
-        schema, address, timeout, drain, echo, not non_blocking, metrics_port, allow_remote
+        schema, address, timeout, drain, echo, not non_blocking, metrics_port, allow_remote, dropped
     )
 
 

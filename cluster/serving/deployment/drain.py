@@ -18,12 +18,15 @@ import ray
 from ray import serve
 from ray.exceptions import RayError
 from ray.serve.exceptions import RayServeException
-from ray.serve.schema import ServeDeploySchema
+from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
 
+from cluster.errors import NotReady
 from cluster.serving.client.connect import list_client_actors
 from cluster.serving.deployment.deploy import call_replicas, deploy, get_user_config
 from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.names import BATCHER, DRAINING, INGRESS
+from cluster.serving.runtime.ray_private import list_app_details
+from cluster.serving.runtime.ray_session import guard_serve_call
 
 POLL_INTERVAL_S = 0.2
 CLIENT_TIMEOUT_S = 2.0
@@ -67,6 +70,7 @@ def drain(schema: ServeDeploySchema, drain_s: float) -> PendingWork:
         The work that was still in flight at the end.
     """
     end = time.monotonic() + drain_s
+    schema = _fetch_deployed(schema)
     names = [app.name for app, _ in iter_reward_apps(schema)]
     remaining = initial = poll_pending_work(names)
     if initial:
@@ -116,6 +120,15 @@ def _fetch_call_counts(refs: list[Any]) -> Iterator[int]:
     for ref in refs:
         with contextlib.suppress(RayError):  # An actor that has exited holds no calls.
             yield ray.get(ref)
+
+
+def _fetch_deployed(schema: ServeDeploySchema) -> ServeDeploySchema:
+    """Return `schema` with its applications as they are now: another command can redeploy."""
+    with contextlib.suppress(NotReady), guard_serve_call():
+        configs = [each.get("deployed_app_config") for each in list_app_details().values()]
+        if apps := [ServeApplicationSchema.model_validate(each) for each in configs if each]:
+            return schema.model_copy(update={"applications": apps})
+    return schema
 
 
 def _with_draining_flag(schema: ServeDeploySchema) -> ServeDeploySchema:

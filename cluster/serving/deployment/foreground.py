@@ -12,7 +12,7 @@ import os
 import signal
 import time
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -35,6 +35,7 @@ from cluster.serving.deployment.deploy import (
     with_key_digests,
 )
 from cluster.serving.deployment.drain import drain
+from cluster.serving.deployment.kept_settings import keep_running_settings
 from cluster.serving.deployment.ports import check_metrics_port, reserve_http_port
 from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.deployment.terminal_log import hide_startup_lines, log_to_file
@@ -57,6 +58,7 @@ def serve_until_signalled(
     blocking: bool = True,
     metrics_port: int | None = None,
     allow_remote: bool = False,
+    dropped: Collection[str] = (),
 ) -> None:
     """Serve `schema` until SIGINT or SIGTERM.
 
@@ -69,6 +71,7 @@ def serve_until_signalled(
         blocking: If False, return once the service is up. This needs an existing cluster.
         metrics_port: Prometheus port of a new cluster. None picks any free port.
         allow_remote: Let other machines join a new cluster.
+        dropped: What not to keep of a running service; see `keep_running_settings`.
 
     Raises:
         ConfigError: The config cannot work.
@@ -95,6 +98,9 @@ def serve_until_signalled(
         else:
             ray_session.join(address, runtime_env=_get_first_runtime_env(schema))
             check_http_options(schema)
+            for note in keep_running_settings(schema, dropped):
+                echo(note)
+            schema, access = with_key_digests(schema)
             stack.enter_context(hide_startup_lines())
         stack.callback(_leave_ray)
         stack.enter_context(_interrupt_on_signals())

@@ -406,6 +406,20 @@ def get_deployment_block(app: str, deployment: str) -> dict[str, Any]:
     return block | {"autoscaling_config": bounds}
 
 
+def get_deployment_args(app: str, deployment: str) -> tuple[Any, ...]:
+    """Return the arguments of a deployment's constructor, or () if it does not exist."""
+    info = _get_deployment_info(app, deployment)
+    return () if info is None else tuple(info.replica_config.init_args)
+
+
+def list_app_details() -> dict[str, Any]:
+    """Return Serve's `ApplicationDetails` as dicts, by name. There are none without Serve."""
+    from ray import serve
+
+    client: Any = serve.context._get_global_client(raise_if_no_controller_running=False)
+    return {} if client is None else dict(client.get_serve_details()["applications"])
+
+
 def _get_deployment_info(app: str, deployment: str) -> Any:
     from ray import serve
 

@@ -48,7 +48,7 @@ def run_serve(ray_cluster, http_port, tmp_path, monkeypatch):
 
 
 @pytest.mark.ray
-def test_a_redeploy_replaces_the_keys_and_keeps_the_weights_if_new_ones_are_broken(
+def test_a_redeploy_keeps_keys_recording_and_weights_unless_it_replaces_them(
     run_serve, http_port, smallest_checkpoint, tmp_path, monkeypatch
 ):
     def statuses(*keys, method="GET", path="v1/model"):
@@ -58,7 +58,8 @@ def test_a_redeploy_replaces_the_keys_and_keeps_the_weights_if_new_ones_are_brok
 
     tiny = {"args.engine": {"device": "cpu"}, "Replica.user_config.model": "tiny"}
     monkeypatch.setenv("REWARD_CLUSTER_KEYS", "first,second")
-    output = run_serve(tiny)
+    output = run_serve(tiny, f"--recording.folder={tmp_path}/samples", "--recording.max-mib=5000")
+    first_version = ray_private.get_deployment_target(APP, "Replica").version
     assert f"{APP} RUNNING\nServing on http://{HOST}:{http_port}, 2 keys" in output
     assert "WARNING: No admin key is configured" in output
     until(lambda: statuses("first", "third") == [200, 401])
@@ -74,6 +75,16 @@ def test_a_redeploy_replaces_the_keys_and_keeps_the_weights_if_new_ones_are_brok
     assert "No admin key" not in output
     until(lambda: statuses("first", "third", "admin") == [401, 200, 200])
     assert statuses("third", "admin", method="POST", path="wake_up") == [401, 200]
+    monkeypatch.delenv("REWARD_CLUSTER_KEYS")
+    monkeypatch.delenv("REWARD_CLUSTER_ADMIN_KEYS")
+    output = run_serve(tiny)
+    assert "1 key, 1 admin key" in output
+    assert f"Keeping the recording in {tmp_path}/samples" in output
+    assert statuses("first", "third", "admin", method="POST", path="wake_up") == [401, 401, 200]
+    assert statuses("first", "third") == [401, 200]
+    assert ray_private.get_deployment_target(APP, "Replica").version == first_version
+    assert "Keeping" not in run_serve(tiny, "--drop-keys", "--recording.folder=null")
+    until(lambda: statuses("first") == [200])
 
 
 @pytest.mark.ray
@@ -131,6 +142,38 @@ def test_a_shared_replica_runs_while_a_trainer_holds_the_whole_node(gpu_node, ru
         ray.kill(find_replica())
         assert isinstance(client.score([("Hi", "Hello again")])[0], Score)
     assert get(find_replica().__ray_call__.remote(locate)) == (gpu_node.node_id, "1")
+    assert "pass --shared-gpus 1 again" in run_serve({}, *flags, base=SHIPPED, status=2)
+    ray.util.remove_placement_group(trainer)
+
+
+@pytest.mark.ray
+def test_a_replica_that_never_got_a_gpu_is_withdrawn_with_the_queue(
+    gpu_node, run_serve, byte_tokenizer
+):
+    reports = {"min_replicas": 1, "metrics_interval_s": 0.5, "look_back_period_s": 2.0}
+    delays = {"upscale_delay_s": 0.5, "downscale_delay_s": 0}
+    changes = {
+        "args.replica": {"backend": "sleep", "fake_gpu": {"flops_per_token": 5e-5, "flops": 1.0}},
+        "Replica.user_config": {"model": byte_tokenizer, "revision": "r1"},
+        "Replica.ray_actor_options": {"num_cpus": 0, "num_gpus": 1},
+        "Replica.autoscaling_config": reports | delays | {"max_replicas": 2},
+        "Batcher.autoscaling_config": reports | {"max_replicas": 1},
+        "app.autoscaling_policy.policy_kwargs.target_drain_s": 1.0,
+    }
+
+    def states_under(n_calls):
+        _, pending = ray.wait(list(ledger.asked), num_returns=len(ledger.asked), timeout=0)
+        ledger.submit(n_calls - len(pending), 64)
+        return serve.status().applications[APP].deployments["Replica"].replica_states
+
+    trainer = ray.util.placement_group([{"GPU": 1}])
+    get(trainer.ready())
+    run_serve(changes, base=SHIPPED)
+    with client_of(APP) as client:
+        ledger = Ledger(client)
+        until(lambda: states_under(20).get("STARTING"))
+        ledger.check("r1")
+        until(lambda: states_under(0) == {"RUNNING": 1})
     ray.util.remove_placement_group(trainer)
 
 

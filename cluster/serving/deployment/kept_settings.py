@@ -1,0 +1,110 @@
+"""What a redeployment keeps of the running service: its keys, its recording and its shared GPUs.
+
+They often come from the first command's flags or environment. Omitting one later would open the
+service, end its recording, or leave its replica waiting for a GPU that the trainer holds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
+
+from cluster.config import ClusterConfig
+from cluster.config_loader import merged
+from cluster.errors import ConfigError
+from cluster.rewards.plan import needs_model
+from cluster.serving.deployment.deploy import get_user_config
+from cluster.serving.deployment.serve_config import iter_reward_apps
+from cluster.serving.http.api_keys import ADMIN_KEY_DIGESTS_SETTING, KEY_DIGESTS_SETTING
+from cluster.serving.names import INGRESS
+from cluster.serving.runtime import ray_private
+from cluster.serving.runtime.ray_session import guard_serve_call
+
+
+def keep_running_settings(schema: ServeDeploySchema, dropped: Collection[str]) -> list[str]:
+    """Add to `schema` what it omits of the applications that it replaces, and describe each part.
+
+    Args:
+        schema: A result of `with_key_digests`. It is changed in place.
+        dropped: Those of `keys`, `recording` and `shared_gpus` that a flag has switched off.
+
+    Raises:
+        ConfigError: A setting would be lost, and cannot simply be kept.
+    """
+    notes: list[str] = []
+    with guard_serve_call():
+        running = ray_private.list_app_details()
+    for app, config in iter_reward_apps(schema):
+        name = _find_replaced(app, running)
+        with guard_serve_call():
+            args = ray_private.get_deployment_args(name, INGRESS) if name else ()
+        old = next((each for each in args if isinstance(each, ClusterConfig)), None)
+        if old is None:
+            continue
+        stops_sharing = old.replica.shared_gpus and not config.replica.shared_gpus
+        if stops_sharing and needs_model(config) and "shared_gpus" not in dropped:
+            raise ConfigError(
+                f"application {name!r} shares a trainer's GPUs, but the new config does not; pass "
+                f"--shared-gpus {','.join(map(str, old.replica.shared_gpus))} again, or "
+                "--shared-gpus none to reserve GPUs from Ray"
+            )
+        if "keys" not in dropped:
+            notes += _keep_keys(app, old, _fetch_digests(name))
+        if "recording" not in dropped:
+            notes += _keep_recording(app, config, old)
+    return notes
+
+
+def _fetch_digests(app: str) -> dict[str, Any]:
+    """Return the key digests in the `user_config` of an application's Ingress."""
+    with guard_serve_call():
+        target = ray_private.get_deployment_target(app, INGRESS)
+    values = (target.user_config if target else None) or {}
+    settings = KEY_DIGESTS_SETTING, ADMIN_KEY_DIGESTS_SETTING
+    return {setting: values[setting] for setting in settings if setting in values}
+
+
+def _find_replaced(app: ServeApplicationSchema, running: Mapping[str, Any]) -> str:
+    """Return the name of the running application with the same name or else route, or ""."""
+    if app.name in running:
+        return app.name
+    routes = {each.get("route_prefix"): name for name, each in running.items()}
+    return routes.get(app.route_prefix, "") if app.route_prefix else ""
+
+
+def _keep_keys(
+    app: ServeApplicationSchema, old: ClusterConfig, digests: Mapping[str, Any]
+) -> Iterator[str]:
+    block = next(each for each in app.deployments if each.name == INGRESS)
+    for kind, setting, file in (
+        ("API", KEY_DIGESTS_SETTING, old.http.keys_file),
+        ("admin", ADMIN_KEY_DIGESTS_SETTING, old.http.admin_keys_file),
+    ):
+        if get_user_config(block)[setting]:
+            continue
+        if digests.get(setting):
+            block.user_config = get_user_config(block) | {setting: digests[setting]}
+            yield f"Keeping the running service's {kind} keys; --drop-keys removes them."
+        elif file and setting not in digests:
+            raise ConfigError(
+                f"the running service reads {kind} keys from {file} on its own node, but the new "
+                "config has none; set them again, or pass --drop-keys"
+            )
+
+
+def _keep_recording(
+    app: ServeApplicationSchema, config: ClusterConfig, old: ClusterConfig
+) -> Iterator[str]:
+    folder, kept = old.recording.folder, dict[str, Any]()
+    if not folder or config.recording.folder not in (None, folder):
+        return
+    if not config.recording.folder:
+        kept["folder"] = folder
+        yield f"Keeping the recording in {folder}; --recording.folder null ends it."
+    is_stated = "max_mib" in (app.args.get("recording") or {})
+    if not is_stated and old.recording.max_mib != config.recording.max_mib:
+        kept["max_mib"] = old.recording.max_mib  # The default could delete recorded steps.
+        yield f"Keeping the recording's limit of {old.recording.max_mib} MiB."
+    app.args = merged(app.args, {"recording": kept})
