@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from cluster.config import EngineConfig, WeightsConfig
 from cluster.config_loader import parse_config
 from cluster.doctor.check import Check, run_check
-from cluster.doctor.model import model_checks
+from cluster.doctor.model import describe_shared_footprint, model_checks
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, RewardError
 from cluster.judge_config import OWN_APP, JudgeConfig
@@ -46,6 +47,9 @@ def config_checks(path: Path) -> Iterator[Check]:
             yield from (replace(each, name=f"{app.name}: {each.name}") for each in checks)
             if all(each.state != "problem" for each in checks):
                 engines[app.name] = engine
+                if config.replica.shared_gpus:
+                    describe = partial(describe_shared_footprint, engine)
+                    yield run_check(f"{app.name}: memory on each shared GPU", describe)
     for app, config in apps:
         for name, reward in config.rewards.items():
             if (judge := reward.judge) and apply_defaults(judge).labels:

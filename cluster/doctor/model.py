@@ -23,10 +23,13 @@ from cluster.engine.checkpoint import (
     resolve_custom_head,
 )
 from cluster.engine.checkpoint.formats import VLLM_BATCHES, is_hybrid
+from cluster.engine.device import resolve_device
 from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.engine.loading.footprint import estimate_footprint_gib, require_weights_fit
 from cluster.engine.loading.load_checks import require_compatible_adapter, require_loadable
 from cluster.engine.loading.loading import check_tensors
 from cluster.engine.loading.memory import plan_memory
+from cluster.engine.memory_limit import describe_footprint
 from cluster.engine.progress import format_bytes
 from cluster.errors import ConfigError, RewardError
 from cluster.types import Message
@@ -113,6 +116,17 @@ def _describe_weights(config: EngineConfig) -> str:
     check_tensors(config)
     n_bytes = sum(path.stat().st_size for path in list_weight_files(config))
     return f"{len(read_tensor_shapes(config))} tensors, {format_bytes(n_bytes)} on disk"
+
+
+def describe_shared_footprint(config: EngineConfig) -> str:
+    """Describe the memory that a replica would hold on each of a trainer's GPUs."""
+    if not read_tensor_shapes(config):
+        return "unknown until the weights are downloaded"
+    gib, device = config.max_memory_gib or estimate_footprint_gib(config), resolve_device("auto")
+    if device.type != "cuda":
+        return f"{gib:g} GiB"
+    require_weights_fit(config)
+    return describe_footprint(gib, device)
 
 
 def _check_memory(config: EngineConfig) -> Check:

@@ -61,6 +61,7 @@ from cluster.engine.prefix_cache import CachedForward, PrefixCache
 from cluster.engine.self_checks import check_prefix_cache, enable_cuda_graphs
 from cluster.engine.tensor_parallel import load_sharded
 from cluster.engine.tuning import (
+    MIN_LIMITED_CACHE_BYTES,
     fits_full_batch,
     fits_longest_chat,
     measure_activation_bytes,
@@ -141,13 +142,13 @@ class Engine:
         device, started = resolve_device(config.device), time.monotonic()
         n_failed = count_failed_allocations(device)
         if (limit := MemoryLimit(config, device)).n_bytes:
-            engine: Engine | None = cls._load_within(limit, config)
+            engine = cls._load_within(limit, config)
+        elif loaded := run_if_it_fits(cls._load, config):
+            engine = loaded
+            engine.lacked_memory = count_failed_allocations(device) > n_failed
+            engine.size_prefix_cache()
         else:
-            engine = run_if_it_fits(cls._load, config)
-        if engine is None:
             raise _build_load_memory_error(f"model {config.model!r}", device)
-        engine.lacked_memory = count_failed_allocations(device) > n_failed
-        engine.size_prefix_cache()
         progress.log.info("Loaded %s in %.0f s.", config.model, time.monotonic() - started)
         return engine
 
@@ -156,27 +157,33 @@ class Engine:
         """Load the model, and prove that the limit changes neither its plan nor what it accepts."""
         require_weights_fit(config)
         limit.enforce()
-        device, engine, what = resolve_device(config.device), None, "its load-time checks"
+        device, shortage = resolve_device(config.device), "its load-time checks"
         n_failed = count_failed_allocations(device)
         try:
             engine = cls._load(config)
-            if count_failed_allocations(device) == n_failed:
-                engine._limit = limit
-                model = next(iter(engine.adapters.values()), engine).model
-                longest = engine.encoder.max_tokens
-                what = f"a chat of {longest} tokens"
-                engine.release_prefix_cache()
-                limit.hold()
-                if fits_longest_chat(model, config, longest):
-                    what = "a full batch and the prefix cache"
-                    engine.size_prefix_cache()
-                    fits_full_batch(model, config, longest)
+            is_complete = count_failed_allocations(device) == n_failed
+            if is_complete and not (shortage := engine._fill(limit)):
+                return engine
         except (RewardError, RuntimeError):  # Loaders and ranks wrap torch's out-of-memory error.
             if count_failed_allocations(device) == n_failed:
                 raise
-        if engine is None or count_failed_allocations(device) > n_failed:
-            raise make_limit_error(config, what)
-        return engine
+        raise make_limit_error(config, shortage)
+
+    def _fill(self, limit: MemoryLimit) -> str:
+        """Take all of `limit`, with a cache that a full batch allows. Return what does not fit."""
+        model, cache = next(iter(self.adapters.values()), self).model, self.prefix_cache
+        self.size_prefix_cache()
+        self._limit, longest = limit, self.encoder.max_tokens
+        limit.hold()
+        if not fits_longest_chat(model, self.config, longest):
+            return f"a chat of {longest} tokens"
+        while True:
+            self.release_prefix_cache()
+            if self._hold_memory() and fits_full_batch(model, self.config, longest):
+                return ""
+            if self.config.prompt_cache_mib or cache.max_bytes <= MIN_LIMITED_CACHE_BYTES:
+                return "a full batch and the prefix cache"
+            cache.resize(cache.max_bytes // 2)
 
     @classmethod
     def _load(cls, config: EngineConfig) -> Engine:
@@ -217,17 +224,16 @@ class Engine:
         """On a GPU, empty the prefix cache and size it for the memory that is free now."""
         self.release_prefix_cache()
         cache, device = self.prefix_cache, self.model.device
-        if device.type == "cuda" and cache.max_bytes:
+        if self._limit is not None:  # The size was tested at load.
+            self._hold_memory()
+        elif device.type == "cuda" and cache.max_bytes:
             activations = max(each._activation_bytes for each in (self, *self.adapters.values()))
             n_layers = len(cache.layout)
             cache.resize(resolve_prefix_cache_bytes(self.config, device, activations, n_layers))
-        self._hold_memory()
 
-    def _hold_memory(self) -> None:
-        """With a memory limit, take back whatever part of it has been released."""
-        if self._limit is not None:
-            run_if_it_fits(self.prefix_cache.allocate)
-            self._limit.hold()
+    def _hold_memory(self) -> bool:
+        """Take back any released part of a memory limit, and return whether that succeeded."""
+        return self._limit is None or self._limit.hold(self.prefix_cache.allocate)
 
     def with_adapters(self, config: EngineConfig) -> Engine:
         """Return an engine on the same weights with the adapters of `config`.

@@ -7,6 +7,7 @@ footprint is thus constant: a trainer that sizes itself from free memory never s
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import torch
 
@@ -57,11 +58,12 @@ class MemoryLimit:
             )
         torch.cuda.set_per_process_memory_fraction(self.n_bytes / total, self._index)
 
-    def hold(self) -> bool:
-        """Reserve the rest of the limit, and return whether it was still free."""
-        return not self.n_bytes or bool(run_if_it_fits(self._fill))
+    def hold(self, allocate: Callable[[], None] = lambda: None) -> bool:
+        """Call `allocate`, reserve the rest of the limit, and return whether all of it fit."""
+        return not self.n_bytes or bool(run_if_it_fits(self._fill, allocate))
 
-    def _fill(self) -> bool:
+    def _fill(self, allocate: Callable[[], None]) -> bool:
+        allocate()
         if self._count_unreserved() > 2 * SMALL_POOL_BYTES:
             torch.cuda.empty_cache()  # One large block fragments less than the cached ones.
         device, blocks = torch.device("cuda", self._index), []

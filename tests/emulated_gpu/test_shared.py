@@ -7,7 +7,9 @@ from support.scoring import group, load_engine, rewards, unrelated
 
 from cluster import EngineConfig, Score
 from cluster.engine.loading.footprint import estimate_footprint_gib
+from cluster.engine.memory_limit import describe_footprint
 from cluster.errors import ModelRefused
+from cluster.lab.gpu_check.shared_gpu import check_limit
 from cluster.serving.replica.replica import Replica
 from cluster.serving.replica.shared_gpus import SharedGpuFactory
 from cluster.types import EncodedBatch
@@ -72,6 +74,7 @@ async def test_figure_the_footprint_is_final_and_survives_model_changes(llama_8b
     peak, cache = get_variable("peak_bytes").value / GIB, (await replica.prompt_cache()).max_bytes
     print(f"\nlimit {limit}, ready {ready:.2f}, peak {peak:.2f}, cache {cache / GIB:.2f} GiB")
     assert peak <= limit <= 19
+    assert "utilization can be at most 0.75" in describe_footprint(limit, torch.device("cuda"))
 
 
 def test_figure_a_small_model_keeps_its_footprint_through_its_longest_chat_and_sleep(tmp_path):
@@ -102,3 +105,9 @@ def test_a_limit_that_is_too_small_fails_at_load(tmp_path, settings, cause):
     model, settings = save_sparse_checkpoint(tmp_path, **shapes), FSFAIRX | settings
     with pytest.raises(ModelRefused, match=rf"no room for {cause}.* engine.max_memory_gib to \d"):
         load_engine(model, max_memory_gib=3, **settings)
+
+
+@pytest.mark.parametrize(("uncounted_gib", "passes"), [(0, True), (1, False)])
+def test_gpu_check_finds_memory_that_the_limit_does_not_count(uncounted_gib, passes):
+    get_variable("foreign_bytes").value = (10 + uncounted_gib) * GIB
+    assert check_limit(EngineConfig(device="cuda"), others_gib=10)[1] is passes

@@ -18,7 +18,7 @@ from cluster.config import EngineConfig, split_revision
 from cluster.errors import ConfigError
 from cluster.lab.bench.machine import describe_machine
 from cluster.lab.bench.models import save
-from cluster.lab.gpu_check import vllm_comparison
+from cluster.lab.gpu_check import shared_gpu, vllm_comparison
 from cluster.lab.gpu_check.measurements import check_matmul_sizes, compare_with_transformers
 from cluster.lab.gpu_check.report import Report
 from cluster.types import Numerics
@@ -72,6 +72,8 @@ def run_checks(options: Options) -> tuple[str, bool]:
         report.add_engine_tables(
             [(name, each) for name, base in models.items() for each in _list_configs(base, options)]
         )
+        if device == "cuda":
+            _check_shared_gpu(report, *next(iter(models.items())))
         _compare_with_vllm(report, options.vllm, next(iter(models.values())))
     if options.full and not options.chosen:
         report.start_table(MATMUL_SIZE_COLUMNS)
@@ -113,6 +115,15 @@ def _list_configs(base: EngineConfig, options: Options) -> Iterator[EngineConfig
             yield replace(config, layers="model")
         if numerics == "invariant" and has_fp8:
             yield replace(config, quantization="fp8")
+
+
+def _check_shared_gpu(report: Report, name: str, config: EngineConfig) -> None:
+    report.start_table(shared_gpu.COLUMNS)
+    # Measured here, so that the step's own CUDA context counts towards its footprint.
+    if result := report.run_step(name, shared_gpu.check_limit, config, shared_gpu.read_used_gib()):
+        cells, passed = result
+        report.lines.append(f"| {name} | {cells} |")
+        report.passed &= passed
 
 
 def _compare_with_vllm(report: Report, python: str | None, config: EngineConfig) -> None:
