@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 
 import torch
 
@@ -17,12 +18,14 @@ from cluster.engine.out_of_memory import run_if_it_fits
 from cluster.engine.progress import format_bytes
 from cluster.errors import ModelRefused
 
-GIB = 2**30
+MIB, GIB = 2**20, 2**30
 CONTEXT_BYTES = 3 * GIB // 4
 NCCL_BYTES = GIB
 """Allowances for the memory that torch's allocator does not count. `gpu-check` tests the first."""
-SMALL_POOL_BYTES = 32 * 2**20
-"""Memory that is not held, because torch cannot cut tensors under 1 MiB from a large block."""
+SMALL_POOL_MIB = 192
+"""Memory for tensors of up to 1 MiB, which torch cannot cut from a large block."""
+SPARE_BYTES = 16 * MIB
+"""The part of the limit that is left for the allocator's rounding."""
 
 
 def count_overhead_bytes(config: EngineConfig) -> int:
@@ -64,12 +67,15 @@ class MemoryLimit:
 
     def _fill(self, allocate: Callable[[], None]) -> bool:
         allocate()
-        if self._count_unreserved() > 2 * SMALL_POOL_BYTES:
-            torch.cuda.empty_cache()  # One large block fragments less than the cached ones.
-        device, blocks = torch.device("cuda", self._index), []
+        if self._count_unreserved() <= 2 * SPARE_BYTES:
+            return True
+        torch.cuda.empty_cache()  # One large block fragments less than the cached ones.
+        take = partial(torch.empty, dtype=torch.uint8, device=torch.device("cuda", self._index))
+        n_small = min(SMALL_POOL_MIB, (self._count_unreserved() - SPARE_BYTES) // MIB)
+        blocks = [take(MIB) for _ in range(n_small)]
         # A block may come from memory that is already reserved.
-        while (missing := self._count_unreserved()) > 2 * SMALL_POOL_BYTES:
-            blocks.append(torch.empty(missing - SMALL_POOL_BYTES, dtype=torch.uint8, device=device))
+        while (missing := self._count_unreserved()) > 2 * SPARE_BYTES:
+            blocks.append(take(missing - SPARE_BYTES))
         return True
 
     def _count_unreserved(self) -> int:

@@ -111,3 +111,9 @@ def test_a_limit_that_is_too_small_fails_at_load(tmp_path, settings, cause):
 def test_gpu_check_finds_memory_that_the_limit_does_not_count(uncounted_gib, passes):
     get_variable("foreign_bytes").value = (10 + uncounted_gib) * GIB
     assert check_limit(EngineConfig(device="cuda"), others_gib=10)[1] is passes
+
+
+def test_eager_attention_finds_memory_for_its_many_small_tensors(tmp_path):
+    model = save_sparse_checkpoint(tmp_path, **QWEN3_06B | {"num_hidden_layers": 2})
+    config = EngineConfig(model=model, attention="eager", **FSFAIRX)
+    assert check_limit(config, others_gib=0)[1]

@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import socket
+import time
 from functools import partial
 from unittest.mock import Mock
 
@@ -19,6 +20,7 @@ from support.serving import SHIPPED, TEST_TIMEOUT_S, Ledger, client_of, config_f
 from cluster import HttpClient, Score, disconnect
 from cluster.cli import main
 from cluster.errors import ConfigError, NotReady
+from cluster.serving.autoscaling.policy import DOWNSCALE_DELAY_S
 from cluster.serving.deployment.deploy import deploy
 from cluster.serving.deployment.drain import PendingWork, poll_pending_work
 from cluster.serving.deployment.local_cluster import free_port
@@ -173,7 +175,9 @@ def test_a_replica_that_never_got_a_gpu_is_withdrawn_with_the_queue(
         ledger = Ledger(client)
         until(lambda: states_under(20).get("STARTING"))
         ledger.check("r1")
+        emptied = time.monotonic()
         until(lambda: states_under(0) == {"RUNNING": 1})
+    assert time.monotonic() - emptied < DOWNSCALE_DELAY_S / 2, "only the delay has stopped it"
     ray.util.remove_placement_group(trainer)
 
 
