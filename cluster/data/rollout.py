@@ -164,7 +164,7 @@ def _read_reply(parser: TemplateParser, turn: str, reply: str) -> list[Part]:
         parts += [match, ""]
         rest = rest[match.end :]
     if len(parts) > 1 and not parser.has_markers(rest):
-        return [*parts[:-1], rest]
+        return [*parts[:-1], *_split_at_markup(parser, rest, None)]  # A whole turn may be masked.
     reply, forced = split_output(reply)
     whole = reader.wrap(reply)
     # Without markup or a stop token, the policy goes on with reasoning that it has not closed.

@@ -187,6 +187,12 @@ def test_a_reply_may_follow_forced_text(by_slime, sent):
     assert sent()[1:] == [answer("<think>Hm</think>I give up."), result("1"), answer("12")]
 
 
+def test_a_masked_turn_between_two_replies_is_a_turn(by_slime, sent):
+    reply = f"\n<|im_start|>user\nAgain.{END}\n{HEADER}"
+    by_slime(f"13{END}", f"{reply}14{END}{reply}", "12")
+    assert sent()[1:] == [answer("13"), user("Again."), answer("14"), user("Again."), answer("12")]
+
+
 def test_a_prefill_that_the_policy_did_not_see_is_not_its_response(by_slime, sent):
     by_slime(f"12{END}", name="qwen3_6", seen=f"<|im_start|>user\nHi{END}\n{HEADER}")
     assert sent() == [WEATHER, answer("12")]
