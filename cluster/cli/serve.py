@@ -21,6 +21,7 @@ from cluster.cli.config_flags import (
     collect_settings,
     setting_options,
 )
+from cluster.cli.dataset_check import check_dataset, dataset_field_option, dataset_option
 from cluster.cli.messages import echo, warn_default_model
 from cluster.cli.options import (
     api_key_option,
@@ -61,6 +62,8 @@ COMMON_OPTIONS = (
 @click.option("--revision", help="Hub commit, tag or branch of the model.")
 @click.option("--local", is_flag=True, help="Serve on this machine's CPU, without CONFIG.")
 @click.option("--check", is_flag=True, help="Validate the config and exit without serving.")
+@dataset_option
+@dataset_field_option
 @click.option(
     "--api-key",
     "api_keys",
@@ -149,6 +152,8 @@ def serve(
     revision: str | None,
     local: bool,
     check: bool,
+    dataset: str | None,
+    dataset_fields: tuple[str, ...],
     api_keys: tuple[str, ...],
     drop_keys: bool,
     num_replicas: int | None,
@@ -189,6 +194,8 @@ def serve(
         )
     if model and options["engine__model"]:
         raise click.UsageError("--model and --engine.model are mutually exclusive; remove one")
+    if (dataset is not None or dataset_fields) and not (check and dataset):
+        raise click.UsageError("to check a dataset, pass both --check and --dataset IN")
     if non_blocking and address == "local":
         raise click.UsageError(
             "--non-blocking requires --address, because a new Ray cluster stops with this command"
@@ -262,6 +269,9 @@ def serve(
             if model or options["engine__model"]:
                 verdict = "the settings are correct, but the model was not checked"
         echo(f"{path}: {verdict}; {access}")
+        configs = (each for _, each in iter_reward_apps(schema))
+        if dataset and not check_dataset(dataset, dataset_fields, configs):
+            sys.exit(1)
         return
     from cluster.serving.deployment.foreground import serve_until_signalled
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from functools import cache
@@ -57,7 +57,7 @@ def make_math_rule(config: MathRule) -> Rule:
         raise ConfigError(describe_missing_package("math")) from None
 
     def rule(response: Response) -> float:
-        references = _get_references(response, config.reference, decode_list=True)
+        references = read_references(response.fields, config.reference, decode_list=True)
         for reference in references:
             if not is_valid_reference(reference):
                 raise IncompleteInput(
@@ -79,7 +79,9 @@ def _make_exact_rule(config: ExactRule) -> Rule:
     after_reasoning_tag = split_reasoning(config.after or "").reasoning is not None
 
     def rule(response: Response) -> float:
-        references = [normalize(text) for text in _get_references(response, config.reference)]
+        references = [
+            normalize(text) for text in read_references(response.fields, config.reference)
+        ]
         if not _has_final_answer(response, config.require_reasoning):
             return 0.0
         text = response.full_text if after_reasoning_tag else response.answer
@@ -230,7 +232,7 @@ def _has_final_answer(response: Response, require_reasoning: bool) -> bool:
     return response.finished and (not require_reasoning or bool(response.reasoning))
 
 
-def _get_references(response: Response, name: str, decode_list: bool = False) -> list[str]:
+def read_references(fields: Mapping[str, Any], name: str, decode_list: bool = False) -> list[str]:
     """Return the accepted answers in the field `name`.
 
     With `decode_list`, a list of strings that was stored as JSON text counts as that list.
@@ -238,7 +240,7 @@ def _get_references(response: Response, name: str, decode_list: bool = False) ->
     Raises:
         IncompleteInput: The field is missing, null, empty or of another type.
     """
-    value = to_builtin(get_field(response.fields, name))
+    value = to_builtin(get_field(fields, name))
     if value is None:
         raise IncompleteInput(
             f"the row has no field {name!r}, or it is null; pass it in `fields`, as "
