@@ -15,7 +15,9 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 MOVED: dict[str, str] = {
     "cluster.data.columns": "cluster.data.files.columns",
@@ -95,6 +97,7 @@ MOVED: dict[str, str] = {
     "cluster.rlhf.raft.config": "cluster.rlhf.config",
     "cluster.rlhf.raft.run": "cluster.rlhf.raft",
     "cluster.rlhf.rescoring": "cluster.offline.rescoring",
+    "cluster.rewards.health": "cluster.serving.runs.moments",
     "cluster.rewards.judge_client": "cluster.rewards.judges.client",
     "cluster.rewards.judge_prompt": "cluster.rewards.judges.prompt",
     "cluster.rewards.judge_verdict": "cluster.rewards.judges.verdict",
@@ -118,8 +121,10 @@ MOVED: dict[str, str] = {
     "cluster.serving.ray_session": "cluster.serving.runtime.ray_session",
     "cluster.serving.registry": "cluster.serving.runtime.registry",
     "cluster.serving.replica.router": "cluster.serving.batching.router",
+    "cluster.serving.reward_stats": "cluster.serving.runs.messages",
     "cluster.serving.serve_run": "cluster.serving.runtime.serve_run",
     "cluster.serving.served_encoder": "cluster.serving.scoring.served_encoder",
+    "cluster.serving.statistics_host": "cluster.serving.runs.host",
     "cluster.serving.versions": "cluster.serving.runtime.versions",
     "cluster.serving.window_scorer": "cluster.serving.scoring.window_scorer",
     "cluster.serving.windows": "cluster.serving.scoring.windows",
@@ -144,6 +149,17 @@ def moved_names(module: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
         return getattr(import_module(homes[name]), name)
 
     return get_attribute
+
+
+def pickled_as(old: str) -> Callable[[type[T]], type[T]]:
+    """Make a class of a moved module pickle under its `old` path, which earlier releases know."""
+
+    def rename(cls: type[T]) -> type[T]:
+        sys.modules[old] = sys.modules[cls.__module__]
+        cls.__module__ = old
+        return cls
+
+    return rename
 
 
 def former_module(package: str) -> Callable[[str], Any]:

@@ -21,6 +21,8 @@ MAX_PRIORITY = 1000
 """Priorities are integers from -MAX_PRIORITY to MAX_PRIORITY. A queued request gains one level per
 `ageing_s` seconds, so this also bounds how long higher priorities can delay it."""
 
+Phase = Literal["train", "eval"]
+"""Whether a trainer learns from the samples of a call, or evaluates its policy on them."""
 MAX_STEP = 2**53 - 1
 """The highest training step, which is the largest integer that JSON represents exactly."""
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from cluster.errors import RewardError
 from cluster.serving.calls import Fields
 from cluster.serving.client.coalescer import Coalescer
-from cluster.types import Conversation, Score
+from cluster.types import Conversation, Phase, Score
 
 if TYPE_CHECKING:
     from cluster.serving.client.async_http_client import AsyncHttpClient
@@ -38,6 +38,7 @@ class PerLoopClient:
         rewards: Sequence[str] | None = None,
         step: int | None = None,
         groups: Sequence[str | int] | None = None,
+        phase: Phase | None = None,
     ) -> Results:
         key = asyncio.get_running_loop()
         if key not in self._open:
@@ -50,11 +51,15 @@ class PerLoopClient:
             if groups is not None:  # The ids of different calls must not meet in one request.
                 options: dict[str, Any] = {"fields": fields, "rewards": rewards, "step": step}
                 return await loop.client.score(
-                    conversations, groups=groups, adapter=get_default_adapter(), **options
+                    conversations,
+                    groups=groups,
+                    phase=phase,
+                    adapter=get_default_adapter(),
+                    **options,
                 )
             rows = [None] * len(conversations) if fields is None else fields
             samples = list(zip(conversations, rows, strict=True))
-            return await loop.get_coalescer(rewards, step).score(samples)
+            return await loop.get_coalescer(rewards, step, phase).score(samples)
         finally:
             loop.n_calls -= 1
             if not loop.n_calls:
@@ -66,14 +71,16 @@ class _LoopState:
     """The HTTP client of one event loop, and its number of scoring calls in flight.
 
     Concurrent calls are merged into one request if they ask for the same reward components and
-    report the same training step.
+    report the same training step and phase.
     """
 
     def __init__(self, client: AsyncHttpClient) -> None:
         self.client, self.n_calls = client, 0
-        self._coalescers: dict[tuple[tuple[str, ...] | None, int | None], Coalescer] = {}
+        self._coalescers: dict[Hashable, Coalescer] = {}
 
-    def get_coalescer(self, rewards: Sequence[str] | None, step: int | None) -> Coalescer:
+    def get_coalescer(
+        self, rewards: Sequence[str] | None, step: int | None, phase: Phase | None
+    ) -> Coalescer:
         names = None if rewards is None else tuple(rewards)
 
         async def send(rows: Sequence[tuple[Conversation, Mapping[str, Any] | None]]) -> Results:
@@ -84,9 +91,9 @@ class _LoopState:
                 "rewards": names,
                 "adapter": get_default_adapter(),
             }
-            return await self.client.score(chats, step=step, **options)
+            return await self.client.score(chats, step=step, phase=phase, **options)
 
-        return self._coalescers.setdefault((names, step), Coalescer(send))
+        return self._coalescers.setdefault((names, step, phase), Coalescer(send))
 
 
 def get_default_adapter() -> str:

@@ -21,9 +21,9 @@ from cluster.data.results import Failed
 from cluster.errors import InvalidInput
 from cluster.integrations.groups import failing_together, score_groups
 from cluster.integrations.loop_client import Results
+from cluster.integrations.progress import get_trainer_progress
 from cluster.integrations.samples import (
     add_tools,
-    get_trainer_step,
     messages_to_conversation,
     select_batch_fields,
 )
@@ -75,7 +75,7 @@ class RewardCluster:
         if "tools" not in self.ignore and columns.get("tools") is not None:
             chats = [add_tools(*pair) for pair in zip(chats, columns["tools"], strict=True)]
         fields = select_batch_fields(columns, self.fields, len(completions))
-        return chats, build_call_options(self.component, fields, get_trainer_step(columns))
+        return chats, build_call_options(self.component, fields, *get_trainer_progress(columns))
 
     def _select_rewards(self, results: Results, columns: Mapping[str, Any]) -> list[float | None]:
         for name in MEDIA_COLUMNS:

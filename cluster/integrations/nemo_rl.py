@@ -29,6 +29,7 @@ from cluster.data.results import catch_invalid
 from cluster.data.text.generation import continue_turn
 from cluster.integrations.samples import messages_to_conversation, select_fields, to_messages
 from cluster.integrations.service import hook_service
+from cluster.serving.phase_mark import find_marked_phase
 from cluster.types import ChatWithTools, Conversation, Message
 
 NAME = "reward_cluster"
@@ -83,7 +84,9 @@ class RewardModel:
         rows = [select_fields(info, self._fields) for info in metadata] if self._fields else None
         converter = self._service.converter or BUILT_IN
         chats = [catch_invalid(_convert_log, log, converter) for log in message_log_batch]
-        columns = self._service.rewards_by_name(chats, self._failed, self._components, rows)
+        columns = self._service.rewards_by_name(
+            chats, self._failed, self._components, rows, find_marked_phase(metadata or ())
+        )
         rewards = columns.pop("")
         tensors = {
             f"reward/{name}": torch.tensor(values, dtype=torch.float32)

@@ -25,7 +25,13 @@ from cluster.data.fields import label_fields
 from cluster.data.results import catch_invalid
 from cluster.data.text.query import split_query
 from cluster.integrations.policy_text import find_converter, score_samples
-from cluster.integrations.service import HookService, RewardColumns, hook_service
+from cluster.integrations.service import (
+    HookService,
+    RewardColumns,
+    build_call_options,
+    hook_service,
+)
+from cluster.serving.phase_mark import find_marked_phase, unwrap_label
 from cluster.types import Conversation
 
 Parse = Callable[[str, str], Conversation]
@@ -79,10 +85,12 @@ def reward_func_of(
         pairs = zip(queries, prompts, strict=True)
         chats = [catch_invalid(parse or split_query, query, prompt) for query, prompt in pairs]
         labels = [] if labels is None else labels  # It may be an array.
+        phase, labels = find_marked_phase(labels), [unwrap_label(each) for each in labels]
         rows = [label_fields(each) if label is None else {label: each} for each in labels]
         # A scorer in this process, such as OfflineScorer, has no rules and takes no fields.
-        takes_fields = label is not None or service is None or isinstance(service, HookService)
-        options = {"fields": rows} if takes_fields and any(rows) else {}
+        is_service = service is None or isinstance(service, HookService)
+        fields = rows if (is_service or label is not None) and any(rows) else None
+        options = build_call_options(None, fields, phase=phase if is_service else None)
         converter = find_converter(policy)
         results = score_samples((service or hook_service()).score, chats, converter, **options)
 

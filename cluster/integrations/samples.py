@@ -58,25 +58,6 @@ def select_fields(row: Any, names: Sequence[str]) -> dict[str, Any]:
     return {name: value for name, value in values.items() if value is not _MISSING}
 
 
-def get_trainer_step(columns: Mapping[str, Any]) -> int | None:
-    """Return the global step from the `trainer_state` in `columns`, or None if there is none."""
-    step = getattr(columns.get("trainer_state"), "global_step", None)
-    return step if isinstance(step, int) else None
-
-
-def get_verl_step(columns: Mapping[str, Any], rollout_info: Mapping[str, Any] | None) -> int | None:
-    """Return the step that verl logs a rollout under, or None if verl did not pass it.
-
-    Its newer trainer passes the step as a column. Otherwise the rollout's info has the last step
-    whose weights the policy had, which is the one before.
-    """
-    for source, offset in ((columns, 0), (rollout_info or {}, 1)):
-        step = to_builtin(source.get("global_steps"))
-        if type(step) is int and step >= 0:
-            return step + offset
-    return None
-
-
 def build_conversation(prompt: Any, completion: Any) -> Conversation:
     """Build the conversation to score from a trainer's prompt and completion.
 

@@ -51,7 +51,7 @@ from cluster.serving.client.contract import Client
 from cluster.serving.client.http_call import DEFAULT_TIMEOUT_S, DEFAULT_URL
 from cluster.serving.client.route_table import STARTUP_GRACE_S
 from cluster.serving.names import APP
-from cluster.types import Conversation, Message, Score
+from cluster.types import Conversation, Message, Phase, Score
 
 logger = logging.getLogger(__name__)
 
@@ -133,8 +133,8 @@ class HookService:
         Args:
             conversations: The conversations to score.
             **more: `fields` (extra data for each sample, such as a reference answer), `rewards`
-                (the names of the reward components to compute), `step` (the training step) and
-                `groups` (each sample's group id); see `RewardClient`.
+                (the names of the reward components to compute), `step` (the training step),
+                `phase` and `groups` (each sample's group id); see `RewardClient`.
 
         Raises:
             NotReady: No service was found, or it did not respond within the client's retry timeout.
@@ -180,12 +180,13 @@ class HookService:
         failed: Failed,
         components: Sequence[str],
         fields: Fields = None,
+        phase: Phase | None = None,
     ) -> dict[str, list[float | None]]:
         """Score the conversations and return a list of rewards for each of `components`.
 
         The total rewards are under the key "".
         """
-        results = self.score(conversations, **build_call_options(None, fields))
+        results = self.score(conversations, **build_call_options(None, fields, phase=phase))
         names = ("", *components)
         return {name: self.columns.select(results, failed, name or None) for name in names}
 
@@ -196,10 +197,11 @@ class HookService:
         component: str | None = None,
         fields: Fields = None,
         step: int | None = None,
+        phase: Phase | None = None,
     ) -> list[float | None]:
-        """Return rewards like `rewards`, asynchronously. `step` is the training step."""
+        """Return rewards like `rewards`, asynchronously. See `Client.score` for the options."""
         results = await self.score_async(
-            conversations, **build_call_options(component, fields, step)
+            conversations, **build_call_options(component, fields, step, phase)
         )
         return self.columns.select(results, failed, component, unrouted=None)
 
@@ -287,14 +289,14 @@ class HookService:
 
 
 def build_call_options(
-    component: str | None, fields: Fields, step: int | None = None
+    component: str | None, fields: Fields, step: int | None = None, phase: Phase | None = None
 ) -> dict[str, Any]:
     """Return the keyword arguments for a client's `score` method, omitting those that are None.
 
     `component` names the only reward to compute. With None, the service computes the total.
     """
     rewards = None if component is None else [component]
-    options = {"fields": fields, "rewards": rewards, "step": step}
+    options = {"fields": fields, "rewards": rewards, "step": step, "phase": phase}
     return {name: value for name, value in options.items() if value is not None}
 
 

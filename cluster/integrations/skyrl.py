@@ -19,6 +19,7 @@ from typing import Any
 
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import hook_service
+from cluster.serving.phase_mark import find_marked_phase
 
 
 class SingleTurn:
@@ -45,6 +46,7 @@ class SingleTurn:
         self._failed = settings.get("failed", "raise")
         self._components = tuple(settings.get("components", ()))
         self._row = select_fields(extras or {}, settings.get("fields", ()))
+        self._phase = find_marked_phase([extras])
         self._prompt: list[Any] = []
         self._metrics: dict[str, float | None] = {}
 
@@ -60,6 +62,7 @@ class SingleTurn:
             self._failed,
             self._components,
             [self._row] if self._row else None,
+            self._phase,
         )
         [reward] = columns[""]
         self._metrics = {f"reward/{name}": columns[name][0] for name in self._components}

@@ -34,6 +34,7 @@ from cluster.errors import ConfigError
 from cluster.integrations.policy_text import POLICY_VARIABLE, Sample, find_converter
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
+from cluster.serving.phase_mark import find_marked_phase, unwrap_label
 
 PROMPT_END_TOKENS = 64
 """How much of the prompt that the policy saw is decoded to find its prefill."""
@@ -74,9 +75,14 @@ def reward_func_of(
         chats: list[Any] = await asyncio.to_thread(
             lambda: [catch_invalid(_read_sample, args, name, each) for each in batch]
         )
-        rows = [select_fields(each.metadata, fields) | label_fields(each.label) for each in batch]
+        rows = [
+            select_fields(each.metadata, fields) | label_fields(unwrap_label(each.label))
+            for each in batch
+        ]
         client = service or hook_service()
-        options = build_call_options(None, rows if any(rows) else None)
+        phase = find_marked_phase(each.metadata for each in batch)
+        phase = phase or find_marked_phase(each.label for each in batch)
+        options = build_call_options(None, rows if any(rows) else None, phase=phase)
         if batch is samples and getattr(args, "group_rm", False):
             options["groups"] = [0] * len(batch)
         rewards = client.columns.select(await client.score_async(chats, **options), failed)

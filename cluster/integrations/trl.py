@@ -27,7 +27,8 @@ from typing import Any, NamedTuple
 from cluster.data.failures import CircuitBreaker
 from cluster.data.results import Failed, Scorer, rewards_of
 from cluster.integrations.groups import failing_together, score_groups
-from cluster.integrations.samples import build_conversation, get_trainer_step, select_batch_fields
+from cluster.integrations.progress import get_trainer_progress
+from cluster.integrations.samples import build_conversation, select_batch_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
 from cluster.types import Conversation
 
@@ -40,7 +41,7 @@ def reward_cluster(
     Raises:
         RewardError: A completion cannot be scored.
     """
-    options = build_call_options(None, None, get_trainer_step(columns))
+    options = build_call_options(None, None, *get_trainer_progress(columns))
     return list(rewards_of(hook_service().score(_build_chats(prompts, completions), **options)))
 
 
@@ -68,11 +69,12 @@ class RewardFunc:
     def __call__(
         self, prompts: Sequence[Any], completions: Sequence[Any], **columns: Any
     ) -> list[float | None]:
-        step = get_trainer_step(columns) if _accepts_step(self.score) else None
         with failing_together(self.group_size):
             chats = _build_chats(prompts, completions)
             rows = select_batch_fields(columns, self.fields, len(prompts))
-        options = build_call_options(None, rows, step)
+            progress = get_trainer_progress(columns)._asdict()
+        accepted = {name: value for name, value in progress.items() if _accepts(self.score, name)}
+        options = build_call_options(None, rows, **accepted)
         if self.group_size:
             results: Sequence[Any] = score_groups(
                 self.score, chats, prompts, self.group_size, **options
@@ -136,11 +138,11 @@ async def _rewards_async(
         chats = _build_chats(prompts, completions)
         rows = select_batch_fields(columns, fields, len(prompts))
         client = service or hook_service()
-    step = get_trainer_step(columns)
+        progress = get_trainer_progress(columns)
     if not group_size:
-        return await client.rewards_async(chats, failed, component, rows, step)
+        return await client.rewards_async(chats, failed, component, rows, *progress)
     # This blocks, so that all processes exchange their groups in the same order.
-    options = build_call_options(component, rows, step)
+    options = build_call_options(component, rows, *progress)
     results = score_groups(client.score, chats, prompts, group_size, **options)
     return client.columns.select(results, failed, component, unrouted=None)
 
@@ -227,11 +229,11 @@ def reward_funcs(
     return [create(component) for component in components]
 
 
-def _accepts_step(score: Scorer) -> bool:
+def _accepts(score: Scorer, option: str) -> bool:
     if isinstance(getattr(score, "__self__", None), HookService):
         return True
     try:
-        return "step" in inspect.signature(score).parameters
+        return option in inspect.signature(score).parameters
     except (TypeError, ValueError):
         return False
 

@@ -34,6 +34,7 @@ from cluster.integrations.samples import (
     select_fields,
 )
 from cluster.integrations.service import HookService, build_call_options, hook_service
+from cluster.serving.phase_mark import MARK, find_marked_phase
 
 
 def reward_func(
@@ -123,7 +124,9 @@ def trace_reward_func(
         rows = [select_fields(trace.task.data, fields)] if fields else None
         tools = getattr(trace, "tools", None) if send_tools else None
         chats = [add_tools(messages_to_conversation(trace.messages), tools)]
-        [reward] = await hook_service().rewards_async(chats, "raise", component, rows)
+        data = getattr(getattr(trace, "task", None), "data", None)
+        phase = find_marked_phase([select_fields(data, [MARK])])
+        [reward] = await hook_service().rewards_async(chats, "raise", component, rows, phase=phase)
         return 0.0 if reward is None else reward  # None: the route excludes the component.
 
     return reward_cluster

@@ -33,9 +33,11 @@ from cluster.data.decoded_turns import (
 from cluster.data.results import Failed, catch_invalid
 from cluster.data.rollout import warn_about_replies
 from cluster.errors import InvalidInput, RewardError
-from cluster.integrations.samples import build_conversation, get_verl_step, select_fields
+from cluster.integrations.progress import get_verl_progress
+from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import URL_VARIABLE, HookService, build_call_options, hook_service
 from cluster.integrations.verl_manager import RewardManager as RewardManager
+from cluster.serving.phase_mark import find_marked_phase
 from cluster.types import Conversation, Message, Score
 
 logger = logging.getLogger(__name__)
@@ -103,7 +105,7 @@ async def compute_score(
     service = _get_service(url, app, key, reward_router_address, policy)
     chats = [catch_invalid(_build_chat, solution_str, extra_info, prompt_key, split_turns)]
     rows = _build_field_options(fields, [data_source], [ground_truth], [extra_info])
-    options = build_call_options(None, None, get_verl_step({}, extra_info))
+    options = build_call_options(None, None, *get_verl_progress(extra_info, extra_info))
     results = await service.score_async(chats, **rows, **options)
     return _build_score_dicts(service, results, failed, components)[0]
 
@@ -140,7 +142,8 @@ def compute_score_batch(
     ]
     truths = [None] * len(solution_strs) if ground_truths is None else ground_truths
     rows = _build_field_options(fields, data_sources, truths, infos)
-    results = service.score(chats, **rows)
+    options = build_call_options(None, None, phase=find_marked_phase(infos))
+    results = service.score(chats, **rows, **options)
     return _build_score_dicts(service, results, failed, components)
 
 

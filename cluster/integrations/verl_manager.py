@@ -16,7 +16,8 @@ from cluster.data.converter import Converter, Reading
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import decode_by_author, read_masked_rollout, read_rollout
 from cluster.errors import InvalidInput
-from cluster.integrations.samples import get_verl_step, select_fields
+from cluster.integrations.progress import get_verl_progress
+from cluster.integrations.samples import select_fields
 from cluster.integrations.service import build_call_options, hook_service
 
 
@@ -40,6 +41,8 @@ class RewardManager:
         self._failed = settings.get("failed", "raise")
         self._components = tuple(settings.get("components") or ())
         self._fields = tuple(settings.get("fields") or ())
+        trainer = (config.get("trainer") or {}).get("v1") or {}
+        self._is_synchronous = trainer.get("trainer_mode") == "sync"
         policy = config.get("actor_rollout_ref") or {}
         model = policy.get("model") or {}
         self._max_tokens = (policy.get("rollout") or {}).get("response_length")
@@ -58,8 +61,13 @@ class RewardManager:
         item = data[len(data) - 1]
         chat = await asyncio.to_thread(catch_invalid, self._read_rollout, item)
         rows = [self._select_fields(item.non_tensor_batch)] if self._fields else None
-        step = get_verl_step(item.non_tensor_batch, item.non_tensor_batch.get("tool_extra_fields"))
-        results = await self._service.score_async([chat], **build_call_options(None, rows, step))
+        given = item.non_tensor_batch
+        progress = get_verl_progress(
+            given.get("extra_info"), given.get("tool_extra_fields"), given, self._is_synchronous
+        )
+        results = await self._service.score_async(
+            [chat], **build_call_options(None, rows, *progress)
+        )
         columns = {"score": None, **{name: name for name in self._components}}
         select = self._service.columns.select
         values = {key: select(results, self._failed, name)[0] for key, name in columns.items()}

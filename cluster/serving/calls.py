@@ -11,7 +11,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from numbers import Integral
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cluster.data.group_ids import GroupId, Groups, check_groups
 from cluster.errors import DeadlineExceeded, InvalidInput, RewardError, TooLong
@@ -21,7 +21,7 @@ from cluster.serving.deadline import (
     decode_deadline,
     describe_value,
 )
-from cluster.types import MAX_PRIORITY, MAX_STEP, Score
+from cluster.types import MAX_PRIORITY, MAX_STEP, Phase, Score
 
 if TYPE_CHECKING:
     from cluster.data.transforms import Transforms
@@ -40,6 +40,22 @@ Fields = Sequence[Mapping[str, Any]] | None
 """The `fields` option of a call: a mapping of metadata, such as the answer, per conversation."""
 
 
+class Position(NamedTuple):
+    """Where in a training job a call is, as its caller states it. `JobTracker` interprets it.
+
+    Attributes:
+        job: The job's name, or else its Ray job id, or "".
+        is_named: Whether `job` is a name, under which a later attempt continues.
+        attempt: Identifies one launch of the trainer, or is "" if the caller does not say.
+    """
+
+    job: str
+    is_named: bool
+    attempt: str
+    step: int | None
+    phase: Phase | None
+
+
 @dataclass(frozen=True, slots=True)
 class CallOptions:
     """The options of one scoring call. Every client builds one at entry and passes it on.
@@ -53,6 +69,8 @@ class CallOptions:
         job_name: The caller's name for its training job. Reward statistics are grouped by this
             name, or by `job` if it is empty.
         groups: A group id or None for each conversation, or empty.
+        attempt: See `Position`.
+        sample_ids: A number for each conversation that a retry repeats, or empty.
     """
 
     priority: int = 0
@@ -66,6 +84,20 @@ class CallOptions:
     job_name: str = ""
     per_turn: bool = False
     groups: Sequence[GroupId | None] = ()
+    phase: Phase | None = None
+    attempt: str = ""
+    sample_ids: Sequence[int] = ()
+
+    @property
+    def position(self) -> Position:
+        """The call's job, attempt, step and phase."""
+        job = self.job_name or self.job
+        return Position(job, bool(self.job_name), self.attempt, self.step, self.phase)
+
+    @property
+    def load_name(self) -> str:
+        """The autoscaler's name for the job, if not `job`. Evaluation has a period of its own."""
+        return f"{self.position.job or 'unnamed'} (eval)" if self.phase == "eval" else self.job_name
 
     @classmethod
     def create(
@@ -83,6 +115,7 @@ class CallOptions:
         step: int | None = None,
         per_turn: bool = False,
         groups: Groups = None,
+        phase: Phase | None = None,
     ) -> CallOptions:
         """Validate a caller's arguments and build the options.
 
@@ -109,6 +142,7 @@ class CallOptions:
             step=check_step(step),
             per_turn=check_per_turn(per_turn),
             groups=check_groups(groups, n_conversations),
+            phase=check_phase(phase),
         )
 
 
@@ -154,6 +188,15 @@ def check_step(step: Any) -> int | None:
             f"step must be an integer from 0 to {MAX_STEP}, not {describe_value(step)}"
         )
     return int(step)
+
+
+def check_phase(phase: Any, name: str = "phase") -> Phase | None:
+    """Validate and return a phase, which may be None. Raises InvalidInput."""
+    if phase is None:
+        return None
+    if not isinstance(phase, str) or phase not in ("train", "eval"):
+        raise InvalidInput(f"{name} must be 'train' or 'eval', not {describe_value(phase)}")
+    return "eval" if phase == "eval" else "train"
 
 
 def check_per_turn(per_turn: Any) -> bool:

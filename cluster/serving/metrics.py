@@ -15,9 +15,9 @@ from typing import Protocol, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
-from cluster.rewards.health import RewardHealth
 from cluster.serving import metric_definitions as definitions
 from cluster.serving.metric_definitions import Metric
+from cluster.serving.runs.moments import RewardHealth
 from cluster.types import PromptCacheStats
 
 LATENCY_WINDOW_SIZE = 512

@@ -11,8 +11,8 @@ from cluster.rewards.plan import NO_MODEL_MESSAGE, RewardPlan
 from cluster.serving.batching.load_tracker import QueueState
 from cluster.serving.metrics import ServingMetrics, Totals
 from cluster.serving.ray_metrics import RaySink
+from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.runtime.ray_private import use_single_event_loop
-from cluster.serving.statistics_host import StatisticsHost
 from cluster.types import SCORING_VERSION, ModelInfo
 
 NO_MODEL_INFO = ModelInfo(

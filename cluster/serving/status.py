@@ -21,7 +21,6 @@ from ray.serve.exceptions import RayServeException
 import cluster
 from cluster.errors import NotReady
 from cluster.judge_config import OWN_APP
-from cluster.rewards.health import report
 from cluster.rewards.plan import RewardPlan
 from cluster.serving import wire
 from cluster.serving.autoscaling.decision import label_job
@@ -29,9 +28,11 @@ from cluster.serving.autoscaling.summary import AutoscalingSummary
 from cluster.serving.batching.load_tracker import QueueState
 from cluster.serving.metrics import Shape, Totals, sum_prefix_cache_stats
 from cluster.serving.names import BATCHER, INGRESS, NAMESPACE, REPLICA, REWARDS
-from cluster.serving.reward_stats import OUTCOMES, RewardStats
+from cluster.serving.runs.messages import OUTCOMES, RewardStats
+from cluster.serving.runs.moments import report
 from cluster.serving.runs.summary import AppUsage, RunsReport, RunSummary, pick_current
 from cluster.serving.runs.usage import combine_usage
+from cluster.serving.runs.views import get_current_health
 from cluster.serving.runtime.probes import PROBE_TIMEOUT_S, call_all_replicas, find_full_disks
 from cluster.serving.runtime.ray_private import get_http_proxy, get_unchecked_handle
 from cluster.serving.runtime.ray_session import fetch_serve_status
@@ -149,6 +150,7 @@ async def read_status(
         standby_apps=tuple(standby),
         autoscaling=next(iter(_filter_by_type(AutoscalingSummary, autoscaling)), None),
         runs=runs.runs,
+        evaluations=runs.evaluations,
         remarks=_list_remarks(runs.runs),
         usage=_describe_usage(names, [usage, *others], plan),
         recording=runs.recording,
@@ -229,13 +231,16 @@ def _summarize_rewards(parts: Sequence[RewardStats], n_replaced_totals: int) -> 
     """
     stats = RewardStats()
     for part in parts:
-        stats.merge(part)
+        stats.outcomes += part.outcomes
+        for name, job in part.jobs.items():  # One batcher has the history, and the others copies.
+            if job.last_report > stats.jobs.setdefault(name, job).last_report:
+                stats.jobs[name] = job
     stats.outcomes += Counter({("reward", kind): n_replaced_totals for kind in OUTCOMES[1:]})
     jobs, current = {}, {}
     for name, job in stats.jobs.items():
         steps = job.health.latest()
         jobs[name] = {step: report(moments) for step, moments in steps.items()}
-        if job.health is stats.get_current_health():
+        if job.health is get_current_health(stats.jobs):
             current = jobs[name]
     outcomes = {name: {k: stats.outcomes[name, k] for k in OUTCOMES} for name, _ in stats.outcomes}
     return {"rewards": current, "jobs": jobs, "outcomes": outcomes}

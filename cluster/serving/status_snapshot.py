@@ -11,10 +11,10 @@ from typing import Any
 from pydantic import TypeAdapter
 from pydantic_core import to_json, to_jsonable_python
 
-from cluster.rewards.health import RewardHealth
 from cluster.serving.autoscaling.summary import AutoscalingSummary
 from cluster.serving.batching.load_tracker import QueueState
 from cluster.serving.metrics import Totals
+from cluster.serving.runs.moments import RewardHealth
 from cluster.serving.runs.summary import AppUsage, RecordingStatus, RunSummary
 from cluster.types import ModelInfo, PromptCacheStats
 
@@ -68,6 +68,7 @@ class Snapshot:
         runs: The history of each recent job, with the most recently active first.
         usage: The load on this application's replicas, and on those that its rewards use.
         recording: The state of the folder of recorded samples, or None if there is none.
+        evaluations: The samples that the jobs of `runs` sent for evaluation, in the same form.
     """
 
     app: str
@@ -90,6 +91,7 @@ class Snapshot:
     runs: tuple[RunSummary, ...] = ()
     usage: Mapping[str, AppUsage] = field(default_factory=dict)
     recording: RecordingStatus | None = None
+    evaluations: tuple[RunSummary, ...] = ()
 
     @property
     def serves(self) -> bool:
@@ -121,6 +123,15 @@ class Throughput:
 def as_record(now: Snapshot) -> dict[str, Any]:
     """Convert a snapshot to JSON values. `at` becomes seconds since the epoch."""
     record: dict[str, Any] = to_jsonable_python(_with_epoch_time(now))
+    return record
+
+
+def as_record_for_any_release(now: Snapshot) -> dict[str, Any]:
+    """Return `as_record` with 0 for unknown correlations where earlier releases need a number."""
+    record = as_record(now)
+    for steps in (record["rewards"], *record["jobs"].values()):
+        for health in (health for step in steps.values() for health in step.values()):
+            health.update({key: health[key] or 0.0 for key in ("by_length", "by_repetition")})
     return record
 
 

@@ -12,7 +12,7 @@ from rich.text import Text
 from cluster.serving.autoscaling.decision import label_job
 from cluster.serving.autoscaling.summary import AutoscalingSummary
 from cluster.serving.names import REPLICA
-from cluster.serving.reward_stats import OUTCOMES
+from cluster.serving.runs.messages import OUTCOMES
 from cluster.serving.runs.summary import RunSummary, StepSummary
 from cluster.serving.status_snapshot import (
     Snapshot,
@@ -32,6 +32,7 @@ def render_status(now: Snapshot, rates: Throughput | None) -> RenderableType:
     jobs = {label_job(job): steps for job, steps in now.jobs.items()} or {"": now.rewards}
     tables = [
         *map(_render_run, now.runs[:N_SHOWN_RUNS]),
+        *(_render_run(run, is_evaluation=True) for run in now.evaluations[:N_SHOWN_RUNS]),
         _render_usage(now),
         _render_deployments(now),
         _render_models(now),
@@ -53,12 +54,14 @@ def render_status(now: Snapshot, rates: Throughput | None) -> RenderableType:
     return Group(head, *problems, *(table for table in tables if table.row_count), *notes)
 
 
-def _render_run(run: RunSummary) -> Table:
+def _render_run(run: RunSummary, is_evaluation: bool = False) -> Table:
     """Tabulate evenly spaced steps of a job, from its first to its latest."""
     steps, latest = run.steps, run.steps[-1].rewards
     name = "reward" if "reward" in latest else next(iter(latest), "reward")
     table = _make_table(run.unit, name, "length", "flat groups", "failed", "waited")
-    table.title = Text(f"{run.unit}s of {label_job(run.job)}")
+    subject = "evaluation" if is_evaluation else f"{run.unit}s"
+    attempt = f" ({run.attempt})" if run.attempt and not run.job else ""
+    table.title = Text(f"{subject} of {label_job(run.job)}{attempt}")
     shown = {round(i * (len(steps) - 1) / (N_SHOWN_STEPS - 1)) for i in range(N_SHOWN_STEPS)}
     for step in (steps[i] for i in sorted(shown)):
         reward, flat = step.rewards.get(name), step.flat_groups.get(name)
@@ -77,6 +80,8 @@ def _render_run(run: RunSummary) -> Table:
         caption.append(f"waited for rewards {share:.0%} of {elapsed_s:,.0f} s")
     if changes := [_label_steps(step) for step in steps if step.model_changed]:
         caption.append(f"a model changed at {run.unit} {', '.join(changes[-N_SHOWN_STEPS:])}")
+    if run.may_include_evaluation:
+        caption.append("may include evaluation")
     table.caption = Text("; ".join(caption))
     return table
 

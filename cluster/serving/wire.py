@@ -10,6 +10,8 @@ Adding a method, an argument or a result field does not change `VERSION`. A clie
 arguments that differ from their defaults and ignores unknown result fields. A service rejects an
 unknown argument, because ignoring it could change a reward. Result records have the same keys as
 the entries of `/v1/score`, so one parser reads both.
+
+A scoring request may also have `caller`, which only the statistics use and older services ignore.
 """
 
 from __future__ import annotations
@@ -32,13 +34,16 @@ Record = dict[str, Any]
 
 def make_request(method: str, arguments: Mapping[str, Any]) -> Record:
     """Build the request that calls the client actor's `method` with `arguments`."""
-    return {"version": VERSION, "method": method, "arguments": dict(arguments)}
+    arguments = dict(arguments)
+    caller = {"caller": arguments.pop("caller")} if "caller" in arguments else {}
+    return {"version": VERSION, "method": method, "arguments": arguments, **caller}
 
 
 def read_request(request: Mapping[str, Any]) -> tuple[str, Record]:
     """Return a request's method and arguments. Raises ConfigError for another wire version."""
     _check_version(request, "client")
-    return request["method"], dict(request["arguments"])
+    caller = {"caller": request["caller"]} if "caller" in request else {}
+    return request["method"], dict(request["arguments"]) | caller
 
 
 def make_response(value: Any) -> Record:

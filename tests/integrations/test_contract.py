@@ -6,6 +6,7 @@ from copy import deepcopy
 from dataclasses import replace
 from types import SimpleNamespace
 
+import httpx
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -205,7 +206,26 @@ def test_synchronous_hooks_send_the_step(scorer):
     for func in (trl.reward_cluster, trl.reward_func()):
         func(["Hi"], ["Hello"], trainer_state=state)
     ms_swift.RewardCluster()(["12"], [[USER, message("assistant", "12")]], trainer_state=state)
-    assert scorer.steps == [12, 12, 12]
+    assert scorer.steps == [13, 13, 13], "12 steps are finished"
+
+
+@pytest.mark.parametrize(("mark", "step"), [("eval", 4), ("train", 5), (None, 5)])
+def test_a_mark_in_the_data_sets_the_phase(scorer, url, mark, step):
+    marked, state = {"reward_phase": mark}, SimpleNamespace(global_step=4)
+    trl.reward_cluster(["Hi"], ["12"], trainer_state=state, reward_phase=[mark])
+    verl.compute_score_sync("", "12", extra_info=marked | {"prompt": "Hi", "global_steps": 4})
+    labels = [marked | {"label": "12"}]
+    openrlhf.reward_func(["Hi12"], ["Hi"], labels)
+    httpx.post(
+        f"{url}/get_reward",
+        json={"query": ["Hi12"], "prompts": ["Hi"], "labels": labels},
+        timeout=None,
+    )
+    found = [(options.step, options.phase) for options in scorer.options]
+    assert found == [(step, mark)] * 2 + [(None, mark)] * 2
+    assert scorer.rows[2:] == [[{"label": "12", "answer": "12"}]] * 2
+    with pytest.raises(InvalidInput, match="`reward_phase` in the dataset must be 'train' or"):
+        trl.reward_cluster(["Hi"], ["12"], reward_phase=["test"])
 
 
 def test_nested_and_numpy_fields_cross_http():

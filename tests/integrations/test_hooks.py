@@ -163,7 +163,7 @@ def test_trl_gets_a_function_for_each_reward(rewards, scorer):
     functions = trl.reward_funcs("quality", "correct", fields=["answer"], failed=None)
     found = {func.__name__: by_trl(func, ["4", "5", LONG]) for func in functions}
     assert found == {"quality": [*rewards, None], "correct": [1, 0, None]}
-    assert scorer.steps == [12, 12]
+    assert scorer.steps == [13, 13]
     with pytest.raises(ScoringFailed, match="item 1: no answer within 10 s"):
         by_trl(*trl.reward_funcs("correct", fields=["answer"]), ["4", "hangs"])
 

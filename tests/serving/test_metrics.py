@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 from ray._common.formatters import JSONFormatter
 
-from cluster.rewards.health import LENGTH, REPETITION, Moments, report
 from cluster.serving import metrics, ray_metrics
 from cluster.serving.log_events import LOGGER, log_event
 from cluster.serving.metric_definitions import (
@@ -18,6 +17,7 @@ from cluster.serving.metric_definitions import (
     COMPONENT_METRICS,
     PROMPT_METRICS,
 )
+from cluster.serving.runs.moments import LENGTH, REPETITION, Moments, report
 from cluster.types import PromptCacheStats
 
 

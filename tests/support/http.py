@@ -36,10 +36,12 @@ class FakeScorer:
 
     def __init__(self, encoder):
         self.encoder, self.adapters, self.groups = encoder, [], []
+        self.options = []
         self.asked, self.by, self.steps, self.rows = [], [], [], []
 
     async def score(self, conversations, options):
         self.steps.append(options.step)
+        self.options.append(options)
         self.rows.append(list(options.fields))
         deadline_s = options.deadline - time.monotonic()
         sent = [getattr(sample, "conversation", sample) for sample in conversations]

@@ -12,6 +12,8 @@ from cluster.data.sample import Sample
 from cluster.serving.calls import CallOptions
 from cluster.serving.runs import monitor
 from cluster.serving.runs.measure import FinishedCall, measure_calls
+from cluster.serving.runs.reporter import list_sample_ids, skip_repeated
+from cluster.serving.runs.store import decode
 from cluster.types import Component, Score
 
 
@@ -44,14 +46,15 @@ class Watched:
 
     async def wait_until_saved(self):
         """Wait for the save that the first call starts."""
-        while not any(run.entries[-1].ended_at == self.now for run in self.store.get() or ()):
+        while not any(job.ended_at == self.now for job in decode(self.store.get()).jobs):
             await asyncio.sleep(0.01)
 
     async def call(self, conversations, results, took_s=1.0, after_s=0.0, **options):
         self.now += after_s + took_s
         samples = [each if isinstance(each, Sample) else Sample.of(each) for each in conversations]
         call = FinishedCall(CallOptions(**options), samples, results, -took_s, -took_s, 0.0)
-        steps = measure_calls([call], self.monitor.is_recording)
+        repeated = await self.monitor.claim(list_sample_ids([call]))
+        steps = measure_calls(skip_repeated([call], repeated), self.monitor.is_recording)
         await self.monitor.add(pickle.loads(pickle.dumps(steps)), 0.0)
 
     async def settle(self):
@@ -61,6 +64,10 @@ class Watched:
         await self.monitor.read_samples("", 0, 0)
         await asyncio.sleep(0)
         return await self.monitor.report()
+
+    async def stop(self):
+        """Do what a batcher does when Serve stops it."""
+        self.monitor.flush()
 
     async def steps(self):
         return (await self.settle()).runs[0].steps

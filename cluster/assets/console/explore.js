@@ -96,7 +96,7 @@ export function explorePage(page, compare, openedFile) {
 function samplesTitle(table) {
   const steps = rowsByStep(table, [...table.rows.keys()]).map(([step]) => step);
   const [row] = table.rows;
-  return `${row.job || "Unnamed callers"} · ${stepName(stepOf(row)?.unit ?? "step", steps[0], steps.at(-1))}`;
+  return `${row.job || "Unnamed callers"}${row.phase === "eval" ? " (evaluation)" : ""} · ${stepName(stepOf(row)?.unit ?? "step", steps[0], steps.at(-1))}`;
 }
 
 /** @param {HTMLElement} view @param {string} title @param {Table} table @param {Compare} compare */

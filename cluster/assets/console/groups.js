@@ -105,7 +105,7 @@ function groupCard(table, index, columns, compare) {
           el("dt", {}, name), el("dd", {}, number(values[item], 3))))),
         el("div", { class: "answer" }, ...turns(responses[at], "assistant"),
           ...errors.filter(({ response }) => response === at).map(errorLine),
-          ...components([row.reward_components].flat()[at], table.length[item])));
+          ...components([row.reward_components].flat()[at], table.length[item], responses[at])));
     })),
     context.length > 0 && el("details", {}, el("summary", {}, `Show ${context.map(([name]) => name).join(", ")}`),
       longText(JSON.stringify(Object.fromEntries(context), null, 2))));
@@ -130,19 +130,20 @@ function errorLine({ text }) {
   return el("p", { class: "message" }, text);
 }
 
-/** @param {any} given a response's entry of `reward_components` @param {number} length */
-function components(given, length) {
+/** @param {any} given a response's entry of `reward_components` @param {number} length @param {any} response */
+function components(given, length, response) {
   const entries = Object.entries(given ?? {});
   return [
     ...entries.filter(([, each]) => each?.code).map(([name, each]) => errorLine({ text: `${name}: ${each.message ?? each.code}` })),
     el("p", { class: "components" },
       ...entries.map(([name, each]) => el("span", { title: each?.source }, `${name} `, el("strong", {}, number(each?.value, 3)))),
-      el("span", {}, count(length, "character"))),
+      el("span", {}, typeof response?.[0] === "number" ? count(response.length, "token") : count(length, "character"))),
   ];
 }
 
 /** Show text or messages. A lone message of the `usual` role needs no label. @param {any} value @param {string} usual */
 function turns(value, usual) {
+  if (Array.isArray(value) && typeof value[0] === "number") return [longText(`Token ids: ${value.join(" ")}`)];
   const messages = [value].flat();
   if (!messages.length || !messages.every((message) => message?.role ?? message?.from)) return [longText(asText(value))];
   return messages.flatMap(({ role, from, content, value: text, ...rest }) => [

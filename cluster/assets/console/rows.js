@@ -171,6 +171,7 @@ export function responsesOf(row) {
 
 /** @param {any} value */
 function lastText(value) {
+  if (Array.isArray(value) && isNumber(value[0])) return `Token ids: ${value.join(" ")}`;
   const last = Array.isArray(value) ? value.at(-1) : value;
   const text = last?.content ?? last?.value ?? last;
   return typeof text === "string" ? text : JSON.stringify(text ?? "");

@@ -3,7 +3,10 @@
 import { curveCards } from "./curves.js";
 import { count, dataTable, duration, el, number, percent, rounded, shortRevision, stepName } from "./dom.js";
 
-/** @typedef {{job: string, unit: string, steps: any[], remarks: string[]}} Run an entry of `runs` in /v1/status */
+/**
+ * @typedef {{job: string, unit: string, steps: any[], remarks: string[], attempt?: string, may_include_evaluation?: boolean,
+ *   isEvaluation?: boolean}} Run an entry of `runs` or `evaluations` in /v1/status
+ */
 /** @typedef {{recording: string, first: number, last: number}} Samples the query of /v1/samples */
 
 const TOTAL = "reward";
@@ -25,9 +28,15 @@ export function runView(openSamples) {
   const changes = el("p", { class: "hint changes" });
   const cards = curveCards({ hover: (index) => showPosition(index ?? selectedIndex()), pick });
   const details = el("div");
+  const evaluationCards = curveCards({ pick: (index, event) => {
+    const entry = evaluationOf(run, runs)?.steps[index];
+    evaluationCards.select(index);
+    if (entry?.recording && event.pointerType === "mouse") openSamples(samplesOf(entry));
+  } });
+  const evaluation = el("div", { class: "evaluation" }, evaluationCards.element);
   const element = el("section", { class: "run", hidden: true },
     el("div", { class: "heading" }, el("div", {}, title, summary), jobsLabel), remarks,
-    el("div", { class: "stepper" }, position, slider, button), help, changes, cards.element, details);
+    el("div", { class: "stepper" }, position, slider, button), help, changes, cards.element, evaluation, details);
   /** @type {Run[]} */
   let runs = [];
   /** @type {Run} */
@@ -57,7 +66,7 @@ export function runView(openSamples) {
     }
     if (jobs.value !== keyOf(run)) jobs.value = keyOf(run);
     jobsLabel.hidden = runs.length < 2;
-    const latest = JSON.stringify([run, recording]);
+    const latest = JSON.stringify([run, evaluationOf(run, runs), recording]);
     if (latest === shown) return;
     shown = latest;
     draw();
@@ -81,6 +90,9 @@ export function runView(openSamples) {
     const marks = modelChanges(run);
     changes.replaceChildren(...(marks.length ? [el("span", { class: "mark" }), marks.slice(-3).map((mark) => mark.text).join(" ")] : []));
     cards.show(plotsOf(run).map((plot) => ({ ...plot, marks })), null);
+    const evaluated = evaluationOf(run, runs);
+    evaluation.hidden = !evaluated;
+    evaluationCards.show(evaluated ? evaluationPlots(evaluated) : [], null);
     showStep();
   }
 
@@ -137,7 +149,8 @@ export function runView(openSamples) {
 
 /** Return the runs that have something to show. @param {any} status @returns {Run[]} */
 export function runsOf(status) {
-  return (status.runs ?? []).filter((/** @type {Run} */ run) => run.steps.length);
+  const evaluations = (status.evaluations ?? []).map((/** @type {Run} */ run) => ({ ...run, isEvaluation: true }));
+  return [...status.runs ?? [], ...evaluations].filter((/** @type {Run} */ run) => run.steps.length);
 }
 
 /** @param {any} entry @returns {Samples} */
@@ -147,13 +160,24 @@ function samplesOf({ recording, first, last }) {
 
 /** @param {Run} run */
 function keyOf(run) {
-  return `${run.unit} ${run.job}`;
+  return [`${run.unit} ${run.job}`, run.attempt, run.isEvaluation && "evaluation"].filter(Boolean).join("\t");
+}
+
+/** Return the evaluation of a training run. @param {Run} run @param {Run[]} runs */
+function evaluationOf(run, runs) {
+  return runs.find((other) => other !== run && keyOf(other) === keyOf({ ...run, isEvaluation: true }));
 }
 
 /** @param {Run} run @param {Run[]} runs */
 function jobName(run, runs) {
   const name = run.job || "Unnamed callers";
-  return runs.filter((other) => other.job === run.job).length > 1 ? `${name} (${run.unit}s)` : name;
+  const namesakes = runs.filter((other) => other.job === run.job);
+  const details = [
+    namesakes.some((other) => other.attempt !== run.attempt) && run.attempt,
+    namesakes.some((other) => other.unit !== run.unit) && `${run.unit}s`,
+    run.isEvaluation && "evaluation",
+  ].filter(Boolean);
+  return details.length ? `${name} (${details.join(", ")})` : name;
 }
 
 /** @param {any[]} steps @param {(entry: any) => number} value */
@@ -162,10 +186,11 @@ function sum(steps, value) {
 }
 
 /** @param {Run} run */
-function summarize({ unit, steps }) {
+function summarize({ unit, steps, may_include_evaluation }) {
   const ended = new Date(1000 * steps[steps.length - 1].ended_at).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "medium" });
   const parts = [count(sum(steps, (entry) => entry.n_steps), unit), count(sum(steps, (entry) => entry.n_samples), "sample"), `last call ${ended}`];
   if (unit === "burst") parts.push("the calls name no step, so a pause between them starts a new burst");
+  if (may_include_evaluation) parts.push("evaluation may be included; mark its data with reward_phase to separate it");
   return parts.join(" · ");
 }
 
@@ -205,6 +230,12 @@ function plotsOf({ unit, steps }) {
     { title: `Waiting time per ${unit}`, curves: single((entry) => entry.waited_s), format: duration, top: 0,
       note: `A call was in flight for ${duration(waited)}${share}.` },
   ].map((plot) => ({ ...plot, axis: unit, xs: steps.map((entry) => (entry.first + entry.last) / 2) }));
+}
+
+/** Return the reward and the length in evaluation, to show beside training. @param {Run} run */
+function evaluationPlots(run) {
+  const names = run.steps.map((entry) => `${stepName(run.unit, entry.first, entry.last)}, ${count(entry.n_samples, "sample")}`);
+  return plotsOf(run).slice(0, 2).map((plot) => ({ ...plot, title: `${plot.title} in evaluation`, names }));
 }
 
 /** @param {Run} run */

@@ -21,6 +21,7 @@ from cluster.data.files.groups import Prompt
 from cluster.errors import NotReady, RewardError
 from cluster.rlhf.config import PpoConfig, Sampling
 from cluster.rlhf.policy import Policy
+from cluster.serving.client.identity import get_job_name
 from cluster.types import Chat, Score
 
 Weights = Mapping[str, npt.NDArray[Any]]
@@ -218,6 +219,8 @@ class Collector:
         options: dict[str, Any] = {"fields": rows} if any(rows) else {}
         if self._sends_groups:
             options["groups"] = [i // self._config.sampling.n for i in range(len(rows))]
+        if name := get_job_name():
+            options["caller"] = {"job_name": name}
         # Without a step, the random baseline stays out of the service's per-step reward statistics.
         reported_step = None if self._config.random else step
         return self._client.score.remote(conversations, step=reported_step, **options)

@@ -47,6 +47,7 @@ from cluster.serving.protocol import (
     to_bytes,
 )
 from cluster.serving.ray_metrics import RaySink
+from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.runs.summary import AppUsage
 from cluster.serving.runs.usage import UsageLog
 from cluster.serving.runtime.cached_call import CachedCall
@@ -57,7 +58,6 @@ from cluster.serving.runtime.ray_private import (
     use_single_event_loop,
 )
 from cluster.serving.sleeping import ASLEEP_MESSAGE, SleepRecord
-from cluster.serving.statistics_host import StatisticsHost
 from cluster.types import EncodedBatch, ModelInfo
 
 NO_ADAPTERS: Mapping[str, Source] = MappingProxyType({})

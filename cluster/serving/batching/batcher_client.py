@@ -31,7 +31,7 @@ from cluster.serving.retry import (
     is_retryable,
     unwrap_ray_error,
 )
-from cluster.serving.reward_stats import StatsReport
+from cluster.serving.runs.messages import StatsReport
 from cluster.types import EncodedBatch, Encoding, ModelInfo, Score
 
 logger = logging.getLogger(__name__)
@@ -118,16 +118,22 @@ class BatcherClient:
         self.plan_id = "" if plan is None else plan.id
         return plan
 
-    async def send_stats(self, report: StatsReport) -> bool:
-        """Send reward statistics without retries, and return whether samples are recorded.
+    async def send_stats(self, report: StatsReport) -> None:
+        """Send reward statistics without retries."""
+        await self._call_statistics_host("observe", to_bytes(report))
 
-        All processes choose the same batcher, so that one sees every step whole.
-        """
+    async def claim_samples(self, sample_ids: list[int]) -> tuple[set[int], bool]:
+        """Return which of these samples were already reported, and whether samples are recorded."""
+        repeated, is_recording = await self._call_statistics_host("claim", to_bytes(sample_ids))
+        return repeated, is_recording
+
+    async def _call_statistics_host(self, method: str, message: bytes) -> Any:
+        """All processes choose the same batcher, so that one sees every step whole."""
         async with self._handle.open_call() as batcher:
             router = routers.get((self._app, BATCHER))
             ids = [each.unique_id for each in router.curr_replicas] if router else []
             only = {ONLY: min(ids)} if len(ids) > 1 else {}
-            return bool(await await_response(batcher.observe.remote(to_bytes(report), **only)))
+            return await await_response(getattr(batcher, method).remote(message, **only))
 
     async def fetch_adapters(self, deadline: float | None) -> set[str]:
         """Return the names of the adapters that any replica has."""

@@ -16,7 +16,7 @@ import gc
 import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -28,15 +28,23 @@ from cluster.data.results import valid_items
 from cluster.data.transforms import Transforms, parse_transforms, uses_groups
 from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.serving import wire
-from cluster.serving.calls import CallOptions, Fields, ScoreResult, raise_first_error
+from cluster.serving.calls import (
+    CallOptions,
+    Fields,
+    ScoreResult,
+    check_job_name,
+    check_phase,
+    raise_first_error,
+)
 from cluster.serving.client.caller_warning import ResultsWithWarning
+from cluster.serving.client.identity import make_ray_attempt
 from cluster.serving.client.named_actors import CONTROL_GROUP
 from cluster.serving.client.object_refs import resolve_refs
 from cluster.serving.deadline import Deadline
 from cluster.serving.names import APP
 from cluster.serving.runtime.ray_jobs import exit_with_job
 from cluster.serving.scoring.call import ScoringCall
-from cluster.types import Chat, Conversation, ModelInfo, Score
+from cluster.types import Chat, Conversation, ModelInfo, Phase, Score
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan, RewardSelection
@@ -50,13 +58,14 @@ class RewardClient:
     """The Ray actor that tokenizes and scores conversations for many concurrent callers.
 
     Use `connect` to get a handle. The actor retries while the service is overloaded, starting or
-    recovering. Its scoring methods take the options of `RewardService.score`, and two more:
+    recovering. Its scoring methods take the options of `RewardService.score`, and three more:
 
     - `deadline`: An absolute time on the caller's clock, such as `time.time() + 30`. It includes
       time in transit and Ray's reruns. `deadline_s` starts when the actor receives the call, and
       starts again if a restarted actor reruns it.
     - `job`: The hexadecimal id of the caller's Ray job. The service drops the calls of a job that
       has finished. The default is the actor's job.
+    - `caller`: What the statistics should know. `{"job_name": ...}` names the training job.
 
     Args:
         app: The name of the Serve application.
@@ -90,11 +99,13 @@ class RewardClient:
         step: int | None = None,
         per_turn: bool = False,
         groups: Groups = None,
+        phase: Phase | None = None,
+        caller: Mapping[str, Any] | None = None,
     ) -> list[ScoreResult]:
         """Score conversations. All scores of one call come from the same revision of the model.
 
         `conversations`, or any of its items, may be an `ObjectRef`. `Client.score` documents the
-        options, except `deadline` and `job`, which this class documents.
+        options, except `deadline`, `job` and `caller`, which this class documents.
 
         Returns:
             A `Score` or a `RewardError` for each conversation, in order.
@@ -116,8 +127,9 @@ class RewardClient:
             step=step,
             per_turn=per_turn,
             groups=groups,
+            phase=phase,
         )
-        call = ScoringCall(n, resolve_refs(conversations), options)
+        call = ScoringCall(n, resolve_refs(conversations), _add_caller(options, caller, n))
         with self._track_call():
             if self._is_shut:
                 results: list[ScoreResult] = [_make_shutdown_error(i) for i in range(n)]
@@ -147,6 +159,8 @@ class RewardClient:
         adapter: str = "",
         step: int | None = None,
         per_turn: bool = False,
+        phase: Phase | None = None,
+        caller: Mapping[str, Any] | None = None,
     ) -> list[ScoreResult]:
         """Score several responses to one prompt. The model processes the shared prompt only once.
 
@@ -171,6 +185,8 @@ class RewardClient:
             step=step,
             per_turn=per_turn,
             groups=[0] * len(responses),
+            phase=phase,
+            caller=caller,
         )
 
     async def score_stream(
@@ -184,6 +200,7 @@ class RewardClient:
         rewards: RewardSelection = None,
         adapter: str = "",
         per_turn: bool = False,
+        caller: Mapping[str, Any] | None = None,
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
         """Yield `(index, result)` as each conversation completes.
 
@@ -207,7 +224,7 @@ class RewardClient:
                 for i in range(n):
                     yield i, _make_shutdown_error(i)
                 return
-            call = ScoringCall(n, resolve_refs(conversations), options)
+            call = ScoringCall(n, resolve_refs(conversations), _add_caller(options, caller, n))
             async for i, result in self._scorer.stream(call):
                 yield i, result
 
@@ -338,9 +355,9 @@ class RewardClient:
 
     async def _read_status(self, timeout_s: float) -> wire.Record:
         from cluster.serving.status import read_status
-        from cluster.serving.status_snapshot import as_record
+        from cluster.serving.status_snapshot import as_record_for_any_release
 
-        return as_record(await read_status(self._app, timeout_s))
+        return as_record_for_any_release(await read_status(self._app, timeout_s))
 
     def _read_request(
         self, request: Mapping[str, Any], methods: Mapping[str, str]
@@ -415,6 +432,20 @@ _WIRE_METHODS = {"status": "_read_status"} | {
     )
 }
 """Maps the method name in a request of `handle` to the `RewardClient` method that runs it."""
+
+
+def _add_caller(options: CallOptions, caller: Any, n: int) -> CallOptions:
+    """Add what a caller says about itself. Unknown keys may come from a later release."""
+    if not isinstance(caller := {} if caller is None else caller, Mapping):
+        raise InvalidInput('`caller` must be a mapping, such as {"job_name": "my-run"}')
+    first = caller.get("first_sample_id")
+    return replace(
+        options,
+        job_name=check_job_name(caller.get("job_name")),
+        attempt=make_ray_attempt(options.job),
+        phase=options.phase or check_phase(caller.get("phase")),
+        sample_ids=range(first, first + n) if isinstance(first, int) else (),
+    )
 
 
 def _make_shutdown_error(index: int) -> NotReady:

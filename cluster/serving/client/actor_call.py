@@ -13,6 +13,7 @@ from cluster.data.limits import reject_over_limits
 from cluster.errors import InvalidInput, NotReady
 from cluster.serving import wire
 from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
+from cluster.serving.client.identity import get_job_name, make_first_sample_id
 from cluster.serving.deadline import cap_wait_s, is_past
 from cluster.serving.retry import compute_backoff_s
 from cluster.serving.runtime.ray_jobs import get_current_job_id
@@ -63,6 +64,7 @@ class ActorCall:
                 f"the service runs an older release that does not support {feature}; "
                 f"{wire.UPGRADE_SERVICE}"
             )
+        arguments.pop("caller", None)
         remote = getattr(actor, method)
         if is_stream:
             remote = remote.options(num_returns="streaming", max_task_retries=0)
@@ -93,7 +95,12 @@ def make_score_arguments(
     """
     conversations, fields = reject_over_limits(conversations, options.fields)
     arguments = wire.options_to_arguments(replace(options, job=get_current_job_id(), fields=fields))
-    return {"conversations": conversations, **arguments}
+    caller = {
+        "job_name": get_job_name(),
+        "phase": options.phase,
+        "first_sample_id": make_first_sample_id(),
+    }
+    return {"conversations": conversations, "caller": caller, **arguments}
 
 
 class StreamState:

@@ -148,7 +148,9 @@ class AsyncHttpClient(AsyncClient):
     async def _send_score_request(self, call: ScoreCall, body: bytes) -> None:
         data = body if len(body) < STREAMED_BODY_BYTES else io.BytesIO(body)
         try:
-            response = await self._fetch(("POST", SCORE_PATH), call.timeout_s, data=data)
+            response = await self._fetch(
+                ("POST", SCORE_PATH), call.timeout_s, data=data, headers=call.build_headers()
+            )
             table = await self._fetch_route_table(SCORE_PATH, response)
         except aiohttp.InvalidURL as error:
             raise ConfigError(
@@ -198,7 +200,8 @@ class AsyncHttpClient(AsyncClient):
     async def _request(
         self, method: str, url: str, timeout_s: float, **options: Any
     ) -> HttpResponse:
-        options |= self._request_options
+        headers = self._request_options["headers"] | options.get("headers", {})
+        options |= self._request_options | {"headers": headers}
         async with (
             asyncio.timeout(timeout_s),
             self._get_session().request(method, url, **options) as response,

@@ -20,7 +20,7 @@ from cluster.data.conversation import as_list
 from cluster.data.group_ids import Groups, check_grouping
 from cluster.data.transforms import Transforms, uses_groups
 from cluster.serving.calls import CallOptions, Fields, ScoreResult, raise_first_error
-from cluster.types import Conversation, ModelInfo
+from cluster.types import Conversation, ModelInfo, Phase
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan, RewardSelection
@@ -45,6 +45,7 @@ class Client(ABC):
         step: int | None = None,
         per_turn: bool = False,
         groups: Groups = None,
+        phase: Phase | None = None,
     ) -> list[ScoreResult]:
         """Score conversations. The call is retried while the service is overloaded or recovering.
 
@@ -70,6 +71,7 @@ class Client(ABC):
             groups: A string or an integer per conversation. Conversations of this call with equal
                 ids form a group. By default, those that differ only in their last message do, so
                 multi-turn episodes, unreadable texts and token ids need ids.
+            phase: `train` or `eval`. Evaluation has a curve of its own in the job's history.
 
         Returns:
             A `Score` or a `RewardError` for each conversation, in order.
@@ -92,6 +94,7 @@ class Client(ABC):
             step=step,
             per_turn=per_turn,
             groups=groups,
+            phase=phase,
         )
         _check_grouping(items, options)
         results = self._score(items, options)
@@ -224,6 +227,7 @@ class AsyncClient(ABC):
         step: int | None = None,
         per_turn: bool = False,
         groups: Groups = None,
+        phase: Phase | None = None,
     ) -> list[ScoreResult]:
         """Score conversations. See `Client.score`."""
         items = as_list(conversations)
@@ -238,6 +242,7 @@ class AsyncClient(ABC):
             step=step,
             per_turn=per_turn,
             groups=groups,
+            phase=phase,
         )
         _check_grouping(items, options)
         results = await self._score(items, options)

@@ -31,6 +31,7 @@ from cluster.errors import (
 )
 from cluster.serving import wire
 from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
+from cluster.serving.client import identity
 from cluster.serving.client.http_request import (
     make_body,
     serialize_items,
@@ -153,6 +154,16 @@ class ScoreCall:
         if not self._requests:
             return None
         return make_body(self._requests.build_items(), self._options, left_s)
+
+    def build_headers(self) -> dict[str, str]:
+        """Return the headers for the body that `build_next_body` has returned."""
+        phase = {identity.PHASE_HEADER: self._options.phase} if self._options.phase else {}
+        return {
+            **JSON_HEADERS,
+            **phase,
+            identity.ATTEMPT_HEADER: identity.find_attempt(),
+            identity.SAMPLE_ID_HEADER: str(self._requests.get_first_sample_id()),
+        }
 
     @property
     def timeout_s(self) -> float:

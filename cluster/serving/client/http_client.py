@@ -18,7 +18,6 @@ from cluster.serving.client.http_call import (
     DEFAULT_TIMEOUT_S,
     DEFAULT_URL,
     IS_SLEEPING_ROUTE,
-    JSON_HEADERS,
     MODEL_ROUTE,
     READY_ROUTE,
     REWARD_PLAN_ROUTE,
@@ -117,7 +116,7 @@ class HttpClient(Client):
         yield from call.pop_results()
 
     def _send_score_request(self, call: ScoreCall, body: bytes) -> None:
-        options: dict[str, Any] = {"headers": JSON_HEADERS}
+        options: dict[str, Any] = {"headers": call.build_headers()}
         if not self._has_custom_timeouts:
             options["timeout"] = _make_timeout(call.timeout_s)
         try:

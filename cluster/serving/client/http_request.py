@@ -18,10 +18,9 @@ from cluster.data.limits import check_nesting
 from cluster.data.sample import Sample
 from cluster.errors import InvalidInput, RewardError
 from cluster.serving.calls import CallOptions
+from cluster.serving.client.identity import JOB_VARIABLE
 from cluster.types import ChatWithTools, Conversation
 
-JOB_VARIABLE = "REWARD_CLUSTER_JOB"
-"""The environment variable that names the training job, by which reward statistics are grouped."""
 _JOINED, _PREFILLED = b',"joined":true}', b',"joined":false}'
 
 

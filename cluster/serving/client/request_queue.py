@@ -8,6 +8,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from cluster.data.group_ids import GroupId
 from cluster.errors import RewardError
 from cluster.serving.client.http_request import without_joined
+from cluster.serving.client.identity import make_first_sample_id
 
 MAX_BODY_BYTES = 7 * 2**20
 """Maximum bytes of conversations per request, below the default `http.max_body_bytes` (8 MiB)."""
@@ -45,6 +46,8 @@ class RequestQueue:
             if isinstance(item, bytes) or groups
         }
         self._stack = _pack(self._items, groups, max_items)[::-1]
+        order = (i for request in reversed(self._stack) for group in request for i in group)
+        self._sample_ids = {i: id_ for id_, i in enumerate(order, make_first_sample_id())}
         self.ungrouped: set[int] = set()
 
     def __bool__(self) -> bool:
@@ -53,6 +56,10 @@ class RequestQueue:
     def list_indices(self) -> list[int]:
         """Return the indices of the next request's conversations."""
         return [i for group in self._stack[-1] for i in group]
+
+    def get_first_sample_id(self) -> int:
+        """Return the id of the next request's first sample. Splits keep the ids consecutive."""
+        return self._sample_ids[self._stack[-1][0][0]]
 
     def build_items(self) -> list[bytes]:
         """Return the next request's conversations as JSON, with their group ids."""

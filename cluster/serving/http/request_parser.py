@@ -7,6 +7,7 @@ allowed item formats and keys.
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -30,12 +31,14 @@ from cluster.serving.calls import (
     check_call_options,
     check_job_name,
     check_per_turn,
+    check_phase,
     check_step,
 )
+from cluster.serving.client.identity import ATTEMPT_HEADER, PHASE_HEADER, SAMPLE_ID_HEADER
 from cluster.serving.http import schemas
 from cluster.serving.http.item_parser import QueryItem, parse_fields, parse_group, parse_item
 from cluster.serving.http.json_body import describe_json_type, reject_unknown_keys, to_integer
-from cluster.types import Conversation
+from cluster.types import Conversation, Phase
 
 CHARS_PER_TOKEN = 16
 """Divides a text's length to get a lower bound on its token count without tokenizing.
@@ -68,9 +71,24 @@ class ScoreQuery:
     step: int | None = None
     job_name: str = ""
     per_turn: bool = False
+    phase: Phase | None = None
+    attempt: str = ""
+    first_sample_id: int | None = None
 
-    def to_options(self, items: Sequence[QueryItem], adapter: str) -> CallOptions:
-        """Return the options with which to score `items`. The deadline starts now."""
+    def with_headers(self, headers: Mapping[str, str]) -> ScoreQuery:
+        """Add what the request's headers say about the caller. Raises InvalidInput."""
+        attempt, first = headers.get(ATTEMPT_HEADER, ""), headers.get(SAMPLE_ID_HEADER, "")
+        if not re.fullmatch("[ -~]{0,64}", attempt):
+            raise InvalidInput(f"{ATTEMPT_HEADER} must have at most 64 printable ASCII characters")
+        if not re.fullmatch("[0-9]{0,20}", first):
+            raise InvalidInput(f"{SAMPLE_ID_HEADER} must be a number of at most 20 digits")
+        phase = check_phase(headers.get(PHASE_HEADER), PHASE_HEADER)
+        first_id = int(first) if first else None
+        return replace(self, phase=phase, attempt=attempt, first_sample_id=first_id)
+
+    def to_options(self, positions: Sequence[int], adapter: str) -> CallOptions:
+        """Return the options for scoring the items at `positions`. The deadline starts now."""
+        items, first = [self.items[i] for i in positions], self.first_sample_id
         fields = [item.fields or {} for item in items] if any(i.fields for i in items) else ()
         groups = [item.get_compared_group() for item in items]
         return CallOptions(
@@ -82,6 +100,9 @@ class ScoreQuery:
             step=self.step,
             job_name=self.job_name,
             groups=groups if any(group is not None for group in groups) else (),
+            phase=self.phase,
+            attempt=self.attempt,
+            sample_ids=() if first is None else [first + i for i in positions],
         )
 
 

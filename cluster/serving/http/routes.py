@@ -78,7 +78,7 @@ def _build_scoring_routes(service: Service) -> APIRouter:
         if endpoint := select_endpoint(dialect_endpoints, body):
             set_error_formatter(request.scope, endpoint.format_error)
             return await handle_dialect_request(service, endpoint, body, get_request_id(request))
-        query = parse_score_request(body, config)
+        query = parse_score_request(body, config).with_headers(request.headers)
         results, warning = await _score_in_groups(service, query, body)
         plan_id = service.scorer.plan_id
         return render_score_response(query, results, get_request_id(request), warning, plan_id)
@@ -92,7 +92,7 @@ def _build_scoring_routes(service: Service) -> APIRouter:
     async def rank(request: Request) -> Response:
         """Sort the responses by descending raw reward, with ties in order and errors last."""
         body = await service.read_body(request)
-        query = parse_rank_request(body, config)
+        query = parse_rank_request(body, config).with_headers(request.headers)
         results, warning = await _score_in_groups(service, query, body)
         return render_rank_response(query, results, get_request_id(request), warning)
 

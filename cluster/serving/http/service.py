@@ -125,10 +125,11 @@ class Service:
                 if not isinstance(item.conversation, RewardError)
                 or item.get_compared_group() is not None
             ]
-            items = [query.items[i] for i in positions]
             chats = [query.samples[i] for i in positions]
             found = (
-                await self.scorer.score(chats, query.to_options(items, adapter)) if items else []
+                await self.scorer.score(chats, query.to_options(positions, adapter))
+                if chats
+                else []
             )
         results = dict(zip(positions, found, strict=True))
         for i, item in enumerate(query.items):

@@ -1,28 +1,27 @@
-"""The history of one job: a bounded list of steps, in which old neighbours are merged."""
+"""One curve of a job: a bounded list of steps, in which old neighbours are merged."""
 
 from __future__ import annotations
 
 import math
 import os
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, reduce
 from itertools import pairwise
+from operator import add
 
-from cluster.rewards.health import LENGTH, MAX_LAG_STEPS, Moments, find_length_warnings, report
-from cluster.serving.autoscaling.bursts import QUIET_S
 from cluster.serving.runs.groups import StepGroups
 from cluster.serving.runs.measure import Interval, StepReport, merge_intervals
-from cluster.serving.runs.summary import RunSummary, StepSummary
+from cluster.serving.runs.moments import LENGTH, Moments, report
+from cluster.serving.runs.summary import StepSummary
+from cluster.types import Phase
 
-MAX_ENTRIES = 256
-N_UNMERGED = 64
+MAX_ENTRIES = 512
+N_UNMERGED = 300
 """The number of latest steps that are never merged."""
-MAX_BURST_S = 300.0
-"""A call this long after the start of a burst begins the next, so that steady traffic has a curve.
-"""
+MAX_OPEN_STEPS = 4
 MAX_INTERVALS = 64
 OPEN_S = 300.0
 """Seconds after its last report for which a step expects further members of its groups."""
@@ -52,10 +51,12 @@ class Entry:
         return Entry(
             min(self.first, later.first),
             max(self.last, later.last),
-            later.recording,
+            later.recording if later.n_samples > self.n_samples else self.recording,
             min(self.started_at, later.started_at),
             max(self.ended_at, later.ended_at),
-            self.n_steps + (later.n_steps if later.first > self.last else 0),
+            self.n_steps + later.n_steps
+            if later.first > self.last
+            else max(self.n_steps, later.n_steps),
             self.n_samples + later.n_samples,
             self.n_failed + later.n_failed,
             self.waited_s + later.waited_s,
@@ -129,7 +130,7 @@ class OpenStep:
 
 @dataclass(slots=True)
 class Run:
-    """The steps or bursts of one job.
+    """The steps or bursts of one launch of a job, in one phase.
 
     Attributes:
         recording: The id under which new steps are recorded.
@@ -141,34 +142,16 @@ class Run:
     recording: str
     entries: list[Entry] = field(default_factory=list)
     open_steps: dict[int, OpenStep] = field(default_factory=dict)
-
-    def is_restarted_by(self, step: StepReport, clock_offset: float) -> bool:
-        """Return whether `step` goes back in training after a pause, unlike a late rollout."""
-        if step.step is None or not self.entries:
-            return False
-        pause_s = step.busy[0][0] + clock_offset - max(each.ended_at for each in self.entries)
-        lag = self.entries[-1].last - step.step
-        return lag > 0 and pause_s >= (QUIET_S if lag > MAX_LAG_STEPS else OPEN_S)
-
-    def resume_at(self, step: int, recording: str) -> Run:
-        """Return a new run that has this one's steps before `step`."""
-        earlier = [entry for entry in self.copy_closed().entries if entry.last < step]
-        return Run(self.job, self.unit, recording, earlier)
+    phase: Phase = "train"
 
     def close_quiet(self, now: float) -> list[OpenStep]:
         """Close and return the steps that have had no report for `OPEN_S`."""
-        return self._close(sum(now - s.reported_at < OPEN_S for s in self.open_steps.values()))
+        return self.close(sum(now - s.reported_at < OPEN_S for s in self.open_steps.values()))
 
-    def add(self, step: StepReport, clock_offset: float, now: float) -> list[OpenStep]:
-        """Add a report whose times are `clock_offset` behind, and return the steps that close."""
-        busy = [(start + clock_offset, end + clock_offset) for start, end in step.busy]
-        number = step.step
-        if number is None:
-            number = self._number_burst(busy[0][0], step.last_call_at + clock_offset)
-            earlier = (entry.ended_at for entry in self.entries[-2:] if entry.last < number)
-            floor = max(earlier, default=-math.inf)  # A long burst was cut there.
-            busy = [(max(start, floor), max(end, floor)) for start, end in busy]
-        self._insert(
+    def add(self, number: int, step: StepReport, now: float) -> list[OpenStep]:
+        """Add a report to the step or burst `number`, and return the steps that close."""
+        busy = step.busy
+        self.insert(
             Entry(
                 number,
                 number,
@@ -188,53 +171,57 @@ class Run:
         current.groups.merge(step.groups)
         current.entry = None
         current.reported_at, current.unwritten_since = now, current.unwritten_since or now
-        return self._close(1 if step.step is None else MAX_LAG_STEPS + 1)  # Bursts are never late.
+        return self.close(1 if step.step is None else MAX_OPEN_STEPS)  # Bursts are never late.
 
     def copy_closed(self) -> Run:
         """Return a copy without open steps, which later reports do not change."""
         copy = replace(self, entries=list(self.entries), open_steps=dict(self.open_steps))
-        copy._close(0)
+        copy.close()
         return copy
 
-    def summarize(self, has_samples: Callable[[str, int, int], bool]) -> RunSummary:
-        """Summarize the closed steps. `has_samples` takes a recording id and a range of steps."""
-        steps: list[StepSummary] = []
-        models: dict[str, str] = {}
-        for entry in self.entries:
-            changed = any(models.get(name, model) != model for name, model in entry.models.items())
-            models |= entry.models
-            is_recorded = has_samples(entry.recording, entry.first, entry.last)
-            recording = entry.recording if is_recorded else ""
-            steps.append(replace(entry.summary, model_changed=changed, recording=recording))
-        moments = {entry.first: entry.moments for entry in self.entries if entry.moments}
-        return RunSummary(self.job, self.unit, tuple(steps), tuple(find_length_warnings(moments)))
-
-    def _number_burst(self, busy_since: float, last_call_at: float) -> int:
-        if not self.entries:
-            return 0
-        last = self.entries[-1]
-        is_over = (
-            busy_since - last.ended_at >= QUIET_S or last_call_at - last.started_at >= MAX_BURST_S
-        )
-        return last.last + is_over
-
-    def _close(self, n_open: int) -> list[OpenStep]:
+    def close(self, n_open: int = 0) -> list[OpenStep]:
+        """Close and return all steps but the `n_open` that got reports last."""
         numbers = list(self.open_steps)[: max(0, len(self.open_steps) - n_open)]
         closed = [self.open_steps.pop(number) for number in numbers]
         for step in closed:
-            self._insert(step.to_entry())
+            self.insert(step.to_entry())
         return closed
 
-    def _insert(self, entry: Entry) -> None:
-        i = bisect_left(self.entries, entry.first, key=lambda each: each.last)
-        if i < len(self.entries) and self.entries[i].first <= entry.first:
-            self.entries[i] += entry
-        else:
-            self.entries.insert(i, entry)
-        if len(self.entries) > MAX_ENTRIES:
+    def insert(self, *entries: Entry) -> None:
+        """Add sums, and merge old neighbours beyond `MAX_ENTRIES`."""
+        for entry in entries:
+            insert_entry(self.entries, entry)
+        while len(self.entries) > MAX_ENTRIES:
             costs = [_rate_merge(a, b) for a, b in pairwise(self.entries[:-N_UNMERGED])]
             i = costs.index(min(costs))
             self.entries[i : i + 2] = [self.entries[i] + self.entries[i + 1]]
+
+
+def find_entry(entries: Sequence[Entry], step: int) -> Entry | None:
+    """Return the entry of a sorted list that covers `step`, if any."""
+    i = bisect_left(entries, step, key=lambda each: each.last)
+    return entries[i] if i < len(entries) and entries[i].first <= step else None
+
+
+def insert_entry(entries: list[Entry], entry: Entry) -> None:
+    """Insert an entry into a sorted list, adding it to those with which it shares steps."""
+    i = bisect_left(entries, entry.first, key=lambda each: each.last)
+    j = bisect_right(entries, entry.last, key=lambda each: each.first)
+    entries[i:j] = [reduce(add, [*entries[i:j], entry])]
+
+
+def summarize_steps(
+    entries: Sequence[Entry], has_samples: Callable[[Entry], bool]
+) -> tuple[StepSummary, ...]:
+    """Summarize the entries of a curve, with its changes of model and its recorded steps."""
+    steps: list[StepSummary] = []
+    models: dict[str, str] = {}
+    for entry in entries:
+        changed = any(models.get(name, model) != model for name, model in entry.models.items())
+        models |= entry.models
+        recording = entry.recording if has_samples(entry) else ""
+        steps.append(replace(entry.summary, model_changed=changed, recording=recording))
+    return tuple(steps)
 
 
 def _rate_merge(a: Entry, b: Entry) -> int:

@@ -9,8 +9,8 @@ import random
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple, cast
 
 from cluster.data.conversation import Reader
 from cluster.data.converter import get_reading
@@ -19,11 +19,11 @@ from cluster.data.response import build_response
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, Sample
 from cluster.errors import Cancelled, InvalidInput, RewardError
-from cluster.rewards.health import LENGTH, REPETITION, Moments
 from cluster.rewards.rules import measure_distinct_ngrams
-from cluster.serving.calls import CallOptions, ScoreResult
+from cluster.serving.calls import CallOptions, Position, ScoreResult
 from cluster.serving.runs.groups import Group, StepGroups
-from cluster.types import Score
+from cluster.serving.runs.moments import LENGTH, REPETITION, Moments
+from cluster.types import Phase, Score, Stored
 
 MAX_REPETITION_SAMPLES = 256
 """The most responses per step that one report checks for repeated n-grams. Checking a response
@@ -38,6 +38,7 @@ class FinishedCall(NamedTuple):
 
     Attributes:
         busy_since: Since when the process has always had a call of this job and step in flight.
+        skipped: The indices of the samples that an earlier try of the call has reported.
     """
 
     options: CallOptions
@@ -46,6 +47,16 @@ class FinishedCall(NamedTuple):
     busy_since: float
     started_at: float
     ended_at: float
+    skipped: frozenset[int] = frozenset()
+
+    def list_counted(self) -> list[int]:
+        """Return the indices of the results that are new, and that the client will not retry."""
+        return [
+            i
+            for i, result in enumerate(self.results)
+            if i not in self.skipped
+            and (isinstance(result, Score) or not (result.retryable or type(result) is Cancelled))
+        ]
 
 
 class Member(NamedTuple):
@@ -64,8 +75,10 @@ class Member(NamedTuple):
 
 
 @dataclass(slots=True)
-class StepReport:
-    """What one process saw of one step since its previous report. See `StepSummary`.
+class StepReport(Stored):
+    """What one process saw of one step since its previous report.
+
+    `Position` and `StepSummary` describe the other fields.
 
     Attributes:
         step: The training step, or None if the calls named none.
@@ -83,6 +96,19 @@ class StepReport:
     moments: Moments | None = None
     models: dict[str, str] = field(default_factory=dict)
     groups: dict[bytes, Group] = field(default_factory=dict)
+    is_named: bool = True
+    attempt: str = ""
+    phase: Phase | None = None
+
+    @property
+    def started_at(self) -> float:
+        """The time since which a call was in flight."""
+        return self.busy[0][0]
+
+    def shift(self, seconds: float) -> StepReport:
+        """Return the report for a clock that is `seconds` ahead."""
+        busy = [(start + seconds, end + seconds) for start, end in self.busy]
+        return replace(self, busy=busy, last_call_at=self.last_call_at + seconds)
 
 
 class _Scored(NamedTuple):
@@ -91,11 +117,18 @@ class _Scored(NamedTuple):
 
 
 def measure_calls(calls: Iterable[FinishedCall], keep_text: bool) -> list[StepReport]:
-    """Return a report for each job and step. With `keep_text`, its groups hold their members."""
-    by_step: dict[tuple[str, int | None], list[FinishedCall]] = defaultdict(list)
+    """Return a report for each position. With `keep_text`, its groups hold their members."""
+    parts: list[list[FinishedCall]] = []
+    current: dict[Position, list[FinishedCall]] = {}
     for call in calls:
-        by_step[call.options.job_name or call.options.job, call.options.step].append(call)
-    return [_measure_step(*key, each, keep_text) for key, each in by_step.items()]
+        position = call.options.position
+        if position not in current:
+            parts.append(current.setdefault(position, []))
+            if position.step is None:  # A change of phase may end a burst.
+                for phase in {None, "train", "eval"} - {position.phase}:
+                    current.pop(position._replace(phase=cast(Phase | None, phase)), None)
+        current[position].append(call)
+    return [_measure_step(each, keep_text) for each in parts]
 
 
 def merge_intervals(intervals: Iterable[Interval]) -> list[Interval]:
@@ -109,31 +142,30 @@ def merge_intervals(intervals: Iterable[Interval]) -> list[Interval]:
     return merged
 
 
-def _measure_step(
-    job: str, step: int | None, calls: Sequence[FinishedCall], keep_text: bool
-) -> StepReport:
+def _measure_step(calls: Sequence[FinishedCall], keep_text: bool) -> StepReport:
     busy = merge_intervals((call.busy_since, call.ended_at) for call in calls)
-    report = StepReport(job, step, busy, max(call.started_at for call in calls))
+    last_call_at = max(call.started_at for call in calls)
+    report = StepReport(busy=busy, last_call_at=last_call_at, **calls[0].options.position._asdict())
     reader = Reader(vocab_size=None)
     rows: list[dict[str, float]] = []
     texts: list[tuple[dict[str, float], str]] = []
     members: dict[tuple[bytes, str], list[_Scored]] = defaultdict(list)
-    for options, samples, results, *_ in calls:
+    for call in calls:
+        options = call.options
         # A total over a subset of the rewards is not comparable with the service's total.
         total = options.adapter or ("reward" if options.rewards is None else "")
         selection = total or ",".join(options.rewards or ())
         keys: dict[Any, bytes] = defaultdict(lambda: os.urandom(8))  # Ids hold within one call.
-        for i, (sample, result) in enumerate(zip(samples, results, strict=True)):
-            if isinstance(result, RewardError) and (result.retryable or type(result) is Cancelled):
-                continue
+        for i in call.list_counted():
+            sample, result = call.samples[i], call.results[i]
             values = _count_result(report, result, total)
             if not isinstance(sample, Sample):
                 continue
             reading = get_reading(sample, reader)
-            if isinstance(result, Score):
-                rows.append(row := dict(values))
-                if (text := _get_response_text(sample, reading)) is not None:
-                    row[LENGTH] = len(text)
+            rows.append(row := dict(values) if isinstance(result, Score) else {})
+            if (text := _get_response_text(sample, reading)) is not None:
+                row[LENGTH] = len(text)
+                if isinstance(result, Score):
                     texts.append((row, text))
             messages = () if isinstance(reading, InvalidInput) else reading.messages
             group_id = options.groups[i] if options.groups else None
@@ -191,7 +223,7 @@ def _make_member(
         return Member(reading.chat, None, fields, result)
     if sample.is_joined:
         return Member(None, "".join(sample.body), fields, result)
-    return Member(None, None if sample.form == "ids" else sample.conversation, fields, result)
+    return Member(None, sample.conversation, fields, result)
 
 
 def _make_group(selection: str, scored: Sequence[_Scored], keep_text: bool) -> Group:

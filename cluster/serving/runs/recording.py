@@ -26,6 +26,7 @@ from cluster.data.files.jsonl import atomic_file, to_json_line
 from cluster.serving.runs.history import OpenStep, Run
 from cluster.serving.runs.rows import build_rows
 from cluster.serving.runs.summary import RecordingStatus
+from cluster.types import Phase
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 
@@ -51,9 +52,10 @@ class _File(NamedTuple):
     n_bytes: int
 
 
-def make_recording_id(job: str, now: float) -> str:
+def make_recording_id(job: str, phase: Phase, now: float) -> str:
     """Return a new folder name. Only letters, digits, `_` and `-` of the job's name are in it."""
     name = re.sub(r"[^A-Za-z0-9_-]+", "_", job)[:40] or "unnamed"
+    name = f"{name[:35]}_eval" if phase == "eval" else name
     return f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime(now))}-{name}-{os.urandom(4).hex()}"
 
 
@@ -89,6 +91,8 @@ class Recording:
             self._pending_bytes += size
         name = f"{run.unit}-{number:07d}-{step.file_suffix}.jsonl"
         head = {"job": run.job, "run": recording, run.unit: number, "file": name}
+        if run.phase == "eval":
+            head["phase"] = run.phase
 
         def write_file() -> None:
             try:
@@ -116,6 +120,10 @@ class Recording:
             return content
 
         return await asyncio.wrap_future(self._thread.submit(read_files))
+
+    def flush(self) -> None:
+        """Block until the steps that were started have been written."""
+        self._thread.submit(lambda: None).result()
 
     def list_steps(self) -> dict[str, list[int]]:
         """Return the sorted numbers of the recorded steps, by recording id."""

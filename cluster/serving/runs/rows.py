@@ -49,7 +49,8 @@ def _describe_conversations(samples: Sequence[Sample]) -> Row:
     if all(sample.form == "pair" and sample.body[0] == samples[0].body[0] for sample in samples):
         return {"prompt": bodies[0][0], "responses": [response for _, response in bodies]}
     chats = [_to_whole(sample, body) for sample, body in zip(samples, bodies, strict=True)]
-    if all(isinstance(chat, list) for chat in chats):
+    has_ids = any(sample.form == "ids" for sample in samples)
+    if not has_ids and all(isinstance(chat, list) for chat in chats):
         turns = zip(*(chat[:-1] for chat in chats), strict=False)
         prompt = [same[0] for same in takewhile(lambda t: t.count(t[0]) == len(t), turns)]
         row = {"prompt": prompt, "responses": [chat[len(prompt) :] for chat in chats]}

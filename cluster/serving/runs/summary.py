@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from cluster.rewards.health import RewardHealth
+from cluster.serving.runs.moments import RewardHealth
+from cluster.types import Stored
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,19 +47,23 @@ class StepSummary:
 
 
 @dataclass(frozen=True, slots=True)
-class RunSummary:
+class RunSummary(Stored):
     """The history of one job.
 
     Attributes:
         job: Its name or Ray job id, or "" for callers with neither.
         unit: `step` for the calls that name a training step, and `burst` for the others.
         remarks: Warnings that a reward is rising because responses are getting longer.
+        attempt: Tells apart the jobs that have no name. It is "" for the others.
+        may_include_evaluation: Whether no call has said if it is training or evaluation.
     """
 
     job: str
     unit: str
     steps: tuple[StepSummary, ...]
     remarks: tuple[str, ...] = ()
+    attempt: str = ""
+    may_include_evaluation: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +77,7 @@ class RecordingStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class RunsReport:
+class RunsReport(Stored):
     """A batcher's runs, with the most recently active first, and the state of its recording.
 
     Attributes:
@@ -82,13 +87,14 @@ class RunsReport:
     runs: tuple[RunSummary, ...] = ()
     recording: RecordingStatus | None = None
     is_copy: bool = True
+    evaluations: tuple[RunSummary, ...] = ()
 
 
 def pick_current(reports: Iterable[RunsReport]) -> RunsReport:
     """Return the report of the batcher that receives the steps. Only it knows the recording."""
 
     def rank(report: RunsReport) -> tuple[float, bool]:
-        ends = (step.ended_at for run in report.runs for step in run.steps)
+        ends = (step.ended_at for run in report.runs + report.evaluations for step in run.steps)
         return max(ends, default=0.0), not report.is_copy
 
     return max(reports, key=rank, default=RunsReport())

@@ -66,7 +66,7 @@ class ComponentFetcher:
                     options.job,
                     groups,
                     options.priority,
-                    options.job_name,
+                    options.load_name,
                 )
                 for i, components in zip(subset, computed, strict=True):
                     rows[i] |= components
@@ -82,7 +82,7 @@ class ComponentFetcher:
                 options.deadline,
                 options.job,
                 adapter=adapter,
-                job_name=options.job_name,
+                job_name=options.load_name,
             )
             results = await self._score(app or self._app, list(subset.values()), call)
             source = f"adapter {adapter}" if app is None else f"app {app}"

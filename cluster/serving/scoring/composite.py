@@ -20,7 +20,7 @@ from cluster.errors import InvalidInput, RevisionChanged, RewardError
 from cluster.rewards.plan import NO_MODEL_MESSAGE, RewardPlan, check_reward_selection
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, ScoreResult
-from cluster.serving.reward_stats import RecordResults, RewardStatsReporter
+from cluster.serving.runs.reporter import RecordResults, RewardStatsReporter
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite_call import CompositeCall
@@ -66,7 +66,7 @@ class CompositeScorer:
         self._batcher, self._fetcher = batcher, fetcher
         self._plan: RewardPlan | None = None
         self._plan_expires = 0.0
-        self._stats_reporter = RewardStatsReporter(batcher.send_stats)
+        self._stats_reporter = RewardStatsReporter(batcher.send_stats, batcher.claim_samples)
         self._get_breaker = lru_cache(MAX_BREAKERS)(_make_breaker)
 
     @property
@@ -135,7 +135,9 @@ class CompositeScorer:
                 (result,) = self._compute_totals(plan, call, [i], options)
             sample = samples.items[i]
             mixed = call is not None and (call.has_mixed_revisions([i]) or call.was_read_again([i]))
-            single = replace(options, fields=options.fields[i : i + 1])
+            single = replace(
+                options, fields=options.fields[i : i + 1], sample_ids=options.sample_ids[i : i + 1]
+            )
             if mixed or (sample and await self._has_plan_changed(plan, [result], options)):
                 (result,) = await self.score(ScoringCall.of([sample], single))
             elif _is_watched(options):
@@ -218,7 +220,7 @@ class CompositeScorer:
     def _compute_totals(
         self, plan: RewardPlan, call: CompositeCall, indices: Sequence[int], options: CallOptions
     ) -> list[ScoreResult]:
-        scope = plan.id, options.job_name or options.job
+        scope = plan.id, options.position.job
         call.apply_breakers(
             indices,
             lambda name: self._get_breaker(scope, name, plan.rewards[name].max_failure_rate),

@@ -148,7 +148,7 @@ class WindowScorer:
         if len(encodings) < len(items):
             return self._submit_turns(items, options, stream)
         return self._batcher.iter_results(
-            encodings, options.priority, options.deadline, stream, options.job, options.job_name
+            encodings, options.priority, options.deadline, stream, options.job, options.load_name
         )
 
     async def _submit_turns(

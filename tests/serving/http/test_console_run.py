@@ -119,6 +119,20 @@ def test_without_a_run_the_console_opens_on_compare(page):
     page.get_by_text("No run yet").wait_for()
 
 
+def test_evaluation_has_its_own_curve_or_a_note(page, service):
+    service.visit(runs=[run() | {"may_include_evaluation": True}])
+    assert "evaluation may be included" in page.text_content(".run .heading")
+    service.rows = [row(5, phase="eval", responses=[[7, 8], [7, 9], [6]])]
+    service.visit(runs=[run()], evaluations=[run(steps=[entry(0), entry(5, recording="e")])])
+    assert "may be included" not in page.text_content(".run .heading")
+    assert values(page)["Total reward in evaluation"] == "Step 5, 8 samples: 0.5 ± 0.25"
+    assert texts(page, ".jobs option") == ["grpo", "grpo (evaluation)"]
+    plot, position = point(page, 0.9, ".evaluation")
+    plot.click(position=position)
+    page.locator(".group").get_by_text("Token ids: 7 9").wait_for()
+    assert service.queries == [{"recording": "e", "first": "5", "last": "5"}]
+
+
 def test_the_console_opens_on_the_whole_run(page, service):
     grpo = run(remarks=["Longer responses get higher rewards."])
     grpo["steps"][-1] |= {"n_failed": 2, "n_failed_by_reward": {"judge": 3}}

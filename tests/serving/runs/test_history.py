@@ -32,7 +32,7 @@ async def test_a_step_has_the_statistics_of_all_its_calls(job):
     total = step.rewards["reward"]
     assert (total.mean, total.std) == pytest.approx((rewards.mean(), rewards.std()))
     assert total.by_length == pytest.approx(np.corrcoef(rewards.ravel(), lengths.ravel())[0, 1])
-    assert (step.length, step.waited_s) == pytest.approx((lengths.mean(), 20.5))
+    assert (step.length, step.waited_s) == pytest.approx(((lengths.sum() + 1) / 41, 20.5))
     assert step.flat_groups == {"reward": 0.3, "brief": 1.0}
     assert (step.first, step.n_samples, step.n_failed) == (3, 41, 1)
 
@@ -53,7 +53,7 @@ async def test_calls_without_a_step_are_numbered_by_burst(job):
         await job.call(HI, [score(0.0)], took_s, after_s)
     [run] = (await job.settle()).runs
     found = [(step.first, step.n_samples, step.waited_s) for step in run.steps]
-    assert (run.unit, found) == ("burst", [(0, 2, 4), (1, 2, 60), (2, 1, 1)])
+    assert (run.unit, found) == ("burst", [(1, 2, 4), (2, 2, 60), (3, 1, 1)])
 
 
 async def test_steady_traffic_is_cut_into_bursts(job):
@@ -66,7 +66,7 @@ async def test_a_long_run_stays_whole_within_a_fixed_size(job):
     sizes = []
     for step in range(3000):
         await job.call(HI, [score(float(step), "new" if step >= 777 else "old")], step=step)
-        if step in (299, 2999):
+        if step in (599, 2999):
             sizes.append(len(await job.steps()))
     steps = await job.steps()
     assert sizes == [MAX_ENTRIES] * 2
@@ -75,17 +75,6 @@ async def test_a_long_run_stays_whole_within_a_fixed_size(job):
     assert {s.waited_s for s in steps} == {1.0}
     assert max(s.n_steps for s in steps) <= 32
     assert [s.first for s in steps if s.model_changed] == [777]
-
-
-async def test_only_going_back_after_a_pause_is_a_restart(job):
-    for step in (*range(10), 2):
-        await job.call(HI, [score(0.0)], step=step)
-    assert [s.n_samples for s in await job.steps()] == [1, 1, 2, *[1] * 7]
-    await job.call(HI, [score(5.0)], after_s=60, step=4)
-    assert [s.rewards["reward"].mean for s in await job.steps()] == [0, 0, 0, 0, 5]
-    assert (await job.settle()).runs[1].steps[-1].last == 9, "the old history stays"
-    await job.call(HI, [score(7.0)], after_s=3600, step=3)
-    assert [s.rewards["reward"].mean for s in await job.steps()] == [0, 0, 0, 7]
 
 
 async def test_an_outage_counts_as_waiting(job):
@@ -120,7 +109,7 @@ async def test_the_next_batcher_continues_the_history(job, monkeypatch):
     assert pick_current([copy, original]) is original
     await successor.call(HI, [score(2.0)], after_s=60)
     found = [(s.first, s.rewards["reward"].mean, s.waited_s) for s in await successor.steps()]
-    assert found == [(0, 1, 1), (1, 2, 1)]
+    assert found == [(1, 1, 1), (2, 2, 1)]
 
 
 async def test_a_batcher_that_gets_the_reports_back_continues_the_history(job, monkeypatch):

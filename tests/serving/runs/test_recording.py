@@ -55,6 +55,14 @@ async def test_the_extreme_failed_and_some_random_groups_are_kept_whole(job):
         assert [e["code"] for e in row.get("reward_errors", ())] == ["too_long"] * (g == 2)
 
 
+async def test_token_ids_and_evaluation_are_recorded(job):
+    await job.call([[5, 6, 7], np.array([5, 6, 8])], [score(0.0)] * 2, step=1, groups=[0, 0])
+    await job.call([("Q", "A")], [score(1.0)], step=1, phase="eval")
+    ids, evaluated = await job.rows()
+    assert (ids["responses"], evaluated["phase"]) == ([[5, 6, 7], [5, 6, 8]], "eval")
+    assert evaluated["run"] == (await job.settle()).evaluations[0].steps[0].recording != ids["run"]
+
+
 async def test_a_step_with_more_text_than_is_held_keeps_its_best(job, monkeypatch):
     monkeypatch.setattr(groups, "MAX_HELD_BYTES", 50_000)
     for i in np.random.default_rng(0).permutation(200):
@@ -111,7 +119,7 @@ async def test_the_folder_stays_within_its_size_and_spans_the_run(job):
     for step in range(300):
         await job.call([("Q", "x" * 20_000)], [score(0.0)], step=step)
         await job.settle()
-        assert sum(file.stat().st_size for file in job.folder.rglob("*")) <= 2**20
+        assert sum(file.stat().st_size for file in job.folder.glob("*/*")) <= 2**20
     steps = [row["step"] for row in await job.rows()]
     assert (steps[0], steps[-1], mine.exists()) == (0, 299, True)
     assert max(np.diff(steps)) <= 16
@@ -146,7 +154,7 @@ async def test_a_full_disk_is_reported_and_recording_resumes(job, monkeypatch):
     report = await job.settle()
     assert report.recording.error == ""
     assert [bool(step.recording) for step in report.runs[0].steps] == [False, True]
-    assert len([path for path in job.folder.rglob("*") if path.is_file()]) == 1
+    assert len([path for path in job.folder.glob("*/*") if path.is_file()]) == 1
 
 
 async def test_a_disk_that_hangs_holds_up_no_report(job, monkeypatch):
@@ -183,7 +191,7 @@ async def test_a_second_batcher_takes_over_the_files_of_the_first(job, monkeypat
             if step == 0:
                 await batcher.wait_until_saved()
             await batcher.settle()
-    assert sum(file.stat().st_size for file in job.folder.rglob("*")) <= 2**20
+    assert sum(file.stat().st_size for file in job.folder.glob("*/*")) <= 2**20
     first = (await second.steps())[0]
     assert json.loads(await second.monitor.read_samples(first.recording, 0, 0))["step"] == 0
 
@@ -192,7 +200,7 @@ async def test_a_second_batcher_takes_over_the_files_of_the_first(job, monkeypat
 async def test_a_job_name_chooses_no_path(job, tmp_path, name):
     await job.call([("Q", "A")], [score(0.0)], step=0, job_name=name)
     [step] = await job.steps()
-    [file] = [path for path in tmp_path.rglob("*") if path.is_file()]
+    [file] = tmp_path.rglob("*.jsonl")
     assert file.parent == job.folder / step.recording
     assert json.loads(await job.monitor.read_samples(step.recording, 0, 0))["job"] == name
     assert await job.monitor.read_samples(f"../recording/{step.recording}", 0, 0) == b""

@@ -8,12 +8,23 @@ import pytest
 from click.testing import CliRunner
 from support.serving import deployed, until
 
-from cluster import HttpClient
+from cluster import HttpClient, RewardService
 from cluster.cli import main
 from cluster.lab.chaos.processes import find_pids
 from cluster.serving.status import snapshot
 
 APP = "watched"
+
+
+class LosesFirstReply(httpx.HTTPTransport):
+    """A gateway that times out once, after which the client sends the request in halves."""
+
+    has_lost = False
+
+    def handle_request(self, request):
+        reply, has_lost, self.has_lost = super().handle_request(request), self.has_lost, True
+        reply.read()
+        return reply if has_lost else httpx.Response(504)
 
 
 @pytest.mark.ray
@@ -54,6 +65,14 @@ def test_a_run_is_followed_from_its_history_to_a_second_opinion(
         words = ["rescore", str(tmp_path / "samples"), str(tmp_path / "out.jsonl"), "--url", url]
         monkeypatch.setenv("REWARD_CLUSTER_JOB", "second opinion")
         assert "18 of 18 responses got the same reward" in CliRunner().invoke(main, words).output
+
+        monkeypatch.setenv("REWARD_CLUSTER_JOB", "[run]")
+        with httpx.Client(base_url=url, transport=LosesFirstReply(), timeout=600) as lossy:
+            HttpClient(client=lossy).score(chats, step=2, phase="eval", groups=[0, 1] * 3)
+        client.score(chats[:1], step=3, phase="eval")
+        RewardService(APP).score(chats[:2], step=4, phase="eval")
+        until(lambda: [len(run.steps) for run in snapshot(APP).evaluations] == [3])
+        assert [step.n_samples for step in snapshot(APP).evaluations[0].steps] == [6, 1, 2]
 
         for pid in find_pids("Batcher", APP):
             psutil.Process(pid).kill()

@@ -12,20 +12,21 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 from support.model_info import model_info
+from support.runs import Store
 
 from cluster import ClusterConfig, Encoding, EngineConfig, RewardError, Score, errors, rewards_of
-from cluster.config import TransformConfig
+from cluster.config import RecordingConfig, TransformConfig
 from cluster.config_loader import parse_config
 from cluster.data.conversation import Reader
 from cluster.data.converter import Converter
 from cluster.data.sample import Sample
 from cluster.errors import InvalidInput
-from cluster.rewards.health import LENGTH, REPETITION, report
 from cluster.rewards.plan import RewardPlan, make_failed_component
 from cluster.serving.calls import CallOptions
 from cluster.serving.metrics import ServingMetrics
-from cluster.serving.protocol import ServedModel
-from cluster.serving.reward_stats import RewardStats
+from cluster.serving.protocol import ServedModel, to_bytes
+from cluster.serving.runs.host import StatisticsHost
+from cluster.serving.runs.moments import LENGTH, REPETITION, report
 from cluster.serving.scoring import scoring, served_encoder, window_scorer, windows
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.composite import CompositeScorer
@@ -73,7 +74,8 @@ class Service:
         self.plan_id = self.deployed = None
         self.requests, self.component_requests, self.loaded, self.n_probes = [], [], [], 0
         self.metrics, self.adapter_revisions = ServingMetrics(), repeat("k1+r1")
-        self.stats, self.scorer = RewardStats(), CompositeScorer(self, self)
+        self.stats = StatisticsHost(RecordingConfig(), self.metrics, Store())
+        self.scorer = CompositeScorer(self, self)
 
     async def score(self, *known, deadline_s=3600, **options):
         options = CallOptions(deadline=deadline_s and time.monotonic() + deadline_s, **options)
@@ -98,7 +100,10 @@ class Service:
         return ServedModel(model_info(encoder=self.last_reported), self.engine)
 
     async def send_stats(self, found):
-        self.stats.record(found, self.metrics)
+        await self.stats.observe(to_bytes(found))
+
+    async def claim_samples(self, ids):
+        return await self.stats.claim(to_bytes(ids))
 
     async def fetch_reward_plan(self, deadline):
         self.plan_id = self.deployed.id if self.deployed else ""
@@ -513,7 +518,9 @@ async def test_if_failed_is_suspended_for_a_job_whose_samples_all_fail(service):
     await service.rewards(*"abcd")
     assert await service.rewards("a", fields=hangs) == [0], "the breaker closes again"
     await sleep(10)
-    counts = {outcome: n for (_, outcome), n in service.stats.outcomes.items()}
+    counts = {
+        outcome: n for (_, outcome), n in (await service.stats.reward_stats()).outcomes.items()
+    }
     assert counts == {"scored": 4, "failed": 34, "substituted": 33}
     assert service.metrics.substitutions == {"brief": 33}
 
@@ -521,21 +528,24 @@ async def test_if_failed_is_suspended_for_a_job_whose_samples_all_fail(service):
 async def test_each_training_job_keeps_its_statistics(service):
     for job, step in (("a", 100), ("b", 1), ("a", 101)):
         await gather(service.rewards("a", job=job, step=step), sleep(10))
-    steps = {name: list(job.health.latest()) for name, job in service.stats.jobs.items()}
+    steps = {
+        name: list(job.health.latest())
+        for name, job in (await service.stats.reward_stats()).jobs.items()
+    }
     assert steps == {"a": [100, 101], "b": [1]}
 
 
 async def test_reward_statistics_are_grouped_by_training_step(service):
     chats = ("Hi", "a b"), ("Hi", "a b a b a b a b"), "a"
     await gather(service.rewards(*chats), sleep(10))
-    [minute] = service.stats.get_current_health().latest().values()
+    [minute] = (await service.stats.health()).latest().values()
     assert minute.n("reward") == 3, "a plain model's calls count without a step too"
     await service.rewards(*chats, step=7)
     service.deploy(quality=MODEL, brief=RULE)
     for step, rewards in ((8, None), (8, None), (9, ["brief"]), (9, ["quality"])):
         await service.rewards(*chats, step=step, rewards=rewards)
     await sleep(10)
-    steps = service.stats.get_current_health().latest()
+    steps = (await service.stats.health()).latest()
     assert {i: {name: one.n for name, one in report(steps[i]).items()} for i in steps} == {
         7: {"reward": 3},
         8: {"reward": 6, "quality": 6, "brief": 6},
@@ -546,7 +556,7 @@ async def test_reward_statistics_are_grouped_by_training_step(service):
     await service.rewards([7], [7, 8], step=10)
     await service.rewards(("Hi", "a<|im_end|><|endoftext|>"), ("Hi", "bbb"), step=11)
     await sleep(10)
-    steps = service.stats.get_current_health().latest()
+    steps = (await service.stats.health()).latest()
     assert report(steps[10])["reward"].by_length is None, "token ids have no length"
     assert steps[11].mean(LENGTH) == 2, "stop tokens and padding do not count"
     assert steps[8].n(LENGTH) == 4, "plain text has no separate response to measure"

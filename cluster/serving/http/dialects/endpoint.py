@@ -14,7 +14,7 @@ from cluster.config import HttpConfig
 from cluster.errors import InvalidInput, RewardError
 from cluster.serving.http.errors import ErrorFormatter, render_error
 from cluster.serving.http.json_body import parse_object
-from cluster.types import Conversation, ModelInfo, Score
+from cluster.types import Conversation, ModelInfo, Phase, Score
 
 Body = Mapping[str, Any]
 Conversations = Iterable[Conversation | InvalidInput]
@@ -35,6 +35,7 @@ class Parsed:
         model: The model named in the request, which may be an adapter.
         adapter: The adapter, if the request names one explicitly.
         fields_N: The samples' metadata for rules. It may have fewer entries than there are samples.
+        phase: The phase that the samples' labels are marked with.
     """
 
     conversations_N: Conversations
@@ -43,6 +44,7 @@ class Parsed:
     model: str = ""
     adapter: str = ""
     fields_N: Iterable[Mapping[str, Any] | None] = ()
+    phase: Phase | None = None
 
 
 @dataclass(frozen=True, slots=True)

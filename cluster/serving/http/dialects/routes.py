@@ -168,7 +168,9 @@ async def handle_dialect_request(
     items = [
         replace(item, fields=row or None) for item, row in zip(query.items, fields, strict=False)
     ]
-    query = replace(query, items=items, adapter=parsed.adapter, model=parsed.model)
+    query = replace(
+        query, items=items, adapter=parsed.adapter, model=parsed.model, phase=parsed.phase
+    )
     results = await service.score(query)
     rewards = _extract_rewards(results, service.config.reward_for_failed, service.breaker)
     if n_failed := sum(isinstance(result, RewardError) for result in results):

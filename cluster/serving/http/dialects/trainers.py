@@ -23,6 +23,7 @@ from cluster.serving.http.dialects.fields import (
     parse_texts,
 )
 from cluster.serving.http.json_body import describe_json_type
+from cluster.serving.phase_mark import find_marked_phase, unwrap_label
 
 
 def _parse_openrlhf(body: Body) -> Parsed:
@@ -37,10 +38,15 @@ def _parse_openrlhf(body: Body) -> Parsed:
     query, prompts, labels = body["query"], body.get("prompts"), body.get("labels")
     if isinstance(query, str):
         samples = map(_parse_sample, parse_texts([query], "query"), [prompts])
-        return Parsed(samples, options="scalar", fields_N=[label_fields(labels)])
+        return Parsed(samples, options="scalar", **_parse_labels([labels]))
     padded_prompts = chain(prompts if isinstance(prompts, list) else (), repeat(None))
     samples = map(_parse_sample, parse_texts(query, "query"), padded_prompts)
-    return Parsed(samples, fields_N=map(label_fields, labels if isinstance(labels, list) else ()))
+    return Parsed(samples, **_parse_labels(labels if isinstance(labels, list) else []))
+
+
+def _parse_labels(labels: list[Any]) -> dict[str, Any]:
+    fields = (label_fields(unwrap_label(label)) for label in labels)
+    return {"fields_N": fields, "phase": find_marked_phase(labels)}
 
 
 def _parse_sample(query: Any, prompt: Any) -> Any:
@@ -76,7 +82,7 @@ def _parse_slime(body: Body) -> Parsed:
     if not isinstance(response, str):
         raise InvalidInput(f"`response` must be a string, not {describe_json_type(response)}")
     chat: Any = prompt if isinstance(prompt, str) else check_messages_field(prompt, "prompt")
-    return Parsed([(chat, response)], fields_N=[label_fields(body.get("label"))])
+    return Parsed([(chat, response)], **_parse_labels([body.get("label")]))
 
 
 def _render_slime(parsed: Parsed, rewarded: RequestRewards) -> Any:

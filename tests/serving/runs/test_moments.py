@@ -3,18 +3,18 @@
 import numpy as np
 import pytest
 
-from cluster.rewards.health import LENGTH, Health, Moments, find_length_warnings, report
+from cluster.serving.runs.moments import LENGTH, Moments, find_length_warnings, report
 
 
 def test_merged_batches_give_the_statistics_of_the_whole():
-    rng, health = np.random.default_rng(0), Health()
+    rng = np.random.default_rng(0)
     lengths = rng.integers(10, 500, 48)
     quality, correct = rng.normal(lengths / 100), np.r_[np.nan, rng.choice([0, 1, np.nan], 47)]
-    health.add({("step", 3): Moments.from_columns({LENGTH: lengths[:1], "quality": quality[:1]})})
+    sums = Moments.from_columns({LENGTH: lengths[:1], "quality": quality[:1]})
     for part in (slice(1, 8), slice(8, 48)):
         seen = {LENGTH: lengths[part], "quality": quality[part], "correct": correct[part]}
-        health.add({("step", 3): Moments.from_columns(seen)})
-    found, both = report(health.latest()[3]), ~np.isnan(correct)
+        sums += Moments.from_columns(seen)
+    found, both = report(sums), ~np.isnan(correct)
     for name, values, known in (("quality", quality, lengths > 0), ("correct", correct, both)):
         one, values = found[name], values[known]
         assert one.n == len(values)
@@ -23,15 +23,6 @@ def test_merged_batches_give_the_statistics_of_the_whole():
         assert one.by_length == pytest.approx(np.corrcoef(values, lengths[known])[0, 1])
     agreement = np.corrcoef(correct[both], quality[both])[0, 1]
     assert found["correct"].agrees == {"quality": pytest.approx(agreement)}
-
-
-def test_a_restarted_run_is_not_mixed_with_the_earlier_one():
-    health, one = Health(), Moments.from_columns({LENGTH: [1.0], "quality": [1.0]})
-    for step in (*range(1, 21), 18, 20):  # processes report a step at different times
-        health.record({("step", step): one})
-    assert [m.n("quality") for m in health.latest().values()] == [1] * 17 + [2, 1, 2]
-    health.record({("step", 5): one})
-    assert {n: m.n("quality") for n, m in health.latest().items()} == dict.fromkeys(range(1, 6), 1)
 
 
 @pytest.mark.parametrize(("by_length", "by_step"), [(0.01, 0), (0, 0.3), (0.01, 1), (0, 0)])

@@ -18,17 +18,13 @@ from operator import add
 import numpy as np
 import numpy.typing as npt
 
+from cluster._moved import pickled_as
+
 LENGTH, REPETITION = "@length", "@repetition"
 """The names under which two measures of a response are tracked alongside its rewards.
 
 They are its length in characters and its fraction of repeated n-grams. Neither name is a valid
 reward name, so they cannot collide with one.
-"""
-MAX_RETAINED_STEPS = 300
-MAX_LAG_STEPS = 3
-"""How many training steps behind the newest one a report of reward statistics may be.
-
-A report for an even older step is taken to mean that training was restarted.
 """
 MIN_TREND_STEPS = 6
 """The fewest training steps needed before warning that a reward rose through longer responses."""
@@ -36,6 +32,7 @@ MIN_TREND_STEPS = 6
 Matrix = npt.NDArray[np.float64]
 
 
+@pickled_as("cluster.rewards.health")
 @dataclass(frozen=True, slots=True)
 class Moments:
     """Mergeable sums over responses, from which means, variances and correlations are computed.
@@ -125,9 +122,20 @@ class Moments:
         i = self.names.index(name)
         return float(self.n_KK[i, i if other is None else self.names.index(other)])
 
-    def mean(self, name: str) -> float:
-        i = self.names.index(name)
-        return float(self.sum_KK[i, i] / self.n_KK[i, i])
+    @property
+    def reward_names(self) -> list[str]:
+        """The rewards that have any value."""
+        return [name for name in self.names if name not in (LENGTH, REPETITION) and self.n(name)]
+
+    def mean(self, name: str, other: str | None = None) -> float:
+        """Return the mean of `name`, over the responses that also have `other` if it is given."""
+        i, j = self.names.index(name), self.names.index(other or name)
+        return float(self.sum_KK[i, j] / self.n_KK[i, j])
+
+    def sum_squared_deviations(self, name: str, other: str) -> float:
+        """Return n times the variance of `name`, over the responses that also have `other`."""
+        i, j = self.names.index(name), self.names.index(other)
+        return float(self.square_KK[i, j] - self.sum_KK[i, j] ** 2 / max(self.n_KK[i, j], 1))
 
     def covariance(self, a: str, b: str) -> float:
         """Return the covariance over the responses with both values, or 0 if there are none."""
@@ -156,6 +164,7 @@ class Moments:
         return float(self.n_top_K[i] / self.n_KK[i, i])
 
 
+@pickled_as("cluster.rewards.health")
 @dataclass(frozen=True, slots=True)
 class RewardHealth:
     """The statistics of one reward in one step.
@@ -187,31 +196,12 @@ Calls that specify no training step use ("minute", minutes since the epoch).
 """
 
 
+@pickled_as("cluster.rewards.health")
 @dataclass(slots=True)
 class Health:
     """The reward statistics, such as means and correlations, of a training job's recent steps."""
 
     steps: dict[Step, Moments] = field(default_factory=dict)
-
-    def record(self, update: Mapping[Step, Moments]) -> None:
-        """Merge newly reported statistics, and detect a restart of training.
-
-        A step well before the latest one means that the run was restarted or resumed, so the
-        statistics from that step onwards are discarded first.
-        """
-        for unit, first in sorted(update):
-            newest = max((n for of, n in self.steps if of == unit), default=first)
-            if first < newest - MAX_LAG_STEPS:
-                self.steps = {s: m for s, m in self.steps.items() if s[0] != unit or s[1] < first}
-        self.add(update)
-
-    def add(self, update: Mapping[Step, Moments]) -> None:
-        """Merge reward statistics by step, without checking whether training was restarted."""
-        for step, moments in update.items():
-            known = self.steps.get(step)
-            self.steps[step] = moments if known is None else known + moments
-        for step in sorted(self.steps, key=lambda step: step[1])[:-MAX_RETAINED_STEPS]:
-            del self.steps[step]
 
     def latest(self) -> dict[int, Moments]:
         """Return the retained reward statistics, keyed by training step number, in order.
@@ -224,7 +214,7 @@ class Health:
 
 def report(moments: Moments) -> dict[str, RewardHealth]:
     """Compute each reward's statistics, such as mean and correlations, for one training step."""
-    names = [name for name in moments.names if name not in (LENGTH, REPETITION) and moments.n(name)]
+    names = moments.reward_names
     rows = moments.correlations().tolist()
     stats = {}
     for name in names:
@@ -259,18 +249,19 @@ def find_length_warnings(steps: Mapping[int, Moments]) -> list[str]:
         with_reward = [m for m in steps.values() if name in m.names and m.n(name)]
         if not (before.n(name, LENGTH) and after.n(name, LENGTH)):
             continue
-        length_variance = sum(m.n(name) * m.covariance(LENGTH, LENGTH) for m in with_reward)
-        covariance = sum(m.n(name) * m.covariance(name, LENGTH) for m in with_reward)
+        length_variance = sum(m.sum_squared_deviations(LENGTH, name) for m in with_reward)
+        covariance = sum(m.n(name, LENGTH) * m.covariance(name, LENGTH) for m in with_reward)
         rise = after.mean(name) - before.mean(name)
         noise = math.sqrt(max(0.0, before.covariance(name, name)) / before.n(name))
-        growth = after.mean(LENGTH) - before.mean(LENGTH)
+        short, long = before.mean(LENGTH, name), after.mean(LENGTH, name)
+        growth = long - short
         explained = (
             covariance / length_variance * growth / rise if length_variance and rise else 0.0
         )
         if rise > 3 * noise and growth > 0 and explained > 0.5:
             warnings.append(
                 f"{name} rose by {rise:.3g}, and longer responses explain {min(1, explained):.0%} "
-                f"of it: they grew from {before.mean(LENGTH):,.0f} to {after.mean(LENGTH):,.0f} "
+                f"of it: they grew from {short:,.0f} to {long:,.0f} "
                 "characters. Consider adding a length rule."
             )
     return sorted(warnings)

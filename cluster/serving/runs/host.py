@@ -1,0 +1,92 @@
+"""The methods through which a batcher, or its stand-in, keeps statistics, runs and samples."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from functools import cached_property
+
+from ray import serve
+
+from cluster.config import RecordingConfig
+from cluster.serving.metrics import ServingMetrics
+from cluster.serving.names import BATCHER
+from cluster.serving.protocol import from_bytes
+from cluster.serving.runs import moments
+from cluster.serving.runs.history import Run
+from cluster.serving.runs.messages import RewardStats, StatsReport
+from cluster.serving.runs.moments import Health
+from cluster.serving.runs.monitor import RunMonitor
+from cluster.serving.runs.persistence import Store
+from cluster.serving.runs.summary import RunsReport
+from cluster.serving.runs.views import get_current_health, list_recent_steps
+from cluster.serving.runtime.app_record import AppRecord
+
+
+class StatisticsHost:
+    """The base class of `Batcher` and `Coordinator`. Their health checks call `_runs.poll`."""
+
+    def __init__(
+        self, recording: RecordingConfig, metrics: ServingMetrics, store: Store | None = None
+    ) -> None:
+        self._metrics = metrics
+        self._outcomes: Counter[tuple[str, str]] = Counter()
+        self._runs = RunMonitor(recording, store or _GcsStore())
+
+    def __del__(self) -> None:
+        """Save the latest steps. Serve calls this when it stops the process."""
+        with suppress(AttributeError, RuntimeError):  # It never started, or Python is exiting.
+            self._runs.flush()
+
+    async def claim(self, sample_ids: bytes) -> tuple[set[int], bool]:
+        """Return which of the pickled ids were claimed before, and whether samples are recorded."""
+        return await self._runs.claim(from_bytes(sample_ids)), self._runs.is_recording
+
+    async def observe(self, report: bytes) -> bool:
+        """Add a pickled `StatsReport`, and return whether reports should include samples."""
+        update = from_bytes(report)
+        if not isinstance(update, StatsReport):  # The first releases send only sums by step.
+            update = StatsReport({"": update})
+        self._outcomes += update.outcomes
+        for (name, outcome), count in update.outcomes.items():
+            if outcome == "substituted":
+                self._metrics.record_substitutions(name, count)
+        await self._runs.add(update.list_steps(), update.sent_at)
+        if latest := get_current_health(list_recent_steps(self._runs.jobs, 1)).latest():
+            self._metrics.record_reward_health(moments.report(latest[max(latest)]))
+        return self._runs.is_recording
+
+    async def reward_stats(self) -> RewardStats:
+        """Return the latest steps of recent jobs, and the outcomes that this process was told."""
+        await self._runs.refresh()
+        return RewardStats(list_recent_steps(self._runs.jobs), self._outcomes)
+
+    async def health(self) -> Health:
+        """Return the reward statistics of the newest active training job.
+
+        This method is kept for clients of earlier releases.
+        """
+        return get_current_health(list_recent_steps(self._runs.jobs))
+
+    async def runs(self) -> RunsReport:
+        """Return the history of each recent job."""
+        return await self._runs.report()
+
+    async def samples(self, recording: str, first: int, last: int) -> bytes:
+        """Return the recorded rows of the steps `first` to `last`, as JSON lines."""
+        return await self._runs.read_samples(recording, first, last)
+
+
+class _GcsStore:
+    """Keeps the runs for as long as this process's application exists."""
+
+    @cached_property
+    def _record(self) -> AppRecord:
+        return AppRecord(serve.get_replica_context().app_name, "runs", BATCHER)
+
+    def get(self) -> bytes | list[Run] | None:
+        runs: bytes | list[Run] | None = self._record.get()
+        return runs
+
+    def put(self, value: bytes) -> None:
+        self._record.put(value)

@@ -1,0 +1,110 @@
+"""The launches of one job, and the curves that they form together.
+
+Each launch keeps its own sums. Which steps a restart replaces is worked out when they are read, so
+a wrong guess about a restart can be taken back, and every sample is in exactly one curve.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+
+from cluster.serving.runs.history import Entry, Run, find_entry, insert_entry
+from cluster.types import Phase
+
+
+@dataclass(slots=True, eq=False)
+class Launch:
+    """The part of a job from one start to the next that repeats steps.
+
+    Attributes:
+        attempts: The attempts whose calls belong to it.
+        first_step: The step at which its training began.
+        is_tentative: Whether its steps may yet prove to be late samples of the launch before.
+    """
+
+    started_at: float
+    ended_at: float = -math.inf
+    attempts: list[str] = field(default_factory=list)
+    runs: dict[Phase, Run] = field(default_factory=dict)
+    first_step: int | None = None
+    is_tentative: bool = False
+
+    def get_entries(self, phase: Phase) -> list[Entry]:
+        """Return the entries of one phase, in the order of their steps."""
+        return self.runs[phase].entries if phase in self.runs else []
+
+    def get_newest(self, phase: Phase) -> int:
+        """Return the highest step of one phase, or -1."""
+        return entries[-1].last if (entries := self.get_entries(phase)) else -1
+
+    def replaces(self, entry: Entry, phase: Phase) -> bool:
+        """Return whether this launch takes the place of an entry of an earlier one."""
+        if self.is_tentative:
+            return False
+        if self.first_step is not None and entry.last >= self.first_step:
+            return True
+        return phase == "eval" and find_entry(self.get_entries(phase), entry.last) is not None
+
+
+@dataclass(slots=True)
+class Job:
+    """All that is known about one job.
+
+    Attributes:
+        name: Its name or Ray job id, or "".
+        attempt: What tells it apart from other jobs if it has no name of its own, or "".
+        unit: `step` or `burst`.
+        knows_phase: Whether any call has said if it is training or evaluation.
+    """
+
+    name: str
+    attempt: str
+    unit: str
+    launches: list[Launch] = field(default_factory=list)
+    knows_phase: bool = False
+
+    @property
+    def key(self) -> tuple[str, str, str]:
+        """The identity of the job."""
+        return self.name, self.attempt, self.unit
+
+    @property
+    def ended_at(self) -> float:
+        """The time of the last result."""
+        return max(launch.ended_at for launch in self.launches)
+
+    def list_runs(self) -> list[Run]:
+        """Return both phases of every launch."""
+        return [run for launch in self.launches for run in launch.runs.values()]
+
+    def list_entries(self, phase: Phase) -> list[Entry]:
+        """Return the job's current curve."""
+        return list(self.list_curves(phase))[-1][1]
+
+    def list_curves(self, phase: Phase) -> Iterator[tuple[str, list[Entry]]]:
+        """Yield a name and entries for what each restart replaced, and then the current curve."""
+        entries = list(self.launches[0].get_entries(phase))
+        for before, launch in pairwise(self.launches):
+            if replaced := [entry for entry in entries if launch.replaces(entry, phase)]:
+                until = time.strftime("%H:%M:%S UTC", time.gmtime(before.ended_at))
+                yield f"{self.name or 'unnamed'} until {until}", replaced
+                entries = [entry for entry in entries if not launch.replaces(entry, phase)]
+            for entry in launch.get_entries(phase):
+                insert_entry(entries, entry)
+        yield self.name, entries
+
+    def copy_closed(self) -> Job:
+        """Return a copy without open steps, which later reports do not change."""
+        launches = [
+            replace(
+                launch,
+                attempts=list(launch.attempts),
+                runs={phase: run.copy_closed() for phase, run in launch.runs.items()},
+            )
+            for launch in self.launches
+        ]
+        return replace(self, launches=launches)

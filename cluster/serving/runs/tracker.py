@@ -1,0 +1,214 @@
+"""Job tracker: the one place that interprets the job, attempt, step and phase of calls.
+
+It recognizes retries, numbers bursts, and tells restarts from late samples. It does no I/O and
+reads no clock. Every sample counts once, under its own step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from itertools import pairwise
+
+from cluster.serving.autoscaling.bursts import QUIET_S
+from cluster.serving.runs.history import OpenStep, Run, find_entry
+from cluster.serving.runs.job import Job, Launch
+from cluster.serving.runs.measure import StepReport
+from cluster.serving.runs.recording import make_recording_id
+from cluster.types import Phase
+
+MAX_JOBS = 16
+MAX_SHORT_JOBS = 4
+"""Jobs of one step beyond this number are dropped first, so that commands do not displace a run."""
+MAX_LAUNCHES = 4
+"""Launches of one step do not count, because they may prove to be the ranks of one launch."""
+MAX_ATTEMPTS = 256
+MAX_SAMPLE_IDS = 2**16
+MAX_BURST_S = 300.0
+"""A call this long after the start of a burst begins the next, so that steady traffic has a curve.
+"""
+N_REPEATED_STEPS = 3
+"""An attempt that repeats this many steps in order, without a current one, has started over."""
+
+
+class JobTracker:
+    """Adds reports to the histories of their jobs.
+
+    Args:
+        on_close: Gets the steps that expect no further samples.
+
+    Attributes:
+        jobs: The jobs by their keys, the most recently active last.
+        sample_ids: The ids of the latest samples, oldest first.
+    """
+
+    def __init__(self, on_close: Callable[[Run, Sequence[OpenStep]], None]) -> None:
+        self.jobs: dict[tuple[str, str, str], Job] = {}
+        self.sample_ids: deque[int] = deque()
+        self._seen: set[int] = set()
+        self._on_close = on_close
+
+    def claim(self, sample_ids: Iterable[int]) -> set[int]:
+        """Note that these samples are about to be reported, and return those that already were."""
+        ids = dict.fromkeys(sample_ids)
+        repeated = self._seen.intersection(ids)
+        self.sample_ids.extend(each for each in ids if each not in repeated)
+        self._seen.update(ids)
+        while len(self.sample_ids) > MAX_SAMPLE_IDS:
+            self._seen.remove(self.sample_ids.popleft())
+        return repeated
+
+    def add(self, report: StepReport, now: float) -> Job:
+        """Add a report whose times are on the clock of `now`, and return its job."""
+        unit = "burst" if report.step is None else "step"
+        key = report.job, "" if report.is_named else report.attempt, unit
+        job = self.jobs.pop(key, None) or Job(*key, [Launch(report.started_at)])
+        self.jobs[key] = job
+        job.knows_phase |= report.phase is not None
+        phase = report.phase or "train"
+        if report.step is None:
+            launch = job.launches[-1]
+            number, floor = _number_burst(launch, report)
+            report = replace(report, busy=[(max(a, floor), max(b, floor)) for a, b in report.busy])
+        else:
+            launch, number = self._find_launch(job, report, report.step, phase), report.step
+        if phase not in launch.runs:
+            shared = job.launches[-2].runs.get(phase) if launch.is_tentative else None
+            recording = shared.recording if shared else make_recording_id(job.name, phase, now)
+            launch.runs[phase] = Run(job.name, unit, recording, phase=phase)
+        if phase == "train" and launch.first_step is None:
+            launch.first_step = number
+        launch.ended_at = max(launch.ended_at, report.busy[-1][1])
+        self._on_close(launch.runs[phase], launch.runs[phase].add(number, report, now))
+        if launch.is_tentative:
+            _confirm_restart(job, now)
+        while _has_too_many_launches(job):
+            self._forget_first_restart(job)
+        self._drop_old_jobs()
+        return job
+
+    def restore(self, jobs: Iterable[Job]) -> list[Job]:
+        """Take over and return the saved jobs that are unknown here, or have later results."""
+        known = {key: job.ended_at for key, job in self.jobs.items()}
+        newer = [job for job in jobs if job.ended_at > known.get(job.key, -math.inf)]
+        merged = self.jobs | {job.key: job for job in newer}
+        self.jobs = dict(sorted(merged.items(), key=lambda item: item[1].ended_at))
+        self._drop_old_jobs()
+        return newer
+
+    def _find_launch(self, job: Job, report: StepReport, step: int, phase: Phase) -> Launch:
+        launches = job.launches
+        launch = next((each for each in launches if report.attempt in each.attempts), None)
+        if launch is None:
+            return self._add_attempt(job, report, step, phase)
+        i = launches.index(launch)
+        later, newest = launches[i + 1 :], launch.get_newest("train")
+        if later and later[0].is_tentative:
+            if step < newest:
+                return later[0]
+            self._join_next(job, i)
+        elif later:
+            if phase == "train" and step > newest and report.last_call_at > later[0].started_at:
+                for _ in later:  # The launch goes on, so these were its other processes.
+                    self._join_next(job, i)
+        elif step < newest and _may_start_over(launch.runs.get(phase), step):
+            launches.append(Launch(report.started_at, is_tentative=True))
+            return launches[-1]
+        return launch
+
+    def _add_attempt(self, job: Job, report: StepReport, step: int, phase: Phase) -> Launch:
+        """Return the launch of a new attempt: a new one if it goes back after the last ended."""
+        if job.launches[-1].is_tentative:
+            self._join_next(job, len(job.launches) - 2)
+        launch = job.launches[-1]
+        repeats = any(entry.last >= step for entry in job.list_entries(phase))
+        goes_back = repeats or any(entry.last > step for entry in job.list_entries("train"))
+        pause_s = report.started_at - launch.ended_at
+        is_sibling = step == launch.get_newest(phase) and step >= launch.get_newest("train")
+        if goes_back and pause_s >= (QUIET_S if is_sibling else 0.0):
+            job.launches.append(launch := Launch(report.started_at))
+        launch.attempts = [*launch.attempts, report.attempt][-MAX_ATTEMPTS:]
+        return launch
+
+    def _join_next(self, job: Job, i: int) -> None:
+        launch, later = job.launches[i], job.launches.pop(i + 1)
+        launch.attempts = [*launch.attempts, *later.attempts][-MAX_ATTEMPTS:]
+        launch.ended_at = max(launch.ended_at, later.ended_at)
+        if launch.first_step is None:
+            launch.first_step = later.first_step
+        for phase, run in later.runs.items():
+            self._on_close(run, run.close())
+            if launch.runs.setdefault(phase, run) is not run:
+                launch.runs[phase].insert(*run.entries)
+
+    def _forget_first_restart(self, job: Job) -> None:
+        first, second = job.launches[:2]
+        for phase, run in first.runs.items():
+            self._on_close(run, run.close())
+            run.entries = [entry for entry in run.entries if not second.replaces(entry, phase)]
+        self._join_next(job, 0)
+
+    def _drop_old_jobs(self) -> None:
+        while len(self.jobs) > MAX_JOBS:
+            short = [key for key, job in self.jobs.items() if len(job.list_entries("train")) < 2]
+            unnamed = [key for key, job in self.jobs.items() if job.attempt]
+            crowd = unnamed if len(unnamed) > MAX_JOBS // 2 else list(self.jobs)
+            job = self.jobs.pop((short if len(short) > MAX_SHORT_JOBS else crowd)[0])
+            for run in job.list_runs():
+                self._on_close(run, run.close())
+
+
+def _has_too_many_launches(job: Job) -> bool:
+    n_long = sum(
+        not launch.is_tentative and any(len(run.entries) > 1 for run in launch.runs.values())
+        for launch in job.launches
+    )
+    return n_long > MAX_LAUNCHES or len(job.launches) > 8 * MAX_LAUNCHES
+
+
+def _number_burst(launch: Launch, report: StepReport) -> tuple[int, float]:
+    """Return a report's burst and the end of the one before. Evaluation belongs to the last."""
+    bursts = launch.get_entries("train")
+    if report.phase == "eval":
+        return max(0, launch.get_newest("train")), -math.inf
+    if not bursts:
+        return 1, -math.inf
+    last = bursts[-1]
+    was_evaluated = any(
+        last.ended_at <= entry.started_at and entry.ended_at <= report.started_at
+        for entry in launch.get_entries("eval")[-1:]
+    )
+    if (
+        was_evaluated
+        or report.started_at - last.ended_at >= QUIET_S
+        or report.last_call_at - last.started_at >= MAX_BURST_S
+    ):
+        return last.last + 1, last.ended_at
+    return last.last, bursts[-2].ended_at if len(bursts) > 1 else -math.inf
+
+
+def _may_start_over(run: Run | None, step: int) -> bool:
+    """Return whether an earlier step is the run's first, or expects no more late samples."""
+    return run is not None and (step not in run.open_steps or step <= run.entries[0].first)
+
+
+def _confirm_restart(job: Job, now: float) -> None:
+    """Make the tentative launch a real one if it has repeated most of several steps, in order."""
+    before, launch = job.launches[-2:]
+    if len(launch.get_entries("train")) < N_REPEATED_STEPS:
+        return
+    earlier = replace(job, launches=job.launches[:-1]).list_entries("train")
+    repeated = [
+        entry
+        for entry in launch.get_entries("train")
+        if (old := find_entry(earlier, entry.first))
+        and 2 * entry.n_samples >= old.n_samples / old.n_steps
+    ]
+    in_order = all(a.started_at <= b.started_at for a, b in pairwise(repeated))
+    if len(repeated) >= N_REPEATED_STEPS and in_order:
+        launch.is_tentative, launch.first_step = False, repeated[0].first
+        launch.attempts, before.attempts = before.attempts, []
+        for phase, run in launch.runs.items():
+            run.recording = make_recording_id(job.name, phase, now)

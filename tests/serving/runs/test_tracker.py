@@ -1,0 +1,210 @@
+"""Every sample counts once under its own step, through late samples, retries and restarts."""
+
+import itertools
+import pickle
+import random
+from collections import Counter
+
+import pytest
+from support.runs import Store, Watched, score
+
+from cluster.config import RecordingConfig
+from cluster.errors import Overloaded
+from cluster.serving.metrics import ServingMetrics
+from cluster.serving.runs import tracker
+from cluster.serving.runs.host import StatisticsHost
+from cluster.serving.runs.messages import StatsReport
+from cluster.serving.runs.moments import LENGTH, Moments
+from cluster.serving.runs.store import FILE_NAME
+from cluster.serving.runs.views import list_recent_steps
+
+
+@pytest.fixture
+def job(monkeypatch, tmp_path):
+    return Watched(monkeypatch, tmp_path)
+
+
+async def send(job, steps, reward=0.0, n=4, job_name="run", **options):
+    for step in steps:
+        results = [score(reward)] * n
+        await job.call([("Q", "A")] * n, results, step=step, job_name=job_name, **options)
+
+
+async def curves(job, kind="runs"):
+    runs = getattr(await job.settle(), kind)
+    return [{s.first: (s.n_samples, s.rewards["reward"].mean) for s in r.steps} for r in runs]
+
+
+def flat(steps, n=4, mean=0):
+    return dict.fromkeys(steps, (n, mean))
+
+
+async def restart(job, monkeypatch):
+    """Stop the service and Ray, and start them with the same folder."""
+    await job.stop()
+    successor = Watched(monkeypatch, job.folder)
+    successor.now = job.now + 30
+    return successor
+
+
+@pytest.mark.parametrize("attempt", ["a", ""])
+async def test_late_samples_join_their_steps(job, attempt):
+    await send(job, range(1, 21), attempt=attempt)
+    await send(job, [12, 13, 14, 19], n=1, after_s=600, attempt=attempt)
+    expected = flat(range(1, 21)) | flat([12, 13, 14, 19], 5)
+    assert await curves(job) == [expected]
+    await send(job, [21], attempt=attempt)
+    assert await curves(job) == [expected | flat([21])]
+    recent = list_recent_steps(job.monitor.jobs)["run"].health.latest()
+    assert sum(sums.n("reward") for sums in recent.values()) == 88
+    assert len({row["run"] for row in await job.rows()}) == 1
+
+
+@pytest.mark.parametrize(("first", "second"), [("a", "b"), ("a", "a"), ("", "")])
+async def test_a_restart_replaces_the_steps_from_its_first(job, first, second):
+    await send(job, range(1, 11), attempt=first)
+    await send(job, range(4, 8), 1.0, attempt=second)
+    assert await curves(job) == [flat([1, 2, 3]) | flat(range(4, 8), 4, 1), flat(range(4, 11))]
+
+
+async def test_a_straggler_of_a_replaced_attempt_stays_with_it(job):
+    for attempt, steps in (("a", [1, 2, 3]), ("b", [2]), ("a", [3])):
+        await send(job, steps, attempt=attempt)
+    assert await curves(job) == [flat([1, 2]), flat([2]) | flat([3], 8)]
+
+
+async def test_a_resumed_trainer_evaluates_its_checkpoint_again(job):
+    for attempt, reward, start in (("a", 0.0, 0), ("b", 1.0, 2)):
+        await send(job, [start], reward, attempt=attempt, phase="eval", after_s=60)
+        await send(job, [start + 1, start + 2], reward, attempt=attempt)
+        await send(job, [start + 2], reward, attempt=attempt, phase="eval")
+    assert await curves(job) == [flat([1, 2]) | flat([3, 4], 4, 1)]
+    assert await curves(job, "evaluations") == [flat([0]) | flat([2, 4], 4, 1), flat([2])]
+
+
+@pytest.mark.parametrize("apart_s", [0, 20])
+async def test_processes_that_share_only_a_name_share_a_curve(job, apart_s):
+    for step, attempt in itertools.product([1, 2], "abcdefgh"):
+        await send(job, [step], attempt=attempt, after_s=apart_s)
+    assert await curves(job) == [flat([1, 2], 32)]
+
+
+async def test_unnamed_trainers_have_a_history_each_and_displace_no_named_one(job):
+    await send(job, [1, 2])
+    for i in range(40):
+        await send(job, [i, i + 1], job_name="", attempt=f"{i}")
+    found = await curves(job)
+    assert (found[:2], found[-1]) == ([flat([39, 40]), flat([38, 39])], flat([1, 2]))
+
+
+async def test_an_evaluation_ends_a_burst_and_has_its_number(job):
+    await send(job, [None])
+    assert (await job.settle()).runs[0].may_include_evaluation
+    for phase in (None, "eval", "eval", None, None, "eval"):
+        await send(job, [None], phase=phase)
+    assert await curves(job) == [flat([1, 2], 8)]
+    assert await curves(job, "evaluations") == [{1: (8, 0), 2: (4, 0)}]
+    assert not (await job.settle()).runs[0].may_include_evaluation
+
+
+async def test_a_crash_loop_keeps_its_curve_within_a_fixed_size(monkeypatch):
+    monkeypatch.setattr(tracker, "MAX_SAMPLE_IDS", 10)
+    job = Watched(monkeypatch)
+    for i in range(50):
+        await send(job, [i, i + 1, i + 2], attempt=f"{i}")
+    current, *replaced = await curves(job)
+    assert (current, len(replaced)) == (flat(range(52)), tracker.MAX_LAUNCHES - 1)
+    await job.monitor.claim(range(100))
+    assert await job.monitor.claim(range(100)) == set(range(90, 100))
+
+
+@pytest.mark.parametrize("seed", range(8))
+async def test_every_sample_counts_once_under_its_own_step(job, monkeypatch, seed):
+    rng, ids = random.Random(seed), itertools.count(0, 8)
+    steps, attempts = dict.fromkeys("abc", 0), Counter()
+    counts, totals, calls, curve = Counter(), Counter(), [], Counter()
+
+    async def deliver(options, rewards, first, lost=()):
+        results = [Overloaded("") if i in lost else score(r) for i, r in enumerate(rewards)]
+        sample_ids, after_s = range(first, first + len(rewards)), rng.choice([0, 15, 400])
+        chats = [("Q", "A")] * len(rewards)
+        await job.call(chats, results, after_s=after_s, sample_ids=sample_ids, **options)
+
+    for _ in range(120):
+        name = rng.choice("abc")
+        [event] = rng.choices(
+            ["step", "late", "eval", "retry", "resume", "stop"], [9, 3, 3, 3, 1, 1]
+        )
+        if event == "stop":
+            job = await restart(job, monkeypatch)
+            continue
+        if event == "retry" and calls:
+            (options, rewards, first), cut = rng.choice(calls), rng.randrange(8)
+            await deliver(options, rewards[cut:], first + cut)
+            continue
+        if event == "resume" and attempts[name] < 3:
+            attempts[name] += 1
+            steps[name], job.now = rng.randint(0, steps[name]), job.now + 60
+            curve = Counter({k: n for k, n in curve.items() if k[0] != name or k[1] <= steps[name]})
+        is_late, phase = event == "late" and steps[name], "eval" if event == "eval" else "train"
+        steps[name] += phase == "train" and not is_late
+        step = rng.randint(1, steps[name]) if is_late else steps[name]
+        options = {"job_name": name, "attempt": f"{attempts[name]}", "step": step, "phase": phase}
+        rewards = [rng.random() for _ in range(1 if is_late else 8)]
+        calls.append((options, rewards, next(ids)))
+        if rng.random() < 0.2:
+            await deliver(*calls[-1], lost=rng.sample(range(8), 3))
+        await deliver(*calls[-1])
+        counts[name, phase, step] += len(rewards)
+        totals[name, phase, step] += sum(rewards)
+        curve[name, step] += len(rewards) * (phase == "train")
+    report = await job.settle()
+    for phase, runs in (("train", report.runs), ("eval", report.evaluations)):
+        for run, step in ((r, s) for r in runs for s in r.steps):
+            counts[run.job[0], phase, step.first] -= step.n_samples
+            totals[run.job[0], phase, step.first] -= step.n_samples * step.rewards["reward"].mean
+    assert not any(counts.values())
+    assert max(map(abs, totals.values())) < 1e-9
+    current = [run for run in report.runs if run.job in steps]
+    assert {(run.job, s.first): s.n_samples for run in current for s in run.steps} == +curve
+
+
+async def test_the_history_and_its_samples_outlast_ray(job, monkeypatch):
+    await send(job, [1, 2], 0.1)
+    before = await job.steps()
+    job = await restart(job, monkeypatch)
+    await send(job, [3])
+    after = await job.steps()
+    assert (after[:2], after[2].recording) == (before, before[0].recording)
+
+
+@pytest.mark.parametrize(
+    ("damage", "left"),
+    [
+        (lambda content: content[: content.index(b"\n") + 50], ["a"]),
+        (lambda content: content.replace(b'"n_samples":4', b'"n_samples":5', 1), ["b"]),
+        (lambda content: b"\0\xff" * 100, []),
+        (lambda content: b"", []),
+    ],
+)
+async def test_a_damaged_history_costs_a_warning(job, monkeypatch, damage, left):
+    warnings = []
+    monkeypatch.setattr("cluster.serving.runs.store.logger.warning", lambda *a: warnings.append(a))
+    for name in "ab":
+        await send(job, [1], job_name=name)
+    job, file = await restart(job, monkeypatch), job.folder / FILE_NAME
+    file.write_bytes(damaged := damage(file.read_bytes()))
+    await send(job, [1, 2], after_s=60)
+    assert [run.job for run in (await job.settle()).runs] == ["run", *left]
+    await job.stop()
+    assert [warning[1] for warning in warnings] == [file]
+    assert file.with_name(f"{FILE_NAME}.damaged").read_bytes() == damaged
+
+
+async def test_earlier_releases_report_and_read_statistics():
+    host = StatisticsHost(RecordingConfig(), ServingMetrics(), Store())
+    sums = {("step", 3): Moments.from_columns({LENGTH: [1, 2], "reward": [1, 2]})}
+    for report in (sums, StatsReport({"": sums})):
+        await host.observe(pickle.dumps(report))
+    assert [(s.first, s.n_samples) for s in (await host.runs()).runs[0].steps] == [(3, 4)]
+    assert b"serving.runs" not in pickle.dumps(await host.reward_stats()), "they lack that package"
