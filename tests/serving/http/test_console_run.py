@@ -126,7 +126,7 @@ def test_evaluation_has_its_own_curve_or_a_note(page, service):
     service.visit(runs=[run()], evaluations=[run(steps=[entry(0), entry(5, recording="e")])])
     assert "may be included" not in page.text_content(".run .heading")
     assert values(page)["Total reward in evaluation"] == "Step 5, 8 samples: 0.5 ± 0.25"
-    assert texts(page, ".jobs option") == ["grpo", "grpo (evaluation)"]
+    assert page.locator(".jobs option").all_text_contents() == ["grpo", "grpo (evaluation)"]
     plot, position = point(page, 0.9, ".evaluation")
     plot.click(position=position)
     page.locator(".group").get_by_text("Token ids: 7 9").wait_for()
