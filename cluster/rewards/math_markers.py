@@ -13,6 +13,8 @@ MAX_BOX_GAP, MAX_LIST_GAP = 10, 70
 
 The second applies if a comma, "and" or "or" separates them.
 """
+MAX_LIST_ITEMS = 50
+"""More boxes come from a model that repeats itself, so each distinct one is parsed once."""
 
 _LATEX_COMMAND = re.compile(r"\\(?:text\w*|mathrm|mbox|begin|end)\s*\{[^{}]*\}|\\[A-Za-z]+")
 _WORD = re.compile(rf"(?<!\S)(?:[^\W\d_]{{3,}}|is|or|[Ss]o|\w+'s)[.,:!]?(?!\S)|[A-Za-z]:|[{CJK}]")
@@ -83,4 +85,5 @@ def join_boxes(text: str, boxes: list[Box]) -> str:
         ):
             break
         items += [previous.content] * is_new
-    return ", ".join(reversed(items))
+    items.reverse()
+    return ", ".join(items if len(items) <= MAX_LIST_ITEMS else dict.fromkeys(items))

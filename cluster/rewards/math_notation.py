@@ -1,7 +1,7 @@
 r"""Normalization of mathematical notation: the second stage of the `math` rule.
 
 A reference, a box and a stated answer all pass through `normalize`. Its output is LaTeX with one
-spelling for each symbol, in which every word has its own `\text{}`. No value is dropped.
+spelling for each symbol, in which every word has its own `\text{}`.
 """
 
 from __future__ import annotations
@@ -69,6 +69,7 @@ _SPELLINGS = {
     r"^\circ ": r"° \degree",
     r"^\circ C": "℃",
     r"\text{Å}": r"\AA",
+    r"\circ ": r"\textcirc",
     " or ": r"or OR \lor 或",
     " and ": "and",
 }
@@ -78,14 +79,21 @@ _CANONICAL |= {name: f"\\{name} " for name in _FUNCTIONS.split()} | {"\\ ": " "}
 _TEXT_COMMANDS = ("\\text", "\\mathrm", "\\mbox")
 _STYLES = {"\\mathbf", "\\mathit", "\\boldsymbol", "\\boxed", "\\fbox"}
 _SHORT_WORDS = {"is", "of", "if", "no", "to", "all", "any", "odd"}
-_THOUSANDS = re.compile(r"(?:\A|(?<==)|(?<=approx)) ?-?[1-9]\d{0,2}(?:[ ,]\d{3})+(?![\d,/])")
+_LOST_BACKSLASHES = {"\text": r"\text", "\times": r"\times", "\frac": r"\frac", "\right": r"\right"}
+"""Commands whose first letter a dataset's JSON or Python string turned into a control character."""
+_LABEL = re.compile(r"(?i)\\text\{answer\} ?(?:\\text\{is\} ?:?|:)(?! ?\\text\{not\})")
+_THOUSANDS = re.compile(
+    r"(?:\A|(?<==)|(?<=approx)|(?<=\D\. )) ?-?[1-9]\d{0,2}(?:[ ,]\d{3})+(?![\d,/])"
+)
 
 
-def normalize_numbers(text: str) -> str:
-    """Separate numbers from CJK text and write scientific notation as plain decimals.
+def normalize_text(text: str) -> str:
+    """Repair escapes, separate numbers from CJK text and write scientific notation as decimals.
 
     This applies to a whole response, so that a search finds each number in one piece.
     """
+    for damaged, command in _LOST_BACKSLASHES.items():
+        text = text.replace(damaged, command)
     if not text.isascii():
         text = _CJK_ANSWER.sub(" answer", text.translate(_TO_ASCII))
         text = _CJK_RUN.sub(r" \g<0> ", re.sub(r"(?<=[\d)])=", " = ", text))
@@ -95,14 +103,20 @@ def normalize_numbers(text: str) -> str:
 
 
 def normalize(formula: str) -> str:
-    """Rewrite a result in LaTeX, Unicode or Python notation as uniform LaTeX."""
+    """Rewrite a result in LaTeX, Unicode or Python notation as uniform LaTeX, without a label."""
     text = _SCRIPT.sub(_write_script, formula.replace("{,}", ",").replace("...", "…"))
     text = _ROOT.sub(lambda m: f"\\sqrt{{{m[1] or m[2]}}}" if m.lastindex else "\\sqrt ", text)
+    if "{aligned}" in text:  # Each line is an item of a list.
+        text = re.sub(r"\\(?:begin|end)\{aligned\}|&", "", re.sub(r",? ?\\\\", ", ", text))
     if text.startswith("**") and text.endswith("**"):
         text = text.strip("*")
     text = " ".join(_rewrite_tokens(re.sub(r"\\!\s+|(?<=\d)\.(?=/)", "", text)).split())
-    text = text.rstrip(" .,;\u3002\\").removeprefix("=").replace("^{\\circ }", "^\\circ ")
-    return _THOUSANDS.sub(lambda m: m[0].replace(",", "").replace(" ", ""), text).strip()
+    text = _LABEL.split(text)[-1].rstrip(" .,;\u3002\\").removeprefix("=")
+    for degrees in (r"^{\circ }", r"^{\text{o}}"):
+        text = text.replace(degrees, r"^\circ ")
+    text = _THOUSANDS.sub(lambda m: m[0].replace(",", "").replace(" ", ""), text)
+    # A sign such as `=` can be the whole result.
+    return text.strip() or formula.replace("\\boxed", "").strip("$ \n")
 
 
 def to_plain_text(normalized: str) -> str:

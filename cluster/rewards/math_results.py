@@ -17,7 +17,7 @@ from cluster.rewards.math_markers import (
     has_words,
     join_boxes,
 )
-from cluster.rewards.math_notation import normalize, normalize_numbers
+from cluster.rewards.math_notation import normalize, normalize_text
 from cluster.rewards.math_quantities import read_quantity
 from cluster.rewards.math_units import MAX_UNIT_WORDS
 
@@ -68,7 +68,8 @@ _LINKS = _OUTCOMES | {"is", "are", "has", "have"}
 _NEXT_STEPS = _CONCLUSIONS | _OUTCOMES | {"then", "now", "sum", "answer", "result", "altogether"}
 _RETRACTIONS = {"wait", "actually", "sorry", "mistake", "correction", "wrong"}
 _REASONS = {"because", "since", "as"}
-_PREPOSITIONS = {"in", "for", "per", "after", "over", "every"}
+_PREPOSITIONS = {"in", "for", "per", "after", "every"}
+_OPERATIONS = {"plus", "minus", "times", "divided", "out", "results", "make", "but"}
 _COMPOUND_UNITS = {("day", "hour"), ("hour", "minute"), ("minute", "second"), ("year", "month")}
 _DOUBT = re.compile(rf"(?i)\b(?:or|{_GUESS}|also|might|could)\b")
 
@@ -94,38 +95,37 @@ class _Formula(NamedTuple):
 
 def find_reference(reference: str) -> str:
     """Return the result that a reference marks, or else all of it."""
-    text = normalize_numbers(extract_marked_result(reference))
+    text = normalize_text(extract_marked_result(reference))
     boxes = find_boxes(text)
-    if not boxes:
-        anchor = _find_anchor(text, -1)
-        return text[anchor.end() :] or text if anchor else text
-    return join_boxes(text, boxes)
+    return join_boxes(text, boxes) if boxes else text
 
 
 def find_readings(response: str) -> list[Reading]:
     """Return the ways to read the result of a response. It is correct if any of them is."""
     marked = extract_marked_result(response)
     is_marked = marked != response
-    text = normalize_numbers(re.sub(r"\\boxed ?\{\s*\}", "", marked))
+    text = normalize_text(re.sub(r"\\boxed ?\{\s*\}", "", marked))
     boxes = find_boxes(text)
-    last_box = boxes[-1].start if boxes else -1
+    last_box = boxes[-1].end if boxes else -1
     anchor = _LAST_CORRECTION.search(text) or _find_anchor(text, last_box)
-    literals = _read_literal(text) if boxes or _BOX not in text else []
+    # A stray brace closes a box early, so the text around one box is a literal too.
+    literals = _read_literal(text) if text.count(_BOX) == len(boxes) <= 1 else []
     if anchor and anchor.end() > last_box:
-        literals += _read_literal(text[anchor.end() :])
+        literals += _read_literal(_SENTENCE_END.split(text[anchor.end() :].lstrip("* \n"))[0])
         if readings := _read_statement(text, anchor, has_box=bool(boxes)):
             return literals + readings
     if boxes:
-        return _read_hedged_box(text, boxes[-1]) or literals[: len(boxes) == 1] + _read_boxes(
-            text, boxes
-        )
+        return _read_hedged_box(text, boxes[-1]) or _read_boxes(text, boxes) + literals
     if (is_marked or "\\" in text) and _is_bare_formula(text):
         return _read_formula(text.removesuffix("."))
     return literals + _read_end(text, is_marked)
 
 
 def _read_literal(text: str) -> list[Reading]:
-    return [[Candidate(text.strip("* \n"), "literal")]] if len(text) <= MAX_LITERAL_CHARS else []
+    # Normalization keeps only what follows a label, which would allow a second guess.
+    if len(text) > MAX_LITERAL_CHARS or "answer" in text.lower():
+        return []
+    return [[Candidate(text.strip("* \n"), "literal")]]
 
 
 def _read_formula(formula: str) -> list[Reading]:
@@ -165,31 +165,31 @@ def _read_end(text: str, is_marked: bool = False) -> list[Reading]:
     hedge = _read_alternatives(formulas, words_after, len(formulas) - 1, is_marked)
     if hedge or not is_marked or not formulas or "\n" in text:
         return hedge or _search(text)
-    if len(formulas) > 1 and _leads_phrase(formulas):
-        return (
-            [[Candidate(text)]]
-            if _is_compound(formulas, words_after)
-            else _read_formula(formulas[0].text)
-        )
+    if _is_compound(formulas, words_after):
+        return [[Candidate(text)]]
+    if len(formulas) > 1 and _leads_phrase(formulas, words_after):
+        return _read_formula(formulas[0].text)
     last = formulas[-1].text
     is_formula = _has_notation(last) and (len(formulas) == 1 or not read_quantity(last))
     return _read_formula(last) if is_formula else _search(text)
 
 
-def _leads_phrase(formulas: list[_Formula]) -> bool:
+def _leads_phrase(formulas: list[_Formula], words_after: list[str]) -> bool:
     """Return whether later formulas only describe the first, as in "84 loaves in 7 days"."""
-    words = {word for formula in formulas[1:] for word in formula.words_before}
-    if formulas[1].words_before[-1] in _REASONS - {"as"}:
+    words = [word for formula in formulas[1:] for word in formula.words_before]
+    if _questions(" ".join(words)):
+        return False
+    if formulas[1].words_before[-1] in ("because", "since"):
         return True
-    if (
-        words & (_LINKS | _NEXT_STEPS)
-        or _CORRECTION.search(" ".join(words))
-        or _DOUBT.search(" ".join(words))
-        or "=" in formulas[-1].text
-    ):
+    if {*words} & (_LINKS | _NEXT_STEPS | _OPERATIONS) or "=" in formulas[-1].text:
         return False
     is_direct = not formulas[0].words_before and all(map(str.isascii, words))
-    return is_direct or formulas[-1].words_before[-1] in _PREPOSITIONS
+    return (is_direct and bool(words_after)) or words[-1] in _PREPOSITIONS
+
+
+def _questions(text: str) -> bool:
+    """Return whether text corrects or doubts what precedes it."""
+    return bool(_CORRECTION.search(text) or _DOUBT.search(text))
 
 
 def _is_compound(formulas: list[_Formula], words_after: list[str]) -> bool:
@@ -241,9 +241,9 @@ def _read_statement(text: str, anchor: re.Match[str], has_box: bool) -> list[Rea
     if is_last:
         return _search(f"answer: {statement}")
     # A worked solution follows the anchor.
-    return _read_conclusion(later) or _read_end(
-        (f"answer: {statement}" if is_direct else text[anchor.start() : end]) + later
-    )
+    if is_direct:
+        return _read_end(f"answer: {statement}{later}")
+    return _read_conclusion(later) or _read_end(text[anchor.start() : end] + later)
 
 
 def _continues(stated: _Formula, later: str) -> bool:
@@ -251,6 +251,7 @@ def _continues(stated: _Formula, later: str) -> bool:
     number = stated.text.rpartition("=")[2].strip().partition(" ")[0]
     return bool(_find_words(later) & _RETRACTIONS) or any(
         _find_words(sentence) & _NEXT_STEPS
+        or _questions(sentence)
         or number in re.findall(r"\d(?:[\d.,]*\d)?", sentence.rpartition("=")[0])
         for sentence in _SENTENCE_END.split(later)
         if _HAS_VALUE.search(sentence)
@@ -359,7 +360,7 @@ def _read_alternatives(
 
 
 def _read_options(parts: list[str]) -> list[Reading]:
-    return [[Candidate(part) for part in parts], [Candidate(" or ".join(parts))]]
+    return [[Candidate(part) for part in parts], [Candidate(" or ".join(dict.fromkeys(parts)))]]
 
 
 def _has_notation(formula: str) -> bool:

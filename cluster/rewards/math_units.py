@@ -24,35 +24,28 @@ _UNIT = re.compile(
     r"|\^\\circ(?: *[CF]\b)?"
     rf"|\\frac ?\{{ ?{_WORD}|\\mu {_WORD}|[-/] ?\\text\{{[^{{}}]{{2,}}\}})"
     rf"(?:{_WORD}|{_SYMBOL}|\^\{{?-?\d|\^\\circ|\\(?:cdot|mu|Omega)|[-/. (){{}}!]"
-    rf"|(?<=[A-Z]\}})_?\{{?\d)*+|\\%(?: ?{_WORD})*+"
+    rf"|(?<=/)[A-Z]|(?<=[A-Z]\}})_?\{{?\d)*+|\\%(?: ?{_WORD})*+"
     r"|(?<=\d)_(?P<base>\d+|\{\(?\d+\)?\})"
 )
-_APPROXIMATELY = re.compile(r"\A(?:\\approx|\\text\{(?:about|approx\w*|Rs)\}|Rs|US)[. ]*(?=-?\d)")
+_LEAD_IN = re.compile(
+    r"\A(?:\\approx|\\text\{(?:about|approx\w*|Rs)\}|Rs|US"
+    rf"|\\text\{{[Tt]he\}} (?:{_WORD} ){{1,4}}\\text\{{is\}})[. ]*(?=-?(?:\d|\\frac|\\sqrt))"
+)
 _REMARK = re.compile(
     r"(?:(?<=[\d}]) ?\( ?\\text\{\w{2,}\}[^()]*\)"
     rf"|(?<=[A-Za-z}}]) \([\d.]+ (?:{_WORD}|(?=..\)){_SYMBOL})\)"
     rf"|(?<=.),? ?\\text\{{for\}} \\text\{{all\}}(?: {_WORD})* [a-z](?: ?\\in \\mathbb \S+)?)\Z"
 )
 """Matches words in brackets, a conversion such as "(0.4 oz)", or "for all x"."""
-_CHANGES_VALUE = {
-    "or",
-    "not",
-    "maybe",
-    "perhaps",
-    "possibly",
-    "squared",
-    "cubed",
-    "factorial",
-    "plus",
-    "minus",
-}
+_CHANGES_VALUE = {"or", "not", "maybe", "perhaps", "possibly", "probably", "alternatively"}
+_CHANGES_VALUE |= {"squared", "cubed", "factorial", "plus", "minus"}
 _VERBS = {"is", "are", "has", "must", "can", "cannot", "does", "even", "odd"}
 _MULTIPLIERS = tuple("十百千万萬亿億만억")
 
 
 def split_unit(normalized: str) -> tuple[str, str]:
     """Return a result without its unit, and the unit."""
-    text = _APPROXIMATELY.sub("", normalized)
+    text = _LEAD_IN.sub("", normalized)
     if (remark := _REMARK.search(text)) and not _CHANGES_VALUE & {*_find_words(remark[0])}:
         text = text[: remark.start()]
     parts = SEPARATOR.split(text)

@@ -38,9 +38,12 @@ _WHOLE_LATEX = replace(
 )
 _RATIONAL = re.compile(r"(-?)(?:(\d{1,100})|\\frac ?\{(\d{1,100})\}\{(\d{1,100})\})")
 _TIME = re.compile(r"([01]?\d|2[0-4])(?=.)((?::[0-5]\d){0,2})(?:([ap])\.?m)?")
-_MISREAD = re.compile(r"(?<!\d)\\ldots|\d:0(?!\.)|(?<!_\{)\\text\{(?:[^{}]{2}|.\} ?\d)")
+_MISREAD = re.compile(r"(?<!\d)(?<!\d\d )\\ldots|\d:0(?!\.)|(?<!_\{)\\text\{(?:[^{}]{2}|.\} ?\d)")
 """Matches what the parser would skip or multiply: an ellipsis, a time of day or a word."""
-_SET_BUILDER = re.compile(r"\\\{ ?[a-z] ?[|:]((?=.*(?:[<>]|\\[lg]e ))(?:(?!\\\}).)*)\\\}")
+_SET_BUILDER = re.compile(
+    r"\\\{ ?(?:[a-z]|\\[a-z]+) ?(?:\\in \\mathbb \{R\} ?)?[|:]"
+    r"((?=.*(?:[<>]|\\[lg]e ))(?:(?!\\\}).)*)\\\}"
+)
 
 
 class Result(NamedTuple):
@@ -126,8 +129,10 @@ def _parse_formula(formula: str) -> Any:
     if len(terms) > 2 and not _MISREAD.search(formula):  # As divisions, 1:2:3 would equal 1:3:2.
         formula = "(" + ", ".join(f"\\frac{{{term}}}{{{terms[0]}}}" for term in terms) + ")"
     value = _parse_latex(formula)
+    if value is None and formula.count("\\pm ") == 1:
+        return _parse_latex(", ".join(formula.replace("\\pm ", sign) for sign in "+-"))
     name, _, right = formula.partition("=")
-    if value is None and right and not re.search(r"[-+<>,;:]|\\(?:[{]|[lgn]e |in |begin)", name):
+    if value is None and right and not re.search(r"[-+<>,;:]|\\(?:[{]|[lgn]e |in |pm|begin)", name):
         # The parser does not know names such as `\angle A` or `S_{\triangle ABC}`.
         letters = re.sub(r"\\[A-Za-z]+|[\W_]", "", name)
         return _parse_latex(f"\\text{{{letters or 'x'}}} = {right}")

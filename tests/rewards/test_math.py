@@ -112,6 +112,9 @@ def test_math_takes_a_final_correction_but_not_a_check(first):
         ([r"\begin{cases}1&x>0\\3&x<0\end{cases}"], ["0", r"\begin{cases}2&x>0\\3&x<0\end{cases}"]),
         (["9:00", "09:00", r"9:00 \text{ a.m.}"], ["8:00", "0"]),
         ([r"6:40 \text{ p.m.}", "6:40 PM", "18:40"], ["3:20 PM", "6:40 AM", "6"]),
+        ([r"\frac{1 \pm \sqrt{7}}{3}", r"\frac{1-\sqrt7}{3}, \frac{1+\sqrt7}{3}"], ["3"]),
+        (["6 \text{ liters}", "The volume is 6.", "The answer is: 6", "6"], ["7"]),
+        (["="], ["<"]),
         (["8:30"], ["4:15"]),
         (["10:15", "2:3"], ["3:2"]),
         (["1:2:5", "2:4:10"], ["1:5:2"]),
@@ -153,6 +156,10 @@ def test_references_boxes_and_statements_share_one_notation(spellings, others):
     [
         "#### 30 pages in 4 hours",
         "<answer>She reads 30 pages in 4 hours</answer>",
+        r"\boxed{\begin{aligned} y &= 30 \end{aligned}}",
+        "Answer: The length is 4. No, it should be $30$.",
+        "<answer>4 shelves hold 30</answer>",
+        r"\boxed{30}. The answer is 4",
         "<answer>4 plus 26 is 30</answer>",
         "<answer>After 4 hours she read 30 pages</answer>",
         "Answer: The length is 30. Here $k = 4$.",
@@ -183,3 +190,22 @@ def test_a_reference_is_usable_by_value_as_text_or_not_at_all():
     checks = {reference: check_reference(reference) for reference in uses}
     assert {reference: check.use for reference, check in checks.items()} == uses
     assert all(bool(check.reason) == (check.use != "value") for check in checks.values())
+
+
+@pytest.mark.parametrize("reference", ["No such } n", r"\text{No such n.", r"\quad"])
+def test_a_damaged_reference_matches_its_own_text(reference):
+    assert [grade(rf"\boxed{{{text}}}", reference) for text in (reference, "n")] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        r"\boxed{30 \text{ (or 31)}}",
+        r"\boxed{30 \text{ or more}}",
+        "#### 30 but probably 31",
+        "#### 30 times 2 pages",
+        "Answer: The length is 30. It could also be $31$.",
+    ],
+)
+def test_words_that_change_a_result_are_not_a_unit_or_a_remark(text):
+    assert grade(text, "30") == 0
