@@ -87,11 +87,8 @@ COMMON_OPTIONS = (
 )
 @click.option(
     "--shared-gpus",
-    "--replica.shared-gpus",
-    "shared_gpus",
     metavar="GPU,...",
-    help="Run one replica on these GPUs of a trainer, without reserving them from Ray: indices or "
-    "UUIDs, or `none`. Overrides CONFIG's autoscaling and gpu_memory_utilization.",
+    help="Run one replica on these GPUs of a trainer.",
 )
 @click.option(
     "--host",
@@ -145,7 +142,7 @@ COMMON_OPTIONS = (
     help="Let other machines join a new Ray cluster and scrape its metrics. "
     "By default Ray listens on loopback only. The HTTP host is not affected.",
 )
-@setting_options(ClusterConfig, skip=["replica.shared_gpus"], short=ENGINE_FLAGS)
+@setting_options(ClusterConfig, short=ENGINE_FLAGS)
 def serve(
     config: str | None,
     model: str | None,
@@ -207,7 +204,9 @@ def serve(
         )
     if allow_remote and address != "local":
         raise click.UsageError("--allow-remote applies only to a new Ray cluster; omit --address")
-    gpus = options["replica__shared_gpus"] = _parse_gpus(shared_gpus)
+    if shared_gpus is not None:
+        options["replica__shared_gpus"] = _parse_gpus(shared_gpus)
+    gpus = options["replica__shared_gpus"]
     if gpus and local:
         raise click.UsageError("--local serves on the CPU; omit it or --shared-gpus")
     if api_keys:
@@ -297,11 +296,8 @@ def _read_target(target: str | None, model: str | None) -> tuple[Path | None, st
     return None, target
 
 
-def _parse_gpus(text: str | None) -> list[int | str] | None:
-    """Parse --shared-gpus, which may also be written as a YAML list."""
-    if text is None:
-        return None
-    ids = [] if text in ("none", "[]") else [each.strip() for each in text.strip("[]").split(",")]
+def _parse_gpus(text: str) -> list[int | str]:
+    ids = [] if text == "none" else [each.strip() for each in text.split(",")]
     return [int(each) if each.isdecimal() else each for each in ids]
 
 

@@ -166,7 +166,9 @@ class Engine:
                 return engine
         except (RewardError, RuntimeError):  # Loaders and ranks wrap torch's out-of-memory error.
             if count_failed_allocations(device) == n_failed:
+                limit.lift()
                 raise
+        limit.lift()
         raise make_limit_error(config, shortage)
 
     def _fill(self, limit: MemoryLimit) -> str:
@@ -244,6 +246,20 @@ class Engine:
         Raises:
             ModelRefused: An adapter does not match the model.
         """
+        if (limit := self._limit) is None:
+            return self._with_adapters(config)
+        n_failed, size = count_failed_allocations(self.model.device), self.prefix_cache.max_bytes
+        try:
+            engine = self._with_adapters(config)
+            is_complete = count_failed_allocations(self.model.device) == n_failed
+            if shortage := engine._fill(limit) if is_complete else "its adapters":
+                self.prefix_cache.resize(size)
+                raise make_limit_error(config, shortage)
+            return engine
+        finally:
+            self._hold_memory()
+
+    def _with_adapters(self, config: EngineConfig) -> Engine:
         _reject_conflicts(config)
         if self.info.headless and not config.adapters:
             raise ModelRefused(
@@ -253,7 +269,7 @@ class Engine:
         config = pin(replace(self.config, adapters=config.adapters))
         engine = copy.copy(self)
         engine.config = config
-        engine._host_memory = None
+        engine._host_memory = engine._limit = None
         engine.adapters = {
             name: self._load_adapter(name, adapter_config, config)
             for name, adapter_config in build_adapter_configs(config).items()
@@ -452,6 +468,11 @@ class Engine:
         if self._has_new_lm_head:
             return None
         return compute_label_mass(self.model, self.config, lambda: self.score([encoding]), tokens)
+
+    @property
+    def can_offload(self) -> bool:
+        """Whether `sleep` can keep the weights in host memory."""
+        return self.model.stop_other_ranks is None
 
     def sleep(self, keep: bool = True) -> None:
         """Free the device memory until `wake` is called. On a CPU, the weights stay in place.

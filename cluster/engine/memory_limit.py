@@ -61,6 +61,10 @@ class MemoryLimit:
             )
         torch.cuda.set_per_process_memory_fraction(self.n_bytes / total, self._index)
 
+    def lift(self) -> None:
+        """Remove the cap."""
+        torch.cuda.set_per_process_memory_fraction(1.0, self._index)
+
     def hold(self, allocate: Callable[[], None] = lambda: None) -> bool:
         """Call `allocate`, reserve the rest of the limit, and return whether all of it fit."""
         return not self.n_bytes or bool(run_if_it_fits(self._fill, allocate))

@@ -1,7 +1,11 @@
 """The memory of a replica on a trainer's GPU, as the emulated driver counts it."""
 
+from dataclasses import replace
+from unittest.mock import Mock
+
 import pytest
 import torch
+from support.checkpoints import save_adapter
 from support.emulated_gpu.full_size import GIB, get_variable, save_sparse_checkpoint
 from support.scoring import group, load_engine, rewards, unrelated
 
@@ -105,6 +109,21 @@ def test_a_limit_that_is_too_small_fails_at_load(tmp_path, settings, cause):
     model, settings = save_sparse_checkpoint(tmp_path, **shapes), FSFAIRX | settings
     with pytest.raises(ModelRefused, match=rf"no room for {cause}.* engine.max_memory_gib to \d"):
         load_engine(model, max_memory_gib=3, **settings)
+    assert torch.cuda.get_per_process_memory_fraction() == 1
+
+
+def test_a_model_change_waits_for_memory_that_the_trainer_took(monkeypatch):
+    def trainer_ends_its_update(_):
+        get_variable("foreign_bytes").value = 0
+
+    clock = Mock(**{"sleep.side_effect": trainer_ends_its_update})
+    monkeypatch.setattr("cluster.serving.replica.shared_gpus.time", clock)
+    factory = SharedGpuFactory()
+    config = factory.fetch(EngineConfig())
+    factory(config).sleep(keep=False)
+    leave_free(0.5)
+    rewards(factory(config), unrelated(100))
+    clock.sleep.assert_called_once()
 
 
 @pytest.mark.parametrize(("uncounted_gib", "passes"), [(0, True), (1, False)])
@@ -117,3 +136,14 @@ def test_eager_attention_finds_memory_for_its_many_small_tensors(tmp_path):
     model = save_sparse_checkpoint(tmp_path, **QWEN3_06B | {"num_hidden_layers": 2})
     config = EngineConfig(model=model, attention="eager", **FSFAIRX)
     assert check_limit(config, others_gib=0)[1]
+
+
+def test_adapters_do_not_change_the_footprint(random_checkpoint, tmp_path):
+    engine, ready = load_engine(random_checkpoint, device="cuda", max_memory_gib=2), used_gib()
+    adapters = {"kind": str(save_adapter(tmp_path / "kind", random_checkpoint))}
+    adapted = engine.with_adapters(replace(engine.config, adapters=adapters))
+    assert used_gib() == pytest.approx(ready, abs=0.07)
+    with pytest.raises(ModelRefused):
+        adapted.with_adapters(replace(engine.config, adapters={"whole": str(random_checkpoint)}))
+    assert used_gib() == pytest.approx(ready, abs=0.07)
+    assert adapted.prompt_stats.max_bytes > GIB / 2

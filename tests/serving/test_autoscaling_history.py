@@ -172,8 +172,9 @@ def test_the_summary_counts_each_report_once_and_survives_a_restart():
 
 def test_the_gpus_of_a_trainer_that_has_exited_are_taken_only_for_queued_work():
     def target(held, now, backlog_s=0):
-        gpus.observe(8, held, now)
-        replicas = Replicas(5, 5 - held // 2, (), 60, gpus.find_room(1))
+        running = min(5, 8 - held)
+        gpus.observe(8, held, 8 - held - running, now)
+        replicas = Replicas(5, running, (), 60, gpus.find_room(1, running))
         load, settings = QueueLoad(backlog_s, 1, 0), Settings(25, 5, 8, 10, 300)
         return decide(now, load, {}, replicas, settings, Reaction(5)).target
 
@@ -182,3 +183,5 @@ def test_the_gpus_of_a_trainer_that_has_exited_are_taken_only_for_queued_work():
     assert target(held=0, now=10) == 2
     assert target(held=0, now=20, backlog_s=25) == 5
     assert target(held=0, now=RESTART_S + 1) == 5
+    gpus.observe(8, held=6, free=1.5, now=2 * RESTART_S)
+    assert gpus.find_room(1, n_running=1).replicas == 4

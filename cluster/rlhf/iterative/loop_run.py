@@ -20,6 +20,7 @@ import torch
 from cluster.data.files.groups import Prompt
 from cluster.data.files.jsonl import write_json
 from cluster.data.results import Scorer
+from cluster.errors import ConfigError
 from cluster.offline.identity import pin_scorer
 from cluster.offline.manifest import read_manifest
 from cluster.offline.plots import save_figure
@@ -97,6 +98,11 @@ def launch(
     for source in (config.prompts, config.evaluation):
         check_prompts(source)
     check_fields(config.fields, app)
+    if app is None and config.reward.max_memory_gib:
+        raise ConfigError(
+            "reward.max_memory_gib would also limit the policy, which shares the reward model's "
+            "process; set reward.prompt_cache_mib instead, or get rewards from a service"
+        )
     config = restore_settings(config, name, seeds, app, say)
     say("loading the reward model" if app is None else f"connecting to the reward service {app!r}")
     score = scorer(config.reward, app)

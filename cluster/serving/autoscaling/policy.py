@@ -135,7 +135,7 @@ class TokenPolicy:
         if ctx.app_name is not None and not reports.on_cpu:
             self._spare_gpus = self._spare_gpus or SpareGpus()
             self._spare_gpus.poll(now)
-            room = self._spare_gpus.find_room(reports.gpus)
+            room = self._spare_gpus.find_room(reports.gpus, ctx.current_num_replicas)
         replicas = Replicas(
             current, ctx.current_num_replicas, history.starts.requested_at, start_s, room
         )

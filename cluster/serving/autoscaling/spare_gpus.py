@@ -26,9 +26,9 @@ class SpareGpus:
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "spare-gpus")
-        self._reading: Future[tuple[float, float]] | None = None
+        self._reading: Future[tuple[float, float, float]] | None = None
         self._read_at = self._peak_at = -math.inf
-        self._total = self._held = self._peak = 0.0
+        self._total = self._held = self._free = self._peak = 0.0
 
     def poll(self, now: float) -> None:
         """Take in a finished reading, and start the next when it is due."""
@@ -39,30 +39,35 @@ class SpareGpus:
         if self._reading is None and abs(now - self._read_at) >= POLL_INTERVAL_S:
             self._reading, self._read_at = self._thread.submit(_read_gpus), now
 
-    def observe(self, total: float, held: float, now: float) -> None:
-        """Record the number of GPUs in the cluster, and of those in trainers' placement groups."""
+    def observe(self, total: float, held: float, free: float, now: float) -> None:
+        """Record the cluster's GPUs: all, those in trainers' placement groups, and free ones."""
         self._peak -= max(0.0, self._total - total)  # The trainer's nodes may have left with it.
-        self._total, self._held = total, held
+        self._total, self._held, self._free = total, held, free
         if held >= self._peak or now - self._peak_at > RESTART_S:
             self._peak, self._peak_at = held, now
 
-    def find_room(self, gpus_per_replica: float) -> Room | None:
+    def find_room(self, gpus_per_replica: float, n_running: int) -> Room | None:
         """Return the room for replicas, or None if no trainer has held a GPU recently."""
         if not self._peak:
             return None
+        if n_running and (used := self._total - self._held - self._free) > 0:
+            gpus_per_replica = min(gpus_per_replica, used / n_running)  # It may be a fraction.
         n_replicas = max(1, int((self._total - self._peak) / gpus_per_replica))
         return Room(n_replicas, self._held < self._peak)
 
 
-def _read_gpus() -> tuple[float, float]:
+def _read_gpus() -> tuple[float, float, float]:
     import ray
 
     untyped: Any = ray
     total = untyped.cluster_resources().get("GPU", 0)
-    groups = untyped.util.placement_group_table().values() if total else ()
-    return total, sum(
+    if not total:
+        return 0, 0, 0
+    groups = untyped.util.placement_group_table().values()
+    held = sum(
         bundle.get("GPU", 0)
         for group in groups
         if group["state"] == "CREATED" and not group["name"].startswith("SERVE_")
         for bundle in group["bundles"].values()
     )
+    return total, held, untyped.available_resources().get("GPU", 0)

@@ -100,7 +100,7 @@ def serve_until_signalled(
             check_http_options(schema)
             for note in keep_running_settings(schema, dropped):
                 echo(note)
-            schema, access = with_key_digests(schema)
+            _, access = with_key_digests(schema)
             stack.enter_context(hide_startup_lines())
         stack.callback(_leave_ray)
         stack.enter_context(_interrupt_on_signals())

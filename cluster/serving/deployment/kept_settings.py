@@ -92,6 +92,9 @@ def _keep_keys(
                 f"the running service reads {kind} keys from {file} on its own node, but the new "
                 "config has none; set them again, or pass --drop-keys"
             )
+        elif setting not in digests:  # The Ingress reads its node's variable, and goes on doing so.
+            block.user_config = {k: v for k, v in get_user_config(block).items() if k != setting}
+            yield f"Keeping any {kind} keys in the environment of the service's node."
 
 
 def _keep_recording(

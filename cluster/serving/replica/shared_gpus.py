@@ -5,7 +5,9 @@ Trainers reserve whole GPUs, so this replica reserves nothing from Ray and selec
 
 from __future__ import annotations
 
+import logging
 import os
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -15,7 +17,7 @@ from ray import serve
 from ray.serve.exceptions import RayServeException
 
 from cluster.config import EngineConfig, ReplicaConfig
-from cluster.errors import ConfigError
+from cluster.errors import ConfigError, ModelRefused
 from cluster.serving.config_checks import find_shared_replica_problems
 from cluster.serving.names import REPLICA
 from cluster.serving.replica.backends import Backend, EngineFactory
@@ -23,6 +25,9 @@ from cluster.serving.runtime.app_record import AppRecord
 from cluster.serving.runtime.placement import NODE_ID_LABEL
 from cluster.serving.runtime.ray_private import get_deployment_block
 
+logger = logging.getLogger("ray.serve.reward_cluster")
+
+MEMORY_WAIT_S, MEMORY_POLL_S = 600, 5
 NODE_LABEL = "reward-cluster/shared-gpus"
 """The label, with the value `true`, that selects the node in a cluster with several GPU nodes."""
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
@@ -53,8 +58,11 @@ class SharedGpus:
 
     def to_options(self) -> dict[str, Any]:
         """Return the Replica's Serve options."""
+        # Older versions of Ray would clear the node's list of visible devices.
+        environment = {"env_vars": {"RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}}
+        actor = {"num_cpus": 0, "label_selector": dict(self.node), "runtime_env": environment}
         return {
-            "ray_actor_options": {"num_cpus": 0, "label_selector": dict(self.node)},
+            "ray_actor_options": actor,
             "max_replicas_per_node": 1,  # A replacement starts once the old process has exited.
         }
 
@@ -128,11 +136,28 @@ class SharedGpuFactory(EngineFactory):
         return config
 
     def __call__(self, config: EngineConfig) -> Backend:
+        if self._limit_gib and config.device != "cpu":
+            _wait_for_memory(config)
         backend = super().__call__(config)
         if self._limit_gib is None and (record := _find_limit_record()):
             record.put(config.max_memory_gib)
         self._limit_gib = config.max_memory_gib
         return backend
+
+
+def _wait_for_memory(config: EngineConfig) -> None:
+    """Wait for memory that the trainer has taken, because Serve gives up after three failures."""
+    from cluster.engine.device import resolve_device
+    from cluster.engine.memory_limit import MemoryLimit
+
+    for waited_s in range(0, MEMORY_WAIT_S, MEMORY_POLL_S):
+        try:
+            return MemoryLimit(config, resolve_device(config.device)).enforce()
+        except ModelRefused as error:
+            if waited_s % 60 == 0:
+                logger.warning("Waiting for GPU memory: %s.", error.message)
+        time.sleep(MEMORY_POLL_S)
+    return None
 
 
 def _find_limit_record() -> AppRecord | None:

@@ -415,6 +415,7 @@ class WeightManager:
 
     def _release_device(self, keep_on_host: bool) -> None:
         if self.loaded is not None and isinstance(self.loaded.backend, SupportsSleep):
+            keep_on_host &= getattr(self.loaded.backend, "can_offload", True)
             try:
                 self.loaded.backend.sleep(keep_on_host)
             except Exception:
