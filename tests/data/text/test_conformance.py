@@ -113,9 +113,22 @@ def list_ways(name, kind, policy):
         yield "TRL", lambda: (chat.messages[:-1], stripped), chats
 
 
-def find_outcome(encoder, name, model, kind, send, originals):
+def make_reference(model):
+    """Return a function that gives Transformers' text and ids for a chat, computed once."""
+    tokenizer, known = make_tokenizer(model), {}
+
+    def reference(chat):
+        if (key := repr(chat)) not in known:
+            text = render(tokenizer, chat)
+            known[key] = text, tokenizer.encode(text) if text else None
+        return known[key]
+
+    return reference
+
+
+def find_outcome(encoder, name, model, kind, send, expected):
     tokenizer = make_tokenizer(model)
-    texts = [render(tokenizer, chat) for chat in originals]
+    texts = [text for text, _ in expected]
     if texts[0] is None:
         return "not expressible"
     try:
@@ -124,7 +137,7 @@ def find_outcome(encoder, name, model, kind, send, originals):
         encoding = error
     if not isinstance(encoding, Encoding):
         return f"WRONG: blamed for {encoding}" if encoding.sample_fault else "rejected"
-    matches = [text and encoding.input_ids.tolist() == tokenizer.encode(text) for text in texts]
+    matches = [encoding.input_ids.tolist() == ids for _, ids in expected]
     if any(matches):
         return "exact" if matches[0] else "same text"
     scored = tokenizer.decode(encoding.input_ids)
@@ -150,7 +163,7 @@ def outcomes(tmp_path_factory):
     def run(name):
         folder = str(tmp_path_factory.mktemp("policy"))
         make_tokenizer(name).save_pretrained(folder)
-        found = {}
+        found, ways = {}, cache(lambda kind, policy: list(list_ways(name, kind, policy)))
         for model in dict.fromkeys((name, *OTHER_TEMPLATES)):
             try:
                 encoders = {None: without_policy(model), folder: make_encoder(model, folder)}
@@ -158,10 +171,12 @@ def outcomes(tmp_path_factory):
                 continue
             if name.startswith("plain") and model != name:
                 del encoders[None]  # Nothing shows that such a prompt is more than a question.
+            reference = make_reference(model)
             for policy, encoder in encoders.items():
                 for kind in filter(lambda kind: generate(name, kind), KINDS):
-                    for way, send, originals in list_ways(name, kind, policy):
-                        outcome = find_outcome(encoder, name, model, kind, send, originals)
+                    for way, send, originals in ways(kind, policy):
+                        expected = [reference(chat) for chat in originals]
+                        outcome = find_outcome(encoder, name, model, kind, send, expected)
                         found[bool(policy), model, kind, way] = outcome
         return found
 
