@@ -9,7 +9,7 @@ import httpx
 import pytest
 import torch
 import yaml
-from support.serve_command import started
+from support.serve_command import ray_node
 from support.serving import until
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
@@ -49,7 +49,7 @@ def start_pod(group, env, log, **flags):
     pod_env["REWARD_CLUSTER_ADMIN_KEYS"] = f"admin-{API_KEY}"
     pod_env["HF_HOME"] = str(log.parent)
     ray_cli = [sys.executable, "-m", "ray.scripts.scripts"]
-    return started(arguments, env | pod_env, log, says="Ray runtime started", program=ray_cli)
+    return ray_node(arguments, env | pod_env, log, ray_cli)
 
 
 def probe_succeeds(probe, port):

@@ -19,7 +19,7 @@ import psutil
 import pytest
 from support.plain_ray import brought_by
 from support.processes import frozen
-from support.serve_command import TEST_TIMEOUT_S, own_environment, python, run, started
+from support.serve_command import TEST_TIMEOUT_S, own_environment, python, ray_node, run, started
 from support.serving import config_file, until
 
 from cluster.serving.deployment.local_cluster import free_port
@@ -263,11 +263,8 @@ def trainers_ray(lone_env, tmp_path):
     run(["get-auth-token", "--generate"], lone_env, program=ray).check_returncode()
     start = f"start --head --block --port={free_port()} --include-dashboard=false --num-cpus=4"
     out = tmp_path / "ray.log"
-    with started(start.split(), lone_env, out, says="Ray runtime started", program=ray) as head:
+    with ray_node(start.split(), lone_env, out, ray):
         yield
-        for each in [*psutil.Process(head.pid).children(recursive=True), head]:
-            with suppress(psutil.NoSuchProcess):
-                each.kill()  # A graceful stop takes Ray half a minute.
 
 
 def test_on_a_trainers_ray_the_service_outlives_the_command(trainers_ray, lone_env, tmp_path):

@@ -13,6 +13,11 @@ from support.groups import read_lines
 from support.serve_command import TEST_TIMEOUT_S
 
 RECIPE = Path(__file__).parents[2] / "ops/examples/sentiment"
+# The report runs the classifier 21 times per held-out prompt.
+KEEP_SIX_PROMPTS = """
+held_out = Path("test.jsonl").rename("held_out.jsonl")
+Path("test.jsonl").write_text("".join(held_out.read_text().splitlines(keepends=True)[:6]))
+"""
 
 
 @pytest.mark.ray
@@ -27,13 +32,15 @@ def test_the_recipe_trains_and_reports_each_method_and_its_control(
         config |= {} if path.stem == "ppo" else {"evaluation_prompts": 2}
         classifier = hub_model(config["reward"]["model"])
         path.write_text(yaml.safe_dump(config))
+    with (recipe / "prompts.py").open("a") as script:
+        script.write(KEEP_SIX_PROMPTS)
     env = lone_env | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{lone_env['PATH']}"}
     # The classifier stands in for the second one, which is a download of 1.6 GB.
     command = ["bash", recipe / "run.sh", out, "--second", classifier]
     printed = subprocess.check_output(command, env=env, text=True, timeout=3 * TEST_TIMEOUT_S)
 
     train, test = (
-        {str(row) for row in read_lines(out / f"{name}.jsonl")} for name in ("train", "test")
+        {str(row) for row in read_lines(out / f"{name}.jsonl")} for name in ("train", "held_out")
     )
     assert (len(train), len(test), train & test) == (64, 48, set())
     for method in ("raft", "dpo", "ppo"):

@@ -5,7 +5,9 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+
+import psutil
 
 TEST_TIMEOUT_S = 600.0
 """A timeout that is longer than any startup on an overloaded machine."""
@@ -18,8 +20,10 @@ QUIET = {
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_USAGE_STATS_REPORT_URL": "none:",  # Ray sends one report even if they are disabled.
     "REPORTER_UPDATE_INTERVAL_MS": "60000",
+    "RAY_DASHBOARD_STARTUP_TIMEOUT_S": "300",
 }
-"""Settings that reduce Ray's periodic reports, which use much of an idle service's CPU time."""
+"""Settings that reduce Ray's periodic reports, which use much of an idle service's CPU time, and
+that let Ray start on a busy machine."""
 
 
 def offline_home(folder):
@@ -79,3 +83,13 @@ def started(arguments, env, out, *, says="\nServing ", program=COMMAND):
         yield process
     finally:
         process.end()
+
+
+@contextmanager
+def ray_node(arguments, env, out, program):
+    """Run `ray start --block`, and then kill its processes. A graceful stop takes half a minute."""
+    with started(arguments, env, out, says="Ray runtime started", program=program) as node:
+        yield node
+        for each in [*psutil.Process(node.pid).children(recursive=True), node]:
+            with suppress(psutil.NoSuchProcess):
+                each.kill()

@@ -16,7 +16,7 @@ import zlib
 
 PROGRAMS = {
     "base": (
-        r"\S*/(\w+_processes|sentiment/report)\.py"
+        r"\S*/\w+_processes\.py"
         r"|-c import glob, torch"
         r"|-m cluster\.lab\.bench\.openrlhf_server"
         r"|-m (accelerate\.commands\.launch|cluster\.rlhf\.iterative\.stage_training|cluster train)"
@@ -34,10 +34,11 @@ PROGRAMS = {
 if os.environ.get("RAY_enable_pipe_based_agent_to_parent_health_check") == "1":  # noqa: SIM112
     PROGRAMS["ray"] += r"|\S*/ray/dashboard/agent\.py"
 
+READ_BY_LIBRARIES = ("HF_HOME", "HF_HUB_", "OMP_NUM_THREADS")
 READ_AT_IMPORT = {
-    "base": ("HF_HUB_", "OMP_NUM_THREADS"),
-    "ray": ("HF_HUB_", "OMP_NUM_THREADS", "CUDA_", "RAY_"),
-    "worker": ("HF_HUB_", "OMP_NUM_THREADS", "CUDA_", "RAY_", "PYTHONPATH"),
+    "base": READ_BY_LIBRARIES,
+    "ray": (*READ_BY_LIBRARIES, "CUDA_", "RAY_"),
+    "worker": (*READ_BY_LIBRARIES, "CUDA_", "RAY_", "PYTHONPATH"),
 }
 """Prefixes of the variables that libraries read at import. Each set of values needs a server."""
 READ_LATER = (
