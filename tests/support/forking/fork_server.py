@@ -7,7 +7,8 @@ unset FORK_SERVERS, the folder of the servers' sockets.
 
     python fork_server.py base     imports torch and Transformers; the others are forked from it
     python fork_server.py ray      also imports Ray Serve, for commands and Ray's own processes
-    python fork_server.py worker   also imports the service and the modules in RAY_FORK_IMPORTS
+    python fork_server.py worker   also imports the service and the modules in RAY_FORK_IMPORTS,
+                                   for the Ray workers of one job and node
 
 Standard input is the listening socket. A server exits when that folder is removed, or after ten
 idle minutes.
@@ -150,8 +151,6 @@ def main():
     if "torch" in sys.modules:  # otherwise unseeded code would look reproducible
         sys.modules["torch"].seed()
         sys.modules["numpy"].random.seed()
-    if "ray" in sys.modules:  # Ray's native code has read the job and node ids of another process
-        sys.modules["ray"]._config.initialize("")
     status = run(*start["words"])
     threading._shutdown()
     atexit._run_exitfuncs()

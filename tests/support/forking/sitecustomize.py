@@ -41,15 +41,13 @@ READ_AT_IMPORT = {
     "worker": (*READ_BY_LIBRARIES, "CUDA_", "RAY_", "PYTHONPATH"),
 }
 """Prefixes of the variables that libraries read at import. Each set of values needs a server."""
-READ_LATER = (
-    "RAY_ADDRESS",
-    "RAY_JOB_ID",
-    "RAY_NODE_ID",
-    "RAY_RAYLET_PID",
-    "RAY_TMPDIR",
-    "RAY_worker_niceness",
-)
-"""Exceptions to those prefixes, which let all jobs and clusters share a server."""
+READ_LATER = {
+    "base": (),
+    "ray": ("RAY_ADDRESS", "RAY_TMPDIR", "RAY_NODE_ID", "RAY_RAYLET_PID"),
+    "worker": (),
+}
+"""Exceptions to those prefixes, which let clusters share a server. Workers have none, because their
+native code keeps the job id and the raylet's pid from the import."""
 
 
 def connect(folder, kind):
@@ -57,7 +55,7 @@ def connect(folder, kind):
     variables = sorted(
         (name, value)
         for name, value in os.environ.items()
-        if name.startswith(READ_AT_IMPORT[kind]) and name not in READ_LATER
+        if name.startswith(READ_AT_IMPORT[kind]) and name not in READ_LATER[kind]
     )
     path = os.path.join(folder, f"{kind}-{zlib.crc32(repr((sys.prefix, variables)).encode())}")
     with open(f"{path}.log", "a") as log:
