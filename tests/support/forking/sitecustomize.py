@@ -46,16 +46,16 @@ READ_LATER = {
     "ray": ("RAY_ADDRESS", "RAY_TMPDIR", "RAY_NODE_ID", "RAY_RAYLET_PID"),
     "worker": (),
 }
-"""Exceptions to those prefixes, which let clusters share a server. Workers have none, because their
-native code keeps the job id and the raylet's pid from the import."""
+"""Variables whose values need no separate server, so that clusters share one. Workers have none,
+because their native code keeps the job id and the raylet's pid from the import."""
 
 
 def connect(folder, kind):
     """Connect to the server for this interpreter and environment, and start it if necessary."""
     variables = sorted(
-        (name, value)
+        (name, "" if name in READ_LATER[kind] else value)
         for name, value in os.environ.items()
-        if name.startswith(READ_AT_IMPORT[kind]) and name not in READ_LATER[kind]
+        if name.startswith(READ_AT_IMPORT[kind])
     )
     path = os.path.join(folder, f"{kind}-{zlib.crc32(repr((sys.prefix, variables)).encode())}")
     with open(f"{path}.log", "a") as log:
