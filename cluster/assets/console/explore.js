@@ -106,7 +106,7 @@ function show(view, title, table, compare) {
   const scored = (table.columns.has(OTHER) ? ["reward", ...names] : names).find((name) => table.columns.get(name)?.some(Number.isFinite)) ?? names[0];
   const rival = [OTHER, ...names].find((name) => table.columns.has(name) && name !== scored && !table.components.has(name));
   const unit = rows.map(stepOf).find(Boolean)?.unit;
-  const runOf = (/** @type {any} */ row) => [row.job, row.run].filter(Boolean).join(" · ") || "Unnamed callers";
+  const runOf = (/** @type {any} */ row) => [row.job, row.run, row.selection].filter(Boolean).join(" · ") || "Unnamed callers";
   const reasonsOf = (/** @type {any} */ row) => [row.kept ?? []].flat().map(String);
   const runs = unit ? [...new Set(rows.map(runOf))] : [];
   const reasons = [...new Set(rows.flatMap(reasonsOf))].sort();
