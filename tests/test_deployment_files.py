@@ -78,7 +78,7 @@ def test_kubernetes_serves_what_serve_config_says(kind, tmp_path, monkeypatch):
     expected_app["deployments"].append({"name": names.INGRESS})
     # Serve replaces a deployment's actor options as a whole, so the files repeat the defaults.
     resources = {
-        names.REPLICA: {"num_gpus": 1},
+        names.REPLICA: {"num_gpus": 1} | ({"num_cpus": 0} if kind == "raycluster" else {}),
         names.BATCHER: app.BATCHER_OPTIONS["ray_actor_options"],
         names.INGRESS: app.INGRESS_OPTIONS["ray_actor_options"],
     }

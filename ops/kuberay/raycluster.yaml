@@ -55,7 +55,9 @@ spec:
       replicas: 1
       minReplicas: 1
       maxReplicas: 1
-      rayStartParams: {}
+      rayStartParams:
+        # verl needs +transfer_queue.backend.SimpleStorage.required_node_resource=trainer
+        resources: '"{\"trainer\": 1}"'
       template:
         spec:
           securityContext: {runAsNonRoot: true}
@@ -76,7 +78,8 @@ spec:
       replicas: 1
       minReplicas: 0
       maxReplicas: 8
-      rayStartParams: {}
+      rayStartParams:
+        num-cpus: "0"           # otherwise a trainer's CPU actors keep the pod alive
       template:
         spec:
           securityContext: {runAsNonRoot: true}
