@@ -39,12 +39,13 @@ GRPO = [
     f"{POLICY}.rollout.tensor_model_parallel_size=1",
     "trainer.logger=[console]",
 ]
+VERL_IMPORTS = "verl.trainer.ppo.v1"
 VERL_ON_CPU = [
     "trainer.device=cpu",
     *(f"{part}.strategy=fsdp2" for part in (f"{POLICY}.actor", f"{POLICY}.ref", "critic")),
     *(f"{part}.model.use_remove_padding=false" for part in (POLICY, "critic")),
     *(f"+{part}.model.override_config.attn_implementation=sdpa" for part in (POLICY, "critic")),
-    "+ray_kwargs.ray_init.runtime_env.env_vars.RAY_FORK_IMPORTS=verl.trainer.ppo.v1",
+    f"+ray_kwargs.ray_init.runtime_env.env_vars.RAY_FORK_IMPORTS={VERL_IMPORTS}",
 ]
 OPENRLHF_NEEDS_CUDA = r"--ds\.packing_samples|--train\.dynamic_batch_enable|--ds\.enable_sleep"
 
@@ -79,7 +80,7 @@ class Run:
             transfer_queue.backend.SimpleStorage.num_data_storage_units=1
         """.split()
         words = [sys.executable, "-m", module, *recipe, *sizes, *VERL_ON_CPU, *overrides]
-        return self._start(words, steps, variables)
+        return self._start(words, steps, variables | {"RAY_FORK_IMPORTS": VERL_IMPORTS})
 
     def start_openrlhf(self, *flags, steps=2, **variables):
         """Start the PPO recipe. It evaluates after every second step, which is not dumped."""

@@ -82,6 +82,8 @@ class Service:
         self.stack.enter_context(ray.init(log_to_driver=False))
 
     def start(self):
+        # A shell's background job ignores SIGINT, and `serve run` would inherit that.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         self.program = self.spawn([*SERVE, "run", "config.yaml"], self.folder / "service.log")
         until(self.is_ready)
 
