@@ -47,7 +47,9 @@ def list_nodes():
 def score(row):
     """Score a rollout with the tool definitions before the prompt, in place of Qwen's text."""
     tools, prompt = re.search(r"(?s)(<tools>\n.*</tools>).*\nuser\n(.*)", row["input"]).groups()
-    return reference.score(row | {"input": f"user\n{tools}\n\n{prompt}"})
+    # verl omits the template's newline after the policy's stop token.
+    output = row["output"].replace("</tool_call>user\n", "</tool_call>\nuser\n")
+    return reference.score({"input": f"user\n{tools}\n\n{prompt}", "output": output})
 
 
 @pytest.fixture(scope="module")
