@@ -19,6 +19,8 @@ from cluster.offline.annotation_pool import Annotated
 from cluster.offline.manifest import NAME, claim
 from cluster.offline.runs import Checkpoints, open_run
 from cluster.offline.shards import Shards
+from cluster.rlhf.config import RaftConfig
+from cluster.rlhf.iterative.stages import StageStore
 
 
 def expect_error(message):
@@ -152,6 +154,14 @@ def test_only_shards_are_deleted_from_their_folder(tmp_path, others):
         shards.remove()
     assert [path.name for path in tmp_path.glob("*/*")] == others
     assert folder.exists() == bool(others)
+
+
+def test_raft_keeps_the_manifest_of_another_command(tmp_path):
+    claim(tmp_path, {"steps": 3})
+    with expect_error("another command's run"):
+        StageStore(tmp_path, {}, RaftConfig())
+    for seed in (0, 1):  # Before the first stage, its own manifest binds nothing.
+        StageStore(tmp_path / "raft", {}, RaftConfig(seed=seed))
 
 
 def test_a_backup_of_results_replaces_no_file(tmp_path):

@@ -12,9 +12,10 @@ from typing import Any
 
 from cluster.data.files.groups import Response, ResponseGroup
 from cluster.data.files.jsonl import atomic_folder, to_json_line, write_rows
+from cluster.errors import ConfigError
 from cluster.offline.identity import ScorerIdentity
 from cluster.offline.manifest import NAME as MANIFEST
-from cluster.offline.manifest import claim
+from cluster.offline.manifest import claim, read_manifest
 from cluster.offline.provenance import write_provenance
 from cluster.offline.scorers import list_mutable_plan_keys
 from cluster.rlhf.config import LoopConfig
@@ -129,6 +130,10 @@ class StageStore:
     ) -> None:
         self._folder, self._made_by = folder, made_from.get("reward", {})
         if not has_stages(folder):  # Any settings may follow.
+            manifest = read_manifest(folder)
+            # The first release recorded no `stages`, and no `version` either.
+            if "version" in manifest and "stages" not in manifest:
+                raise ConfigError(f"{folder} holds another command's run; choose another `out`")
             (folder / MANIFEST).unlink(missing_ok=True)
         claim(
             folder,
