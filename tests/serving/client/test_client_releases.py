@@ -5,9 +5,10 @@ import os
 import subprocess
 from pathlib import Path
 
+import httpx
 import pytest
 from support.serve_command import python
-from support.serving import expected, get
+from support.serving import expected, get, until
 
 import cluster
 from cluster.errors import ConfigError, InvalidInput
@@ -17,7 +18,7 @@ from cluster.serving.status import snapshot
 pytestmark = pytest.mark.ray
 
 ROOT = Path(__file__).parents[3]
-RELEASES = ["2a81930", "fffa6e9"]
+RELEASES = ["2a81930", "fffa6e9", "4734fb2", "6470f96e", "c4804704"]
 CHAT = ("Hi", "Yes")
 TRAINER = """
 import asyncio, json, sys, ray, cluster
@@ -33,6 +34,18 @@ calls = [
 ]
 print(json.dumps([[score.reward, score.revision, error.code] for score, error in calls]))
 """
+STATUS = """
+import sys, ray, cluster
+from click.testing import CliRunner
+from cluster.cli import main
+assert cluster.__file__.startswith(sys.argv[1])
+ray.init(log_to_driver=False)
+# A client probes a service of its own version directly, and asks any other for plain data.
+for cluster.__version__ in (sys.argv[2], "another"):
+    words = ["status", "--app", "plain", "--once", "--interval", "0.1"]
+    done = CliRunner().invoke(main, words, catch_exceptions=False)
+    assert "RUNNING" in done.output and "Replica" in done.output, done.output
+"""
 
 
 def is_in_history(commit):
@@ -40,10 +53,10 @@ def is_in_history(commit):
 
 
 # A shallow clone or a source archive has only the current code.
-@pytest.mark.parametrize("release", [*filter(is_in_history, RELEASES), "current"])
-def test_the_clients_of_each_release_get_correct_rewards(
-    release, ray_cluster, plain_app, http_port, encoder, tmp_path, monkeypatch
-):
+@pytest.fixture(params=[*filter(is_in_history, RELEASES), "current"])
+def run_in_release(request, ray_cluster, plain_app, tmp_path, monkeypatch):
+    """Return a function that runs a program with one release's package."""
+    release = request.param
     package = ROOT if release == "current" else tmp_path / "package"
     if release != "current":
         archive = subprocess.check_output(["git", "archive", release, "cluster"], cwd=ROOT)
@@ -51,9 +64,26 @@ def test_the_clients_of_each_release_get_correct_rewards(
         subprocess.run(["tar", "-x", "-C", package], input=archive, check=True)
     monkeypatch.chdir(tmp_path)  # Ray adds the trainer's folder to its actors' import path
     env = os.environ | {"PYTHONPATH": str(package), "RAY_ADDRESS": ray_cluster.address}
-    printed = python("-c", TRAINER, package, f"http://127.0.0.1:{http_port}", env=env)
+    return lambda program, argument: python("-c", program, package, argument, env=env)
+
+
+def test_the_clients_of_each_release_get_correct_rewards(run_in_release, http_port, encoder):
+    printed = run_in_release(TRAINER, f"http://127.0.0.1:{http_port}")
     result = [*expected(encoder, [CHAT]), "r1", "invalid_input"]
     assert json.loads(printed.splitlines()[-1]) == [result] * 5
+
+
+@pytest.fixture(scope="module")
+def job_of_token_ids(plain_app, http_port):
+    """Add a job whose statistics lack the values that need text."""
+    body = {"conversations": [{"ids": [20, 21, i]} for i in range(4)], "job": "ids", "step": 1}
+    httpx.post(f"http://127.0.0.1:{http_port}/v1/score", json=body, timeout=None).raise_for_status()
+    until(lambda: "ids" in snapshot(plain_app, 60.0).jobs)
+
+
+@pytest.mark.slow
+def test_the_status_of_each_release_reads_the_service(run_in_release, client, job_of_token_ids):
+    run_in_release(STATUS, get(client.package_version.remote()))
 
 
 def call(client, method, **arguments):
