@@ -7,6 +7,7 @@ same value. A result that cannot be parsed whole has no value, so none of its pa
 from __future__ import annotations
 
 import logging
+import math
 import re
 from dataclasses import replace
 from functools import lru_cache
@@ -38,6 +39,7 @@ _WHOLE_LATEX = replace(
 )
 _RATIONAL = re.compile(r"(-?)(?:(\d{1,100})|\\frac ?\{(\d{1,100})\}\{(\d{1,100})\})")
 _TIME = re.compile(r"([01]?\d|2[0-4])(?=.)((?::[0-5]\d){0,2})(?:([ap])\.?m)?")
+_SCALE = re.compile("hundred|thousand|million|billion|trillion")
 _MISREAD = re.compile(r"(?<!\d)(?<!\d\d )\\ldots|\d:0(?!\.)|(?<!_\{)\\text\{(?:[^{}]{2}|.\} ?\d)")
 """Matches what the parser would skip or multiply: an ellipsis, a time of day or a word."""
 _SET_BUILDER = re.compile(
@@ -93,8 +95,12 @@ def is_equal(expected: Result, actual: Result) -> bool:
     if expected.text == actual.text:
         return True
     if (left := _read_time(expected.text)) and (right := _read_time(actual.text)):
-        return bool(left & right)
+        return bool(left & right) or (
+            _is_reduced_ratio(expected.text) and _has_value(expected.value, actual.value)
+        )
     units = {expected.unit, actual.unit}
+    if len({scale[0] for unit in units if (scale := _SCALE.match(unit))}) > 1:
+        return False
     # Longer units have many spellings, but two bases or two letters differ.
     if len(units) > 1 and all(
         unit.startswith("_") or (len(unit) == 1 and unit.isascii()) for unit in units
@@ -105,6 +111,12 @@ def is_equal(expected: Result, actual: Result) -> bool:
     if expected.product is None and actual.product is None:
         return False
     return _has_value(*(r.value if r.product is None else r.product for r in (expected, actual)))
+
+
+def _is_reduced_ratio(text: str) -> bool:
+    """Return whether a possible time, such as 5:12, is in lowest terms and has no round minutes."""
+    terms = [int(term) for term in text.split(":") if term.isdigit()]
+    return len(terms) == 2 and math.gcd(*terms) == 1 and terms[1] % 5 > 0
 
 
 def _read_time(text: str) -> set[tuple[int, ...]] | None:

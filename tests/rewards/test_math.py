@@ -209,3 +209,12 @@ def test_a_damaged_reference_matches_its_own_text(reference):
 )
 def test_words_that_change_a_result_are_not_a_unit_or_a_remark(text):
     assert grade(text, "30") == 0
+
+
+def test_a_reduced_ratio_that_could_be_a_time_equals_its_multiples():
+    assert [grade(rf"\boxed{{{each}}}", "5:12") for each in ("10:24", "10:25")] == [1, 0]
+
+
+def test_different_scale_words_are_different_results():
+    answers = (r"\boxed{3 \text{ million dollars}}", r"\boxed{3 \text{ billion}}")
+    assert [grade(each, "3 million") for each in answers] == [1, 0]
