@@ -18,6 +18,7 @@ from cluster.data.conversation import Reader
 from cluster.engine.encoding.tokenizer import load_tokenizer
 from cluster.errors import InvalidInput, NotFinite, RewardError, TooLong
 from cluster.integrations import ms_swift, nemo_rl, openrlhf, ray_data, skyrl, trl, verifiers, verl
+from cluster.integrations.progress import get_verl_progress
 from cluster.types import ChatWithTools, Component
 
 pytestmark = pytest.mark.usefixtures("url")
@@ -226,6 +227,24 @@ def test_a_mark_in_the_data_sets_the_phase(scorer, url, mark, step):
     assert scorer.rows[2:] == [[{"label": "12", "answer": "12"}]] * 2
     with pytest.raises(InvalidInput, match="`reward_phase` in the dataset must be 'train' or"):
         trl.reward_cluster(["Hi"], ["12"], reward_phase=["test"])
+
+
+@pytest.mark.parametrize("name", ["X-Reward-Phase", "X-Reward-Attempt", "X-Reward-First-Sample-Id"])
+def test_an_invalid_header_is_named(url, name):
+    body, headers = {"conversations": []}, {name: "9" * 65}
+    reply = httpx.post(f"{url}/v1/score", json=body, headers=headers, timeout=None)
+    assert reply.json()["error"]["message"].startswith(f"{name} must ")
+
+
+@pytest.mark.parametrize(
+    ("weights", "is_synchronous", "phase"),
+    [(2, True, "eval"), (1, True, "train"), (2, False, None)],
+)
+def test_only_a_synchronous_verl_validates_on_the_weights_of_its_step(
+    weights, is_synchronous, phase
+):
+    info, columns = {"global_steps": weights}, {"global_steps": np.int64(2)}
+    assert get_verl_progress(None, info, columns, is_synchronous) == (2, phase)
 
 
 def test_nested_and_numpy_fields_cross_http():

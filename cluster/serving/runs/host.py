@@ -47,11 +47,11 @@ class StatisticsHost:
         update = from_bytes(report)
         if not isinstance(update, StatsReport):  # The first releases send only sums by step.
             update = StatsReport({"": update})
+        await self._runs.add(update.list_steps(), update.sent_at)
         self._outcomes += update.outcomes
         for (name, outcome), count in update.outcomes.items():
             if outcome == "substituted":
                 self._metrics.record_substitutions(name, count)
-        await self._runs.add(update.list_steps(), update.sent_at)
         if latest := get_current_health(list_recent_steps(self._runs.jobs, 1)).latest():
             self._metrics.record_reward_health(moments.report(latest[max(latest)]))
         return self._runs.is_recording

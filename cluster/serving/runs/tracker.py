@@ -67,7 +67,7 @@ class JobTracker:
         job = self.jobs.pop(key, None) or Job(*key, [Launch(report.started_at)])
         self.jobs[key] = job
         job.knows_phase |= report.phase is not None
-        phase = report.phase or "train"
+        phase: Phase = report.phase or "train"
         if report.step is None:
             launch = job.launches[-1]
             number, floor = _number_burst(launch, report)
@@ -78,8 +78,12 @@ class JobTracker:
             shared = job.launches[-2].runs.get(phase) if launch.is_tentative else None
             recording = shared.recording if shared else make_recording_id(job.name, phase, now)
             launch.runs[phase] = Run(job.name, unit, recording, phase=phase)
-        if phase == "train" and launch.first_step is None:
+        # Reports of different processes arrive in any order.
+        if phase == "train" and (
+            launch.first_step is None or report.started_at < launch.started_at
+        ):
             launch.first_step = number
+        launch.started_at = min(launch.started_at, report.started_at)
         launch.ended_at = max(launch.ended_at, report.busy[-1][1])
         self._on_close(launch.runs[phase], launch.runs[phase].add(number, report, now))
         if launch.is_tentative:
@@ -113,7 +117,11 @@ class JobTracker:
             if phase == "train" and step > newest and report.last_call_at > later[0].started_at:
                 for _ in later:  # The launch goes on, so these were its other processes.
                     self._join_next(job, i)
-        elif step < newest and _may_start_over(launch.runs.get(phase), step):
+        elif (
+            step < newest
+            and report.started_at > launch.started_at
+            and _may_start_over(launch.runs.get(phase), step)
+        ):
             launches.append(Launch(report.started_at, is_tentative=True))
             return launches[-1]
         return launch

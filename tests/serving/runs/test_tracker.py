@@ -1,8 +1,11 @@
 """Every sample counts once under its own step, through late samples, retries and restarts."""
 
 import itertools
+import os
 import pickle
 import random
+import subprocess
+import sys
 from collections import Counter
 
 import pytest
@@ -71,6 +74,13 @@ async def test_a_straggler_of_a_replaced_attempt_stays_with_it(job):
     for attempt, steps in (("a", [1, 2, 3]), ("b", [2]), ("a", [3])):
         await send(job, steps, attempt=attempt)
     assert await curves(job) == [flat([1, 2]), flat([2]) | flat([3], 8)]
+
+
+async def test_the_first_step_of_a_restart_may_be_reported_second(job):
+    await send(job, [1, 2, 3], attempt="a")
+    await send(job, [3], attempt="b", after_s=60)
+    await send(job, [2], attempt="b", after_s=-2)
+    assert await curves(job) == [flat([1, 2, 3]), flat([2, 3])]
 
 
 async def test_a_resumed_trainer_evaluates_its_checkpoint_again(job):
@@ -208,3 +218,20 @@ async def test_earlier_releases_report_and_read_statistics():
         await host.observe(pickle.dumps(report))
     assert [(s.first, s.n_samples) for s in (await host.runs()).runs[0].steps] == [(3, 4)]
     assert b"serving.runs" not in pickle.dumps(await host.reward_stats()), "they lack that package"
+
+
+async def test_a_history_that_an_earlier_release_left_in_the_gcs_continues(job, monkeypatch):
+    await send(job, [1, 2])
+    [run] = job.monitor.jobs[0].copy_closed().list_runs()
+    del run.phase
+    upgraded = Watched(monkeypatch)
+    upgraded.store.put([run])
+    await send(upgraded, [3], attempt="a", after_s=60)
+    assert await curves(upgraded) == [flat([1, 2, 3])]
+
+
+@pytest.mark.parametrize(("world", "local", "n"), [("1", "1", 2), ("2", "2", 1), ("2", "1", 1)])
+def test_two_processes_share_an_attempt_only_as_ranks(world, local, n):
+    code = "from cluster.serving.client.identity import find_attempt; print(find_attempt())"
+    env = os.environ | {"WORLD_SIZE": world, "LOCAL_WORLD_SIZE": local}
+    assert len({subprocess.check_output([sys.executable, "-c", code], env=env) for _ in "ab"}) == n
