@@ -156,6 +156,8 @@ def pickled_as(old: str) -> Callable[[type[T]], type[T]]:
 
     def rename(cls: type[T]) -> type[T]:
         sys.modules[old] = sys.modules[cls.__module__]
+        package, _, name = old.rpartition(".")
+        setattr(import_module(package), name, sys.modules[old])
         cls.__module__ = old
         return cls
 

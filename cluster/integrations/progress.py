@@ -25,7 +25,7 @@ def get_trainer_progress(columns: Mapping[str, Any]) -> Progress:
     """
     trainer = getattr(columns.get("log_metric"), "__self__", None)
     is_training = getattr(getattr(trainer, "model", None), "training", None)
-    phase = find_marked_phase({MARK: mark} for mark in columns.get(MARK, ()))
+    phase = find_marked_phase({MARK: mark} for mark in to_builtin(columns.get(MARK)) or ())
     if isinstance(is_training, bool):
         phase = "train" if is_training else "eval"
     step = getattr(columns.get("trainer_state"), "global_step", None)

@@ -225,8 +225,8 @@ def test_a_mark_in_the_data_sets_the_phase(scorer, url, mark, step):
     found = [(options.step, options.phase) for options in scorer.options]
     assert found == [(step, mark)] * 2 + [(None, mark)] * 2
     assert scorer.rows[2:] == [[{"label": "12", "answer": "12"}]] * 2
-    with pytest.raises(InvalidInput, match="`reward_phase` in the dataset must be 'train' or"):
-        trl.reward_cluster(["Hi"], ["12"], reward_phase=["test"])
+    with pytest.warns(UserWarning, match="`reward_phase` in the dataset is 'test'"):
+        assert len(trl.reward_cluster(["Hi"], ["12"], reward_phase=["test"])) == 1
 
 
 @pytest.mark.parametrize("name", ["X-Reward-Phase", "X-Reward-Attempt", "X-Reward-First-Sample-Id"])

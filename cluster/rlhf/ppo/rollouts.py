@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 from typing import Any
@@ -219,11 +220,13 @@ class Collector:
         options: dict[str, Any] = {"fields": rows} if any(rows) else {}
         if self._sends_groups:
             options["groups"] = [i // self._config.sampling.n for i in range(len(rows))]
-        if name := get_job_name():
-            options["caller"] = {"job_name": name}
         # Without a step, the random baseline stays out of the service's per-step reward statistics.
-        reported_step = None if self._config.random else step
-        return self._client.score.remote(conversations, step=reported_step, **options)
+        options["step"] = None if self._config.random else step
+        submit = self._client.score.remote
+        if name := get_job_name():
+            with suppress(TypeError):  # The actor of an earlier release has no such argument.
+                return submit(conversations, caller={"job_name": name}, **options)
+        return submit(conversations, **options)
 
     def _wait_for_scores(self, scores: Sequence[Any]) -> list[list[Score | RewardError]]:
         """Wait for the scoring calls, logging progress. Raises NotReady on timeout."""

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import cached_property
+from typing import Protocol
 
 from ray import serve
 
 from cluster.config import RecordingConfig
-from cluster.serving.metrics import ServingMetrics
 from cluster.serving.names import BATCHER
 from cluster.serving.protocol import from_bytes
 from cluster.serving.runs import moments
 from cluster.serving.runs.history import Run
 from cluster.serving.runs.messages import RewardStats, StatsReport
-from cluster.serving.runs.moments import Health
+from cluster.serving.runs.moments import Health, RewardHealth
 from cluster.serving.runs.monitor import RunMonitor
 from cluster.serving.runs.persistence import Store
 from cluster.serving.runs.summary import RunsReport
@@ -23,11 +24,19 @@ from cluster.serving.runs.views import get_current_health, list_recent_steps
 from cluster.serving.runtime.app_record import AppRecord
 
 
+class RewardMetrics(Protocol):
+    """The part of `ServingMetrics` that exports the statistics."""
+
+    def record_substitutions(self, name: str, n: int, /) -> None: ...
+
+    def record_reward_health(self, rewards: Mapping[str, RewardHealth], /) -> None: ...
+
+
 class StatisticsHost:
     """The base class of `Batcher` and `Coordinator`. Their health checks call `_runs.poll`."""
 
     def __init__(
-        self, recording: RecordingConfig, metrics: ServingMetrics, store: Store | None = None
+        self, recording: RecordingConfig, metrics: RewardMetrics, store: Store | None = None
     ) -> None:
         self._metrics = metrics
         self._outcomes: Counter[tuple[str, str]] = Counter()

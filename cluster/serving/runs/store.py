@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import threading
 import zlib
 from collections import Counter
@@ -87,6 +88,8 @@ class HistoryFile:
         saved, self._known = decode(content), hash(content)
         self._is_damaged = saved.is_damaged
         if saved.is_damaged:
+            while os.path.exists(self._backup):
+                self._backup = self._backup.with_name(f"{self._backup.name}~")
             logger.warning(
                 "Cannot read all histories in %s: %s. %d jobs were restored, and any others start "
                 "anew. The file will be kept as %s. Scoring is not affected.",

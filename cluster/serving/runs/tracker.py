@@ -21,7 +21,9 @@ from cluster.types import Phase
 
 MAX_JOBS = 16
 MAX_SHORT_JOBS = 4
-"""Jobs of one step beyond this number are dropped first, so that commands do not displace a run."""
+"""Commands beyond this number are dropped first, so that they do not displace a run."""
+IDLE_S = 300.0
+"""The time without a result after which a job no longer counts as active."""
 MAX_LAUNCHES = 4
 """Launches of one step do not count, because they may prove to be the ranks of one launch."""
 MAX_ATTEMPTS = 256
@@ -63,7 +65,7 @@ class JobTracker:
     def add(self, report: StepReport, now: float) -> Job:
         """Add a report whose times are on the clock of `now`, and return its job."""
         unit = "burst" if report.step is None else "step"
-        key = report.job, "" if report.is_named else report.attempt, unit
+        key = self._find_key(report, unit, now)
         job = self.jobs.pop(key, None) or Job(*key, [Launch(report.started_at)])
         self.jobs[key] = job
         job.knows_phase |= report.phase is not None
@@ -101,6 +103,19 @@ class JobTracker:
         self.jobs = dict(sorted(merged.items(), key=lambda item: item[1].ended_at))
         self._drop_old_jobs()
         return newer
+
+    def _find_key(self, report: StepReport, unit: str, now: float) -> tuple[str, str, str]:
+        """Unnamed callers share one job once so many are active that they would displace others."""
+        own, shared = (report.job, report.attempt, unit), (report.job, "", unit)
+        if report.is_named or own in self.jobs:
+            return shared if report.is_named else own
+        launches = self.jobs[shared].launches if shared in self.jobs else []
+        n_active = sum(
+            (job.name, job.unit) == (report.job, unit) and now - job.ended_at < IDLE_S
+            for job in self.jobs.values()
+        )
+        has_joined = any(report.attempt in launch.attempts for launch in launches)
+        return shared if has_joined or n_active >= MAX_JOBS // 2 else own
 
     def _find_launch(self, job: Job, report: StepReport, step: int, phase: Phase) -> Launch:
         launches = job.launches
@@ -160,12 +175,19 @@ class JobTracker:
 
     def _drop_old_jobs(self) -> None:
         while len(self.jobs) > MAX_JOBS:
-            short = [key for key, job in self.jobs.items() if len(job.list_entries("train")) < 2]
+            newest = max(job.ended_at for job in self.jobs.values())
+            short = [key for key, job in self.jobs.items() if _is_command(job, newest)]
             unnamed = [key for key, job in self.jobs.items() if job.attempt]
             crowd = unnamed if len(unnamed) > MAX_JOBS // 2 else list(self.jobs)
             job = self.jobs.pop((short if len(short) > MAX_SHORT_JOBS else crowd)[0])
             for run in job.list_runs():
                 self._on_close(run, run.close())
+
+
+def _is_command(job: Job, now: float) -> bool:
+    """Return whether a job has one entry, and is not a trainer that has just begun."""
+    is_over = job.unit == "burst" or now - job.ended_at >= IDLE_S
+    return is_over and len(job.list_entries("train")) < 2
 
 
 def _has_too_many_launches(job: Job) -> bool:
@@ -207,12 +229,16 @@ def _confirm_restart(job: Job, now: float) -> None:
     before, launch = job.launches[-2:]
     if len(launch.get_entries("train")) < N_REPEATED_STEPS:
         return
+    # A new run from the first step may have a smaller batch.
+    is_new = (
+        launch.first_step == before.first_step and launch.started_at - before.ended_at >= IDLE_S
+    )
     earlier = replace(job, launches=job.launches[:-1]).list_entries("train")
     repeated = [
         entry
         for entry in launch.get_entries("train")
         if (old := find_entry(earlier, entry.first))
-        and 2 * entry.n_samples >= old.n_samples / old.n_steps
+        and (is_new or 2 * entry.n_samples >= old.n_samples / old.n_steps)
     ]
     in_order = all(a.started_at <= b.started_at for a, b in pairwise(repeated))
     if len(repeated) >= N_REPEATED_STEPS and in_order:

@@ -102,9 +102,31 @@ async def test_processes_that_share_only_a_name_share_a_curve(job, apart_s):
 async def test_unnamed_trainers_have_a_history_each_and_displace_no_named_one(job):
     await send(job, [1, 2])
     for i in range(40):
+        job.now += tracker.IDLE_S
         await send(job, [i, i + 1], job_name="", attempt=f"{i}")
     found = await curves(job)
     assert (found[:2], found[-1]) == ([flat([39, 40]), flat([38, 39])], flat([1, 2]))
+
+
+async def test_many_unnamed_workers_lose_no_sample(job):
+    for step, worker in itertools.product((1, 2, 3), range(32)):
+        await send(job, [step], job_name="", attempt=f"{worker}")
+    assert sum(n for curve in await curves(job) for n, _ in curve.values()) == 3 * 32 * 4
+
+
+async def test_new_jobs_displace_finished_ones_and_not_each_other(job):
+    for i in range(tracker.MAX_JOBS):
+        await send(job, [1, 2], job_name=f"finished {i}")
+    for step, i in itertools.product((1, 2, 3), range(6)):
+        await send(job, [step], job_name=f"new {i}")
+    assert (await curves(job))[:6] == [flat([1, 2, 3])] * 6
+
+
+async def test_a_rerun_with_a_smaller_batch_is_a_restart_after_a_long_pause(job):
+    await send(job, range(1, 7), n=16)
+    job.now += 2 * tracker.IDLE_S
+    await send(job, [1, 2, 3])
+    assert flat([1, 2, 3]) in await curves(job)
 
 
 async def test_an_evaluation_ends_a_burst_and_has_its_number(job):
