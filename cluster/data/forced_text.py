@@ -14,14 +14,16 @@ _TAIL_CHARS = 2000
 """How much of the end of a turn is searched for a call."""
 _TOOL_TAG = r"(?!(?:seed:)?think>|answer>)([A-Za-z][\w:-]{0,40})"
 _OUTPUT_START = re.compile(
-    rf"\s*+(?:<{_TOOL_TAG}[ >]|(?i:```output|(?:observation|output|result|tool|user)[ \d]{{0,4}}:))"
+    rf"\s*+(?:<{_TOOL_TAG}[ >]|<\|\w*(?:result|output|response|observation)\w*\|>"
+    rf"|(?i:```output|(?:observation|output|result|tool|user)[ \d]{{0,4}}:))"
 )
 _CLOSING_TAG = re.compile(rf"</{_TOOL_TAG}>")
 _TAGGED_CALL = re.compile(rf"{_CLOSING_TAG.pattern}\Z")
 _UNTAGGED_CALL = re.compile(
     r'(?m)(?:```|\{\s*+"(?s:.*)\}\]?|^Action[\w ]{0,8}:.*|\b[a-z_][\w.]{3,40}[(\[].*[)\]])\Z'
 )
-_LEAD_IN = re.compile(r"(?:[,:{]|\bWait) ?\Z")
+_FORCING = re.compile(r"\A\s*+Wait\b|(?:\bWait,?|(?i:answer(?: is)?)[*:]{1,3}|\\boxed\{)\s*\Z")
+_LEAD_IN = re.compile(r"[,:{] ?\Z")
 
 
 def is_forced(before: str, text: str, after: str) -> bool:
@@ -35,16 +37,19 @@ def is_forced(before: str, text: str, after: str) -> bool:
     tail = before.rstrip()[-_TAIL_CHARS:]
     if _OUTPUT_START.match(text) or _TAGGED_CALL.search(tail):
         return False
+    # The start of the output may be the stop string, which the policy writes.
+    is_call = _UNTAGGED_CALL.search(tail) or _OUTPUT_START.fullmatch(tail.rpartition("\n")[2])
+    is_reasoning = not split_reasoning(before).closed
     # A budget can run out anywhere, also after text that resembles a call.
     if ends_reasoning(text):
-        return True
+        return is_reasoning or not is_call
     if _CLOSING_TAG.search(text):
         return False
-    if _LEAD_IN.search(text):
+    if _FORCING.search(text):
         return True
-    if _UNTAGGED_CALL.search(tail):
+    if is_call:
         return False
-    if not split_reasoning(before).closed or ends_reasoning(after):
+    if is_reasoning or _LEAD_IN.search(text) or ends_reasoning(after):
         return True
     starts_line = "\n" in (before[-1:], text[:1])
     ends_line = "\n" in (text[-1:], after[:1])
