@@ -39,7 +39,7 @@ _TOKEN = re.compile(
 )
 _SPELLINGS = {
     "": r"$ \$ \( \) \[ \] \! \left \right \left. \right. \big \Big \bigl \bigr \Bigl \Bigr \bigg"
-    r" \displaystyle \textstyle \textdollar \rm \bf \large \Large \huge \therefore",
+    r" \displaystyle \textstyle \textdollar \rm \bf \large \Large \huge \therefore \pounds",
     " ": r"\, \; \: \quad \qquad ~",
     "^": "**",
     "-": "\u2010 \u2011 \u2013",
@@ -77,13 +77,18 @@ _FUNCTIONS = "pi sin cos tan cot sinh cosh tanh arcsin arccos arctan log ln exp"
 _CANONICAL = {old: new for new, olds in _SPELLINGS.items() for old in olds.split()}
 _CANONICAL |= {name: f"\\{name} " for name in _FUNCTIONS.split()} | {"\\ ": " "}
 _TEXT_COMMANDS = ("\\text", "\\mathrm", "\\mbox")
-_STYLES = {"\\mathbf", "\\mathit", "\\boldsymbol", "\\boxed", "\\fbox"}
+_STYLES = {"\\mathbf", "\\mathit", "\\boldsymbol", "\\boxed", "\\fbox", "\\underline"}
 _SHORT_WORDS = {"is", "of", "if", "no", "to", "all", "any", "odd"}
+_JOINED_UNITS = {"min", "sec", "day", "deg", "rad", "mol", "cal", "gal", "ton", "bar", "keV", "MeV"}
 _LOST_BACKSLASHES = {"\text": r"\text", "\times": r"\times", "\frac": r"\frac", "\right": r"\right"}
 """Commands whose first letter a dataset's JSON or Python string turned into a control character."""
+_LONE_LETTER = re.compile(
+    r"\\(?:text|begin|end|mathbb ?)\{[^{}]*\}|\\[A-Za-z]+|([A-Za-z])(?![_('])"
+)
 _LABEL = re.compile(r"(?i)\\text\{answer\} ?(?:\\text\{is\} ?:?|:)(?! ?\\text\{not\})")
 _THOUSANDS = re.compile(
-    r"(?:\A|(?<==)|(?<=approx)|(?<=\D\. )) ?-?[1-9]\d{0,2}(?:[ ,]\d{3})+(?![\d,/])"
+    r"(?:\A|(?<==)|(?<=approx)|(?<=\}\{)|(?<=frac \{)|(?<=\D\. ))"
+    r" ?-?[1-9]\d{0,2}(?:[ ,]\d{3})+(?![\d,/])"
 )
 
 
@@ -106,6 +111,8 @@ def normalize(formula: str) -> str:
     """Rewrite a result in LaTeX, Unicode or Python notation as uniform LaTeX, without a label."""
     text = _SCRIPT.sub(_write_script, formula.replace("{,}", ",").replace("...", "…"))
     text = _ROOT.sub(lambda m: f"\\sqrt{{{m[1] or m[2]}}}" if m.lastindex else "\\sqrt ", text)
+    text = re.sub(r"(?<![\\A-Za-z])sec\(", r"\\sec(", text)  # Elsewhere, it is a unit.
+    text = re.sub(r"\\(?:text)?color\{\w+\}", r"\\mathbf", text)
     if "{aligned}" in text:  # Each line is an item of a list.
         text = re.sub(r"\\(?:begin|end)\{aligned\}|&", "", re.sub(r",? ?\\\\", ", ", text))
     if text.startswith("**") and text.endswith("**"):
@@ -115,6 +122,7 @@ def normalize(formula: str) -> str:
     for degrees in (r"^{\circ }", r"^{\text{o}}"):
         text = text.replace(degrees, r"^\circ ")
     text = _THOUSANDS.sub(lambda m: m[0].replace(",", "").replace(" ", ""), text)
+    text = _keep_case(text)
     # A sign such as `=` can be the whole result.
     return text.strip() or formula.replace("\\boxed", "").strip("$ \n")
 
@@ -125,6 +133,13 @@ def to_plain_text(normalized: str) -> str:
     text = re.sub(r"(?<!\d) | (?!\d)", "", text)
     # Before a digit, the braces are not optional: `2^{1}0` is not `2^10`.
     return re.sub(r"\{(\w|\\[a-z]+)\}(?!\d)|\A\((\w)\)\Z", r"\1\2", text).casefold()
+
+
+def _keep_case(formula: str) -> str:
+    """Give `R` a subscript if `r` occurs too, because the comparison ignores case."""
+    letters = {match[1] for match in _LONE_LETTER.finditer(formula) if match[1]}
+    capitals = {each for each in letters if each.isupper() and each.lower() in letters}
+    return _LONE_LETTER.sub(lambda m: m[0] + "_{99}" * (m[1] in capitals), formula)
 
 
 def _rewrite_tokens(text: str) -> str:
@@ -168,6 +183,8 @@ def _is_word(letters: re.Match[str], in_text: bool) -> bool:
     after = letters.string[letters.end() : letters.end() + 2].strip()
     if len(word) < 4 and (before.endswith(("+", "=")) or after.startswith(("+", "^", "_"))):
         return False
+    if len(word) == 3 and letters.string[letters.start() - 1 : letters.start()].isdigit():
+        return word in _JOINED_UNITS
     return word.lower() in _SHORT_WORDS or (len(word) > 2 and bool({*word[1:]} & {*"aeiou"}))
 
 

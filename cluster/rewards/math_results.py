@@ -68,7 +68,7 @@ _LINKS = _OUTCOMES | {"is", "are", "has", "have"}
 _NEXT_STEPS = _CONCLUSIONS | _OUTCOMES | {"then", "now", "sum", "answer", "result", "altogether"}
 _RETRACTIONS = {"wait", "actually", "sorry", "mistake", "correction", "wrong"}
 _REASONS = {"because", "since", "as"}
-_PREPOSITIONS = {"in", "for", "per", "after", "every"}
+_PREPOSITIONS = {"in", "for", "per", "after", "every", "over", "during", "within", "across"}
 _OPERATIONS = {"plus", "minus", "times", "divided", "out", "results", "make", "but"}
 _COMPOUND_UNITS = {("day", "hour"), ("hour", "minute"), ("minute", "second"), ("year", "month")}
 _DOUBT = re.compile(rf"(?i)\b(?:or|{_GUESS}|also|might|could)\b")
@@ -183,8 +183,10 @@ def _leads_phrase(formulas: list[_Formula], words_after: list[str]) -> bool:
         return True
     if {*words} & (_LINKS | _NEXT_STEPS | _OPERATIONS) or "=" in formulas[-1].text:
         return False
-    is_direct = not formulas[0].words_before and all(map(str.isascii, words))
-    return (is_direct and bool(words_after)) or words[-1] in _PREPOSITIONS
+    # In "3 pens cost 12 dollars", a verb leads to the result.
+    is_unit_only = not formulas[0].words_before and len(words) == 1 and words[0].isascii()
+    link = words[-2:-1] if words[-1] in ("the", "all") else words[-1:]
+    return (is_unit_only and bool(words_after)) or bool({*link} & _PREPOSITIONS)
 
 
 def _questions(text: str) -> bool:

@@ -24,11 +24,11 @@ _UNIT = re.compile(
     r"|\^\\circ(?: *[CF]\b)?"
     rf"|\\frac ?\{{ ?{_WORD}|\\mu {_WORD}|[-/] ?\\text\{{[^{{}}]{{2,}}\}})"
     rf"(?:{_WORD}|{_SYMBOL}|\^\{{?-?\d|\^\\circ|\\(?:cdot|mu|Omega)|[-/. (){{}}!]"
-    rf"|(?<=/)[A-Z]|(?<=[A-Z]\}})_?\{{?\d)*+|\\%(?: ?{_WORD})*+"
+    rf"|(?<=/)[A-Z]|(?<=[A-QS-Z]\}})_?\{{?\d)*+|\\%(?: ?{_WORD})*+"
     r"|(?<=\d)_(?P<base>\d+|\{\(?\d+\)?\})"
 )
 _LEAD_IN = re.compile(
-    r"\A(?:\\approx|\\text\{(?:about|approx\w*|Rs)\}|Rs|US"
+    r"\A(?:\\approx|\\text\{(?:about|approx\w*|Rs)\}|Rs|US|\(?(?:[A-E]|\\text\{[A-E]\})[.)] "
     rf"|\\text\{{[Tt]he\}} (?:{_WORD} ){{1,4}}\\text\{{is\}})[. ]*(?=-?(?:\d|\\frac|\\sqrt))"
 )
 _REMARK = re.compile(
@@ -37,8 +37,15 @@ _REMARK = re.compile(
     rf"|(?<=.),? ?\\text\{{for\}} \\text\{{all\}}(?: {_WORD})* [a-z](?: ?\\in \\mathbb \S+)?)\Z"
 )
 """Matches words in brackets, a conversion such as "(0.4 oz)", or "for all x"."""
+_SECOND_VALUE = re.compile(r"\\text\{(?!approx|about|base|in\})\w+\} ?-?[\d.]+ ?\)\Z")
+"""Matches the end of a remark such as "(mod 5)" or "(could be 5)"."""
+_VARIABLES = re.compile(r"[ghlst]\^.*|[a-z](?: ?- ?| )[a-z](?:\^\{?\d\}?)?")
+"""Matches letters that are units alone, but not in this arrangement: `t^2`, `g t`, `m - h`."""
+_UNIT_NAMES = {"circ": "degree", "feet": "foot", "ft": "foot", "inche": "inch", "in": "inch"}
+_UNIT_NAMES |= {"cm": "centimeter", "m": "meter", "km": "kilometer", "min": "minute", "hr": "hour"}
 _CHANGES_VALUE = {"or", "not", "maybe", "perhaps", "possibly", "probably", "alternatively"}
 _CHANGES_VALUE |= {"squared", "cubed", "factorial", "plus", "minus"}
+_CHANGES_VALUE |= {"halves", "thirds", "fourths", "fifths", "eighths", "tenths", "hundredths"}
 _VERBS = {"is", "are", "has", "must", "can", "cannot", "does", "even", "odd"}
 _MULTIPLIERS = tuple("十百千万萬亿億만억")
 
@@ -46,28 +53,35 @@ _MULTIPLIERS = tuple("十百千万萬亿億만억")
 def split_unit(normalized: str) -> tuple[str, str]:
     """Return a result without its unit, and the unit."""
     text = _LEAD_IN.sub("", normalized)
-    if (remark := _REMARK.search(text)) and not _CHANGES_VALUE & {*_find_words(remark[0])}:
+    if (remark := _REMARK.search(text)) and not _changes_value(remark[0]):
         text = text[: remark.start()]
     parts = SEPARATOR.split(text)
     items = [_split_item(item, is_alone=len(parts) == 1) for item in parts[::2]]
     units = [unit for _, unit in items if unit]
     if len(items) == 2 and items[0][1]:
         if parts[1] == " or ":  # "90 minutes or 1.5 hours", but not "1 hour or 2 hours"
-            if len({"".join(_find_words(unit)).removesuffix("s") for unit in units}) == 2:
+            names = {"".join(_find_words(unit)).removesuffix("s") for unit in units}
+            is_guess = _CHANGES_VALUE & {*_find_words(parts[2])}
+            if not is_guess and len({_UNIT_NAMES.get(name, name) for name in names}) == 2:
                 return items[0]
         elif re.fullmatch(rf" *{_WORD}", parts[2]):  # "5 km/h, east"
-            return items[0]
+            return items[0][0], items[0][1] + parts[2]
     is_mixed = len({*units}) > 1 and not {"=", "\\approx"} & {*parts}
-    if not units or (is_mixed and " or " in parts):
+    is_coordinate = "," in parts and not items[-1][1] and all(len(unit) == 1 for unit in units)
+    if not units or is_coordinate or (is_mixed and " or " in parts):
         return text, ""
     parts[::2] = [formula for formula, _ in items]
     # In "3 hours and 30 minutes", the order matters.
     return f"({''.join(parts)})" if is_mixed else "".join(parts), units[-1]
 
 
+def _changes_value(remark: str) -> bool:
+    return bool(_CHANGES_VALUE & {*_find_words(remark.lower())} or _SECOND_VALUE.search(remark))
+
+
 def _split_item(item: str, is_alone: bool) -> tuple[str, str]:
     match = max(_UNIT.finditer(item), key=re.Match.start, default=None)
-    if match is None or item[match.end() :].strip():
+    if match is None or item[match.end() :].strip() or _VARIABLES.fullmatch(match[0].strip()):
         return item, ""
     formula, unit = item[: match.start()].rstrip(), match[0].strip()
     words = _find_words(unit)

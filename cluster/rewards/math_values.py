@@ -39,7 +39,10 @@ _WHOLE_LATEX = replace(
 )
 _RATIONAL = re.compile(r"(-?)(?:(\d{1,100})|\\frac ?\{(\d{1,100})\}\{(\d{1,100})\})")
 _TIME = re.compile(r"([01]?\d|2[0-4])(?=.)((?::[0-5]\d){0,2})(?:([ap])\.?m)?")
-_SCALE = re.compile("hundred|thousand|million|billion|trillion")
+_SCALE = re.compile(
+    r"hundred|thousand|[mb]illion|trillion|(?:in|de)crease|circ[cf]\Z|(?:north|south|east|west)+"
+)
+"""Matches the part of a unit that has to agree if both results have one."""
 _MISREAD = re.compile(r"(?<!\d)(?<!\d\d )\\ldots|\d:0(?!\.)|(?<!_\{)\\text\{(?:[^{}]{2}|.\} ?\d)")
 """Matches what the parser would skip or multiply: an ellipsis, a time of day or a word."""
 _SET_BUILDER = re.compile(
@@ -66,7 +69,9 @@ def evaluate(normalized: str) -> Result:
     formula, unit = split_unit(normalized)
     if ":" in text and (time := _TIME.fullmatch(text)) and time[3]:
         return Result(text)
-    is_factor = unit == "\\%" or (unit[:1].isalpha() and "\\" not in unit)
+    if unit.startswith("\\% "):  # "20% more"
+        normalized = f"{formula}\\%"
+    is_factor = unit.startswith("\\%") or (unit[:1].isalpha() and "\\" not in unit)
     product = _parse_formula(normalized) if is_factor else None
     return Result(text, _parse_formula(formula), to_plain_text(unit), product)
 
@@ -95,11 +100,16 @@ def is_equal(expected: Result, actual: Result) -> bool:
     if expected.text == actual.text:
         return True
     if (left := _read_time(expected.text)) and (right := _read_time(actual.text)):
-        return bool(left & right) or (
+        # Without a.m. or p.m. on either side, 4:25 and 16:25 may be different ratios.
+        has_half = "m" in expected.text + actual.text
+        is_same = bool({*left} & {*right}) if has_half else left[0] == right[0]
+        return is_same or (
             _is_reduced_ratio(expected.text) and _has_value(expected.value, actual.value)
         )
+    if {*expected.text} & {*"<>"} and _swaps_connective(expected.text, actual.text):
+        return False
     units = {expected.unit, actual.unit}
-    if len({scale[0] for unit in units if (scale := _SCALE.match(unit))}) > 1:
+    if len({scale[0] for unit in units if (scale := _SCALE.search(unit))}) > 1:
         return False
     # Longer units have many spellings, but two bases or two letters differ.
     if len(units) > 1 and all(
@@ -113,23 +123,28 @@ def is_equal(expected: Result, actual: Result) -> bool:
     return _has_value(*(r.value if r.product is None else r.product for r in (expected, actual)))
 
 
+def _swaps_connective(first: str, second: str) -> bool:
+    """Return whether one text has "and" for the other's "or". The parser reads both as a list."""
+    return first.replace("and", "or") == second.replace("and", "or")
+
+
 def _is_reduced_ratio(text: str) -> bool:
     """Return whether a possible time, such as 5:12, is in lowest terms and has no round minutes."""
     terms = [int(term) for term in text.split(":") if term.isdigit()]
     return len(terms) == 2 and math.gcd(*terms) == 1 and terms[1] % 5 > 0
 
 
-def _read_time(text: str) -> set[tuple[int, ...]] | None:
+def _read_time(text: str) -> list[tuple[int, ...]] | None:
     """Return the hours, minutes and seconds that a time of day can mean."""
     match = _TIME.fullmatch(text)
     if match is None:
         return None
     hour, rest = int(match[1]), [*map(int, match[2].split(":")[1:]), 0, 0][:2]
     if match[3]:
-        return {(hour % 12 + 12 * (match[3] == "p"), *rest)}
+        return [(hour % 12 + 12 * (match[3] == "p"), *rest)]
     if hour > 12 or text.startswith("0"):
-        return {(hour, *rest)}
-    return {(hour, *rest), ((hour + 12) % 24, *rest)}
+        return [(hour, *rest)]
+    return [(hour, *rest), ((hour + 12) % 24, *rest)]
 
 
 def _parse_formula(formula: str) -> Any:

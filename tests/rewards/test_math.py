@@ -159,6 +159,7 @@ def test_references_boxes_and_statements_share_one_notation(spellings, others):
         r"\boxed{\begin{aligned} y &= 30 \end{aligned}}",
         "Answer: The length is 4. No, it should be $30$.",
         "<answer>4 shelves hold 30</answer>",
+        "<answer>4 pens cost 30 dollars</answer>",
         r"\boxed{30}. The answer is 4",
         "<answer>4 plus 26 is 30</answer>",
         "<answer>After 4 hours she read 30 pages</answer>",
@@ -218,3 +219,38 @@ def test_a_reduced_ratio_that_could_be_a_time_equals_its_multiples():
 def test_different_scale_words_are_different_results():
     answers = (r"\boxed{3 \text{ million dollars}}", r"\boxed{3 \text{ billion}}")
     assert [grade(each, "3 million") for each in answers] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    ("box", "reference", "reward"),
+    [
+        ("16:25", "4:25", 0),
+        ("4 t^2", "4 t^3", 0),
+        ("2 m - h", "2", 0),
+        ("(1, 2 t, 3)", "(1,2,3)", 0),
+        ("2 sec(t)", "2", 0),
+        (r"2 (\text{mod } 5)", r"2 (\text{mod } 7)", 0),
+        (r"9 \text{ R}2", r"9 \text{ R}3", 0),
+        (r"9 \text{ (could be 5)}", "9", 0),
+        (r"30^\circ \text{ or } 150 \text{ degrees}", "30", 0),
+        (r"5^\circ C", r"5^\circ F", 0),
+        (r"20\% \text{ increase}", r"20\% \text{ decrease}", 0),
+        (r"20\% \text{ increase}", "0.2", 1),
+        (r"9 \text{ cm or maybe } 5 \text{ cm long}", "9", 0),
+        (r"5 \text{ km, east}", r"5 \text{ km west}", 0),
+        (r"3 \text{ fifths}", "3", 0),
+        (r"x<1 \text{ and } x>2", r"x<1 \text{ or } x>2", 0),
+        ("R-r", "r-R", 0),
+        ("2Rr", r"2 r \cdot R", 1),
+        (r"\frac{M}{m}", "M/m", 1),
+        (r"\frac{1}{1{,}000}", "0.001", 1),
+        (r"\textcolor{red}{5}", r"\underline{5}", 1),
+        ("4 m^2", "4", 1),
+        ("2bac", "2abc", 1),
+        ("C. 12", "12", 1),
+        (r"\textbf{(C)}\ 12", "12", 1),
+        (r"\pounds 5", "5", 1),
+    ],
+)
+def test_only_text_without_a_value_is_dropped_from_a_box(box, reference, reward):
+    assert grade(rf"\boxed{{{box}}}", reference) == reward
