@@ -29,6 +29,8 @@ class Coordinator(StatisticsHost):
     update that adds or removes the model.
     """
 
+    _metrics: ServingMetrics
+
     def __init__(self, config: ClusterConfig) -> None:
         self._plan = RewardPlan.from_config(config)
         self._sink = RaySink()

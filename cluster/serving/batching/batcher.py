@@ -70,6 +70,8 @@ fails its health check and is restarted."""
 class Batcher(StatisticsHost):
     """Collects calls into batches for the replicas. Everything runs on one event loop."""
 
+    _metrics: ServingMetrics
+
     def __init__(self, replicas: DeploymentHandle[Any], config: ClusterConfig) -> None:
         hide_retry_tracebacks()
         self._config = config
