@@ -2,7 +2,6 @@
 
 import sys
 from types import ModuleType
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -28,9 +27,12 @@ def test_bfloat16_matmuls_forbid_split_k_and_keep_their_workspace(llama_8b):
 
 @pytest.mark.cards("H100")
 def test_a_broken_flash_attention_package_falls_back_to_version_2(tmp_path, monkeypatch):
+    def fail(*_, **__):  # A mock would keep its error, and with it the model's memory.
+        raise TypeError("changed")
+
     for name in ("flash_attn", "flash_attn.cute", "flash_attn.cute.interface"):
         monkeypatch.setitem(sys.modules, name, package := ModuleType(name))
-    package._flash_attn_fwd = package._flash_attn_bwd = Mock(side_effect=TypeError("changed"))
+    package._flash_attn_fwd = package._flash_attn_bwd = fail
     flash_versions.activate_newest.cache_clear()
     info = load_engine(save_sparse_checkpoint(tmp_path, num_hidden_layers=2), device="cuda").info
     assert "varlen (FA2)" in info.execution_plan
