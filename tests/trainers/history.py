@@ -13,7 +13,8 @@ def check_curve(runs, log, step, metric, counts):
     `step` and `metric` are the patterns before those two numbers in a line.
     """
     means = {int(n): float(x) for n, x in re.findall(rf"{step}(\d+)\b.*?{metric}{NUMBER}", log)}
-    steps = runs[0]["steps"]
+    offset = runs[0]["unit"] == "burst"  # Bursts count from 0.
+    steps = [each | {"first": each["first"] + offset} for each in runs[0]["steps"]]
     assert {each["first"]: each["n_samples"] for each in steps} == counts
     found = {each["first"]: each["rewards"]["reward"]["mean"] for each in steps}
     assert found == pytest.approx(means, abs=1e-4)

@@ -204,7 +204,7 @@ def _number_burst(launch: Launch, report: StepReport) -> tuple[int, float]:
     if report.phase == "eval":
         return max(0, launch.get_newest("train")), -math.inf
     if not bursts:
-        return 1, -math.inf
+        return 0, -math.inf
     last = bursts[-1]
     was_evaluated = any(
         last.ended_at <= entry.started_at and entry.ended_at <= report.started_at

@@ -53,7 +53,7 @@ async def test_calls_without_a_step_are_numbered_by_burst(job):
         await job.call(HI, [score(0.0)], took_s, after_s)
     [run] = (await job.settle()).runs
     found = [(step.first, step.n_samples, step.waited_s) for step in run.steps]
-    assert (run.unit, found) == ("burst", [(1, 2, 4), (2, 2, 60), (3, 1, 1)])
+    assert (run.unit, found) == ("burst", [(0, 2, 4), (1, 2, 60), (2, 1, 1)])
 
 
 async def test_steady_traffic_is_cut_into_bursts(job):
@@ -109,7 +109,7 @@ async def test_the_next_batcher_continues_the_history(job, monkeypatch):
     assert pick_current([copy, original]) is original
     await successor.call(HI, [score(2.0)], after_s=60)
     found = [(s.first, s.rewards["reward"].mean, s.waited_s) for s in await successor.steps()]
-    assert found == [(1, 1, 1), (2, 2, 1)]
+    assert found == [(0, 1, 1), (1, 2, 1)]
 
 
 async def test_a_batcher_that_gets_the_reports_back_continues_the_history(job, monkeypatch):

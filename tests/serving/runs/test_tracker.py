@@ -134,8 +134,8 @@ async def test_an_evaluation_ends_a_burst_and_has_its_number(job):
     assert (await job.settle()).runs[0].may_include_evaluation
     for phase in (None, "eval", "eval", None, None, "eval"):
         await send(job, [None], phase=phase)
-    assert await curves(job) == [flat([1, 2], 8)]
-    assert await curves(job, "evaluations") == [{1: (8, 0), 2: (4, 0)}]
+    assert await curves(job) == [flat([0, 1], 8)]
+    assert await curves(job, "evaluations") == [{0: (8, 0), 1: (4, 0)}]
     assert not (await job.settle()).runs[0].may_include_evaluation
 
 
