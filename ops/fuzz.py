@@ -27,7 +27,8 @@ from typing import Any, get_args
 import click
 
 from cluster.config import EngineConfig, HttpConfig
-from cluster.config_loader import parse_config
+from cluster.config.judges import JudgeConfig
+from cluster.config.loader import parse_config
 from cluster.data.converter import BUILT_IN, Converter
 from cluster.data.files.formats import ask_of
 from cluster.data.files.jsonl import Row, to_json_line
@@ -39,7 +40,6 @@ from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.encoding.policy import build_policy_parser
 from cluster.engine.encoding.tokenizer import load_tokenizer
 from cluster.errors import RewardError
-from cluster.judge_config import JudgeConfig
 from cluster.rewards.judges.verdict import VerdictParser
 from cluster.serving.client.http_request import serialize_items
 from cluster.serving.http.dialects.table import ENDPOINTS

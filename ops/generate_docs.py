@@ -38,8 +38,8 @@ from http_reference import render_dialects, render_errors, render_routes  # noqa
 from interface_reference import render_commands, render_public_names  # noqa: E402
 
 from cluster.cli.config import config_class  # noqa: E402
-from cluster.config_loader import markdown_table  # noqa: E402
-from cluster.serving.metric_definitions import (  # noqa: E402
+from cluster.config.loader import markdown_table  # noqa: E402
+from cluster.serving.telemetry.metric_definitions import (  # noqa: E402
     ALL,
     AUTOSCALING_METRICS,
     COMPONENT_METRICS,

@@ -233,7 +233,7 @@ def drive(own_address: str) -> None:
     from ray import serve
 
     from cluster.serving.deployment.deploy import deploy
-    from cluster.serving.status import snapshot
+    from cluster.serving.status.status import snapshot
 
     # All nodes share one process list, from which Ray would infer the wrong node address.
     quiet: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}

@@ -14,7 +14,7 @@ from support.serving import config_file
 
 from cluster import ClusterConfig
 from cluster.config import JudgeConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.response import parse_response
 from cluster.errors import ConfigError
 from cluster.offline.manifest import claim

@@ -7,7 +7,7 @@ from runpy import run_path
 import pytest
 
 import cluster
-from cluster.config_loader import parse_config, read_yaml
+from cluster.config.loader import parse_config, read_yaml
 from cluster.rlhf.config import DpoRun
 
 ROOT = Path(__file__).resolve().parents[1]

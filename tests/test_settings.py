@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from cluster import EngineConfig
 from cluster.cli import main
 from cluster.cli.config import CONFIGS, config_class
-from cluster.config_loader import config_fields, markdown_table, parse_config
+from cluster.config.loader import config_fields, markdown_table, parse_config
 from cluster.rlhf.config import LoraSettings, PpoRun, TrainConfig
 from cluster.rlhf.training import run as training
 from cluster.serving.deployment.serve_config import LOCAL, iter_reward_apps, load_config_file

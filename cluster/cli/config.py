@@ -45,7 +45,7 @@ def config(name: str, example: bool) -> None:
       vllm       an example service whose replicas run vLLM
       fsdp       example `accelerate launch` settings for 8 GPUs
     """
-    from cluster.config_loader import commented_yaml, packaged
+    from cluster.config.loader import commented_yaml, packaged
 
     class_path, file = CONFIGS[name]
     if example and file is None:

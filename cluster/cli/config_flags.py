@@ -1,7 +1,7 @@
 """Command-line flags that are generated from the fields of config dataclasses.
 
 Each config key becomes a flag with its dotted name (`--ppo.loss.kl-coef`), and takes its help,
-default and choices from the class (`cluster.config_loader`). Only flags that the user passed are
+default and choices from the class (`cluster.config.loader`). Only flags that the user passed are
 applied, so flags override the config file, which overrides the class defaults.
 
 The commands use click because they mix settings with file arguments, switches and lazily imported
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from cluster.config_loader import ConfigField, config_fields, load_yaml, yaml_value
+from cluster.config.loader import ConfigField, config_fields, load_yaml, yaml_value
 
 F = TypeVar("F", bound=Callable[..., Any])
 HELP_WIDTH = 100

@@ -9,7 +9,7 @@ import click
 
 from cluster.cli.config_flags import collect_settings, setting_options
 from cluster.config import EngineConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 
 F = TypeVar("F", bound=Callable[..., Any])
 

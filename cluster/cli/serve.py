@@ -30,12 +30,12 @@ from cluster.cli.options import (
     engine_options_except,
 )
 from cluster.config import ClusterConfig, EngineConfig, split_revision
-from cluster.config_loader import config_fields, packaged
+from cluster.config.loader import config_fields, packaged
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from cluster.serving.status_snapshot import Snapshot, Throughput
+    from cluster.serving.status.snapshots import Snapshot, Throughput
 
 ENGINE_FLAGS = {
     f"engine.{field.key}": f"--{field.key.replace('_', '-')}"
@@ -350,8 +350,8 @@ def status(
     Exit status with --once: 0 if the application is running and all its components respond; 1 if
     not; 2 if there is no Ray cluster, or no service at --url.
     """
-    from cluster.serving.status_snapshot import throughput
-    from cluster.serving.status_table import render_status
+    from cluster.serving.status.snapshots import throughput
+    from cluster.serving.status.tables import render_status
 
     read = _connect_for_status(address, app, url, api_key)
     before = read()
@@ -374,12 +374,12 @@ def _connect_for_status(
 ) -> Callable[[], Snapshot]:
     if url is not None:
         from cluster.serving.client.http_client import HttpClient, fetch_status
-        from cluster.serving.status_snapshot import from_record
+        from cluster.serving.status.snapshots import from_record
 
         client = HttpClient(url, api_key)
         return lambda: from_record(fetch_status(client))
     from cluster.serving.runtime.ray_session import join
-    from cluster.serving.status import snapshot
+    from cluster.serving.status.status import snapshot
 
     join(address, app=app, quiet=True)
     return lambda: snapshot(app)
@@ -389,7 +389,7 @@ def _build_status_record(now: Snapshot, rates: Throughput | None) -> dict[str, o
     """Return the JSON object that `status --json` prints for one update."""
     from pydantic_core import to_jsonable_python
 
-    from cluster.serving.status_snapshot import as_record
+    from cluster.serving.status.snapshots import as_record
 
     record = as_record(now)
     del record["at"]
@@ -451,8 +451,8 @@ def sleep(address: str, app: str, deadline: float | None, level: int) -> None:
 
     New requests wait until `reward-cluster wake`.
     """
+    from cluster.serving.control.sleeping import fall_asleep
     from cluster.serving.runtime.ray_session import join_service
-    from cluster.serving.sleeping import fall_asleep
 
     join_service(app, address)
     asyncio.run(fall_asleep(app, level, _absolute_deadline(deadline)))
@@ -465,8 +465,8 @@ def sleep(address: str, app: str, deadline: float | None, level: int) -> None:
 @deadline_option
 def wake(address: str, app: str, deadline: float | None) -> None:
     """Wake a sleeping service: its replicas restore their weights and resume scoring."""
+    from cluster.serving.control.sleeping import wake_up
     from cluster.serving.runtime.ray_session import join_service
-    from cluster.serving.sleeping import wake_up
 
     join_service(app, address)
     asyncio.run(wake_up(app, _absolute_deadline(deadline)))

@@ -14,7 +14,7 @@ import click
 from cluster.cli.config_flags import SettingsCommand, collect_settings, setting_options
 from cluster.cli.file_options import columns_option
 from cluster.cli.messages import echo, warn_default_model
-from cluster.config_loader import parse_config, read_with_overrides
+from cluster.config.loader import parse_config, read_with_overrides
 from cluster.offline.runs import Say, logged
 from cluster.rlhf.config import DpoRun, PpoRun, RaftRun, TrainConfig
 

@@ -46,7 +46,7 @@ def parse_step(text: str) -> TransformConfig:
 
 def _parse_config(value: Any) -> TransformConfig:
     from cluster.config import TransformConfig
-    from cluster.config_loader import parse_config
+    from cluster.config.loader import parse_config
 
     if isinstance(value, TransformConfig):
         return value

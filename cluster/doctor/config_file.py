@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from cluster.config import EngineConfig, WeightsConfig
-from cluster.config_loader import parse_config
+from cluster.config.judges import OWN_APP, JudgeConfig
+from cluster.config.loader import parse_config
 from cluster.doctor.check import Check, run_check
 from cluster.doctor.model import describe_shared_footprint, model_checks
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, RewardError
-from cluster.judge_config import OWN_APP, JudgeConfig
 from cluster.offline.plurals import format_count
 from cluster.rewards.judges.defaults import apply_defaults
 from cluster.rewards.judges.prompt import PromptRenderer

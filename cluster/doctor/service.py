@@ -13,8 +13,8 @@ from cluster.data.results import JUDGE_AS_REWARD_MESSAGE
 from cluster.doctor.check import Check, State, run_check
 from cluster.errors import DeadlineExceeded, IncompleteInput, NotReady, RewardError
 from cluster.serving.client.http_client import HttpClient, fetch_status
-from cluster.serving.status import snapshot
-from cluster.serving.status_snapshot import Snapshot
+from cluster.serving.status.snapshots import Snapshot
+from cluster.serving.status.status import snapshot
 from cluster.types import Conversation, ModelInfo, Score
 
 SCORE_TIMEOUT_S = 20.0

@@ -21,7 +21,7 @@ import torch
 
 from cluster._moved import moved_names
 from cluster.config import EngineConfig, find_conflicts
-from cluster.config_loader import check_config
+from cluster.config.loader import check_config
 from cluster.data.results import valid_items, with_errors
 from cluster.engine import progress
 from cluster.engine.checkpoint import (

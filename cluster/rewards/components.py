@@ -8,12 +8,13 @@ from functools import cache, partial
 from typing import Any, NamedTuple
 
 from cluster.config import RewardConfig
+from cluster.config.judges import JudgeConfig
+from cluster.config.rules import ResponsePart
 from cluster.data.conversation import Reader
 from cluster.data.converter import BUILT_IN, Converter
 from cluster.data.response import parse_response
 from cluster.data.results import catch_invalid, valid_items, with_errors
 from cluster.errors import ConfigError, RewardError
-from cluster.judge_config import JudgeConfig
 from cluster.rewards.groups import compare_lengths, form_groups
 from cluster.rewards.judge import Backend, Judge
 from cluster.rewards.judges.client import RecordUsage
@@ -23,7 +24,6 @@ from cluster.rewards.validation import check_installed as check_installed
 from cluster.rewards.validation import find_reward_problems as find_reward_problems
 from cluster.rewards.worker_main import WorkerConfig
 from cluster.rewards.workers import WorkerPool
-from cluster.rule_config import ResponsePart
 from cluster.types import Component, Conversation
 
 CountTokens = Callable[[str, int, int], None]

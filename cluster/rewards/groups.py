@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from statistics import fmean
 
+from cluster.config.rules import ResponsePart
 from cluster.data.response import Response
 from cluster.errors import IncompleteInput, RewardError, ScoringFailed, error_of
 from cluster.rewards.rules import select_part
-from cluster.rule_config import ResponsePart
 
 _REMEDY = (
     "send all responses to a prompt in one `score` call, with `groups` (over HTTP, a `group` in "

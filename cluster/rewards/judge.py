@@ -7,8 +7,8 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
+from cluster.config.judges import JudgeConfig
 from cluster.errors import DeadlineExceeded, RevisionChanged, RewardError
-from cluster.judge_config import JudgeConfig
 from cluster.rewards.judges.checks import find_judge_problems as find_judge_problems
 from cluster.rewards.judges.client import RecordUsage
 from cluster.rewards.judges.expansion import Expansion, Window

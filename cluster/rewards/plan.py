@@ -16,6 +16,7 @@ from operator import attrgetter
 from typing import Any
 
 from cluster.config import ClusterConfig, RewardConfig, RuleConfig, TotalConfig
+from cluster.config.judges import OWN_APP
 from cluster.credentials import list_credentials
 from cluster.data.failures import component_error
 from cluster.data.fields import get_field
@@ -29,7 +30,6 @@ from cluster.errors import (
     error_of,
     sample_fault_override,
 )
-from cluster.judge_config import OWN_APP
 from cluster.rewards.portable_pickle import PortablePickle
 from cluster.types import Component, Score
 

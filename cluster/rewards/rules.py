@@ -23,12 +23,12 @@ from cluster.config import (
     RepetitionRule,
     RuleConfig,
 )
+from cluster.config.rules import ResponsePart
 from cluster.data.fields import get_field, to_builtin
 from cluster.data.response import Response as Response
 from cluster.data.response import split_reasoning
 from cluster.errors import ConfigError, IncompleteInput, install_hint
 from cluster.rewards.plan import get_rule
-from cluster.rule_config import ResponsePart
 
 Rule = Callable[[Response], float]
 PACKAGES = {"math": "math_verify", "language": "py3langid"}

@@ -9,7 +9,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from annotated_types import Ge
 
 from cluster.config import EngineConfig, TransformConfig
-from cluster.config_loader import STRICT, Count, Discount, NotNegative, Positive, Share, Text
+from cluster.config.loader import STRICT, Count, Discount, NotNegative, Positive, Share, Text
 from cluster.offline.selection import PairMethod
 from cluster.offline.trackers import Tracker
 from cluster.rlhf.default_rates import DPO_LR, PPO_LR, PPO_VALUE_LR, RAFT_LR, keeps_default_rates

@@ -17,7 +17,7 @@ from ray.serve import Application
 from ray.serve.exceptions import RayServeException
 
 from cluster.config import ClusterConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.credentials import VARIABLE
 from cluster.errors import ConfigError, RewardError
 from cluster.rewards.plan import RewardPlan, list_judge_credentials, needs_model

@@ -9,10 +9,10 @@ from cluster.config import ClusterConfig
 from cluster.errors import ConfigError
 from cluster.rewards.plan import NO_MODEL_MESSAGE, RewardPlan
 from cluster.serving.batching.load_tracker import QueueState
-from cluster.serving.metrics import ServingMetrics, Totals
-from cluster.serving.ray_metrics import RaySink
 from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.runtime.ray_private import use_single_event_loop
+from cluster.serving.telemetry.metrics import ServingMetrics, Totals
+from cluster.serving.telemetry.ray_metrics import RaySink
 from cluster.types import SCORING_VERSION, ModelInfo
 
 NO_MODEL_INFO = ModelInfo(

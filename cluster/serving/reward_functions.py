@@ -14,11 +14,11 @@ from typing import Any
 from ray import serve
 
 from cluster.config import ClusterConfig
+from cluster.config.judges import OWN_APP, JudgeConfig
 from cluster.data.converter import BUILT_IN
 from cluster.engine.encoding.policy import load_converter
 from cluster.engine.encoding.tokenizer import import_transformers_without_torch
 from cluster.errors import Cancelled, RevisionChanged, RewardError
-from cluster.judge_config import OWN_APP, JudgeConfig
 from cluster.rewards.components import Components
 from cluster.rewards.judges.client import RecordUsage
 from cluster.rewards.plan import (
@@ -30,9 +30,7 @@ from cluster.serving.batching.job_calls import JobCalls
 from cluster.serving.deadline import (
     decode_deadline,
 )
-from cluster.serving.metrics import ComponentMetrics
 from cluster.serving.protocol import to_bytes
-from cluster.serving.ray_metrics import RaySink
 from cluster.serving.retry import (
     is_being_cancelled,
 )
@@ -40,6 +38,8 @@ from cluster.serving.runtime.ray_private import use_single_event_loop
 from cluster.serving.scoring.app_scorers import AppScorers
 from cluster.serving.scoring.hosted_judge import HostedBackend
 from cluster.serving.scoring.rewards_client import PLAN_CHANGED_MESSAGE, ComponentRows
+from cluster.serving.telemetry.metrics import ComponentMetrics
+from cluster.serving.telemetry.ray_metrics import RaySink
 
 HIDDEN_PREFIX = "REWARD_CLUSTER_CREDENTIAL_"
 """The prefix of the variables that `reward-cluster serve` puts in the place of credentials."""

@@ -30,8 +30,8 @@ from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.names import APP
 from cluster.serving.replica.backends import fake_reward
 from cluster.serving.runtime.ray_private import get_session_dir
-from cluster.serving.status import snapshot
-from cluster.serving.status_table import render_status
+from cluster.serving.status.status import snapshot
+from cluster.serving.status.tables import render_status
 
 SHIPPED = Path(__file__).resolve().parents[2] / "serve_config.yaml"
 COMMAND = sys.executable, "-c", "from cluster.cli import main; main()"

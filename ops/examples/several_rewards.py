@@ -7,7 +7,7 @@ from threading import Thread
 from typing import Any
 
 from cluster.config import ClusterConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.rlhf.config import PpoRun
 from cluster.rlhf.ppo.run import run_ppo
 from cluster.serving.deployment.local_cluster import local_service

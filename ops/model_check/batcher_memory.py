@@ -15,7 +15,7 @@ import psutil
 import ray
 
 from cluster import ClusterConfig, rewards_of
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.serving.deployment.local_cluster import local_service
 from cluster.serving.names import BATCHER
 

@@ -23,7 +23,7 @@ import psutil
 import transformers
 
 from cluster import ClusterConfig, HttpClient
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.engine.packing import count_common_prefix
 from cluster.serving.deployment.local_cluster import free_port, local_service
 

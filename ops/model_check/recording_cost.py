@@ -19,11 +19,11 @@ import psutil
 from ray import serve
 
 from cluster import ClusterConfig, RewardService, rewards_of
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.lab.chaos.processes import find_pids
 from cluster.serving.app import assemble
 from cluster.serving.deployment.local_cluster import local_ray
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 
 WORDS = ["the", "sea", "is", "red", "and", "bread", "never", "runs", "small", "light"]
 GROUP_SIZE = 8

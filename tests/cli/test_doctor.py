@@ -20,7 +20,7 @@ from cluster.errors import DeadlineExceeded, ScoringFailed
 from cluster.serving.batching.load_tracker import QueueState
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.app import build_http_app
-from cluster.serving.status import Deployment, Snapshot
+from cluster.serving.status.status import Deployment, Snapshot
 
 
 @pytest.fixture(autouse=True)

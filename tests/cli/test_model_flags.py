@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import main
-from cluster.config_loader import packaged
+from cluster.config.loader import packaged
 
 
 def deploy(arguments):

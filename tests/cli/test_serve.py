@@ -177,7 +177,7 @@ N_REQUESTS, N_CALLS = 59, 100
 DRAINED_TRAINER = f"""
 import time, ray
 from cluster import Score, connect
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 
 def wait_for_chats(n):
     while not (now := snapshot("reward").queue) or now.queued_tokens + now.running_tokens < n * 101:

@@ -11,11 +11,11 @@ from click.testing import CliRunner
 from support.model_info import model_info
 
 from cluster.cli import main
-from cluster.serving import status
 from cluster.serving.autoscaling.summary import AutoscalingSummary, JobSummary
 from cluster.serving.batching.load_tracker import QueueState
-from cluster.serving.metrics import Shape, Totals
 from cluster.serving.runs.moments import Moments, report
+from cluster.serving.status import status
+from cluster.serving.telemetry.metrics import Shape, Totals
 from cluster.types import PromptCacheStats
 
 MODEL = model_info(model="some/model", revision="abc123")

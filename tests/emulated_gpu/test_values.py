@@ -10,7 +10,7 @@ from support.scoring import BF16_BOUND, alone, group, load_engine, rewards, unre
 from transformers import AutoModelForSequenceClassification
 
 from cluster.engine.attention import varlen
-from cluster.serving.weight_chunks import pack_into_chunks
+from cluster.serving.control.weight_chunks import pack_into_chunks
 
 CHATS = [
     replace(chat, input_ids=chat.input_ids + 6)  # Without the pad token.

@@ -17,7 +17,7 @@ from cluster.engine.engine import FORWARDS_PER_STEP
 from cluster.engine.host_memory import HostMemory, list_tensors
 from cluster.engine.prefix_cache import RECOVERY_CALLS
 from cluster.errors import ConfigError, InvalidInput, NotFinite, ScoringFailed
-from cluster.serving.weight_chunks import pack_into_chunks
+from cluster.serving.control.weight_chunks import pack_into_chunks
 
 CHATS = group(3)
 HI = [{"role": "user", "content": "Hi"}]

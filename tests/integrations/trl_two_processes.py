@@ -15,7 +15,7 @@ from datasets import Dataset
 from trl import GRPOConfig, GRPOTrainer
 
 from cluster import ClusterConfig, Score
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.integrations.trl import reward_func
 from cluster.rewards.components import Components, Question
 from cluster.rewards.plan import RewardPlan

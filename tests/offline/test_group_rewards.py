@@ -9,7 +9,7 @@ from support.http_server import listening
 
 from cluster import score_file
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.files.jsonl import BrokenRow, Row
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import ConfigError, InvalidInput

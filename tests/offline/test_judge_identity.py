@@ -10,7 +10,7 @@ from support.http import made_score
 from support.scoring import load_engine
 
 from cluster import ClusterConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.offline.identity import ScorerIdentity
 from cluster.offline.scorers import identify_components
 from cluster.rewards.plan import RewardPlan

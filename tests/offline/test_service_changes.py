@@ -15,7 +15,7 @@ from support.http_server import listening
 
 from cluster import HttpClient, annotate_file, evaluate, score_file
 from cluster.config import ClusterConfig, EngineConfig, HttpConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.results import JUDGE_AS_REWARD_MESSAGE
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import ConfigError, InvalidInput, NotReady

@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from cluster import ClusterConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.failures import component_error
 from cluster.errors import ConfigError
 from cluster.rewards.components import Components, Question

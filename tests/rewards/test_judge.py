@@ -11,7 +11,7 @@ from support.judge_server import judge_server, said
 
 from cluster import ClusterConfig
 from cluster.config import JudgeConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.files.reader import read_rows
 from cluster.errors import error_of
 from cluster.rewards.components import Components, Question

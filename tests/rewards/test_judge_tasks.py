@@ -15,7 +15,7 @@ from support.public_templates import answer, call, result, user
 
 from cluster import ClusterConfig
 from cluster.config import JudgeConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.failures import component_error
 from cluster.rewards.components import Components, Question
 from cluster.rewards.judges import client as judge_client

@@ -7,7 +7,7 @@ from support.http import made_score
 
 from cluster import ClusterConfig, RewardError
 from cluster.config import RewardConfig, TotalConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.errors import ConfigError, InvalidInput, NotReady, ScoringFailed
 from cluster.rewards.plan import RewardPlan, make_failed_component
 from cluster.serving.config_checks import check_cluster_config

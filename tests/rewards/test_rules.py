@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from cluster.config import RuleConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.response import Response
 from cluster.errors import ConfigError, IncompleteInput, InvalidInput
 from cluster.rewards.rules import PACKAGES, make_rule

@@ -21,7 +21,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from cluster import ClusterConfig, Score, train_dpo, train_raft
 from cluster.cli import main
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.errors import ConfigError, ModelRefused, NotReady, TooLong
 from cluster.rewards.plan import RewardPlan
 from cluster.rlhf.config import DpoRun, PpoConfig, PpoRun, RaftRun, SftConfig

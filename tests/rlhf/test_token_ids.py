@@ -20,7 +20,7 @@ from transformers import (
 )
 
 from cluster import EngineConfig, OfflineScorer, train_raft, train_reward_model
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.engine.checkpoint import InputFormat, locate
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import ConfigError

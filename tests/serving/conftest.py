@@ -7,11 +7,11 @@ from support.http import FakeScorer
 from support.http_server import listening
 
 from cluster.config import EngineConfig, HttpConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.lab.virtual_time import virtual_time
 from cluster.serving.http.app import build_http_app
-from cluster.serving.metrics import ServingMetrics
+from cluster.serving.telemetry.metrics import ServingMetrics
 
 
 @pytest.fixture(scope="session")

@@ -14,7 +14,7 @@ from cluster.serving.autoscaling.reports import Reports
 from cluster.serving.autoscaling.spare_gpus import RESTART_S, SpareGpus
 from cluster.serving.autoscaling.summary import JobSummary, summarize
 from cluster.serving.batching.autoscaling_metrics import record_summary
-from cluster.serving.metric_definitions import AUTOSCALING_METRICS
+from cluster.serving.telemetry.metric_definitions import AUTOSCALING_METRICS
 
 
 def steps(*pauses, start=0.0):

@@ -19,7 +19,7 @@ from cluster import HttpClient, RewardService
 from cluster.config import ClusterConfig, EngineConfig, ReplicaConfig, SchedulerConfig
 from cluster.engine.checkpoint import locate
 from cluster.errors import InvalidInput, NotFinite, TooLong, UnknownAdapter
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 
 pytestmark = pytest.mark.ray
 

@@ -20,7 +20,7 @@ from cluster.cli import main
 from cluster.config import FakeGpuConfig
 from cluster.errors import InvalidInput, NotReady
 from cluster.serving.replica.backends import SleepBackend
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 
 pytestmark = pytest.mark.ray
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])

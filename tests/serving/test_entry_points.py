@@ -23,7 +23,7 @@ from cluster import ChatWithTools, EngineConfig, HttpClient, OfflineScorer, Rewa
 from cluster.integrations import ms_swift, openrlhf, ray_data, service, skyrl, trl, verifiers
 from cluster.offline.score_file import score_file
 from cluster.serving.replica.backends import fake_reward
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 
 pytestmark = pytest.mark.ray
 

@@ -20,7 +20,7 @@ from cluster import connect
 from cluster.errors import NotReady, ScoringFailed
 from cluster.serving.replica.backends import SleepBackend, fake_reward
 from cluster.serving.runtime import ray_session
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 
 pytestmark = pytest.mark.ray
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])

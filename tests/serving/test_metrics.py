@@ -9,15 +9,15 @@ import numpy as np
 import pytest
 from ray._common.formatters import JSONFormatter
 
-from cluster.serving import metrics, ray_metrics
-from cluster.serving.log_events import LOGGER, log_event
-from cluster.serving.metric_definitions import (
+from cluster.serving.runs.moments import LENGTH, REPETITION, Moments, report
+from cluster.serving.telemetry import metrics, ray_metrics
+from cluster.serving.telemetry.log_events import LOGGER, log_event
+from cluster.serving.telemetry.metric_definitions import (
     ALL,
     AUTOSCALING_METRICS,
     COMPONENT_METRICS,
     PROMPT_METRICS,
 )
-from cluster.serving.runs.moments import LENGTH, REPETITION, Moments, report
 from cluster.types import PromptCacheStats
 
 

@@ -18,7 +18,7 @@ from support.serving import TEST_TIMEOUT_S, sequences, until
 from cluster.serving import names
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http.metrics_route import merge_pages
-from cluster.serving.metric_definitions import (
+from cluster.serving.telemetry.metric_definitions import (
     ALL,
     AUTOSCALING_METRICS,
     COMPONENT_METRICS,

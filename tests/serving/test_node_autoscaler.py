@@ -13,10 +13,10 @@ import ray
 from support.serving import until
 
 from cluster import connect
-from cluster.serving import status
 from cluster.serving.autoscaling.bursts import QUIET_S
 from cluster.serving.names import APP
 from cluster.serving.runtime.ray_jobs import get_current_job_id
+from cluster.serving.status import status
 
 MAX_STEPS = 25
 

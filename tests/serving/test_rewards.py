@@ -20,7 +20,7 @@ from support.serving import TEST_TIMEOUT_S, client_of, deploy, deployed, until
 
 from cluster import AsyncHttpClient, HttpClient, annotate_file, train_raft
 from cluster.config import ClusterConfig, HttpConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.files.jsonl import Row
 from cluster.errors import (
     ConfigError,
@@ -35,7 +35,7 @@ from cluster.rlhf.config import RaftConfig, RaftRun, Sampling
 from cluster.serving.http.app import build_http_app
 from cluster.serving.protocol import BatchResult, to_bytes
 from cluster.serving.reward_functions import Rewards
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 from cluster.types import SCORING_VERSION, Component, Encoding, Step
 
 APP, EXACT = "several", {"rule": {"exact": {}}}

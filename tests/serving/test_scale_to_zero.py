@@ -23,7 +23,7 @@ from cluster.doctor.service import app_checks, url_checks
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, UnknownAdapter
 from cluster.serving.replica.backends import fake_reward
 from cluster.serving.runtime.scale_to_zero import StandbyRecord
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 
 pytestmark = [
     pytest.mark.ray,

@@ -27,7 +27,7 @@ from cluster.serving.client.connect import RewardService, connect, disconnect
 from cluster.serving.deployment import foreground
 from cluster.serving.replica.backends import SleepBackend, fake_reward
 from cluster.serving.runtime.probes import call_all_replicas
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 from cluster.types import Score
 
 pytestmark = pytest.mark.ray

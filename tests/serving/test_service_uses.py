@@ -20,7 +20,7 @@ from cluster.doctor import app_checks, snapshot_checks
 from cluster.integrations import nemo_rl, ray_data, service
 from cluster.serving.replica.backends import fake_reward
 from cluster.serving.runtime import probes
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 
 pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")]
 trains = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning")

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from cluster.errors import InvalidInput
-from cluster.serving.weight_chunks import (
+from cluster.serving.control.weight_chunks import (
     FLOAT_DTYPES,
     SCAN_BLOCK_SIZE,
     pack_into_chunks,

@@ -5,7 +5,7 @@ from pathlib import Path
 import yaml
 
 from cluster import ClusterConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.rewards.components import Components, Question
 from cluster.rewards.plan import RewardPlan
 from cluster.rewards.validation import find_reward_problems

@@ -12,9 +12,9 @@ from cluster.data.results import valid_items, with_errors
 from cluster.data.turns import EncodedTurns, encode_samples
 from cluster.errors import NotReady
 from cluster.serving.http.service import tokenize_conversations
-from cluster.serving.metrics import Totals
 from cluster.serving.replica.backends import fake_reward
-from cluster.serving.status_snapshot import Snapshot
+from cluster.serving.status.snapshots import Snapshot
+from cluster.serving.telemetry.metrics import Totals
 
 INFO = model_info(model="fake", architecture="none")
 

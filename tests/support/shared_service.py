@@ -85,7 +85,7 @@ def ray_cluster(http_port):
 def configure(byte_tokenizer):
     """Return a config factory for simulated GPUs: `configure(engine={...}, scheduler={...})`."""
     from cluster import ClusterConfig
-    from cluster.config_loader import parse_config
+    from cluster.config.loader import parse_config
 
     engine = {"model": byte_tokenizer, "revision": "r1", "device": "cpu", "token_budget": 2048}
     gpu = {"flops_per_token": 5e-5, "flops": 1.0}  # a full batch takes about 0.1 s

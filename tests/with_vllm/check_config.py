@@ -12,7 +12,7 @@ from support.serve_command import Program
 from support.serving import config_file, until
 
 from cluster import Encoding, HttpClient
-from cluster.config_loader import packaged
+from cluster.config.loader import packaged
 from cluster.engine.checkpoint import locate
 from cluster.serving.deployment.local_cluster import free_port
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from cluster.config import EngineConfig
-from cluster.config_loader import parse_config, read_yaml
+from cluster.config.loader import parse_config, read_yaml
 from cluster.engine.checkpoint.labels import build_label_head, list_label_names
 from cluster.engine.checkpoint.model_files import (
     find_adapter_weights,

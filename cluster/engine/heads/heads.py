@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 import numpy.typing as npt
 
-from cluster.config_loader import STRICT, Positive, Text
+from cluster.config.loader import STRICT, Positive, Text
 from cluster.errors import InvalidInput
 from cluster.types import Encoding, TokenIds
 

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from cluster.config import ClusterConfig, MathRule
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.response import Response
 from cluster.data.results import rewards_of
 from cluster.rewards.rules import make_math_rule

@@ -27,7 +27,7 @@ from cluster.serving.client.connect import RewardService
 from cluster.serving.deployment.deploy import deploy, wait_until_running, with_key_digests
 from cluster.serving.deployment.local_cluster import free_port, local_ray
 from cluster.serving.deployment.serve_config import POLICY_IMPORT_PATH
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 from cluster.types import Conversation
 
 TARGET_APP, BYSTANDER_APP = "chaos", "bystander"

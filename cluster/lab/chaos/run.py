@@ -17,7 +17,7 @@ from cluster.lab.chaos.checkpoints import HAS_PEFT
 from cluster.lab.chaos.faults import FaultInjector
 from cluster.lab.chaos.ledger import Ledger
 from cluster.lab.chaos.processes import MemoryMonitor
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 from cluster.types import Conversation, Message
 
 N_CALLERS = 4

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator
 from itertools import combinations
 
+from cluster.config.judges import JudgeConfig
 from cluster.errors import ConfigError
-from cluster.judge_config import JudgeConfig
 from cluster.rewards.judges.prompt import PromptRenderer
 from cluster.rewards.judges.verdict import compile_verdict_pattern
 

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 
 import aiohttp
 
+from cluster.config.judges import JudgeConfig
 from cluster.errors import ConfigError, NotReady, RewardError, ScoringFailed, TooLong
-from cluster.judge_config import JudgeConfig
 from cluster.rewards.judges.endpoint import JudgeEndpoint
 from cluster.types import Message
 

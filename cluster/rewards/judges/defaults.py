@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import replace
 
-from cluster.judge_config import JudgeConfig
+from cluster.config.judges import JudgeConfig
 
 SCORE_PROMPT = """\
 Rate how well the response answers the chat: how correct, complete and helpful it is.

@@ -9,9 +9,9 @@ from typing import Any
 from urllib.parse import quote, unquote, unquote_plus, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
+from cluster.config.judges import JudgeConfig
 from cluster.credentials import REDACTED, VARIABLE, is_key_text, list_credentials, map_credentials
 from cluster.errors import ConfigError
-from cluster.judge_config import JudgeConfig
 from cluster.proxies import is_this_machine
 
 MIN_CREDENTIAL_CHARS = 6

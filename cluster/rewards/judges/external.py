@@ -16,8 +16,8 @@ from contextvars import Context
 from dataclasses import dataclass
 from typing import Any
 
+from cluster.config.judges import JudgeConfig
 from cluster.errors import DeadlineExceeded, NotReady, RewardError, ScoringFailed
-from cluster.judge_config import JudgeConfig
 from cluster.rewards.judges.client import Completion, JudgeClient, RecordUsage
 from cluster.rewards.judges.defaults import apply_defaults
 from cluster.rewards.judges.label_tokens import LabelTokens

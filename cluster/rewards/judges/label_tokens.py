@@ -8,8 +8,8 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 
+from cluster.config.judges import JudgeConfig
 from cluster.errors import ConfigError, RewardError
-from cluster.judge_config import JudgeConfig
 from cluster.rewards.judges.client import JudgeClient, RecordUsage
 from cluster.rewards.judges.reply_tokens import SPACES, make_split_label_error
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from cluster.judge_config import JudgeConfig
+from cluster.config.judges import JudgeConfig
 from cluster.rewards.judges.reply_tokens import SPACES, VerdictToken
 
 MISSING_LOGPROB = -50.0

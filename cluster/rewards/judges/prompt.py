@@ -11,11 +11,11 @@ from typing import Any, NamedTuple, NoReturn
 from jinja2 import StrictUndefined, Template, TemplateError, UndefinedError, meta, nodes
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
+from cluster.config.judges import JudgeConfig
 from cluster.data.fields import get_field, to_builtin
 from cluster.data.response import Response, split_reasoning
 from cluster.data.serialized import load_json
 from cluster.errors import ConfigError, IncompleteInput
-from cluster.judge_config import JudgeConfig
 from cluster.rewards.judges.defaults import apply_defaults
 from cluster.rewards.judges.frame import Frame
 from cluster.types import Message

@@ -14,11 +14,11 @@ from itertools import combinations
 from statistics import fmean
 from typing import Any, NamedTuple
 
+from cluster.config.judges import JudgeConfig
 from cluster.data.fields import get_field
 from cluster.data.response import Response
 from cluster.data.results import catch_invalid
 from cluster.errors import IncompleteInput, RewardError, TooLong
-from cluster.judge_config import JudgeConfig
 from cluster.rewards.groups import make_lone_member_error
 from cluster.rewards.judges.criteria import Criterion, read_criteria
 from cluster.rewards.judges.prompt import (

@@ -8,8 +8,8 @@ from typing import Any
 
 from jinja2 import nodes
 
+from cluster.config.judges import JudgeConfig
 from cluster.data.response import Response
-from cluster.judge_config import JudgeConfig
 from cluster.rewards.judges.prompt import Prompt, PromptRenderer
 from cluster.rewards.judges.tasks import Tasks
 from cluster.types import Message

@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from cluster.config.judges import JudgeConfig
 from cluster.data.response import split_reasoning
 from cluster.errors import ConfigError, RewardError
-from cluster.judge_config import JudgeConfig
 
 PAIRWISE_WIN_RATES = {
     **dict.fromkeys(("1", "a", "a>b", "a>>b"), 1.0),

@@ -25,7 +25,7 @@ from typing import Any, ClassVar
 import torch
 import yaml
 
-from cluster.config_loader import STRICT, parse_config
+from cluster.config.loader import STRICT, parse_config
 from cluster.data.files.jsonl import atomic_folder, to_json_line, write_json, write_rows
 from cluster.engine.transformers_attention import EAGER_BLOCKS, has_softcap, keep_softcap
 from cluster.errors import ConfigError, install_hint

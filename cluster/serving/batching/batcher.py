@@ -35,9 +35,8 @@ from cluster.serving.batching.request_table import (
 )
 from cluster.serving.batching.scheduler import Scheduler
 from cluster.serving.calls import check_call_options
+from cluster.serving.control.sleeping import ASLEEP_MESSAGE, SleepRecord
 from cluster.serving.deadline import Deadline, decode_deadline
-from cluster.serving.logs import hide_retry_tracebacks
-from cluster.serving.metrics import ServingMetrics, Totals
 from cluster.serving.protocol import (
     BatchResult,
     ItemResult,
@@ -46,7 +45,6 @@ from cluster.serving.protocol import (
     from_bytes,
     to_bytes,
 )
-from cluster.serving.ray_metrics import RaySink
 from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.runs.summary import AppUsage
 from cluster.serving.runs.usage import UsageLog
@@ -57,7 +55,9 @@ from cluster.serving.runtime.ray_private import (
     route_on_current_loop,
     use_single_event_loop,
 )
-from cluster.serving.sleeping import ASLEEP_MESSAGE, SleepRecord
+from cluster.serving.telemetry.logs import hide_retry_tracebacks
+from cluster.serving.telemetry.metrics import ServingMetrics, Totals
+from cluster.serving.telemetry.ray_metrics import RaySink
 from cluster.types import EncodedBatch, ModelInfo
 
 NO_ADAPTERS: Mapping[str, Source] = MappingProxyType({})

@@ -11,8 +11,8 @@ from cluster.serving.autoscaling import reports
 from cluster.serving.autoscaling.bursts import BurstTracker
 from cluster.serving.batching.prefixes import count_unique_tokens
 from cluster.serving.batching.request_table import PendingCall, QueuedSequence
-from cluster.serving.metrics import ServingMetrics
 from cluster.serving.protocol import BatchResult
+from cluster.serving.telemetry.metrics import ServingMetrics
 
 
 class LoadTracker:

@@ -283,19 +283,19 @@ class RewardClient:
 
     async def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         """Put the service to sleep, which frees its GPU memory. See `RewardService.sleep`."""
-        from cluster.serving.sleeping import fall_asleep
+        from cluster.serving.control.sleeping import fall_asleep
 
         await fall_asleep(self._app, level, self._to_deadline(deadline_s))
 
     async def wake(self, deadline_s: float | None = None) -> None:
         """Wake a sleeping service. See `RewardService.wake`."""
-        from cluster.serving.sleeping import wake_up
+        from cluster.serving.control.sleeping import wake_up
 
         await wake_up(self._app, self._to_deadline(deadline_s))
 
     async def is_sleeping(self) -> bool:
         """Return whether the service is asleep or falling asleep."""
-        from cluster.serving.sleeping import is_asleep
+        from cluster.serving.control.sleeping import is_asleep
 
         return await is_asleep(self._app)
 
@@ -311,8 +311,8 @@ class RewardClient:
         `tensors` is a `state_dict`, or a list of `ObjectRef`s that each hold some of the tensors,
         which is what `RewardService` passes.
         """
-        from cluster.serving.published_weights import publish
-        from cluster.serving.weight_chunks import pack_into_chunks
+        from cluster.serving.control.published_weights import publish
+        from cluster.serving.control.weight_chunks import pack_into_chunks
 
         if isinstance(tensors, Mapping):
             tensors = [ray.put(chunk) for chunk in pack_into_chunks(tensors)]
@@ -354,8 +354,8 @@ class RewardClient:
         return self._n_calls
 
     async def _read_status(self, timeout_s: float) -> wire.Record:
-        from cluster.serving.status import read_status
-        from cluster.serving.status_snapshot import as_record_for_any_release
+        from cluster.serving.status.snapshots import as_record_for_any_release
+        from cluster.serving.status.status import read_status
 
         return as_record_for_any_release(await read_status(self._app, timeout_s))
 

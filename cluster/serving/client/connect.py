@@ -195,7 +195,7 @@ class RewardService(Client):
         Raises:
             InvalidInput: The tensors do not match the model. No replica has changed.
         """
-        from cluster.serving.weight_chunks import pack_into_chunks
+        from cluster.serving.control.weight_chunks import pack_into_chunks
 
         refs = [ray.put(chunk) for chunk in pack_into_chunks(tensors)]
         self._call_with_reconnect(

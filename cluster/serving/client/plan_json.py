@@ -12,7 +12,7 @@ from dataclasses import fields, is_dataclass, replace
 from typing import Any
 
 from cluster.config import RewardConfig, TotalConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.credentials import redact
 from cluster.errors import ConfigError, NotReady
 from cluster.rewards.plan import RewardPlan

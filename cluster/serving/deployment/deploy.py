@@ -22,7 +22,7 @@ from ray.serve.exceptions import RayServeException
 from ray.serve.schema import ApplicationStatus, DeploymentSchema, ProxyStatus, ServeDeploySchema
 
 from cluster.config import WeightsConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.engine.checkpoint import fingerprint_local_folders
 from cluster.errors import ConfigError, NotReady
 from cluster.rewards.plan import needs_model

@@ -12,7 +12,7 @@ from typing import Any
 from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
 
 from cluster.config import ClusterConfig
-from cluster.config_loader import merged
+from cluster.config.loader import merged
 from cluster.errors import ConfigError
 from cluster.rewards.plan import needs_model
 from cluster.serving.deployment.deploy import get_user_config

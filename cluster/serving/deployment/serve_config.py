@@ -25,7 +25,7 @@ from ray.serve.schema import (
 )
 
 from cluster.config import ClusterConfig, WeightsConfig
-from cluster.config_loader import commented_yaml, merged, packaged, parse_config, read_yaml
+from cluster.config.loader import commented_yaml, merged, packaged, parse_config, read_yaml
 from cluster.data.results import JUDGE_AS_REWARD_MESSAGE
 from cluster.errors import ConfigError
 from cluster.rewards.plan import RewardPlan, needs_model

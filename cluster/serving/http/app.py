@@ -32,7 +32,7 @@ from cluster.serving.http.routes import (
 )
 from cluster.serving.http.schemas import build_request_schemas
 from cluster.serving.http.service import Inspector, Scorer, Service, Sleeper
-from cluster.serving.metrics import ServingMetrics
+from cluster.serving.telemetry.metrics import ServingMetrics
 
 DESCRIPTION = """\
 Scores conversations with a reward model.

@@ -23,6 +23,7 @@ from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions
 from cluster.serving.client.service_client import start_heartbeats
 from cluster.serving.config_checks import find_exposure_problem
+from cluster.serving.control.sleeping import fall_asleep, is_asleep, wake_up
 from cluster.serving.http.api_keys import KeyDigest, KeyRing, make_admin_key_warning
 from cluster.serving.http.app import build_http_app, get_latest_http_app
 from cluster.serving.http.limits import RequestLimit
@@ -30,12 +31,8 @@ from cluster.serving.http.metrics_route import build_metrics_route
 from cluster.serving.http.middleware import BodyInScope
 from cluster.serving.http.row_scorer import RowScorer
 from cluster.serving.http.service import TokenizedChat, tokenize_conversations
-from cluster.serving.log_events import log_event
-from cluster.serving.logs import logger
-from cluster.serving.metrics import ServingMetrics
 from cluster.serving.model_free import NO_MODEL_INFO
 from cluster.serving.names import DRAINING, REPLICA
-from cluster.serving.ray_metrics import RaySink
 from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.probes import PROBE_CACHE_TTL_S, ModelProbe, call_all_replicas
 from cluster.serving.runtime.ray_private import (
@@ -47,9 +44,12 @@ from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite import CompositeScorer
 from cluster.serving.scoring.served_encoder import ServedEncoder
-from cluster.serving.sleeping import fall_asleep, is_asleep, wake_up
-from cluster.serving.status import read_samples, read_status
-from cluster.serving.status_snapshot import Snapshot
+from cluster.serving.status.snapshots import Snapshot
+from cluster.serving.status.status import read_samples, read_status
+from cluster.serving.telemetry.log_events import log_event
+from cluster.serving.telemetry.logs import logger
+from cluster.serving.telemetry.metrics import ServingMetrics
+from cluster.serving.telemetry.ray_metrics import RaySink
 from cluster.types import Conversation, ModelInfo, Score
 
 UNMATCHABLE_KEY = KeyDigest(b"", b"")

@@ -21,8 +21,8 @@ from cluster.serving.http.errors import (
     read_or_create_request_id,
     set_error_formatter,
 )
-from cluster.serving.log_events import LOGGER, log_event
-from cluster.serving.metrics import ServingMetrics
+from cluster.serving.telemetry.log_events import LOGGER, log_event
+from cluster.serving.telemetry.metrics import ServingMetrics
 
 
 class RequestMiddleware:

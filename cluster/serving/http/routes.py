@@ -39,7 +39,7 @@ from cluster.serving.http.responses import (
     render_tokenize_response,
 )
 from cluster.serving.http.service import Inspector, Service, Sleeper
-from cluster.serving.status_snapshot import as_json
+from cluster.serving.status.snapshots import as_json
 from cluster.types import ModelInfo, Score
 
 

@@ -15,10 +15,10 @@ from cluster.rewards.plan import check_reward_selection
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, check_adapter, check_call_options, check_fields
 from cluster.serving.http.item_parser import parse_single_conversation
-from cluster.serving.metrics import ServingMetrics
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite import CompositeScorer
+from cluster.serving.telemetry.metrics import ServingMetrics
 
 RAY_DATA_KEYS = ("request_id", "idx_in_batch")
 """Keys that Ray Data adds to every row's request."""

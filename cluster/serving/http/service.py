@@ -24,9 +24,9 @@ from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.json_body import parse_object
 from cluster.serving.http.limits import BodyReader, RequestLimit
 from cluster.serving.http.request_parser import ScoreQuery
-from cluster.serving.metrics import ServingMetrics
 from cluster.serving.retry import compute_backoff_s
-from cluster.serving.status_snapshot import Snapshot
+from cluster.serving.status.snapshots import Snapshot
+from cluster.serving.telemetry.metrics import ServingMetrics
 from cluster.types import Conversation, Encoding, ModelInfo, Score
 
 T = TypeVar("T")
@@ -224,7 +224,7 @@ class Inspector(Protocol):
 
 
 class Sleeper(Protocol):
-    """The interface through which routes control sleep mode; see `cluster.serving.sleeping`."""
+    """How routes control sleep mode; see `cluster.serving.control.sleeping`."""
 
     async def sleep(self, level: int, *, deadline_s: float) -> None:
         """Put the replicas to sleep, and wait until all of them are asleep."""

@@ -12,15 +12,15 @@ from functools import cached_property
 from typing import Any, TypeVar
 
 from cluster.config import EngineConfig
+from cluster.serving.control.published_weights import Published
+from cluster.serving.control.sleeping import Sleep, SleepRecord
 from cluster.serving.names import BATCHER, REPLICA
 from cluster.serving.protocol import ServedModel
-from cluster.serving.published_weights import Published
 from cluster.serving.replica.loaded import LoadedWeights
 from cluster.serving.runtime.app_record import AppRecord
 from cluster.serving.runtime.probes import call_all_replicas
 from cluster.serving.runtime.ray_private import get_unchecked_handle, route_on_current_loop
 from cluster.serving.runtime.scale_to_zero import StandbyRecord
-from cluster.serving.sleeping import Sleep, SleepRecord
 
 T = TypeVar("T")
 Fetch = Callable[[EngineConfig], EngineConfig]

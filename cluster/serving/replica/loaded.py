@@ -9,8 +9,9 @@ from dataclasses import dataclass, field, replace
 
 from cluster.config import EngineConfig, WeightsConfig
 from cluster.errors import ModelRefused
+from cluster.serving.control.published_weights import Published
+from cluster.serving.control.weight_chunks import Chunk
 from cluster.serving.protocol import Source, describe_arithmetic
-from cluster.serving.published_weights import Published
 from cluster.serving.replica.backends import (
     Backend,
     SupportsAdapters,
@@ -18,7 +19,6 @@ from cluster.serving.replica.backends import (
     SupportsWeightUpdates,
     needs_all_tensors,
 )
-from cluster.serving.weight_chunks import Chunk
 from cluster.types import ModelInfo
 
 logger = logging.getLogger("ray.serve.reward_cluster")

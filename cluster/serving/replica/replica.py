@@ -21,12 +21,9 @@ from ray.serve.exceptions import RayServeException
 
 from cluster.config import EngineConfig
 from cluster.errors import DeviceLost, EncoderChanged, InvalidInput, RewardError, TooLong
-from cluster.serving.logs import forward_engine_progress, hide_retry_tracebacks
-from cluster.serving.metric_definitions import WEIGHTS_REFUSED
-from cluster.serving.metrics import PrefixCacheMetrics, get_prefix_cache_stats
+from cluster.serving.control.published_weights import Base, Shapes
+from cluster.serving.control.sleeping import ReplicaSyncState
 from cluster.serving.protocol import BatchResult, Loading, ServedModel, from_bytes, to_bytes
-from cluster.serving.published_weights import Base, Shapes
-from cluster.serving.ray_metrics import RaySink
 from cluster.serving.replica.backends import Backend, BackendFactory
 from cluster.serving.replica.coordinator import LoadTicket, ReplicaCoordinator
 from cluster.serving.replica.loaded import LoadedWeights
@@ -36,7 +33,10 @@ from cluster.serving.replica.weights import WeightManager, WeightState
 from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.probes import find_full_disks
 from cluster.serving.runtime.ray_private import use_single_event_loop
-from cluster.serving.sleeping import ReplicaSyncState
+from cluster.serving.telemetry.logs import forward_engine_progress, hide_retry_tracebacks
+from cluster.serving.telemetry.metric_definitions import WEIGHTS_REFUSED
+from cluster.serving.telemetry.metrics import PrefixCacheMetrics, get_prefix_cache_stats
+from cluster.serving.telemetry.ray_metrics import RaySink
 from cluster.types import EncodedBatch, Encoding, ModelInfo, PromptCacheStats, Score
 
 logger = logging.getLogger("ray.serve.reward_cluster")

@@ -17,10 +17,12 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from cluster.config import EngineConfig, WeightsConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.errors import DeviceLost, NotReady
+from cluster.serving.control.published_weights import Base, Published, Shapes, describe_mismatch
+from cluster.serving.control.sleeping import ASLEEP_MESSAGE, ReplicaSyncState, Sleep
+from cluster.serving.control.weight_chunks import Chunk
 from cluster.serving.protocol import Asleep, Loading, ServedModel
-from cluster.serving.published_weights import Base, Published, Shapes, describe_mismatch
 from cluster.serving.replica.backends import (
     Backend,
     BackendFactory,
@@ -32,8 +34,6 @@ from cluster.serving.replica.backends import (
 from cluster.serving.replica.coordinator import Fetch, ReplicaCoordinator
 from cluster.serving.replica.loaded import LoadedWeights, apply_weights_config, require_memory
 from cluster.serving.replica.lock import DeviceWorker
-from cluster.serving.sleeping import ASLEEP_MESSAGE, ReplicaSyncState, Sleep
-from cluster.serving.weight_chunks import Chunk
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 

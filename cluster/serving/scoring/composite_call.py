@@ -8,11 +8,11 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Any
 
+from cluster.config.judges import OWN_APP
 from cluster.data.failures import CircuitBreaker, component_error
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
 from cluster.errors import DeadlineExceeded, InvalidInput, RevisionChanged, RewardError
-from cluster.judge_config import OWN_APP
 from cluster.rewards.components import Question
 from cluster.rewards.groups import make_lone_member_error
 from cluster.rewards.judge import JUDGE_CHANGED_MESSAGE

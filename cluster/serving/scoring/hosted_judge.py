@@ -10,11 +10,11 @@ from contextvars import Context
 from dataclasses import replace
 from typing import Any
 
+from cluster.config.judges import JudgeConfig
 from cluster.data.judge_input import JudgeInput
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.heads.known_heads import JUDGE_HEAD
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, RevisionChanged, RewardError
-from cluster.judge_config import JudgeConfig
 from cluster.rewards.judge import JUDGE_CHANGED_MESSAGE
 from cluster.rewards.judges.client import RecordUsage
 from cluster.rewards.judges.defaults import apply_defaults

@@ -11,8 +11,8 @@ from typing import Any
 from ray.exceptions import RayError
 from ray.serve.exceptions import RayServeException
 
+from cluster.config.judges import JudgeConfig
 from cluster.errors import ConfigError, RewardError
-from cluster.judge_config import JudgeConfig
 from cluster.serving.names import REPLICA
 from cluster.serving.runtime.ray_private import get_unchecked_handle
 from cluster.types import Encoding

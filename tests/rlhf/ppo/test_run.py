@@ -17,7 +17,7 @@ from support.groups import read_lines, write_lines
 from support.serving import client_of, deployed
 
 from cluster import ClusterConfig, train_ppo
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.errors import ConfigError, InvalidInput, NotReady
 from cluster.rewards.plan import RewardPlan
 from cluster.rlhf.config import PpoConfig, PpoRun

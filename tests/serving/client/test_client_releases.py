@@ -13,7 +13,7 @@ from support.serving import expected, get, until
 import cluster
 from cluster.errors import ConfigError, InvalidInput
 from cluster.serving import wire
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 
 pytestmark = pytest.mark.ray
 
@@ -113,7 +113,7 @@ def test_requests_of_a_newer_client_are_rejected_with_the_remedy(client):
 def test_status_of_another_version_is_read_through_the_service(plain_app, monkeypatch):
     direct = snapshot(plain_app, 60.0)
     monkeypatch.setattr(cluster, "__version__", "another")
-    monkeypatch.setattr("cluster.serving.status.call_all_replicas", None)  # no direct probes
+    monkeypatch.setattr("cluster.serving.status.status.call_all_replicas", None)  # no direct probes
     reported = snapshot(plain_app, 60.0)
     assert (reported.serves, reported.models) == (True, direct.models)
     assert reported.totals.items >= direct.totals.items

@@ -20,7 +20,7 @@ from support.http_server import behaving, listening
 
 from cluster import AsyncHttpClient, HttpClient, Score, errors
 from cluster.config import ClusterConfig, HttpConfig, TransformConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady
 from cluster.offline import service_watch
 from cluster.rewards.plan import RewardPlan

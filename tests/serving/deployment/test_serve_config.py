@@ -11,7 +11,7 @@ from support.serving import SHIPPED, config_file
 
 from cluster import config as sections
 from cluster.cli import main
-from cluster.config_loader import packaged, parse_config
+from cluster.config.loader import packaged, parse_config
 from cluster.errors import ConfigError
 from cluster.serving.deployment.deploy import with_folder_fingerprints, with_key_digests
 from cluster.serving.deployment.serve_config import (

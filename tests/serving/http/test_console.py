@@ -15,7 +15,7 @@ from support.http import made_score
 from support.serving import TEST_TIMEOUT_S
 
 from cluster.config import ClusterConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.errors import ScoringFailed
 from cluster.rewards.plan import RewardPlan
 from cluster.types import Component, Step

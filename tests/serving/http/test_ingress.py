@@ -17,10 +17,10 @@ from support.processes import actors, kill
 from support.serving import TEST_TIMEOUT_S, sequences, until
 
 from cluster import HttpClient, Score
-from cluster.serving.metric_definitions import ALL, RETRIES
 from cluster.serving.replica.backends import fake_reward
-from cluster.serving.status import snapshot
-from cluster.serving.status_snapshot import throughput
+from cluster.serving.status.snapshots import throughput
+from cluster.serving.status.status import snapshot
+from cluster.serving.telemetry.metric_definitions import ALL, RETRIES
 
 pytestmark = pytest.mark.ray
 INGRESS = ("Ingress", "plain")

@@ -19,7 +19,7 @@ from cluster.serving.app import assemble
 from cluster.serving.replica.backends import SleepBackend
 from cluster.serving.runtime.probes import call_all_replicas
 from cluster.serving.runtime.ray_private import get_session_dir
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 
 pytestmark = pytest.mark.ray
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])

@@ -16,13 +16,13 @@ from cluster import Encoding, EngineConfig, RewardError
 from cluster.config import FakeGpuConfig
 from cluster.engine.loading import loading
 from cluster.errors import ConfigError, DeviceLost, NotReady
-from cluster.serving import ray_metrics
+from cluster.serving.control.sleeping import Sleep
 from cluster.serving.protocol import Asleep, NotBegun
 from cluster.serving.replica import replica as module
 from cluster.serving.replica.backends import SleepBackend, fake_reward, get_backend_factory
 from cluster.serving.replica.coordinator import ReplicaCoordinator
 from cluster.serving.replica.lock import HOLD_TIMEOUT_S
-from cluster.serving.sleeping import Sleep
+from cluster.serving.telemetry import ray_metrics
 from cluster.types import EncodedBatch, PromptCacheStats
 
 CONFIG, FAST = EngineConfig(model="m", revision="r1"), FakeGpuConfig(flops_per_token=0.0)

@@ -17,7 +17,7 @@ from support.scoring import load_engine
 from support.serving import config_file
 
 from cluster.config import EngineConfig, FakeGpuConfig
-from cluster.config_loader import packaged
+from cluster.config.loader import packaged
 from cluster.doctor import model_checks
 from cluster.engine.checkpoint import locate
 from cluster.engine.vllm import backend as vllm_backend

@@ -13,13 +13,13 @@ from support.runs import Store, Watched, score
 
 from cluster.config import RecordingConfig
 from cluster.errors import Overloaded
-from cluster.serving.metrics import ServingMetrics
 from cluster.serving.runs import tracker
 from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.runs.messages import StatsReport
 from cluster.serving.runs.moments import LENGTH, Moments
 from cluster.serving.runs.store import FILE_NAME
 from cluster.serving.runs.views import list_recent_steps
+from cluster.serving.telemetry.metrics import ServingMetrics
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from support.serving import deployed, until
 from cluster import HttpClient, RewardService
 from cluster.cli import main
 from cluster.lab.chaos.processes import find_pids
-from cluster.serving.status import snapshot
+from cluster.serving.status.status import snapshot
 
 APP = "watched"
 

@@ -7,7 +7,7 @@ from support.serving import deployed, get
 
 from cluster import connect, disconnect
 from cluster.serving.client.named_actors import find_actor
-from cluster.serving.published_weights import _get_or_create_owner
+from cluster.serving.control.published_weights import _get_or_create_owner
 from cluster.serving.runtime.app_record import AppRecord
 from cluster.serving.runtime.placement import place_deployment
 

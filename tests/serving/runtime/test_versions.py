@@ -10,9 +10,9 @@ from click.testing import CliRunner
 
 from cluster.cli import main
 from cluster.errors import ConfigError
+from cluster.serving.control.sleeping import ReplicaSyncState
 from cluster.serving.runtime import ray_private, versions
 from cluster.serving.runtime.ray_session import start
-from cluster.serving.sleeping import ReplicaSyncState
 
 
 @pytest.mark.parametrize("command", ["demo", "serve --local"])
@@ -70,5 +70,5 @@ def test_patches_for_speed_are_skipped_if_ray_has_changed(monkeypatch, caplog):
 def test_a_replicas_sync_state_is_pickled_under_the_name_that_earlier_releases_import():
     state = ReplicaSyncState(1, "problem", "part")
     pickled = pickle.dumps(state, protocol=0)
-    assert b"cluster.serving.sleeping\nResponse\n" in pickled
+    assert b"cluster.serving.control.sleeping\nResponse\n" in pickled
     assert pickle.loads(pickled) == state

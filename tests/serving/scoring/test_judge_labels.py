@@ -9,7 +9,7 @@ from support.vocabularies import SMOLLM2
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from cluster import ClusterConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.judge_input import JudgeInput
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import ConfigError

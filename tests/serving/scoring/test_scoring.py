@@ -16,20 +16,20 @@ from support.runs import Store
 
 from cluster import ClusterConfig, Encoding, EngineConfig, RewardError, Score, errors, rewards_of
 from cluster.config import RecordingConfig, TransformConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.conversation import Reader
 from cluster.data.converter import Converter
 from cluster.data.sample import Sample
 from cluster.errors import InvalidInput
 from cluster.rewards.plan import RewardPlan, make_failed_component
 from cluster.serving.calls import CallOptions
-from cluster.serving.metrics import ServingMetrics
 from cluster.serving.protocol import ServedModel, to_bytes
 from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.runs.moments import LENGTH, REPETITION, report
 from cluster.serving.scoring import scoring, served_encoder, window_scorer, windows
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.composite import CompositeScorer
+from cluster.serving.telemetry.metrics import ServingMetrics
 from cluster.types import SCORING_VERSION, Component
 
 pytestmark = pytest.mark.usefixtures("virtual_time")

@@ -8,7 +8,7 @@ from support.behaviour.results import attempt, digest
 from support.judge_server import judge_server, said
 
 from cluster.config import JudgeConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.response import parse_response
 from cluster.rewards.judge import Judge
 

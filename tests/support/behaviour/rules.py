@@ -4,7 +4,7 @@ from support.behaviour.results import attempt
 from support.behaviour.texts import ANSWERS
 
 from cluster.config import RuleConfig
-from cluster.config_loader import parse_config
+from cluster.config.loader import parse_config
 from cluster.data.response import Response
 from cluster.rewards.rules import make_rule
 

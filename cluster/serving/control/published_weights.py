@@ -21,17 +21,18 @@ from typing import Any, NamedTuple, TypeVar
 import ray
 from ray.exceptions import RayError
 
+from cluster._moved import pickled_as
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, RewardError
+from cluster.serving.control.replica_lease import lease_replica, wait_for_leased_replica
+from cluster.serving.control.sleeping import SYNC_TIMEOUT_S
+from cluster.serving.control.weight_chunks import Chunk, hash_tensors, require_finite
 from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.names import BATCHER, NAMESPACE, REPLICA
-from cluster.serving.replica_lease import lease_replica, wait_for_leased_replica
 from cluster.serving.retry import unwrap_ray_error
 from cluster.serving.runtime.app_record import AppRecord, find_app_created_at_ms
 from cluster.serving.runtime.placement import place_on_service_nodes
 from cluster.serving.runtime.probes import call_all_replicas
 from cluster.serving.runtime.ray_private import find_serve_controller_id, get_unchecked_handle
-from cluster.serving.sleeping import SYNC_TIMEOUT_S
-from cluster.serving.weight_chunks import Chunk, hash_tensors, require_finite
 from cluster.types import ModelInfo, unquantized
 
 APP_POLL_S = 10.0
@@ -42,6 +43,7 @@ T = TypeVar("T")
 Shapes = Mapping[str, tuple[int, ...]]
 
 
+@pickled_as("cluster.serving.published_weights")
 class Part(NamedTuple):
     """The description of one `update_weights` call, without the tensor data.
 
@@ -56,6 +58,7 @@ class Part(NamedTuple):
     digests: tuple[tuple[str, str], ...] = ()
 
 
+@pickled_as("cluster.serving.published_weights")
 @dataclass(frozen=True, slots=True)
 class Published:
     """One version of the served weights: a checkpoint with `update_weights` calls applied to it.
@@ -112,6 +115,7 @@ class Published:
         return chunks
 
 
+@pickled_as("cluster.serving.published_weights")
 class Base(NamedTuple):
     """A replica's report on its loaded checkpoint and on whether a weight update fits it.
 
@@ -126,6 +130,7 @@ class Base(NamedTuple):
     misfit: str
 
 
+@pickled_as("cluster.serving.published_weights")
 class Owner:
     """The actor that holds the tensors sent to a Serve application with `update_weights`.
 

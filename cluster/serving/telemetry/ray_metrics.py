@@ -6,7 +6,7 @@ from typing import Any
 
 from ray.serve import metrics
 
-from cluster.serving.metric_definitions import Metric
+from cluster.serving.telemetry.metric_definitions import Metric
 
 
 class RaySink:

@@ -8,9 +8,9 @@ from typing import Annotated, Any, ClassVar
 
 from annotated_types import Ge, Interval
 
-from cluster.config_loader import STRICT, Positive, Text
-from cluster.judge_config import JudgeConfig
-from cluster.rule_config import RuleConfig
+from cluster.config.judges import JudgeConfig
+from cluster.config.loader import STRICT, Positive, Text
+from cluster.config.rules import RuleConfig
 from cluster.types import Stored
 
 Reward = Annotated[float, Interval(ge=-1e6, le=1e6)]

@@ -8,7 +8,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from annotated_types import Ge
 
-from cluster.config_loader import STRICT, Count, Text
+from cluster.config.loader import STRICT, Count, Text
 from cluster.types import Stored
 
 ResponsePart = Literal["full", "answer", "reasoning"]

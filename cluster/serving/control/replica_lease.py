@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from cluster.errors import DeadlineExceeded, NotReady
+from cluster.serving.control.sleeping import ASLEEP_MESSAGE, is_asleep
 from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.names import BATCHER
 from cluster.serving.runtime.probes import call_all_replicas
@@ -16,7 +17,6 @@ from cluster.serving.runtime.scale_to_zero import (
     fetch_replica_overview,
     is_on_standby,
 )
-from cluster.serving.sleeping import ASLEEP_MESSAGE, is_asleep
 
 RENEW_INTERVAL_S = 1.0
 

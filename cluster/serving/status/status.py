@@ -19,14 +19,13 @@ from ray.exceptions import RayError
 from ray.serve.exceptions import RayServeException
 
 import cluster
+from cluster.config.judges import OWN_APP
 from cluster.errors import NotReady
-from cluster.judge_config import OWN_APP
 from cluster.rewards.plan import RewardPlan
 from cluster.serving import wire
 from cluster.serving.autoscaling.decision import label_job
 from cluster.serving.autoscaling.summary import AutoscalingSummary
 from cluster.serving.batching.load_tracker import QueueState
-from cluster.serving.metrics import Shape, Totals, sum_prefix_cache_stats
 from cluster.serving.names import BATCHER, INGRESS, NAMESPACE, REPLICA, REWARDS
 from cluster.serving.runs.messages import OUTCOMES, RewardStats
 from cluster.serving.runs.moments import report
@@ -37,8 +36,9 @@ from cluster.serving.runtime.probes import PROBE_TIMEOUT_S, call_all_replicas, f
 from cluster.serving.runtime.ray_private import get_http_proxy, get_unchecked_handle
 from cluster.serving.runtime.ray_session import fetch_serve_status
 from cluster.serving.runtime.scale_to_zero import StandbyRecord, is_on_standby
-from cluster.serving.status_snapshot import Deployment, from_record
-from cluster.serving.status_snapshot import Snapshot as Snapshot
+from cluster.serving.status.snapshots import Deployment, from_record
+from cluster.serving.status.snapshots import Snapshot as Snapshot
+from cluster.serving.telemetry.metrics import Shape, Totals, sum_prefix_cache_stats
 from cluster.types import ModelInfo, PromptCacheStats
 
 T = TypeVar("T")

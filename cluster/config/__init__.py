@@ -1,7 +1,7 @@
 """The settings of the engine and the service, as frozen dataclasses. Unknown keys are rejected.
 
 Replica counts, GPUs per replica and autoscaling are set in Serve's sections of serve_config.yaml.
-Field annotations carry the bounds, which `cluster.config_loader` enforces when it parses a mapping
+Field annotations carry the bounds, which `cluster.config.loader` enforces when it parses a mapping
 (YAML or Serve args). Every number is bounded and must be finite.
 """
 
@@ -14,19 +14,19 @@ from typing import Annotated, Any, ClassVar, Literal, get_args
 
 from annotated_types import Ge, Interval
 
-from cluster.config_loader import STRICT, Count, NotNegative, Positive, Text
-from cluster.judge_config import CriterionConfig as CriterionConfig
-from cluster.judge_config import JudgeConfig as JudgeConfig
-from cluster.reward_config import Reward as Reward
-from cluster.reward_config import RewardConfig as RewardConfig
-from cluster.reward_config import TotalConfig as TotalConfig
-from cluster.rule_config import ExactRule as ExactRule
-from cluster.rule_config import JsonRule as JsonRule
-from cluster.rule_config import LengthRule as LengthRule
-from cluster.rule_config import MathRule as MathRule
-from cluster.rule_config import RegexRule as RegexRule
-from cluster.rule_config import RepetitionRule as RepetitionRule
-from cluster.rule_config import RuleConfig as RuleConfig
+from cluster.config.judges import CriterionConfig as CriterionConfig
+from cluster.config.judges import JudgeConfig as JudgeConfig
+from cluster.config.loader import STRICT, Count, NotNegative, Positive, Text
+from cluster.config.rewards import Reward as Reward
+from cluster.config.rewards import RewardConfig as RewardConfig
+from cluster.config.rewards import TotalConfig as TotalConfig
+from cluster.config.rules import ExactRule as ExactRule
+from cluster.config.rules import JsonRule as JsonRule
+from cluster.config.rules import LengthRule as LengthRule
+from cluster.config.rules import MathRule as MathRule
+from cluster.config.rules import RegexRule as RegexRule
+from cluster.config.rules import RepetitionRule as RepetitionRule
+from cluster.config.rules import RuleConfig as RuleConfig
 from cluster.types import (
     MAX_PRIORITY,
     BosPolicy,

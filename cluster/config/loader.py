@@ -304,7 +304,7 @@ def _format_interval(schema: Schema) -> str:
     return f"{lower}x<{high_equal}{high:g}"
 
 
-PACKAGED_CONFIGS = Path(__file__).parent / "assets" / "configs"
+PACKAGED_CONFIGS = Path(__file__).parents[1] / "assets" / "configs"
 
 
 def packaged(name: str) -> Path:

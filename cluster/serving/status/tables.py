@@ -14,7 +14,7 @@ from cluster.serving.autoscaling.summary import AutoscalingSummary
 from cluster.serving.names import REPLICA
 from cluster.serving.runs.messages import OUTCOMES
 from cluster.serving.runs.summary import RunSummary, StepSummary
-from cluster.serving.status_snapshot import (
+from cluster.serving.status.snapshots import (
     Snapshot,
     StepReports,
     Throughput,

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from cluster._moved import pickled_as
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
 from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.names import BATCHER, REPLICA
@@ -37,6 +38,7 @@ SYNC_TIMEOUT_S = 10.0
 POLL_INTERVAL_S = 0.2
 
 
+@pickled_as("cluster.serving.sleeping")
 @dataclass(frozen=True, slots=True)
 class Sleep:
     """The requested sleep state.
@@ -50,6 +52,7 @@ class Sleep:
     served: ServedModel | None = None
 
 
+@pickled_as("cluster.serving.sleeping")
 class ReplicaSyncState(NamedTuple):
     """A replica's state after it has tried to apply the requested sleep level and weights.
 

@@ -9,7 +9,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from annotated_types import Ge, Interval
 from pydantic import FiniteFloat, WrapValidator
 
-from cluster.config_loader import STRICT, Count, Positive, Text
+from cluster.config.loader import STRICT, Count, Positive, Text
 from cluster.credentials import Secret, protect
 from cluster.types import Stored, restore_state
 

@@ -1,0 +1,1 @@
+"""What a trainer changes in a running service: sleep, wake and published weights."""

@@ -1,0 +1,1 @@
+"""What the service's processes emit: Prometheus metrics and logs."""
