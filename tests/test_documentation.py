@@ -59,6 +59,6 @@ def test_the_published_recipe_is_a_config():
 
 
 def test_the_environment_table_names_existing_tests():
-    for test in run_path(str(ROOT / "ops" / "environments.py"))["TESTS"].values():
+    for test in run_path(str(ROOT / "ops" / "checks" / "environments.py"))["TESTS"].values():
         path, _, name = test.partition("::")
         assert f"def {name.partition('[')[0]}" in (ROOT / path).read_text(), test

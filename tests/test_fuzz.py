@@ -21,7 +21,7 @@ VALUES = st.recursive(
 
 @pytest.fixture
 def fuzz(monkeypatch):
-    monkeypatch.syspath_prepend(Path(__file__).resolve().parents[1] / "ops")
+    monkeypatch.syspath_prepend(Path(__file__).resolve().parents[1] / "ops" / "checks")
     return import_module("fuzz")
 
 

@@ -19,7 +19,7 @@ EXAMPLE = "ops/examples/http_client.py"
 def generator():
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(ROOT)  # Undoes the script's changes to sys.path afterwards.
-        yield run_path(str(ROOT / "ops" / "generate_docs.py"))
+        yield run_path(str(ROOT / "ops" / "pages" / "blocks.py"))
 
 
 @pytest.mark.parametrize(

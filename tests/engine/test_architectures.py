@@ -14,7 +14,7 @@ from transformers import LlamaForSequenceClassification
 from cluster.engine.self_checks import packing, reduced_model, trials
 from cluster.errors import ModelRefused
 
-SCRIPT = runpy.run_path(Path(__file__).parents[2] / "ops" / "architectures_page.py")
+SCRIPT = runpy.run_path(Path(__file__).parents[2] / "ops" / "pages" / "architectures.py")
 PAGE = SCRIPT["PAGE"].read_text()
 QUICK_VARIANTS = ["llama", "qwen2", "mistral_window", "gemma2", "gpt_oss", "qwen3_next", "t5"]
 SLOW_VARIANTS = [

@@ -79,7 +79,7 @@ def test_gpu_check_reports_a_missing_gpu():
 
 
 def test_nodes_check_reports_a_p99_that_does_not_exceed_the_maximum(monkeypatch):
-    monkeypatch.syspath_prepend(OPS)
+    monkeypatch.syspath_prepend(OPS / "checks")
     calls = [(0.1, 0)] * 20 + [(7.0, 0)]
-    *_, p99, longest = import_module("nodes_check").format_row("A partition", 8.0, calls)
+    *_, p99, longest = import_module("nodes").format_row("A partition", 8.0, calls)
     assert float(p99.replace(",", "")) <= float(longest.replace(",", "")) == 7000

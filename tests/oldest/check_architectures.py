@@ -10,7 +10,7 @@ from support.scoring import load_engine, rewards
 
 from cluster.errors import ModelRefused
 
-SCRIPT = runpy.run_path(Path(__file__).parents[2] / "ops" / "architectures_page.py")
+SCRIPT = runpy.run_path(Path(__file__).parents[2] / "ops" / "pages" / "architectures.py")
 ROWS = [line.split(" | ") for line in SCRIPT["PAGE"].read_text().splitlines()]
 DOCUMENTED = {row[0].removeprefix("| "): row[1] for row in ROWS if len(row) > 1}
 """How each variant is scored in float32 on the newest Transformers."""

@@ -39,12 +39,12 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from cluster.config_loader import parse_config
 
 from cluster import Score
 from cluster.cli import main
 from cluster.cli.config import config_class
 from cluster.config import EngineConfig, WeightsConfig
+from cluster.config.loader import parse_config
 from cluster.errors import RewardError
 from cluster.offline.annotate import AnnotationReport
 from cluster.offline.manifest import read_manifest

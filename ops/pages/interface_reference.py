@@ -1,4 +1,4 @@
-"""Render the commands and the public imports as Markdown, for generate_docs.py."""
+"""Render the commands and the public imports as Markdown, for blocks.py."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cluster._moved import MOVED
 from cluster.cli import COMMANDS, main
 from cluster.cli.config_flags import SettingOption
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 IMPORT = re.compile(r"^ *from (cluster[\w.]*) import (?:\(([^)]*)\)|([\w, ]+))", re.M)
 PATH = re.compile(r"\b(cluster\.integrations\.\w+)[.:](?!py\b)(\w+)")
 

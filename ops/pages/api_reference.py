@@ -1,4 +1,4 @@
-"""Render signatures and Google-style docstrings as Markdown, for generate_docs.py.
+"""Render signatures and Google-style docstrings as Markdown, for blocks.py.
 
 Griffe reads the source without importing it, so the output does not depend on the installed
 versions of torch, Ray or Python.
@@ -15,7 +15,7 @@ from typing import Any
 import griffe
 from griffe import ParameterKind
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 WIDTH = 88
 SECTION_TITLES = {
     "parameters": "Arguments",

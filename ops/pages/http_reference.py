@@ -1,4 +1,4 @@
-"""Render the HTTP routes and the error codes as Markdown, for generate_docs.py."""
+"""Render the HTTP routes and the error codes as Markdown, for blocks.py."""
 
 from __future__ import annotations
 

@@ -1,0 +1,91 @@
+"""Test the service with the versions of Ray and other packages that trainers pin.
+
+Usage: python ops/environments.py [ENVIRONMENT ...]
+
+Creates one environment per trainer (its pins, without GPU packages) and one with the newest
+versions. Runs TESTS in each and updates its row in PAGE. PYTHON and TORCH_SPEC
+work as in ops/setup.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGE = ROOT / "ops" / "docs" / "reference" / "environments.md"
+WORK = ROOT / "out" / "environments"
+PINS = {
+    "OpenRLHF 0.11": ("ray[serve]==2.55.0", "transformers==5.15.0", "protobuf<7"),
+    "verl 0.9": ("ray[serve]==2.55.1", "transformers>=5.5.3,!=5.6.0,<5.11", "protobuf<7"),
+    "NeMo-RL": ("ray[serve]==2.56.1", "transformers>=5.5,<5.9"),
+    "SkyRL": ("ray[serve]==2.57.0", "transformers>=5.6.1,<=5.8"),
+    "newest": ("ray[serve]", "transformers"),
+}
+KILLED = "tests/serving/test_failures.py::test_killing_processes_mid_batch_loses_no_reward"
+TESTS = {
+    "demo": "tests/cli/test_demo.py",
+    "trainer's job": "tests/cli/test_serve.py::"
+    "test_on_a_trainers_ray_the_service_outlives_the_command",
+    "HTTP": "tests/cli/test_serve.py::test_the_http_client_gets_rewards_and_an_error_in_its_place",
+    "replica killed": f"{KILLED}[Replica]",
+    "batcher killed": f"{KILLED}[Batcher]",
+    "new weights": "tests/serving/test_served_model.py::"
+    "test_a_rolling_update_drops_no_request_and_no_call_mixes_models",
+    "names": "tests/test_ray_names.py",
+}
+"""The test that fills each column of the table."""
+VERSIONS = """
+import platform, ray, torch, transformers
+print(platform.python_version(), ray.__version__, transformers.__version__, torch.__version__)
+"""
+
+
+def build(name: str) -> str:
+    """Create an environment with the pins of `name` and return its interpreter."""
+    folder = WORK / name.replace(" ", "-")
+    maker = os.environ.get("PYTHON", sys.executable)
+    subprocess.run([maker, "-m", "venv", "--clear", folder], check=True)
+    python = str(folder / "bin" / "python")
+    subprocess.run([python, "-m", "pip", "install", "--quiet", "--upgrade", "pip"], check=True)
+    packages = [os.environ.get("TORCH_SPEC", "torch==2.13.0"), *PINS[name], "pytest", "hypothesis"]
+    command = [python, "-m", "pip", "install", "--quiet", *packages, "--editable", ".[data]"]
+    subprocess.run(command, cwd=ROOT, check=True)
+    return python
+
+
+def row(name: str) -> str:
+    """Run TESTS in a new environment and return its table row: versions, then results."""
+    python = build(name)
+    versions = subprocess.check_output([python, "-c", VERSIONS], text=True).split()
+    command = [python, "-m", "pytest", "-rA", "--tb=short", *TESTS.values()]
+    unforked = os.environ | {"FORK_SERVERS": ""}  # Each process must import this Ray itself.
+    process = subprocess.run(
+        command, cwd=ROOT, env=unforked, stdout=subprocess.PIPE, text=True, check=False
+    )
+    (WORK / f"{name.replace(' ', '-')}.log").write_text(process.stdout)
+    if process.returncode > 1:  # neither passed nor failed
+        sys.exit(f"{name}: pytest ran no tests\n{process.stdout}")
+    results = re.findall(r"^(PASSED|FAILED|ERROR) (\S+)", process.stdout, re.M)
+
+    def cell(test: str) -> str:
+        outcomes = {outcome for outcome, test_id in results if test_id.startswith(test)}
+        return "yes" if outcomes == {"PASSED"} else "no"
+
+    return f"| {' | '.join([name, *versions, *map(cell, TESTS.values())])} |"
+
+
+def main() -> None:
+    """Test the environments named on the command line, or all of them."""
+    for name in sys.argv[1:] or PINS:
+        line = row(name)
+        print(line, flush=True)
+        page = re.sub(rf"^\| {re.escape(name)} \| 3\..*$", line, PAGE.read_text(), flags=re.M)
+        PAGE.write_text(page)
+
+
+if __name__ == "__main__":
+    main()
