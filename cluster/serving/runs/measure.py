@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 import pickle
-import random
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -23,11 +22,9 @@ from cluster.rewards.rules import measure_distinct_ngrams
 from cluster.serving.calls import CallOptions, Position, ScoreResult
 from cluster.serving.runs.groups import Group, StepGroups
 from cluster.serving.runs.moments import LENGTH, REPETITION, Moments
+from cluster.serving.runs.sampling import StepSampler
 from cluster.types import Phase, Score, Stored
 
-MAX_REPETITION_SAMPLES = 256
-"""The most responses per step that one report checks for repeated n-grams. Checking a response
-costs as much as running a rule on it, so a random subset is used."""
 NGRAM_WORDS = 4
 
 Interval = tuple[float, float]
@@ -116,7 +113,9 @@ class _Scored(NamedTuple):
     member: Member
 
 
-def measure_calls(calls: Iterable[FinishedCall], keep_text: bool) -> list[StepReport]:
+def measure_calls(
+    calls: Iterable[FinishedCall], keep_text: bool, sampler: StepSampler | None = None
+) -> list[StepReport]:
     """Return a report for each position. With `keep_text`, its groups hold their members."""
     parts: list[list[FinishedCall]] = []
     current: dict[Position, list[FinishedCall]] = {}
@@ -128,7 +127,8 @@ def measure_calls(calls: Iterable[FinishedCall], keep_text: bool) -> list[StepRe
                 for phase in {None, "train", "eval"} - {position.phase}:
                     current.pop(position._replace(phase=cast(Phase | None, phase)), None)
         current[position].append(call)
-    return [_measure_step(each, keep_text) for each in parts]
+    sampler = sampler or StepSampler()
+    return [_measure_step(each, keep_text, sampler) for each in parts]
 
 
 def merge_intervals(intervals: Iterable[Interval]) -> list[Interval]:
@@ -142,7 +142,9 @@ def merge_intervals(intervals: Iterable[Interval]) -> list[Interval]:
     return merged
 
 
-def _measure_step(calls: Sequence[FinishedCall], keep_text: bool) -> StepReport:
+def _measure_step(
+    calls: Sequence[FinishedCall], keep_text: bool, sampler: StepSampler
+) -> StepReport:
     busy = merge_intervals((call.busy_since, call.ended_at) for call in calls)
     last_call_at = max(call.started_at for call in calls)
     report = StepReport(busy=busy, last_call_at=last_call_at, **calls[0].options.position._asdict())
@@ -177,7 +179,7 @@ def _measure_step(calls: Sequence[FinishedCall], keep_text: bool) -> StepReport:
             members[key, selection].append(
                 _Scored(values, _make_member(sample, reading, fields, result))
             )
-    for row, text in random.Random(0).sample(texts, min(len(texts), MAX_REPETITION_SAMPLES)):
+    for row, text in sampler.sample(texts, calls[0].options.position, report.started_at):
         row[REPETITION] = 1 - measure_distinct_ngrams(text, NGRAM_WORDS)
     if rows:
         names = dict.fromkeys([LENGTH, REPETITION, *(name for row in rows for name in row)])

@@ -15,6 +15,7 @@ from cluster.errors import RewardError
 from cluster.serving.calls import CallOptions, Position, ScoreResult
 from cluster.serving.runs.measure import FinishedCall, measure_calls
 from cluster.serving.runs.messages import StatsReport
+from cluster.serving.runs.sampling import StepSampler
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 
@@ -49,6 +50,7 @@ class RewardStatsReporter:
         self._n_samples = 0
         self._outcomes: Counter[tuple[str, str]] = Counter()
         self._in_flight: dict[Position, tuple[int, float]] = {}
+        self._sampler = StepSampler()
         self._reporter: asyncio.Task[None] | None = None
 
     @contextmanager
@@ -92,7 +94,7 @@ class RewardStatsReporter:
             try:
                 repeated, is_recording = await self._claim(list_sample_ids(calls))
                 new = skip_repeated(calls, repeated)
-                steps = await asyncio.to_thread(measure_calls, new, is_recording)
+                steps = await asyncio.to_thread(measure_calls, new, is_recording, self._sampler)
                 outcomes += await asyncio.to_thread(_count_outcomes, new)
                 await self._send(StatsReport({}, outcomes, steps, time.monotonic()))
             except Exception as error:  # the service may be shutting down
