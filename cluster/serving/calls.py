@@ -241,20 +241,20 @@ class CallTokens:
 
     def __init__(self, limit: int | None) -> None:
         self.errors: list[TooLong] = []
-        self._limit = limit
+        self.limit = limit
         self._n_tokens = self._n_expanded_chars = 0
 
     def add(self, n_tokens: int) -> None:
         """Add `n_tokens` to the count, and raise TooLong if the total exceeds the limit."""
         self._n_tokens += n_tokens
-        if self._limit is not None and self._n_tokens > self._limit:
-            self._fail(make_token_limit_error(self._limit))
+        if self.limit is not None and self._n_tokens > self.limit:
+            self._fail(make_token_limit_error(self.limit))
 
     def add_expansion(self, n_chars: int) -> None:
         """Count the characters of per-turn prefixes, and raise TooLong above their limit."""
         self._n_expanded_chars += n_chars
-        max_chars = EXPANDED_CHARS_PER_TOKEN * (self._limit or 0)
-        if self._limit is not None and self._n_expanded_chars > max_chars:
+        max_chars = EXPANDED_CHARS_PER_TOKEN * (self.limit or 0)
+        if self.limit is not None and self._n_expanded_chars > max_chars:
             error = TooLong(
                 f"per_turn expands the request to more than {max_chars} characters, because each "
                 "conversation is tokenized again up to every assistant turn; split the request, or "

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 from cluster.data.conversation import Reader
 from cluster.data.converter import Converter
@@ -14,7 +15,7 @@ from cluster.engine.encoding.policy import load_converter
 from cluster.errors import RewardError
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.scoring.served_encoder import ServedEncoder
-from cluster.serving.scoring.windows import is_small
+from cluster.serving.scoring.windows import is_small, run_in_window_thread
 
 
 class SampleReader:
@@ -39,7 +40,7 @@ class SampleReader:
         if converter and is_small(texts):
             _read_all(converter, texts)
         elif converter:
-            await asyncio.to_thread(_read_all, converter, texts)
+            await run_in_window_thread(partial(_read_all, converter, texts))
         return converter
 
     async def _find_converter(self, uses_model: bool, deadline: float | None) -> Converter | None:

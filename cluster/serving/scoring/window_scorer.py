@@ -30,7 +30,8 @@ from cluster.serving.deadline import is_past, sleep_before_retry
 from cluster.serving.retry import compute_backoff_s
 from cluster.serving.scoring.rescoring import RescoreBackoff
 from cluster.serving.scoring.served_encoder import ServedEncoder
-from cluster.serving.scoring.windows import is_small
+from cluster.serving.scoring.window_slots import WindowSlots
+from cluster.serving.scoring.windows import get_size, is_small, run_in_window_thread
 from cluster.types import Encoding, Score
 
 EmitResult = Callable[[int, ScoreResult], None]
@@ -39,6 +40,8 @@ Encoded = Encoding | EncodedTurns
 WINDOWS_PER_PRIORITY = 1000
 """The maximum number of windows (groups of conversations) in flight per process and priority. Each
 priority has a separate limit, so that low priorities cannot delay high ones."""
+SLOT_CHARS = 64_000
+"""A larger window counts as several, so that a backlog waits as text, and not also as token ids."""
 
 
 class WindowScorer:
@@ -47,7 +50,7 @@ class WindowScorer:
     def __init__(self, batcher: BatcherClient) -> None:
         self.encoder = ServedEncoder(batcher.fetch_served)
         self._batcher = batcher
-        self._semaphores: dict[int, asyncio.Semaphore] = {}
+        self._slots: dict[int, WindowSlots] = {}
 
     async def score(
         self,
@@ -74,7 +77,9 @@ class WindowScorer:
         def emit_checked(i: int, result: ScoreResult) -> None:
             emit(i, result if isinstance(window[i], JudgeInput) else require_reward(result))
 
-        async with self._acquire_slot(options):
+        # HTTP requests have a token limit, and a full queue must reject them, not hold them here.
+        size = sum(map(get_size, window.values())) if tokens.limit is None else 0
+        async with self._acquire_slots(options, max(1, size // SLOT_CHARS)):
             await self._score(dict(window), options, emit_checked, stream, tokens)
 
     async def _score(
@@ -183,17 +188,15 @@ class WindowScorer:
             return False
 
     @asynccontextmanager
-    async def _acquire_slot(self, options: CallOptions) -> AsyncIterator[None]:
+    async def _acquire_slots(self, options: CallOptions, n: int) -> AsyncIterator[None]:
         """Wait until fewer than `WINDOWS_PER_PRIORITY` conversation groups are in flight.
 
         Each priority is counted separately. Raises DeadlineExceeded if the deadline passes first.
         """
-        slots = self._semaphores.setdefault(
-            options.priority, asyncio.Semaphore(WINDOWS_PER_PRIORITY)
-        )
+        slots = self._slots.setdefault(options.priority, WindowSlots(WINDOWS_PER_PRIORITY))
         try:
             async with asyncio.timeout_at(options.deadline):
-                await slots.acquire()
+                await slots.acquire(n)
         except TimeoutError:
             raise DeadlineExceeded(
                 "the deadline passed before the item was sent to the batcher, because too many "
@@ -202,7 +205,7 @@ class WindowScorer:
         try:
             yield
         finally:
-            slots.release()
+            slots.release(n)
 
 
 def _check_adapter(score: Score, adapter: str) -> Score | UnknownAdapter:
@@ -250,7 +253,7 @@ async def _encode(
     else:
         try:
             async with asyncio.timeout_at(options.deadline):
-                encoded = await asyncio.to_thread(encode)
+                encoded = await run_in_window_thread(encode)
         except TimeoutError:
             raise error from None
     return dict(zip(conversations, encoded, strict=True))

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from typing import Any, TypeVar
 
 from cluster.data.judge_input import JudgeInput
@@ -17,6 +20,14 @@ WINDOW_CHARS = 2_000_000
 INLINE_ITEMS, INLINE_CHARS = 16, 4000
 """A window with at most this many items and characters is read and tokenized directly on the event
 loop. That takes 1 to 2 ms, which is no slower than handing it to a thread."""
+
+_THREADS = ThreadPoolExecutor()
+
+
+async def run_in_window_thread(work: Callable[[], T]) -> T:
+    """Read or tokenize a window. In asyncio's own threads, a backlog would delay control calls."""
+    context = copy_context()
+    return await asyncio.get_running_loop().run_in_executor(_THREADS, lambda: context.run(work))
 
 
 def get_size(item: Sample | JudgeInput) -> int:

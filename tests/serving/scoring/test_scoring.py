@@ -295,6 +295,14 @@ async def test_a_window_waits_only_for_those_of_its_own_priority(service, monkey
     assert await gather(*calls, service.rewards("b")) == [[97], [LATE], [97], [98]]
 
 
+async def test_a_backlog_of_large_windows_waits_before_it_is_tokenized(service, monkeypatch):
+    monkeypatch.setattr(window_scorer, "SLOT_CHARS", 1)
+    calls = gather(*(service.rewards("a" * n) for n in (600, 600, 2000, 1)))
+    await sleep(0.5)
+    assert len(service.requests) == 2
+    assert await calls == [[97 * n] for n in (600, 600, 2000, 1)]
+
+
 SIZES = {
     "16 chats": (["a" * 250] * 16, True),
     "17 chats": (["a"] * 17, False),
