@@ -29,6 +29,7 @@ from cluster.data.converter import Converter
 from cluster.data.failures import CircuitBreaker
 from cluster.data.results import Failed, rewards_of
 from cluster.errors import NotReady, RewardError
+from cluster.integrations.call_merger import CallMerger
 from cluster.integrations.local_service import POLL_INTERVAL_S, wait_for_local_service
 from cluster.integrations.loop_client import PerLoopClient, Results, get_default_adapter
 from cluster.integrations.policy_text import (
@@ -249,7 +250,8 @@ class HookService:
         from cluster.serving.client.connect import AsyncRewardService
 
         service = AsyncRewardService(app)
-        return partial(service.score, deadline_s=DEFAULT_TIMEOUT_S, adapter=get_default_adapter())
+        score = partial(service.score, deadline_s=DEFAULT_TIMEOUT_S, adapter=get_default_adapter())
+        return CallMerger(score).score
 
     def _discover(self) -> tuple[str | None, str, str | None]:
         """Find the reward service, and return its URL, Serve application name and API key.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
@@ -11,6 +12,7 @@ from cluster.types import Score
 
 Results = list[Score | RewardError]
 ScoreFunction = Callable[[Sequence[Any]], Awaitable[Results]]
+_Call = tuple[Sequence[Any], asyncio.Future[Results]]
 MAX_IN_FLIGHT = 8
 MAX_ITEMS = 128
 """Maximum conversations in a merged request. A larger call is sent alone."""
@@ -22,58 +24,86 @@ class Coalescer:
     A trainer that scores one sample per call has hundreds of calls in flight, each with its own
     connection, and its HTTP client then uses more time than the service. A coalescer runs only a
     few requests at once, and each carries the calls that arrived in the meantime. A call that is
-    cancelled while it waits is never sent.
+    cancelled while it waits is never sent, and a request is cancelled once all its calls are.
 
     Args:
         ask: The function that scores a merged request.
         under_way: The maximum number of requests in flight.
         max_items: The maximum number of conversations in a merged request.
+        max_wait_s: If set, a request that is full or has waited this long is sent even beyond
+            `under_way`.
+        split_on: If a merged request raises this, its calls are sent again separately, so that only
+            the caller that caused the error gets it.
     """
 
     def __init__(
-        self, ask: ScoreFunction, under_way: int = MAX_IN_FLIGHT, max_items: int = MAX_ITEMS
+        self,
+        ask: ScoreFunction,
+        under_way: int = MAX_IN_FLIGHT,
+        max_items: int = MAX_ITEMS,
+        max_wait_s: float | None = None,
+        split_on: type[Exception] = RewardError,
     ) -> None:
         self._score, self._max_in_flight, self._max_items = ask, under_way, max_items
-        self._waiting: list[tuple[Sequence[Any], asyncio.Future[Results]]] = []
-        self._workers: set[asyncio.Task[None]] = set()
+        self._max_wait_s, self._split_on = max_wait_s, split_on
+        self._waiting: deque[_Call] = deque()
+        self._n_waiting_items = 0
+        self._requests: set[asyncio.Task[None]] = set()
+        self._timer: asyncio.TimerHandle | None = None
 
     async def score(self, conversations: Sequence[Any]) -> Results:
-        """Score conversations in a request shared with other callers; return results in order.
-
-        If the merged request raises a `RewardError`, each caller's conversations are sent again
-        separately, so that only the caller that caused the error gets it.
-        """
-        future: asyncio.Future[Results] = asyncio.get_running_loop().create_future()
+        """Score conversations in a request shared with other callers; return results in order."""
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[Results] = loop.create_future()
         self._waiting.append((conversations, future))
-        # A finished worker stays in the set until its callback runs, one loop iteration later.
-        if sum(not worker.done() for worker in self._workers) < self._max_in_flight:
-            worker = asyncio.create_task(self._send_waiting_calls())
-            self._workers.add(worker)
-            worker.add_done_callback(self._workers.discard)
+        self._n_waiting_items += len(conversations)
+        loop.call_soon(self._dispatch)  # The other calls of this loop iteration join it.
         return await future
 
-    async def _send_waiting_calls(self) -> None:
-        while calls := self._take_calls():
-            await self._send(calls)
+    def _dispatch(self, is_overdue: bool = False) -> None:
+        while self._waiting and (is_overdue or self._may_send()):
+            if calls := self._take_calls():
+                self._start_request(calls)
+        if self._timer and not self._waiting:
+            self._timer.cancel()
+            self._timer = None
+        elif self._waiting and not self._timer and self._max_wait_s is not None:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(self._max_wait_s, self._dispatch, True)
 
-    def _take_calls(self) -> list[tuple[Sequence[Any], asyncio.Future[Results]]]:
+    def _may_send(self) -> bool:
+        is_full = self._max_wait_s is not None and self._n_waiting_items >= self._max_items
+        return is_full or len(self._requests) < self._max_in_flight
+
+    def _take_calls(self) -> list[_Call]:
         """Remove and return the oldest uncancelled calls that fit in one request."""
-        waiting = [call for call in self._waiting if not call[1].done()]
-        n_items = n_calls = 0
-        for conversations, _ in waiting:
-            n_items += len(conversations)
-            if n_calls and n_items > self._max_items:
-                break
-            n_calls += 1
-        self._waiting = waiting[n_calls:]
-        return waiting[:n_calls]
+        calls: list[_Call] = []
+        room = self._max_items
+        while self._waiting and (not calls or len(self._waiting[0][0]) <= room):
+            conversations, future = self._waiting.popleft()
+            self._n_waiting_items -= len(conversations)
+            if not future.done():
+                calls.append((conversations, future))
+                room -= len(conversations)
+        return calls
 
-    async def _send(self, calls: Sequence[tuple[Sequence[Any], asyncio.Future[Results]]]) -> None:
+    def _start_request(self, calls: Sequence[_Call]) -> None:
+        request = asyncio.create_task(self._send(calls))
+        self._requests.add(request)
+        request.add_done_callback(self._end_request)
+        callers = asyncio.gather(*(future for _, future in calls), return_exceptions=True)
+        callers.add_done_callback(lambda _: request.cancel())
+
+    def _end_request(self, request: asyncio.Task[None]) -> None:
+        self._requests.discard(request)
+        self._dispatch()
+
+    async def _send(self, calls: Sequence[_Call]) -> None:
         try:
             results = await self._score(
                 [item for conversations, _ in calls for item in conversations]
             )
-        except RewardError as error:
+        except self._split_on as error:
             if len(calls) > 1:  # a single call may be the cause
                 # Sent one after another, each call would wait for a whole timeout in an outage.
                 await asyncio.gather(*(self._send([call]) for call in calls if not call[1].done()))
