@@ -26,6 +26,12 @@ MAX_ACTOR_DEATHS = 5
 have failed with ActorDiedError."""
 _NEWER_OPTIONS = frozenset({"per_turn", "groups"})
 """The options that an actor from before the wire format does not have."""
+_SCORING_HANDLERS = {"score": "handle", "score_stream": "handle_stream"}
+
+
+def get_control_handler(actor: Any) -> str:
+    """Return the actor's method for requests that do not score. Older releases have only one."""
+    return "handle_control" if hasattr(actor, "handle_control") else "handle"
 
 
 def compute_response_timeout_s(deadline: float | None) -> float | None:
@@ -57,7 +63,7 @@ class ActorCall:
                 record = wire.conversations_to_record(arguments["conversations"])
                 arguments["conversations"] = record
             arguments = {"request": wire.make_request(method, arguments)}
-            method = "handle_stream" if is_stream else "handle"
+            method = _SCORING_HANDLERS.get(method) or get_control_handler(actor)
         elif method == "model" or not _NEWER_OPTIONS.isdisjoint(arguments):
             feature = " or ".join(sorted(_NEWER_OPTIONS & arguments.keys())) or "model()"
             raise InvalidInput(

@@ -9,6 +9,7 @@ only in the actor's process.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
@@ -17,6 +18,11 @@ from typing import Any
 
 import cluster
 
+_CONTROL_METHODS = {
+    *("ready", "model", "reward_plan", "sleep", "wake", "is_sleeping"),
+    *("update_weights", "create_client"),
+}
+
 
 def make_facade(cls: type[Any], control_group: str) -> type[Any]:
     """Return a class with the same name that forwards the public methods of `cls`.
@@ -24,12 +30,16 @@ def make_facade(cls: type[Any], control_group: str) -> type[Any]:
     The new class also has a method `package_version`. If an actor handle has this method, a client
     knows that the actor accepts the request format of `cluster.serving.wire`.
 
-    That method must not be defined on `cls`. For an actor from an older release, Ray builds the
+    Its method `handle_control` is `handle` in `control_group`. The methods of that group have slots
+    of their own, so they do not queue behind scoring calls.
+
+    Neither method may be defined on `cls`. For an actor from an older release, Ray builds the
     handle from the caller's own copy of `cls`, so the old actor would appear to have it too.
     """
     module, name, version = cls.__module__, cls.__name__, cluster.__version__
 
-    def __init__(self: Any, *args: Any) -> None:
+    async def __init__(self: Any, *args: Any) -> None:
+        self.loop = asyncio.get_running_loop()
         self.target = getattr(import_module(module), name)(*args)
 
     async def package_version(self: Any) -> str:
@@ -41,8 +51,26 @@ def make_facade(cls: type[Any], control_group: str) -> type[Any]:
         for method_name, method in inspect.getmembers(cls, inspect.isfunction)
         if not method_name.startswith("_")
     }
+    for control_name in _CONTROL_METHODS & methods.keys():
+        methods[control_name] = _make_control(control_name, methods[control_name], control_group)
+    methods["handle_control"] = _make_control("handle_control", methods["handle"], control_group)
     members = {"__init__": __init__, "package_version": package_version, "__module__": module}
     return type(name, (), methods | members)
+
+
+def _make_control(name: str, forwarder: Callable[..., Any], group: str) -> Callable[..., Any]:
+    """Return a method that takes a slot of `group`, but runs on the actor's main event loop.
+
+    Ray gives each group its own loop, whereas Serve's handles belong to the main one.
+    """
+
+    async def call(self: Any, *args: Any, **kwargs: Any) -> Any:
+        running = asyncio.run_coroutine_threadsafe(forwarder(self, *args, **kwargs), self.loop)
+        return await asyncio.wrap_future(running)
+
+    call.__name__, call.__doc__ = name, forwarder.__doc__
+    vars(call).update(vars(forwarder), __ray_concurrency_group__=group)
+    return call
 
 
 def _make_forwarder(name: str, method: Callable[..., Any]) -> Callable[..., Any]:

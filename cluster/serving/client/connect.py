@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import ray
-from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
+from ray.exceptions import ActorDiedError, GetTimeoutError, PendingCallsLimitExceeded, RayError
 
 from cluster.errors import DeadlineExceeded, NotReady, RewardError
 from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
@@ -27,7 +27,12 @@ from cluster.serving.client.actor_call import (
     make_score_arguments,
 )
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient, Client
-from cluster.serving.client.named_actors import create_actor, find_actor, wait_until_replaced
+from cluster.serving.client.named_actors import (
+    create_actor,
+    find_actor,
+    find_service_actor,
+    wait_until_replaced,
+)
 from cluster.serving.deadline import Deadline, cap_wait_s, decode_deadline
 from cluster.serving.names import APP, NAMESPACE
 from cluster.serving.retry import PROCESS_DIED, unwrap_ray_error
@@ -156,15 +161,14 @@ class RewardService(Client):
         return info
 
     def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
-        arguments = {"deadline_s": deadline_s}
-        plan: RewardPlan | None = self._call_with_reconnect("reward_plan", arguments)
+        plan: RewardPlan | None = self._control("reward_plan", deadline_s)
         return plan
 
     def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
-        self._call_with_reconnect("sleep", {"level": level, "deadline_s": deadline_s})
+        self._control("sleep", deadline_s, level=level)
 
     def wake(self, deadline_s: float | None = None) -> None:
-        self._call_with_reconnect("wake", {"deadline_s": deadline_s})
+        self._control("wake", deadline_s)
 
     def is_sleeping(self) -> bool:
         return bool(self._call_with_reconnect("is_sleeping", {}))
@@ -198,10 +202,7 @@ class RewardService(Client):
         from cluster.serving.control.weight_chunks import pack_into_chunks
 
         refs = [ray.put(chunk) for chunk in pack_into_chunks(tensors)]
-        self._call_with_reconnect(
-            "update_weights",
-            {"tensors": refs, "version": version, "partial": partial, "deadline_s": deadline_s},
-        )
+        self._control("update_weights", deadline_s, tensors=refs, version=version, partial=partial)
 
     def submit(
         self,
@@ -285,13 +286,24 @@ class RewardService(Client):
 
         Raises NotReady if there is no response within `PROBE_TIMEOUT_S`.
         """
-        deadline = time.monotonic() + PROBE_TIMEOUT_S
         try:
-            return self._call_with_reconnect(method, {"deadline_s": PROBE_TIMEOUT_S}, deadline)
-        except (DeadlineExceeded, GetTimeoutError) as error:
+            return self._control(method, PROBE_TIMEOUT_S)
+        except DeadlineExceeded as error:
             raise NotReady(
                 f"no replica responded within {PROBE_TIMEOUT_S:g} s; check `reward-cluster status`"
             ) from error
+
+    def _control(self, method: str, deadline_s: float | None, **arguments: Any) -> Any:
+        """Call a method that does not score. The deadline holds even if the actor hangs."""
+        deadline = CallOptions.create(0, deadline_s=deadline_s).deadline
+        arguments["deadline_s"] = deadline_s
+        try:
+            return self._call_with_reconnect(method, arguments, deadline)
+        except GetTimeoutError:
+            raise DeadlineExceeded(
+                f"the client actor did not respond to {method}() within {deadline_s} s, and may "
+                "still run it; allow a longer deadline, or check `reward-cluster status`"
+            ) from None
 
     def _call_with_reconnect(
         self, method: str, arguments: Mapping[str, Any], deadline: float | None = None
@@ -303,7 +315,13 @@ class RewardService(Client):
             return self._call(method, arguments, deadline)
 
     def _call(self, method: str, arguments: Mapping[str, Any], deadline: float | None) -> Any:
-        call = ActorCall(self.client, method, arguments)
+        try:
+            call = ActorCall(self.client, method, arguments)
+        except PendingCallsLimitExceeded:
+            # This process's futures have used up Ray's limit, which covers all methods of an actor.
+            if method == "score" or (other := find_service_actor(self.client)) is None:
+                raise
+            call = ActorCall(other, method, arguments)
         try:
             response = ray.get(call.ref, timeout=compute_response_timeout_s(deadline))
         except RewardError as error:
@@ -366,16 +384,17 @@ class AsyncRewardService(AsyncClient):
         await asyncio.to_thread(self._service.update_weights, tensors, version, partial, deadline_s)
 
     async def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
+        arguments = make_score_arguments(items, options)  # A retry repeats the sample ids.
         try:
-            return await self._score_once(items, options)
+            return await self._score_once(arguments, options)
         except ActorDiedError as error:
             await self._reconnect(error, options)
-            return await self._score_once(items, options)
+            return await self._score_once(arguments, options)
 
     async def _score_once(
-        self, items: list[Conversation], options: CallOptions
+        self, arguments: Mapping[str, Any], options: CallOptions
     ) -> list[ScoreResult]:
-        call = ActorCall(self._service.client, "score", make_score_arguments(items, options))
+        call = ActorCall(self._service.client, "score", arguments)
         try:
             response = await asyncio.wait_for(
                 call.ref, compute_response_timeout_s(options.deadline)
@@ -384,7 +403,7 @@ class AsyncRewardService(AsyncClient):
             raise unwrap_ray_error(error) from None
         except TimeoutError:
             ray.cancel(call.ref)
-            return [make_deadline_error(i) for i in range(len(items))]
+            return [make_deadline_error(i) for i in range(len(arguments["conversations"]))]
         except BaseException:
             ray.cancel(call.ref)
             raise

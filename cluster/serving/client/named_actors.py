@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Mapping
 from functools import cache
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 
 CONTROL_GROUP = "control"
 """The Ray concurrency group of methods that must not queue behind scoring calls."""
+CONTROL_SLOTS = 5000
+"""The concurrency of that group. Every worker of a trainer may be waiting in `ready`."""
 MAX_PENDING_CALLS = 5000
 """Maximum pending calls per handle. Beyond it, `.remote()` raises PendingCallsLimitExceeded. A
 pending call takes about 55 KiB of the actor's memory, nearly all of it in Ray."""
@@ -59,7 +62,7 @@ def create_actor(
 @cache
 def _make_actor_class(cls: type[Any]) -> Any:
     # Ray's type stubs lack concurrency groups.
-    decorator: Any = ray.remote(concurrency_groups={CONTROL_GROUP: 1})  # type: ignore[call-overload]
+    decorator: Any = ray.remote(concurrency_groups={CONTROL_GROUP: CONTROL_SLOTS})  # type: ignore[call-overload]
     return decorator(make_facade(cls, CONTROL_GROUP))
 
 
@@ -69,6 +72,14 @@ def find_actor(name: str) -> ActorHandle[Any] | None:
         return ray.get_actor(name, namespace=NAMESPACE)
     except ValueError:
         return None
+
+
+def find_service_actor(client: ActorHandle[Any]) -> ActorHandle[Any] | None:
+    """Return the actor that is named after the application of the actor `client`, or None."""
+    for actor in ray.util.list_named_actors(all_namespaces=True):
+        if actor["namespace"] == NAMESPACE and find_actor(actor["name"]) == client:
+            return find_actor(re.split("[/@]", actor["name"])[0])
+    return None
 
 
 def wait_until_replaced(name: str, actor_id: str, timeout_s: float) -> None:

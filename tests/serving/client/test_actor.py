@@ -2,6 +2,7 @@
 
 import os
 import time
+from functools import partial
 
 import numpy as np
 import pytest
@@ -10,9 +11,9 @@ from ray.exceptions import PendingCallsLimitExceeded, TaskCancelledError
 from support.processes import actors
 from support.serving import TEST_TIMEOUT_S, expected, get, sequences, until
 
-from cluster import RewardClient, Score, connect, disconnect
-from cluster.errors import InvalidInput
-from cluster.serving.client import named_actors
+from cluster import RewardClient, RewardService, Score, connect, disconnect
+from cluster.errors import DeadlineExceeded, InvalidInput
+from cluster.serving.client import actor_call, named_actors
 from cluster.serving.deadline import Deadline
 
 pytestmark = pytest.mark.ray
@@ -141,10 +142,39 @@ def test_a_cancelled_call_raises_and_later_calls_succeed(client, gate):
     assert len(get(client.score.remote(["after"]))) == 1
 
 
-def test_too_many_pending_calls_raise_in_the_caller(plain_app, pending_ref, monkeypatch):
+@pytest.fixture
+def full_client(plain_app, pending_ref, monkeypatch):
+    """An actor whose three slots for scoring are taken by calls of this process."""
     monkeypatch.setattr(named_actors, "MAX_PENDING_CALLS", 3)
     named_actors.create_actor(RewardClient, f"{plain_app}/bounded", plain_app)
     bounded = connect(plain_app, name="bounded")
-    with pytest.raises(PendingCallsLimitExceeded):
-        [bounded.score.remote([pending_ref]) for _ in range(5)]
+    _futures = [bounded.score.remote([pending_ref]) for _ in range(3)]
+    yield bounded
     disconnect(plain_app, name="bounded")
+
+
+def test_a_backlog_rejects_scoring_calls_but_not_control_calls(full_client):
+    def control(timeout_s):
+        service = RewardService(client=full_client)
+        service.wake(timeout_s)
+        return service.is_sleeping(), service.reward_plan(timeout_s)
+
+    @ray.remote(num_cpus=0)
+    def control_from_a_worker(timeout_s):
+        return ray.get(full_client.ready.remote()), control(timeout_s)
+
+    with pytest.raises(PendingCallsLimitExceeded):
+        full_client.score.remote(["a"])
+    assert control(TEST_TIMEOUT_S) == (False, None)
+    assert get(control_from_a_worker.remote(TEST_TIMEOUT_S)) == ("r1", (False, None))
+
+
+def test_control_calls_end_at_their_deadline_if_the_actor_hangs(pending_ref, monkeypatch):
+    monkeypatch.setattr(actor_call, "RESPONSE_GRACE_S", 0.0)
+    never_starts = named_actors.create_actor(RewardClient, "never-starts", pending_ref)
+    service = RewardService(client=never_starts)
+    update = partial(service.update_weights, {"score.weight": np.ones(2)}, "v2")
+    for call in (service.sleep, service.wake, service.reward_plan, update):
+        with pytest.raises(DeadlineExceeded, match="client actor did not respond"):
+            call(deadline_s=0.01)
+    ray.kill(never_starts)
