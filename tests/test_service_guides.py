@@ -56,6 +56,11 @@ def test_the_config_with_simulated_gpus_passes_the_check(tmp_path):
     run(f"reward-cluster serve {path} --check")
 
 
+def test_the_readmes_composite_reward_passes_the_check(tmp_path):
+    (path := tmp_path / "config.yaml").write_text(block("../../README.md", "judge:"))
+    run(f"reward-cluster serve {path} --check")
+
+
 def test_a_file_is_scored_selected_and_paired_as_shown(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (_, rows), (score, _), (_, scored) = session("data.md", "cat chats.jsonl")
