@@ -85,6 +85,7 @@ _LOST_BACKSLASHES = {"\text": r"\text", "\times": r"\times", "\frac": r"\frac", 
 _LONE_LETTER = re.compile(
     r"\\(?:text|begin|end|mathbb ?)\{[^{}]*\}|\\[A-Za-z]+|([A-Za-z])(?![_('])"
 )
+_GREEK_CAPITAL = re.compile(r"\\(?:Delta|Theta|Lambda|Xi|Sigma|Phi|Psi) ?(?![ _('^])")
 _LABEL = re.compile(r"(?i)\\text\{answer\} ?(?:\\text\{is\} ?:?|:)(?! ?\\text\{not\})")
 _THOUSANDS = re.compile(
     r"(?:\A|(?<==)|(?<=approx)|(?<=\}\{)|(?<=frac \{)|(?<=\D\. ))"
@@ -136,7 +137,8 @@ def to_plain_text(normalized: str) -> str:
 
 
 def _keep_case(formula: str) -> str:
-    """Give `R` a subscript if `r` occurs too, because the comparison ignores case."""
+    """Give a subscript to Greek capitals, and to `R` beside `r`: the comparison ignores case."""
+    formula = _GREEK_CAPITAL.sub(r"\g<0>_{99}", formula)
     letters = {match[1] for match in _LONE_LETTER.finditer(formula) if match[1]}
     capitals = {each for each in letters if each.isupper() and each.lower() in letters}
     return _LONE_LETTER.sub(lambda m: m[0] + "_{99}" * (m[1] in capitals), formula)

@@ -49,6 +49,10 @@ _SET_BUILDER = re.compile(
     r"\\\{ ?(?:[a-z]|\\[a-z]+) ?(?:\\in \\mathbb \{R\} ?)?[|:]"
     r"((?=.*(?:[<>]|\\[lg]e ))(?:(?!\\\}).)*)\\\}"
 )
+_DEGREES_IN_ARGUMENT = re.compile(
+    r"(\\(?:sin|cos|tan|cot|sec|csc) (?:\^\{?\d\}? ?)?(?:[({][^(){}]{0,40}?)?)"
+    r"(\d+(?:\.\d+)?) ?\^\\circ"
+)
 
 
 class Result(NamedTuple):
@@ -66,6 +70,9 @@ class Result(NamedTuple):
 def evaluate(normalized: str) -> Result:
     """Parse all of a normalized result."""
     text = to_plain_text(normalized)
+    # The parser would read the angle as radians. The degree becomes a symbol and not a number,
+    # because many questions ask for the value of such an expression, and a copy must not match.
+    normalized = _DEGREES_IN_ARGUMENT.sub(r"\1(\2 o_{0})", normalized)
     formula, unit = split_unit(normalized)
     if ":" in text and (time := _TIME.fullmatch(text)) and time[3]:
         return Result(text)
@@ -195,12 +202,23 @@ def _has_value(expected: Any, actual: Any) -> bool:
     if expected is None or actual is None:
         return False
     try:
+        if isinstance(expected, sympy.Interval) and _is_solved_inequality(actual):
+            actual = actual.as_set()
         is_close = verify(expected, actual, timeout_seconds=None, raise_on_error=True)
         return bool(is_close) and _small_values_match(expected, actual)
     except MemoryError:
         raise
     except Exception:  # An answer that cannot be evaluated, such as 1/0, is wrong.
         return False
+
+
+def _is_solved_inequality(value: Any) -> bool:
+    """Tell `1 < x < 2` from `x^2 < 4`, which may only repeat the question."""
+    bounds = value.args if isinstance(value, sympy.And) else [value]
+    return len(value.free_symbols) == 1 and all(
+        isinstance(bound, sympy.Rel) and all(s.is_Symbol or s.is_number for s in bound.args)
+        for bound in bounds
+    )
 
 
 def _small_values_match(expected: Any, actual: Any) -> bool:

@@ -254,3 +254,25 @@ def test_different_scale_words_are_different_results():
 )
 def test_only_text_without_a_value_is_dropped_from_a_box(box, reference, reward):
     assert grade(rf"\boxed{{{box}}}", reference) == reward
+
+
+@pytest.mark.parametrize(
+    ("result", "reference", "reward"),
+    [
+        (r"\sin 30^\circ", r"\sin 30", 0),
+        (r"1 + 2\sin(20°)", r"2\sin 20^{\circ} + 1", 1),
+        (r"\sin(x + 30^\circ)", r"\sin(30^\circ + x)", 1),
+        (r"\sin^2 45^\circ", "0.5", 0),
+        (r"\sin 30^\circ = \frac{1}{2}", "0.5", 1),
+        (r"\sin^{-1}(0.5) = 30^\circ", "30", 1),
+        (r"\Delta", r"\delta", 0),
+        (r"\Delta + 1", "1 + Δ", 1),
+        (r"\Delta x = 5", "5", 1),
+        ("1 < x < 2", "(1, 2)", 1),
+        (r"x \ge \sqrt{3}", r"[\sqrt{3}, \infty)", 1),
+        (r"1 \le x < 2", "(1, 2)", 0),
+        ("x^2 < 4", "(-2, 2)", 0),
+    ],
+)
+def test_math_reads_degrees_greek_capitals_and_solved_inequalities(result, reference, reward):
+    assert grade(rf"So $\boxed{{{result}}}$.", reference) == reward
