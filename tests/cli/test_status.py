@@ -101,3 +101,9 @@ def test_json_has_the_same_figures(run_status):
 )
 def test_throughput_is_unknown_if_the_totals_are_not_comparable(run_status, before):
     assert json.loads(run_status(before, NOW, "--json").output)["throughput"] is None
+
+
+@pytest.mark.parametrize("batches", [0, 1])
+def test_the_last_batch_is_shown_only_once_there_is_one(run_status, batches):
+    idle = replace(snapshot(12.0, batches), queue=QueueState(0, 0, 0, 0.0))
+    assert ("last batch sent" in run_status(snapshot(10.0, 0), idle).output) == bool(batches)

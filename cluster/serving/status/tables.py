@@ -149,7 +149,8 @@ def _render_queue(now: Snapshot, rates: Throughput | None) -> Table:
         table.add_row("queued", f"{queue.queued_items:,} chats, {queue.queued_tokens:,} tokens")
         table.add_row("running", f"{queue.running_tokens:,} tokens")
         table.add_row("oldest pending chat", f"{queue.oldest_s:.1f} s")
-        table.add_row("last batch sent", f"{queue.since_dispatch_s:.1f} s ago")
+        if queue.running_tokens or (totals and (totals.batches or totals.retries)):
+            table.add_row("last batch sent", f"{queue.since_dispatch_s:.1f} s ago")
         if queue.struck:
             table.add_row("unresponsive replicas", ", ".join(queue.struck))
     if rates is not None:
