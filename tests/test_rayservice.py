@@ -64,6 +64,8 @@ def serve_config_for(checkpoint, http_port):
     config["http_options"] |= {"host": "127.0.0.1", "port": http_port}
     [app] = config["applications"]
     app["args"]["engine"] |= {"device": "cpu", "dtype": "float32"}
+    unmatched = {"rule": {"regex": {"pattern": "[0-9]"}}}
+    app["args"]["rewards"] = {"quality": {"model": True}, "digit": unmatched}
     app["deployments"][0]["user_config"] = {"model": str(checkpoint)}
     return config
 
@@ -95,7 +97,6 @@ def test_the_serve_config_scores_on_the_worker_after_a_rest_deploy(
     with ExitStack() as stack:
         stack.enter_context(start_pod(HEAD, env, tmp_path / "head.log", **head))
         stack.enter_context(start_pod(WORKERS, env, tmp_path / "worker.log", **worker))
-        stack.enter_context(start_pod(SERVICE, env, tmp_path / "service.log", **service))
         until(lambda: probe_succeeds(container_of(HEAD)["readinessProbe"], head_agent))
         until(lambda: probe_succeeds(container_of(WORKERS)["livenessProbe"], worker_agent))
 
@@ -112,6 +113,13 @@ def test_the_serve_config_scores_on_the_worker_after_a_rest_deploy(
             proxies = [proxy["status"] for proxy in details["proxies"].values()]
             return app["status"] == "RUNNING" and proxies == ["HEALTHY"] * 3
 
+        def is_rewards_scheduled():
+            assert not is_running()
+            rewards = details["applications"]["reward"]["deployments"].get("Rewards")
+            return rewards and rewards["replicas"]
+
+        until(is_rewards_scheduled)  # KubeRay submits the config as soon as the head is ready.
+        stack.enter_context(start_pod(SERVICE, env, tmp_path / "service.log", **service))
         until(is_running)
         until(lambda: probe_succeeds(container_of(WORKERS)["readinessProbe"], http))
         score_url, body = (
@@ -126,5 +134,5 @@ def test_the_serve_config_scores_on_the_worker_after_a_rest_deploy(
     assert result["reward"] == pytest.approx(transformers_reward(random_checkpoint), abs=1e-4)
     deployments = details["applications"]["reward"]["deployments"]
     nodes = {name: each["replicas"][0]["node_id"] for name, each in deployments.items()}
-    assert nodes["Batcher"] == nodes["Ingress"]
+    assert nodes["Batcher"] == nodes["Ingress"] == nodes["Rewards"]
     assert len({nodes["Replica"], nodes["Batcher"], details["controller_info"]["node_id"]}) == 3

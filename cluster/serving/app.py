@@ -7,6 +7,7 @@ Serve's sections of the YAML file.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Mapping
 from typing import Any
@@ -19,7 +20,7 @@ from ray.serve.exceptions import RayServeException
 from cluster.config import ClusterConfig
 from cluster.config.loader import parse_config
 from cluster.credentials import VARIABLE
-from cluster.errors import ConfigError, RewardError
+from cluster.errors import ConfigError, NotReady, RewardError
 from cluster.rewards.plan import RewardPlan, list_judge_credentials, needs_model
 from cluster.rewards.validation import check_installed
 from cluster.serving.batching.batcher import Batcher
@@ -32,8 +33,13 @@ from cluster.serving.replica.backends import BackendFactory, get_backend_factory
 from cluster.serving.replica.replica import Replica
 from cluster.serving.replica.shared_gpus import SharedGpuFactory, SharedGpus
 from cluster.serving.reward_functions import Rewards
-from cluster.serving.runtime.placement import place_deployment
-from cluster.serving.runtime.ray_private import is_loopback_address, with_loopback_server
+from cluster.serving.runtime.placement import SERVICE_NODES, place_deployment, requires_service_node
+from cluster.serving.runtime.ray_private import (
+    is_loopback_address,
+    list_app_details,
+    with_loopback_server,
+)
+from cluster.serving.runtime.ray_session import guard_serve_call
 from cluster.serving.runtime.serve_run import stop_serve_run
 from cluster.serving.runtime.versions import check_packages
 
@@ -116,11 +122,36 @@ def build(args: Mapping[str, Any]) -> Application:
         config = parse_config(ClusterConfig, args)
         _warn_about_logged_credentials(config)
         # A per-deployment logging_config would override the config file's, including its encoding.
-        return assemble(config, logging_config=None)
+        return assemble(config, logging_config=None, rewards_options=_place_rewards(args))
     except RewardError as error:
         reason = f"{error} [{error.code}]"
         stop_serve_run(reason)
         raise RayServeException(reason) from None
+
+
+def _place_rewards(args: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that make `Rewards` wait for a labelled node, if the Batcher does.
+
+    It would otherwise start on the head if that node joins late. A manifest cannot say so itself,
+    because Serve rejects a block for `Rewards` unless a rule, function or judge is configured.
+    """
+    blocks = _fetch_submitted_blocks(args) if args.get("rewards") else {}
+    is_spread = blocks.get(REWARDS, {}).get("max_replicas_per_node")
+    if is_spread or not requires_service_node(blocks.get(BATCHER, {})):
+        return {}
+    options = REWARDS_OPTIONS["ray_actor_options"] | {"label_selector": dict(SERVICE_NODES)}
+    return {"ray_actor_options": options}
+
+
+def _fetch_submitted_blocks(args: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `deployments` of the config that Serve is building, which passes only `args`."""
+    if ray.is_initialized():
+        with contextlib.suppress(NotReady), guard_serve_call():
+            for app in list_app_details().values():
+                submitted = app.get("deployed_app_config") or {}
+                if submitted.get("args") == args:
+                    return {block["name"]: block for block in submitted.get("deployments", ())}
+    return {}
 
 
 def _warn_about_logged_credentials(config: ClusterConfig) -> None:
@@ -140,6 +171,7 @@ def assemble(
     replica_options: Mapping[str, Any] | None = None,
     batcher_options: Mapping[str, Any] | None = None,
     logging_config: Mapping[str, Any] | None = NO_ACCESS_LOG,
+    rewards_options: Mapping[str, Any] | None = None,
 ) -> Application:
     """Build the application from Python, optionally with a custom backend or options.
 
@@ -149,6 +181,7 @@ def assemble(
         replica_options: Serve options that override those of the Replica deployment.
         batcher_options: Serve options that override those of the Batcher deployment.
         logging_config: Serve's logging config for every deployment. None keeps the application's.
+        rewards_options: Serve options that override those of the Rewards deployment.
 
     Raises:
         ConfigError: The config is invalid, or needs packages or GPUs that are missing.
@@ -170,6 +203,7 @@ def assemble(
         return ingress.bind(batcher, config)
     # With a `user_config`, Serve calls `Rewards.reconfigure`, which checks the hosted judges.
     options = {**_with_placement(REWARDS_OPTIONS), **log_options, "user_config": {}}
+    options.update(rewards_options or {})
     rewards = _make_deployment(Rewards, REWARDS, options).bind(config)
     return ingress.bind(batcher, config, rewards)
 

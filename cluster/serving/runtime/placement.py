@@ -39,6 +39,13 @@ def place_deployment() -> dict[str, Any]:
     return _prefer(*_list_default_selectors())
 
 
+def requires_service_node(block: Mapping[str, Any]) -> bool:
+    """Return whether a deployment's block in a Serve config allows only labelled nodes."""
+    options = block.get("ray_actor_options") or {}
+    selector = options.get("label_selector") or {}
+    return SERVICE_NODES.items() <= selector.items() and not options.get("fallback_strategy")
+
+
 def _list_default_selectors() -> list[Mapping[str, str]]:
     nodes: list[dict[str, Any]] = ray.nodes() if ray.is_initialized() else []  # type: ignore[no-untyped-call]
     heads = [node for node in nodes if node["Alive"] and HEAD_RESOURCE in node["Resources"]]
