@@ -27,7 +27,8 @@ from cluster.engine.checkpoint import fingerprint_local_folders
 from cluster.errors import ConfigError, NotReady
 from cluster.rewards.plan import needs_model
 from cluster.serving.deployment.hidden_credentials import with_hidden_credentials
-from cluster.serving.deployment.serve_config import iter_reward_apps
+from cluster.serving.deployment.rollout import Rollout, check_rollout
+from cluster.serving.deployment.serve_config import APP_IMPORT_PATH, iter_reward_apps
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.names import INGRESS, REPLICA
 from cluster.serving.replica.loaded import apply_weights_config
@@ -36,13 +37,17 @@ from cluster.serving.runtime.placement import HEAD_RESOURCE
 from cluster.serving.runtime.probes import call_all_replicas
 from cluster.serving.runtime.ray_private import get_http_host_and_port
 from cluster.serving.runtime.ray_session import fetch_serve_status, get_first_line
-from cluster.serving.runtime.scale_to_zero import StandbyRecord, is_on_standby
+from cluster.serving.runtime.scale_to_zero import StandbyRecord
 from cluster.types import ModelInfo
 
 MISSING_MODULE = re.compile("No module named '([^']+)'")
 FAILED_STATUSES = (ApplicationStatus.DEPLOY_FAILED, ApplicationStatus.UNHEALTHY)
 INGRESS_READY_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.2
+REPORT_INTERVAL_S = 30.0
+CONFIRMATIONS = 10
+"""The successive polls that must find a rollout complete while Serve is still at work. Just after a
+config is submitted, the deployments still have the previous one as their target."""
 
 
 def check_resources(schema: ServeDeploySchema) -> None:
@@ -204,7 +209,9 @@ def deploy(schema: ServeDeploySchema) -> None:
 def wait_until_running(
     schema: ServeDeploySchema, timeout_s: float, started: float | None = None
 ) -> Iterator[str]:
-    """Yield a line for each state change, until all applications run and a proxy is healthy.
+    """Yield a line for each state change, until all applications serve and a proxy is healthy.
+
+    During a slow start, a line every `REPORT_INTERVAL_S` seconds says what is still under way.
 
     Args:
         schema: The submitted config.
@@ -215,55 +222,70 @@ def wait_until_running(
         ConfigError: An application failed to deploy.
         NotReady: The timeout expired.
     """
-    names, last_line = [app.name for app in schema.applications], ""
-    ours = {app.name for app, _ in iter_reward_apps(schema)}
-    end = (time.monotonic() if started is None else started) + timeout_s
+    started = reported = time.monotonic() if started is None else started
+    last_line, n_complete = "", 0
     while True:
-        status = fetch_serve_status()
-        statuses, proxies = status.applications, status.proxies.values()
-        apps = {name: statuses[name] for name in names if name in statuses}
-        for name, app in apps.items():
-            if app.status in FAILED_STATUSES and not _is_replacing_replicas(app):
-                reason = _extract_reason(_get_failure_message(app))
-                raise ConfigError(f"application {name!r} cannot be served:\n{reason}")
-        states = {name: _describe_state(name, app, name in ours) for name, app in apps.items()}
-        line = ", ".join(f"{name} {state}" for name, state in states.items())
+        statuses, rollout = _poll_applications(schema)
+        line = ", ".join(f"{name} {status}" for name, status in statuses.items())
+        now, remainder = time.monotonic(), rollout.remainder and f"; {rollout.remainder}"
         if line != last_line:
-            last_line = line
+            last_line, reported = line, now
             yield line
-        all_running = all(state == ApplicationStatus.RUNNING.value for state in states.values())
-        if (
-            len(apps) == len(names)
-            and all_running
-            and (not proxies or ProxyStatus.HEALTHY in proxies)
-        ):
+        n_complete = n_complete + 1 if rollout.is_complete else 0
+        if n_complete >= (CONFIRMATIONS if remainder else 1) and _has_healthy_proxy():
+            if remainder:
+                yield f"All running replicas have the new config ({rollout.remainder})."
             return
-        if time.monotonic() > end:
+        if now - started > timeout_s and not 0 < n_complete < CONFIRMATIONS:
             raise NotReady(
-                f"the service is not running after {timeout_s:g} s ({line or 'no status yet'}); "
-                "run `serve status` for details, or increase --timeout"
+                f"the service is not running after {timeout_s:g} s ({line}{remainder}); run "
+                "`serve status` for details, or increase --timeout"
             )
+        if now - reported > REPORT_INTERVAL_S and remainder:
+            reported = now
+            yield f"Still waiting after {now - started:.0f} s ({rollout.remainder})"
         time.sleep(POLL_INTERVAL_S)
 
 
-def _is_replacing_replicas(app: Any) -> bool:
-    """Return whether an application is unhealthy only because processes died and are restarted.
+def _poll_applications(schema: ServeDeploySchema) -> tuple[dict[str, str], Rollout]:
+    """Return each application's status, and their progress. Raises ConfigError if one failed."""
+    with ray_session.guard_serve_call():
+        details = ray_private.list_app_details()
+    statuses, rollouts = {}, {}
+    for each in schema.applications:
+        name, app = each.name, details.get(each.name)
+        statuses[name] = str(ApplicationStatus(app["status"]).value) if app else "NOT_STARTED"
+        is_running = statuses[name] == ApplicationStatus.RUNNING
+        is_ours = each.import_path == APP_IMPORT_PATH
+        rollouts[name] = check_rollout(app) if app and is_ours else Rollout(is_running)
+        if app and app["status"] in FAILED_STATUSES:
+            _raise_unless_recovering(app)
+            statuses[name] = f"{ApplicationStatus.UNHEALTHY.value} (replacing a process that died)"
+        elif is_running and not rollouts[name].is_complete:
+            statuses[name] = ApplicationStatus.DEPLOYING.value
+    remainder = "; ".join(
+        f"{name}: {rollout.remainder}" if len(rollouts) > 1 else rollout.remainder
+        for name, rollout in rollouts.items()
+        if rollout.remainder
+    )
+    return statuses, Rollout(all(part.is_complete for part in rollouts.values()), remainder)
+
+
+def _raise_unless_recovering(app: Mapping[str, Any]) -> None:
+    """Raise a failed application's ConfigError, unless it only restarts processes that died.
 
     If their replacements cannot start, Serve reports another trigger.
     """
-    failed = [each for each in app.deployments.values() if each.status.value in FAILED_STATUSES]
-    return bool(failed) and all(each.status_trigger == "HEALTH_CHECK_FAILED" for each in failed)
+    failed = [each for each in app["deployments"].values() if each["status"] in FAILED_STATUSES]
+    if not failed or any(each["status_trigger"] != "HEALTH_CHECK_FAILED" for each in failed):
+        message = "\n".join(each["message"] for each in failed if each["message"])
+        reason = _extract_reason(message or app["message"])
+        raise ConfigError(f"application {app['name']!r} cannot be served:\n{reason}")
 
 
-def _describe_state(name: str, app: Any, is_ours: bool) -> str:
-    """Return Serve's status of an application, with the reason if it cannot serve yet."""
-    if app.status in FAILED_STATUSES:
-        return f"{ApplicationStatus.UNHEALTHY.value} (replacing a process that died)"
-    replicas = app.deployments.get(REPLICA)
-    is_empty = is_ours and app.status == ApplicationStatus.RUNNING and is_on_standby(replicas)
-    if is_empty and StandbyRecord(name).read().needs_load:
-        return f"{ApplicationStatus.DEPLOYING.value} (starting a replica to check the model)"
-    return str(app.status.value)
+def _has_healthy_proxy() -> bool:
+    proxies = fetch_serve_status().proxies.values()
+    return not proxies or ProxyStatus.HEALTHY in proxies
 
 
 def wait_until_ready(schema: ServeDeploySchema) -> None:
@@ -309,15 +331,6 @@ def check_weights(schema: ServeDeploySchema, deadline: float = math.inf) -> None
                     f"application {app.name!r} still serves {info.model} at {info.revision}, "
                     f"because the new weights cannot be loaded: {info.load_error}"
                 )
-
-
-def _get_failure_message(app: Any) -> str:
-    """Return the messages of an application's failed deployments, or else its own message."""
-    statuses = app.deployments.values()
-    failed = [
-        each.message for each in statuses if each.status.value in FAILED_STATUSES and each.message
-    ]
-    return "\n".join(failed) or str(app.message)
 
 
 def _extract_reason(message: str) -> str:

@@ -15,11 +15,12 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from unittest.mock import patch
 
 import ray
-from ray.exceptions import AuthenticationError
+from ray.exceptions import AuthenticationError, RayError
 
 from cluster.errors import ConfigError
 from cluster.serving.runtime.versions import suggest_tested_ray
@@ -450,6 +451,33 @@ def get_deployment_target(app: str, deployment: str) -> DeploymentTarget | None:
     scaling = info.deployment_config.autoscaling_config
     may_be_zero = scaling is not None and scaling.min_replicas == 0 and info.target_capacity != 0
     return DeploymentTarget(info.version, info.deployment_config.user_config, may_be_zero)
+
+
+def compare_with_target(
+    app: str, deployment: str, actors: Sequence[str], timeout_s: float
+) -> list[bool | None]:
+    """Return whether each named replica actor has its deployment's current settings.
+
+    The result is None for a replica that does not respond within `timeout_s` seconds.
+    """
+    from ray.serve._private import constants
+
+    info, refs = _get_deployment_info(app, deployment), {}
+    for name in actors if info else ():
+        with suppress(ValueError):  # The replica has exited.
+            actor: Any = ray.get_actor(name, constants.SERVE_NAMESPACE)
+            refs[name] = actor.__ray_call__.remote(attrgetter("_replica_impl._version"))
+    ready, _ = ray.wait(list(refs.values()), num_returns=len(refs) or 1, timeout=timeout_s)
+    matches: dict[str, bool | None] = dict.fromkeys(actors)
+    for name in (name for name, ref in refs.items() if ref in ready):
+        with _optional_patch("read the config of a replica"), suppress(RayError):
+            version = ray.get(refs[name])
+            matches[name] = (
+                version.code_version == info.version
+                and version.deployment_config.user_config == info.deployment_config.user_config
+                and version.ray_actor_options == info.replica_config.ray_actor_options
+            )
+    return list(matches.values())
 
 
 def put_gcs_value(key: str, value: bytes) -> None:

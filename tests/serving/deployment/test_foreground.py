@@ -21,11 +21,12 @@ from cluster import HttpClient, Score, disconnect
 from cluster.cli import main
 from cluster.errors import ConfigError, NotReady
 from cluster.serving.autoscaling.policy import DOWNSCALE_DELAY_S
-from cluster.serving.deployment.deploy import deploy
+from cluster.serving.deployment.deploy import call_replicas, deploy
 from cluster.serving.deployment.drain import PendingWork, poll_pending_work
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.deployment.ports import reserve_http_port
 from cluster.serving.runtime import ray_private
+from cluster.serving.runtime.placement import HEAD_RESOURCE
 
 # The only way to set the interval for one deployment in this version of Ray.
 pytestmark = pytest.mark.filterwarnings("ignore:The `metrics_interval_s` field:DeprecationWarning")
@@ -179,6 +180,31 @@ def test_a_replica_that_never_got_a_gpu_is_withdrawn_with_the_queue(
         until(lambda: states_under(0) == {"RUNNING": 1})
     assert time.monotonic() - emptied < DOWNSCALE_DELAY_S / 2, "only the delay has stopped it"
     ray.util.remove_placement_group(trainer)
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+def test_the_command_waits_for_running_replicas_but_not_for_those_without_room(
+    run_serve, byte_tokenizer, monkeypatch
+):
+    monkeypatch.setattr("cluster.serving.deployment.deploy.REPORT_INTERVAL_S", 0)
+    counts = {"min_replicas": 1, "initial_replicas": 2, "max_replicas": 2}
+    changes = {
+        "app.autoscaling_policy": None,
+        "args.engine": {"device": "cpu"},
+        "args.replica": {"backend": "sleep"},
+        "Replica.user_config": {"model": byte_tokenizer, "revision": "r1"},
+        "Replica.ray_actor_options": {"num_cpus": 0, "resources": {HEAD_RESOURCE: 0.6}},
+        "Replica.autoscaling_config": counts | {"downscale_delay_s": 3600},
+        "Replica.graceful_shutdown_timeout_s": 1,
+    }
+    assert "Still waiting after" in run_serve(changes, base=SHIPPED)
+    changes["Replica.user_config.revision"] = "r2"
+    assert "new config (Replica: 1 running, 1 waiting for" in run_serve(changes, base=SHIPPED)
+    until(lambda: [i and i.revision for i in call_replicas(APP, "Replica", "info")] == ["r2"])
+    # This change needs a restart. Serve replaces the pending replica first, and gets no further.
+    changes["Replica.ray_actor_options.resources"] = {HEAD_RESOURCE: 0.7}
+    assert "not running after" in run_serve(changes, "--timeout=4", base=SHIPPED, status=2)
 
 
 @pytest.mark.ray
