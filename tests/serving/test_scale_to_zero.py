@@ -65,9 +65,9 @@ class Operator:
         assert done.exit_code == status, done.output
         return done.output
 
-    def deploy(self, changes=None, status=0):
+    def deploy(self, changes=None, *flags, status=0):
         file = config_file(self.folder, self.settings | (changes or {}), base=SHIPPED)
-        return self.run("serve", str(file), "--non-blocking", status=status)
+        return self.run("serve", str(file), "--non-blocking", *flags, status=status)
 
     def count_replicas(self):
         replicas = serve.status().applications[self.app].deployments["Replica"]
@@ -181,6 +181,20 @@ def test_a_model_deployed_at_zero_replaces_the_cached_rewards(operator, trainer)
     assert snapshot(APP).standby_model.revision == "r2"
 
 
+def test_an_ingress_and_a_batcher_restart_without_a_replica(operator):
+    def find_actors():
+        return actors("Ingress", APP) | actors("Batcher", APP)
+
+    def are_replaced():
+        assert operator.count_replicas() == 0
+        return len(find_actors().keys() - old.keys()) == 2 and snapshot(APP).serves
+
+    with operator.staying_at_zero():
+        old = find_actors()
+        kill(*old.values())
+        until(are_replaced)
+
+
 @pytest.fixture
 def other(ray_cluster, http_port, byte_tokenizer, tmp_path):
     yield Operator(tmp_path, ray_cluster, http_port, byte_tokenizer, "zero-other")
@@ -209,7 +223,14 @@ def test_a_hosted_judge_scales_to_zero_under_serves_own_policy(other, random_che
     assert result.reward == pytest.approx(expected.value, abs=1e-6)
 
 
-def test_a_model_that_cannot_load_ends_the_command(other, tmp_path):
+def test_a_model_that_cannot_load_is_never_running_and_ends_the_command(other, tmp_path):
+    def has_failed():
+        status = serve.status().applications[other.app].status
+        assert status != "RUNNING", "KubeRay would move traffic to it"
+        return status in ("UNHEALTHY", "DEPLOY_FAILED")
+
     (empty := tmp_path / "empty").mkdir()
     changes = {"args.replica": {}, "Replica.user_config": {"model": str(empty)}}
+    other.deploy(changes, "--timeout=0", status=2)
+    until(has_failed)
     assert str(empty) in other.deploy(changes, status=2).rpartition("cannot be served:")[2]

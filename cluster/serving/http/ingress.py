@@ -34,12 +34,14 @@ from cluster.serving.http.service import TokenizedChat, tokenize_conversations
 from cluster.serving.model_free import NO_MODEL_INFO
 from cluster.serving.names import DRAINING, REPLICA
 from cluster.serving.runtime.cached_call import CachedCall
+from cluster.serving.runtime.head_monitor import HeadMonitor
 from cluster.serving.runtime.probes import PROBE_CACHE_TTL_S, ModelProbe, call_all_replicas
 from cluster.serving.runtime.ray_private import (
     get_http_host_and_port,
     route_on_current_loop,
     use_single_event_loop,
 )
+from cluster.serving.runtime.scale_to_zero import wait_for_first_load
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite import CompositeScorer
@@ -99,12 +101,12 @@ class ServiceScorer:
             return False
         return self._scorer.encoder.is_loaded()
 
-    def make_inspector(self) -> ServiceInspector:
+    def make_inspector(self, head: HeadMonitor) -> ServiceInspector:
         """Return the object that answers `/v1/tokenize`, `/v1/status` and `/v1/reward_plan`.
 
         It shares this scorer's tokenizer.
         """
-        return ServiceInspector(self._app, self._scorer.encoder, self._max_tokens)
+        return ServiceInspector(self._app, self._scorer.encoder, self._max_tokens, head)
 
 
 class ModelFreeScorer(ServiceScorer):
@@ -139,29 +141,33 @@ class ModelFreeScorer(ServiceScorer):
 class ServiceSleeper:
     """Implements the sleep and wake routes for this Serve application."""
 
-    def __init__(self, app: str) -> None:
-        self._app = app
+    def __init__(self, app: str, head: HeadMonitor) -> None:
+        self._app, self._head = app, head
 
     async def sleep(self, level: int, *, deadline_s: float) -> None:
-        await fall_asleep(self._app, level, time.monotonic() + deadline_s)
+        deadline = time.monotonic() + deadline_s
+        await self._head.guard(lambda: fall_asleep(self._app, level, deadline), deadline_s)
 
     async def wake(self, *, deadline_s: float) -> None:
-        await wake_up(self._app, time.monotonic() + deadline_s)
+        deadline = time.monotonic() + deadline_s
+        await self._head.guard(lambda: wake_up(self._app, deadline), deadline_s)
 
     async def is_sleeping(self) -> bool:
-        return await is_asleep(self._app)
+        return await self._head.guard(lambda: is_asleep(self._app))
 
 
 class ServiceInspector:
     """Implements `/v1/tokenize`, `/v1/status` and `/v1/reward_plan` for this Serve application."""
 
-    def __init__(self, app: str, encoder: ServedEncoder, max_tokens: int) -> None:
+    def __init__(
+        self, app: str, encoder: ServedEncoder, max_tokens: int, head: HeadMonitor
+    ) -> None:
         """Inspect the Serve application `app`.
 
         `max_tokens` limits the total tokens of one `/v1/tokenize` request.
         """
         self._app, self._encoder = app, encoder
-        self._max_tokens = max_tokens
+        self._max_tokens, self._head = max_tokens, head
         self._status = CachedCall(functools.partial(read_status, app), PROBE_CACHE_TTL_S)
         self._batcher = BatcherClient(app)
 
@@ -174,7 +180,7 @@ class ServiceInspector:
         )
 
     async def status(self) -> Snapshot:
-        return await self._status.get()
+        return await self._head.guard(self._status.get)
 
     async def samples(self, recording: str, first: int, last: int) -> bytes:
         return await read_samples(self._app, recording, first, last)
@@ -207,19 +213,21 @@ class Ingress:
         self._keys = KeyRing([UNMATCHABLE_KEY])
         self._limit = RequestLimit(config.http)
         self._rows = RowScorer(batcher.app_name, metrics)
+        self._app, self._awaits_model = batcher.app_name, needs_model(config)
+        head = HeadMonitor()
         app = build_http_app(
             scorer,
             config.http,
             metrics,
-            inspector=scorer.make_inspector(),
-            sleeper=ServiceSleeper(batcher.app_name),
+            inspector=scorer.make_inspector(head),
+            sleeper=ServiceSleeper(batcher.app_name, head),
             keys=self._keys,
             limit=self._limit,
             echo_request_id=False,
             activated=config.engine.activation != "none" and not config.rewards,
         )
         app.include_router(
-            build_metrics_route(batcher.app_name, self._keys, config.http.open_to_network)
+            build_metrics_route(batcher.app_name, self._keys, config.http.open_to_network, head)
         )
         app.add_middleware(BodyInScope)
 
@@ -247,8 +255,12 @@ class Ingress:
     async def check_health(self) -> None:
         """Start loading the tokenizer in the background, so that the first request does not wait.
 
-        Serve calls this periodically as a health check, which never fails.
+        Serve calls this periodically as a health check, which never fails. The first call is part
+        of the start and has no timeout, so it keeps a new application from being RUNNING too early.
         """
+        if self._awaits_model:
+            await wait_for_first_load(self._app)
+            self._awaits_model = False
         if self._warmup is None or (self._warmup.done() and not self._warmup.result()):
             self._warmup = asyncio.create_task(self._scorer.ready())
 

@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from typing import Any
 
 import aiohttp
-import ray
 from fastapi import APIRouter, Depends, Response
 
 from cluster.errors import NotReady
 from cluster.serving.http.api_keys import KeyRing, require_key
 from cluster.serving.runtime.cached_call import CachedCall
+from cluster.serving.runtime.head_monitor import HeadMonitor
 from cluster.serving.runtime.ray_private import find_auth_token
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -29,10 +29,12 @@ PROXY_STATUS = "ray_serve_proxy_status"
 UNREACHABLE_NODES = "ray_reward_metrics_unreachable_nodes"
 
 
-def build_metrics_route(app: str, keys: KeyRing, open_to_network: bool) -> APIRouter:
+def build_metrics_route(
+    app: str, keys: KeyRing, open_to_network: bool, head: HeadMonitor
+) -> APIRouter:
     """Return the route that exports the metrics of the Serve application `app`."""
     routes = APIRouter(dependencies=[Depends(require_key(keys, open_to_network))])
-    page = CachedCall(functools.partial(_collect_metrics, app), CACHE_TTL_S)
+    page = CachedCall(functools.partial(_collect_metrics, app, head), CACHE_TTL_S)
 
     @routes.get(
         "/metrics", summary="Get Prometheus metrics", tags=["inspection"], response_class=Response
@@ -44,8 +46,8 @@ def build_metrics_route(app: str, keys: KeyRing, open_to_network: bool) -> APIRo
     return routes
 
 
-async def _collect_metrics(app: str) -> bytes:
-    nodes = [node for node in await asyncio.to_thread(ray.nodes) if node["Alive"]]
+async def _collect_metrics(app: str, head: HeadMonitor) -> bytes:
+    nodes = await head.list_nodes()
     token = find_auth_token()
     async with aiohttp.ClientSession(
         headers={"Authorization": f"Bearer {token}"} if token else None,

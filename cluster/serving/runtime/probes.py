@@ -50,7 +50,7 @@ async def _iter_responses(
     with contextlib.suppress(RayError, RayServeException, TimeoutError):
         futures = await _broadcast(handle, method, timeout_s)
         try:
-            async for future in _as_completed(futures, timeout_s):
+            async for future in iter_completed(futures, timeout_s):
                 with contextlib.suppress(RayError, RayServeException):
                     yield future.result()
         finally:
@@ -71,7 +71,7 @@ async def call_all_replicas(
         futures = await _broadcast(handle, method, timeout_s, *args)
     except (RayError, RayServeException, TimeoutError):
         return [None]
-    done = [future async for future in _as_completed(futures, timeout_s)]
+    done = [future async for future in iter_completed(futures, timeout_s)]
     for future in futures:
         future.cancel()
     return [future.result() if _has_succeeded(future, done) else None for future in futures]
@@ -86,14 +86,14 @@ async def _broadcast(
     """
     lookup_task = asyncio.ensure_future(call_each_replica(handle, method, *args))
     try:
-        async for lookup in _as_completed([lookup_task], timeout_s):
+        async for lookup in iter_completed([lookup_task], timeout_s):
             return [asyncio.ensure_future(result.get_async()) for result in lookup.result()]
     finally:
         lookup_task.cancel()
     raise TimeoutError
 
 
-async def _as_completed(
+async def iter_completed(
     futures: Collection[asyncio.Future[Any]], timeout_s: float
 ) -> AsyncGenerator[asyncio.Future[Any], None]:
     """Yield futures as they complete, and stop after about `timeout_s`.
