@@ -1,6 +1,6 @@
 """A service under trainers, in virtual time.
 
-The burst tracker, the load reports, the policy, and Serve's rules for delays and scaling factors
+The arrival log, the load reports, the policy, and Serve's rules for delays and scaling factors
 are the real code. The queue, the replicas and the trainers are simulated.
 """
 
@@ -21,11 +21,11 @@ from ray.serve import autoscaling_policy
 from ray.serve.config import AutoscalingConfig
 
 from cluster.serving.autoscaling import TokenPolicy
-from cluster.serving.autoscaling.bursts import BurstTracker
 from cluster.serving.autoscaling.reports import encode_bursts
 from cluster.serving.batching.load_tracker import QueueState, make_autoscaling_stats
 from cluster.serving.batching.replica_pool import MAX_BATCHES_PER_REPLICA
 from cluster.serving.names import BATCHER, REPLICA
+from cluster.serving.runs.arrivals import ArrivalLog
 
 TOKENS_PER_S = 40_000
 CALL_TOKENS = 16_000
@@ -97,7 +97,7 @@ class Service:
         self.workload = workload
         self.trainers = [Trainer(name, steps) for name, steps in workload.jobs.items()]
         self.replicas = [Replica(0.0) for _ in range(workload.min_replicas)]
-        self.bursts = BurstTracker()
+        self.bursts = ArrivalLog()
         self.now = self.forward_s = 0.0
         self.n_calls = 0
         self._scale = scale
@@ -129,8 +129,9 @@ class Service:
                 self._dispatch()
             self.now = len(targets)
             targets.append(max(self.workload.min_replicas, min(MAX_REPLICAS, self._scale(self))))
-            new = [Replica(self.now + self.workload.start_s) for _ in range(targets[-1])]
-            self.replicas = (self.replicas + new)[: targets[-1]]
+            del self.replicas[targets[-1] :]
+            while len(self.replicas) < targets[-1]:
+                self.replicas.append(Replica(self.now + self.workload.start_s))
             self._dispatch()
         return targets
 
@@ -150,7 +151,7 @@ class Service:
         self.n_calls += 1
 
     def _dispatch(self) -> None:
-        running = [each for each in self.replicas if each.ready_at <= self.now]
+        running = [each for each in self.replicas if self._queue and each.ready_at <= self.now]
         while self._queue and running:
             replica = min(running, key=lambda each: each.n_batches)
             if replica.n_batches == MAX_BATCHES_PER_REPLICA:

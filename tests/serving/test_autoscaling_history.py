@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from cluster.serving.autoscaling.bursts import MAX_JOBS, Burst, BurstTracker
+from cluster.serving.autoscaling.bursts import MAX_JOBS, Burst
 from cluster.serving.autoscaling.decision import QueueLoad, Reaction, Replicas, Settings, decide
 from cluster.serving.autoscaling.forecast import make_forecast
 from cluster.serving.autoscaling.history import History, StartTimer
@@ -14,6 +14,7 @@ from cluster.serving.autoscaling.reports import Reports
 from cluster.serving.autoscaling.spare_gpus import RESTART_S, SpareGpus
 from cluster.serving.autoscaling.summary import JobSummary, summarize
 from cluster.serving.batching.autoscaling_metrics import record_summary
+from cluster.serving.runs.arrivals import ArrivalLog
 from cluster.serving.telemetry.metric_definitions import AUTOSCALING_METRICS
 
 
@@ -33,29 +34,42 @@ def observe(history, now, bursts, forward_s=0.0):
 
 
 def test_a_burst_ends_after_a_quiet_time_and_waits_only_while_work_is_queued():
-    tracker = BurstTracker()
-    assert tracker.begin_call("a", 10, now=0) == 0
-    tracker.set_backlog(True, now=1)
-    assert tracker.begin_call("b", 7, now=2) == 0
-    tracker.set_backlog(False, now=40)
-    tracker.end_call("a", 10, work_s=3, now=42)
-    assert tracker.begin_call("a", 5, now=51) == 0
-    tracker.end_call("a", 5, work_s=1, now=52)
-    assert tracker.get_latest(60) == {
-        "a": Burst(0, 0, 52, tokens=15, work_s=4, waited_s=39, kept_up_s=4),
-        "b": Burst(0, 2, 60, tokens=7, pending_tokens=7, waited_s=38, kept_up_s=20),
+    log = ArrivalLog()
+    log.begin_call("a", 10, now=0)
+    log.set_backlog(True, now=1)
+    log.begin_call("b", 7, now=2)
+    log.set_backlog(False, now=40)
+    log.end_call("a", 10, work_s=3, now=42)
+    log.begin_call("a", 5, now=51)
+    log.end_call("a", 5, work_s=1, now=52)
+    assert log.get_latest(60) == {
+        "a": Burst(0, 0, 52, tokens=15, work_s=4, waited_s=39, streamed_s=12),
+        "b": Burst(0, 2, 60, tokens=7, pending_tokens=7, waited_s=38),
     }
-    assert [tracker.begin_call(job, 1, now=62) for job in "ab"] == [1, 0]
+    for job in "ab":
+        log.begin_call(job, 1, now=62)
+    assert [burst.number for burst in log.get_latest(62).values()] == [1, 0]
+
+
+@pytest.mark.parametrize(("in_flight", "streamed_s"), [(1000, 60), (20, 0)])
+def test_calls_that_only_replace_finished_ones_are_not_streamed(in_flight, streamed_s):
+    log = ArrivalLog()
+    log.set_backlog(True, now=0)
+    for i in range(601):
+        if i >= in_flight:
+            log.end_call("a", 1, 0.1, now=i / 10)
+        log.begin_call("a", 1, now=i / 10)
+    assert log.get_latest(60)["a"].streamed_s == pytest.approx(streamed_s, abs=0.1)
 
 
 def test_only_idle_jobs_are_forgotten():
-    tracker = BurstTracker()
-    tracker.begin_call("waits", 1, now=0)
+    log = ArrivalLog()
+    log.begin_call("waits", 1, now=0)
     for i in range(1000):
-        tracker.begin_call(str(i), 1, now=i)
-        tracker.end_call(str(i), 1, 0, now=i)
-    assert len(tracker.get_latest(1000)) == MAX_JOBS
-    assert tracker.get_latest(1000).keys() >= {"waits", "999"}
+        log.begin_call(str(i), 1, now=i)
+        log.end_call(str(i), 1, 0, now=i)
+    assert len(log.get_latest(1000)) == MAX_JOBS
+    assert log.get_latest(1000).keys() >= {"waits", "999"}
 
 
 @pytest.mark.parametrize(
@@ -74,11 +88,23 @@ def test_a_rhythm_needs_mostly_similar_pauses(pauses, period_s):
     assert (rhythm and rhythm.period_s) == period_s
 
 
-def test_probes_are_not_steps_and_stragglers_belong_to_their_step():
+def test_minor_bursts_are_not_steps_but_extend_their_tail():
     bursts = steps(600, 600, 600)
-    minor = [Burst(0, b.end + s, b.end + s, 10) for b in bursts for s in (30, 200, 400)]
-    rhythm = make_forecast(bursts + minor).rhythm
-    assert (rhythm.period_s, rhythm.pause_s, rhythm.work_s) == (620, 570, 100)
+    minor = [Burst(0, b.end + s, b.end + s, 10) for b in bursts for s in (30, 60, 580)]
+    job = make_forecast(bursts + minor)
+    assert (job.rhythm.period_s, job.rhythm.pause_s, job.estimate_replicas(25)) == (620, 600, 4)
+    assert 80 <= job.rhythm.tail_s <= 100
+
+
+def test_the_record_of_an_earlier_release_is_restored():
+    bursts = [[i, 620 * i, 620 * i + 20, 4000, 0, 100, 20, 0] for i in range(3)]
+    usage, history = [60, 900, 300], History()
+    jobs = {"a": [{"x": bursts}, usage]}
+    history.observe_replicas(1, 0, now=1298)  # Serve is still recovering this replica.
+    history.restore({"jobs": jobs, "starts": [70], "usage": usage, "forward_s": {"x": 300}})
+    history.observe_replicas(1, 1, now=1300)
+    summary = summarize(history, 1, "why", 1, now=1300)
+    assert (summary.start_s, summary.jobs) == (70, {"a": JobSummary(620, 560, 20, 60, 902, 300)})
 
 
 def test_the_parts_of_a_step_on_several_batchers_are_one_step():
@@ -86,8 +112,8 @@ def test_the_parts_of_a_step_on_several_batchers_are_one_step():
     for burst in steps(600, 600):
         later = replace(burst, start=burst.start + 1)
         observe(history, burst.end, {("x", "a"): burst, ("y", "a"): later})
-    rhythm = history.forecasts["a"].rhythm
-    assert (rhythm.period_s, rhythm.work_s) == (620, 200)
+    job = history.forecasts["a"]
+    assert (job.rhythm.period_s, job.estimate_replicas(25)) == (620, 8)
 
 
 def test_the_rhythm_survives_a_batcher_that_dies_during_a_step():
@@ -114,8 +140,8 @@ def test_much_smaller_steps_get_a_rhythm_of_their_own():
     large = steps(600, 600, 600)
     later = steps(*[200] * 9, start=large[-1].end + 200)
     small = [replace(burst, tokens=400, work_s=10) for burst in later]
-    rhythm = make_forecast(large + small).rhythm
-    assert (rhythm.period_s, rhythm.work_s) == (220, 10)
+    job = make_forecast(large + small)
+    assert (job.rhythm.period_s, job.estimate_replicas(10)) == (220, 1)
 
 
 def test_the_start_time_is_that_of_a_scale_ups_slowest_replica_without_one_outlier():
@@ -136,6 +162,13 @@ def test_a_start_that_is_cancelled_late_raises_the_estimate():
     for target, now, expected_s in ((1, 0, 60), (0, 10, 60), (1, 20, 60), (0, 220, 200)):
         timer.observe(target, 0, now)
         assert timer.start_s == expected_s
+
+
+def test_a_replica_that_stays_pending_beside_others_that_start_is_no_sample():
+    timer = StartTimer()
+    for target, running, now in ((1, 1, 0), (5, 1, 10), (5, 4, 80), (1, 1, 500)):
+        timer.observe(target, running, now, least=1)
+    assert timer.start_s == 70
 
 
 def test_a_replica_that_is_only_updated_is_no_sample():
@@ -166,7 +199,7 @@ def test_the_summary_counts_each_report_once_and_survives_a_restart():
     assert (summary.gpu_s_held, summary.gpu_s_used) == (2 * 5 * 1240, 600)
     record_summary(summary, sink := Mock())
     assert tuple(call.args[0] for call in sink.record.call_args_list) == AUTOSCALING_METRICS
-    assert summarize(restored, 5, "why", 2, now=2100).jobs["a"].next_burst_s is None
+    assert summarize(restored, 5, "why", 2, now=2400).jobs["a"].next_burst_s is None
     assert summarize(restored, 5, "why", 2, now=2600).jobs == {}
 
 

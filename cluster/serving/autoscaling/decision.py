@@ -7,16 +7,18 @@ traffic is served by following the queue, with delays.
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import NamedTuple
 
-from cluster.serving.autoscaling.bursts import QUIET_S
-from cluster.serving.autoscaling.forecast import Forecast, Rhythm
+from cluster.serving.autoscaling.forecast import Forecast
 from cluster.serving.autoscaling.spare_gpus import Room
 
 HEADROOM = 0.1
 """The fraction by which a step may be larger, or a start slower, than predicted."""
+LINGER_STARTS = 5
+"""The last replica waits for a late step for at least this many times as long as a start takes."""
 LOAD_WINDOW_S = 30.0
 """The time over which the number of busy replicas is averaged, unless Serve's config changes it."""
 
@@ -118,27 +120,31 @@ def decide(
         return Decision(target, _describe_load(load), Reaction(replicas.target))
     planned = {name: job for name, job in jobs.items() if job.is_on_schedule(now)}
     other_load = _leave_out(planned, jobs, load, now)
-    room = replicas.room
-    if room is not None:  # A replica that waits for a GPU would take the trainer's when it exits.
-        fitting = room.replicas if room.is_trainer_away else max(room.replicas, replicas.running)
-        needed = follow_queue(other_load, replicas.target, settings.target_drain_s)
-        reaction = reaction._replace(replicas=min(reaction.replicas, max(needed, fitting)))
+    room, wait_s = replicas.room, (1 - HEADROOM) * settings.acceptable_wait_s
+    others = [job for name, job in jobs.items() if name not in planned and job.is_active(now)]
+    needed = follow_queue(other_load, replicas.target, settings.target_drain_s)
+    limit, why = _limit_idle_replicas(others, replicas, wait_s)
+    n_held = min(reaction.replicas, max(needed, limit))
+    load_reason = why if n_held < reaction.replicas else _describe_load(other_load)
+    reaction = reaction._replace(replicas=n_held)
     reaction = _react(now, other_load, tuple(planned), replicas.target, settings, reaction)
+    is_awaited = replicas.target > 0 and any(
+        _keeps_last_replica(now, job, replicas.start_s) for job in jobs.values()
+    )
     if not planned:
-        return Decision(reaction.replicas, _describe_load(load), reaction)
+        return Decision(max(reaction.replicas, int(is_awaited)), load_reason, reaction)
 
     # One replica is not reserved for other traffic, which may be a mere health probe.
     reserved = reaction.replicas if reaction.replicas > 1 else 0
-    n_steps, reason = _plan_steps(now, planned, replicas, reserved, settings.acceptable_wait_s)
+    n_steps, reason = _plan_steps(now, planned, replicas, reserved, wait_s)
     if room is not None and room.is_trainer_away and n_steps > room.replicas:
         n_steps, reason = room.replicas, "the other GPUs are left for a trainer that has exited"
-    was_in_use = replicas.target > 0 and any(job.burst.is_open(now) for job in planned.values())
-    is_in_use = load.waiting_tokens > 0 or load.waiting_calls > 0 or was_in_use
+    is_in_use = load.waiting_tokens > 0 or load.waiting_calls > 0 or is_awaited
     target, reason = max(
         (n_steps, reason),
-        (reaction.replicas, _describe_load(other_load)),
+        (reaction.replicas, load_reason),
         (_catch_up(now, load, replicas, settings), f"{_describe_load(load)}, more than planned"),
-        (int(is_in_use), "calls are arriving"),
+        (int(is_in_use), f"{reason}, and one replica is kept for further calls"),
         key=lambda option: option[0],
     )
     return Decision(target, reason, reaction)
@@ -155,12 +161,6 @@ def follow_queue(load: QueueLoad, current_target: int, target_drain_s: float) ->
     return max(int(is_in_use), n_busy, math.ceil(load.backlog_s / target_drain_s))
 
 
-def count_replicas_for_step(rhythm: Rhythm, acceptable_wait_s: float) -> int:
-    """Return the fewest replicas with which a step waits no longer than is acceptable."""
-    available_s = (1 - HEADROOM) * acceptable_wait_s + rhythm.streamed_s
-    return max(1, math.ceil(rhythm.work_s / available_s))
-
-
 def label_job(job: str) -> str:
     """Return the words for a job in messages and tables."""
     return f"job {job}" if job else "unnamed callers"
@@ -170,32 +170,31 @@ def _plan_steps(
     now: float, jobs: Mapping[str, Forecast], replicas: Replicas, reserved: int, wait_s: float
 ) -> tuple[int, str]:
     """Return `reserved` plus the replicas for the jobs' current and next steps, and the reason."""
-    lead_s = (1 + HEADROOM) * replicas.start_s + QUIET_S / 2
-    min_off_s = max(QUIET_S, replicas.start_s / 4)  # A shorter release is not worth a restart.
+    lead_s = (1 + HEADROOM) * replicas.start_s
+    min_off_s = replicas.start_s / 4  # A shorter release is not worth a restart.
     n_start, n_keep, reasons = reserved, 0, []
     next_in_s = math.inf
     for name, job in jobs.items():
-        step, burst, rhythm = job.step, job.burst, job.rhythm
+        step, rhythm = job.step, job.rhythm
         assert rhythm is not None
-        n = count_replicas_for_step(rhythm, wait_s)
         pause_s = 0.0 if step.pending_tokens else now - step.end
         due_in_s = rhythm.min_pause_s - pause_s
-        # The first calls of a streamed step are a minor burst, until more have arrived.
-        late_s = (burst.start if burst.is_open(now) else now) - step.end - rhythm.max_pause_s
-        if step.is_open(now) or now < step.start + step.waited_s + rhythm.unqueued_s:
+        if step.is_open(now):
             reasons.append(f"a step of {label_job(name)} is in progress")
-        elif late_s > 0:
+        elif pause_s > rhythm.max_pause_s:
             continue
         elif due_in_s <= lead_s + min_off_s:
             reasons.append(
-                f"{rhythm.work_s:.0f} s of work from {label_job(name)} is expected in "
+                f"{step.work_s:.0f} s of work from {label_job(name)} is expected in "
                 f"{max(0.0, rhythm.pause_s - pause_s):.0f} s, and a replica starts in "
                 f"{replicas.start_s:.0f} s"
             )
         else:
             next_in_s = min(next_in_s, rhythm.pause_s - pause_s)
             continue
-        if due_in_s <= lead_s:
+        n = max(1, math.ceil(job.estimate_replicas(wait_s)))
+        # Further replicas can still help a step whose calls will go on for longer than a start.
+        if due_in_s <= lead_s or now + lead_s < step.start + job.examples[-2].streamed_s:
             n_start += n
         else:
             n_keep += n
@@ -203,6 +202,32 @@ def _plan_steps(
         reasons.append(f"the next step is expected in {next_in_s:.0f} s")
     target = max(n_start, min(replicas.target, n_start + n_keep))
     return target, "; ".join(reasons) or "no further step is expected"
+
+
+def _keeps_last_replica(now: float, job: Forecast, start_s: float) -> bool:
+    """Return whether a job may soon send a call, which would wait for a whole start."""
+    if (rhythm := job.rhythm) is None:
+        return False
+    if job.burst.is_open(now) or now < job.step.start + rhythm.tail_s:
+        return True
+    # It stops only if it can stay off for as long as it then takes to start.
+    pause_s = now - job.step.end
+    return rhythm.min_pause_s - 2 * start_s < pause_s < rhythm.pause_s + LINGER_STARTS * start_s
+
+
+def _limit_idle_replicas(
+    jobs: Sequence[Forecast], replicas: Replicas, wait_s: float
+) -> tuple[int, str]:
+    """Return the most replicas to hold for `jobs` without a rhythm, and the reason."""
+    limits = []
+    if (room := replicas.room) is not None:
+        # A replica that waits for a GPU would take the trainer's when it exits.
+        fitting = room.replicas if room.is_trainer_away else max(room.replicas, replicas.running)
+        limits.append((fitting, "the other GPUs are left for a trainer"))
+    if jobs and all(job.examples for job in jobs):
+        n = math.ceil(sum(job.estimate_replicas(wait_s) for job in jobs))
+        limits.append((max(1, n), "recent steps needed no more"))
+    return min(limits, key=lambda limit: limit[0], default=(sys.maxsize, ""))
 
 
 def _catch_up(now: float, load: QueueLoad, replicas: Replicas, settings: Settings) -> int:
@@ -227,11 +252,10 @@ def _leave_out(
     all_pending = sum(burst.pending_tokens for burst in recent.values())
     share = sum(burst.pending_tokens for burst in others) / all_pending if all_pending else 0.0
     busy = sum(burst.work_s / max(LOAD_WINDOW_S, now - burst.start) for burst in others)
-    return replace(
-        load,
+    return QueueLoad(
         waiting_tokens=share * load.waiting_tokens,
+        tokens_per_s=load.tokens_per_s,
         busy_replicas=min(busy, load.busy_replicas),
-        waiting_calls=0.0,
     )
 
 

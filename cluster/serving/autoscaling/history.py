@@ -11,7 +11,9 @@ from cluster.serving.autoscaling.reports import Reports
 
 DEFAULT_START_S = 60.0
 """The time that a replica is assumed to need to start, until one has been measured."""
-MAX_BURSTS = 64
+MAX_PENDING_S = 900.0
+"""The longest start time that is inferred from replicas that never ran."""
+MAX_BURSTS = 128
 """The number of bursts that are remembered for each job and batcher."""
 MAX_LAG_S = 60.0
 """The longest that a report is assumed to take from a batcher to the policy."""
@@ -55,17 +57,20 @@ class StartTimer:
         """The expected time of the next start."""
         return estimate_high(self.samples) if self.samples else DEFAULT_START_S
 
-    def observe(self, target: int, running: int, now: float) -> None:
-        """Record the current numbers of requested and running replicas."""
+    def observe(self, target: int, running: int, now: float, least: int = 0) -> None:
+        """Record the numbers of requested and running replicas. `least` is `min_replicas`."""
         for _ in range(min(running - self._running, len(self.requested_at))):
             self._add_sample(self.requested_at.pop(0), now)
         # A replica that is only being updated or recovered would be a misleading sample.
         self.requested_at += [now] * (target - self._target)
+        has_scaled = max(running, self._running) > least
         self._target, self._running = target, running
         n_starting = max(0, target - running)
+        # A cancelled replica may have had no GPU. It counts only if scaling has brought no replica
+        # at all: an earlier request then holds no GPU, unless the start is really that slow.
         for at in self.requested_at[n_starting:]:
-            if now - at > self.start_s:  # Otherwise an estimate that is too low would never grow.
-                self._add_sample(at, now)
+            if not has_scaled and now - at > self.start_s:
+                self._add_sample(at, min(now, at + MAX_PENDING_S))
         del self.requested_at[n_starting:]
 
     def _add_sample(self, requested_at: float, now: float) -> None:
@@ -85,9 +90,9 @@ class History:
         self._forward_s: dict[str, float] = {}
         self._observed_at: float | None = None
 
-    def observe_replicas(self, target: int, running: int, now: float) -> None:
+    def observe_replicas(self, target: int, running: int, now: float, least: int = 0) -> None:
         """Record the current replicas. Jobs share them in proportion to their latest steps."""
-        self.starts.observe(target, running, now)
+        self.starts.observe(target, running, now, least)
         held_s = 0.0 if self._observed_at is None else target * max(0.0, now - self._observed_at)
         self._observed_at = now
         self.usage.held_s += held_s
@@ -136,6 +141,7 @@ class History:
         }
         self.starts.samples, self._forward_s = record["starts"], record["forward_s"]
         self.usage, self.jobs, self.forecasts = Usage(*record["usage"]), jobs, {}
+        self.starts.requested_at = []  # These replicas are being recovered, or began earlier.
         for name in jobs:
             self._update_forecast(name)
 
@@ -143,6 +149,8 @@ class History:
         """Store a new burst or the new state of one, and return whether anything has changed."""
         job = self.jobs.setdefault(name, JobHistory())
         bursts = job.bursts.setdefault(batcher, [])
+        if bursts and bursts[-1] == burst:
+            return False
         old = Burst(burst.number, burst.start, burst.start)
         # The number starts again at 0 if the batcher has forgotten the job in between.
         if (
@@ -166,4 +174,5 @@ class History:
         job = self.jobs[name]
         since = max(each[-1].end for each in job.bursts.values()) - FORGET_AFTER_S
         job.bursts = {batcher: each for batcher, each in job.bursts.items() if each[-1].end > since}
-        self.forecasts[name] = make_forecast(b for each in job.bursts.values() for b in each)
+        bursts = (burst for each in job.bursts.values() for burst in each)
+        self.forecasts[name] = make_forecast(bursts, self.forecasts.get(name))

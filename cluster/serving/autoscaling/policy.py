@@ -110,7 +110,9 @@ class TokenPolicy:
             )
         self._target = target
         self._reason = "Serve applied its config or received a request at zero replicas"
-        self._history.observe_replicas(target, ctx.current_num_replicas, ctx.current_time)
+        self._history.observe_replicas(
+            target, ctx.current_num_replicas, ctx.current_time, ctx.capacity_adjusted_min_replicas
+        )
 
     def _scale_replicas(self, ctx: Any, reports: Reports) -> int:
         now, current, history = ctx.current_time, ctx.target_num_replicas, self._history

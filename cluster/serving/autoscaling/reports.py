@@ -30,7 +30,7 @@ BURST_FIELDS = [
     "pending_tokens",
     "work_s",
     "waited_s",
-    "kept_up_s",
+    "kept_up_s",  # `streamed_s`, under the key that batchers of every release use
 ]
 """A job's latest burst is reported under the keys `burst/FIELD/JOB`."""
 REPEAT_BURST_S = 120.0
@@ -68,7 +68,8 @@ def encode_bursts(bursts: Mapping[str, Burst], now: float) -> dict[str, float]:
     for job, b in bursts.items():
         if now - b.end < REPEAT_BURST_S:
             times = now - b.start, b.end - b.start
-            values = b.number, *times, b.tokens, b.pending_tokens, b.work_s, b.waited_s, b.kept_up_s
+            load = b.tokens, b.pending_tokens, b.work_s
+            values = b.number, *times, *load, b.waited_s, b.streamed_s
             for name, value in zip(BURST_FIELDS, values, strict=True):
                 stats[f"burst/{name}/{job}"] = float(value)
     return stats

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from cluster.serving.autoscaling import reports
-from cluster.serving.autoscaling.bursts import BurstTracker
 from cluster.serving.batching.prefixes import count_unique_tokens
 from cluster.serving.batching.request_table import PendingCall, QueuedSequence
 from cluster.serving.protocol import BatchResult
+from cluster.serving.runs.arrivals import ArrivalLog
 from cluster.serving.telemetry.metrics import ServingMetrics
 
 
@@ -29,7 +29,7 @@ class LoadTracker:
     def __init__(self, metrics: ServingMetrics, token_budget: int, share_prompts: bool) -> None:
         self.running_tokens = 0
         self.drain_rate, self.compute_rate = ReplicaRate(), ReplicaRate()
-        self.bursts = BurstTracker()
+        self.bursts = ArrivalLog()
         self._submitted_rate = ReplicaRate()  # with shared prefixes counted every time
         self._metrics = metrics
         self._token_budget = token_budget

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import pairwise
 
-from cluster.serving.autoscaling.bursts import QUIET_S
+from cluster.serving.runs.boundaries import QUIET_S, begins_burst
 from cluster.serving.runs.history import OpenStep, Run, find_entry
 from cluster.serving.runs.job import Job, Launch
 from cluster.serving.runs.measure import StepReport
@@ -212,7 +212,7 @@ def _number_burst(launch: Launch, report: StepReport) -> tuple[int, float]:
     )
     if (
         was_evaluated
-        or report.started_at - last.ended_at >= QUIET_S
+        or begins_burst(report.started_at, last.ended_at)
         or report.last_call_at - last.started_at >= MAX_BURST_S
     ):
         return last.last + 1, last.ended_at
