@@ -2,7 +2,10 @@
 
 import importlib
 import os
-import time
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -13,12 +16,11 @@ import ray
 from support.serving import until
 
 from cluster import connect
-from cluster.serving.autoscaling.bursts import QUIET_S
+from cluster.serving.autoscaling.store import read_summary
 from cluster.serving.names import APP
+from cluster.serving.runs.boundaries import QUIET_S
 from cluster.serving.runtime.ray_jobs import get_current_job_id
 from cluster.serving.status import status
-
-MAX_STEPS = 25
 
 
 @pytest.fixture
@@ -32,39 +34,65 @@ def check(monkeypatch):
         yield check
 
 
-def read_summary():
-    while (summary := status.snapshot(APP).autoscaling) is None:
-        time.sleep(0.5)
+@contextmanager
+def training(check):
+    """Run steps during the block. In their own thread, the pauses do not depend on the checks."""
+    client, rng, stop = connect(), np.random.default_rng(0), threading.Event()
+
+    def train():
+        while not stop.is_set():
+            check.run_step(client, 4, rng)
+            stop.wait(QUIET_S + 3)
+
+    with ThreadPoolExecutor(1) as thread:
+        steps = thread.submit(train)
+        try:
+            yield
+        finally:
+            stop.set()
+            steps.result()
+
+
+def wait_for_summary(read, job, condition):
+    """Return the first summary whose figures for `job` meet `condition`."""
+    summary = None
+
+    def is_met():
+        nonlocal summary
+        summary = read()
+        return summary and job in summary.jobs and condition(summary.jobs[job])
+
+    until(is_met)
     return summary
 
 
 @pytest.mark.ray
 def test_a_node_is_added_ahead_of_a_jobs_steps_and_leaves_after_them(check):
-    client, rng, job = connect(), np.random.default_rng(0), get_current_job_id()
-    assert check.count_gpus() == {"replica": 1, "cluster": 1}
+    job = get_current_job_id()
+    names = [each["name"] for each in ray.util.list_named_actors(all_namespaces=True)]
+    [batcher] = [name.split("#")[-1] for name in names if f"{APP}#Batcher#" in name]
+    read_stored = partial(read_summary, APP, batcher)
+    until(lambda: check.count_gpus() == {"replica": 1, "cluster": 1})
 
-    def step_until(condition):
-        for _ in range(MAX_STEPS):
-            check.run_step(client, 4, rng)
-            resume_at = time.monotonic() + QUIET_S + 3
-            time.sleep(QUIET_S - 2)
-            if condition():
-                return
-            time.sleep(max(0, resume_at - time.monotonic()))
-        pytest.fail(f"not reached: {read_summary()}")
+    with training(check):
+        wait_for_summary(read_stored, job, lambda figures: figures.period_s)
+        until(lambda: check.count_gpus() == {"replica": 2, "cluster": 2})
+        shown = wait_for_summary(
+            lambda: status.snapshot(APP).autoscaling, job, lambda figures: figures.period_s
+        )
+        assert shown.jobs[job].period_s > QUIET_S
+        assert shown.gpu_s_held > shown.gpu_s_used > 0
+        assert shown.jobs[job].waited_s > 0
+        until(check.read_decisions)
+        assert "from 1 to 2 replicas" in check.read_decisions()[0]
+        assert f"job {job}" in check.read_decisions()[0]
 
-    step_until(lambda: check.count_gpus() == {"replica": 2, "cluster": 2})
-    summary = read_summary()
-    assert summary.jobs[job].period_s > QUIET_S
-    assert summary.gpu_s_held > summary.gpu_s_used > 0
-    assert summary.jobs[job].waited_s > 0
-    assert "from 1 to 2 replicas" in check.read_decisions()[0]
-    assert f"job {job}" in check.read_decisions()[0]
-
-    controller = ray.get_actor("SERVE_CONTROLLER_ACTOR", "serve")
-    psutil.Process(ray.get(controller.get_pid.remote())).kill()
-    check.run_step(client, 4, rng)
-    until(lambda: read_summary().gpu_s_used > summary.gpu_s_used)
-    assert read_summary().jobs[job].gpu_s_used > summary.jobs[job].gpu_s_used, "not restored"
+        controller = ray.get_actor("SERVE_CONTROLLER_ACTOR", "serve")
+        psutil.Process(ray.get(controller.get_pid.remote())).kill()
+        # The total grows with each batch, but a job's figure only when one of its calls ends. A
+        # controller without the history would know only the latest of at least three steps.
+        last = wait_for_summary(read_stored, job, bool).jobs[job].gpu_s_used
+        after = wait_for_summary(read_stored, job, lambda figures: figures.gpu_s_used != last)
+        assert after.jobs[job].gpu_s_used > last >= shown.jobs[job].gpu_s_used, "not restored"
 
     until(lambda: check.count_gpus() == {"replica": 1, "cluster": 1})

@@ -4,7 +4,6 @@ import os
 import re
 import shutil
 import socket
-import time
 from functools import partial
 from unittest.mock import Mock
 
@@ -20,13 +19,13 @@ from support.serving import SHIPPED, TEST_TIMEOUT_S, Ledger, client_of, config_f
 from cluster import HttpClient, Score, disconnect
 from cluster.cli import main
 from cluster.errors import ConfigError, NotReady
-from cluster.serving.autoscaling.policy import DOWNSCALE_DELAY_S
 from cluster.serving.deployment.deploy import call_replicas, deploy
 from cluster.serving.deployment.drain import PendingWork, poll_pending_work
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.deployment.ports import reserve_http_port
 from cluster.serving.runtime import ray_private
 from cluster.serving.runtime.placement import HEAD_RESOURCE
+from cluster.serving.status.status import snapshot
 
 # The only way to set the interval for one deployment in this version of Ray.
 pytestmark = pytest.mark.filterwarnings("ignore:The `metrics_interval_s` field:DeprecationWarning")
@@ -176,9 +175,9 @@ def test_a_replica_that_never_got_a_gpu_is_withdrawn_with_the_queue(
         ledger = Ledger(client)
         until(lambda: states_under(20).get("STARTING"))
         ledger.check("r1")
-        emptied = time.monotonic()
         until(lambda: states_under(0) == {"RUNNING": 1})
-    assert time.monotonic() - emptied < DOWNSCALE_DELAY_S / 2, "only the delay has stopped it"
+    # After the policy's delay, the reason would be the empty queue.
+    until(lambda: (summary := snapshot(APP).autoscaling) and "for a trainer" in summary.reason)
     ray.util.remove_placement_group(trainer)
 
 
