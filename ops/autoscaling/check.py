@@ -124,20 +124,26 @@ class GpuMeter:
 @click.option("--pause-s", default=600.0, help="The pause between steps, which varies by 10%.")
 @click.option("--load-s", default=40.0, help="The time to load, after node and process start.")
 @click.option("--min-replicas", default=1, type=click.IntRange(0, 8))
-def main(steps: int, pause_s: float, load_s: float, min_replicas: int) -> None:
+@click.option("--calls", default=125, type=click.IntRange(1), help="Calls of 32k tokens per step.")
+@click.option("--max-replicas", default=8, type=click.IntRange(1, 8))
+@click.option("--validate-every", default=0, help="Pause 60% longer after every Nth step.")
+def main(
+    steps: int, pause_s: float, load_s: float, calls: int, validate_every: int, **bounds: int
+) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     rng, pauses = np.random.default_rng(0), random.Random(0)
     with autoscaled_cluster(max_nodes=4, gpus_per_node=2, idle_s=60) as address:
-        deploy(address, load_s, {"min_replicas": min_replicas})
+        deploy(address, load_s, bounds)
         client, meter = connect(), GpuMeter()
         click.echo("Simulated GPUs. GPU-seconds count from the end of the previous step.\n")
         click.echo("| step | pause | waited | GPU-seconds with a replica | in the cluster |")
         click.echo("|---|---|---|---|---|")
         for step in range(1, steps + 1):
             before = meter.gpu_s
-            time.sleep(paused_s := pause_s * pauses.uniform(0.9, 1.1) if step > 1 else 0)
+            factor = 1.6 if validate_every and (step - 1) % validate_every == 0 else 1
+            time.sleep(paused_s := factor * pause_s * pauses.uniform(0.9, 1.1) if step > 1 else 0)
             meter.log(f"step {step} starts")
-            waited_s = run_step(client, 125, rng)
+            waited_s = run_step(client, calls, rng)
             held = [f"{meter.gpu_s[key] - before[key]:,.0f}" for key in before]
             click.echo(f"| {step} | {paused_s:.0f} s | {waited_s:.1f} s | {' | '.join(held)} |")
         meter.close()

@@ -5,6 +5,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from click.testing import CliRunner
 
 pytestmark = pytest.mark.slow
 
@@ -67,3 +68,42 @@ def test_serves_delays_apply_to_a_planned_job_too(benchmark):
     result, _ = trace(benchmark, {"a": [burst(benchmark, 900)] * 6}, policy)
     assert result.max_wait_s <= 25
     assert 920 + 4 * (60 + 20 + 200) < result.gpu_s < 5 * 920
+
+
+def test_the_last_replica_waits_for_a_late_step(benchmark):
+    steps = [burst(benchmark, pause_s, 4) for pause_s in (40, 40, 40, 40, 40, 200, 40)]
+    assert trace(benchmark, {"a": steps}, min_replicas=0)[0].max_wait_s < 5
+
+
+def test_the_last_replica_waits_for_the_slowest_rollout_and_then_stops(benchmark):
+    steps = [benchmark.Step(350, [*range(30), last_s]) for last_s in (95, 110, 60, 100, 75, 90)]
+    result, targets = trace(benchmark, {"a": steps}, min_replicas=0)
+    assert result.max_wait_s < 1
+    assert targets.count(0) > len(targets) / 3
+
+
+def test_replicas_are_ready_after_a_validation_and_stop_during_it(benchmark):
+    steps = [burst(benchmark, pause_s, 60) for pause_s in (150, 150, 150, 250) * 4]
+    result, targets = trace(benchmark, {"a": steps})
+    assert result.max_wait_s <= 25
+    assert (set(targets[-250:-110]), set(targets[-80:])) == ({1}, {3})
+
+
+def test_streamed_steps_are_sized_by_their_arrivals_although_they_queue(benchmark):
+    step = benchmark.Step(100, [i / 10 for i in range(400)])
+    result, targets = trace(benchmark, {"a": [step] * 13})
+    assert result.max_wait_s <= 25
+    assert max(targets[100:]) == 3
+
+
+def test_a_job_with_irregular_pauses_holds_what_a_step_needs(benchmark):
+    steps = [burst(benchmark, pause_s, 60) for pause_s in (0, 30, 280, 70, 140, 15, 250)]
+    assert set(trace(benchmark, {"a": steps})[1][-200:-50]) == {3}
+
+
+def test_the_replay_prints_the_costs_of_a_run_or_names_its_bad_cell(benchmark, tmp_path):
+    main, path = importlib.import_module("replay_runs").main, tmp_path / "run.csv"
+    path.write_text("# a note\ntokens,gen_s,train_s\n" + "1600000,20,10\n" * 6, "utf-8-sig")
+    assert "| run | 1.6M | 30 s | 20.0 / 100 (2) |" in CliRunner().invoke(main, [str(path)]).output
+    path.write_text("tokens,gen_s,train_s\n1600000,soon,10\n")
+    assert "step 1: gen_s must be a number" in CliRunner().invoke(main, [str(path)]).output
