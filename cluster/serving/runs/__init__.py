@@ -4,4 +4,6 @@
 2. Beside the client, `reporter` collects finished calls, and `measure` sums them by position.
 3. In one batcher, `tracker` decides where each sum belongs, and `history` holds it.
 4. `monitor` passes the histories on to `recording` and `store`; `summary` and `views` show them.
+
+`arrivals` measures the calls in flight for the autoscaler. It shares `boundaries` with `tracker`.
 """
