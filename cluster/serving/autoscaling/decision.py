@@ -120,7 +120,7 @@ def decide(
         return Decision(target, _describe_load(load), Reaction(replicas.target))
     planned = {name: job for name, job in jobs.items() if job.is_on_schedule(now)}
     other_load = _leave_out(planned, jobs, load, now)
-    room, wait_s = replicas.room, (1 - HEADROOM) * settings.acceptable_wait_s
+    room, wait_s = replicas.room, settings.acceptable_wait_s
     others = [job for name, job in jobs.items() if name not in planned and job.is_active(now)]
     needed = follow_queue(other_load, replicas.target, settings.target_drain_s)
     limit, why = _limit_idle_replicas(others, replicas, wait_s)
@@ -161,6 +161,11 @@ def follow_queue(load: QueueLoad, current_target: int, target_drain_s: float) ->
     return max(int(is_in_use), n_busy, math.ceil(load.backlog_s / target_drain_s))
 
 
+def count_replicas_for_steps(jobs: Sequence[Forecast], wait_s: float) -> int:
+    """Return the fewest replicas with which a step of each job waits no longer than `wait_s`."""
+    return max(1, math.ceil((1 + HEADROOM) * sum(job.estimate_replicas(wait_s) for job in jobs)))
+
+
 def label_job(job: str) -> str:
     """Return the words for a job in messages and tables."""
     return f"job {job}" if job else "unnamed callers"
@@ -192,7 +197,7 @@ def _plan_steps(
         else:
             next_in_s = min(next_in_s, rhythm.pause_s - pause_s)
             continue
-        n = max(1, math.ceil(job.estimate_replicas(wait_s)))
+        n = count_replicas_for_steps([job], wait_s)
         # Further replicas can still help a step whose calls will go on for longer than a start.
         if due_in_s <= lead_s or now + lead_s < step.start + job.examples[-2].streamed_s:
             n_start += n
@@ -225,8 +230,7 @@ def _limit_idle_replicas(
         fitting = room.replicas if room.is_trainer_away else max(room.replicas, replicas.running)
         limits.append((fitting, "the other GPUs are left for a trainer"))
     if jobs and all(job.examples for job in jobs):
-        n = math.ceil(sum(job.estimate_replicas(wait_s) for job in jobs))
-        limits.append((max(1, n), "recent steps needed no more"))
+        limits.append((count_replicas_for_steps(jobs, wait_s), "recent steps needed no more"))
     return min(limits, key=lambda limit: limit[0], default=(sys.maxsize, ""))
 
 
