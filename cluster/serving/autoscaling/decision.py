@@ -122,6 +122,9 @@ def decide(
     other_load = _leave_out(planned, jobs, load, now)
     room, wait_s = replicas.room, settings.acceptable_wait_s
     others = [job for name, job in jobs.items() if name not in planned and job.is_active(now)]
+    irregular = (jobs.keys() - planned.keys()).intersection(reaction.planned_jobs)
+    if any(jobs[name].burst.is_open(now) for name in irregular):
+        reaction = reaction._replace(replicas=replicas.target)  # They were started for this step.
     needed = follow_queue(other_load, replicas.target, settings.target_drain_s)
     limit, why = _limit_idle_replicas(others, replicas, wait_s)
     n_held = min(reaction.replicas, max(needed, limit))
@@ -186,7 +189,7 @@ def _plan_steps(
         due_in_s = rhythm.min_pause_s - pause_s
         if step.is_open(now):
             reasons.append(f"a step of {label_job(name)} is in progress")
-        elif pause_s > rhythm.max_pause_s:
+        elif job.measure_pause_s(now) > rhythm.max_pause_s:
             continue
         elif due_in_s <= lead_s + min_off_s:
             reasons.append(

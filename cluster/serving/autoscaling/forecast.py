@@ -69,9 +69,14 @@ class Forecast:
         """The pause after which the job counts as ended: at least two periods, or else an hour."""
         return max(2 * self.rhythm.period_s, self.rhythm.max_pause_s) if self.rhythm else 3600.0
 
+    def measure_pause_s(self, now: float) -> float:
+        """Return the pause since the latest step. Calls that may begin the next one end it."""
+        is_beginning = self.burst.is_open(now) and now - self.burst.start < self.step.streamed_s
+        return max(0.0, (self.burst.start if is_beginning else now) - self.step.end)
+
     def is_on_schedule(self, now: float) -> bool:
         """Return whether the job has a rhythm, and has had a step within `lapse_s`."""
-        return self.rhythm is not None and now - self.step.end < self.lapse_s
+        return self.rhythm is not None and self.measure_pause_s(now) < self.lapse_s
 
     def is_active(self, now: float) -> bool:
         """Return whether the job has called within `lapse_s`."""
@@ -130,10 +135,12 @@ def _find_rhythm(steps: Sequence[Burst], bursts: Sequence[Burst]) -> Rhythm | No
     recent = pauses[-N_PAUSES:]
     usual_s = median(recent)
     n_similar = sum(usual_s / SIMILAR <= each <= usual_s * SIMILAR for each in recent)
-    if n_similar < max(2, len(recent) / 2):
+    # A trainer's pauses may scatter too, but unlike random ones they are never very short.
+    has_floor = len(recent) >= N_RECENT and min(recent) > usual_s / 2
+    if n_similar < max(2, len(recent) / 2) and not has_floor:
         return None
     expected = _list_comparable(pauses)
-    unqueued_s = median(step.end - step.start - step.waited_s for step in steps[-4:-1])
+    streamed_s = median(step.streamed_s for step in steps[-4:-1])
     # A pause of many periods that has come only once was probably an outage.
     second_s, longest_s = sorted(pauses)[-2:]
     longest_s = longest_s if longest_s < 3 * second_s else second_s
@@ -141,7 +148,7 @@ def _find_rhythm(steps: Sequence[Burst], bursts: Sequence[Burst]) -> Rhythm | No
         period_s=usual_s + median(step.end - step.start for step in steps[-4:-1]),
         pause_s=median(expected),
         min_pause_s=EARLY * min(expected),
-        max_pause_s=max(LATE * (usual_s + unqueued_s), SIMILAR * longest_s),
+        max_pause_s=max(LATE * (usual_s + streamed_s), SIMILAR * longest_s),
         tail_s=SIMILAR * _measure_tail_s(steps[-2 * N_PAUSES :], bursts),
     )
 
