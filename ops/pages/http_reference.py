@@ -31,7 +31,7 @@ def render_routes() -> str:
     unused: Any = object()
     keys = KeyRing()
     app = build_http_app(unused, HttpConfig(), inspector=unused, sleeper=unused, keys=keys)
-    app.include_router(build_metrics_route(APP, keys, False))  # as the Ingress does
+    app.include_router(build_metrics_route(APP, keys, False, unused))  # as the Ingress does
     rows = [
         (f"`{method.upper()} {path}`", "yes" if "security" in route else "no", route["summary"])
         for path, routes in app.openapi()["paths"].items()
