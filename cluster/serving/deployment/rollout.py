@@ -55,12 +55,14 @@ def _check_deployment(app: Mapping[str, Any], deployment: Mapping[str, Any]) -> 
         return Rollout(True)
     counts = _count_replicas(app["name"], deployment)
     if deployment["status_trigger"] == "AUTOSCALING":
-        is_complete = not counts[OUTDATED] and not counts["updating"]
+        is_settled = counts.keys().isdisjoint({OUTDATED, UNCONFIRMED, "updating"})
     else:
         is_settled = counts.keys() <= {CURRENT, PENDING}
-        is_complete = is_settled and counts[CURRENT] >= _get_minimum(deployment)
+    is_complete = is_settled and counts[CURRENT] >= _get_minimum(deployment)
     names = {PENDING: f"waiting for {_describe_needs(deployment)}"}
     states = ", ".join(f"{n} {names.get(state, state)}" for state, n in counts.items())
+    if counts[OUTDATED] and counts[PENDING]:
+        states += "; if this lasts, deploy with no more replicas (max_replicas) than fit"
     return Rollout(is_complete, states and f"{deployment['name']}: {states}")
 
 
