@@ -97,6 +97,12 @@ def test_minor_bursts_are_not_steps_but_extend_their_tail():
     assert 80 <= job.rhythm.tail_s <= 100
 
 
+def test_outages_do_not_hold_replicas_in_later_pauses():
+    bursts = steps(150, 7200, 150, 150, 10_000, 150, 150, 150)
+    rhythm = make_forecast([*bursts, Burst(0, 5000, 5000, 10)]).rhythm
+    assert (rhythm.max_pause_s, rhythm.tail_s) == (270, 0)
+
+
 def test_the_record_of_an_earlier_release_is_restored():
     bursts = [[i, 620 * i, 620 * i + 20, 4000, 0, 100, 20, 0] for i in range(3)]
     usage, history = [60, 900, 300], History()
@@ -163,6 +169,9 @@ def test_a_start_that_is_cancelled_late_raises_the_estimate():
     for target, now, expected_s in ((1, 0, 60), (0, 10, 60), (1, 20, 60), (0, 220, 200)):
         timer.observe(target, 0, now)
         assert timer.start_s == expected_s
+    timer.observe(1, 0, 300)
+    timer.observe(1, 1, 330)
+    assert timer.start_s == 30
 
 
 def test_a_replica_that_stays_pending_beside_others_that_start_is_no_sample():

@@ -25,6 +25,8 @@ EARLY = 0.95
 """A step is expected from this fraction of the shortest recent pause."""
 LATE = 1.8
 """A step is expected for at least this many periods."""
+OUTAGE = 4
+"""A pause of more periods than this is not expected again, unless a cycle predicts it."""
 MINOR_SHARE = 0.2
 """A burst with less than this fraction of a step's tokens needs no more than one replica."""
 
@@ -141,15 +143,14 @@ def _find_rhythm(steps: Sequence[Burst], bursts: Sequence[Burst]) -> Rhythm | No
         return None
     expected = _list_comparable(pauses)
     streamed_s = median(step.streamed_s for step in steps[-4:-1])
-    # A pause of many periods that has come only once was probably an outage.
-    second_s, longest_s = sorted(pauses)[-2:]
-    longest_s = longest_s if longest_s < 3 * second_s else second_s
+    outage_s = OUTAGE * (max(usual_s, min(expected)) + streamed_s)
+    longest_s = max(each for each in pauses if each <= outage_s)
     return Rhythm(
         period_s=usual_s + median(step.end - step.start for step in steps[-4:-1]),
         pause_s=median(expected),
         min_pause_s=EARLY * min(expected),
         max_pause_s=max(LATE * (usual_s + streamed_s), SIMILAR * longest_s),
-        tail_s=SIMILAR * _measure_tail_s(steps[-2 * N_PAUSES :], bursts),
+        tail_s=SIMILAR * _measure_tail_s(steps[-2 * N_PAUSES :], bursts, longest_s),
     )
 
 
@@ -173,11 +174,11 @@ def _list_comparable(pauses: Sequence[float]) -> list[float]:
     return [pauses[i] for i in range(n) if i not in ignored][-N_RECENT:] or list(pauses)
 
 
-def _measure_tail_s(steps: Sequence[Burst], bursts: Sequence[Burst]) -> float:
+def _measure_tail_s(steps: Sequence[Burst], bursts: Sequence[Burst], longest_s: float) -> float:
     """Return the longest time from the start of a step to a call that trails it."""
     tails = [step.streamed_s for step in steps[:-1]]
     for step, after in pairwise(steps):
         # Later calls are the first rollouts of the next step.
-        until = step.end + (after.start - step.end) / SIMILAR
+        until = step.end + min(after.start - step.end, longest_s) / SIMILAR
         tails += [each.start - step.start for each in bursts if step.end < each.start < until]
     return max(tails)

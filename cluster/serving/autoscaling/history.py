@@ -50,12 +50,14 @@ class StartTimer:
         self.requested_at: list[float] = []
         self.samples: list[float] = []
         self._target = self._running = 0
+        self._cancelled_s = 0.0  # a lower bound, until the next replica starts
         self._last_sampled: float | None = None
 
     @property
     def start_s(self) -> float:
         """The expected time of the next start."""
-        return estimate_high(self.samples) if self.samples else DEFAULT_START_S
+        measured_s = estimate_high(self.samples) if self.samples else DEFAULT_START_S
+        return max(measured_s, self._cancelled_s)
 
     def observe(self, target: int, running: int, now: float, least: int = 0) -> None:
         """Record the numbers of requested and running replicas. `least` is `min_replicas`."""
@@ -70,13 +72,13 @@ class StartTimer:
         # at all: an earlier request then holds no GPU, unless the start is really that slow.
         for at in self.requested_at[n_starting:]:
             if not has_scaled and now - at > self.start_s:
-                self._add_sample(at, min(now, at + MAX_PENDING_S))
+                self._cancelled_s = min(now - at, MAX_PENDING_S)
         del self.requested_at[n_starting:]
 
     def _add_sample(self, requested_at: float, now: float) -> None:
         earlier = self.samples[:-1] if requested_at == self._last_sampled else self.samples
         self.samples = [*earlier[-4:], now - requested_at]
-        self._last_sampled = requested_at
+        self._last_sampled, self._cancelled_s = requested_at, 0.0
 
 
 class History:
