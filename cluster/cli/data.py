@@ -55,7 +55,7 @@ service_timeout_option = click.option(
     metavar="SECONDS",
     default=600.0,
     show_default=True,
-    help="Time to wait for an unresponsive service before failing.",
+    help="Time to wait for a service that makes no progress before failing.",
 )
 fields_option = click.option(
     "--field",

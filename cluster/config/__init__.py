@@ -287,7 +287,8 @@ class HttpConfig(Stored):
     """Highest queue priority that an HTTP request may ask for; higher priorities are scored first.
     Clients that connect through Ray may always use up to 1000."""
     deadline_s: Positive = 300.0
-    """Request timeout in seconds. Unfinished requests get 504."""
+    """Request timeout in seconds. Unfinished requests get 504. This package's clients and hooks
+    poll instead, and by default give up after this long without progress."""
     transforms: tuple[TransformConfig, ...] = ()
     """Post-processing steps for rewards, such as clipping or normalisation, for requests that
     specify no `transforms` of their own. HTTP responses also include the raw rewards."""

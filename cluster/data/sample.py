@@ -70,6 +70,7 @@ class Sample:
         size: The characters and values to encode, once `Admission` has measured them.
         reading: The result of the last `Converter.read`, or None if that failed.
         read_by: That converter.
+        encoded: The encoder, the adapter and the resulting token ids, if they are kept for a retry.
     """
 
     conversation: Any
@@ -80,6 +81,7 @@ class Sample:
     size: int = 0
     reading: Reading | None = None
     read_by: object = None
+    encoded: tuple[object, str, Any] | None = None
 
     @classmethod
     def of(cls, conversation: Any, per_turn: bool = False) -> Sample:

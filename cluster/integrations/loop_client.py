@@ -27,8 +27,8 @@ class PerLoopClient:
     flight.
     """
 
-    def __init__(self, url: str, key: str | None) -> None:
-        self._url, self._key = url, key
+    def __init__(self, url: str, key: str | None, patience_s: float | None = None) -> None:
+        self._url, self._key, self._patience_s = url, key, patience_s
         self._open: dict[Any, _LoopState] = {}
 
     async def score(
@@ -44,7 +44,8 @@ class PerLoopClient:
         if key not in self._open:
             from cluster.serving.client.async_http_client import AsyncHttpClient
 
-            self._open[key] = _LoopState(AsyncHttpClient(self._url, self._key))
+            client = AsyncHttpClient(self._url, self._key, patience_s=self._patience_s)
+            self._open[key] = _LoopState(client)
         loop = self._open[key]
         loop.n_calls += 1
         try:

@@ -9,18 +9,21 @@ discovered on the first call, in this order:
 
 `REWARD_API_KEY` holds the key for HTTP, and `REWARD_CLUSTER_ADAPTER` selects a LoRA adapter.
 `REWARD_CLUSTER_POLICY` names the policy, with whose template the hooks then read its text.
+`REWARD_CLUSTER_PATIENCE_S` is how long a hook waits for a service that makes no progress.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import sys
 import threading
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
@@ -28,7 +31,7 @@ from cluster.data.conversation import as_list
 from cluster.data.converter import Converter
 from cluster.data.failures import CircuitBreaker
 from cluster.data.results import Failed, rewards_of
-from cluster.errors import NotReady, RewardError
+from cluster.errors import ConfigError, NotReady, RewardError
 from cluster.integrations.call_merger import CallMerger
 from cluster.integrations.local_service import POLL_INTERVAL_S, wait_for_local_service
 from cluster.integrations.loop_client import PerLoopClient, Results, get_default_adapter
@@ -52,6 +55,7 @@ from cluster.serving.client.contract import Client
 from cluster.serving.client.http_call import DEFAULT_TIMEOUT_S, DEFAULT_URL
 from cluster.serving.client.route_table import STARTUP_GRACE_S
 from cluster.serving.names import APP
+from cluster.serving.progress import PATIENCE_VARIABLE
 from cluster.types import Conversation, Message, Phase, Score
 
 logger = logging.getLogger(__name__)
@@ -211,23 +215,19 @@ class HookService:
         return self._open(*self._discover())
 
     def _create_client(self) -> Callable[..., Results]:
-        url, app, key = self._discover()
-        client = self._open(url, app, key)
-        if url is not None:
-            return partial(client.score, adapter=get_default_adapter())
-        return partial(client.score, deadline_s=DEFAULT_TIMEOUT_S, adapter=get_default_adapter())
+        return partial(self.open_client().score, adapter=get_default_adapter())
 
     def _open(self, url: str | None, app: str, key: str | None) -> Client:
         """Create a blocking client, through which the wait log also learns the service's state."""
         if url is not None:
             from cluster.serving.client.http_client import HttpClient
 
-            client = HttpClient(url, key)
+            client = HttpClient(url, key, patience_s=read_patience_s())
             self._wait_log.set_service(f"at {client.url}", client)
             return client
         from cluster.serving.client.connect import RewardService
 
-        service = RewardService(app)
+        service = RewardService(app, patience_s=read_patience_s() or DEFAULT_TIMEOUT_S)
         self._wait_log.set_service(f"{app!r} on this Ray cluster", service)
         return service
 
@@ -246,11 +246,11 @@ class HookService:
         url, app, key = self._discover()
         self._open(url, app, key)
         if url is not None:
-            return PerLoopClient(url, key).score
+            return PerLoopClient(url, key, read_patience_s()).score
         from cluster.serving.client.connect import AsyncRewardService
 
-        service = AsyncRewardService(app)
-        score = partial(service.score, deadline_s=DEFAULT_TIMEOUT_S, adapter=get_default_adapter())
+        service = AsyncRewardService(app, patience_s=read_patience_s() or DEFAULT_TIMEOUT_S)
+        score = partial(service.score, adapter=get_default_adapter())
         return CallMerger(score).score
 
     def _discover(self) -> tuple[str | None, str, str | None]:
@@ -273,7 +273,7 @@ class HookService:
         A service that was started together with the trainer does not listen yet.
         """
         while not is_app_served(app):
-            if wait_for_local_service(DEFAULT_URL, DEFAULT_TIMEOUT_S):
+            if wait_for_local_service(DEFAULT_URL, read_patience_s() or DEFAULT_TIMEOUT_S):
                 return DEFAULT_URL
             error = NotReady(
                 f"no reward service found: this process's Ray cluster has no application "
@@ -288,6 +288,18 @@ class HookService:
                 raise error
             time.sleep(POLL_INTERVAL_S)
         return None
+
+
+def read_patience_s() -> float | None:
+    """Return the value of `REWARD_CLUSTER_PATIENCE_S`, or None if it is not set."""
+    if not (text := os.environ.get(PATIENCE_VARIABLE, "").strip()):
+        return None
+    with suppress(ValueError):
+        if 0 < (seconds := float(text)) < math.inf:
+            return seconds
+    raise ConfigError(
+        f"{PATIENCE_VARIABLE} must be a number of seconds above 0, such as 1800, not {text!r:.40}"
+    )
 
 
 def build_call_options(

@@ -17,7 +17,7 @@ import time
 from typing import Any, Literal
 
 from cluster.errors import ConfigError, RewardError
-from cluster.integrations.service import HookService
+from cluster.integrations.service import HookService, read_patience_s
 from cluster.serving.client.http_call import DEFAULT_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
@@ -56,9 +56,11 @@ def _find_service(config: Any) -> HookService:
 
 
 def _request(
-    service: HookService, action: Literal["sleep", "wake"], timeout_s: float = DEFAULT_TIMEOUT_S
+    service: HookService, action: Literal["sleep", "wake"], timeout_s: float | None = None
 ) -> None:
     """Put the service to sleep or wake it, and wait through an outage as a scoring call does."""
+    if timeout_s is None:
+        timeout_s = read_patience_s() or DEFAULT_TIMEOUT_S
     deadline = time.monotonic() + timeout_s
     while True:
         try:

@@ -161,7 +161,7 @@ def annotate_file(
         config: Settings of the engines to start.
         columns: Column names, as in `score_file`.
         app: Name of a running Serve application to use instead of starting engines.
-        patience_s: Timeout in seconds for an unresponsive service.
+        patience_s: Seconds to wait for a service that makes no progress.
         rejects: File for the rows without any reward.
         strict: Whether to raise `InvalidInput` at the first failure.
         engines: Number of engines. Defaults to one per GPU, or one if there is no GPU.

@@ -136,7 +136,7 @@ def score_file(
         api_key: The API key of the service at `url`.
         fields: Columns to send with each response, for the service's rule-based rewards and reward
             functions. An example is `answer`.
-        patience_s: Seconds to wait for an unresponsive service.
+        patience_s: Seconds to wait for a service that makes no progress.
         per_turn: Also write the reward after each assistant turn, as `reward_turns`.
 
     Returns:

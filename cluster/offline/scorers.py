@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 DEFAULT_TIMEOUT_S = 600.0
-"""Default timeout in seconds for an unresponsive service."""
+"""Default seconds to wait for a service that makes no progress."""
 
 
 def scorer(
@@ -41,7 +41,7 @@ def scorer(
         config: Settings of the in-process engine, used if `app` is None.
         app: Name of a Serve application. It is looked up in the Ray cluster that this process is
             connected to, or else discovered.
-        patience_s: Timeout in seconds for an unresponsive service.
+        patience_s: Seconds to wait for a service that makes no progress.
         adapter: Name of the LoRA adapter, or "" for the base model.
         settings: The reward settings that the service must have. The default is those that it has
             at the first call.
@@ -122,14 +122,9 @@ class AppScorer(_ServiceScorer):
     ) -> None:
         from cluster.serving.client.connect import RewardService
 
-        super().__init__(RewardService(app), app, patience_s, adapter)
+        super().__init__(RewardService(app, patience_s=patience_s), app, patience_s, adapter)
         if settings is not None:
             self.watch = ServiceWatch(self._client, app, patience_s, settings=settings)
-
-    def __call__(
-        self, conversations: Sequence[Conversation], **more: Any
-    ) -> list[Score | RewardError]:
-        return super().__call__(conversations, **{"deadline_s": self._timeout_s, **more})
 
     def has_model(self) -> bool:
         plan = self._client.reward_plan(self._timeout_s)  # Older services lack `model` on Ray.
@@ -209,12 +204,11 @@ def list_mutable_plan_keys(made_from: Mapping[str, Any]) -> list[str]:
 
 def raise_if_unavailable(results: Sequence[object], app: str, patience_s: float) -> None:
     """Raise NotReady if any result shows that the service did not respond in time."""
-    n_late = sum(isinstance(result, DeadlineExceeded | NotReady) for result in results)
-    if n_late:
+    if late := [result for result in results if isinstance(result, DeadlineExceeded | NotReady)]:
         raise NotReady(
-            f"the reward service {app!r} did not score {n_late} of {len(results)} conversations "
-            f"within {patience_s:.0f} s; rerun the command once it is back (annotation and "
-            "training resume from their saved progress)"
+            f"the reward service {app!r} did not score {len(late)} of {len(results)} "
+            f"conversations within {patience_s:.0f} s; rerun the command once it is back "
+            f"(annotation and training resume from their saved progress). Cause: {late[0].message}"
         )
 
 

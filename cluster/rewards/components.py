@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
+from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence, Set
 from functools import cache, partial
 from typing import Any, NamedTuple
@@ -67,6 +70,8 @@ class Components:
     ) -> None:
         self._plan, self._converter, self._host = plan, converter, host
         self._count_tokens = count
+        self._n_calls: Counter[str] = Counter()
+        self._scored_at: dict[str, float] = {}
         self._sources: dict[str, str] = {}
         self._backends: dict[str, WorkerPool | Judge | ResponsePart] = {}
         for name in sorted(plan.function_names):
@@ -78,6 +83,18 @@ class Components:
         """Raise ConfigError if a judge's verdicts cannot be read. It waits for hosted models."""
         judges = [each for each in self._backends.values() if isinstance(each, Judge)]
         await asyncio.gather(*(judge.check() for judge in judges))
+
+    def measure_progress(self) -> dict[str, tuple[float, bool]]:
+        """Return the seconds since each component's last result, and whether it has work.
+
+        Hosted judges are left out, because the batchers of their models know this.
+        """
+        now = time.monotonic()
+        return {
+            name: (now - self._scored_at.get(name, -math.inf), self._n_calls[name] > 0)
+            for name in self._sources
+            if name not in self._plan.hosted_judges
+        }
 
     async def compute(
         self,
@@ -106,7 +123,11 @@ class Components:
                 [groups[i] if groups else None for i in indices],
             )
             call = JudgeCall(deadline, priority, job, job_name)
-            results = await self._compute(name, selected, ids, call)
+            self._n_calls[name] += 1
+            try:
+                results = await self._compute(name, selected, ids, call)
+            finally:
+                self._n_calls[name] -= 1
             # Most rules have few distinct values, and a shared component is pickled only once.
             create = partial(self._make_component, name)
             shared = cache(create)
@@ -150,8 +171,14 @@ class Components:
         return Component(float(result), source, parts=parts, revision=revision, settings=settings)
 
     def _create_backend(self, name: str, config: RewardConfig) -> WorkerPool | Judge | ResponsePart:
+        def note_result() -> None:
+            self._scored_at[name] = time.monotonic()
+
+        def count(n_prompt: int, n_completion: int) -> None:
+            note_result()
+            self._count_tokens(name, n_prompt, n_completion)
+
         if (judge := config.judge) is not None:
-            count = partial(self._count_tokens, name)
             if not judge.app:
                 return Judge(judge, count)
             if self._host is None:
@@ -162,6 +189,6 @@ class Components:
         worker_config = WorkerConfig(
             config.rule, config.call or "", config.timeout_s, config.memory_mib
         )
-        workers = WorkerPool(worker_config, config.processes)
+        workers = WorkerPool(worker_config, config.processes, note_result)
         workers.warm_up()
         return workers

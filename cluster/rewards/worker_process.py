@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from multiprocessing import Pipe
 from threading import Event
 from typing import Any
@@ -48,7 +48,8 @@ class WorkerProcess:
         NotReady: The process did not start.
     """
 
-    def __init__(self, config: WorkerConfig) -> None:
+    def __init__(self, config: WorkerConfig, on_result: Callable[[], None] = lambda: None) -> None:
+        self._on_result = on_result
         self._config, self.died, self.killed, self.was_busy = config, False, False, False
         self._connection, child_end = Pipe()
         self._reader = ResultReader(self._connection.fileno())
@@ -111,6 +112,7 @@ class WorkerProcess:
                     return result
                 else:
                     results[indices[i]] = result
+                    self._on_result()
         except TimeoutError:
             failure = make_timeout_error(self._config.timeout_s)
             is_rule = self._config.rule is not None

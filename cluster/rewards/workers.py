@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import takewhile
@@ -51,10 +51,15 @@ _REMEDIES = {
 
 
 class WorkerPool:
-    """Scores responses with one rule or function, in a pool of `processes` worker processes."""
+    """Scores responses with one rule or function, in a pool of `processes` worker processes.
 
-    def __init__(self, config: WorkerConfig, processes: int) -> None:
-        self._config, self._n_processes = config, processes
+    `on_result` is called in a worker's thread whenever the rule or function has returned.
+    """
+
+    def __init__(
+        self, config: WorkerConfig, processes: int, on_result: Callable[[], None] = lambda: None
+    ) -> None:
+        self._config, self._n_processes, self._on_result = config, processes, on_result
         self._threads = ThreadPoolExecutor(processes, thread_name_prefix="rewards")
         self._local = local()
         self._recent: deque[tuple[float, Response]] = deque(maxlen=CONTROL_WINDOW)
@@ -207,7 +212,7 @@ class WorkerPool:
         """Return this thread's reward subprocess, starting it if needed. Raises ConfigError."""
         process: WorkerProcess | None = getattr(self._local, "process", None)
         if process is None or process.killed:
-            process = self._local.process = WorkerProcess(self._config)
+            process = self._local.process = WorkerProcess(self._config, self._on_result)
         return process
 
 

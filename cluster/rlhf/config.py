@@ -353,7 +353,8 @@ class PpoConfig(Stored):
     sampling: Sampling = field(default_factory=lambda: Sampling(n=2, max_new_tokens=48))
     """Settings for sampling responses from the policy."""
     patience_s: Positive = 600.0
-    """Timeout in seconds for a step's rewards. On timeout, the run aborts; checkpoints are kept."""
+    """Seconds for which a step waits for rewards while the service makes no progress. The run then
+    aborts; checkpoints are kept."""
     max_failed_share: Share = 0.5
     """Maximum fraction of a step's responses that may lack a reward before the run aborts."""
     futures: bool = True

@@ -71,6 +71,7 @@ class CallOptions:
         groups: A group id or None for each conversation, or empty.
         attempt: See `Position`.
         sample_ids: A number for each conversation that a retry repeats, or empty.
+        wait: Whether to wait in a full queue even where calls are otherwise rejected, as over HTTP.
     """
 
     priority: int = 0
@@ -87,6 +88,7 @@ class CallOptions:
     phase: Phase | None = None
     attempt: str = ""
     sample_ids: Sequence[int] = ()
+    wait: bool = False
 
     @property
     def position(self) -> Position:

@@ -9,6 +9,7 @@ from cluster.config import ClusterConfig
 from cluster.errors import ConfigError
 from cluster.rewards.plan import NO_MODEL_MESSAGE, RewardPlan
 from cluster.serving.batching.load_tracker import QueueState
+from cluster.serving.progress import Stages
 from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.runtime.ray_private import use_single_event_loop
 from cluster.serving.telemetry.metrics import ServingMetrics, Totals
@@ -47,6 +48,10 @@ class Coordinator(StatisticsHost):
     async def state(self) -> QueueState:
         """Return the state of an empty queue, because nothing is queued without a model."""
         return QueueState(0, 0, 0, 0.0)
+
+    async def progress(self) -> Stages:
+        """Return no stages, because there is no model to wait for."""
+        return {}
 
     async def totals(self) -> Totals:
         """Return the batch and token counters, which stay at zero without a model."""

@@ -30,6 +30,7 @@ from cluster.serving.batching.job_calls import JobCalls
 from cluster.serving.deadline import (
     decode_deadline,
 )
+from cluster.serving.progress import Stages
 from cluster.serving.protocol import to_bytes
 from cluster.serving.retry import (
     is_being_cancelled,
@@ -125,6 +126,13 @@ class Rewards:
         for (name, code), n in codes.items():
             self._metrics.record_error(name, code, n)
         return to_bytes(rows)
+
+    async def progress(self) -> Stages:
+        """Return when each reward last gave a result, and whether calls are waiting for it."""
+        return {
+            name: (idle_s, f"samples are waiting for the reward {name!r}" if is_busy else "")
+            for name, (idle_s, is_busy) in self._components.measure_progress().items()
+        }
 
     async def plan_id(self) -> str:
         """Return the id of this replica's reward config, for status and readiness checks."""

@@ -32,6 +32,7 @@ from cluster.errors import (
 )
 from cluster.offline.score_file import score_rows
 from cluster.rlhf.config import RaftConfig, RaftRun, Sampling
+from cluster.serving.client.actor_call import ActorCall
 from cluster.serving.http.app import build_http_app
 from cluster.serving.protocol import BatchResult, to_bytes
 from cluster.serving.reward_functions import Rewards
@@ -59,6 +60,11 @@ def brief(most, weight):
     return {"rule": {"length": {"max": most, "soft": 8}}, "weight": weight}
 
 
+def read_progress(actor):
+    call = ActorCall(actor, "progress", {})
+    return call.parse(ray.get(call.ref, timeout=TEST_TIMEOUT_S))
+
+
 def scored(actor, **options):
     return ray.get(actor.score.remote(CHATS, **options), timeout=TEST_TIMEOUT_S)
 
@@ -77,6 +83,11 @@ def test_every_client_gets_each_reward_or_its_error(deploy_with, plain_app, clie
         with client_of(APP) as actor, HttpClient(f"{url}/{APP}") as http:
             (good, bad), over_http = scored(actor, fields=fields), http.score(CHATS, fields=fields)
             chosen, _ = http.score(CHATS, fields=fields, rewards={"correct": 2})
+            stages = serve.get_deployment_handle("Rewards", APP).progress.remote().result()
+            until(lambda: read_progress(actor)["idle_s"] < math.inf)
+    assert {
+        name for name, (idle_s, cause) in stages.items() if idle_s < math.inf and not cause
+    } == {"correct", "own", "style"}
     assert (good.reward, bad.code, bad.item) == (10 + 1 + 7, "scoring_failed", 1)
     assert (
         bad.message

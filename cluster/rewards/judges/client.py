@@ -258,6 +258,7 @@ class JudgeClient:
             prompt_tokens = int(usage["prompt_tokens"])
             self._report_tokens(prompt_tokens, int(usage["completion_tokens"]))
         except (KeyError, TypeError, ValueError, OverflowError):  # not every server reports usage
+            self._report_tokens(0, 0)  # The reply still counts as progress.
             return 0
         if self._config.detect_truncation and is_truncated(prompt, prompt_tokens):
             raise TooLong(

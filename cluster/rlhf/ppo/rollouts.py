@@ -22,7 +22,9 @@ from cluster.data.files.groups import Prompt
 from cluster.errors import NotReady, RewardError
 from cluster.rlhf.config import PpoConfig, Sampling
 from cluster.rlhf.policy import Policy
+from cluster.serving.client.actor_progress import ActorProgress
 from cluster.serving.client.identity import get_job_name
+from cluster.serving.progress import StallTimer
 from cluster.types import Chat, Score
 
 Weights = Mapping[str, npt.NDArray[Any]]
@@ -184,7 +186,7 @@ class Collector:
 
         Raises:
             RewardError: If a scoring call fails as a whole.
-            NotReady: If rewards are still missing after `patience_s` seconds.
+            NotReady: If the service makes no progress for `patience_s` seconds.
         """
         began = time.perf_counter()
         shared = ray.put(weights)
@@ -231,22 +233,20 @@ class Collector:
     def _wait_for_scores(self, scores: Sequence[Any]) -> list[list[Score | RewardError]]:
         """Wait for the scoring calls, logging progress. Raises NotReady on timeout."""
         timeout_s, began = self._config.patience_s, time.monotonic()
-        missing = list(scores)
-        while missing:
-            left = timeout_s - (time.monotonic() - began)
-            if left <= 0:
+        progress, timer = ActorProgress(timeout_s), StallTimer(timeout_s)
+        missing, reported_s = list(scores), 0.0
+        while missing := ray.wait(missing, num_returns=len(missing), timeout=timer.interval_s)[1]:
+            if (waited := time.monotonic() - began) >= reported_s + REPORT_EVERY_S:
+                self._say(f"waiting for rewards: {len(missing)} calls pending for {waited:.0f} s")
+                reported_s = waited
+            if progress.has_stalled(self._client, timer):
                 for score in missing:
                     ray.cancel(score)
                 raise NotReady(
                     f"{len(missing)} of {len(scores)} calls to the reward service timed out after "
-                    f"{timeout_s:.0f} s; rerun the command to resume from the last checkpoint once "
-                    "the service is available, or raise `ppo.patience_s`"
+                    f"{timeout_s:.0f} s without progress ({timer.cause}); rerun the command to "
+                    "resume from the last checkpoint once the service is available, or raise "
+                    "`ppo.patience_s`"
                 )
-            n_missing = len(missing)
-            limit = min(REPORT_EVERY_S, left)
-            missing = ray.wait(missing, num_returns=n_missing, timeout=limit)[1]
-            if missing and left > limit:
-                waited = time.monotonic() - began
-                self._say(f"waiting for rewards: {len(missing)} calls pending for {waited:.0f} s")
         results: list[list[Score | RewardError]] = ray.get(list(scores))
         return results

@@ -58,6 +58,7 @@ from cluster.rlhf.start import (
     split_by_seed,
 )
 from cluster.rlhf.toy_policy import GENERATED, starting_policy
+from cluster.serving.client.actor_progress import ActorProgress, Stalled
 from cluster.serving.client.connect import RewardService, connect
 from cluster.serving.deployment.local_cluster import local_service
 from cluster.serving.runtime.ray_session import join_service
@@ -241,7 +242,7 @@ def run_ppo(
     Raises:
         ConfigError: If the config is invalid.
         RewardError: If too many responses of a step cannot be scored.
-        NotReady: If no reward arrives within `ppo.patience_s` seconds.
+        NotReady: If the service makes no progress for `ppo.patience_s` seconds.
     """
     ppo = config.ppo
     if config.policy != GENERATED:
@@ -256,9 +257,12 @@ def run_ppo(
         The service's other rewards are skipped, because they may need dataset columns that a test
         chat lacks.
         """
-        results: list[Score | RewardError] = ray.get(
-            client.score.remote(list(chats), 0, ppo.patience_s, rewards=list(rewards), **more)
-        )
+        ref = client.score.remote(list(chats), rewards=list(rewards), **more)
+        try:
+            results: list[Score | RewardError] = ActorProgress(ppo.patience_s).get(client, ref)
+        except Stalled as stall:
+            ray.cancel(ref)
+            return stall.list_errors(len(chats))
         return results
 
     with open_run(config.out, config.report_to, strict) as run:

@@ -8,6 +8,7 @@ on models, tokenizers or HTTP.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextvars import Context
@@ -18,7 +19,7 @@ from typing import Any
 from ray.serve.handle import DeploymentHandle
 
 from cluster.config import ClusterConfig
-from cluster.errors import DeadlineExceeded, Overloaded, RewardError
+from cluster.errors import DeadlineExceeded, NotReady, Overloaded, RewardError
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.autoscaling.summary import AutoscalingSummary
 from cluster.serving.batching.affinity import PrefixAffinity
@@ -37,6 +38,7 @@ from cluster.serving.batching.scheduler import Scheduler
 from cluster.serving.calls import check_call_options
 from cluster.serving.control.sleeping import ASLEEP_MESSAGE, SleepRecord
 from cluster.serving.deadline import Deadline, decode_deadline
+from cluster.serving.progress import Stages
 from cluster.serving.protocol import (
     BatchResult,
     ItemResult,
@@ -64,6 +66,8 @@ NO_ADAPTERS: Mapping[str, Source] = MappingProxyType({})
 STALL_TIMEOUT_S = 30.0
 """Seconds without a dispatch, despite queued work and an idle replica, after which the batcher
 fails its health check and is restarted."""
+MODEL_WANTED_S = 10.0
+"""Seconds for which a client that found no loaded model is assumed to be waiting for one."""
 
 
 @use_single_event_loop
@@ -106,6 +110,8 @@ class Batcher(StatisticsHost):
         self._sleep_sync = CachedCall(self._read_sleep_state, 0.0)
         self._autoscaling = AutoscalingMonitor()
         self._stalled_since = time.monotonic()
+        self._app = replicas.app_name
+        self._scored_at = self._model_missed_at = -math.inf
         self._dispatch_task: asyncio.Task[None] | None = None
         if has_autoscaling_stats_bug():
             self.record_autoscaling_stats = None  # type: ignore[method-assign, assignment]
@@ -196,6 +202,15 @@ class Batcher(StatisticsHost):
             asleep=self._sleep_level,
         )
 
+    async def progress(self) -> Stages:
+        """Return when the model last scored a sequence, and what calls are waiting for."""
+        now, name, cause = time.monotonic(), f"the model of application {self._app!r}", ""
+        if self._table.has_waiters():
+            cause = f"samples are waiting for {name}{self._explain_timeout()}"
+        elif now - self._model_missed_at < MODEL_WANTED_S:
+            cause = f"no replica has responded with {name} loaded"
+        return {name: (now - self._scored_at, cause)}
+
     async def totals(self) -> Totals:
         """Return the batch, token and error counters since this process started."""
         return self._metrics.totals
@@ -282,7 +297,11 @@ class Batcher(StatisticsHost):
         Raises:
             NotReady: No replica has responded with a loaded model.
         """
-        return await self._probe.fetch_served()
+        try:
+            return await self._probe.fetch_served()
+        except NotReady:
+            self._model_missed_at = time.monotonic()
+            raise
 
     async def adapters(self) -> set[str]:
         """Return the names of the LoRA adapters that at least one replica has loaded.
@@ -367,6 +386,9 @@ class Batcher(StatisticsHost):
         return batch
 
     def _settle(self, sequence: QueuedSequence, result: SequenceResult) -> None:
+        now = time.monotonic()
         if isinstance(result, RewardError):
             self._metrics.record_error(result.code)
-        self._table.settle(sequence, result, time.monotonic())
+        else:
+            self._scored_at = now
+        self._table.settle(sequence, result, now)

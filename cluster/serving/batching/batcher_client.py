@@ -21,6 +21,7 @@ from cluster.errors import DeadlineExceeded, RewardError
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.batching.router import ONLY
+from cluster.serving.batching.waits import MODEL, waits
 from cluster.serving.deadline import await_by_deadline, encode_deadline, sleep_before_retry
 from cluster.serving.names import BATCHER, routers
 from cluster.serving.protocol import BatchResult, ServedModel, from_bytes, to_bytes
@@ -55,6 +56,7 @@ class SubmitOptions:
     stream: bool
     job: str | None
     job_name: str = ""
+    wait: bool = True
 
 
 class BatcherClient:
@@ -84,6 +86,7 @@ class BatcherClient:
         stream: bool = False,
         job: str | None = None,
         job_name: str = "",
+        wait: bool = False,
     ) -> AsyncIterator[IndexedResult]:
         """Yield (index, result) exactly once for every key of `encodings`.
 
@@ -94,9 +97,10 @@ class BatcherClient:
             stream: Whether to receive results as each batch completes.
             job: The caller's Ray job. If that job finishes first, the batcher cancels the call.
             job_name: The caller's name for its training job, by which the autoscaler knows it.
+            wait: Whether to wait even if this client was created with `wait=False`.
         """
         results: asyncio.Queue[IndexedResult] = asyncio.Queue()
-        options = SubmitOptions(priority, deadline, stream, job, job_name)
+        options = SubmitOptions(priority, deadline, stream, job, job_name, wait or self._wait)
         task = asyncio.create_task(self._emit_all(dict(encodings), options, results.put_nowait))
         try:
             for _ in range(len(encodings)):
@@ -148,7 +152,8 @@ class BatcherClient:
         """Pass one result per item of `pending` to `emit`, even on a failure or a cancellation."""
         final_error = CALL_ENDED
         try:
-            final_error = await self._submit_with_retries(pending, options, emit)
+            with waits.track([(self._app, MODEL)]):
+                final_error = await self._submit_with_retries(pending, options, emit)
         except Exception as error:
             final_error = to_reward_error(error)
         finally:
@@ -186,7 +191,7 @@ class BatcherClient:
                 failure = unwrap_ray_error(error)
             if not pending:
                 return CALL_ENDED
-            final = isinstance(failure, RewardError) and not self._wait
+            final = isinstance(failure, RewardError) and not options.wait
             if final or not is_retryable(failure, n_without_progress):
                 return to_reward_error(failure)
             n_without_progress = 0 if len(pending) < n_submitted else n_without_progress + 1
@@ -210,11 +215,11 @@ class BatcherClient:
         batch = EncodedBatch.from_encodings(encodings)
         deadline, sent_deadline = options.deadline, encode_deadline(options.deadline)
         job = (options.job, options.job_name) if options.job_name else (options.job,)
-        request = (batch, options.priority, sent_deadline, self._wait, *job)
+        request = (batch, options.priority, sent_deadline, options.wait, *job)
         if not options.stream:
             response = await await_by_deadline(_score_batch(batcher, to_bytes(request)), deadline)
             result: BatchResult = from_bytes(response)
-            self.plan_id = result.plan
+            self._note(result)
             for i, item in zip(keys, result.to_scores(encodings), strict=True):
                 yield i, item
             return
@@ -222,7 +227,7 @@ class BatcherClient:
         try:
             while True:
                 index, part = await await_by_deadline(anext(parts), deadline)
-                self.plan_id = part.plan
+                self._note(part)
                 part_encodings = [encodings[k] for k in index]
                 for k, item in zip(index, part.to_scores(part_encodings), strict=True):
                     yield keys[k], item
@@ -231,11 +236,16 @@ class BatcherClient:
         finally:
             parts.cancel()
 
+    def _note(self, result: BatchResult) -> None:
+        self.plan_id = result.plan
+        if len(result.errors) < len(result):
+            waits.note_result(self._app, BATCHER)
+
     async def _call_with_retries(
         self, deadline: float | None, call: Callable[[DeploymentHandle[Any]], Awaitable[T]]
     ) -> T:
         """Call a batcher method other than scoring, and retry transient errors until `deadline`."""
-        with self._warn_while_waiting():
+        with self._warn_while_waiting(), waits.track([(self._app, MODEL)]):
             for attempt in itertools.count():
                 try:
                     async with self._handle.open_call() as batcher:

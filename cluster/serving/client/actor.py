@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import gc
 import inspect
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import asdict, replace
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan, RewardSelection
     from cluster.serving.batching.batcher_client import BatcherClient
     from cluster.serving.scoring.composite import CompositeScorer
+    from cluster.serving.scoring.progress_probe import ProgressProbe
 
 Ref = ray.ObjectRef[Any]
 
@@ -359,6 +361,10 @@ class RewardClient:
 
         return as_record_for_any_release(await read_status(self._app, timeout_s))
 
+    async def _read_progress(self) -> wire.Record:
+        at, cause = await self._progress.fetch()
+        return {"idle_s": time.monotonic() - at, "cause": cause}
+
     def _read_request(
         self, request: Mapping[str, Any], methods: Mapping[str, str]
     ) -> tuple[str, wire.Record]:
@@ -391,6 +397,12 @@ class RewardClient:
         return BatcherClient(self._app)
 
     @cached_property
+    def _progress(self) -> ProgressProbe:
+        from cluster.serving.scoring.progress_probe import ProgressProbe
+
+        return ProgressProbe()
+
+    @cached_property
     def _scorer(self) -> CompositeScorer:
         from cluster.serving.batching.batcher_client import BatcherClient
         from cluster.serving.scoring.component_fetcher import ComponentFetcher
@@ -418,7 +430,7 @@ class RewardClient:
     _inside = _track_call
 
 
-_WIRE_METHODS = {"status": "_read_status"} | {
+_WIRE_METHODS = {"status": "_read_status", "progress": "_read_progress"} | {
     name: name
     for name in (
         "score",

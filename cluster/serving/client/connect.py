@@ -26,6 +26,7 @@ from cluster.serving.client.actor_call import (
     compute_response_timeout_s,
     make_score_arguments,
 )
+from cluster.serving.client.actor_progress import ActorProgress, Stalled
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient, Client
 from cluster.serving.client.named_actors import (
     create_actor,
@@ -33,7 +34,7 @@ from cluster.serving.client.named_actors import (
     find_service_actor,
     wait_until_replaced,
 )
-from cluster.serving.deadline import Deadline, cap_wait_s, decode_deadline
+from cluster.serving.deadline import Deadline, cap_wait_s, check_deadline, decode_deadline
 from cluster.serving.names import APP, NAMESPACE
 from cluster.serving.retry import PROCESS_DIED, unwrap_ray_error
 from cluster.serving.runtime.ray_jobs import get_current_job_id
@@ -140,12 +141,22 @@ class RewardService(Client):
         app: The name of the Serve application.
         client: A handle from `connect` to use instead of this job's client actor. If that actor
             exits, calls raise `NotReady`.
+        patience_s: If the service makes no progress for this many seconds, each item of a `score`
+            call without a deadline becomes a `DeadlineExceeded`. By default, such a call waits.
 
     Raises:
         NotReady: No Ray cluster was found, or it does not serve `app`.
     """
 
-    def __init__(self, app: str = APP, *, client: ActorHandle[RewardClient] | None = None) -> None:
+    def __init__(
+        self,
+        app: str = APP,
+        *,
+        client: ActorHandle[RewardClient] | None = None,
+        patience_s: float | None = None,
+    ) -> None:
+        check_deadline(patience_s)
+        self._progress = None if patience_s is None else ActorProgress(patience_s)
         self._app = app if client is None else None
         self.client: Any = client if client is not None else connect(app)
 
@@ -256,6 +267,8 @@ class RewardService(Client):
             )
         except GetTimeoutError:
             return [make_deadline_error(i) for i in range(len(items))]
+        except Stalled as stall:
+            return stall.list_errors(len(items))
         return results
 
     def _stream(
@@ -323,7 +336,10 @@ class RewardService(Client):
                 raise
             call = ActorCall(other, method, arguments)
         try:
-            response = ray.get(call.ref, timeout=compute_response_timeout_s(deadline))
+            if method == "score" and deadline is None and self._progress:
+                response = self._progress.get(self.client, call.ref)
+            else:
+                response = ray.get(call.ref, timeout=compute_response_timeout_s(deadline))
         except RewardError as error:
             raise unwrap_ray_error(error) from None
         except BaseException:
@@ -349,8 +365,14 @@ class AsyncRewardService(AsyncClient):
     It supports any number of concurrent calls, from any event loop.
     """
 
-    def __init__(self, app: str = APP, *, client: ActorHandle[RewardClient] | None = None) -> None:
-        self._service = RewardService(app, client=client)
+    def __init__(
+        self,
+        app: str = APP,
+        *,
+        client: ActorHandle[RewardClient] | None = None,
+        patience_s: float | None = None,
+    ) -> None:
+        self._service = RewardService(app, client=client, patience_s=patience_s)
 
     async def ready(self) -> bool:
         return await asyncio.to_thread(self._service.ready)
@@ -396,9 +418,14 @@ class AsyncRewardService(AsyncClient):
     ) -> list[ScoreResult]:
         call = ActorCall(self._service.client, "score", arguments)
         try:
-            response = await asyncio.wait_for(
-                call.ref, compute_response_timeout_s(options.deadline)
-            )
+            if options.deadline is None and (progress := self._service._progress):
+                response = await progress.get_async(self._service.client, call.ref)
+            else:
+                timeout_s = compute_response_timeout_s(options.deadline)
+                response = await asyncio.wait_for(call.ref, timeout_s)
+        except Stalled as stall:
+            ray.cancel(call.ref)
+            return stall.list_errors(len(arguments["conversations"]))
         except RewardError as error:
             raise unwrap_ray_error(error) from None
         except TimeoutError:

@@ -1,15 +1,16 @@
 """The state of a scoring call over HTTP: what to send next and when to retry. Does no I/O.
 
-A call is split into several requests if it is too large for one. A request is retried, until a
-timeout, if it gets no response, the service applies backpressure (429, 503) or a gateway cannot
-reach it. It is sent again if a later request shows that the weights or the reward plan have
-changed. Both HTTP clients use `ScoreCall`. A running service documents the protocol at
-`/openapi.json`.
+A call is split into several requests if it is too large for one. A slow request is polled. A
+request is retried if it gets no response, the service applies backpressure (429, 503) or a gateway
+cannot reach it. Without a deadline, both go on while the service makes progress. A request is sent
+again if a later one shows that the weights or the reward plan have changed. Both HTTP clients use
+`ScoreCall`. A running service documents the protocol at `/openapi.json`.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -44,6 +45,7 @@ from cluster.serving.client.http_response import (
     make_missing_path_error,
     parse_results,
 )
+from cluster.serving.client.polling import POLL_BODY, Polling, parse_progress
 from cluster.serving.client.request_queue import MAX_BODY_BYTES, Request, RequestQueue
 from cluster.serving.client.route_table import (
     STARTING,
@@ -52,6 +54,7 @@ from cluster.serving.client.route_table import (
     make_unrouted_error,
 )
 from cluster.serving.deadline import GRACE_S, check_deadline
+from cluster.serving.progress import StallTimer
 from cluster.types import Conversation, Score
 
 logger = logging.getLogger(__name__)
@@ -59,7 +62,7 @@ logger = logging.getLogger(__name__)
 DEFAULT_URL = "http://127.0.0.1:8000"
 """The default address of `reward-cluster serve`."""
 DEFAULT_TIMEOUT_S = 600.0
-"""The default `patience_s`: seconds for which a client retries a busy or unresponsive service."""
+"""The default `patience_s`: how long a client waits while the service makes no progress."""
 SCORE_PATH = "/v1/score"
 SLEEP_ROUTE, WAKE_ROUTE, IS_SLEEPING_ROUTE = (
     ("POST", "/sleep"),
@@ -89,6 +92,9 @@ STREAM_REQUEST_ITEMS = 128
 """The maximum conversations per request in `stream`. Smaller requests return results sooner."""
 GATEWAY_STATUSES = (408, 429, 502, 503, 504)
 """The statuses with which a reverse proxy reports a temporary failure, in a body of its own."""
+MAX_FAILED_TRIES = 3
+"""A request whose items have failed this often, over more than `patience_s`, is given up despite
+progress, because its retries may be all that the service works on."""
 _CHANGED_MESSAGE = (
     "the model's weights or the reward config changed during the call; retry the call"
 )
@@ -110,8 +116,8 @@ class ScoreCall:
         conversations: The conversations to score.
         options: The call's options. Reward transforms are applied here, because the members of a
             group without ids can be in different requests.
-        retry_timeout_s: How long to retry a busy or unresponsive service. Without a deadline, it is
-            also the timeout of a single request.
+        retry_timeout_s: The client's `patience_s`. Without a deadline, it is also the timeout of a
+            single HTTP request.
         max_items: The maximum number of conversations per request.
         clock: The source of `time.monotonic` values.
 
@@ -119,18 +125,25 @@ class ScoreCall:
         InvalidInput: A transform is invalid.
     """
 
+    pause_s: float
+    _polling: Polling
+    _retry_timer: StallTimer
+    _failures: list[float]
+
     def __init__(
         self,
         url: str,
         conversations: Sequence[Conversation],
         options: CallOptions,
-        retry_timeout_s: float,
+        retry_timeout_s: float | None,
         max_items: int | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._transforms = parse_transforms(options.transforms or ())
         self._service_transforms: list[Any] = []
-        self._url, self._clock, self._retry_timeout_s = url, clock, retry_timeout_s
+        self._url, self._clock = url, clock
+        self._has_default_patience = retry_timeout_s is None
+        self._retry_timeout_s = DEFAULT_TIMEOUT_S if retry_timeout_s is None else retry_timeout_s
         self._conversations = conversations
         self._options = options
         items = serialize_items(self._conversations, options.fields)
@@ -141,18 +154,21 @@ class ScoreCall:
         self._requests = RequestQueue(items, options.groups, max_items)
         self._finished: list[tuple[Request, dict[str, object]]] = []
         self._rescore_until: float | None = None
-        self._retry_until = clock() + retry_timeout_s
         self._deadline = options.deadline
         self._unrouted_s = 0.0
-        self.pause_s = 0.0
+        self._reset_retries()
 
     def build_next_body(self) -> bytes | None:
         """Return the next request body, or None when every item has a result."""
         left_s = None if self._deadline is None else self._deadline - self._clock()
-        if left_s is not None and left_s <= 0:
+        # The service reports the expiry of a request that it has, with the finished results.
+        if left_s is not None and left_s <= (-GRACE_S if self._polling.token else 0):
             self._expire()
         if not self._requests:
             return None
+        if self._polling.token:
+            return POLL_BODY
+        self._polling.start()
         return make_body(self._requests.build_items(), self._options, left_s)
 
     def build_headers(self) -> dict[str, str]:
@@ -161,6 +177,7 @@ class ScoreCall:
         return {
             **JSON_HEADERS,
             **phase,
+            **self._polling.build_headers(),
             identity.ATTEMPT_HEADER: identity.find_attempt(),
             identity.SAMPLE_ID_HEADER: str(self._requests.get_first_sample_id()),
         }
@@ -171,6 +188,8 @@ class ScoreCall:
 
         It ends a little after the call's deadline, so that the service can report the expiry first.
         """
+        if self._polling.is_cancelling:
+            return MIN_TIMEOUT_S
         if self._deadline is None:
             return max(self._retry_timeout_s, MIN_TIMEOUT_S)
         return max(self._deadline - self._clock() + GRACE_S, MIN_TIMEOUT_S)
@@ -188,14 +207,17 @@ class ScoreCall:
         if response.status in (401, 403):
             reason = error.get("message", "not authorized")
             raise Unauthorized(f"{self._url}: {reason}; pass the service's API key")
+        if progress := parse_progress(body, self._clock()):
+            self._polling.timer.update(progress)
+            self._retry_timer.update(progress)
+        if self._handle_polling(response.status, body):
+            return
         entries = body.get("results")
         results = parse_results(entries) if isinstance(entries, list) else []
         if len(results) != len(indices):
             self._handle_rejection(response, error)
         elif any(isinstance(result, RewardError) and result.retryable for result in results):
-            self._schedule_retry(
-                "the service returned a retryable error for some conversations", response
-            )
+            self._retry_failed_items(response)
         elif not (any(map(_has_unknown_key, results)) and self._requests.drop_new_keys()):
             if uses_groups(listed := body.get("transforms")):
                 # Not parsed: the service has validated them, and a trainer may lack pydantic.
@@ -234,6 +256,8 @@ class ScoreCall:
             NotReady: The retry timeout has expired.
         """
         self._schedule_retry(str(error) or type(error).__name__)
+        if self._polling.token:
+            return
         if (n_bytes := self._requests.count_bytes()) > SMALL_BODY_BYTES:
             self._requests.split(divide_group=n_bytes > MAX_BODY_BYTES)
 
@@ -264,6 +288,22 @@ class ScoreCall:
             ]
         return list(results.items())
 
+    def _handle_polling(self, status: int, body: Mapping[str, Any]) -> bool:
+        """Update the polling state, and return whether the response says nothing else."""
+        polling, self.pause_s = self._polling, 0.0
+        if polling.is_cancelling:
+            self._expire(polling.timer.make_error())
+        elif status == 202 and isinstance(body.get("poll"), str):
+            polling.accept(body)
+        elif polling.token and body.get("results") == []:
+            polling.lose()
+        else:
+            # After a gateway's own error, the service may still have the request.
+            if status not in GATEWAY_STATUSES or "results" in body:
+                polling.token = ""
+            return False
+        return True
+
     def _handle_rejection(self, response: HttpResponse, record: Mapping[str, Any]) -> None:
         """Handle an error response without per-item results: split the request, retry or give up.
 
@@ -275,7 +315,8 @@ class ScoreCall:
         if error is None or type(error) is RewardError:  # No error of the service has this code.
             if response.status in GATEWAY_STATUSES:
                 self._schedule_retry(f"a gateway returned {response.status}", response)
-                if response.status == 504:  # A smaller request may finish within its timeout.
+                # A smaller request may finish within the gateway's timeout.
+                if response.status == 504 and not self._polling.token:
                     self._requests.split(divide_group=False)
                 return
             if response.status == 413:
@@ -296,6 +337,14 @@ class ScoreCall:
             raise error
         else:
             self._expire()
+
+    def _retry_failed_items(self, response: HttpResponse) -> None:
+        self._failures.append(now := self._clock())
+        reason = "the service returned a retryable error for some conversations"
+        is_lasting = now - self._failures[0] > self._retry_timeout_s
+        if self._deadline is None and is_lasting and len(self._failures) >= MAX_FAILED_TRIES:
+            raise self._give_up(reason)
+        self._schedule_retry(reason, response)
 
     def _store(self, results: Mapping[int, ScoreResult]) -> None:
         for i, result in results.items():
@@ -331,23 +380,36 @@ class ScoreCall:
     def _schedule_retry(self, reason: str, response: HttpResponse | None = None) -> None:
         """Set `pause_s`, or raise NotReady if the retry timeout would expire during the pause."""
         pause_s = DEFAULT_RETRY_AFTER_S if response is None else response.parse_retry_after()
+        if self._polling.is_cancelling:
+            self._expire(self._polling.timer.make_error())
+            return
         if self._deadline is not None:
             pause_s = min(pause_s, max(0.0, self._deadline - self._clock()))
-        elif self._clock() + pause_s > self._retry_until:
-            raise NotReady(
-                f"gave up on the reward service at {self._url} after retrying for "
-                f"{self._retry_timeout_s:.0f} s: {reason}; check it with `reward-cluster doctor "
-                f"{quote(self._url)}`"
-            )
+            if not pause_s:
+                self._polling.token = ""
+        elif pause_s > self._retry_timer.left_s:
+            raise self._give_up(reason)
         self.pause_s = pause_s
+
+    def _give_up(self, reason: str) -> NotReady:
+        return NotReady(
+            f"gave up on the reward service at {self._url} after retrying for "
+            f"{self._retry_timeout_s:.0f} s: {reason}; check it with `reward-cluster doctor "
+            f"{quote(self._url)}`"
+        )
 
     def _reset_retries(self) -> None:
         self.pause_s = 0.0
-        self._retry_until = self._clock() + self._retry_timeout_s
+        self._retry_timer = StallTimer(self._retry_timeout_s, self._clock)
+        self._failures = []
+        if self._deadline is None:
+            self._polling = Polling(self._retry_timeout_s, self._has_default_patience, self._clock)
+        else:
+            self._polling = Polling(math.inf, False, self._clock)
 
-    def _expire(self) -> None:
+    def _expire(self, error: DeadlineExceeded | None = None) -> None:
         while self._requests:
-            self._fail(self._requests.pop(), make_deadline_error(0))
+            self._fail(self._requests.pop(), error or make_deadline_error(0))
         self._rescore_outdated(may_retry=False)
 
 

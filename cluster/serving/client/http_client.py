@@ -47,7 +47,9 @@ class HttpClient(Client):
     Args:
         url: The service's address, including any route prefix. `host:port` is also accepted.
         key: The API key, if the service requires one.
-        patience_s: Seconds for which a busy or unresponsive service is retried.
+        patience_s: Seconds for which a call without a deadline waits while the service makes no
+            progress. The default is 600, or the service's `http.deadline_s` if that is shorter
+            and the service has accepted the request.
         client: An httpx client to use instead of `url` and `key`. It keeps its own timeouts.
         pause: The function that waits between retries, given the seconds.
 
@@ -60,14 +62,15 @@ class HttpClient(Client):
         url: str = DEFAULT_URL,
         key: str | None = None,
         *,
-        patience_s: float = DEFAULT_TIMEOUT_S,
+        patience_s: float | None = None,
         client: httpx.Client | None = None,
         pause: Callable[[float], object] = time.sleep,
     ) -> None:
         self._has_custom_timeouts = client is not None
         self._client = client or _make_client(Address.parse(url, key))
         self.url = str(self._client.base_url).rstrip("/")
-        self._retry_timeout_s, self._pause = patience_s, pause
+        self._patience_s, self._pause = patience_s, pause
+        self._timeout_s = DEFAULT_TIMEOUT_S if patience_s is None else patience_s
 
     def ready(self) -> bool:
         try:
@@ -101,7 +104,7 @@ class HttpClient(Client):
         self._client.close()
 
     def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
-        call = ScoreCall(self.url, items, options, self._retry_timeout_s)
+        call = ScoreCall(self.url, items, options, self._patience_s)
         while (body := call.build_next_body()) is not None:
             self._send_score_request(call, body)
         return call.collect_results()
@@ -109,7 +112,7 @@ class HttpClient(Client):
     def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> Generator[tuple[int, ScoreResult], None, None]:
-        call = ScoreCall(self.url, items, options, self._retry_timeout_s, STREAM_REQUEST_ITEMS)
+        call = ScoreCall(self.url, items, options, self._patience_s, STREAM_REQUEST_ITEMS)
         while (body := call.build_next_body()) is not None:
             self._send_score_request(call, body)
             yield from call.pop_results()
@@ -137,7 +140,7 @@ class HttpClient(Client):
         self, route: tuple[str, str], timeout_s: float | None, **params: int
     ) -> Mapping[str, Any]:
         """Send a request to a route other than `/v1/score`, and return its JSON. Never retries."""
-        timeout = _make_timeout(self._retry_timeout_s if timeout_s is None else timeout_s)
+        timeout = _make_timeout(self._timeout_s if timeout_s is None else timeout_s)
         try:
             sent = self._client.request(*route, params=params, timeout=timeout)
             response = HttpResponse(sent.status_code, sent.content)

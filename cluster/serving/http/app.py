@@ -20,11 +20,11 @@ from cluster.serving.http.dialects.routes import (
 from cluster.serving.http.dialects.table import map_error_formatters
 from cluster.serving.http.errors import (
     get_request_id,
-    make_error_response,
     make_routing_error_response,
 )
 from cluster.serving.http.limits import BodyReader, RequestLimit
 from cluster.serving.http.middleware import RequestMiddleware
+from cluster.serving.http.polled_requests import PolledRequests
 from cluster.serving.http.routes import (
     build_inspection_routes,
     build_native_routes,
@@ -67,6 +67,7 @@ def build_http_app(
     limit: RequestLimit | None = None,
     echo_request_id: bool = True,
     activated: bool = False,
+    polled: PolledRequests | None = None,
 ) -> FastAPI:
     """Build the HTTP API.
 
@@ -82,6 +83,7 @@ def build_http_app(
         echo_request_id: Add the `X-Request-Id` header to responses.
         activated: Whether `engine.activation` has already turned the rewards into probabilities, in
             which case the routes that emulate other servers must not apply a sigmoid again.
+        polled: Continues the requests of clients that poll. With None, their headers are ignored.
 
     Raises:
         ConfigError: A key file is unreadable, or a key file or variable is empty.
@@ -98,7 +100,7 @@ def build_http_app(
         redoc_url=None,
         redirect_slashes=False,
     )
-    service = Service(scorer, config, metrics, keys, limit, BodyReader(config), activated)
+    service = Service(scorer, config, metrics, keys, limit, BodyReader(config), activated, polled)
     app.include_router(build_native_routes(service))
     app.include_router(build_dialect_routes(service))
     app.include_router(build_description_routes(service))
@@ -116,18 +118,16 @@ def build_http_app(
         echo_id=echo_request_id,
         error_formatters=error_formatters,
     )
-    _add_error_handlers(app, metrics)
+    _add_error_handlers(app, service)
     _add_request_schemas(app)
     _latest_app[:] = [app]
     return app
 
 
-def _add_error_handlers(app: FastAPI, metrics: ServingMetrics) -> None:
+def _add_error_handlers(app: FastAPI, service: Service) -> None:
     @app.exception_handler(RewardError)
     async def handle_reward_error(request: Request, error: RewardError) -> Response:
-        if error.item is None:  # Per-item errors are counted where they are raised.
-            metrics.record_error(error.code)
-        return make_error_response(error, request.scope)
+        return service.reject(request, error)
 
     @app.exception_handler(HTTPException)
     async def handle_router_error(request: Request, error: HTTPException) -> Response:

@@ -12,13 +12,16 @@ from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
+from fastapi import Response
 from ray import serve
 from ray.serve.handle import DeploymentHandle
 
 from cluster.config import ClusterConfig
+from cluster.data.sample import Sample
 from cluster.engine.encoding.tokenizer import import_transformers_without_torch
 from cluster.errors import ConfigError, InvalidInput, NotReady, RevisionChanged, RewardError
 from cluster.rewards.plan import RewardPlan, needs_model
+from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions
 from cluster.serving.client.service_client import start_heartbeats
@@ -29,13 +32,20 @@ from cluster.serving.http.app import build_http_app, get_latest_http_app
 from cluster.serving.http.limits import RequestLimit
 from cluster.serving.http.metrics_route import build_metrics_route
 from cluster.serving.http.middleware import BodyInScope
+from cluster.serving.http.polled_requests import PolledRequests
+from cluster.serving.http.rejected_samples import RejectedSamples
 from cluster.serving.http.row_scorer import RowScorer
 from cluster.serving.http.service import TokenizedChat, tokenize_conversations
 from cluster.serving.model_free import NO_MODEL_INFO
-from cluster.serving.names import DRAINING, REPLICA
+from cluster.serving.names import DRAINING, INGRESS, REPLICA
 from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.head_monitor import HeadMonitor
-from cluster.serving.runtime.probes import PROBE_CACHE_TTL_S, ModelProbe, call_all_replicas
+from cluster.serving.runtime.probes import (
+    PROBE_CACHE_TTL_S,
+    ModelProbe,
+    call_all_replicas,
+    call_until_answered,
+)
 from cluster.serving.runtime.ray_private import (
     get_http_host_and_port,
     route_on_current_loop,
@@ -45,6 +55,7 @@ from cluster.serving.runtime.scale_to_zero import wait_for_first_load
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite import CompositeScorer
+from cluster.serving.scoring.progress_probe import ProgressProbe
 from cluster.serving.scoring.served_encoder import ServedEncoder
 from cluster.serving.status.snapshots import Snapshot
 from cluster.serving.status.status import read_samples, read_status
@@ -59,6 +70,8 @@ UNMATCHABLE_KEY = KeyDigest(b"", b"")
 
 An Ingress starts with it, so that it rejects requests until Serve delivers the real keys.
 """
+FORWARD_GRACE_S = 10.0
+"""Seconds beyond a poll's wait in which the replica that has the request must respond."""
 
 
 class ServiceScorer:
@@ -70,6 +83,7 @@ class ServiceScorer:
         connect = functools.partial(BatcherClient, wait=False)
         self._scorer = CompositeScorer(connect(app), ComponentFetcher(app, connect), max_tokens)
         self._metrics = metrics
+        self._rejected = RejectedSamples()
 
     @functools.cached_property
     def _probe(self) -> ModelProbe:
@@ -82,7 +96,11 @@ class ServiceScorer:
     async def score(
         self, conversations: Sequence[Any], options: CallOptions
     ) -> list[Score | RewardError]:
+        samples = [each for each in conversations if isinstance(each, Sample)]
+        self._rejected.restore(samples)
         results = await self._scorer.score(ScoringCall.of(conversations, options))
+        if any(isinstance(result, RewardError) and result.retryable for result in results):
+            self._rejected.keep(samples)
         for result in results:
             if isinstance(result, InvalidInput | RevisionChanged):  # the batcher counts the rest
                 self._metrics.record_error(result.code)
@@ -192,7 +210,7 @@ class ServiceInspector:
 @serve.ingress(get_latest_http_app)
 @use_single_event_loop
 class Ingress:
-    """The Serve deployment that handles HTTP. It is stateless, so replicas can share the load."""
+    """The Serve deployment that handles HTTP. Any of its replicas can take any request."""
 
     def __init__(
         self, batcher: DeploymentHandle[Any], config: ClusterConfig, rewards: Any = None
@@ -215,6 +233,9 @@ class Ingress:
         self._rows = RowScorer(batcher.app_name, metrics)
         self._app, self._awaits_model = batcher.app_name, needs_model(config)
         head = HeadMonitor()
+        self._replicas = AppHandle(batcher.app_name, INGRESS)
+        progress = ProgressProbe()
+        self._polled = PolledRequests(config.http.deadline_s, progress.fetch, self._forward_poll)
         app = build_http_app(
             scorer,
             config.http,
@@ -225,6 +246,7 @@ class Ingress:
             limit=self._limit,
             echo_request_id=False,
             activated=config.engine.activation != "none" and not config.rewards,
+            polled=self._polled,
         )
         app.include_router(
             build_metrics_route(batcher.app_name, self._keys, config.http.open_to_network, head)
@@ -278,7 +300,18 @@ class Ingress:
 
     async def n_inside(self) -> int:
         """Return the number of requests in flight."""
-        return self._limit.n_in_flight + self._rows.n_in_flight
+        return self._limit.n_in_flight + self._rows.n_in_flight + self._polled.count_uncollected()
+
+    async def poll(self, token: str, wait_s: float) -> Response | None:
+        """Answer a poll that another replica received, or return None if the token is unknown."""
+        return await self._polled.poll_here(token, wait_s)
+
+    async def _forward_poll(self, token: str, wait_s: float) -> Response | None:
+        async with self._replicas.open_call() as replicas:
+            response: Response | None = await call_until_answered(
+                replicas, "poll", token, wait_s, timeout_s=wait_s + FORWARD_GRACE_S
+            )
+        return response
 
     async def score_row(self, row: Mapping[str, Any]) -> AsyncIterator[dict[str, Any]]:
         """Yield the score of one dataset row, or raise its RewardError; see `RowScorer`.

@@ -6,7 +6,6 @@ allowed item formats and keys.
 
 from __future__ import annotations
 
-import math
 import re
 import time
 from collections.abc import Mapping, Sequence
@@ -45,6 +44,7 @@ CHARS_PER_TOKEN = 16
 
 It is deliberately high: real tokenizers average 4 to 5 characters per token of English.
 """
+MAX_DEADLINE_S = 10**9
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +57,9 @@ class ScoreQuery:
         min_tokens: A lower bound on the request's tokens, for admission control.
         deadline_s: The timeout, in seconds from now.
         model: The `model` field of a compatible API, which may name an adapter.
+        own_deadline_s: The body's `deadline_s`, which `http.deadline_s` has not capped.
+        is_polled: Whether the client polls. The request then waits in a full queue, and has no
+            deadline but its own.
     """
 
     items: list[QueryItem]
@@ -74,6 +77,8 @@ class ScoreQuery:
     phase: Phase | None = None
     attempt: str = ""
     first_sample_id: int | None = None
+    own_deadline_s: float | None = None
+    is_polled: bool = False
 
     def with_headers(self, headers: Mapping[str, str]) -> ScoreQuery:
         """Add what the request's headers say about the caller. Raises InvalidInput."""
@@ -91,9 +96,10 @@ class ScoreQuery:
         items, first = [self.items[i] for i in positions], self.first_sample_id
         fields = [item.fields or {} for item in items] if any(i.fields for i in items) else ()
         groups = [item.get_compared_group() for item in items]
+        deadline_s = self.own_deadline_s if self.is_polled else self.deadline_s
         return CallOptions(
             self.priority,
-            time.monotonic() + self.deadline_s,
+            None if deadline_s is None else time.monotonic() + deadline_s,
             fields=fields,
             rewards=self.rewards,
             adapter=adapter,
@@ -103,6 +109,7 @@ class ScoreQuery:
             phase=self.phase,
             attempt=self.attempt,
             sample_ids=() if first is None else [first + i for i in positions],
+            wait=self.is_polled,
         )
 
 
@@ -192,13 +199,14 @@ def _make_query(body: Mapping[str, Any], items: list[QueryItem], limits: HttpCon
     integer = 0 if raw_priority is None else to_integer(raw_priority)
     priority: Any = raw_priority if integer is None else integer
     if type(deadline_s) is int:  # a JSON integer can overflow a float
-        deadline_s = min(deadline_s, math.ceil(limits.deadline_s))
+        deadline_s = min(deadline_s, MAX_DEADLINE_S)
     check_call_options(priority, deadline_s)
     if priority > limits.max_priority:
         raise InvalidInput(
             f"priority over HTTP must be at most {limits.max_priority} (http.max_priority), got "
             f"{priority}"
         )
+    own_deadline_s = None if deadline_s is None else min(deadline_s, MAX_DEADLINE_S)
     if deadline_s is None:
         deadline_s = limits.deadline_s
     if not deadline_s > 0:
@@ -215,6 +223,7 @@ def _make_query(body: Mapping[str, Any], items: list[QueryItem], limits: HttpCon
         step=check_step(step),
         job_name=check_job_name(body.get("job")),
         per_turn=per_turn,
+        own_deadline_s=own_deadline_s,
     )
 
 

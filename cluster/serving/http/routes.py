@@ -8,6 +8,7 @@ the error that `errors.pick_representative_error` selects, and each item's error
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import Any
 
 from fastapi import APIRouter, Depends, Request, Response
@@ -15,6 +16,7 @@ from fastapi import APIRouter, Depends, Request, Response
 from cluster.data.results import valid_items
 from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.serving.client.plan_json import plan_to_json
+from cluster.serving.client.polling import POLL_HEADER
 from cluster.serving.http import schemas
 from cluster.serving.http.api_keys import require_key, require_some_key
 from cluster.serving.http.console import SECURITY_HEADERS
@@ -73,13 +75,28 @@ def _build_scoring_routes(service: Service) -> APIRouter:
     async def score(request: Request) -> Response:
         """Return a reward for each conversation, in order. An item that cannot be scored gets an
         error and does not affect the others. If every item fails, the response has an error status
-        (429, 503 and 504 take precedence) and lists each item's error."""
+        (429, 503 and 504 take precedence) and lists each item's error.
+
+        With the header `X-Reward-Wait-S: SECONDS`, an unfinished request continues, and gets 202
+        with a token in `poll`. Repeat that header with `X-Reward-Poll: TOKEN` and no conversations
+        to get its response."""
         body = await service.read_body(request)
         if endpoint := select_endpoint(dialect_endpoints, body):
             set_error_formatter(request.scope, endpoint.format_error)
             return await handle_dialect_request(service, endpoint, body, get_request_id(request))
         query = parse_score_request(body, config).with_headers(request.headers)
-        results, warning = await _score_in_groups(service, query, body)
+        polled = service.polled
+        if polled is None or (wait_s := polled.read_wait_s(request.headers)) is None:
+            return await respond(request, query, body)
+        if token := request.headers.get(POLL_HEADER):
+            return await polled.poll(token, wait_s) or await respond(request, query, body)
+        return await polled.start(respond(request, replace(query, is_polled=True), body), wait_s)
+
+    async def respond(request: Request, query: ScoreQuery, body: dict[str, Any]) -> Response:
+        try:
+            results, warning = await _score_in_groups(service, query, body)
+        except RewardError as error:  # A poll may collect the response through another replica.
+            return service.reject(request, error)
         plan_id = service.scorer.plan_id
         return render_score_response(query, results, get_request_id(request), warning, plan_id)
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any, Protocol, TypeVar
 
-from fastapi import Request
+from fastapi import Request, Response
 
 from cluster.config import HttpConfig
 from cluster.data.failures import CircuitBreaker
@@ -21,8 +21,10 @@ from cluster.rewards.plan import RewardPlan
 from cluster.serving.calls import CallOptions, CallTokens
 from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.http.api_keys import KeyRing
+from cluster.serving.http.errors import make_error_response
 from cluster.serving.http.json_body import parse_object
 from cluster.serving.http.limits import BodyReader, RequestLimit
+from cluster.serving.http.polled_requests import PolledRequests
 from cluster.serving.http.request_parser import ScoreQuery
 from cluster.serving.retry import compute_backoff_s
 from cluster.serving.status.snapshots import Snapshot
@@ -96,12 +98,19 @@ class Service:
     limit: RequestLimit
     body_reader: BodyReader
     activated: bool = False
+    polled: PolledRequests | None = None
     adapters: AdapterResolver = field(default_factory=AdapterResolver)
     breaker: CircuitBreaker = field(default_factory=CircuitBreaker)
 
     async def read_body(self, request: Request) -> dict[str, Any]:
         """Read and parse the request's JSON object, within the size limits."""
         return parse_object(await self.body_reader.read(request))
+
+    def reject(self, request: Request, error: RewardError) -> Response:
+        """Count the error of a whole request, and return its response."""
+        if error.item is None:  # Per-item errors are counted where they are raised.
+            self.metrics.record_error(error.code)
+        return make_error_response(error, request.scope)
 
     async def is_ready(self) -> bool:
         """Return whether a replica is serving and new requests are accepted."""
@@ -177,7 +186,7 @@ class Scorer(Protocol):
         """Return a score or an error for each conversation, in order, by the deadline.
 
         The conversations are admitted samples. If the queue is full, the result is an `Overloaded`
-        error, without waiting. An error in place of a sample is returned as its result.
+        error, unless `options.wait` is set. An error in place of a sample becomes its result.
         """
 
     async def info(self) -> ModelInfo:

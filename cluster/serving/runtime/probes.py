@@ -44,11 +44,11 @@ STANDBY_TTL_S = 30.0
 
 
 async def _iter_responses(
-    handle: Any, method: str, timeout_s: float = PROBE_TIMEOUT_S
+    handle: Any, method: str, timeout_s: float = PROBE_TIMEOUT_S, *args: Any
 ) -> AsyncGenerator[Any, None]:
     """Yield the responses of the running replicas as they arrive, and skip failures."""
     with contextlib.suppress(RayError, RayServeException, TimeoutError):
-        futures = await _broadcast(handle, method, timeout_s)
+        futures = await _broadcast(handle, method, timeout_s, *args)
         try:
             async for future in iter_completed(futures, timeout_s):
                 with contextlib.suppress(RayError, RayServeException):
@@ -56,6 +56,15 @@ async def _iter_responses(
         finally:
             for future in futures:
                 future.cancel()
+
+
+async def call_until_answered(handle: Any, method: str, *args: Any, timeout_s: float) -> Any:
+    """Call `method` on every running replica, and return the first response that is not None."""
+    async with contextlib.aclosing(_iter_responses(handle, method, timeout_s, *args)) as responses:
+        async for response in responses:
+            if response is not None:
+                return response
+    return None
 
 
 async def call_all_replicas(

@@ -83,6 +83,7 @@ class ComponentFetcher:
                 options.job,
                 adapter=adapter,
                 job_name=options.load_name,
+                wait=options.wait,
             )
             results = await self._score(app or self._app, list(subset.values()), call)
             source = f"adapter {adapter}" if app is None else f"app {app}"

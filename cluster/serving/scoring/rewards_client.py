@@ -9,6 +9,7 @@ import time
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from typing import Any
 
+from cluster.config.judges import OWN_APP
 from cluster.errors import DeadlineExceeded, RevisionChanged, RewardError
 from cluster.rewards.components import Question
 from cluster.rewards.plan import (
@@ -18,6 +19,7 @@ from cluster.rewards.plan import (
 )
 from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.batching.batcher_client import await_response, to_reward_error
+from cluster.serving.batching.waits import MODEL, Stage, waits
 from cluster.serving.deadline import (
     Deadline,
     await_by_deadline,
@@ -60,7 +62,7 @@ class RewardFunctionsClient:
     def __init__(
         self, app: str, fetch_plan: Callable[[float | None], Awaitable[RewardPlan | None]]
     ) -> None:
-        self._handle = AppHandle(app, REWARDS)
+        self._app, self._handle = app, AppHandle(app, REWARDS)
         self._current_plan = CachedCall(lambda: fetch_plan(time.monotonic() + PROBE_TIMEOUT_S), 0.0)
 
     async def compute_components(
@@ -96,13 +98,20 @@ class RewardFunctionsClient:
         )
         try:
             # If an update removes the deployment, Serve would queue these requests forever.
-            while not (await asyncio.wait([requests], timeout=PLAN_CHECK_INTERVAL_S))[0]:
-                if not await self._is_deployed(plan):
-                    return _fail_all(plan, questions, RevisionChanged(PLAN_CHANGED_MESSAGE))
+            with waits.track(self._list_stages(plan, questions)):
+                while not (await asyncio.wait([requests], timeout=PLAN_CHECK_INTERVAL_S))[0]:
+                    if not await self._is_deployed(plan):
+                        return _fail_all(plan, questions, RevisionChanged(PLAN_CHANGED_MESSAGE))
             return [row for rows in requests.result() for row in rows]
         finally:
             if requests.cancel():
                 requests.add_done_callback(lambda done: done.cancelled() or done.exception())
+
+    def _list_stages(self, plan: RewardPlan, questions: Sequence[Question]) -> list[Stage]:
+        names = {name for question in questions for name in question.names}
+        hosts = [app for name, app in plan.hosted_judges.items() if name in names]
+        models = [(self._app if app == OWN_APP else app, MODEL) for app in hosts]
+        return [(self._app, name) for name in names] + models
 
     async def _request(
         self,
@@ -122,6 +131,7 @@ class RewardFunctionsClient:
                     )
                     response = await_response(rewards.answer.remote(request, *arguments))
                     rows: ComponentRows = from_bytes(await await_by_deadline(response, deadline))
+                    waits.note_result(self._app, REWARDS)
                     return rows
             except (Exception, asyncio.CancelledError) as error:
                 if is_being_cancelled():

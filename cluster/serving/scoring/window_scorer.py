@@ -95,7 +95,9 @@ class WindowScorer:
         for attempt in itertools.count():
             # A window that is encoded again must not count twice.
             count = (CallTokens(None) if attempt else tokens).add_expansion
-            encoded = await _encode(encoder, pending, options, count)
+            may_be_rejected = tokens.limit is not None and not options.wait
+            encode = _encode_once if may_be_rejected else _encode
+            encoded = await encode(encoder, pending, options, count)
             rejected = {i: e for i, e in encoded.items() if isinstance(e, RewardError)}
             if rejected and not await self.encoder.is_current(encoder, deadline):
                 encoder = await self.encoder.get(deadline)
@@ -153,7 +155,13 @@ class WindowScorer:
         if len(encodings) < len(items):
             return self._submit_turns(items, options, stream)
         return self._batcher.iter_results(
-            encodings, options.priority, options.deadline, stream, options.job, options.load_name
+            encodings,
+            options.priority,
+            options.deadline,
+            stream,
+            options.job,
+            options.load_name,
+            options.wait,
         )
 
     async def _submit_turns(
@@ -224,6 +232,26 @@ async def _back_off(attempt: int, deadline: float | None) -> None:
     )
     if not await sleep_before_retry(compute_backoff_s(error, attempt), deadline):
         raise error
+
+
+async def _encode_once(
+    encoder: ChatEncoder,
+    conversations: Mapping[int, Any],
+    options: CallOptions,
+    count_expansion: Callable[[int], None],
+) -> dict[int, Encoded | RewardError]:
+    """Like `_encode`, but use and set `Sample.encoded`, which the Ingress keeps for a retry."""
+    source = encoder, options.adapter
+    known = {
+        i: sample.encoded[2]
+        for i, sample in conversations.items()
+        if sample.encoded and sample.encoded[:2] == source
+    }
+    if new := {i: sample for i, sample in conversations.items() if i not in known}:
+        known |= await _encode(encoder, new, options, count_expansion)
+        for i, sample in new.items():
+            sample.encoded = (*source, known[i])
+    return {i: known[i] for i in conversations}
 
 
 async def _encode(

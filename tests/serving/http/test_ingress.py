@@ -1,5 +1,6 @@
 """The HTTP ingress in a real Serve application, whose replicas a test can pause."""
 
+import asyncio
 import contextlib
 import json
 import re
@@ -17,6 +18,7 @@ from support.processes import actors, kill
 from support.serving import TEST_TIMEOUT_S, sequences, until
 
 from cluster import HttpClient, Score
+from cluster.integrations.service import HookService
 from cluster.serving.replica.backends import fake_reward
 from cluster.serving.status.snapshots import throughput
 from cluster.serving.status.status import snapshot
@@ -91,6 +93,33 @@ def test_a_full_queue_returns_429_with_retry_after(client, gate, pool):
     assert failure(rejected) == (429, "overloaded")
     assert int(rejected.headers["retry-after"]) >= 1
     assert flooding.result().status_code == post(client, ids[60:]).status_code == 200
+
+
+def test_a_polled_request_waits_in_a_full_queue_and_any_replica_can_collect_it(client, gate, pool):
+    def send(ids=(), **headers):
+        body = {"conversations": [{"ids": each} for each in ids]}
+        return client.post("/v1/score", json=body, headers={"X-Reward-Wait-S": "0.2"} | headers)
+
+    with gate.shut():
+        flooding = pool.submit(post, client, [[i] * 999 for i in range(60)])
+        until(lambda: state().queue.queued_tokens > 5_000)
+        token = send([[200] * 999]).json()["poll"]
+        until(lambda: "waiting for the model" in send(**{"X-Reward-Poll": token}).json()["cause"])
+    ingress = serve.get_deployment_handle(*INGRESS)
+    [result] = json.loads(ingress.poll.remote(token, TEST_TIMEOUT_S).result().body)["results"]
+    assert result["reward"] == fake_reward(np.full(999, 200, np.int32), "r1")
+    assert send(**{"X-Reward-Poll": token}).json()["results"] == []
+    assert flooding.result().status_code == 200
+
+
+def test_hooks_on_ray_give_up_on_a_stalled_service_and_name_the_cause(client, gate, monkeypatch):
+    monkeypatch.setenv("REWARD_CLUSTER_PATIENCE_S", "1")
+    hook, chats = HookService(app="plain"), [("Are you stalled?", "Yes.")]
+    message = "no progress for 1 s: samples are waiting for the model of application 'plain'"
+    with gate.shut(), send_raw_post(client, [[201] * 30]):
+        until(lambda: message in hook.score(chats)[0].message)
+        until(lambda: message in asyncio.run(hook.score_async(chats))[0].message)
+    until(lambda: isinstance(hook.score(chats)[0], Score) and not count_in_flight())
 
 
 def test_an_expired_deadline_returns_504(client, gate):

@@ -23,6 +23,7 @@ from cluster.data.sample import Sample
 from cluster.errors import InvalidInput
 from cluster.rewards.plan import RewardPlan, make_failed_component
 from cluster.serving.calls import CallOptions
+from cluster.serving.http import ingress
 from cluster.serving.protocol import ServedModel, to_bytes
 from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.runs.moments import LENGTH, REPETITION, report
@@ -167,7 +168,7 @@ async def test_calls_are_scored_by_their_options_and_share_one_tokenizer(service
     calls = [service.rewards("a", **options) for _ in range(5)]
     assert await gather(*calls) == [[97]] * 5
     assert service.scorer.encoder.is_loaded()
-    assert (service.options, service.n_probes) == ((3, None, False, "0100", "ppo"), 1)
+    assert (service.options, service.n_probes) == ((3, None, False, "0100", "ppo", False), 1)
 
 
 async def test_a_rolling_update_changes_the_tokenizer_and_a_rollback_reuses_it(service):
@@ -648,3 +649,29 @@ async def test_rules_run_again_if_a_new_model_reads_the_text_again(service, monk
         service.tokenizer = tokenizer
         assert await service.rewards("a") == [98]
         assert len(service.component_requests) == n_requests
+
+
+@pytest.mark.parametrize(("tokenizer", "n_encoded"), [("x", 3), ("y", 6)])
+async def test_the_ingress_tokenizes_a_rejected_sample_once_per_tokenizer(
+    service, monkeypatch, tokenizer, n_encoded
+):
+    encoded, encode_all, accept = [], Encoder.encode_all, service.iter_results
+
+    def count(self, samples):
+        encoded.extend(samples)
+        return encode_all(self, samples)
+
+    async def reject(encodings, *_):
+        for i in encodings:
+            yield i, errors.Overloaded("the queue is full")
+
+    async def post(texts):
+        return summarize(await scorer.score([*map(Sample.of, texts)], CallOptions()))
+
+    monkeypatch.setattr(Encoder, "encode_all", count)
+    monkeypatch.setattr(ingress, "BatcherClient", lambda *_, **__: service)
+    scorer, service.iter_results = ingress.ServiceScorer("app", 100, service.metrics), reject
+    for _ in range(3):
+        assert await post("ab") == ["overloaded"] * 2
+    service.iter_results, service.tokenizer = accept, tokenizer
+    assert (await post("bca"), len(encoded)) == ([98, 99, 97], n_encoded)
