@@ -29,6 +29,10 @@ RecordResults = Callable[
 ]
 
 
+async def _claim_nothing(sample_ids: list[int]) -> tuple[set[int], bool]:
+    return set(), False
+
+
 class RewardStatsReporter:
     """Collects the results of one process and reports their statistics in the background.
 
@@ -43,7 +47,7 @@ class RewardStatsReporter:
     def __init__(
         self,
         send: Callable[[StatsReport], Awaitable[object]],
-        claim: Callable[[list[int]], Awaitable[tuple[set[int], bool]]],
+        claim: Callable[[list[int]], Awaitable[tuple[set[int], bool]]] = _claim_nothing,
     ) -> None:
         self._send, self._claim = send, claim
         self._calls: deque[FinishedCall] = deque()

@@ -96,9 +96,17 @@ class JobTracker:
         return job
 
     def restore(self, jobs: Iterable[Job]) -> list[Job]:
-        """Take over and return the saved jobs that are unknown here, or have later results."""
-        known = {key: job.ended_at for key, job in self.jobs.items()}
-        newer = [job for job in jobs if job.ended_at > known.get(job.key, -math.inf)]
+        """Take over and return the saved jobs with results that are unknown here."""
+        newer = []
+        for saved in jobs:
+            known = self.jobs.get(saved.key)
+            if known is None or saved.ended_at > known.ended_at:
+                newer.append(saved)
+            elif saved.ended_at < known.launches[0].started_at:  # A slow disk answered late.
+                for launch in saved.launches:
+                    launch.attempts = []
+                known.launches[:0] = saved.launches
+                newer.append(known)
         merged = self.jobs | {job.key: job for job in newer}
         self.jobs = dict(sorted(merged.items(), key=lambda item: item[1].ended_at))
         self._drop_old_jobs()
@@ -125,13 +133,17 @@ class JobTracker:
         i = launches.index(launch)
         later, newest = launches[i + 1 :], launch.get_newest("train")
         if later and later[0].is_tentative:
-            if step < newest:
+            has_paused = later[0].started_at - launch.ended_at >= IDLE_S
+            if step < newest or (step == newest and has_paused):
                 return later[0]
             self._join_next(job, i)
         elif later:
             if phase == "train" and step > newest and report.last_call_at > later[0].started_at:
                 for _ in later:  # The launch goes on, so these were its other processes.
                     self._join_next(job, i)
+            elif phase == "train" and report.started_at - job.ended_at >= IDLE_S:
+                launch.attempts.remove(report.attempt)  # Multi-node launches may repeat an id.
+                return self._add_attempt(job, report, step, phase)
         elif (
             step < newest
             and report.started_at > launch.started_at

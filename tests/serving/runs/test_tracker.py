@@ -70,6 +70,28 @@ async def test_a_restart_replaces_the_steps_from_its_first(job, first, second):
     assert await curves(job) == [flat([1, 2, 3]) | flat(range(4, 8), 4, 1), flat(range(4, 11))]
 
 
+@pytest.mark.parametrize(("between", "first"), [([], 8), ([6, 7, 8], 6)])
+async def test_a_trainer_may_resume_with_an_attempt_that_it_had_before(job, between, first):
+    await send(job, range(1, 11), attempt="a")
+    await send(job, between, attempt="b")
+    job.now += 3600
+    await curves(job)
+    await send(job, range(first, 13), 1.0, attempt="a")
+    assert (await curves(job))[0] == flat(range(1, first)) | flat(range(first, 13), 4, 1)
+
+
+async def test_a_history_that_is_read_late_precedes_the_new_steps(job, monkeypatch):
+    await send(job, [1, 2], attempt="a")
+    later = Watched(monkeypatch)
+    later.now = job.now + 60
+    await send(later, [3], attempt="a")
+    joined = tracker.JobTracker(lambda *_: None)
+    for source in (later, job, job):
+        joined.restore(each.copy_closed() for each in source.monitor.jobs)
+    [run] = joined.jobs.values()
+    assert [(e.first, e.n_samples) for e in run.list_entries("train")] == [(1, 4), (2, 4), (3, 4)]
+
+
 async def test_a_straggler_of_a_replaced_attempt_stays_with_it(job):
     for attempt, steps in (("a", [1, 2, 3]), ("b", [2]), ("a", [3])):
         await send(job, steps, attempt=attempt)
