@@ -183,6 +183,12 @@ def test_the_float32_kernel_works_with_each_vector_width(monkeypatch, features):
     together, alone = (Attention("tiled, float32", part) for part in (chats, chats[:1]))
     together.assert_matches_reference()
     assert torch.equal(together.compute()[together.batch.last_token_N[0]], alone.compute()[-1])
+    for layer in (LAYERS["plain"], LAYERS["long window"]):
+        torch.set_num_threads(1)
+        alone.assert_matches_reference(layer)
+        in_blocks = alone.compute(layer)
+        torch.set_num_threads(8)  # With few blocks per thread, each tile is a separate task.
+        assert torch.equal(alone.compute(layer), in_blocks)
 
 
 def capture_layer_options(causal_module=True, **arguments):

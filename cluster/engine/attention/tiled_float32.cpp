@@ -1,26 +1,32 @@
 // Attention over the chains of a batch in float32, in the compiler's portable vector types.
 //
-// Each vector lane holds one query row, so the softmax needs no reduction across lanes, and keys
-// are read in place. A row's arithmetic depends only on its own context: key blocks count
-// from position 0, and masked keys add exactly zero.
+// Each vector lane holds one query row, so the softmax needs no reduction across lanes. A row's
+// arithmetic depends only on its own context: key blocks count from position 0, and masked keys add
+// exactly zero.
 
 #include <algorithm>
 #include <cmath>
 #include <cstdint>
+#include <cstring>
+#include <vector>
 
 #include "tiled_arguments.h"
 
+#define UNROLL _Pragma("GCC unroll 8")
+
 namespace {
 
+// STRIP * VECTORS sums stay in registers.
 #if defined(__AVX512F__)
-constexpr int LANES = 16, STRIP = 8;
+constexpr int LANES = 16, STRIP = 8, VECTORS = 3;
 #elif defined(__AVX2__)
-constexpr int LANES = 8, STRIP = 4;
+constexpr int LANES = 8, STRIP = 4, VECTORS = 3;
 #else
-constexpr int LANES = 4, STRIP = 4;
+constexpr int LANES = 4, STRIP = 4, VECTORS = 2;
 #endif
-constexpr int VECTORS = 2, ROWS = VECTORS * LANES;  // STRIP * VECTORS sums stay in registers
-constexpr int KEYS = 64, MAX_SIZE = 256;
+constexpr int TILE_ROWS = VECTORS * LANES, BLOCK_ROWS = 8 * TILE_ROWS;
+constexpr int KEYS = 64, MAX_SIZE = 256, PREFETCH_TOKENS = 4;
+constexpr int LINE = 16;  // floats per cache line
 
 using Floats = float __attribute__((vector_size(4 * LANES)));
 using Ints = int32_t __attribute__((vector_size(4 * LANES)));
@@ -38,58 +44,192 @@ inline Floats power_of_two(Floats x) {
   return x < -126.0f ? Floats{} : y * scale;
 }
 
-struct Block {
-  Floats query[MAX_SIZE][VECTORS], out[MAX_SIZE][VECTORS], scores[KEYS][VECTORS];
+// A copy of a block of keys or values, in strips of features. In place, tokens are so far apart
+// that they compete for a few cache sets. A spare cache line keeps the strips from doing the same.
+using Strips = float[MAX_SIZE / STRIP][KEYS + LINE / STRIP][STRIP];
+using Scores = Floats[KEYS][VECTORS];
+
+// Consecutive query rows and their running softmax.
+struct Tile {
+  Floats query[MAX_SIZE][VECTORS], out[MAX_SIZE][VECTORS];
   Floats peak[VECTORS], total[VECTORS];
   Ints position[VECTORS];
-  const float *keys[KEYS], *values[KEYS];
+
+  int first_position() const { return position[0][0]; }
+  int last_position() const { return position[VECTORS - 1][LANES - 1]; }
 };
 
-void score_keys(Block& block, int n_keys, int size) {
-  for (int first = 0; first < n_keys; first += STRIP) {
-    Floats sums[STRIP][VECTORS] = {};
-    for (int d = 0; d < size; d++)
-      for (int k = 0; k < STRIP; k++)
-        for (int v = 0; v < VECTORS; v++) sums[k][v] += block.query[d][v] * block.keys[first + k][d];
-    for (int k = 0; k < STRIP; k++)
-      for (int v = 0; v < VECTORS; v++) block.scores[first + k][v] = sums[k][v];
+// GCC takes a function that only prefetches to have no effect, and drops calls that remain.
+__attribute__((always_inline)) inline void prefetch(const float* row, int size) {
+  for (int d = 0; d < size; d += LINE) __builtin_prefetch(row + d, 0, 2);
+}
+
+// The next block's keys and values. The softmax prefetches them, since it leaves memory idle.
+struct Upcoming {
+  const float* rows[2 * KEYS];
+  int count;
+};
+
+struct Workspace {
+  Tile tiles[BLOCK_ROWS / TILE_ROWS];
+  Scores scores;
+  Strips keys, values;
+  Upcoming upcoming;
+};
+
+// Repeats the last token to fill a strip of keys.
+void gather(const Strided<float>& states, int head, const int32_t* tokens, int n_keys, int size,
+            Strips& strips) {
+  for (int k = 0; k < (n_keys + STRIP - 1) / STRIP * STRIP; k++) {
+    const float* from = states.find(head, tokens[std::min(k, n_keys - 1)]);
+    for (int s = 0; s < size / STRIP; s++)
+      std::memcpy(strips[s][k], from + s * STRIP, sizeof strips[s][k]);
   }
 }
 
-// Turns the scores into softmax weights, and rescales the running sums to the new maximum score.
-void softmax(Block& block, int from, int n_keys, int window, int size) {
-  for (int v = 0; v < VECTORS; v++) {
-    Floats peak = block.peak[v], sum = {};
-    for (int k = 0; k < n_keys; k++) {
-      const Ints distance = block.position[v] - (from + k);
-      Floats& score = block.scores[k][v];
+template <int N>
+__attribute__((noinline)) void score_keys(const Tile& tile, const Strips& keys, int n_keys,
+                                          int size, Scores& scores) {
+  for (int64_t first = 0; first < n_keys; first += STRIP) {
+    Floats sums[STRIP][N];
+    UNROLL for (int k = 0; k < STRIP; k++)
+      UNROLL for (int v = 0; v < N; v++) sums[k][v] = Floats{};
+    for (int64_t s = 0; s < size / STRIP; s++) {
+      const auto* strip = keys[s] + first;
+#pragma GCC unroll 2
+      for (int d = 0; d < STRIP; d++)
+        UNROLL for (int k = 0; k < STRIP; k++)
+          UNROLL for (int v = 0; v < N; v++)
+            sums[k][v] += tile.query[s * STRIP + d][v] * strip[k][d];
+    }
+    UNROLL for (int k = 0; k < STRIP; k++)
+      UNROLL for (int v = 0; v < N; v++) scores[first + k][v] = sums[k][v];
+  }
+}
+
+template <int N>
+void mask(const Tile& tile, int from, int n_keys, int window, Scores& scores) {
+  for (int k = 0; k < n_keys; k++)
+    for (int v = 0; v < N; v++) {
+      const Ints distance = tile.position[v] - (from + k);
+      Floats& score = scores[k][v];
       score = distance < 0 ? Floats{} - INFINITY : score;
       score = distance >= window ? Floats{} - INFINITY : score;
-      peak = score > peak ? score : peak;
     }
-    for (int k = 0; k < n_keys; k++) {
-      block.scores[k][v] = power_of_two(block.scores[k][v] - peak);
-      sum += block.scores[k][v];
+}
+
+// Turns the scores into softmax weights. `factor` rescales earlier sums to the new maximum score.
+template <int N>
+void softmax(Tile& tile, int n_keys, int size, Scores& scores, Floats (&factor)[N],
+             Upcoming& upcoming) {
+  Floats peak[N], sum[N] = {};
+  for (int v = 0; v < N; v++) peak[v] = tile.peak[v];
+  for (int k = 0; k < n_keys; k++)
+    UNROLL for (int v = 0; v < N; v++) peak[v] = scores[k][v] > peak[v] ? scores[k][v] : peak[v];
+  for (int k = 0; k < n_keys; k++) {
+    if (upcoming.count) prefetch(upcoming.rows[--upcoming.count], size);
+    UNROLL for (int v = 0; v < N; v++) {
+      scores[k][v] = power_of_two(scores[k][v] - peak[v]);
+      sum[v] += scores[k][v];
     }
-    const Floats factor = power_of_two(block.peak[v] - peak);
-    block.peak[v] = peak;
-    block.total[v] = block.total[v] * factor + sum;
-    for (int d = 0; d < size; d++) block.out[d][v] *= factor;
+  }
+  UNROLL for (int v = 0; v < N; v++) {
+    factor[v] = power_of_two(tile.peak[v] - peak[v]);
+    tile.peak[v] = peak[v];
+    tile.total[v] = tile.total[v] * factor[v] + sum[v];
   }
 }
 
-void add_values(Block& block, int n_keys, int size) {
-  for (int first = 0; first < size; first += STRIP) {
-    Floats sums[STRIP][VECTORS];
-    for (int d = 0; d < STRIP; d++)
-      for (int v = 0; v < VECTORS; v++) sums[d][v] = block.out[first + d][v];
+template <int N>
+__attribute__((noinline)) void add_values(Tile& tile, const Strips& values, int n_keys, int size,
+                                          const Scores& weights, const Floats (&factor)[N]) {
+  for (int64_t s = 0; s < size / STRIP; s++) {
+    Floats sums[STRIP][N];
+    UNROLL for (int d = 0; d < STRIP; d++)
+      UNROLL for (int v = 0; v < N; v++) sums[d][v] = tile.out[s * STRIP + d][v] * factor[v];
     for (int k = 0; k < n_keys; k++)
-      for (int d = 0; d < STRIP; d++)
-        for (int v = 0; v < VECTORS; v++)
-          sums[d][v] += block.scores[k][v] * block.values[k][first + d];
-    for (int d = 0; d < STRIP; d++)
-      for (int v = 0; v < VECTORS; v++) block.out[first + d][v] = sums[d][v];
+      UNROLL for (int d = 0; d < STRIP; d++)
+        UNROLL for (int v = 0; v < N; v++) sums[d][v] += weights[k][v] * values[s][k][d];
+    UNROLL for (int d = 0; d < STRIP; d++)
+      UNROLL for (int v = 0; v < N; v++) tile.out[s * STRIP + d][v] = sums[d][v];
   }
+}
+
+// Adds the gathered keys, which start at position `from`, to the vectors that hold `n_rows` rows.
+template <int N = VECTORS>
+void attend_tile(Tile& tile, int n_rows, int from, const Shape& shape, Workspace& space) {
+  if constexpr (N > 1)
+    if (n_rows <= (N - 1) * LANES) return attend_tile<N - 1>(tile, n_rows, from, shape, space);
+  const int n_keys = std::min(KEYS, tile.last_position() + 1 - from), last = from + n_keys - 1;
+  if (n_keys <= 0 || tile.first_position() - last >= shape.window) return;
+  score_keys<N>(tile, space.keys, n_keys, shape.size, space.scores);
+  if (last > tile.first_position() || tile.last_position() - from >= shape.window)
+    mask<N>(tile, from, n_keys, shape.window, space.scores);
+  Floats factor[N];
+  softmax(tile, n_keys, shape.size, space.scores, factor, space.upcoming);
+  add_values(tile, space.values, n_keys, shape.size, space.scores, factor);
+}
+
+// Loads the queries of rows [first, end) of `chain`, as many as fit. Spare lanes repeat the last.
+void start_tile(Tile& tile, const Shape& shape, const Chain& chain, int head, int first, int end,
+                const Strided<float>& query) {
+  const int size = shape.size, group = shape.group;
+  const float scale = shape.scale * 1.44269504088896340736f;
+  for (int r = 0; r < TILE_ROWS; r++) {
+    const int row = std::min(first + r, end - 1);
+    const float* own = query.find(head * group + row % group, chain.row + row / group);
+    prefetch(own + PREFETCH_TOKENS * query.token_stride, size);
+    tile.position[r / LANES][r % LANES] = chain.depth + row / group;
+    UNROLL for (int d = 0; d < size; d++) tile.query[d][r / LANES][r % LANES] = own[d];
+  }
+  for (int v = 0; v < VECTORS; v++) {
+    tile.peak[v] = Floats{} - 3e38f;  // finite, so that a fully masked step is not NaN
+    tile.total[v] = Floats{};
+    for (int d = 0; d < size; d++) {
+      tile.query[d][v] *= scale;
+      tile.out[d][v] = Floats{};
+    }
+  }
+}
+
+void finish_tile(Tile& tile, const Shape& shape, const Chain& chain, int head, int first, int end,
+                 float* out) {
+  const int size = shape.size, group = shape.group;
+  for (int d = 0; d < size; d++)
+    for (int v = 0; v < VECTORS; v++) tile.out[d][v] /= tile.total[v];
+  for (int r = 0; r < std::min(TILE_ROWS, end - first); r++) {
+    const int64_t token = chain.row + (first + r) / group;
+    float* to = out + ((token * shape.n_kv + head) * group + (first + r) % group) * size;
+    prefetch(to + PREFETCH_TOKENS * shape.n_kv * group * size, size);
+    UNROLL for (int d = 0; d < size; d++) to[d] = tile.out[d][r / LANES][r % LANES];
+  }
+}
+
+// Computes rows [first, end) of `chain`, at most BLOCK_ROWS, for one key/value head.
+void attend_rows(const Shape& shape, const Chain& chain, int head, int first, int end,
+                 const Strided<float>& query, const Strided<float>& key,
+                 const Strided<float>& value, const int32_t* contexts, float* out) {
+  thread_local std::vector<Workspace> storage(1);  // too large for some threads' stacks
+  Workspace& space = storage[0];
+  const int n_tiles = (end - first + TILE_ROWS - 1) / TILE_ROWS;
+  for (int t = 0; t < n_tiles; t++)
+    start_tile(space.tiles[t], shape, chain, head, first + t * TILE_ROWS, end, query);
+  const int length = space.tiles[n_tiles - 1].last_position() + 1;
+  const int oldest = std::max(0, space.tiles[0].first_position() + 1 - shape.window);
+  for (int from = oldest / KEYS * KEYS; from < length; from += KEYS) {
+    const int32_t* tokens = contexts + chain.context + from;
+    const int n_keys = std::min(KEYS, length - from);
+    gather(key, head, tokens, n_keys, shape.size, space.keys);
+    gather(value, head, tokens, n_keys, shape.size, space.values);
+    space.upcoming.count = 0;
+    for (int k = std::min(2 * KEYS, length - from) - 1; k >= KEYS; k--)
+      for (const auto* states : {&key, &value})
+        space.upcoming.rows[space.upcoming.count++] = states->find(head, tokens[k]);
+    for (int t = 0; t < n_tiles; t++)
+      attend_tile(space.tiles[t], end - first - t * TILE_ROWS, from, shape, space);
+  }
+  for (int t = 0; t < n_tiles; t++)
+    finish_tile(space.tiles[t], shape, chain, head, first + t * TILE_ROWS, end, out);
 }
 
 }  // namespace
@@ -100,48 +240,20 @@ extern "C" {
 void attend(const Shape* shape, const Strided<float>* query, const Strided<float>* key,
             const Strided<float>* value, const Chain* chains, const int32_t* contexts,
             const Work* works, float* out) {
-  const int size = shape->size, group = shape->group, n_kv = shape->n_kv, window = shape->window;
-  const float scale = shape->scale * 1.44269504088896340736f;
-#pragma omp parallel for collapse(2) schedule(dynamic, 2) num_threads(shape->threads)
-  for (int head = 0; head < n_kv; head++)
-    for (int i = 0; i < shape->n_work; i++) {
-      Block block;
-      const Work& work = works[i];
-      const Chain& chain = chains[work.chain];
-      for (int r = 0; r < ROWS; r++) {
-        const int row = work.row + std::min(r, work.n_rows - 1);
-        const float* own = query->find(head * group + row % group, chain.row + row / group);
-        block.position[r / LANES][r % LANES] = chain.depth + row / group;
-        for (int d = 0; d < size; d++) block.query[d][r / LANES][r % LANES] = own[d] * scale;
+  // The tiles of a block share each copy of the keys, unless that would leave threads idle.
+  const int step = shape->n_kv * shape->n_work < 4 * shape->threads ? TILE_ROWS : BLOCK_ROWS;
+#pragma omp parallel for collapse(3) schedule(dynamic) num_threads(shape->threads)
+  for (int head = 0; head < shape->n_kv; head++)
+    for (int i = 0; i < shape->n_work; i++)
+      for (int offset = 0; offset < BLOCK_ROWS; offset += step) {
+        const Work& work = works[i];
+        const int first = work.row + offset, end = work.row + std::min(offset + step, work.n_rows);
+        if (first >= end) continue;
+        attend_rows(*shape, chains[work.chain], head, first, end, *query, *key, *value, contexts,
+                    out);
       }
-      for (int v = 0; v < VECTORS; v++) {
-        block.peak[v] = Floats{} - 3e38f;  // finite, so that a fully masked step is not NaN
-        block.total[v] = Floats{};
-        for (int d = 0; d < size; d++) block.out[d][v] = Floats{};
-      }
-      const int length = block.position[VECTORS - 1][LANES - 1] + 1;
-      const int oldest = std::max(0, block.position[0][0] + 1 - window);
-      for (int from = oldest / KEYS * KEYS; from < length; from += KEYS) {
-        const int n_keys = std::min(KEYS, length - from);
-        for (int k = 0; k < KEYS; k++) {
-          const int token = contexts[chain.context + from + std::min(k, n_keys - 1)];
-          block.keys[k] = key->find(head, token);
-          block.values[k] = value->find(head, token);
-        }
-        score_keys(block, n_keys, size);
-        softmax(block, from, n_keys, window, size);
-        add_values(block, n_keys, size);
-      }
-      for (int d = 0; d < size; d++)
-        for (int v = 0; v < VECTORS; v++) block.out[d][v] /= block.total[v];
-      for (int r = 0; r < work.n_rows; r++) {
-        const int64_t token = chain.row + (work.row + r) / group;
-        float* to = out + ((token * n_kv + head) * group + (work.row + r) % group) * size;
-        for (int d = 0; d < size; d++) to[d] = block.out[d][r / LANES][r % LANES];
-      }
-    }
 }
 
-int block_rows() { return ROWS; }
+int block_rows() { return BLOCK_ROWS; }
 
 }  // extern "C"
