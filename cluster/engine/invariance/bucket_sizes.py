@@ -18,7 +18,12 @@ from cluster.engine.invariance.probing import (
     select_agreeing_sizes,
     select_vector_aligned,
 )
-from cluster.engine.invariance.weight_layout import Matmul, list_linear_layers
+from cluster.engine.invariance.weight_layout import Matmul, get_input_dtype, list_linear_layers
+from cluster.engine.native import has_features
+
+FLOAT32_ROW_STEP = 32
+"""The step between bucket sizes in float32 with AVX-512, where a new size costs only its test. In
+bfloat16, oneDNN also builds and keeps a kernel for each size."""
 
 
 def find_invariant_sizes(
@@ -59,12 +64,19 @@ def find_invariant_sizes_lazily(
         is_rowwise: Whether the elementwise kernels divide their work among threads by rows.
     """
     widths = set() if is_rowwise else _find_widths(module)
-    probe = RowProbe(matmuls or list_linear_layers(module.base_model), widths)
-    sizes = probe.list_candidates(largest, ROW_STEP if is_rowwise else choose_row_step())
+    matmuls = matmuls or list_linear_layers(module.base_model)
+    probe = RowProbe(matmuls, widths)
+    step = _choose_matmul_step(matmuls[0]) if is_rowwise else choose_row_step()
+    sizes = probe.list_candidates(largest, step)
     sizes = select_vector_aligned(sizes, widths, torch.get_num_threads())
     while sizes and not probe.matches_anchor(sizes[-1]):
         sizes = sizes[:-1]
     return sizes, probe
+
+
+def _choose_matmul_step(layer: Matmul) -> int:
+    is_float32 = get_input_dtype(layer) is torch.float32
+    return FLOAT32_ROW_STEP if is_float32 and has_features(("avx512f",)) else ROW_STEP
 
 
 def _find_widths(module: Any) -> set[int]:

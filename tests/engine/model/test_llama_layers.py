@@ -100,6 +100,18 @@ def test_an_engine_holds_weights_once_and_is_batch_invariant(tmp_path, tiny_toke
     assert rewards(engine, mix[::-1] * 20) == expected[::-1] * 20
 
 
+def test_float32_states_do_not_depend_on_the_bucket_size():
+    model = PackedRewardModel(build("Llama, biases").float(), "invariant")
+    configure_layers(model, 2048)
+    if not model.row_sizes:
+        pytest.skip("matmuls are not batch-invariant on this device")
+    chat, others = chats()[0], (Encoding(np.zeros(n, np.int32)) for n in range(1, 400, 32))
+    with torch.inference_mode():
+        expected = model.compute_pooled(pack([chat], "invariant"))[0]
+        for other in others:
+            assert torch.equal(model.compute_pooled(pack([other, chat], "invariant"))[1], expected)
+
+
 def test_non_contiguous_rotary_embeddings_give_the_same_result():
     model, batch = tuned(), pack(chats(), "fast")
     rotary = model.module.base_model.rotary_emb
