@@ -233,4 +233,6 @@ def test_a_model_that_cannot_load_is_never_running_and_ends_the_command(other, t
     changes = {"args.replica": {}, "Replica.user_config": {"model": str(empty)}}
     other.deploy(changes, "--timeout=0", status=2)
     until(has_failed)
+    until(lambda: httpx.get(f"{other.url}/healthz", timeout=TEST_TIMEOUT_S).is_success)
+    assert httpx.get(f"{other.url}/readyz", timeout=TEST_TIMEOUT_S).status_code == 503
     assert str(empty) in other.deploy(changes, status=2).rpartition("cannot be served:")[2]

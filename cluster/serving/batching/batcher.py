@@ -234,6 +234,7 @@ class Batcher(StatisticsHost):
 
     async def check_health(self) -> None:
         """Raise if this process should be replaced. Serve calls this every second."""
+        await self._starter.wait_for_first_load()  # The first check is part of the start.
         if self._dispatch_task is not None and self._dispatch_task.done():
             raise RuntimeError(
                 "the batcher's dispatch loop has exited, so it cannot send batches; Serve will "

@@ -13,9 +13,11 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from ray import serve
 from ray.exceptions import RayError
 from ray.serve.exceptions import RayServeException
 
+from cluster.errors import NotReady
 from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.scale_to_zero import (
     Standby,
@@ -52,7 +54,7 @@ class ReplicaStarter:
         self._polling = CachedCall(self._poll, POLL_INTERVAL_S)
         self._standby = Standby()
         self._has_failed = False
-        self._has_policy = False
+        self._has_policy = self._has_loaded = False
         self._requested_until = 0.0
         self._lacked_at: float | None = None
         self._unanswered_s = 0.0
@@ -77,6 +79,20 @@ class ReplicaStarter:
     def poll(self) -> None:
         """Check in the background whether a replica has to be started."""
         self._polling.start()
+
+    async def wait_for_first_load(self) -> None:
+        """Have an application with `min_replicas: 0` load a model, unless it ever has.
+
+        Serve counts a deployment without replicas as healthy, and KubeRay moves traffic to a
+        cluster whose applications are RUNNING. The Batcher must therefore be starting until then.
+        """
+        while not self._has_loaded and _is_in_serve():
+            with contextlib.suppress(NotReady):
+                self._has_loaded = not await asyncio.to_thread(self._record.awaits_first_load)
+            if not self._has_loaded:
+                self._has_policy = False  # A policy reads only running batchers.
+                self.poll()
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     def _is_needed(self) -> bool:
         is_requested = time.monotonic() < self._requested_until
@@ -105,3 +121,10 @@ class ReplicaStarter:
         overview = await asyncio.to_thread(fetch_replica_overview, self._replicas.app_name)
         self._has_failed = has_failed(overview)
         return overview is not None and not count_replicas(overview, "STARTING", "RUNNING")
+
+
+def _is_in_serve() -> bool:
+    try:
+        return serve.get_replica_context() is not None
+    except RayServeException:
+        return False

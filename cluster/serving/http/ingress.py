@@ -51,7 +51,6 @@ from cluster.serving.runtime.ray_private import (
     route_on_current_loop,
     use_single_event_loop,
 )
-from cluster.serving.runtime.scale_to_zero import wait_for_first_load
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite import CompositeScorer
@@ -231,7 +230,6 @@ class Ingress:
         self._keys = KeyRing([UNMATCHABLE_KEY])
         self._limit = RequestLimit(config.http)
         self._rows = RowScorer(batcher.app_name, metrics)
-        self._app, self._awaits_model = batcher.app_name, needs_model(config)
         head = HeadMonitor()
         self._replicas = AppHandle(batcher.app_name, INGRESS)
         progress = ProgressProbe()
@@ -277,12 +275,8 @@ class Ingress:
     async def check_health(self) -> None:
         """Start loading the tokenizer in the background, so that the first request does not wait.
 
-        Serve calls this periodically as a health check, which never fails. The first call is part
-        of the start and has no timeout, so it keeps a new application from being RUNNING too early.
+        Serve calls this periodically as a health check, which never fails.
         """
-        if self._awaits_model:
-            await wait_for_first_load(self._app)
-            self._awaits_model = False
         if self._warmup is None or (self._warmup.done() and not self._warmup.result()):
             self._warmup = asyncio.create_task(self._scorer.ready())
 

@@ -7,15 +7,12 @@ which it was written. Without such a record, the batcher asks for a replica, whi
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import ray
 
-from cluster.errors import NotReady
 from cluster.serving.names import REPLICA
 from cluster.serving.protocol import ServedModel
 from cluster.serving.runtime.app_record import AppRecord
@@ -23,7 +20,6 @@ from cluster.serving.runtime.ray_private import get_deployment_target
 from cluster.serving.runtime.ray_session import fetch_serve_status, guard_serve_call
 
 FAILED_STATUSES = ("UNHEALTHY", "DEPLOY_FAILED")
-POLL_INTERVAL_S = 0.5
 
 
 class Standby(NamedTuple):
@@ -84,20 +80,6 @@ class StandbyRecord:
         if stored != stamp or served != self._written:
             self._record.put((stamp, served))
             self._written = served
-
-
-async def wait_for_first_load(app: str) -> None:
-    """Wait until an application with `min_replicas: 0` has loaded a model once in its lifetime.
-
-    Serve counts a deployment without replicas as healthy, and KubeRay moves traffic to a cluster
-    whose applications are RUNNING. Another deployment must therefore be starting until then.
-    """
-    record = StandbyRecord(app)
-    while True:
-        with contextlib.suppress(NotReady):
-            if not await asyncio.to_thread(record.awaits_first_load):
-                return
-        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def _make_stamp(version: str, user_config: Mapping[str, Any], published: Any) -> str:
