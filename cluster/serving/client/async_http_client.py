@@ -74,8 +74,7 @@ class AsyncHttpClient(AsyncClient):
         self._address = Address.parse(url, key)
         self.url = self._address.url
         self._request_options = _make_request_options(self._address)
-        self._patience_s, self._pause = patience_s, pause
-        self._timeout_s = DEFAULT_TIMEOUT_S if patience_s is None else patience_s
+        self._retry_timeout_s, self._pause = patience_s, pause
         self._session: aiohttp.ClientSession | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._in_flight: set[asyncio.Transport] = set()
@@ -130,7 +129,7 @@ class AsyncHttpClient(AsyncClient):
             return
 
     async def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
-        call = ScoreCall(self.url, items, options, self._patience_s)
+        call = ScoreCall(self.url, items, options, self._retry_timeout_s)
         while (body := call.build_next_body()) is not None:
             await self._send_score_request(call, body)
         return call.collect_results()
@@ -138,7 +137,7 @@ class AsyncHttpClient(AsyncClient):
     async def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
-        call = ScoreCall(self.url, items, options, self._patience_s, STREAM_REQUEST_ITEMS)
+        call = ScoreCall(self.url, items, options, self._retry_timeout_s, STREAM_REQUEST_ITEMS)
         while (body := call.build_next_body()) is not None:
             await self._send_score_request(call, body)
             for result in call.pop_results():
@@ -171,7 +170,8 @@ class AsyncHttpClient(AsyncClient):
         self, route: tuple[str, str], timeout_s: float | None, **params: int
     ) -> Mapping[str, Any]:
         """Send a request to a route other than `/v1/score`, and return its JSON. Never retries."""
-        timeout_s = self._timeout_s if timeout_s is None else timeout_s
+        timeout_s = self._retry_timeout_s if timeout_s is None else timeout_s
+        timeout_s = DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s
         try:
             response = await self._fetch(route, timeout_s, params=params)
             table = await self._fetch_route_table(route[1], response)
