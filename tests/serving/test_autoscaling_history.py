@@ -6,7 +6,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from cluster.serving.autoscaling.bursts import MAX_JOBS, Burst
 from cluster.serving.autoscaling.decision import QueueLoad, Reaction, Replicas, Settings, decide
 from cluster.serving.autoscaling.forecast import make_forecast
 from cluster.serving.autoscaling.history import History, StartTimer
@@ -15,6 +14,7 @@ from cluster.serving.autoscaling.spare_gpus import RESTART_S, SpareGpus
 from cluster.serving.autoscaling.summary import JobSummary, summarize
 from cluster.serving.batching.autoscaling_metrics import record_summary
 from cluster.serving.runs.arrivals import ArrivalLog
+from cluster.serving.runs.bursts import MAX_JOBS, Burst
 from cluster.serving.telemetry.metric_definitions import AUTOSCALING_METRICS
 
 

@@ -12,8 +12,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from statistics import median
 
-from cluster.serving.autoscaling.bursts import Burst
-from cluster.serving.runs.boundaries import QUIET_S
+from cluster.serving.runs.bursts import Burst, begins_burst
 
 N_RECENT = 5
 """The number of recent values from which a size or a time is estimated."""
@@ -96,7 +95,7 @@ def make_forecast(bursts: Iterable[Burst], last: Forecast | None = None) -> Fore
     """
     merged: list[Burst] = []
     for burst in sorted(bursts, key=lambda each: each.start):
-        if merged and burst.start - merged[-1].end < QUIET_S:
+        if merged and not begins_burst(burst.start, merged[-1].end):
             merged[-1] = _join(merged[-1], burst)
         else:
             merged.append(burst)

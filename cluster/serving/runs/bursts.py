@@ -1,13 +1,21 @@
-"""The load of one burst of a job's calls, as `cluster.serving.runs.arrivals` measures it."""
+"""Bursts: the rule that divides a job's calls by their pauses, and the load of one burst.
+
+`JobTracker` applies the rule to results that state no step, and `ArrivalLog` to arriving calls.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cluster.serving.runs.boundaries import QUIET_S
-
+QUIET_S = 10.0
+"""Seconds without a call in flight after which a job's next call begins a new burst."""
 MAX_JOBS = 32
 """The number of jobs that are remembered. A job with a call in flight is never dropped."""
+
+
+def begins_burst(called_at: float, busy_until: float) -> bool:
+    """Return whether a call begins a burst, given when its job last had a call in flight."""
+    return called_at - busy_until >= QUIET_S
 
 
 @dataclass(slots=True)
@@ -36,4 +44,4 @@ class Burst:
 
     def is_open(self, now: float) -> bool:
         """Return whether a call at `now` would belong to this burst."""
-        return self.pending_tokens > 0 or now - self.end < QUIET_S
+        return self.pending_tokens > 0 or not begins_burst(now, self.end)
