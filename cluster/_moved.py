@@ -114,7 +114,6 @@ MOVED: dict[str, str] = {
     "cluster.rlhf.upgrades": "cluster.offline.upgrades",
     "cluster.rule_config": "cluster.config.rules",
     "cluster.serving.app_record": "cluster.serving.runtime.app_record",
-    "cluster.serving.autoscaling.bursts": "cluster.serving.runs.bursts",
     "cluster.serving.cached_call": "cluster.serving.runtime.cached_call",
     "cluster.serving.client.async_service": "cluster.serving.client.connect",
     "cluster.serving.component_fetcher": "cluster.serving.scoring.component_fetcher",

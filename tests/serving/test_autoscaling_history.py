@@ -1,11 +1,15 @@
 """What the autoscaler learns: bursts, rhythms, start times and usage."""
 
 import json
+import subprocess
+import sys
 from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
+from ray.serve.config import AutoscalingPolicy
 
+from cluster.serving.autoscaling.bursts import MAX_JOBS, Burst
 from cluster.serving.autoscaling.decision import QueueLoad, Reaction, Replicas, Settings, decide
 from cluster.serving.autoscaling.forecast import make_forecast
 from cluster.serving.autoscaling.history import History, StartTimer
@@ -14,7 +18,6 @@ from cluster.serving.autoscaling.spare_gpus import RESTART_S, SpareGpus
 from cluster.serving.autoscaling.summary import JobSummary, summarize
 from cluster.serving.batching.autoscaling_metrics import record_summary
 from cluster.serving.runs.arrivals import ArrivalLog
-from cluster.serving.runs.bursts import MAX_JOBS, Burst
 from cluster.serving.telemetry.metric_definitions import AUTOSCALING_METRICS
 
 
@@ -228,3 +231,9 @@ def test_the_gpus_of_a_trainer_that_has_exited_are_taken_only_for_queued_work():
     assert target(held=0, now=RESTART_S + 1) == 5
     gpus.observe(8, held=6, free=1.5, now=2 * RESTART_S)
     assert gpus.find_room(1, n_running=1).replicas == 4
+
+
+def test_a_controller_without_this_package_can_load_the_policy():
+    policy = AutoscalingPolicy(policy_function="cluster.serving.autoscaling:TokenPolicy")
+    code = "import sys, pickle; sys.modules['cluster'] = None; pickle.load(sys.stdin.buffer)()"
+    subprocess.run([sys.executable, "-c", code], input=policy._serialized_policy_def, check=True)

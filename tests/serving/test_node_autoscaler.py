@@ -16,9 +16,9 @@ import ray
 from support.serving import until
 
 from cluster import connect
+from cluster.serving.autoscaling.bursts import QUIET_S
 from cluster.serving.autoscaling.store import read_summary
 from cluster.serving.names import APP
-from cluster.serving.runs.bursts import QUIET_S
 from cluster.serving.runtime.ray_jobs import get_current_job_id
 from cluster.serving.status import status
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from statistics import median
 
-from cluster.serving.runs.bursts import Burst, begins_burst
+from cluster.serving.autoscaling.bursts import Burst, begins_burst
 
 N_RECENT = 5
 """The number of recent values from which a size or a time is estimated."""

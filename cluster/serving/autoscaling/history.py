@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import astuple, dataclass, field, replace
 from typing import Any
 
+from cluster.serving.autoscaling.bursts import MAX_JOBS, Burst
 from cluster.serving.autoscaling.forecast import Forecast, estimate_high, make_forecast
 from cluster.serving.autoscaling.reports import Reports
-from cluster.serving.runs.bursts import MAX_JOBS, Burst
 
 DEFAULT_START_S = 60.0
 """The time that a replica is assumed to need to start, until one has been measured."""

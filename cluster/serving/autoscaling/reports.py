@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from cluster.serving.autoscaling.bursts import Burst
 from cluster.serving.autoscaling.decision import QueueLoad
-from cluster.serving.runs.bursts import Burst
 
 WAITING_TOKENS_KEY = "waiting_tokens"
 WAITING_CALLS_KEY = "waiting_calls"

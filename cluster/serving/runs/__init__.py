@@ -5,5 +5,5 @@
 3. In one batcher, `tracker` decides where each sum belongs, and `history` holds it.
 4. `monitor` passes the histories on to `recording` and `store`; `summary` and `views` show them.
 
-`arrivals` measures the calls in flight for the autoscaler. It shares `boundaries` with `tracker`.
+`arrivals` measures the calls in flight for the autoscaler. It divides bursts as `tracker` does.
 """

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from cluster.serving.runs.bursts import MAX_JOBS, Burst, begins_burst
+from cluster.serving.autoscaling.bursts import MAX_JOBS, Burst, begins_burst
 
 PACED_SHARE = 0.85
 """A caller that stays this close to its peak of tokens in flight sends only as results return."""

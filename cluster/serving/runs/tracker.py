@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import pairwise
 
-from cluster.serving.runs.bursts import QUIET_S, begins_burst
+from cluster.serving.autoscaling.bursts import QUIET_S, begins_burst
 from cluster.serving.runs.history import OpenStep, Run, find_entry
 from cluster.serving.runs.job import Job, Launch
 from cluster.serving.runs.measure import StepReport
