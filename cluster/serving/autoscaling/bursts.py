@@ -1,7 +1,7 @@
 """Bursts: the rule that divides a job's calls by their pauses, and the load of one burst.
 
-`JobTracker` applies the rule to results that state no step, and `ArrivalLog` to arriving calls. It is
-defined here because Serve sends only this package to its controller.
+`JobTracker` applies the rule to results that state no step, and `ArrivalLog` to arriving calls.
+It is defined here because Serve sends only this package to its controller.
 """
 
 from __future__ import annotations

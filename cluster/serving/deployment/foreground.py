@@ -42,7 +42,7 @@ from cluster.serving.deployment.terminal_log import hide_startup_lines, log_to_f
 from cluster.serving.http.proxy_errors import enable_proxy_errors
 from cluster.serving.names import REPLICA
 from cluster.serving.runtime import ray_session
-from cluster.serving.runtime.ray_private import disable_auto_init
+from cluster.serving.runtime.ray_private import disable_auto_init, pause_routers, stop_routers
 from cluster.serving.runtime.registry import register_service
 from cluster.serving.runtime.versions import check_packages
 
@@ -158,7 +158,9 @@ def _leave_ray() -> None:
     """Disconnect from Ray, hiding the traceback of Serve's interrupted long poll."""
     logging.getLogger("asyncio").addFilter(lambda line: "LongPollClient" not in line.getMessage())
     disable_auto_init()
-    ray_session.leave()
+    stop_routers()
+    with pause_routers():
+        ray.shutdown()
 
 
 @contextmanager

@@ -12,6 +12,7 @@ import json
 import logging
 import os
 import sys
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
@@ -627,6 +628,26 @@ def stop_routers() -> None:
     with _optional_patch("stop Serve's handles"), suppress(TimeoutError):
         if (loop := router.SingletonThreadRouter._asyncio_loop) is not None:
             asyncio.run_coroutine_threadsafe(cancel_others(), loop).result(ROUTER_TIMEOUT_S)
+
+
+@contextmanager
+def pause_routers() -> Iterator[None]:
+    """Block the thread of Serve's handles. If it calls Ray during a shutdown, the process exits."""
+    paused, resumed = threading.Event(), threading.Event()
+
+    def pause() -> None:
+        paused.set()
+        resumed.wait()
+
+    try:
+        with _optional_patch("pause Serve's handles"):
+            router = sys.modules.get("ray.serve._private.router")
+            if router and (loop := router.SingletonThreadRouter._asyncio_loop) is not None:
+                loop.call_soon_threadsafe(pause)
+                paused.wait(ROUTER_TIMEOUT_S)
+        yield
+    finally:
+        resumed.set()
 
 
 def disable_auto_init() -> None:
