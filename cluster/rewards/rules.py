@@ -150,12 +150,14 @@ def _make_repetition_rule(config: RepetitionRule) -> Rule:
 
 _UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
 """Scripts without spaces between words: Thai, Lao, Burmese, Khmer, Japanese and Chinese."""
+_UNSPACED_CHARACTER = re.compile(f"[{_UNSPACED}]")
 _WORD = re.compile(rf"[{_UNSPACED}][^\w\s]*|[^\s{_UNSPACED}]+")
 
 
 def _split_words(text: str) -> list[str]:
     """Split at whitespace, and after each character of a script that has no spaces."""
-    return text.split() if text.isascii() else _WORD.findall(text)
+    is_spaced = text.isascii() or not _UNSPACED_CHARACTER.search(text)
+    return text.split() if is_spaced else _WORD.findall(text)
 
 
 def measure_distinct_ngrams(text: str, n_words: int) -> float:
