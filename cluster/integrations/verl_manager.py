@@ -9,16 +9,26 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from cluster.data.converter import Converter, Reading
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import decode_by_author, read_masked_rollout, read_rollout
 from cluster.errors import InvalidInput
+from cluster.integrations.call_merger import CallMerger
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import select_fields
 from cluster.integrations.service import build_call_options, hook_service
+
+
+async def _read_in_thread(readers: Sequence[Callable[[], Reading]], **_: Any) -> list[Any]:
+    return await asyncio.to_thread(lambda: [catch_invalid(read) for read in readers])
+
+
+_read_merged: Callable[..., Awaitable[list[Any]]] = CallMerger(_read_in_thread).score
+"""Rollouts that arrive together are decoded together, so that they also share a scoring call."""
 
 
 class RewardManager:
@@ -59,7 +69,7 @@ class RewardManager:
     async def run_single(self, data: Any) -> dict[str, Any]:
         """Score the last sequence of `data`, a `DataProto` with the outputs of one rollout."""
         item = data[len(data) - 1]
-        chat = await asyncio.to_thread(catch_invalid, self._read_rollout, item)
+        [chat] = await _read_merged([partial(self._read_rollout, item)])
         rows = [self._select_fields(item.non_tensor_batch)] if self._fields else None
         given = item.non_tensor_batch
         progress = get_verl_progress(

@@ -12,7 +12,7 @@ import ray
 from click.testing import CliRunner
 from support.groups import read_lines, write_lines
 from support.processes import actors
-from support.serving import TEST_TIMEOUT_S
+from support.serving import TEST_TIMEOUT_S, until
 
 from cluster import RewardService, disconnect
 from cluster.cli import main
@@ -110,6 +110,23 @@ def test_a_hook_in_a_ray_job_calls_the_actor_sync_and_async(app, rewards):
         assert service.serves(name) == ray.get(look.remote(name)) == serves
     hook, chats = service.HookService(), list(map(chat, ANSWERS))
     assert hook.rewards(chats) == asyncio.run(hook.rewards_async(chats)) == rewards("Hi", ANSWERS)
+
+
+async def test_merged_samples_keep_their_error_job_step_and_phase(app, rewards, monkeypatch):
+    def count_samples():
+        status = snapshot(app, TEST_TIMEOUT_S)
+        runs = [run for run in (*status.runs, *status.evaluations) if run.job == "merged"]
+        return [[(step.n_samples, step.n_failed) for step in run.steps] for run in runs]
+
+    monkeypatch.setenv("REWARD_CLUSTER_JOB", "merged")
+    score, chats = service.HookService().score_async, list(map(chat, [*ANSWERS, LONG]))
+    await score([])  # Calls that connect start one after another.
+    calls = [score([c], step=1, phase=phase) for phase in ("train", "eval") for c in chats]
+    results = [
+        getattr(x, "reward", None) or (x.code, x.item) for [x] in await asyncio.gather(*calls)
+    ]
+    assert results == 2 * [*rewards("Hi", ANSWERS), ("too_long", 0)]
+    await asyncio.to_thread(until, lambda: count_samples() == [[(3, 1)]] * 2)
 
 
 def test_nemo_rls_actor_calls_the_configured_app(app, rewards):

@@ -126,7 +126,7 @@ class Coalescer:
             if not future.done():
                 future.set_result(
                     [
-                        item if isinstance(item, Score) else item.at(i)
+                        item.at(i) if isinstance(item, RewardError) else item
                         for i, item in enumerate(call_results)
                     ]
                 )
