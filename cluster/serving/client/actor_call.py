@@ -7,13 +7,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from ray.exceptions import ActorDiedError
+import ray
+from ray.exceptions import ActorDiedError, PendingCallsLimitExceeded
 
 from cluster.data.limits import reject_over_limits
 from cluster.errors import InvalidInput, NotReady
 from cluster.serving import wire
 from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
 from cluster.serving.client.identity import get_job_name, make_first_sample_id
+from cluster.serving.client.named_actors import find_service_actor
 from cluster.serving.deadline import cap_wait_s, is_past
 from cluster.serving.retry import compute_backoff_s
 from cluster.serving.runtime.ray_jobs import get_current_job_id
@@ -21,6 +23,8 @@ from cluster.types import Conversation, Score
 
 RESPONSE_GRACE_S = 5.0
 """Seconds after a deadline in which the actor's response may still arrive."""
+PING_TIMEOUT_S = 5.0
+"""Seconds without a response from a client actor after which a control call bypasses it."""
 MAX_ACTOR_DEATHS = 5
 """A streaming call switches to a new client actor once more than this many consecutive attempts
 have failed with ActorDiedError."""
@@ -89,6 +93,32 @@ class ActorCall:
             case "model":
                 return wire.model_from_record(value)
         return value
+
+
+def start_control_call(
+    actor: Any, method: str, arguments: Mapping[str, Any], deadline: float | None
+) -> ActorCall:
+    """Call a method that does not score: on `actor`, or on the service's actor if that is swamped.
+
+    Concurrency groups do not help while Ray is still delivering a burst of calls, or once this
+    process has reached its limit of pending calls. A ping decides, because a second copy of `sleep`
+    or `wake` could run much later.
+    """
+    timeout_s = cap_wait_s(deadline, 2 * PING_TIMEOUT_S) / 2
+    if _is_swamped(actor, timeout_s) and (other := find_service_actor(actor)) is not None:
+        actor, method = other, "model" if method == "ready" else method  # It needs no tokenizer.
+    if deadline is not None:
+        arguments = {**arguments, "deadline_s": deadline - time.monotonic()}
+    return ActorCall(actor, method, arguments)
+
+
+def _is_swamped(actor: Any, timeout_s: float) -> bool:
+    if not hasattr(actor, "package_version"):
+        return False
+    try:
+        return not ray.wait([actor.package_version.remote()], timeout=timeout_s)[0]
+    except PendingCallsLimitExceeded:
+        return True
 
 
 def make_score_arguments(

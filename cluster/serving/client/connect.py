@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import ray
-from ray.exceptions import ActorDiedError, GetTimeoutError, PendingCallsLimitExceeded, RayError
+from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
 
 from cluster.errors import DeadlineExceeded, NotReady, RewardError
 from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
@@ -25,13 +25,13 @@ from cluster.serving.client.actor_call import (
     StreamState,
     compute_response_timeout_s,
     make_score_arguments,
+    start_control_call,
 )
 from cluster.serving.client.actor_progress import ActorProgress, Stalled
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient, Client
 from cluster.serving.client.named_actors import (
     create_actor,
     find_actor,
-    find_service_actor,
     wait_until_replaced,
 )
 from cluster.serving.deadline import Deadline, cap_wait_s, check_deadline, decode_deadline
@@ -328,13 +328,10 @@ class RewardService(Client):
             return self._call(method, arguments, deadline)
 
     def _call(self, method: str, arguments: Mapping[str, Any], deadline: float | None) -> Any:
-        try:
+        if method == "score":
             call = ActorCall(self.client, method, arguments)
-        except PendingCallsLimitExceeded:
-            # This process's futures have used up Ray's limit, which covers all methods of an actor.
-            if method == "score" or (other := find_service_actor(self.client)) is None:
-                raise
-            call = ActorCall(other, method, arguments)
+        else:
+            call = start_control_call(self.client, method, arguments, deadline)
         try:
             if method == "score" and deadline is None and self._progress:
                 response = self._progress.get(self.client, call.ref)

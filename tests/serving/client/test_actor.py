@@ -178,3 +178,15 @@ def test_control_calls_end_at_their_deadline_if_the_actor_hangs(pending_ref, mon
         with pytest.raises(DeadlineExceeded, match="client actor did not respond"):
             call(deadline_s=0.01)
     ray.kill(never_starts)
+
+
+def test_control_calls_bypass_an_actor_that_does_not_respond(plain_app, pending_ref, monkeypatch):
+    monkeypatch.setattr(actor_call, "PING_TIMEOUT_S", 0.01)
+    never_starts = named_actors.create_actor(
+        RewardClient, f"{plain_app}/stuck", plain_app, pending_ref
+    )
+    try:
+        until(lambda: named_actors.find_service_actor(never_starts))
+        until(RewardService(client=never_starts).ready)
+    finally:
+        ray.kill(never_starts)

@@ -112,7 +112,10 @@ def stale_actor_lookups(monkeypatch):
     monkeypatch.setattr(ray, "get_actor", look_up_stale)
 
 
-def test_connect_returns_a_live_actor_after_the_previous_one_died(plain_app, stale_actor_lookups):
+def test_connect_returns_a_live_actor_after_the_previous_one_died(
+    plain_app, stale_actor_lookups, monkeypatch
+):
+    monkeypatch.setattr("cluster.serving.client.actor_call.PING_TIMEOUT_S", TEST_TIMEOUT_S)
     for _ in range(2):  # the first call creates the actor, the second looks it up
         connect(plain_app, name="late-news")
     assert disconnect(plain_app, name="late-news")
