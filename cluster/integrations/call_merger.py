@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
-from cluster.errors import RevisionChanged
+from cluster.errors import DeadlineExceeded, RevisionChanged
 from cluster.serving.calls import Fields, check_fields
 from cluster.serving.client.coalescer import Coalescer, Results
 
@@ -17,6 +18,8 @@ MAX_ITEMS = 32
 MAX_WAIT_S = 0.5
 """The longest that a call is held while earlier ones are in flight. The backlog must not stay in
 the trainer, where replicas and the autoscaler cannot see it."""
+AFTER_STALL_S = 5.0
+"""The deadline of a call that is sent again alone because its merged call stalled."""
 
 
 class CallMerger:
@@ -48,6 +51,11 @@ class CallMerger:
         # A rolling update may not give one revision to a merged call. A single sample needs none.
         if len(results) == 1 and isinstance(results[0], RevisionChanged):
             return await send_alone()
+        # A stall fails a whole call, although `fields` may route this part to rewards that work.
+        if fields and all(isinstance(result, DeadlineExceeded) for result in results):
+            with suppress(Exception):  # The first error names the cause.
+                pairs = zip(results, await send_alone(deadline_s=AFTER_STALL_S), strict=True)
+                return [old if isinstance(new, DeadlineExceeded) else new for old, new in pairs]
         return results
 
     async def _send(self, options: dict[str, Any], samples: Sequence[tuple[Any, Any]]) -> Results:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from support.http import made_score
 
-from cluster.errors import InvalidInput, RevisionChanged
+from cluster.errors import DeadlineExceeded, InvalidInput, RevisionChanged
 from cluster.integrations import call_merger
 from cluster.integrations.call_merger import MAX_ITEMS, CallMerger
 
@@ -59,6 +59,17 @@ async def test_single_samples_do_not_fail_for_lack_of_a_common_revision():
 
     results = await asyncio.gather(*map(CallMerger(score).score, [[1], [2]]))
     assert results == [[made_score(1)], [made_score(2)]]
+
+
+async def test_a_stalled_reward_fails_only_the_samples_that_are_routed_to_it():
+    async def score(numbers, fields, deadline_s=None):
+        error = DeadlineExceeded("late" if deadline_s else "the judge has stalled")
+        return [error if {"task": "chat"} in fields else made_score(n) for n in numbers]
+
+    merger = CallMerger(score)
+    calls = [merger.score([1], [{"task": task}]) for task in ("math", "chat")]
+    [math], [chat] = await asyncio.gather(*calls)
+    assert (math, chat.message) == (made_score(1), "the judge has stalled")
 
 
 @pytest.mark.parametrize(("n", "max_wait_s"), [(3, 0.01), (20 * MAX_ITEMS, 3600)])
