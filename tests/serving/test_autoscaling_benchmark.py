@@ -101,7 +101,7 @@ def test_a_job_with_irregular_pauses_holds_what_a_step_needs(benchmark):
     assert set(trace(benchmark, {"a": steps})[1][-200:-50]) == {3}
 
 
-@pytest.mark.parametrize("pauses", [(100, 100, 100, 305), (60, 60, 20, 150, 200)])
+@pytest.mark.parametrize("pauses", [(100, 100, 100, 290), (60, 60, 20, 150, 200)])
 def test_a_step_that_is_late_or_breaks_the_rhythm_keeps_the_replicas_it_finds(benchmark, pauses):
     steps = [benchmark.Step(s, [i / 8 for i in range(600)]) for s in (0, *pauses, 100)]
     assert trace(benchmark, {"a": steps})[0].max_wait_s <= 25

@@ -103,7 +103,7 @@ def test_minor_bursts_are_not_steps_but_extend_their_tail():
 def test_outages_do_not_hold_replicas_in_later_pauses():
     bursts = steps(150, 7200, 150, 150, 10_000, 150, 150, 150)
     rhythm = make_forecast([*bursts, Burst(0, 5000, 5000, 10)]).rhythm
-    assert (rhythm.max_pause_s, rhythm.tail_s) == (270, 0)
+    assert (rhythm.max_pause_s, rhythm.tail_s) == (255, 0)
 
 
 def test_the_record_of_an_earlier_release_is_restored():

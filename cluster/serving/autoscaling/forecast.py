@@ -22,7 +22,7 @@ SIMILAR = 1.25
 """Two durations are similar if neither exceeds the other by more than this factor."""
 EARLY = 0.95
 """A step is expected from this fraction of the shortest recent pause."""
-LATE = 1.8
+LATE = 1.7
 """A step is expected for at least this many periods."""
 OUTAGE = 4
 """A pause of more periods than this is not expected again, unless a cycle predicts it."""
