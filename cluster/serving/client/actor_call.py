@@ -33,11 +33,6 @@ _NEWER_OPTIONS = frozenset({"per_turn", "groups"})
 _SCORING_HANDLERS = {"score": "handle", "score_stream": "handle_stream"}
 
 
-def get_control_handler(actor: Any) -> str:
-    """Return the actor's method for requests that do not score. Older releases have only one."""
-    return "handle_control" if hasattr(actor, "handle_control") else "handle"
-
-
 def compute_response_timeout_s(deadline: float | None) -> float | None:
     """Return the seconds to wait for a response: the time until `deadline` plus a grace period.
 
@@ -67,7 +62,7 @@ class ActorCall:
                 record = wire.conversations_to_record(arguments["conversations"])
                 arguments["conversations"] = record
             arguments = {"request": wire.make_request(method, arguments)}
-            method = _SCORING_HANDLERS.get(method) or get_control_handler(actor)
+            method = _SCORING_HANDLERS.get(method) or wire.get_control_handler(actor)
         elif method == "model" or not _NEWER_OPTIONS.isdisjoint(arguments):
             feature = " or ".join(sorted(_NEWER_OPTIONS & arguments.keys())) or "model()"
             raise InvalidInput(

@@ -26,7 +26,6 @@ from cluster.serving import wire
 from cluster.serving.autoscaling.decision import label_job
 from cluster.serving.autoscaling.summary import AutoscalingSummary
 from cluster.serving.batching.load_tracker import QueueState
-from cluster.serving.client.actor_call import get_control_handler
 from cluster.serving.names import BATCHER, INGRESS, NAMESPACE, REPLICA, REWARDS
 from cluster.serving.runs.messages import OUTCOMES, RewardStats
 from cluster.serving.runs.moments import report
@@ -217,7 +216,7 @@ async def _request_status(app: str, timeout_s: float) -> Snapshot | None:
             return None
         request = wire.make_request("status", {"timeout_s": timeout_s})
         response = await asyncio.wait_for(
-            getattr(actor, get_control_handler(actor)).remote(request),
+            getattr(actor, wire.get_control_handler(actor)).remote(request),
             timeout_s + STATUS_REQUEST_MARGIN_S,
         )
     except (RayError, ValueError, TimeoutError):
