@@ -1,5 +1,5 @@
 # The service and its CLI in a container, for KubeRay or for standalone use:
-#   docker build --file ops/Dockerfile --tag reward-cluster:0.3.0 .
+#   docker build --file ops/Dockerfile --tag reward-cluster:0.4.0 .
 # To build on the official Ray image, for pods that need its tools, add:
 #   --build-arg BASE=rayproject/ray:2.60.1-py312
 # To add FlashAttention 3 (Hopper) or 4 (Hopper, Blackwell), add:

@@ -26,7 +26,7 @@ spec:
         securityContext: {runAsNonRoot: true}
         containers:
           - name: ray-head
-            image: reward-cluster:0.3.0
+            image: reward-cluster:0.4.0
             env: &env
               - {name: HF_HOME, value: /models}
               - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
@@ -63,7 +63,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-worker
-              image: reward-cluster:0.3.0
+              image: reward-cluster:0.4.0
               env: *env
               volumeMounts: *mounts
               resources:
@@ -85,7 +85,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-worker
-              image: reward-cluster:0.3.0
+              image: reward-cluster:0.4.0
               env: *env
               volumeMounts: *mounts
               resources:
@@ -106,7 +106,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-worker
-              image: reward-cluster:0.3.0
+              image: reward-cluster:0.4.0
               env: *env
               volumeMounts: *mounts
               resources:

@@ -93,7 +93,7 @@ spec:
           securityContext: {runAsNonRoot: true}
           containers:
             - name: ray-head
-              image: reward-cluster:0.3.0
+              image: reward-cluster:0.4.0
               env: &env
                 - name: REWARD_CLUSTER_KEYS
                   valueFrom:
@@ -144,7 +144,7 @@ spec:
             securityContext: {runAsNonRoot: true}
             containers:
               - name: ray-worker
-                image: reward-cluster:0.3.0
+                image: reward-cluster:0.4.0
                 env: *env
                 ports: [*serve]
                 volumeMounts: *mounts
@@ -170,7 +170,7 @@ spec:
             securityContext: {runAsNonRoot: true}
             containers:
               - name: ray-worker
-                image: reward-cluster:0.3.0
+                image: reward-cluster:0.4.0
                 env: *env
                 ports: [*serve]
                 volumeMounts: *mounts

@@ -8,8 +8,8 @@ The corpus is in `tests/support/behaviour`. The folder `behaviour` next to this 
     record.py         writes the JSON files
 
 At a release, rename the changelog's heading "Unreleased", add the release to `COMMITS`, and run
-`record.py VERSION COMMIT` and then `record.py`. After adding a case, record every release again,
-oldest first.
+`record.py VERSION COMMIT` and then `record.py`. Its commit is HEAD until it has been published.
+After adding a case, record every release again, oldest first.
 """
 
 import re
@@ -20,7 +20,7 @@ import pytest
 from support.behaviour.corpus import AREAS, compute_results
 from support.behaviour.records import read_records
 
-COMMITS = {"0.2.0": "4734fb2", "0.3.0": "6470f96e", "0.3.1": "c4804704"}
+COMMITS = {"0.2.0": "4734fb2", "0.3.0": "6470f96e", "0.3.1": "c4804704", "0.4.0": "HEAD"}
 FOLDER = Path(__file__).parent / "behaviour"
 CHANGELOG = Path(__file__).parents[2] / "ops/docs/changelog.md"
 RECORDS = read_records(FOLDER)
