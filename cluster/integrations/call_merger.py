@@ -40,9 +40,8 @@ class CallMerger:
         send_alone = partial(self._score, conversations, fields=fields, **options)
         if any(options.get(name) is not None for name in _WHOLE_CALL_OPTIONS):
             return await send_alone()
-        rows: Sequence[Any] = check_fields(fields, len(conversations)) or [None] * len(
-            conversations
-        )
+        rows: Sequence[Any] = check_fields(fields, len(conversations))
+        rows = rows or [None] * len(conversations)
         key = asyncio.get_running_loop(), fields is None, repr(sorted(options.items()))
         if (coalescer := self._coalescers.get(key)) is None:
             # One call can cause any exception, for example with a field that cannot be pickled.
