@@ -70,5 +70,5 @@ def test_patches_for_speed_are_skipped_if_ray_has_changed(monkeypatch, caplog):
 def test_a_replicas_sync_state_is_pickled_under_the_name_that_earlier_releases_import():
     state = ReplicaSyncState(1, "problem", "part")
     pickled = pickle.dumps(state, protocol=0)
-    assert b"cluster.serving.control.sleeping\nResponse\n" in pickled
+    assert b"cluster.serving.sleeping\nResponse\n" in pickled
     assert pickle.loads(pickled) == state
