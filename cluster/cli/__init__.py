@@ -19,7 +19,7 @@ from cluster.errors import RewardError
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "demo": ("cluster.cli.serve:demo", "Start a local service and score a few chats."),
-    "doctor": ("cluster.cli.serve:doctor", "Check a model, this machine or a running service."),
+    "doctor": ("cluster.cli.running:doctor", "Check a model, this machine or a running service."),
     "verify": (
         "cluster.cli.evaluate:verify",
         "Compare a model's rewards with the Transformers pipeline.",
@@ -29,9 +29,9 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "Test the engine on this machine's GPU and write a report.",
     ),
     "serve": ("cluster.cli.serve:serve", "Serve a reward model over HTTP and Ray."),
-    "status": ("cluster.cli.serve:status", "Show the status of a running service."),
-    "sleep": ("cluster.cli.serve:sleep", "Put a service to sleep to free its GPU memory."),
-    "wake": ("cluster.cli.serve:wake", "Wake a sleeping service."),
+    "status": ("cluster.cli.running:status", "Show the status of a running service."),
+    "sleep": ("cluster.cli.running:sleep", "Put a service to sleep to free its GPU memory."),
+    "wake": ("cluster.cli.running:wake", "Wake a sleeping service."),
     "config": (
         "cluster.cli.config:config",
         "Print a config file with every setting and its default.",
