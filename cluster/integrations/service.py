@@ -1,11 +1,6 @@
 """The connection of a trainer's hook to the service: the actor client in a Ray job, or HTTP.
 
-Hooks run in processes that the user did not start. Unless the service is specified in code, it is
-discovered on the first call, in this order:
-
-1. The URL in `REWARD_CLUSTER_URL`.
-2. The application `REWARD_CLUSTER_APP` (default `reward`) in the process's Ray cluster.
-3. A service on port 8000 of this machine.
+`discovery.py` finds the service on the first call.
 
 `REWARD_API_KEY` holds the key for HTTP, and `REWARD_CLUSTER_ADAPTER` selects a LoRA adapter.
 `REWARD_CLUSTER_POLICY` names the policy, with whose template the hooks then read its text.
@@ -15,12 +10,9 @@ discovered on the first call, in this order:
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import os
-import sys
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -31,9 +23,9 @@ from cluster.data.conversation import as_list
 from cluster.data.converter import Converter
 from cluster.data.failures import CircuitBreaker
 from cluster.data.results import Failed, rewards_of
-from cluster.errors import ConfigError, NotReady, RewardError
+from cluster.errors import ConfigError, RewardError
 from cluster.integrations.call_merger import CallMerger
-from cluster.integrations.local_service import POLL_INTERVAL_S, wait_for_local_service
+from cluster.integrations.discovery import Discovery, is_app_served
 from cluster.integrations.loop_client import PerLoopClient, Results, get_default_adapter
 from cluster.integrations.policy_text import (
     Sample,
@@ -52,17 +44,9 @@ from cluster.integrations.wait_log import WaitLog
 from cluster.serving.calls import Fields
 from cluster.serving.client.coalescer import Coalescer as Coalescer
 from cluster.serving.client.contract import Client
-from cluster.serving.client.http_call import DEFAULT_TIMEOUT_S, DEFAULT_URL
-from cluster.serving.client.route_table import STARTUP_GRACE_S
-from cluster.serving.names import APP
+from cluster.serving.client.http_call import DEFAULT_TIMEOUT_S
 from cluster.serving.progress import PATIENCE_VARIABLE
 from cluster.types import Conversation, Message, Phase, Score
-
-logger = logging.getLogger(__name__)
-
-URL_VARIABLE = "REWARD_CLUSTER_URL"
-APP_VARIABLE = "REWARD_CLUSTER_APP"
-KEY_VARIABLE = "REWARD_API_KEY"
 
 
 class RewardColumns:
@@ -120,7 +104,7 @@ class HookService:
         self.columns = RewardColumns()
         self._connecting = threading.Lock()
         self._wait_log = WaitLog()
-        self._wait_until: float | None = None
+        self._discovery = Discovery(url, app, key)
         self._call: Callable[..., Results] | None = None
         self._async_call: Callable[..., Awaitable[Results]] | None = None
 
@@ -212,7 +196,7 @@ class HookService:
 
     def open_client(self) -> Client:
         """Find the service and return a new blocking client for it, which the caller closes."""
-        return self._open(*self._discover())
+        return self._open(*self._discovery.find(read_patience_s() or DEFAULT_TIMEOUT_S))
 
     def _create_client(self) -> Callable[..., Results]:
         return partial(self.open_client().score, adapter=get_default_adapter())
@@ -243,7 +227,7 @@ class HookService:
             return self._async_call
 
     def _create_async_client(self) -> Callable[..., Awaitable[Results]]:
-        url, app, key = self._discover()
+        url, app, key = self._discovery.find(read_patience_s() or DEFAULT_TIMEOUT_S)
         self._open(url, app, key)
         if url is not None:
             return PerLoopClient(url, key, read_patience_s()).score
@@ -252,42 +236,6 @@ class HookService:
         service = AsyncRewardService(app, patience_s=read_patience_s() or DEFAULT_TIMEOUT_S)
         score = partial(service.score, adapter=get_default_adapter())
         return CallMerger(score).score
-
-    def _discover(self) -> tuple[str | None, str, str | None]:
-        """Find the reward service, and return its URL, Serve application name and API key.
-
-        The URL is None if the service is to be called through Ray instead of HTTP.
-        """
-        url, app, key = self._arguments
-        key = key or os.environ.get(KEY_VARIABLE)
-        if not url and not app:
-            url = os.environ.get(URL_VARIABLE)
-        app_name = app or os.environ.get(APP_VARIABLE) or APP
-        if url or app:
-            return url or None, app_name, key
-        return self._wait_for_service(app_name), app_name, key
-
-    def _wait_for_service(self, app: str) -> str | None:
-        """Return the local service's URL, or None once this process's Ray cluster serves `app`.
-
-        A service that was started together with the trainer does not listen yet.
-        """
-        while not is_app_served(app):
-            if wait_for_local_service(DEFAULT_URL, read_patience_s() or DEFAULT_TIMEOUT_S):
-                return DEFAULT_URL
-            error = NotReady(
-                f"no reward service found: this process's Ray cluster has no application "
-                f"{app!r}, and none responds at {DEFAULT_URL}; start a service with "
-                f"`reward-cluster serve`, or set {URL_VARIABLE} (and {KEY_VARIABLE} if it "
-                "requires a key)"
-            )
-            if self._wait_until is None:  # Set once, or each waiting thread would start over.
-                self._wait_until = time.monotonic() + STARTUP_GRACE_S
-                logger.warning("%s. Retrying for %g s.", error, STARTUP_GRACE_S)
-            if time.monotonic() >= self._wait_until:
-                raise error
-            time.sleep(POLL_INTERVAL_S)
-        return None
 
 
 def read_patience_s() -> float | None:
@@ -312,26 +260,6 @@ def build_call_options(
     rewards = None if component is None else [component]
     options = {"fields": fields, "rewards": rewards, "step": step, "phase": phase}
     return {name: value for name, value in options.items() if value is not None}
-
-
-def is_app_served(app: str) -> bool:
-    """Return whether this process is connected to a Ray cluster that serves `app`.
-
-    Ray is not imported unless the process has already imported it.
-    """
-    ray: Any = sys.modules.get("ray")
-    if ray is None or not ray.is_initialized():
-        return False
-    from cluster.serving.client.named_actors import find_actor
-
-    if find_actor(app) is not None:  # created by the service
-        return True
-    from cluster.serving.runtime.ray_session import fetch_serve_status
-
-    try:
-        return app in fetch_serve_status().applications
-    except ImportError:  # Ray is installed without Serve's dependencies
-        return False
 
 
 @cache

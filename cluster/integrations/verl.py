@@ -33,9 +33,10 @@ from cluster.data.decoded_turns import (
 from cluster.data.results import Failed, catch_invalid
 from cluster.data.rollout import warn_about_replies
 from cluster.errors import InvalidInput, RewardError
+from cluster.integrations.discovery import URL_VARIABLE
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import build_conversation, select_fields
-from cluster.integrations.service import URL_VARIABLE, HookService, build_call_options, hook_service
+from cluster.integrations.service import HookService, build_call_options, hook_service
 from cluster.integrations.verl_manager import RewardManager as RewardManager
 from cluster.serving.phase_mark import find_marked_phase
 from cluster.types import Conversation, Message, Score

@@ -15,7 +15,7 @@ from support.http_server import listening
 
 from cluster.config import HttpConfig
 from cluster.errors import NotReady, TooLong
-from cluster.integrations import service, wait_log
+from cluster.integrations import discovery, wait_log
 from cluster.integrations.service import HookService, hook_service
 from cluster.serving.client.coalescer import Coalescer
 from cluster.serving.http.app import build_http_app
@@ -24,10 +24,10 @@ CHAT = ("Hi", "Hello!")
 
 
 def test_explicit_url_has_priority_and_a_missing_service_names_the_remedy(url, monkeypatch):
-    monkeypatch.setenv("REWARD_CLUSTER_URL", service.DEFAULT_URL)
+    monkeypatch.setenv("REWARD_CLUSTER_URL", discovery.DEFAULT_URL)
     assert len(hook_service(url).score([CHAT])) == 1
     monkeypatch.delenv("REWARD_CLUSTER_URL")
-    monkeypatch.setattr(service, "STARTUP_GRACE_S", 0)
+    monkeypatch.setattr(discovery, "STARTUP_GRACE_S", 0)
     with pytest.raises(NotReady, match=r"no reward service found.*REWARD_CLUSTER_URL"):
         hook_service().score([CHAT])
 
@@ -36,11 +36,11 @@ def test_a_hook_warns_and_waits_for_a_service_that_does_not_listen_yet(url, monk
     monkeypatch.delenv("REWARD_CLUSTER_URL", raising=False)
     with socket.socket() as closed, ThreadPoolExecutor(1) as pool:
         closed.bind(("127.0.0.1", 0))
-        monkeypatch.setattr(service, "DEFAULT_URL", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        monkeypatch.setattr(discovery, "DEFAULT_URL", f"http://127.0.0.1:{closed.getsockname()[1]}")
         call = pool.submit(HookService().score, [CHAT])
         while "no reward service found" not in caplog.text and not call.done():
             time.sleep(0.01)
-        monkeypatch.setattr(service, "DEFAULT_URL", url)
+        monkeypatch.setattr(discovery, "DEFAULT_URL", url)
         assert len(call.result()) == 1
 
 
@@ -63,10 +63,10 @@ def test_a_hook_waits_while_serve_has_no_application_yet(scorer, monkeypatch, st
             await (Response(*statuses[0][::-1]) if statuses else app)(scope, receive, send)
 
     monkeypatch.delenv("REWARD_CLUSTER_URL", raising=False)
-    monkeypatch.setattr(service, "STARTUP_GRACE_S", 0)
+    monkeypatch.setattr(discovery, "STARTUP_GRACE_S", 0)
     scorer.serving = False
     with listening(proxy) as (host, port):
-        monkeypatch.setattr(service, "DEFAULT_URL", f"http://{host}:{port}")
+        monkeypatch.setattr(discovery, "DEFAULT_URL", f"http://{host}:{port}")
         with nullcontext() if is_found else pytest.raises(NotReady, match="no reward service"):
             assert len(HookService().score([CHAT])) == 1
 
