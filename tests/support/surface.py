@@ -147,9 +147,11 @@ def _python(names: Iterable[str]) -> dict[str, str]:
 
 
 def _parameters(found: Any) -> str:
+    if typing.get_origin(found) is not None:  # Only some builds give an alias a signature.
+        return ""
     try:
         parameters = inspect.signature(found).parameters.values()
-    except (TypeError, ValueError):  # a constant, a type's alias
+    except (TypeError, ValueError):  # a constant
         return ""
     words = []
     for place, one in enumerate(parameters):
