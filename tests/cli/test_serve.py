@@ -270,9 +270,8 @@ def trainers_ray(lone_env, tmp_path):
 def test_on_a_trainers_ray_the_service_outlives_the_command(trainers_ray, lone_env, tmp_path):
     port, locked = free_port(), lone_env | {"REWARD_CLUSTER_KEYS": "secret"}
     serve = ["serve", config_file(tmp_path, {}), "--address=auto", f"--port={port}"]
-    assert f"py_executable: {sys.executable}" in run_for_error(serve, locked)
-    config_file(tmp_path, {"app.runtime_env.py_executable": sys.executable})
     with started(serve, locked, tmp_path / "log") as service:
+        assert f"so the service uses {sys.executable}" in service.log
         assert re.search(
             r"1 key, .* The service keeps running after this command exits", service.log
         )

@@ -10,6 +10,7 @@ import contextlib
 import logging
 import os
 import signal
+import sys
 import time
 import warnings
 from collections.abc import Callable, Collection, Iterator
@@ -35,6 +36,7 @@ from cluster.serving.deployment.deploy import (
     with_key_digests,
 )
 from cluster.serving.deployment.drain import drain
+from cluster.serving.deployment.environment import use_own_environment
 from cluster.serving.deployment.kept_settings import keep_running_settings
 from cluster.serving.deployment.ports import check_metrics_port, reserve_http_port
 from cluster.serving.deployment.serve_config import iter_reward_apps
@@ -96,7 +98,7 @@ def serve_until_signalled(
             echo(f"Started Ray. The service's log is {logs / LOG_FILE}")
             stack.enter_context(log_to_file(logs / LOG_FILE, echo))
         else:
-            ray_session.join(address, runtime_env=_get_first_runtime_env(schema))
+            _join(schema, address, echo)
             check_http_options(schema)
             for note in keep_running_settings(schema, dropped):
                 echo(note)
@@ -135,6 +137,15 @@ def serve_until_signalled(
             with contextlib.suppress(KeyboardInterrupt):
                 if remaining := drain(schema, drain_s):
                     echo(f"Stopped after {drain_s:g} s with work still in flight: {remaining}.")
+
+
+def _join(schema: ServeDeploySchema, address: str, echo: Callable[[str], None]) -> None:
+    """Connect to an existing cluster, in the environment in which the service is to run."""
+    ray_session.join(address, runtime_env=_get_first_runtime_env(schema), to_deploy=True)
+    if use_own_environment(schema):
+        echo(f"Ray's Python lacks the service's packages, so the service uses {sys.executable}.")
+        ray.shutdown()  # Serve's controller and proxies get the environment of the job.
+        ray_session.join(address, runtime_env=_get_first_runtime_env(schema))
 
 
 def _list_footprints(schema: ServeDeploySchema) -> Iterator[str]:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from unittest.mock import patch
 
 import ray
-from ray.exceptions import AuthenticationError, RayError
+from ray.exceptions import RayError
 
 from cluster.errors import ConfigError
 from cluster.serving.runtime.versions import suggest_tested_ray
@@ -229,6 +229,7 @@ def is_authorized(address: str, timeout_s: float) -> bool:
         ConnectionError: No cluster responds.
     """
     from ray import _raylet
+    from ray.exceptions import AuthenticationError  # A trainer's Ray may lack it.
 
     untyped: Any = _raylet
     client = untyped.GcsClient(address=address, cluster_id=NO_CLUSTER)

@@ -13,7 +13,9 @@ import logging
 import os
 import platform
 import re
+import shlex
 import socket
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -26,6 +28,7 @@ from cluster.errors import ConfigError, NotReady
 from cluster.serving.names import APP
 from cluster.serving.runtime import ray_private
 from cluster.serving.runtime.registry import list_services
+from cluster.serving.runtime.versions import is_supported, require_supported_ray
 
 CLUSTER_TIMEOUT_S = 5.0
 """Timeout for a response from a Ray cluster, in seconds."""
@@ -49,6 +52,7 @@ def join(
     app: str | None = None,
     quiet: bool = False,
     runtime_env: Mapping[str, Any] | None = None,
+    to_deploy: bool = False,
 ) -> None:
     """Connect to the Ray cluster that runs a service, unless already connected.
 
@@ -57,17 +61,19 @@ def join(
         app: Prefer a service that runs this application.
         quiet: Hide worker output and Ray's log messages.
         runtime_env: Ray runtime environment for the actors that this process creates.
+        to_deploy: Whether this process starts the service, which has other remedies than a caller.
 
     Raises:
         NotReady: No cluster was found, or it cannot be joined.
     """
+    require_supported_ray()
     if ray.is_initialized():
         _check_same_cluster(address)
         return
     resolved = find_address(address, app)
     if not resolved.startswith("ray://"):
         use_auth_mode_of(resolved)
-        check_versions(resolved)
+        check_versions(resolved, to_deploy)
     options: dict[str, Any] = {"runtime_env": dict(runtime_env)} if runtime_env else {}
     if quiet:
         options |= {"log_to_driver": False, "logging_level": logging.ERROR}
@@ -140,7 +146,7 @@ def require_app(app: str = APP) -> None:
     context: Any = ray.get_runtime_context()
     if context.worker.mode != ray.SCRIPT_MODE:
         return
-    applications = _list_applications()
+    applications = list_applications()
     if app not in applications:
         served = ", ".join(applications) or "nothing"
         address = ray.get_runtime_context().gcs_address
@@ -310,7 +316,7 @@ def format_token_instructions(address: str) -> str:
     )
 
 
-def check_versions(address: str) -> None:
+def check_versions(address: str, to_deploy: bool = False) -> None:
     """Raise NotReady if the cluster has another Ray version or Python minor version.
 
     By default Ray also rejects another Python patch release. That combination works, so it is
@@ -326,11 +332,33 @@ def check_versions(address: str) -> None:
     ):
         os.environ.setdefault("RAY_DEFAULT_PYTHON_VERSION_MATCH_LEVEL", "minor")
         return
+    remedy = (
+        _suggest_other_deployment(*cluster_versions)
+        if to_deploy
+        else "Install the cluster's Ray version and Python minor version here, or call the service "
+        f"over HTTP with {_format_http_hint(address)}"
+    )
     raise NotReady(
         f"cannot join the Ray cluster at {address}: the cluster has Ray {cluster_versions[0]} on "
         f"Python {cluster_versions[1]}, but this process has Ray {local_versions[0]} on Python "
-        f"{local_versions[1]}. Install the cluster's Ray version and Python minor version here, or "
-        f"call the service over HTTP with {_format_http_hint(address)}"
+        f"{local_versions[1]}. {remedy}"
+    )
+
+
+def _suggest_other_deployment(ray_version: str, python_version: str) -> str:
+    private = (
+        "serve on a private Ray with `--address local` and without --non-blocking, and the "
+        "trainer's hooks will use HTTP"
+    )
+    minor = _parse_minor_version(python_version)
+    if not is_supported(ray_version) or tuple(map(int, minor)) < (3, 11):
+        return f"The service cannot run on the cluster's versions, so {private}"
+    install = f"-m pip install 'ray[serve]=={ray_version}' 'protobuf<7'"
+    if minor == _parse_minor_version(platform.python_version()):
+        return f"Run `{shlex.quote(sys.executable)} {install}`, or {private}"
+    return (
+        f"Install the service in an environment of Python {'.'.join(minor)} with "
+        f"ray[serve]=={ray_version}, or {private}"
     )
 
 
@@ -344,7 +372,7 @@ def _format_http_hint(address: str) -> str:
     return f'HttpClient("{url}") or, for a trainer\'s hook, REWARD_CLUSTER_URL={url}'
 
 
-def _list_applications() -> Collection[str]:
+def list_applications() -> Collection[str]:
     """Return the names of the cluster's applications, except those being deleted."""
     try:
         statuses = fetch_serve_status().applications.items()

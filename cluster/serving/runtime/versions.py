@@ -9,12 +9,44 @@ import sys
 from functools import cache
 from importlib.metadata import version
 
-from cluster.errors import ConfigError
+from cluster.errors import ConfigError, NotReady
 
 logger = logging.getLogger(__name__)
 
+OLDEST_RAY = (2, 55)
+"""The oldest Ray version that can run the service, and so the oldest on which it can be called."""
 NEWEST_TESTED_RAY = (2, 61)
 """The newest Ray version on which `ops/environments.py` has passed."""
+
+
+def is_supported(ray_version: str) -> bool:
+    """Return whether a service can run on this version of Ray."""
+    return _major_minor(ray_version) >= OLDEST_RAY
+
+
+def has_supported_ray() -> bool:
+    """Return whether this process has a Ray on which a service can run. It imports Ray."""
+    try:
+        require_supported_ray()
+    except NotReady:
+        return False
+    return True
+
+
+def require_supported_ray() -> None:
+    """Raise NotReady if Ray is not installed, or is too old to share a cluster with a service."""
+    try:
+        import ray
+    except ModuleNotFoundError:
+        found = "no Ray"
+    else:
+        if is_supported(ray.__version__):
+            return
+        found = f"Ray {ray.__version__}"
+    raise NotReady(
+        f"this environment has {found}, and a service's cluster has Ray "
+        f"{'.'.join(map(str, OLDEST_RAY))} or later, so only HTTP can reach the service"
+    )
 
 
 def check_packages() -> None:
