@@ -5,7 +5,7 @@ discovered on the first call, in this order:
 
 1. The URL in `REWARD_CLUSTER_URL`.
 2. The application `REWARD_CLUSTER_APP` (default `reward`) in the process's Ray cluster.
-3. A service on port 8000 of this machine.
+3. That application over HTTP on this machine. If none is named, any service on port 8000.
 """
 
 from __future__ import annotations
@@ -17,18 +17,17 @@ import time
 from typing import Any
 
 from cluster.errors import NotReady
-from cluster.serving.client.contract import PROBE_TIMEOUT_S
-from cluster.serving.client.http_call import DEFAULT_URL
-from cluster.serving.client.http_response import HttpResponse
+from cluster.integrations.driver_variables import adopt_driver_variables
+from cluster.serving.client import locate
+from cluster.serving.client.locate import POLL_INTERVAL_S, URL_VARIABLE, find_local_url
 from cluster.serving.client.route_table import STARTUP_GRACE_S
 from cluster.serving.names import APP
+from cluster.serving.runtime.versions import has_supported_ray
 
 logger = logging.getLogger(__name__)
 
-URL_VARIABLE = "REWARD_CLUSTER_URL"
 APP_VARIABLE = "REWARD_CLUSTER_APP"
 KEY_VARIABLE = "REWARD_API_KEY"
-POLL_INTERVAL_S = 0.5
 
 
 class Discovery:
@@ -43,28 +42,32 @@ class Discovery:
 
         The URL is None if the service is to be called through Ray instead of HTTP.
         """
+        adopt_driver_variables()
         url, app, key = self._arguments
-        key = key or os.environ.get(KEY_VARIABLE)
+        name = app or os.environ.get(APP_VARIABLE) or None
         if not url and not app:
             url = os.environ.get(URL_VARIABLE)
-        app_name = app or os.environ.get(APP_VARIABLE) or APP
-        if url or app:
-            return url or None, app_name, key
-        return self._wait_for_service(app_name, patience_s), app_name, key
+        if not url and app and has_supported_ray():
+            # The Ray client joins the application's cluster, or waits for it on this one.
+            is_elsewhere = _is_on_ray() and not is_app_served(app)
+            url = find_local_url(app, locate.PROBE_TIMEOUT_S) if is_elsewhere else None
+        elif not url:
+            url = self._wait_for_service(name, patience_s)
+        return url, name or APP, key or os.environ.get(KEY_VARIABLE)
 
-    def _wait_for_service(self, app: str, patience_s: float) -> str | None:
+    def _wait_for_service(self, app: str | None, patience_s: float) -> str | None:
         """Return the local service's URL, or None once this process's Ray cluster serves `app`.
 
         A service that was started together with the trainer does not listen yet.
         """
-        while not is_app_served(app):
-            if wait_for_local_service(DEFAULT_URL, patience_s):
-                return DEFAULT_URL
+        while not is_app_served(app or APP):
+            if url := find_local_url(app, patience_s):
+                return url
             error = NotReady(
                 f"no reward service found: this process's Ray cluster has no application "
-                f"{app!r}, and none responds at {DEFAULT_URL}; start a service with "
-                f"`reward-cluster serve`, or set {URL_VARIABLE} (and {KEY_VARIABLE} if it "
-                "requires a key)"
+                f"{app or APP!r}, and none {'of that name ' * bool(app)}responds at "
+                f"{locate.DEFAULT_URL}; start a service with `reward-cluster serve`, or set "
+                f"{URL_VARIABLE} (and {KEY_VARIABLE} if it requires a key)"
             )
             if self._wait_until is None:  # Set once, or each waiting thread would start over.
                 self._wait_until = time.monotonic() + STARTUP_GRACE_S
@@ -75,46 +78,20 @@ class Discovery:
         return None
 
 
+def _is_on_ray() -> bool:
+    ray: Any = sys.modules.get("ray")
+    return ray is not None and bool(ray.is_initialized())
+
+
 def is_app_served(app: str) -> bool:
     """Return whether this process is connected to a Ray cluster that serves `app`.
 
     Ray is not imported unless the process has already imported it.
     """
-    ray: Any = sys.modules.get("ray")
-    if ray is None or not ray.is_initialized():
+    if not _is_on_ray() or not has_supported_ray():
         return False
     from cluster.serving.client.named_actors import find_actor
+    from cluster.serving.runtime.ray_session import list_applications
 
-    if find_actor(app) is not None:  # created by the service
-        return True
-    from cluster.serving.runtime.ray_session import fetch_serve_status
-
-    try:
-        return app in fetch_serve_status().applications
-    except ImportError:  # Ray is installed without Serve's dependencies
-        return False
-
-
-def wait_for_local_service(url: str, timeout_s: float) -> bool:
-    """Return whether a reward service is at `url`, waiting while Serve has no application yet.
-
-    The service need not be ready, because the clients retry until it is.
-    """
-    from cluster.serving.client.address import httpx  # Hooks on Ray work without it.
-
-    end = time.monotonic() + timeout_s
-    with httpx.Client(base_url=url, timeout=PROBE_TIMEOUT_S, trust_env=False) as client:
-        while time.monotonic() < end:
-            try:
-                routes, ready = client.get("/-/routes"), client.get("/readyz")
-            except httpx.ReadTimeout:  # Serve holds a request until the Ingress has started.
-                continue
-            except httpx.HTTPError:
-                return False
-            body = HttpResponse(ready.status_code, ready.content).parse_json()
-            if ready.status_code == 200 or (ready.status_code == 503 and "error" in body):
-                return True
-            if routes.status_code != 503 and routes.content != b"{}":
-                return False
-            time.sleep(POLL_INTERVAL_S)
-    return False
+    # The service creates this actor.
+    return find_actor(app) is not None or app in list_applications()

@@ -15,6 +15,7 @@ from cluster.data.converter import Converter, Reading
 from cluster.data.results import catch_invalid
 from cluster.data.text.tools_as_text import write_tools_as_text
 from cluster.errors import InvalidInput, RewardError
+from cluster.integrations.driver_variables import adopt_driver_variables
 from cluster.types import Conversation, Score
 
 POLICY_VARIABLE = "REWARD_CLUSTER_POLICY"
@@ -30,6 +31,7 @@ def find_converter(policy: str | None) -> Converter | None:
     Raises:
         ConfigError: The policy's tokenizer cannot be loaded.
     """
+    adopt_driver_variables()
     policy = os.environ.get(POLICY_VARIABLE) if policy is None else policy
     if not policy:
         return None

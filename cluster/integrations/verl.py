@@ -33,11 +33,12 @@ from cluster.data.decoded_turns import (
 from cluster.data.results import Failed, catch_invalid
 from cluster.data.rollout import warn_about_replies
 from cluster.errors import InvalidInput, RewardError
-from cluster.integrations.discovery import URL_VARIABLE
+from cluster.integrations.driver_variables import adopt_driver_variables
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
 from cluster.integrations.verl_manager import RewardManager as RewardManager
+from cluster.serving.client.locate import URL_VARIABLE
 from cluster.serving.phase_mark import find_marked_phase
 from cluster.types import Conversation, Message, Score
 
@@ -151,6 +152,7 @@ def compute_score_batch(
 def _get_service(
     url: str | None, app: str | None, key: str | None, router: str | None, policy: str | None
 ) -> HookService:
+    adopt_driver_variables()
     if url is None and app is None and router is not None and not os.environ.get(URL_VARIABLE):
         url = router if "://" in router else f"http://{router}"
     return hook_service(url, app, key, policy)

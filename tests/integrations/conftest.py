@@ -10,7 +10,8 @@ from support.http_server import listening
 from cluster.config import EngineConfig, HttpConfig
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import ScoringFailed
-from cluster.integrations import discovery, service
+from cluster.integrations import service
+from cluster.serving.client import locate
 from cluster.serving.http.app import build_http_app
 from cluster.serving.replica.backends import fake_reward
 from cluster.types import Component, Score
@@ -59,7 +60,7 @@ def url(scorer, monkeypatch):
     """
     with listening(build_http_app(scorer, HttpConfig())) as (host, port), socket.socket() as silent:
         silent.bind((host, 0))
-        monkeypatch.setattr(discovery, "DEFAULT_URL", "http://{}:{}".format(*silent.getsockname()))
+        monkeypatch.setattr(locate, "DEFAULT_URL", "http://{}:{}".format(*silent.getsockname()))
         monkeypatch.setenv("REWARD_CLUSTER_URL", f"http://{host}:{port}")
         service.hook_service.cache_clear()
         yield f"http://{host}:{port}"

@@ -17,6 +17,7 @@ from cluster.config import HttpConfig
 from cluster.errors import NotReady, TooLong
 from cluster.integrations import discovery, wait_log
 from cluster.integrations.service import HookService, hook_service
+from cluster.serving.client import locate
 from cluster.serving.client.coalescer import Coalescer
 from cluster.serving.http.app import build_http_app
 
@@ -24,7 +25,7 @@ CHAT = ("Hi", "Hello!")
 
 
 def test_explicit_url_has_priority_and_a_missing_service_names_the_remedy(url, monkeypatch):
-    monkeypatch.setenv("REWARD_CLUSTER_URL", discovery.DEFAULT_URL)
+    monkeypatch.setenv("REWARD_CLUSTER_URL", locate.DEFAULT_URL)
     assert len(hook_service(url).score([CHAT])) == 1
     monkeypatch.delenv("REWARD_CLUSTER_URL")
     monkeypatch.setattr(discovery, "STARTUP_GRACE_S", 0)
@@ -36,11 +37,11 @@ def test_a_hook_warns_and_waits_for_a_service_that_does_not_listen_yet(url, monk
     monkeypatch.delenv("REWARD_CLUSTER_URL", raising=False)
     with socket.socket() as closed, ThreadPoolExecutor(1) as pool:
         closed.bind(("127.0.0.1", 0))
-        monkeypatch.setattr(discovery, "DEFAULT_URL", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        monkeypatch.setattr(locate, "DEFAULT_URL", f"http://127.0.0.1:{closed.getsockname()[1]}")
         call = pool.submit(HookService().score, [CHAT])
         while "no reward service found" not in caplog.text and not call.done():
             time.sleep(0.01)
-        monkeypatch.setattr(discovery, "DEFAULT_URL", url)
+        monkeypatch.setattr(locate, "DEFAULT_URL", url)
         assert len(call.result()) == 1
 
 
@@ -66,7 +67,7 @@ def test_a_hook_waits_while_serve_has_no_application_yet(scorer, monkeypatch, st
     monkeypatch.setattr(discovery, "STARTUP_GRACE_S", 0)
     scorer.serving = False
     with listening(proxy) as (host, port):
-        monkeypatch.setattr(discovery, "DEFAULT_URL", f"http://{host}:{port}")
+        monkeypatch.setattr(locate, "DEFAULT_URL", f"http://{host}:{port}")
         with nullcontext() if is_found else pytest.raises(NotReady, match="no reward service"):
             assert len(HookService().score([CHAT])) == 1
 
@@ -169,3 +170,22 @@ async def test_call_is_sent_right_after_the_last_request_finishes():
     coalescer = Coalescer(AsyncMock(return_value=[made_score(1)]), under_way=1)
     async with asyncio.timeout(60):
         assert [await coalescer.score([n]) for n in range(3)] == [[made_score(1)]] * 3
+
+
+@pytest.mark.parametrize(("name", "is_found"), [("mine", True), ("missing", False)])
+def test_a_hook_uses_only_the_named_application(scorer, monkeypatch, name, is_found):
+    app = build_http_app(scorer, HttpConfig())
+
+    async def proxy(scope, receive, send):
+        if scope["path"].startswith("/own/"):
+            await app(scope | {"path": scope["path"].removeprefix("/own")}, receive, send)
+        else:
+            await Response('{"/": "reward", "/own": "mine"}')(scope, receive, send)
+
+    monkeypatch.delenv("REWARD_CLUSTER_URL", raising=False)
+    monkeypatch.setenv("REWARD_CLUSTER_APP", name)
+    monkeypatch.setattr(discovery, "STARTUP_GRACE_S", 0)
+    with listening(proxy) as (host, port):
+        monkeypatch.setattr(locate, "DEFAULT_URL", f"http://{host}:{port}")
+        with nullcontext() if is_found else pytest.raises(NotReady, match="none of that name"):
+            assert len(HookService().score([CHAT])) == 1

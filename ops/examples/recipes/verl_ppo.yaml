@@ -11,7 +11,7 @@ reward:
     module: {path: pkg://cluster.integrations.verl}
     name: RewardManager
   reward_kwargs:
-    url: ${oc.env:REWARD_CLUSTER_URL,null}
+    url: null  # the hook finds the service, or reads REWARD_CLUSTER_URL
     failed: -30.0
 
 data:

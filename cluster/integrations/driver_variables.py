@@ -1,0 +1,90 @@
+"""Gives a hook in a Ray worker the variables of the command that started the trainer.
+
+The workers of a running Ray cluster have the environment of `ray start`. Without the trainer's
+variables, a hook would silently score with another service or adapter than the user named.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+
+logger = logging.getLogger(__name__)
+
+SERVICE_VARIABLES = ("REWARD_CLUSTER_URL", "REWARD_CLUSTER_APP")
+VARIABLES = (
+    *SERVICE_VARIABLES,
+    *("REWARD_API_KEY", "REWARD_CLUSTER_ADAPTER", "REWARD_CLUSTER_POLICY", "REWARD_CLUSTER_JOB"),
+    *("REWARD_CLUSTER_PATIENCE_S", "REWARD_CLUSTER_MAX_FAILURE_RATE"),
+)
+READ_TIMEOUT_S = 120.0
+"""Seconds for Ray to start a worker on the driver's node."""
+
+
+def adopt_driver_variables() -> None:
+    """In a Ray worker, set each of `VARIABLES` that only the job's driver has."""
+    ray: Any = sys.modules.get("ray")
+    if ray is not None and ray.is_initialized():
+        context = ray.get_runtime_context()
+        if context.worker.mode == ray.WORKER_MODE:
+            _adopt(context.get_job_id())
+
+
+@cache
+def _adopt(job: str) -> None:
+    try:
+        found = _fetch_driver_variables(job)
+    except Exception as error:  # The trainer may have any version of Ray.
+        logger.warning(
+            "Cannot read the variables of the trainer's command (%r). If it has %s or other "
+            "variables of the hooks, set them in the job's runtime_env.",
+            *(error, SERVICE_VARIABLES[0]),
+        )
+        return
+    own = {name: os.environ[name] for name in VARIABLES if name in os.environ}
+    names_service = any(map(own.get, SERVICE_VARIABLES))
+    for name, value in found.items():
+        if name not in own and not (names_service and name in SERVICE_VARIABLES):
+            os.environ[name] = value
+        elif value != own.get(name):
+            logger.warning(
+                "Ignoring %s of the trainer's command, because the job's runtime_env or the "
+                "environment of `ray start` says otherwise.",
+                name,
+            )
+
+
+def _fetch_driver_variables(job: str) -> dict[str, str]:
+    import ray
+
+    from cluster.serving.runtime.ray_private import list_jobs
+
+    driver, read = list_jobs()[job], _make_reader(VARIABLES)
+    if driver.ip == ray.util.get_node_ip_address():
+        return read(driver.pid)
+    nodes: list[dict[str, Any]] = ray.nodes()  # type: ignore[no-untyped-call]
+    if not any(node["Alive"] and node["NodeManagerAddress"] == driver.ip for node in nodes):
+        return {}
+    task: Any = ray.remote(num_cpus=0, resources={f"node:{driver.ip}": 0.001})(read)
+    options = {"scheduling_strategy": "DEFAULT"}  # not in the trainer's placement group
+    found: dict[str, str] = ray.get(
+        task.options(**options).remote(driver.pid), timeout=READ_TIMEOUT_S
+    )
+    return found
+
+
+def _make_reader(names: tuple[str, ...]) -> Callable[[int], dict[str, str]]:
+    def read(pid: int) -> dict[str, str]:  # Nested, so that it is pickled by value.
+        try:
+            with open(f"/proc/{pid}/environ", "rb") as file:
+                entries = os.fsdecode(file.read()).split("\0")
+        except FileNotFoundError:  # The driver has exited, or is in another container.
+            return {}
+        pairs = (entry.partition("=") for entry in entries)
+        return {name: value for name, _, value in pairs if name in names and value}
+
+    return read

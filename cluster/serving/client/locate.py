@@ -1,0 +1,106 @@
+"""Finds a running service: on a Ray cluster, or over HTTP on this machine.
+
+A service that is found over HTTP under an application's name is that application, and not whichever
+one has the port. This module works without Ray.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+
+from cluster.errors import NotReady
+from cluster.serving.client.contract import PROBE_TIMEOUT_S
+from cluster.serving.client.http_call import DEFAULT_URL
+from cluster.serving.client.http_response import HttpResponse
+from cluster.serving.names import APP
+from cluster.serving.runtime.registry import list_services
+from cluster.serving.runtime.versions import require_supported_ray
+
+logger = logging.getLogger(__name__)
+
+URL_VARIABLE = "REWARD_CLUSTER_URL"
+POLL_INTERVAL_S = 0.5
+
+
+def find_service(
+    app: str | None = None, address: str | None = None, url: str | None = None
+) -> str | None:
+    """Return the URL of the service that a command addresses, or join its Ray and return None.
+
+    Without `url` and `address`, the service is the first of: the application on a Ray cluster that
+    this process can join; `REWARD_CLUSTER_URL`, unless `app` is given; the application over HTTP on
+    this machine. If there is none, the process may have joined a cluster without the application.
+
+    Raises:
+        NotReady: There is neither a service nor a Ray cluster that can be joined.
+    """
+    if url is not None:
+        return url
+    name, named_url = app or APP, None if app else os.environ.get(URL_VARIABLE)
+    failure = None
+    try:
+        require_supported_ray()
+        from cluster.serving.runtime.ray_session import join, list_applications
+
+        join(address, app=name, quiet=True)
+    except NotReady as error:
+        failure = error
+    else:
+        if address is not None:
+            return None
+        if name in list_applications():
+            if named_url:
+                logger.warning(
+                    "Using the application %r on Ray. For %s (%s), pass --url.",
+                    *(name, URL_VARIABLE, named_url),
+                )
+            return None
+    found = None if address else named_url or find_local_url(name, PROBE_TIMEOUT_S)
+    if found is None and failure is not None:
+        hint = "" if address else f". For a service elsewhere, set {URL_VARIABLE} or pass its URL"
+        raise NotReady(failure.message + hint)
+    return found
+
+
+def find_local_url(app: str | None, timeout_s: float) -> str | None:
+    """Return the URL of the application `app` on this machine, or None.
+
+    With None for `app`, any reward service at the default URL counts. The function waits up to
+    `timeout_s` seconds while Serve has no application yet. The service need not be ready.
+    """
+    own = [entry.http for entry in list_services() if app in entry.apps and entry.http]
+    if len(own) > 1 and DEFAULT_URL not in own:
+        raise NotReady(
+            f"several services on this machine have an application {app!r}; set {URL_VARIABLE} to "
+            f"one of {', '.join(own)}"
+        )
+    return _probe(own[0] if len(own) == 1 else DEFAULT_URL, app, timeout_s)
+
+
+def _probe(url: str, app: str | None, timeout_s: float) -> str | None:
+    from cluster.serving.client.address import httpx  # Hooks on Ray work without it.
+
+    end = time.monotonic() + timeout_s
+    with httpx.Client(base_url=url, timeout=PROBE_TIMEOUT_S, trust_env=False) as client:
+        while time.monotonic() < end:
+            try:
+                routes = client.get("/-/routes")
+                ready = client.get("/readyz") if app is None else None
+            except httpx.ReadTimeout:  # Serve holds a request until the Ingress has started.
+                continue
+            except httpx.HTTPError:
+                return None
+            if ready is not None:
+                body = HttpResponse(ready.status_code, ready.content).parse_json()
+                if ready.status_code == 200 or (ready.status_code == 503 and "error" in body):
+                    return url
+            elif routes.status_code == 200:
+                for prefix, name in HttpResponse(200, routes.content).parse_json().items():
+                    if name == app:
+                        return url + prefix.rstrip("/")
+            if routes.status_code != 503 and routes.content != b"{}":
+                return None
+            time.sleep(POLL_INTERVAL_S)
+    return None
