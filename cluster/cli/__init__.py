@@ -16,6 +16,7 @@ import click
 
 from cluster import __version__
 from cluster.errors import RewardError
+from cluster.installation import INSTALL_SERVICE_HINT, is_client_only
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "demo": ("cluster.cli.serve:demo", "Start a local service and score a few chats."),
@@ -59,12 +60,21 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "chaos": ("cluster.cli.chaos:chaos", "Inject faults into a test service and check rewards."),
 }
 """Maps each subcommand to its `module:attribute` and its one-line help."""
+CLIENT_COMMANDS = frozenset(
+    ("status", "doctor", "sleep", "wake", "config", "score", "rescore", "select", "pairs")
+)
+"""The commands that run with only the client installed, as long as they load no model."""
+SERVICE_PACKAGES = frozenset(("ray", "torch", "transformers"))
 
 
 class _FatalError(click.ClickException):
     """An error that click prints without a traceback before it exits with status 2."""
 
     exit_code = 2
+
+
+def _make_client_error(subject: str) -> _FatalError:
+    return _FatalError(f"{subject} needs the whole reward-cluster package; {INSTALL_SERVICE_HINT}")
 
 
 class LazyGroup(click.Group):
@@ -80,6 +90,14 @@ class LazyGroup(click.Group):
         command: click.Command = getattr(import_module(module), attribute)
         return command
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        # A trainer may have torch and Ray, but in versions with which the service was never tested.
+        if args[0] in COMMANDS.keys() - CLIENT_COMMANDS and is_client_only():
+            raise _make_client_error(f"`{args[0]}`")
+        return super().resolve_command(ctx, args)
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
             formatter.write_dl([(name, text) for name, (_, text) in COMMANDS.items()])
@@ -90,6 +108,10 @@ class LazyGroup(click.Group):
         except RewardError as error:
             code = f" [{error.code}]"  # A message that Serve relayed already ends with it.
             raise _FatalError(str(error).removesuffix(code) + code) from error
+        except ImportError as error:
+            if not (is_client_only() or (error.name or "").partition(".")[0] in SERVICE_PACKAGES):
+                raise
+            raise _make_client_error(f"this command ({error})") from error
         except OSError as error:  # For example, a full disk or a read-only directory.
             raise _FatalError(
                 f"the command stopped on an operating system error: {error}. Files that were "

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import os
 import sys
 import time
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -22,28 +20,41 @@ from cluster.cli.options import (
     build_engine_config,
     engine_options_except,
 )
+from cluster.serving.names import APP
+from cluster.serving.running_service import open_service
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from cluster.serving.status.snapshots import Snapshot, Throughput
 
-address_option = click.option(
-    "--address",
-    default=lambda: os.environ.get("RAY_ADDRESS", "auto"),
-    show_default="$RAY_ADDRESS, or auto",
-    help="Ray cluster that runs the service; `auto` finds the one on this machine.",
-)
-app_option = click.option(
-    "--app", metavar="NAME", default="reward", show_default=True, help="Serve application name."
-)
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def service_options(command: F) -> F:
+    """Add the options that select a running service, which `open_service` takes."""
+    options = [
+        click.option(
+            "--address",
+            show_default="$RAY_ADDRESS, or auto",
+            help="Ray cluster that runs the service; `auto` finds the one on this machine.",
+        ),
+        click.option("--app", metavar="NAME", show_default=APP, help="Serve application name."),
+        click.option(
+            "--url",
+            metavar="URL",
+            show_default="$REWARD_CLUSTER_URL, if no Ray cluster has the application",
+            help="Ask the service at this URL instead of joining Ray.",
+        ),
+        api_key_option("API key for HTTP."),
+    ]
+    for option in reversed(options):
+        command = option(command)
+    return command
 
 
 @click.command()
-@address_option
-@app_option
-@click.option("--url", metavar="URL", help="Ask the service at this URL instead of joining Ray.")
-@api_key_option("API key for --url.")
+@service_options
 @click.option("--once", is_flag=True, help="Print the status once and exit.")
 @click.option("--json", "as_json", is_flag=True, help="Print each update as one line of JSON.")
 @click.option(
@@ -54,24 +65,16 @@ app_option = click.option(
     metavar="SECONDS",
     help="Time between updates, over which throughput is measured.",
 )
-def status(
-    address: str,
-    app: str,
-    url: str | None,
-    api_key: str | None,
-    once: bool,
-    as_json: bool,
-    interval: float,
-) -> None:
+def status(once: bool, as_json: bool, interval: float, **service: Any) -> None:
     """Show the runs, replicas, queue and throughput of a running service until interrupted.
 
     Exit status with --once: 0 if the application is running and all its components respond; 1 if
-    not; 2 if there is no Ray cluster, or no service at --url.
+    not; 2 if there is neither a Ray cluster nor a service at the URL.
     """
     from cluster.serving.status.snapshots import throughput
     from cluster.serving.status.tables import render_status
 
-    read = _connect_for_status(address, app, url, api_key)
+    read = open_service(**service).read_status
     before = read()
     with _Screen(live=not (once or as_json)) as screen:
         while True:
@@ -85,22 +88,6 @@ def status(
             if once:
                 raise SystemExit(0 if now.serves else 1)
             before = now
-
-
-def _connect_for_status(
-    address: str, app: str, url: str | None, api_key: str | None
-) -> Callable[[], Snapshot]:
-    if url is not None:
-        from cluster.serving.client.http_client import HttpClient, fetch_status
-        from cluster.serving.status.snapshots import from_record
-
-        client = HttpClient(url, api_key)
-        return lambda: from_record(fetch_status(client))
-    from cluster.serving.runtime.ray_session import join
-    from cluster.serving.status.status import snapshot
-
-    join(address, app=app, quiet=True)
-    return lambda: snapshot(app)
 
 
 def _build_status_record(now: Snapshot, rates: Throughput | None) -> dict[str, object]:
@@ -161,38 +148,26 @@ deadline_option = click.option(
     help="Sleep level: 1 moves the weights to host memory; 2 discards them, and waking reloads "
     "them.",
 )
-@address_option
-@app_option
+@service_options
 @deadline_option
-def sleep(address: str, app: str, deadline: float | None, level: int) -> None:
+def sleep(deadline: float | None, level: int, **options: Any) -> None:
     """Put a service to sleep: every replica finishes its batches and frees its GPU memory.
 
     New requests wait until `reward-cluster wake`.
     """
-    from cluster.serving.control.sleeping import fall_asleep
-    from cluster.serving.runtime.ray_session import join_service
-
-    join_service(app, address)
-    asyncio.run(fall_asleep(app, level, _absolute_deadline(deadline)))
-    echo(f"application {app!r} is asleep; calls wait until you run `reward-cluster wake`")
+    service = open_service(**options)
+    service.sleep(level, deadline)
+    echo(f"{service} is asleep; calls wait until you run `reward-cluster wake`")
 
 
 @click.command()
-@address_option
-@app_option
+@service_options
 @deadline_option
-def wake(address: str, app: str, deadline: float | None) -> None:
+def wake(deadline: float | None, **options: Any) -> None:
     """Wake a sleeping service: its replicas restore their weights and resume scoring."""
-    from cluster.serving.control.sleeping import wake_up
-    from cluster.serving.runtime.ray_session import join_service
-
-    join_service(app, address)
-    asyncio.run(wake_up(app, _absolute_deadline(deadline)))
-    echo(f"application {app!r} is awake")
-
-
-def _absolute_deadline(deadline_s: float | None) -> float | None:
-    return None if deadline_s is None else time.monotonic() + deadline_s
+    service = open_service(**options)
+    service.wake(deadline)
+    echo(f"{service} is awake")
 
 
 STATE_LABELS = {"ok": "ok     ", "note": "note   ", "problem": "PROBLEM"}

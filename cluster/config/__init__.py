@@ -42,6 +42,9 @@ from cluster.types import (
 Dtype = Literal["bfloat16", "float16", "float32"]
 Layers = Literal["auto", "model", "compiled"]
 
+BUILT_IN_MODELS = ("tiny",)
+"""The names of the built-in models, which ship with the package."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineConfig(Stored):

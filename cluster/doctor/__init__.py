@@ -9,9 +9,11 @@ from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
-from cluster.config import EngineConfig
-from cluster.doctor.check import Check
+from cluster.config import BUILT_IN_MODELS, EngineConfig
+from cluster.doctor.check import Check, installation_checks
 from cluster.doctor.service import app_checks, scoring_check, snapshot_checks, url_checks
+from cluster.errors import ConfigError
+from cluster.installation import INSTALL_SERVICE_HINT, is_client_only
 
 if TYPE_CHECKING:
     from cluster.doctor.machine import machine_checks
@@ -50,8 +52,6 @@ def classify_target(target: str) -> str:
         return "url"
     if Path(target).suffix in (".yaml", ".yml") and Path(target).is_file():
         return "config"
-    from cluster.engine.checkpoint import BUILT_IN_MODELS
-
     if target in BUILT_IN_MODELS or "/" in target or Path(target).is_dir():
         return "model"
     return "app"
@@ -63,13 +63,18 @@ def run_checks(target: str, config: EngineConfig, key: str | None = None) -> Ite
     Args:
         target: A model, a Serve config file, a Serve application, or the URL of a service.
         config: The engine settings, if `target` is a model.
-        key: The API key, if `target` is a URL.
+        key: The API key, if the service is reached over HTTP.
     """
+    yield from installation_checks()
     kind = classify_target(target)
+    if kind in ("config", "model") and is_client_only():
+        raise ConfigError(
+            f"checking a {kind} needs the whole reward-cluster package; {INSTALL_SERVICE_HINT}"
+        )
     if kind == "url":
         yield from url_checks(target, key)
     elif kind == "app":
-        yield from app_checks(target)
+        yield from app_checks(target, key)
     elif kind == "config":
         from cluster.doctor.config_file import config_checks
 

@@ -6,15 +6,13 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-import ray
-from ray.exceptions import GetTimeoutError
-
 from cluster.data.results import JUDGE_AS_REWARD_MESSAGE
 from cluster.doctor.check import Check, State, run_check
 from cluster.errors import DeadlineExceeded, IncompleteInput, NotReady, RewardError
 from cluster.serving.client.http_client import HttpClient, fetch_status
+from cluster.serving.client.locate import find_service
+from cluster.serving.running_service import open_ray_service
 from cluster.serving.status.snapshots import Snapshot
-from cluster.serving.status.status import snapshot
 from cluster.types import Conversation, ModelInfo, Score
 
 SCORE_TIMEOUT_S = 20.0
@@ -57,20 +55,29 @@ def _skip_scoring(standby_apps: Sequence[str]) -> Check:
     return Check("scoring", "note", f"not tried, because it would start a replica of {names}")
 
 
-def app_checks(app: str) -> Iterator[Check]:
-    """Connect to the Ray cluster that runs the Serve application `app`, and check that service."""
-    from cluster.serving.client.connect import RewardService
-    from cluster.serving.runtime.ray_session import join_service
+def app_checks(app: str, key: str | None = None) -> Iterator[Check]:
+    """Find the Serve application `app` and check it: on Ray, or else over HTTP with `key`."""
+    url = None
 
     def describe() -> str:
-        join_service(app)
+        nonlocal url
+        if url := find_service(app):
+            return f"{app!r} is served at {url}"
+        from cluster.serving.runtime.ray_session import require_app
+
+        require_app(app)
         return f"{app!r} is deployed"
 
     check = run_check("application", describe)
     yield check
     if check.state == "problem":
         return
-    now = snapshot(app, SCORE_TIMEOUT_S)
+    if url:
+        yield from url_checks(url, key)
+        return
+    from cluster.serving.client.connect import RewardService
+
+    now = open_ray_service(app).read_status(SCORE_TIMEOUT_S)
     yield from snapshot_checks(now)
     if not now.serves:
         return
@@ -133,6 +140,9 @@ def scoring_check(score: Scorer) -> Check:
 
 def _start_client(service: Any) -> str:
     """Wait until the client actor of `service` is ready, and return a description of it."""
+    import ray
+    from ray.exceptions import GetTimeoutError
+
     ready = service.client.ready.remote(START_TIMEOUT_S)
     try:
         revision = ray.get(ready, timeout=START_TIMEOUT_S)

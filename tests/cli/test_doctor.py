@@ -94,7 +94,7 @@ def test_a_ray_error_is_reported_in_one_line():
 
 
 def test_an_application_reports_its_replicas_weights_and_unresponsive_processes(monkeypatch):
-    monkeypatch.setattr(doctor, "app_checks", lambda _: doctor.snapshot_checks(now))
+    monkeypatch.setattr(doctor, "app_checks", lambda *_: doctor.snapshot_checks(now))
     queue, healthy = (
         QueueState(12, 3456, 789, 1.0),
         Deployment("Batcher", "HEALTHY", {"RUNNING": 1}),

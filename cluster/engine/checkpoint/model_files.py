@@ -13,14 +13,13 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
+from cluster.config import BUILT_IN_MODELS as BUILT_IN_MODELS
 from cluster.config import EngineConfig, split_revision
 from cluster.engine.checkpoint import hub
 from cluster.engine.checkpoint.formats import ENCODER_TYPES
 from cluster.engine.checkpoint.tensor_files import list_weight_names
 from cluster.errors import ConfigError, ModelRefused
 
-BUILT_IN_MODELS = ("tiny",)
-"""The names of the built-in models, which ship with the package."""
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 VOCABULARY_FILES = ("tokenizer.json", "tekken.json", "*vocab*", "*.model*", "*.tiktoken", "*.spm")

@@ -1,0 +1,145 @@
+"""The status, sleep and wake of a running service, by whichever route this environment has."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Any
+
+from cluster.errors import NotReady
+from cluster.installation import is_client_only
+from cluster.serving.names import APP
+
+if TYPE_CHECKING:
+    from cluster.serving.status.snapshots import Snapshot
+
+STATUS_TIMEOUT_S = 2.0
+"""Seconds after which a process of the service counts as unresponsive."""
+ACTOR_MARGIN_S = 30.0
+"""Extra seconds for the service's actor, which may have to import Ray Serve first."""
+
+
+class RunningService(ABC):
+    """A service that a command has found. Its string names it in messages."""
+
+    @abstractmethod
+    def read_status(self, timeout_s: float = STATUS_TIMEOUT_S) -> Snapshot: ...
+
+    @abstractmethod
+    def sleep(self, level: int, deadline_s: float | None) -> None: ...
+
+    @abstractmethod
+    def wake(self, deadline_s: float | None) -> None: ...
+
+
+def open_service(
+    app: str | None, address: str | None, url: str | None, api_key: str | None
+) -> RunningService:
+    """Find the service that a command's options select; see `find_service`."""
+    from cluster.serving.client.locate import find_service
+
+    url = find_service(app, address, url)
+    return open_ray_service(app or APP) if url is None else _OverHttp(url, api_key)
+
+
+def open_ray_service(app: str) -> RunningService:
+    """Return the application `app` of the connected Ray cluster, which need not exist yet."""
+    return _ThroughActor(app) if is_client_only() else _ThroughServe(app)
+
+
+class _OverHttp(RunningService):
+    def __init__(self, url: str, key: str | None) -> None:
+        from cluster.serving.client.http_client import HttpClient
+
+        self._client = HttpClient(url, key)
+
+    def __str__(self) -> str:
+        return f"the service at {self._client.url}"
+
+    def read_status(self, timeout_s: float = STATUS_TIMEOUT_S) -> Snapshot:
+        from cluster.serving.client.http_client import fetch_status
+        from cluster.serving.status.snapshots import from_record
+
+        return from_record(fetch_status(self._client))
+
+    def sleep(self, level: int, deadline_s: float | None) -> None:
+        self._client.sleep(level, deadline_s)
+
+    def wake(self, deadline_s: float | None) -> None:
+        self._client.wake(deadline_s)
+
+
+class _OnRay(RunningService):
+    def __init__(self, app: str) -> None:
+        self._app = app
+
+    def __str__(self) -> str:
+        return f"application {self._app!r}"
+
+    def _require_app(self) -> None:
+        from cluster.serving.runtime.ray_session import require_app
+
+        require_app(self._app)
+
+
+class _ThroughServe(_OnRay):
+    """Asks the service's processes directly, which works whichever of them is down."""
+
+    def read_status(self, timeout_s: float = STATUS_TIMEOUT_S) -> Snapshot:
+        from cluster.serving.status.status import snapshot
+
+        return snapshot(self._app, timeout_s)
+
+    def sleep(self, level: int, deadline_s: float | None) -> None:
+        from cluster.serving.control.sleeping import fall_asleep
+
+        self._require_app()
+        asyncio.run(fall_asleep(self._app, level, _to_deadline(deadline_s)))
+
+    def wake(self, deadline_s: float | None) -> None:
+        from cluster.serving.control.sleeping import wake_up
+
+        self._require_app()
+        asyncio.run(wake_up(self._app, _to_deadline(deadline_s)))
+
+
+class _ThroughActor(_OnRay):
+    """Asks the service's own client actor, which has the packages that this process lacks."""
+
+    def read_status(self, timeout_s: float = STATUS_TIMEOUT_S) -> Snapshot:
+        import ray
+        from ray.exceptions import RayError
+
+        from cluster.serving.client.actor_call import ActorCall
+        from cluster.serving.status.snapshots import Snapshot, from_record
+
+        try:
+            call = ActorCall(self._find_actor(), "status", {"timeout_s": timeout_s})
+            record = call.parse(ray.get(call.ref, timeout=timeout_s + ACTOR_MARGIN_S))
+        except (NotReady, RayError) as error:
+            reason = error.message if isinstance(error, NotReady) else "its actor does not respond"
+            return Snapshot(self._app, "UNKNOWN", reason, time.monotonic())
+        return from_record(record | {"at": time.time()})
+
+    def sleep(self, level: int, deadline_s: float | None) -> None:
+        from cluster.serving.client.connect import RewardService
+
+        RewardService(client=self._find_actor()).sleep(level, deadline_s)
+
+    def wake(self, deadline_s: float | None) -> None:
+        from cluster.serving.client.connect import RewardService
+
+        RewardService(client=self._find_actor()).wake(deadline_s)
+
+    def _find_actor(self) -> Any:
+        from cluster.serving.client.named_actors import find_actor
+
+        if (actor := find_actor(self._app)) is None:
+            self._require_app()
+            raise NotReady(f"{self} is still starting; try again")
+        return actor
+
+
+def _to_deadline(deadline_s: float | None) -> float | None:
+    return None if deadline_s is None else time.monotonic() + deadline_s

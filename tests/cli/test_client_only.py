@@ -1,0 +1,120 @@
+"""A trainer that has only the client, beside a service in another environment."""
+
+import json
+import re
+import subprocess
+import sys
+from importlib.metadata import version
+
+import pytest
+from support import client_only
+from support.serve_command import TEST_TIMEOUT_S, own_environment, ray_node, run, started
+from trainers import reference
+
+from cluster.serving.deployment.local_cluster import free_port
+
+SERVE = ["serve", "tiny", "--device=cpu", "--dtype=float32"]
+TRAINER = """
+import ray
+from cluster.errors import NotReady
+from cluster.integrations import discovery
+from cluster.integrations.trl import reward_cluster
+
+@ray.remote(num_cpus=0)
+def score():
+    discovery.STARTUP_GRACE_S = 0
+    try:
+        return reward_cluster(prompts=["What is 7 + 5?"], completions=["12"])[0]
+    except NotReady as error:
+        return str(error)
+
+ray.init()
+print("result:", ray.get(score.remote()))
+"""
+
+
+class Trainer:
+    def __init__(self, folder, *packages):
+        self.python, self.folder = client_only.create(folder / "venv", *packages), folder
+        self.service_env = own_environment(folder)
+        self.env = {k: v for k, v in self.service_env.items() if k != "PYTHONPATH"}
+
+    def run(self, *words, **variables):
+        return subprocess.run(
+            [self.python, *words],
+            env=self.env | variables,
+            cwd=self.folder,
+            capture_output=True,
+            text=True,
+            timeout=TEST_TIMEOUT_S,
+        )
+
+    def command(self, line, **variables):
+        done = self.run("-m", "cluster", *line.split(), **variables)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def train(self, **variables):
+        done = self.run("-c", TRAINER, **variables)
+        assert done.returncode == 0, done.stderr
+        return re.search("^result: (.*)", done.stdout, re.M)[1]
+
+    def check_commands(self, **variables):
+        for line, level in (("sleep", 1), ("wake", 0)):
+            self.command(line, **variables)
+            status = json.loads(self.command("status --once --json --interval=0.1", **variables))
+            assert status["queue"]["asleep"] == level
+        assert "got the reward" in self.command("doctor reward", **variables)
+
+
+@pytest.fixture(scope="module")
+def without_ray(tmp_path_factory):
+    return Trainer(tmp_path_factory.mktemp("trainer"))
+
+
+def test_the_client_needs_none_of_the_packages_that_trainers_pin():
+    assert not re.search(r"torch|transformers|ray|<|==", str(client_only.PROJECT["dependencies"]))
+
+
+@pytest.mark.parametrize("line", ["serve tiny", "demo", "doctor tiny", "verify"])
+def test_a_command_that_needs_the_service_says_so_in_one_line(without_ray, line):
+    done = without_ray.run("-m", "cluster", *line.split())
+    assert done.returncode == 2
+    assert re.fullmatch(r"Error: .* needs the whole reward-cluster package; .*\n", done.stderr)
+
+
+@pytest.mark.ray
+def test_commands_reach_a_private_service_without_ray(without_ray):
+    trainer, port = without_ray, free_port()
+    serve = [*SERVE, f"--port={port}", "--drain=1"]
+    with started(serve, trainer.service_env, trainer.folder / "log"):
+        trainer.check_commands()
+        elsewhere = {"REWARD_CLUSTER_URL": f"localhost:{port}", "TMPDIR": str(trainer.folder)}
+        assert f"localhost:{port} is awake" in trainer.command("wake", **elsewhere)
+        assert trainer.run("-m", "cluster", "wake", "--app=other", **elsewhere).returncode == 2
+
+
+@pytest.mark.ray
+def test_a_service_joins_a_trainers_ray_and_is_used_unless_another_is_named(tmp_path):
+    trainer, port = Trainer(tmp_path, "ray"), free_port()
+    expected = reference.score({"input": "user\nWhat is 7 + 5?\nassistant\n", "output": "12"})
+    ray = [trainer.python, "-c", "from ray.scripts.scripts import main; main()"]
+    trainer.env["RAY_ADDRESS"] = address = f"127.0.0.1:{(ray_port := free_port())}"
+    run(["get-auth-token", "--generate"], trainer.env, program=ray).check_returncode()
+    start = f"start --head --block --port={ray_port} --include-dashboard=false --num-cpus=4"
+    serve = [*SERVE, f"--address={address}", f"--port={port}", "--non-blocking"]
+    with ray_node(start.split(), trainer.env, tmp_path / "ray.log", ray):
+        code = "import ray; ray.__version__ = '2.99.0'; from cluster.cli import main; main()"
+        other = [sys.executable, "-c", code]
+        error = run(serve, trainer.service_env, program=other).stderr
+        assert re.search(rf"ray\[serve\]=={version('ray')}.*--address local", error)
+
+        done = run(serve, trainer.service_env)
+        assert done.returncode == 0, done.stderr
+        assert float(trainer.train()) == pytest.approx(expected, abs=1e-4)
+        trainer.check_commands()
+
+        # Ray's workers do not inherit these variables.
+        url, briefly = f"http://127.0.0.1:{port}", {"REWARD_CLUSTER_PATIENCE_S": "1"}
+        assert "'other'" in trainer.train(REWARD_CLUSTER_APP="other")
+        assert f"{url}/other" in trainer.train(REWARD_CLUSTER_URL=f"{url}/other", **briefly)
