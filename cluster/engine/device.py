@@ -36,6 +36,11 @@ def require_device(name: str) -> None:
     )
 
 
+def read_gpu_uuids(n_gpus: int) -> tuple[str, ...]:
+    """Return the UUIDs of this process's first GPUs, as `nvidia-smi -L` prints them."""
+    return tuple(f"GPU-{torch.cuda.get_device_properties(i).uuid}" for i in range(n_gpus))
+
+
 def compute_dtype(config: EngineConfig, device: torch.device) -> torch.dtype:
     """Return the dtype in which the model computes on `device`. See `EngineConfig.compute`.
 

@@ -42,6 +42,7 @@ from cluster.engine.loading.loading import load_module
 from cluster.engine.memory_limit import MemoryLimit
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.packing import Batch, pack
+from cluster.engine.process_locks import held_descriptors
 from cluster.engine.self_checks import (
     MAX_RELATIVE_ERROR,
     MIN_SHARED_TOKENS,
@@ -220,7 +221,7 @@ def _start_worker(settings: RankSettings) -> tuple[Connection, subprocess.Popen[
     with contextlib.closing(theirs):
         process = subprocess.Popen(
             [sys.executable, "-m", "cluster.engine.tensor_parallel", str(theirs.fileno())],
-            pass_fds=[theirs.fileno()],
+            pass_fds=[theirs.fileno(), *held_descriptors],
             stdin=subprocess.DEVNULL,
             start_new_session=True,  # Only rank 0 handles Ctrl-C.
             env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},

@@ -6,6 +6,7 @@ The estimates count weights, not activations, and are read from the headers of t
 from __future__ import annotations
 
 import math
+import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -121,7 +122,13 @@ def read_free_bytes(device: str) -> int:
     if device.startswith("cuda"):
         free: int = torch.cuda.mem_get_info(device)[0]
         return free + torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
-    return min(_read_available_bytes(), _read_cgroup_headroom())
+    return read_free_host_bytes()
+
+
+def read_free_host_bytes(spare_share: float = 0.0) -> int:
+    """Return the free host memory, less `spare_share` of the host's total or the cgroup's limit."""
+    spare = int(spare_share * os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+    return min(_read_available_bytes() - spare, _read_cgroup_headroom(spare_share))
 
 
 def _read_available_bytes() -> int:
@@ -131,7 +138,7 @@ def _read_available_bytes() -> int:
     return UNLIMITED
 
 
-def _read_cgroup_headroom() -> int:
+def _read_cgroup_headroom(spare_share: float) -> int:
     """Return the memory that the tightest cgroup limit leaves, as in a container or a Slurm job."""
     try:
         entries = [line.split(":", 2) for line in PROCESS_CGROUPS.read_text().splitlines()]
@@ -143,12 +150,13 @@ def _read_cgroup_headroom() -> int:
         if is_v2 or "memory" in controllers.split(","):
             root = CGROUP_ROOT if is_v2 else CGROUP_ROOT / "memory"
             remaining += (
-                _read_group_headroom(root / group, is_v2) for group in (own, *own.parents)
+                _read_group_headroom(root / group, is_v2, spare_share)
+                for group in (own, *own.parents)
             )
     return min(remaining)
 
 
-def _read_group_headroom(group: Path, is_v2: bool) -> int:
+def _read_group_headroom(group: Path, is_v2: bool, spare_share: float) -> int:
     """Return the bytes left under a cgroup's limit. Reclaimable page cache counts as free."""
     names = ("max", "current") if is_v2 else ("limit_in_bytes", "usage_in_bytes")
     try:
@@ -158,4 +166,4 @@ def _read_group_headroom(group: Path, is_v2: bool) -> int:
         return UNLIMITED
     prefix = "" if is_v2 else "total_"
     page_cache = sum(int(stat.get(f"{prefix}{kind}_file", 0)) for kind in ("active", "inactive"))
-    return limit - used + page_cache
+    return limit - int(spare_share * limit) - used + page_cache
