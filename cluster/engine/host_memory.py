@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, UntypedStorage, nn
+
+from cluster.engine.loading.memory import read_free_host_bytes
+from cluster.engine.progress import format_bytes
+
+SPARE_HOST_SHARE = 0.06
+"""The share of the host's memory to leave free. Ray starts to kill workers when 5% are left."""
+MIN_SPLIT_BYTES = 2**20
 
 
 class HostMemory:
@@ -23,15 +30,20 @@ class HostMemory:
         self._storages = list(
             {storage.data_ptr(): storage for storage in storages if storage.nbytes()}.values()
         )
-        self._copies: list[Tensor] = []
+        self._copies: list[list[Tensor]] = []
         self._is_offloaded = False
 
     def offload(self) -> None:
-        """Copy the tensors to the host, and free their device memory."""
+        """Copy the tensors to the host, and free their device memory.
+
+        Raises:
+            MemoryError: The host has no room. The tensors then stay on their device.
+        """
         if not self._copies:
-            copies = [_allocate_host(storage.nbytes()) for storage in self._storages]
-            for host_copy, storage in zip(copies, self._storages, strict=True):
-                host_copy.copy_(_view_bytes(storage), non_blocking=True)
+            copies = _allocate_copies([storage.nbytes() for storage in self._storages])
+            for pieces, storage in zip(copies, self._storages, strict=True):
+                for on_host, on_device in _pair_pieces(pieces, storage):
+                    on_host.copy_(on_device, non_blocking=True)
             self._synchronize()
             self._copies = copies
         self.free_device_memory()
@@ -51,9 +63,10 @@ class HostMemory:
         if not self._is_offloaded:
             return
         try:
-            for host_copy, storage in zip(self._copies, self._storages, strict=True):
-                storage.resize_(len(host_copy))
-                _view_bytes(storage).copy_(host_copy, non_blocking=True)
+            for pieces, storage in zip(self._copies, self._storages, strict=True):
+                storage.resize_(sum(map(len, pieces)))
+                for on_host, on_device in _pair_pieces(pieces, storage):
+                    on_device.copy_(on_host, non_blocking=True)
             self._synchronize()
         except torch.OutOfMemoryError:
             self._synchronize()
@@ -84,6 +97,51 @@ def release_cuda_cache() -> None:
     if hasattr(untyped, "_cuda_clearCublasWorkspaces"):
         untyped._cuda_clearCublasWorkspaces()
     torch.cuda.empty_cache()
+
+
+def read_usable_host_bytes() -> int:
+    """Return the host memory that can be taken without putting other processes at risk."""
+    return max(0, read_free_host_bytes(SPARE_HOST_SHARE))
+
+
+def _allocate_copies(sizes: Sequence[int]) -> list[list[Tensor]]:
+    """Allocate host memory in pieces for each of `sizes`, or raise MemoryError.
+
+    Free memory is read again for each, because other replicas go to sleep at the same time.
+    """
+    copies: list[list[Tensor]] = []
+    missing = sum(sizes)
+    for n_bytes in sizes:
+        if missing > read_usable_host_bytes():
+            _release_pinned_cache()
+            if missing > read_usable_host_bytes():
+                copies.clear()
+                _release_pinned_cache()
+                raise MemoryError(
+                    f"the weights need {format_bytes(sum(sizes))} of host memory, but only "
+                    f"{format_bytes(read_usable_host_bytes())} can be used; free some memory, or "
+                    "use sleep level 2"
+                )
+        copies.append([_allocate_host(size) for size in _split_size(n_bytes)])
+        missing -= n_bytes
+    return copies
+
+
+def _split_size(n_bytes: int) -> Iterator[int]:
+    """Split a size into powers of two, to which torch would round up each pinned allocation."""
+    while n_bytes:
+        size = 1 << (n_bytes.bit_length() - 1) if n_bytes > MIN_SPLIT_BYTES else n_bytes
+        yield size
+        n_bytes -= size
+
+
+def _pair_pieces(pieces: list[Tensor], storage: UntypedStorage) -> Iterator[tuple[Tensor, Tensor]]:
+    return zip(pieces, _view_bytes(storage).split_with_sizes([*map(len, pieces)]), strict=True)
+
+
+def _release_pinned_cache() -> None:
+    if _is_cuda_initialized():
+        torch._C._host_emptyCache()
 
 
 def _allocate_host(n_bytes: int) -> Tensor:
