@@ -73,7 +73,7 @@ COMMON_OPTIONS = (
 @click.option(
     "--shared-gpus",
     metavar="GPU,...",
-    help="Run one replica on these GPUs of a trainer.",
+    help="Run one replica on each of these GPUs of a trainer.",
 )
 @click.option(
     "--host",
@@ -229,7 +229,7 @@ def serve(
         files_here=runs_here or check,
         checkpoint=checkpoint,
         host=host,
-        num_replicas=num_replicas or (1 if gpus else None),
+        num_replicas=num_replicas,
     )
     if uses_default_model(schema) or (local and not model and not options["engine__model"]):
         warn_default_model()

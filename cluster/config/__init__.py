@@ -353,9 +353,9 @@ class ReplicaConfig(Stored):
     """Deploy even if no node has a GPU yet, because an autoscaler (KubeRay, Ray's own) will add
     one."""
     shared_gpus: tuple[Annotated[int, Ge(0)] | Text, ...] = ()
-    """Run one replica on these GPUs of a trainer, without reserving them from Ray. They are indices
-    or UUIDs, as in CUDA_VISIBLE_DEVICES, and there are `engine.tensor_parallel` of them. See also
-    `engine.max_memory_gib`."""
+    """Run one replica on each of these GPUs of a trainer, without reserving them from Ray. They are
+    indices or UUIDs, as in CUDA_VISIBLE_DEVICES. With `engine.tensor_parallel`, each replica takes
+    that many consecutive entries. See also `engine.max_memory_gib`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -24,7 +24,7 @@ from cluster.errors import ConfigError, NotReady, RewardError
 from cluster.rewards.plan import RewardPlan, list_judge_credentials, needs_model
 from cluster.rewards.validation import check_installed
 from cluster.serving.batching.batcher import Batcher
-from cluster.serving.config_checks import check_cluster_config
+from cluster.serving.config_checks import check_cluster_config, count_shared_replicas
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.ingress import Ingress
 from cluster.serving.model_free import Coordinator
@@ -218,14 +218,14 @@ def _bind_replicas(
 ) -> Application:
     shared = SharedGpus.locate(config.replica) if config.replica.shared_gpus else None
     if shared and config.replica.backend == "engine":
-        make_backend = make_backend or SharedGpuFactory()
+        make_backend = make_backend or SharedGpuFactory(count_shared_replicas(config))
     factory = make_backend or get_backend_factory(config.replica.backend, config.replica.fake_gpu)
     engine = config.engine
     options = {
         **REPLICA_OPTIONS,
         "user_config": {"model": engine.model, "revision": engine.revision},
         "ray_actor_options": {"num_gpus": count_gpus_per_replica(config)},
-        **(shared.to_options() if shared else {}),
+        **(shared.to_options(engine.tensor_parallel) if shared else {}),
         **overrides,
     }
     return _make_deployment(Replica, REPLICA, options).bind(

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import fields
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -105,7 +106,7 @@ def find_model_conflict(args: Mapping[str, Any], weights: Mapping[str, Any]) -> 
 def find_gpu_problems(config: ClusterConfig, block: Mapping[str, Any]) -> Iterator[str]:
     """Yield each conflict between the Replica's `ray_actor_options` and the engine's device."""
     if config.replica.shared_gpus:
-        yield from find_shared_replica_problems(block)
+        yield from find_shared_replica_problems(block, count_shared_replicas(config))
         return
     options, device = block.get("ray_actor_options"), config.engine.device
     if options is None and device.startswith("cuda"):
@@ -139,15 +140,57 @@ def find_gpu_problems(config: ClusterConfig, block: Mapping[str, Any]) -> Iterat
         )
 
 
-def find_shared_replica_problems(block: Mapping[str, Any]) -> Iterator[str]:
-    """Yield each conflict between the Replica's block and `replica.shared_gpus`."""
-    scaling = block.get("autoscaling_config") or {}
-    counts = [scaling.get("min_replicas"), scaling.get("max_replicas"), block.get("num_replicas")]
-    if any(count not in (None, 1) for count in counts):
+def group_gpus(ids: Sequence[int | str], size: int) -> list[tuple[str, ...]]:
+    """Split `replica.shared_gpus` into the GPUs of each replica, which has `size` of them."""
+    return [tuple(map(str, ids[i : i + size])) for i in range(0, len(ids), size)]
+
+
+def count_shared_replicas(config: ClusterConfig) -> int:
+    """Return the number of replicas that `replica.shared_gpus` calls for, or 0."""
+    return len(group_gpus(config.replica.shared_gpus, config.engine.tensor_parallel))
+
+
+def find_regrouping_problem(old: ClusterConfig, new: ClusterConfig) -> str | None:
+    """Return an error message if a rolling update cannot hand the shared GPUs of `old` to `new`.
+
+    Serve stops an old replica only once all but one of the new ones run, so two of them must not
+    wait for the same one.
+    """
+    before, after = (
+        group_gpus(each.replica.shared_gpus, each.engine.tensor_parallel) for each in (old, new)
+    )
+    if not before or not after or len(before) == len(after) == 1:
+        return None
+    if _may_name_a_gpu_twice({gpu for group in (*before, *after) for gpu in group}):
+        cause = "names its shared GPUs in another way, so two replicas could take the same one"
+    elif any(sum(not set(held).isdisjoint(each) for each in after) > 1 for held in before):
+        cause = "has a replica on GPUs that the new config divides among several replicas"
+    else:
+        return None
+    return f"the running service {cause}; run `serve shutdown` first"
+
+
+def _may_name_a_gpu_twice(ids: Collection[str]) -> bool:
+    """Return whether indices are mixed with UUIDs, or one UUID abbreviates another."""
+    uuids = [each.lower() for each in ids if not each.isdigit()]
+    return 0 < len(uuids) < len(ids) or any(a.startswith(b) for a, b in permutations(uuids, 2))
+
+
+def find_shared_replica_problems(block: Mapping[str, Any], n_replicas: int = 1) -> Iterator[str]:
+    """Yield each conflict between the Replica's block and `n_replicas` on shared GPUs."""
+    counts = [block.get("num_replicas")]
+    if scaling := block.get("autoscaling_config"):
+        counts += [scaling.get("min_replicas", 1), scaling.get("max_replicas", 1)]
+    if any(count not in (None, n_replicas) for count in counts):
+        number = "one replica" if n_replicas == 1 else f"{n_replicas} replicas"
         yield (
-            "replica.shared_gpus runs exactly one replica; remove the Replica's num_replicas and "
+            f"replica.shared_gpus runs exactly {number}; remove the Replica's num_replicas and "
             "autoscaling_config"
         )
+    if (block.get("max_replicas_per_node") or n_replicas) < n_replicas:
+        yield "the replicas of replica.shared_gpus run on one node; remove max_replicas_per_node"
+    if n_replicas > 1 and block.get("max_surge_percent"):
+        yield "replica.shared_gpus has no GPU for an extra replica; remove max_surge_percent"
     if (block.get("ray_actor_options") or {}).get("num_gpus"):
         yield (
             "with replica.shared_gpus, the trainer reserves the GPUs; remove num_gpus from the "
@@ -205,10 +248,15 @@ def _find_shared_gpu_problems(config: ClusterConfig) -> Iterator[str]:
             f"replica.shared_gpus is {ids}; list each GPU once, by the index or UUID that "
             "`nvidia-smi -L` prints"
         )
-    elif len(ids) != engine.tensor_parallel:
+    elif len(ids) % engine.tensor_parallel:
         yield (
-            f"replica.shared_gpus names {len(ids)} GPU(s) for its one replica, but "
-            f"engine.tensor_parallel is {engine.tensor_parallel}; make them equal"
+            f"replica.shared_gpus names {len(ids)} GPU(s), but each replica takes "
+            f"{engine.tensor_parallel} (engine.tensor_parallel); name a multiple of that number"
+        )
+    elif len(ids) > engine.tensor_parallel and _may_name_a_gpu_twice(ids):
+        yield (
+            f"replica.shared_gpus is {ids}, so two replicas could take the same GPU; list either "
+            "indices or complete UUIDs"
         )
     for name, is_set, remedy in (
         ("a numbered engine.device", ":" in engine.device, "set it to cuda"),

@@ -13,7 +13,7 @@ import itertools
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from cluster._moved import pickled_as
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
@@ -138,9 +138,10 @@ async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | 
         )
         if not sleep.level:
             await call_all_replicas(batchers, "follow")
-        if _are_all_at_level(responses, sleep.level) or (
-            not any(responses) and await asyncio.to_thread(_has_scaled_to_zero, app)
-        ):
+        if _are_all_at_level(responses, sleep.level):
+            if len(responses) >= await _count_shared_replicas(replicas, deadline):
+                return
+        elif not any(responses) and await asyncio.to_thread(_has_scaled_to_zero, app):
             return
         if (await asyncio.to_thread(record.read)).level != sleep.level:
             raise NotReady(
@@ -158,6 +159,16 @@ async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | 
 
 def _are_all_at_level(responses: Sequence[ReplicaSyncState | None], level: int) -> bool:
     return all(each is not None and each.level == level for each in responses)
+
+
+async def _count_shared_replicas(replicas: Any, deadline: float | None) -> int:
+    """Return the number of replicas that must confirm a change on shared GPUs, or 0.
+
+    Serve routes no call to a replica that is loading a model, although it takes a trainer's memory.
+    """
+    timeout_s = _compute_poll_timeout_s(deadline)
+    counts = await call_all_replicas(replicas, "count_shared_replicas", timeout_s=timeout_s)
+    return max(filter(None, counts), default=0)
 
 
 def _has_scaled_to_zero(app: str) -> bool:

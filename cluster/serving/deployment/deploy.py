@@ -26,9 +26,11 @@ from cluster.config.loader import parse_config
 from cluster.engine.checkpoint import fingerprint_local_folders
 from cluster.errors import ConfigError, NotReady
 from cluster.rewards.plan import needs_model
+from cluster.serving.config_checks import count_shared_replicas
 from cluster.serving.deployment.hidden_credentials import with_hidden_credentials
 from cluster.serving.deployment.rollout import Rollout, check_rollout
 from cluster.serving.deployment.serve_config import APP_IMPORT_PATH, iter_reward_apps
+from cluster.serving.deployment.start_failures import StartFailures
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.names import INGRESS, REPLICA
 from cluster.serving.replica.loaded import apply_weights_config
@@ -224,8 +226,13 @@ def wait_until_running(
     """
     started = reported = time.monotonic() if started is None else started
     last_line, n_complete = "", 0
+    failures = {
+        app.name: StartFailures(config)
+        for app, config in iter_reward_apps(schema)
+        if count_shared_replicas(config) > 1
+    }
     while True:
-        statuses, rollout = _poll_applications(schema)
+        statuses, rollout = _poll_applications(schema, failures)
         line = ", ".join(f"{name} {status}" for name, status in statuses.items())
         now, remainder = time.monotonic(), rollout.remainder and f"; {rollout.remainder}"
         if line != last_line:
@@ -247,7 +254,9 @@ def wait_until_running(
         time.sleep(POLL_INTERVAL_S)
 
 
-def _poll_applications(schema: ServeDeploySchema) -> tuple[dict[str, str], Rollout]:
+def _poll_applications(
+    schema: ServeDeploySchema, failures: Mapping[str, StartFailures]
+) -> tuple[dict[str, str], Rollout]:
     """Return each application's status, and their progress. Raises ConfigError if one failed."""
     with ray_session.guard_serve_call():
         details = ray_private.list_app_details()
@@ -258,6 +267,11 @@ def _poll_applications(schema: ServeDeploySchema) -> tuple[dict[str, str], Rollo
         is_running = statuses[name] == ApplicationStatus.RUNNING
         is_ours = each.import_path == APP_IMPORT_PATH
         rollouts[name] = check_rollout(app) if app and is_ours else Rollout(is_running)
+        if app and name in failures and (message := failures[name].observe(app)):
+            raise ConfigError(
+                f"application {name!r} cannot start a replica on every shared GPU:\n"
+                f"{_extract_reason(message)}"
+            )
         if app and app["status"] in FAILED_STATUSES:
             _raise_unless_recovering(app)
             statuses[name] = f"{ApplicationStatus.UNHEALTHY.value} (replacing a process that died)"

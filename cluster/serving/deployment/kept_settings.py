@@ -1,7 +1,7 @@
 """What a redeployment keeps of the running service: its keys, its recording and its shared GPUs.
 
 They often come from the first command's flags or environment. Omitting one later would open the
-service, end its recording, or leave its replica waiting for a GPU that the trainer holds.
+service, end its recording, or leave its replicas waiting for GPUs that the trainer holds.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from cluster.config import ClusterConfig
 from cluster.config.loader import merged
 from cluster.errors import ConfigError
 from cluster.rewards.plan import needs_model
+from cluster.serving.config_checks import find_regrouping_problem
 from cluster.serving.deployment.deploy import get_user_config
 from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.http.api_keys import ADMIN_KEY_DIGESTS_SETTING, KEY_DIGESTS_SETTING
@@ -50,6 +51,8 @@ def keep_running_settings(schema: ServeDeploySchema, dropped: Collection[str]) -
                 f"--shared-gpus {','.join(map(str, old.replica.shared_gpus))} again, or "
                 "--shared-gpus none to reserve GPUs from Ray"
             )
+        if name == app.name and (problem := find_regrouping_problem(old, config)):
+            raise ConfigError(problem)
         if "keys" not in dropped:
             notes += _keep_keys(app, old, _fetch_digests(name))
         if "recording" not in dropped:

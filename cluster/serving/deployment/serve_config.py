@@ -65,7 +65,8 @@ def load_config_file(
         files_here: Whether to reject model folders that do not exist on this machine.
         checkpoint: A `model`, a `revision` or both, which replace those in the file.
         host: The address to listen on, instead of the file's `http_options.host`.
-        num_replicas: A fixed number of model replicas, instead of the file's.
+        num_replicas: A fixed number of model replicas, instead of the file's. If `args` names
+            shared GPUs, the default is the number that they call for.
 
     Raises:
         ConfigError: The file is invalid. The message lists every problem.
@@ -82,6 +83,9 @@ def load_config_file(
     if checkpoint:
         _replace_checkpoint(_get_only_app(schema, path), checkpoint)
     problems = list(_find_unknown_keys_recursively(schema, values, ""))
+    if not num_replicas and args and (args.get("replica") or {}).get("shared_gpus"):
+        config = parse_config(ClusterConfig, _get_only_app(schema, path).args)
+        num_replicas = check.count_shared_replicas(config)
     if num_replicas:
         set_num_replicas(schema, path, num_replicas)
     problems += _find_problems(schema, files_here)

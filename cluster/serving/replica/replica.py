@@ -26,13 +26,15 @@ from cluster.serving.control.sleeping import ReplicaSyncState
 from cluster.serving.protocol import BatchResult, Loading, ServedModel, from_bytes, to_bytes
 from cluster.serving.replica.backends import Backend, BackendFactory
 from cluster.serving.replica.coordinator import LoadTicket, ReplicaCoordinator
+from cluster.serving.replica.footprint import Footprint, summarize
 from cluster.serving.replica.loaded import LoadedWeights
 from cluster.serving.replica.lock import DeviceWorker
-from cluster.serving.replica.shared_gpus import SharedGpus
+from cluster.serving.replica.shared_gpus import SelectedGpus, SharedGpus
 from cluster.serving.replica.weights import WeightManager, WeightState
 from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.probes import find_full_disks
 from cluster.serving.runtime.ray_private import use_single_event_loop
+from cluster.serving.status.snapshots import ReplicaGpus
 from cluster.serving.telemetry.logs import forward_engine_progress, hide_retry_tracebacks
 from cluster.serving.telemetry.metric_definitions import WEIGHTS_REFUSED
 from cluster.serving.telemetry.metrics import PrefixCacheMetrics, get_prefix_cache_stats
@@ -58,6 +60,8 @@ class Replica:
     ) -> None:
         """Set up without loading a model. Serve calls `reconfigure` next, which loads it."""
         self._stuck_after_s, self._shared_gpus = stuck_after_s, shared_gpus
+        self._tensor_parallel = engine.tensor_parallel
+        self._gpus: SelectedGpus | None = None
         self._device = DeviceWorker()
         self._coordinator = ReplicaCoordinator(_get_app_name())
         self._weights = WeightManager(
@@ -74,11 +78,11 @@ class Replica:
         if _get_app_name():
             hide_retry_tracebacks()
             forward_engine_progress()
-        if shared_gpus:
-            shared_gpus.select(_get_app_name())
 
     async def reconfigure(self, user_config: Mapping[str, Any]) -> None:
         """Load the model and adapters that Serve's `user_config` (a `WeightsConfig`) names."""
+        if self._shared_gpus and self._gpus is None:
+            self._gpus = await self._shared_gpus.select(_get_app_name(), self._tensor_parallel)
         self._user_config = None
         await self._weights.configure(user_config)
         self._user_config = user_config
@@ -88,8 +92,21 @@ class Replica:
 
     async def footprint(self) -> str:
         """Describe the memory that the loaded model takes on shared GPUs, or return ""."""
-        loaded, shared = self._weights.loaded, self._shared_gpus
-        return shared.describe(loaded.engine) if shared and loaded else ""
+        footprint = await self.measure_footprint()
+        return " ".join(summarize([footprint])) if footprint else ""
+
+    async def measure_footprint(self) -> Footprint | None:
+        """Return the parts of `footprint`, or None without a model on shared GPUs."""
+        gpus, loaded = self._gpus, self._weights.loaded
+        return await asyncio.to_thread(gpus.describe, loaded) if gpus and loaded else None
+
+    async def gpus(self) -> ReplicaGpus | None:
+        """Return the shared GPUs that this replica holds, or None if it shares none."""
+        return self._gpus.identify(self._weights.loaded) if self._gpus else None
+
+    async def count_shared_replicas(self) -> int:
+        """Return the number of replicas that `replica.shared_gpus` calls for, or 0."""
+        return self._gpus.n_replicas if self._gpus else 0
 
     async def score(self, batch: EncodedBatch, hold: str | None = None) -> BatchResult:
         """Score `batch` after the batches admitted before it.

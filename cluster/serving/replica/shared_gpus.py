@@ -1,14 +1,16 @@
-"""A replica on a trainer's GPUs (`replica.shared_gpus`): its node, its devices and its limit.
+"""Replicas on a trainer's GPUs (`replica.shared_gpus`): their node, devices and limit.
 
-Trainers reserve whole GPUs, so this replica reserves nothing from Ray and selects its own devices.
+Trainers reserve whole GPUs, so a replica reserves nothing from Ray and selects its own devices.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import time
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -18,12 +20,16 @@ from ray.serve.exceptions import RayServeException
 
 from cluster.config import EngineConfig, ReplicaConfig
 from cluster.errors import ConfigError, ModelRefused
-from cluster.serving.config_checks import find_shared_replica_problems
+from cluster.serving.config_checks import find_shared_replica_problems, group_gpus
 from cluster.serving.names import REPLICA
 from cluster.serving.replica.backends import Backend, EngineFactory
+from cluster.serving.replica.footprint import Footprint
+from cluster.serving.replica.gpu_claim import claim_group
+from cluster.serving.replica.loaded import LoadedWeights
 from cluster.serving.runtime.app_record import AppRecord
 from cluster.serving.runtime.placement import NODE_ID_LABEL
 from cluster.serving.runtime.ray_private import get_deployment_block
+from cluster.serving.status.snapshots import ReplicaGpus
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 
@@ -31,6 +37,8 @@ MEMORY_WAIT_S, MEMORY_POLL_S = 600, 5
 NODE_LABEL = "reward-cluster/shared-gpus"
 """The label, with the value `true`, that selects the node in a cluster with several GPU nodes."""
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
+HIP_VISIBLE_DEVICES = "HIP_VISIBLE_DEVICES"
+"""On ROCm, this variable takes precedence."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,61 +64,100 @@ class SharedGpus:
             )
         return cls(ids, {NODE_ID_LABEL: candidates[0]["NodeID"]})
 
-    def to_options(self) -> dict[str, Any]:
+    def to_options(self, tensor_parallel: int) -> dict[str, Any]:
         """Return the Replica's Serve options."""
         # Older versions of Ray would clear the node's list of visible devices.
         environment = {"env_vars": {"RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}}
         actor = {"num_cpus": 0, "label_selector": dict(self.node), "runtime_env": environment}
-        return {
-            "ray_actor_options": actor,
-            "max_replicas_per_node": 1,  # A replacement starts once the old process has exited.
-        }
+        if (n_replicas := len(self.ids) // tensor_parallel) > 1:
+            return {"ray_actor_options": actor, "num_replicas": n_replicas}
+        # This also waits for the exit of a replica of an earlier release, which holds no lock.
+        return {"ray_actor_options": actor, "max_replicas_per_node": 1}
 
-    def select(self, app: str) -> None:
-        """Make these GPUs the visible ones of this process. Call it before CUDA is initialized.
+    async def select(self, app: str, tensor_parallel: int) -> SelectedGpus:
+        """Claim a free group of GPUs, and make it this process's visible devices.
+
+        Call it before CUDA is initialized.
 
         Raises:
             ConfigError: The Replica's block, which `serve run` does not check, conflicts with
-                sharing, or the node's Ray may not use these GPUs.
+                sharing, the node's Ray may not use these GPUs, or none becomes free.
         """
+        groups = group_gpus(self.ids, tensor_parallel)
+        if problems := await asyncio.to_thread(self._list_problems, app, len(groups)):
+            raise ConfigError("\n".join(problems))
+        group = await claim_group(app, groups)
+        os.environ[VISIBLE_DEVICES] = os.environ[HIP_VISIBLE_DEVICES] = ",".join(group)
+        return SelectedGpus(group, len(groups))
+
+    def _list_problems(self, app: str, n_replicas: int) -> list[str]:
         block = get_deployment_block(app, REPLICA)
-        problems = list(find_shared_replica_problems(block))
+        problems = list(find_shared_replica_problems(block, n_replicas))
         is_placed = bool(block["ray_actor_options"].get("label_selector"))
         if not is_placed and sum(node["Alive"] for node in ray.nodes()) > 1:  # type: ignore[no-untyped-call]
             problems.append(
                 "the Replica's ray_actor_options replace those that select the node of "
                 "replica.shared_gpus; remove them, or add a label_selector for that node"
             )
-        allowed = os.environ.get(VISIBLE_DEVICES, "").replace(" ", "").split(",")
+        variable = HIP_VISIBLE_DEVICES if os.environ.get(HIP_VISIBLE_DEVICES) else VISIBLE_DEVICES
+        allowed = os.environ.get(variable, "").replace(" ", "").split(",")
         is_comparable = all(each.isdigit() for each in (*allowed, *self.ids))
         if not problems and is_comparable and not set(self.ids) <= set(allowed):
             problems.append(
-                f"replica.shared_gpus is {self}, but Ray was started with {VISIBLE_DEVICES}="
+                f"replica.shared_gpus is {self}, but Ray was started with {variable}="
                 f"{','.join(allowed)}; name GPUs from that list"
             )
-        if problems:
-            raise ConfigError("\n".join(problems))
-        os.environ[VISIBLE_DEVICES] = str(self)
-
-    def describe(self, engine: EngineConfig) -> str:
-        """Describe the memory that a replica takes, given the config that it has loaded."""
-        if engine.device == "cpu" or not engine.max_memory_gib:
-            return f"GPU {self} is not used, because engine.device or replica.backend rules it out."
-        from cluster.engine.device import resolve_device
-        from cluster.engine.memory_limit import describe_footprint
-
-        footprint = describe_footprint(engine.max_memory_gib, resolve_device(engine.device))
-        where = "GPU" if len(self.ids) == 1 else "each of the GPUs"
-        return f"On {where} {self}, the replica holds {footprint}."
+        return problems
 
     def __str__(self) -> str:
         return ",".join(self.ids)
 
 
+class SelectedGpus:
+    """The GPUs that this replica holds.
+
+    Attributes:
+        n_replicas: The number of replicas that the application has when all are running.
+    """
+
+    def __init__(self, ids: tuple[str, ...], n_replicas: int) -> None:
+        self.n_replicas = n_replicas
+        self._where = ReplicaGpus(
+            serve.get_replica_context().replica_id.unique_id, os.getpid(), ids
+        )
+
+    def identify(self, loaded: LoadedWeights | None) -> ReplicaGpus:
+        """Return the GPUs, with the UUIDs of the devices that a model has opened."""
+        if _is_on_gpu(loaded) and not self._where.uuids:
+            from cluster.engine.device import read_gpu_uuids
+
+            self._where = replace(self._where, uuids=read_gpu_uuids(len(self._where.gpus)))
+        return self._where
+
+    def describe(self, loaded: LoadedWeights) -> Footprint:
+        """Describe the memory that the loaded model takes."""
+        where, engine = self.identify(loaded), loaded.engine
+        if not _is_on_gpu(loaded) or not engine.max_memory_gib:
+            return Footprint(where)
+        from cluster.engine.device import resolve_device
+        from cluster.engine.memory_limit import describe_footprint
+        from cluster.serving.replica.host_budget import describe_sleep
+
+        held = describe_footprint(engine.max_memory_gib, resolve_device(engine.device))
+        return Footprint(where, held, describe_sleep(engine, self.n_replicas))
+
+
+def _is_on_gpu(loaded: LoadedWeights | None) -> bool:
+    return loaded is not None and loaded.backend.info.device.startswith("cuda")
+
+
 class SharedGpuFactory(EngineFactory):
     """Loads every model within the limit of the first, for which the trainer has left room."""
 
-    def __init__(self) -> None:
+    _n_replicas = 1  # for a factory that an earlier release has pickled
+
+    def __init__(self, n_replicas: int = 1) -> None:
+        self._n_replicas = n_replicas
         self._limit_gib: float | None = None
 
     def fetch(self, config: EngineConfig) -> EngineConfig:
@@ -138,7 +185,10 @@ class SharedGpuFactory(EngineFactory):
     def __call__(self, config: EngineConfig) -> Backend:
         if self._limit_gib and config.device != "cpu":
             _wait_for_memory(config)
-        backend = super().__call__(config)
+        from cluster.serving.replica.host_budget import admit_load
+
+        with admit_load(config, self._n_replicas) if self._n_replicas > 1 else nullcontext():
+            backend = super().__call__(config)
         if self._limit_gib is None and (record := _find_limit_record()):
             record.put(config.max_memory_gib)
         self._limit_gib = config.max_memory_gib
@@ -161,9 +211,13 @@ def _wait_for_memory(config: EngineConfig) -> None:
 
 
 def _find_limit_record() -> AppRecord | None:
-    """Return where the limit outlives a replica, until `args` change. None outside Serve."""
+    """Return where the limit outlives a replica, until `args` change. None outside Serve.
+
+    Each GPU has its own record, so that the first load on a full GPU fails instead of waiting.
+    """
     try:
         context = serve.get_replica_context()
     except RayServeException:
         return None
-    return AppRecord(context.app_name, f"memory-limit/{context.code_version}")
+    gpus = os.environ.get(VISIBLE_DEVICES)
+    return AppRecord(context.app_name, f"memory-limit/{context.code_version}/{gpus}")

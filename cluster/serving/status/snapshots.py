@@ -44,6 +44,27 @@ class Deployment:
 
 
 @dataclass(frozen=True, slots=True)
+class ReplicaGpus:
+    """The GPUs of `replica.shared_gpus` that one replica holds.
+
+    Attributes:
+        replica: Serve's id of the replica.
+        gpus: The indices or UUIDs, as the setting names them.
+        uuids: The UUIDs of the devices that the replica has opened, or () if it has opened none.
+    """
+
+    replica: str
+    pid: int
+    gpus: tuple[str, ...]
+    uuids: tuple[str, ...] = ()
+
+    @property
+    def sort_key(self) -> tuple[int, str]:
+        """A key that orders indices by their value."""
+        return len(self.gpus[0]), self.gpus[0]
+
+
+@dataclass(frozen=True, slots=True)
 class Snapshot:
     """The state of a service at one time.
 
@@ -69,6 +90,7 @@ class Snapshot:
         usage: The load on this application's replicas, and on those that its rewards use.
         recording: The state of the folder of recorded samples, or None if there is none.
         evaluations: The samples that the jobs of `runs` sent for evaluation, in the same form.
+        shared_gpus: The GPUs of each running replica, with `replica.shared_gpus`.
     """
 
     app: str
@@ -92,6 +114,7 @@ class Snapshot:
     usage: Mapping[str, AppUsage] = field(default_factory=dict)
     recording: RecordingStatus | None = None
     evaluations: tuple[RunSummary, ...] = ()
+    shared_gpus: tuple[ReplicaGpus, ...] = ()
 
     @property
     def serves(self) -> bool:

@@ -36,7 +36,7 @@ from cluster.serving.runtime.probes import PROBE_TIMEOUT_S, call_all_replicas, f
 from cluster.serving.runtime.ray_private import get_http_proxy, get_unchecked_handle
 from cluster.serving.runtime.ray_session import fetch_serve_status
 from cluster.serving.runtime.scale_to_zero import StandbyRecord, is_on_standby
-from cluster.serving.status.snapshots import Deployment, from_record
+from cluster.serving.status.snapshots import Deployment, ReplicaGpus, from_record
 from cluster.serving.status.snapshots import Snapshot as Snapshot
 from cluster.serving.telemetry.metrics import Shape, Totals, sum_prefix_cache_stats
 from cluster.types import ModelInfo, PromptCacheStats
@@ -95,11 +95,12 @@ async def read_status(
         return await call_all_replicas(handle, method, timeout_s=patience_s)
 
     own_usage = probe(BATCHER, "usage") if REPLICA in application.deployments else _probe_nothing()
-    reports, usage, autoscaling, reward_plans, *responses = await asyncio.gather(
+    reports, usage, autoscaling, reward_plans, gpus, *responses = await asyncio.gather(
         probe(BATCHER, "runs"),
         own_usage,
         probe(BATCHER, "autoscaling"),
         probe(BATCHER, "plan"),
+        probe(REPLICA, "gpus"),
         probe(REPLICA, "info"),
         probe(REPLICA, "prompt_cache"),
         probe(REPLICA, "disks"),
@@ -154,6 +155,7 @@ async def read_status(
         remarks=_list_remarks(runs.runs),
         usage=_describe_usage(names, [usage, *others], plan),
         recording=runs.recording,
+        shared_gpus=tuple(sorted(_filter_by_type(ReplicaGpus, gpus), key=lambda at: at.sort_key)),
         **summary,
     )
 

@@ -36,6 +36,7 @@ def render_status(now: Snapshot, rates: Throughput | None) -> RenderableType:
         _render_usage(now),
         _render_deployments(now),
         _render_models(now),
+        _render_shared_gpus(now),
         _render_queue(now, rates),
         *(_render_autoscaling(now.autoscaling) if now.autoscaling else ()),
         _render_outcomes(now),
@@ -135,6 +136,15 @@ def _render_models(now: Snapshot) -> Table:
         row = [model.model, model.revision, model.device, model.dtype, model.numerics, str(count)]
         row += [", ".join(model.adapters)] if adapted else []
         table.add_row(*row)
+    return table
+
+
+def _render_shared_gpus(now: Snapshot) -> Table:
+    table = _make_table("shared GPU", "replica", "pid", "device opened")
+    for each in now.shared_gpus:
+        table.add_row(
+            ",".join(each.gpus), each.replica, str(each.pid), "\n".join(each.uuids) or "-"
+        )
     return table
 
 

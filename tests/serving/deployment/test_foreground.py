@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from ray import serve
 from ray.exceptions import ActorDiedError
 from ray.serve.schema import ServeDeploySchema
+from support.processes import actors
 from support.serving import SHIPPED, TEST_TIMEOUT_S, Ledger, client_of, config_file, get, until
 
 from cluster import HttpClient, Score, disconnect
@@ -124,27 +125,32 @@ def gpu_node(ray_cluster):
 
 
 @pytest.mark.ray
-def test_a_shared_replica_runs_while_a_trainer_holds_the_whole_node(gpu_node, run_serve, http_port):
-    def find_replica():
-        names = [each["name"] for each in ray.util.list_named_actors(all_namespaces=True)]
-        (name,) = [name for name in names if f"{APP}#Replica" in name]
-        return ray.get_actor(name, namespace="serve")
-
+def test_shared_replicas_run_while_a_trainer_holds_the_whole_node(gpu_node, run_serve, http_port):
     def locate(_):
         return ray.get_runtime_context().get_node_id(), os.environ["CUDA_VISIBLE_DEVICES"]
 
+    def locate_all():
+        replicas = actors("Replica", APP).values()
+        return sorted(get([each.__ray_call__.remote(locate) for each in replicas]))
+
     printed = run_serve({}, "--model=tiny", "--shared-gpus=63", base=SHIPPED, status=2)
     assert "cannot use replica.shared_gpus (63)" in printed
-    flags = "--model=tiny", "--device=cpu"
-    assert "GPU 1 is not used" in run_serve({}, *flags, "--shared-gpus=1", base=SHIPPED)
+    flags, url = ("--model=tiny", "--device=cpu"), f"http://{HOST}:{http_port}/{APP}"
+    assert "not used" in run_serve({}, *flags, "--shared-gpus=0,1", base=SHIPPED)
     trainer = ray.util.placement_group([{"CPU": 1, "GPU": 1}] * 2, "STRICT_PACK")
     get(trainer.ready())
-    with HttpClient(f"http://{HOST}:{http_port}/{APP}") as client:
+    with HttpClient(url) as client:
         assert isinstance(client.score([("Hi", "Hello")])[0], Score)
-        ray.kill(find_replica())
+        for replica in actors("Replica", APP).values():
+            ray.kill(replica)
         assert isinstance(client.score([("Hi", "Hello again")])[0], Score)
-    assert get(find_replica().__ray_call__.remote(locate)) == (gpu_node.node_id, "1")
-    assert "pass --shared-gpus 1 again" in run_serve({}, *flags, base=SHIPPED, status=2)
+    until(lambda: len(snapshot(APP).shared_gpus) == 2)
+    assert locate_all() == [(gpu_node.node_id, "0"), (gpu_node.node_id, "1")]
+    reported = httpx.get(f"{url}/v1/status", timeout=TEST_TIMEOUT_S).json()["shared_gpus"]
+    assert [each["gpus"] for each in reported] == [["0"], ["1"]]
+    assert "pass --shared-gpus 0,1 again" in run_serve({}, *flags, base=SHIPPED, status=2)
+    printed = run_serve({}, *flags, "--shared-gpus=GPU-5ebe9f43", base=SHIPPED, status=2)
+    assert "run `serve shutdown` first" in printed
     ray.util.remove_placement_group(trainer)
 
 

@@ -33,7 +33,11 @@ def load(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"args.replica.shared_gpus": [6, 7]}, "tensor_parallel is 1; make them equal"),
+        ({"args.engine.tensor_parallel": 2}, "name a multiple of that number"),
+        ({"args.replica.shared_gpus": [6, "GPU-5ebe"]}, "could take the same GPU"),
+        ({"args.replica.shared_gpus": ["GPU-5EBE9f", "GPU-5ebe"]}, "could take the same GPU"),
+        ({"args.replica.shared_gpus": [6, 7], "Replica.num_replicas": 1}, "exactly 2 replicas"),
+        ({"args.replica.shared_gpus": [6, 7], "Replica.max_replicas_per_node": 1}, "on one node"),
         ({"args.replica.shared_gpus": [7, "7"]}, "each GPU once"),
         ({"args.replica.shared_gpus": ["cuda:7"]}, "index or UUID"),
         ({"args.replica.shared_gpus": [-1]}, "shared_gpus"),
@@ -56,6 +60,9 @@ def test_settings_that_cannot_share_a_gpu_are_rejected(tmp_path, changes, messag
         ([SHIPPED, "--shared-gpus=7"], 0),
         (["tiny", "--shared-gpus=6,GPU-5ebe9f43", "--tensor-parallel=2"], 0),
         ([packaged("serve_shared.yaml"), "--max-memory-gib=24"], 0),
+        ([SHIPPED, "--shared-gpus=0,1,2,3,4,5,6,7"], 0),
+        (["tiny", "--shared-gpus=0,1,2,3", "--tensor-parallel=2", "--num-replicas=2"], 0),
+        (["tiny", "--shared-gpus=0,1,2", "--tensor-parallel=2"], 2),
         (["tiny", "--shared-gpus=7", "--num-replicas=2"], 2),
         (["tiny", "--shared-gpus="], 2),
         (["--local", "--shared-gpus=7"], 2),
