@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, UntypedStorage, nn
 
-from cluster.engine.loading.memory import read_free_host_bytes
+from cluster.engine.free_host_memory import read_free_host_bytes
 from cluster.engine.progress import format_bytes
 
 SPARE_HOST_SHARE = 0.06

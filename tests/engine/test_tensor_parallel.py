@@ -10,6 +10,7 @@ from support.scoring import alone, load_engine, rewards
 from support.serving import until
 
 from cluster import Encoding
+from cluster.engine.process_locks import try_lock_until_exit
 from cluster.errors import ConfigError, DeviceLost, ModelRefused
 
 LOAD_AND_SLEEP = """
@@ -36,10 +37,14 @@ def chats():
 
 
 @pytest.mark.slow
-def test_two_ranks_match_one_device_and_a_killed_rank_raises_device_lost(random_checkpoint, load):
+def test_two_ranks_match_one_device_and_a_killed_rank_raises_device_lost(
+    random_checkpoint, load, tmp_path
+):
     before = other_ranks()
+    assert try_lock_until_exit([tmp_path / "gpu"])
     engine = load_engine(random_checkpoint, dtype="float32", tensor_parallel=2)
     (other,) = other_ranks() - before
+    assert str(tmp_path / "gpu") in [each.path for each in other.open_files()]
     one = load(dtype="float32")
     together = rewards(engine, chats())
     assert together == pytest.approx(rewards(one, chats()), abs=1e-5)

@@ -10,7 +10,7 @@ from support.scoring import alone, load_engine, rewards, unrelated
 
 from cluster import EngineConfig
 from cluster.doctor import model_checks
-from cluster.engine import invariance
+from cluster.engine import free_host_memory, invariance
 from cluster.engine.loading import memory
 from cluster.errors import ConfigError, ModelRefused
 
@@ -77,8 +77,8 @@ def test_the_limit_of_an_enclosing_cgroup_counts(tmp_path, monkeypatch, entry):
     for name, content in {"own": f"1:cpu:/\n{entry}", **CGROUPS[entry]}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{content}\n")
-    monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path)
-    monkeypatch.setattr(memory, "PROCESS_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(free_host_memory, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(free_host_memory, "PROCESS_CGROUPS", tmp_path / "own")
     assert memory.read_free_bytes("cpu") == 500
     with pytest.raises(ModelRefused, match="does not fit"):
         load_engine("tiny", device="cpu")
