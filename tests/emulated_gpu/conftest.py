@@ -35,3 +35,9 @@ def llama_8b(tmp_path_factory):
     from support.emulated_gpu.full_size import save_sparse_checkpoint
 
     return save_sparse_checkpoint(tmp_path_factory.mktemp("llama"))
+
+
+@pytest.fixture(autouse=True)
+def _large_host(monkeypatch):
+    """Emulated pinned memory is never written, so it may exceed this machine's."""
+    monkeypatch.setattr("cluster.engine.host_memory.read_free_host_bytes", lambda _: 2**40)
