@@ -24,7 +24,9 @@ WAIT_S, REPORT_INTERVAL_S, POLLS_PER_S = 600, 60, 10
 
 def get_lock_folder() -> Path:
     """Return the folder of this Ray cluster's locks on this node."""
-    folder = Path(get_session_dir()) / "reward-cluster-locks"
+    session = get_session_dir()
+    assert session is not None, "a replica runs on a Ray node"
+    folder = Path(session) / "reward-cluster-locks"
     folder.mkdir(exist_ok=True)
     return folder
 

@@ -51,7 +51,7 @@ def describe_sleep(config: EngineConfig, n_replicas: int) -> str:
     if config.tensor_parallel > 1:  # Sharded weights are always discarded.
         return ""
     need, usable = n_replicas * (estimate_weight_bytes(config) or 0), read_usable_host_bytes()
-    line = f"Sleep at level 1 needs {format_bytes(need)} of host memory"
+    line = f"Sleep at level 1 needs {format_bytes(need)} of host memory in all"
     if need <= usable:
         return f"{line}."
     return (
