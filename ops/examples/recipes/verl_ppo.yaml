@@ -35,6 +35,8 @@ actor_rollout_ref:
     ppo_mini_batch_size: 128
     use_dynamic_bsz: true
     ppo_max_token_len_per_gpu: 16384
+    # Adam's states wait in host memory, so that the service fits beside vLLM during generation.
+    fsdp_config: {optimizer_offload: true}
   rollout:
     name: vllm
     tensor_model_parallel_size: 1
@@ -44,6 +46,7 @@ critic:
   model:
     path: ${actor_rollout_ref.model.path}
   optim: {lr: 1.0e-5}
+  fsdp: {optimizer_offload: true}
 
 trainer:
   nnodes: 1
