@@ -31,6 +31,7 @@ from cluster.engine.invariance import (
     has_experts,
     transpose_weights,
 )
+from cluster.engine.memory_limit import MemoryLimit
 from cluster.engine.model.compiled import compile_layers, has_compiler, uncompile_layers
 from cluster.engine.model.llama_layers import build_fused_layers, list_kernel_choices
 from cluster.engine.model.merged_linear import NativeLinear
@@ -83,6 +84,8 @@ def select_execution_plan(
         _select_attention(model, max_tokens)
     progress.log.info("Selecting kernels and padded batch sizes for device %s.", model.device)
     max_rows = largest_forward(config, model.device, max_tokens)
+    if MemoryLimit(config, model.device).n_bytes:  # Unpadded pieces may round differently.
+        model.max_unpadded_rows = max_rows
     configure_layers(model, max_rows, "model" if is_sharded else config.layers)
     enforce_batch_invariance(model, max_tokens)
     _report_slow_attention(model, max_tokens)
@@ -169,7 +172,9 @@ def _report_slow_attention(model: PackedRewardModel, max_tokens: int) -> None:
     elif varlen.is_torch_outdated():
         model.record_fallback(
             f"Attention copies its keys for every query head, and batch invariance rules out "
-            f"FlashAttention 3 and 4, with torch {torch.__version__}; install torch 2.13 or later"
+            f"FlashAttention 3 and 4, with torch {torch.__version__}. To avoid that, run the "
+            "service in an environment of its own with torch 2.13 or later; leave a trainer's "
+            "torch as it is"
         )
 
 

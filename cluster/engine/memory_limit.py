@@ -26,6 +26,10 @@ SMALL_POOL_MIB = 192
 """Memory for tensors of up to 1 MiB, which torch cannot cut from a large block."""
 SPARE_BYTES = 16 * MIB
 """The part of the limit that is left for the allocator's rounding."""
+ALLOCATOR_SETTINGS = "expandable_segments:False"
+"""Replaces the settings that a replica inherits from a trainer's `PYTORCH_CUDA_ALLOC_CONF`. torch
+resets the options that are not named, such as `max_split_size_mb` and
+`garbage_collection_threshold`, with which it would return held memory to the driver."""
 
 
 def count_overhead_bytes(config: EngineConfig) -> int:
@@ -59,6 +63,7 @@ class MemoryLimit:
                 f"{format_bytes(free)} of {format_bytes(total)} are free. Start the service "
                 "before the trainer, lower the trainer's gpu_memory_utilization, or lower the limit"
             )
+        torch._C._accelerator_setAllocatorSettings(ALLOCATOR_SETTINGS)
         torch.cuda.set_per_process_memory_fraction(self.n_bytes / total, self._index)
 
     def lift(self) -> None:
@@ -89,9 +94,7 @@ class MemoryLimit:
 def describe_footprint(gib: float, device: torch.device) -> str:
     """Describe a footprint of `gib` on the GPU `device`, and what it leaves to a trainer."""
     total = torch.cuda.get_device_properties(device).total_memory
-    left = max(0, total - int(gib * GIB) - CONTEXT_BYTES)  # vLLM has a context of its own.
     return (
-        f"{gib:g} GiB of {total / GIB:.1f}. The trainer's gpu_memory_utilization can be at most "
-        f"{math.floor(100 * left / total) / 100:.2f}, less the share that its training state keeps "
-        "on the GPU"
+        f"{gib:g} GiB of {total / GIB:.1f}. Take the trainer's gpu_memory_utilization that works "
+        f"without the service, and lower it by {math.ceil(100 * gib * GIB / total) / 100:.2f}"
     )

@@ -61,6 +61,26 @@ def pad_rows(batch: Batch, sizes: Sequence[int], min_rows: int = 0) -> Batch:
     )
 
 
+def map_rows(function: Callable[..., Tensor], max_rows: int, *inputs: Tensor | None) -> Tensor:
+    """Apply a row-wise `function` to at most `max_rows` rows at once, or to all if that is 0.
+
+    Only the result is whole. The function gets views of `inputs`, and may update them in place.
+    """
+    n_rows = next(len(x) for x in inputs if x is not None)
+    if not 0 < max_rows < n_rows:
+        return function(*inputs)
+    out = None
+    for start in range(0, n_rows, max_rows):
+        rows = slice(start, start + max_rows)
+        piece = function(*(None if x is None else x[rows] for x in inputs))
+        if out is None:
+            out = piece.new_empty(n_rows, *piece.shape[1:])
+        out[rows] = piece
+        del piece
+    assert out is not None
+    return out
+
+
 @contextmanager
 def split_matmuls(layers: Iterable[nn.Module], max_rows: int) -> Iterator[None]:
     """Within the `with` block, make the linear `layers` process at most `max_rows` rows at once."""

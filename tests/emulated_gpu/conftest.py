@@ -30,6 +30,18 @@ def _empty_gpu():
     release_cuda_cache()
 
 
+@pytest.fixture
+def _unlimited():
+    """Undo what a test of a memory limit has set."""
+    import torch
+    from support.emulated_gpu.full_size import get_variable
+
+    get_variable("peak_bytes").value = 0
+    yield
+    get_variable("foreign_bytes").value = 0
+    torch.cuda.set_per_process_memory_fraction(1.0)
+
+
 @pytest.fixture(scope="session")
 def llama_8b(tmp_path_factory):
     from support.emulated_gpu.full_size import save_sparse_checkpoint

@@ -103,7 +103,7 @@ async def test_an_update_without_memory_for_its_self_checks_keeps_the_plan(llama
 
 @pytest.mark.cards("L4")
 def test_a_lack_of_memory_at_load_is_reported_as_such(llama_8b):
-    with only_free(17):
+    with only_free(14.6):
         info = load_engine(llama_8b, **DEFAULTS).info
     assert info.forward == "packed"
     assert "too little memory was free" in info.fallbacks[0]

@@ -6,7 +6,13 @@ from unittest.mock import Mock
 import pytest
 import torch
 from support.checkpoints import save_adapter
-from support.emulated_gpu.full_size import GIB, get_variable, save_sparse_checkpoint
+from support.emulated_gpu.full_size import (
+    GIB,
+    QWEN3_06B,
+    get_variable,
+    list_fallbacks,
+    save_sparse_checkpoint,
+)
 from support.scoring import group, load_engine, rewards, unrelated
 
 from cluster import EngineConfig, Score
@@ -18,27 +24,9 @@ from cluster.serving.replica.replica import Replica
 from cluster.serving.replica.shared_gpus import SharedGpuFactory
 from cluster.types import EncodedBatch
 
-pytestmark = pytest.mark.cards("H100")
+pytestmark = [pytest.mark.cards("H100"), pytest.mark.usefixtures("_unlimited")]
 FSFAIRX = {"device": "cuda", "max_tokens": 8192}
-QWEN3_06B = {
-    "model_type": "qwen3",
-    "vocab_size": 151_669,
-    "max_position_embeddings": 40_960,
-    "hidden_size": 1024,
-    "intermediate_size": 3072,
-    "num_hidden_layers": 28,
-    "num_attention_heads": 16,
-    "head_dim": 128,
-}
 BATCHES = (unrelated(*[512] * 32), unrelated(8192, 8192), group(1000, prompt=3900, response=12))
-
-
-@pytest.fixture(autouse=True)
-def _reset():
-    get_variable("peak_bytes").value = 0
-    yield
-    get_variable("foreign_bytes").value = 0
-    torch.cuda.set_per_process_memory_fraction(1.0)
 
 
 def used_gib():
@@ -65,7 +53,7 @@ async def test_figure_the_footprint_is_final_and_survives_model_changes(llama_8b
             assert used_gib() == pytest.approx(ready, abs=0.07)
         assert torch.cuda.memory_stats()["num_ooms"] == n_failed
         info = await replica.info()
-        assert (info.model, info.fallbacks) == (model, ()), info.load_error
+        assert (info.model, list_fallbacks(info)) == (model, []), info.load_error
         return info.load_error
 
     await check(llama_8b, BATCHES)
@@ -78,7 +66,7 @@ async def test_figure_the_footprint_is_final_and_survives_model_changes(llama_8b
     peak, cache = get_variable("peak_bytes").value / GIB, (await replica.prompt_cache()).max_bytes
     print(f"\nlimit {limit}, ready {ready:.2f}, peak {peak:.2f}, cache {cache / GIB:.2f} GiB")
     assert peak <= limit <= 19
-    assert "utilization can be at most 0.75" in describe_footprint(limit, torch.device("cuda"))
+    assert "lower it by 0.24" in describe_footprint(limit, torch.device("cuda"))
 
 
 def test_figure_a_small_model_keeps_its_footprint_through_its_longest_chat_and_sleep(tmp_path):
@@ -110,6 +98,21 @@ def test_a_limit_that_is_too_small_fails_at_load(tmp_path, settings, cause):
     with pytest.raises(ModelRefused, match=rf"no room for {cause}.* engine.max_memory_gib to \d"):
         load_engine(model, max_memory_gib=3, **settings)
     assert torch.cuda.get_per_process_memory_fraction() == 1
+
+
+@pytest.mark.parametrize(
+    "setting",
+    ["max_split_size_mb:64", "garbage_collection_threshold:0.6", "expandable_segments:True"],
+)
+def test_a_trainers_allocator_settings_do_not_change_the_footprint(tmp_path, setting):
+    torch._C._accelerator_setAllocatorSettings(setting)  # as PYTORCH_CUDA_ALLOC_CONF does
+    model = save_sparse_checkpoint(tmp_path, num_hidden_layers=2)
+    engine = load_engine(model, max_memory_gib=6.5, **FSFAIRX)
+    before = torch.cuda.memory_stats()
+    for chats in BATCHES:
+        rewards(engine, chats)
+    after = torch.cuda.memory_stats()
+    assert all(after[key] == before[key] for key in ("num_device_free", "num_ooms"))
 
 
 def test_a_model_change_waits_for_memory_that_the_trainer_took(monkeypatch):

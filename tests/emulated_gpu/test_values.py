@@ -9,7 +9,11 @@ from support.checkpoints import changed, save_adapter
 from support.scoring import BF16_BOUND, alone, group, load_engine, rewards, unrelated
 from transformers import AutoModelForSequenceClassification
 
+from cluster import EngineConfig
 from cluster.engine.attention import varlen
+from cluster.engine.model.llama_layers import LlamaLayers
+from cluster.engine.model.model import PackedRewardModel
+from cluster.engine.self_checks import are_fused_layers_accurate, check_packing
 from cluster.serving.control.weight_chunks import pack_into_chunks
 
 CHATS = [
@@ -39,6 +43,33 @@ def test_cache_hits_cascades_and_pieces_change_no_reward(random_checkpoint, monk
     assert misses == expected(random_checkpoint)
     assert alone(engine, CHATS) == misses
     assert engine.prompt_stats.hits == len(CHATS)
+
+
+def test_a_chat_beyond_the_token_budget_keeps_its_bits(random_checkpoint):
+    chats = [replace(chat, input_ids=chat.input_ids + 6) for chat in unrelated(600)]
+    whole, in_pieces = (
+        rewards(load_engine(random_checkpoint, **SETTINGS, token_budget=budget), chats)
+        for budget in (1024, 256)
+    )
+    assert in_pieces == whole
+
+
+def test_the_float32_checks_find_a_fault_of_1_percent_without_copying_weights(
+    random_checkpoint, monkeypatch
+):
+    monkeypatch.setattr("cluster.engine.model.merged_linear.UPCAST_VALUES", 3000)
+    model = PackedRewardModel.load(EngineConfig(model=str(random_checkpoint), device="cuda"))
+    before = {name: (x.data_ptr(), x.cpu()) for name, x in model.module.state_dict().items()}
+    assert are_fused_layers_accurate(model)
+    assert check_packing(model, 2048) is None
+    for name, x in model.module.state_dict().items():
+        assert x.data_ptr() == before[name][0]
+        assert torch.equal(x.cpu(), before[name][1])
+    run_mlp, pooled = LlamaLayers._run_mlp, PackedRewardModel.compute_pooled
+    monkeypatch.setattr(LlamaLayers, "_run_mlp", lambda *args: 1.01 * run_mlp(*args))
+    assert not are_fused_layers_accurate(model)
+    monkeypatch.setattr(PackedRewardModel, "compute_pooled", lambda *args: 1.01 * pooled(*args))
+    assert "hidden states differ" in check_packing(model, 2048)
 
 
 def test_an_adapter_is_added_to_a_running_engine(random_checkpoint, tmp_path):

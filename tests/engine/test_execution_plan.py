@@ -159,7 +159,7 @@ def test_a_kernel_that_is_selected_by_the_number_of_sequences_changes_no_reward(
 def test_a_torch_without_grouped_query_attention_is_reported(check, varlen_calls, monkeypatch):
     monkeypatch.setattr(varlen, "_find_supported_options", dict)
     monkeypatch.setattr(flash_versions, "activate_newest", Mock(side_effect=AssertionError))
-    assert "install torch 2.13 or later" in check(**VARLEN).info.fallbacks[0]
+    assert "environment of its own with torch 2.13" in check(**VARLEN).info.fallbacks[0]
 
 
 @pytest.mark.parametrize(

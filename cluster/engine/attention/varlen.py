@@ -9,6 +9,7 @@ keys since the last multiple of `CASCADE_DEPTH`. The keys before that are gather
 tokens that share them and run in a second call without a mask, and the two results are merged by
 their log-sum-exp (cascade inference). The boundary depends only on the token's position. A call
 that would still gather more than `MAX_GATHERED_KEYS` runs in pieces, each of whole sequences.
+Each piece of the second call is merged before the next one runs.
 
 Shape legend: T rows of the batch, C keys, H query heads, K key/value heads, D head size, Q queries
 of one call.
@@ -17,7 +18,7 @@ of one call.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from itertools import accumulate, pairwise
@@ -81,9 +82,10 @@ def prepare(batch: Batch, device: torch.device) -> AttentionFn:
         lse: Tensor | None
         if is_deep and layer.window is None and not torch.is_grad_enabled():
             recent, shared = build_cascade_calls()
-            own = recent(query, key, value, layer, causal=True, lse=True)
-            earlier = shared(query, key, value, layer, causal=False, lse=True)
-            out, lse = _merge(*own, *earlier, shared.rows)
+            out, lse = recent(query, key, value, layer, causal=True, lse=True)
+            for rows, piece in shared.split_rows(query):
+                states = query.index_select(0, rows), key, value
+                _merge(out, lse, *piece.run(*states, layer, causal=False, lse=True), rows)
         else:
             has_sinks = layer.sinks_H is not None
             out, lse = build_single_call()(query, key, value, layer, causal=True, lse=has_sinks)
@@ -142,26 +144,23 @@ def _merge(
     lse_TH: Tensor | None,
     part_QHD: Tensor,
     part_QH: Tensor | None,
-    rows_Q: Tensor | None,
-) -> tuple[Tensor, Tensor]:
-    """Combine the results of two attention calls that covered different keys.
+    rows_Q: Tensor,
+) -> None:
+    """Add the result of an attention call over other keys to `out_THD` and `lse_TH`, in place.
 
     Args:
-        out_THD: The output of the first call, which is updated in place.
+        out_THD: The output of the first call.
         lse_TH: The log-sum-exp of the first call's attention scores.
         part_QHD: The output of the second call.
         part_QH: The log-sum-exp of the second call's attention scores.
-        rows_Q: The rows of `out_THD` that were queries in the second call, or None for all rows.
+        rows_Q: The rows of `out_THD` that were queries in the second call.
     """
     assert lse_TH is not None
     assert part_QH is not None
-    if rows_Q is None:
-        rows_Q = torch.arange(len(out_THD), device=out_THD.device)
-    own_QHD, own_QH = out_THD.index_select(0, rows_Q), lse_TH.index_select(0, rows_Q)
-    weight_QH1 = torch.sigmoid(part_QH - own_QH).unsqueeze(-1)
-    merged_QHD = torch.lerp(own_QHD.float(), part_QHD.float(), weight_QH1)
+    merged_QHD, own_QH = out_THD.index_select(0, rows_Q).float(), lse_TH.index_select(0, rows_Q)
+    merged_QHD.lerp_(part_QHD.float(), torch.sigmoid(part_QH - own_QH).unsqueeze(-1))
     out_THD.index_copy_(0, rows_Q, merged_QHD.to(out_THD.dtype))
-    return out_THD, lse_TH.index_copy(0, rows_Q, torch.logaddexp(own_QH, part_QH))
+    lse_TH.index_copy_(0, rows_Q, torch.logaddexp(own_QH, part_QH))
 
 
 def explain_unsupported(layer: LayerAttention, head_size: int) -> str | None:
@@ -297,6 +296,14 @@ class _VarlenCall:
             for run in _find_pieces(contexts, n_keys)
         ]
         return cls(_upload_index(rows, batch.n_unique_tokens, device), pieces)
+
+    def split_rows(self, query_THD: Tensor) -> Iterator[tuple[Tensor, _Piece]]:
+        """Yield each piece with the rows of `query_THD` that are its queries."""
+        rows = self.rows
+        if rows is None:
+            rows = torch.arange(len(query_THD), device=query_THD.device)
+        sizes = [piece.queries.total for piece in self.pieces]
+        return zip(torch.split(rows, sizes), self.pieces, strict=True)
 
     def __call__(
         self,

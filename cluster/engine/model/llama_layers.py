@@ -5,6 +5,9 @@ Each step between the matmuls is one call of a `Kernels` method. After the last 
 only the tokens that the reward head reads (the pooled tokens) are computed. The weights are shared
 with the Transformers model, not copied.
 
+All steps but attention are row-wise, so a long chat runs them in pieces, as in PrefillOnly (arXiv
+2505.07203). Only its hidden states, queries, keys and values are then whole.
+
 A model's config may enable a feature that this forward pass ignores, so a self-check at load
 compares it with the Transformers layers.
 
@@ -14,6 +17,7 @@ Shape legend: T tokens, N pooled tokens, D hidden size.
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -22,6 +26,7 @@ from torch import Tensor
 from cluster.engine.attention import AttentionFn, LayerAttention
 from cluster.engine.kernels import Kernels, list_supported_kernels, load_kernels
 from cluster.engine.model.merged_linear import Matmul, can_merge, is_merged, merge
+from cluster.engine.padding import map_rows
 
 FAMILIES = ("Llama", "Mistral", "Qwen2", "Qwen3")
 
@@ -49,18 +54,32 @@ class LlamaLayers:
 
     @torch.inference_mode()
     def compute_pooled(
-        self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn, rows_N: Tensor
+        self,
+        ids_T: Tensor,
+        positions_T: Tensor,
+        attend: AttentionFn,
+        rows_N: Tensor,
+        max_rows: int = 0,
     ) -> Tensor:
-        """Run the decoder, and return the final hidden states [N, D] at token indices `rows_N`."""
-        return self._forward(ids_T, positions_T, attend, rows_N)
+        """Run the decoder, and return the final hidden states [N, D] at token indices `rows_N`.
+
+        Args:
+            max_rows: The most tokens that a row-wise step processes at once, or 0 for all.
+        """
+        return self._forward(ids_T, positions_T, attend, rows_N, max_rows)
 
     @torch.inference_mode()
     def compute_hidden(self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn) -> Tensor:
         """Return the final hidden states [T, D] of all tokens."""
-        return self._forward(ids_T, positions_T, attend, None)
+        return self._forward(ids_T, positions_T, attend, None, 0)
 
     def _forward(
-        self, ids_T: Tensor, positions_T: Tensor, attend: AttentionFn, output_rows: Tensor | None
+        self,
+        ids_T: Tensor,
+        positions_T: Tensor,
+        attend: AttentionFn,
+        output_rows: Tensor | None,
+        max_rows: int,
     ) -> Tensor:
         body = self._body
         layers = self._layers[: len(body.layers)]  # A self-check may run only the first layers.
@@ -68,23 +87,31 @@ class LlamaLayers:
         cosine, sine = body.rotary_emb(x_TD[None], position_ids=positions_T[None])
         rotary = cosine[0].contiguous(), sine[0].contiguous()
         delta_TD = None
-        for layer in layers:
-            attended = self._attend(
-                layer, self._add_norm(x_TD, delta_TD, layer.norm), rotary, attend
-            )
+        for layer in layers:  # Each whole tensor is freed before the next but one is allocated.
+            qkv = map_rows(partial(self._project, layer), max_rows, x_TD, delta_TD, *rotary)
+            del delta_TD
+            attended = _attend(layer, qkv, attend)
+            del qkv
             if layer is layers[-1] and output_rows is not None:
                 attended, x_TD = (x.index_select(0, output_rows) for x in (attended, x_TD))
-            normed_TD = self._add_norm(x_TD, layer.output(attended), layer.mlp_norm)
-            delta_TD = self._run_mlp(layer, normed_TD)
+            delta_TD = map_rows(partial(self._finish_layer, layer), max_rows, x_TD, attended)
+            del attended
         return self._add_norm(x_TD, delta_TD, body.norm)
 
-    def _attend(
-        self, layer: _Layer, normed_TD: Tensor, rotary: tuple[Tensor, Tensor], attend: AttentionFn
+    def _project(
+        self, layer: _Layer, x_TD: Tensor, delta_TD: Tensor | None, *rotary: Tensor
     ) -> Tensor:
-        qkv = layer.qkv(normed_TD).view(len(normed_TD), -1, layer.head_size)
-        self._ops.rotate(qkv, layer.n_kv, *rotary, layer.head_norm_weights, layer.head_norm_eps)
-        query, key, value = qkv.transpose(0, 1).split([layer.n_heads, layer.n_kv, layer.n_kv])
-        return attend(query, key, value, layer.attention).flatten(1)
+        """Add `delta_TD` to `x_TD`, and return the layer's rotated queries, keys and values."""
+        normed_TD, (cosine, sine) = self._add_norm(x_TD, delta_TD, layer.norm), rotary
+        qkv: Tensor = layer.qkv(normed_TD).view(len(x_TD), -1, layer.head_size)
+        self._ops.rotate(
+            qkv, layer.n_kv, cosine, sine, layer.head_norm_weights, layer.head_norm_eps
+        )
+        return qkv
+
+    def _finish_layer(self, layer: _Layer, x_TD: Tensor, attended: Tensor) -> Tensor:
+        """Add the attention's output to `x_TD`, and return the MLP's output."""
+        return self._run_mlp(layer, self._add_norm(x_TD, layer.output(attended), layer.mlp_norm))
 
     def _add_norm(self, x_TD: Tensor, delta_TD: Tensor | None, norm: Any) -> Tensor:
         return self._ops.add_norm(x_TD, delta_TD, norm.weight, norm.variance_epsilon)
@@ -92,6 +119,11 @@ class LlamaLayers:
     def _run_mlp(self, layer: _Layer, normed_TD: Tensor) -> Tensor:
         out_TD: Tensor = layer.down(self._ops.silu_mul(layer.gate_up(normed_TD)))
         return out_TD
+
+
+def _attend(layer: _Layer, qkv: Tensor, attend: AttentionFn) -> Tensor:
+    query, key, value = qkv.transpose(0, 1).split([layer.n_heads, layer.n_kv, layer.n_kv])
+    return attend(query, key, value, layer.attention).flatten(1)
 
 
 class _Layer:

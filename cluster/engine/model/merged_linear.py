@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import linear
 
 from cluster.engine.fp8 import Fp8Linear
 from cluster.engine.kernels import Kernels
@@ -20,6 +21,8 @@ from cluster.engine.weight_storage import UpcastLinear, replace_data
 Matmul = nn.Linear | Fp8Linear
 TRANSPOSE_ROWS = 128
 """A weight is copied into a transposed layout this many rows at a time, to fit the CPU's cache."""
+UPCAST_VALUES = 2**23
+"""`PiecewiseUpcastLinear` converts this many weights at a time."""
 
 
 def can_merge(layers: Sequence[Any]) -> bool:
@@ -28,7 +31,8 @@ def can_merge(layers: Sequence[Any]) -> bool:
     Tensor parallelism sums its partial results in forward hooks, which a merged layer would skip.
     """
     kinds = {(type(layer), getattr(layer, "bias", None) is None) for layer in layers}
-    if len(kinds) > 1 or type(layers[0]) not in (nn.Linear, UpcastLinear, Fp8Linear):
+    plain = nn.Linear, UpcastLinear, PiecewiseUpcastLinear, Fp8Linear
+    if len(kinds) > 1 or type(layers[0]) not in plain:
         return False
     return not any(layer._forward_hooks or layer._forward_pre_hooks for layer in layers)
 
@@ -95,6 +99,17 @@ class NativeUpcastLinear(NativeLinear, UpcastLinear):
         # The kernel widens bfloat16 as it reads it.
         weight = self.weight if self.weight.dtype is torch.bfloat16 else self.convert_weight()
         return self._matmul(input.contiguous(), weight, self.bias)
+
+
+class PiecewiseUpcastLinear(UpcastLinear):
+    """A 16-bit linear layer that computes in its input's dtype, with little more GPU memory."""
+
+    def forward(self, input: Tensor) -> Tensor:
+        if input.dtype is self.weight.dtype:
+            return linear(input, self.weight, self.bias)
+        pieces = torch.split(self.weight, max(1, UPCAST_VALUES // self.in_features))
+        out = torch.cat([linear(input, piece.to(input.dtype)) for piece in pieces], -1)
+        return out if self.bias is None else out + self.bias
 
 
 class MergedFp8Linear(Fp8Linear):

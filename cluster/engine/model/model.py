@@ -71,6 +71,8 @@ class PackedRewardModel(nn.Module):
             is left after loading.
         fused_layers: This package's faster implementation of the decoder layers, or None if the
             Transformers layers run.
+        max_unpadded_rows: Without bucket sizes, the most tokens that a row-wise step of the fused
+            layers processes at once, or 0 for all. Otherwise that is the largest bucket size.
         graphs: The captured CUDA graphs, by bucket size.
         transformers_attention: The attention implementation of the Transformers forward pass.
         not_packed: Why the model fell back to the Transformers forward pass, or "".
@@ -105,6 +107,7 @@ class PackedRewardModel(nn.Module):
         self.row_sizes: tuple[int, ...] = ()
         self.row_probe: RowProbe | None = None
         self.fused_layers: LlamaLayers | None = None
+        self.max_unpadded_rows = 0
         self.graphs: Mapping[int, ForwardGraph] = {}
         self.transformers_attention = _find_transformers_attention(module)
         self.not_packed = ""
@@ -262,11 +265,8 @@ class PackedRewardModel(nn.Module):
             n_rows = self._confirm_padding(n_rows)
             batch = pad_rows(batch, self.row_sizes, n_rows)
         with self.run_on_all_ranks(batch), ExitStack() as stack:
-            if batch.max_matmul_rows:
-                fused = self.fused_layers
-                matmuls = (
-                    fused.list_matmuls() if fused else list_linear_layers(self.module.base_model)
-                )
+            if batch.max_matmul_rows and self.fused_layers is None:
+                matmuls = list_linear_layers(self.module.base_model)
                 stack.enter_context(split_matmuls(matmuls, batch.max_matmul_rows))
             return self._run_layers(batch, wrap)
 
@@ -295,8 +295,9 @@ class PackedRewardModel(nn.Module):
         # After the last attention, the fused layers compute only these rows.
         rows, places_N = np.unique(batch.last_token_N, return_inverse=True)
         rows = np.pad(rows, (0, self._confirm_padding(len(rows)) - len(rows)), "edge")
+        max_rows = batch.max_matmul_rows if self.row_sizes else self.max_unpadded_rows
         hidden_RD = self.fused_layers.compute_pooled(
-            ids_T, positions_T, attend, upload(rows, device)
+            ids_T, positions_T, attend, upload(rows, device), max_rows
         )
         return hidden_RD.index_select(0, upload(places_N, device))
 

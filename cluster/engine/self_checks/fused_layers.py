@@ -69,7 +69,7 @@ def are_fused_layers_accurate(model: PackedRewardModel, kernels: str | None = No
             reduced.get_input_embeddings().weight = model.module.get_input_embeddings().weight
             for copied, original in zip(reduced.parameters(), originals, strict=True):
                 if copied is not original:
-                    copied.data = original.data.clone()
+                    copied.data = original.data if original.is_cuda else original.data.clone()
             baseline = measure_error()
             trial.fused_layers = build_fused_layers(reduced, kernels)
             if not measure_error() <= 2 * baseline + LAYERS_NOISE < math.inf:

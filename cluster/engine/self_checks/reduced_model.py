@@ -9,11 +9,14 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
+from cluster.engine.model.llama_layers import list_kernel_choices
+from cluster.engine.model.merged_linear import PiecewiseUpcastLinear
 from cluster.engine.model.model import PackedRewardModel
 from cluster.engine.weight_storage import find_deferred_weights, upcast
 
@@ -36,11 +39,21 @@ def copy_to_float32(module: Any) -> Any:
     """Return a float32 copy of `module` on the same device, for the self-checks.
 
     The copy of a large model has only its first layers. It shares float32 embedding tables with
-    `module`, and the weights that are converted to float32 on each use.
+    `module`, and the weights that are converted to float32 on each use. On a GPU, those are the
+    token embeddings, and the matrices of a model that the fused layers support.
     """
     n_first = count_trial_layers(module)
     with limit_layers(module):
-        float32_copy = copy.deepcopy(module, _convert_parameters(module))
+        tables, matrices = _list_shared_layers(module)
+        memo = {id(layer.weight): _share(layer.weight.data) for layer in matrices}
+        memo |= {id(layer.weight): _share(layer.weight.data[:1].float()) for layer in tables}
+        memo = _convert_parameters(module, memo)
+        float32_copy = copy.deepcopy(module, memo)
+    for layer in matrices:
+        memo[id(layer)].__class__ = PiecewiseUpcastLinear
+    for layer in tables:
+        memo[id(layer)].padding_idx = None
+        memo[id(layer)].register_forward_pre_hook(partial(_load_rows, layer.weight.data))
     upcast(float32_copy)
     float32_copy.eval().requires_grad_(False)
     text = float32_copy.config.get_text_config()
@@ -54,16 +67,44 @@ def copy_to_float32(module: Any) -> Any:
     return float32_copy
 
 
-def _convert_parameters(module: nn.Module) -> dict[int, Any]:
-    """Return a `deepcopy` memo with the parameters that need no plain copy, keyed by `id()`."""
-    memo: dict[int, Any] = find_deferred_weights(module)
+def _list_shared_layers(module: Any) -> tuple[list[Any], list[Any]]:
+    """Return the embeddings and the linear layers whose 16-bit weights a copy on a GPU shares.
+
+    Other architectures may read a linear layer's weight without calling it, so theirs are copied.
+    """
+
+    def select(root: nn.Module, kind: type[nn.Embedding | nn.Linear]) -> list[Any]:
+        found = (part for part in root.modules() if isinstance(part, kind))
+        return [part for part in found if part.weight.is_cuda and part.weight.itemsize == 2]
+
+    body = module.base_model
+    if not next(body.parameters()).is_cuda:
+        return [], []
+    matrices = select(body, nn.Linear) if list_kernel_choices(module) else []
+    return select(body.get_input_embeddings(), nn.Embedding), matrices
+
+
+def _load_rows(table: Tensor, layer: nn.Embedding, args: tuple[Tensor]) -> tuple[Tensor]:
+    """Give `layer` only the rows of `table` that this call reads, and return their new indices."""
+    (ids,) = args
+    layer.weight = _share(table.index_select(0, ids.flatten()).to(layer.weight.dtype))
+    return (torch.arange(ids.numel(), device=ids.device).view(ids.shape),)
+
+
+def _share(data: Tensor) -> nn.Parameter:
+    """Return a new Parameter, so that freezing or merging the copy does not affect the model."""
+    return nn.Parameter(data, requires_grad=False)
+
+
+def _convert_parameters(module: nn.Module, known: dict[int, Any]) -> dict[int, Any]:
+    """Return a `deepcopy` memo with `known`, and the other parameters that need no plain copy."""
+    memo: dict[int, Any] = find_deferred_weights(module) | known
     tables = {id(part.weight) for part in module.modules() if isinstance(part, nn.Embedding)}
     for weight in module.parameters():
         is_shared = weight.dtype is torch.float32 and id(weight) in tables
         is_half = weight.dtype in (torch.bfloat16, torch.float16)
         if (is_shared or is_half) and id(weight) not in memo:
-            # A new Parameter, so that freezing the copy does not freeze a model in training.
-            memo[id(weight)] = nn.Parameter(weight.data.float(), requires_grad=False)
+            memo[id(weight)] = _share(weight.data.float())
     return memo
 
 

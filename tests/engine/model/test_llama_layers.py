@@ -112,6 +112,27 @@ def test_float32_states_do_not_depend_on_the_bucket_size():
             assert torch.equal(model.compute_pooled(pack([other, chat], "invariant"))[1], expected)
 
 
+@pytest.mark.parametrize("kernels", ["native", "torch"])
+@pytest.mark.parametrize("family", ["Mistral", "Qwen3"])
+def test_a_long_batch_runs_its_row_wise_steps_in_pieces_with_the_same_bits(
+    family, kernels, monkeypatch
+):
+    model, batch = PackedRewardModel(build(family).float(), "invariant"), pack(chats(), "invariant")
+    model.fused_layers = build_fused_layers(model.module, kernels)
+    configure_layers(model, 2048, "model")
+    if not model.row_sizes or model.row_sizes[0] > 256:
+        pytest.skip("small matmuls are not batch-invariant on this device")
+    seen, run_mlp = [], LlamaLayers._run_mlp
+    with torch.inference_mode():
+        whole = model.compute_pooled(batch)
+        model.row_sizes = model.row_sizes[:1]
+        monkeypatch.setattr(
+            LlamaLayers, "_run_mlp", lambda *args: seen.append(len(args[-1])) or run_mlp(*args)
+        )
+        assert torch.equal(model.compute_pooled(batch), whole)
+    assert max(seen) == model.row_sizes[0]
+
+
 def test_non_contiguous_rotary_embeddings_give_the_same_result():
     model, batch = tuned(), pack(chats(), "fast")
     rotary = model.module.base_model.rotary_emb

@@ -23,6 +23,16 @@ LLAMA_8B = {
     "num_labels": 1,
     "pad_token_id": 128_256,
 }
+QWEN3_06B = {
+    "model_type": "qwen3",
+    "vocab_size": 151_669,
+    "max_position_embeddings": 40_960,
+    "hidden_size": 1024,
+    "intermediate_size": 3072,
+    "num_hidden_layers": 28,
+    "num_attention_heads": 16,
+    "head_dim": 128,
+}
 
 
 def save_sparse_checkpoint(folder, model_type="llama", **changes):
@@ -43,6 +53,11 @@ def save_sparse_checkpoint(folder, model_type="llama", **changes):
         file.write(struct.pack("<Q", len(text)) + text)
         file.truncate(file.tell() + end)
     return str(folder)
+
+
+def list_fallbacks(info):
+    """Return a model's fallbacks, without the one that every load reports on torch 2.11."""
+    return [line for line in info.fallbacks if "with torch 2.11" not in line]
 
 
 def read_counter(name):

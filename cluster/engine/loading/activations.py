@@ -1,0 +1,123 @@
+"""The GPU memory of a forward pass, estimated from a model's config."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from cluster.config import EngineConfig
+from cluster.engine.attention import blockwise, resolve_backend, varlen
+from cluster.engine.checkpoint import resolve_load_dtype
+from cluster.engine.checkpoint.model_files import find_base_model, has_bundled_adapter
+from cluster.engine.device import compute_dtype
+from cluster.engine.invariance.probing import GPU_ANCHOR_ROWS, GPU_ROW_STEP
+
+FRAGMENTATION = 1.25
+"""The memory that a forward pass needs to have free, relative to its peak."""
+MERGED_ROWS = 5 * varlen.CASCADE_DEPTH
+"""The most queries of one chat whose earlier keys fit one piece of cascade attention."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Widths:
+    """The values per token of the hidden states, an MLP, the queries and the keys."""
+
+    hidden: int
+    inner: int
+    queries: int
+    keys: int
+
+    @classmethod
+    def read(cls, text: Any) -> _Widths:
+        hidden, n_heads = text.hidden_size, getattr(text, "num_attention_heads", None) or 1
+        inner = getattr(text, "intermediate_size", None)
+        head_size = getattr(text, "head_dim", None) or hidden // n_heads
+        n_kv = getattr(text, "num_key_value_heads", None) or n_heads
+        inner = inner if isinstance(inner, int) else 4 * hidden
+        return cls(hidden, inner, head_size * n_heads, head_size * n_kv)
+
+
+def estimate_activation_bytes(config: EngineConfig, text_config: Any, n_tokens: int) -> int:
+    """Return the peak of a forward pass whose steps each process all tokens at once."""
+    widths, itemsize = _Widths.read(text_config), get_itemsize(config)
+    mlp = (5 if has_adapters(config) else 3) * widths.inner
+    if n_routes := getattr(text_config, "num_experts_per_tok", None):
+        inner = getattr(text_config, "moe_intermediate_size", None) or widths.inner
+        mlp = max(mlp, n_routes * (4 * inner + 2 * widths.hidden))
+    attention = 10 * widths.queries
+    if getattr(text_config, "attn_logit_softcapping", None):  # Four float32 copies of the scores.
+        attention += 16 * text_config.num_attention_heads * blockwise.GPU_BLOCK // itemsize
+    n_values = max(mlp, attention) // config.tensor_parallel + 8 * widths.hidden
+    if config.numerics == "reference" and getattr(text_config, "sliding_window", None):
+        n_values += 2 * min(n_tokens, config.max_tokens or n_tokens)  # Transformers' mask
+    return n_tokens * itemsize * n_values
+
+
+def estimate_chat_bytes(config: EngineConfig, text: Any, n_tokens: int, is_fused: bool) -> int:
+    """Return the free memory that one chat needs. The fused layers run a long one in pieces."""
+    widths, scale = _Widths.read(text), FRAGMENTATION * get_itemsize(config)
+    if is_fused and n_tokens > config.token_budget:
+        piece = estimate_activation_bytes(config, text, config.token_budget)
+        mlp = scale * n_tokens * (2 * widths.hidden + widths.queries) + piece
+    else:
+        mlp = FRAGMENTATION * estimate_activation_bytes(config, text, n_tokens)
+    attention = scale * _count_attention_values(config, widths, n_tokens) / config.tensor_parallel
+    return int(max(mlp, attention))
+
+
+def _count_attention_values(config: EngineConfig, widths: _Widths, n_tokens: int) -> int:
+    """Return the most values that are alive while a layer attends to one chat."""
+    qkv = widths.queries + 2 * widths.keys
+    whole = n_tokens * (widths.hidden + qkv + max(widths.queries, widths.hidden))
+    if not _uses_varlen(config):  # Copies of the inputs and the output, and the mask's indices.
+        return whole + n_tokens * (qkv + 2 * widths.queries + 8 * blockwise.GPU_BLOCK)
+    n_earlier = sum(range(0, n_tokens, varlen.CASCADE_DEPTH))
+    n_keys = max(n_tokens, min(n_earlier, varlen.MAX_GATHERED_KEYS))
+    n_queries = min(n_tokens, MERGED_ROWS)
+    # An outdated torch needs a copy of the keys and values for every query head.
+    repeated = 2 * (n_keys + varlen.CASCADE_DEPTH) if varlen.is_torch_outdated() else 0
+    return whole + 2 * n_keys * widths.keys + max(repeated, 6 * n_queries) * widths.queries
+
+
+def estimate_probe_bytes(config: EngineConfig, text: Any, is_fused: bool) -> int:
+    """Return the peak of the search for batch-invariant matmul sizes."""
+    if config.numerics != "invariant":
+        return 0
+    widths, itemsize = _Widths.read(text), get_itemsize(config)
+    widest = (2 if is_fused else 1) * widths.inner // config.tensor_parallel
+    n_repeated = (config.token_budget // GPU_ANCHOR_ROWS + 1) * GPU_ANCHOR_ROWS
+    n_rows = n_repeated + max(GPU_ANCHOR_ROWS, 3 * config.token_budget // 2)
+    return n_rows * (widest + widths.hidden) * itemsize
+
+
+def estimate_graph_bytes(config: EngineConfig, text: Any) -> int:
+    """Return the memory of the CUDA graphs, which keep every layer's queries, keys and values."""
+    sizes = range(GPU_ROW_STEP, config.cuda_graph_rows + 1, GPU_ROW_STEP)
+    if not sizes or config.numerics == "reference":
+        return 0
+    widths, n_layers = _Widths.read(text), int(text.num_hidden_layers)
+    per_row = n_layers * (widths.queries + 2 * widths.keys) + widths.queries + widths.hidden
+    kept = (sum(sizes) + sizes[-1]) * per_row * get_itemsize(config)  # A warm-up takes as much.
+    pool = 2 * estimate_activation_bytes(config, text, sizes[-1])
+    return int(FRAGMENTATION * (kept + pool)) * (1 + len(config.adapters))
+
+
+def has_adapters(config: EngineConfig) -> bool:
+    return bool(config.adapters or find_base_model(config) or has_bundled_adapter(config))
+
+
+def get_itemsize(config: EngineConfig) -> int:
+    """Return the bytes of one activation on a GPU."""
+    return _get_dtype(config).itemsize
+
+
+def _get_dtype(config: EngineConfig) -> torch.dtype:
+    return compute_dtype(resolve_load_dtype(config), torch.device("cuda"))
+
+
+def _uses_varlen(config: EngineConfig) -> bool:
+    if config.attention == "auto" and not torch.cuda.is_available():  # Assume a recent GPU.
+        return get_itemsize(config) == 2
+    return resolve_backend(config.attention, torch.device("cuda"), _get_dtype(config)) == "varlen"

@@ -1,0 +1,103 @@
+"""The default limit on a shared GPU is the weights plus one batch, and a model loads under it."""
+
+import re
+from dataclasses import replace
+
+import pytest
+import torch
+from support.emulated_gpu.full_size import (
+    GIB,
+    QWEN3_06B,
+    get_variable,
+    list_fallbacks,
+    save_sparse_checkpoint,
+)
+from support.scoring import group, rewards, unrelated
+
+from cluster import EngineConfig
+from cluster.engine.engine import Engine
+from cluster.engine.host_memory import release_cuda_cache
+from cluster.engine.loading.footprint import describe_max_tokens_saving, estimate_footprint_gib
+from cluster.errors import ModelRefused
+
+pytestmark = [pytest.mark.cards("H100"), pytest.mark.usefixtures("_unlimited")]
+LONG = {"max_position_embeddings": 131_072}
+LLAMA_1B = LONG | {"hidden_size": 2048, "intermediate_size": 8192, "head_dim": 64}
+SMALL = {"max_tokens": 2048, "token_budget": 2048, "prompt_cache_mib": 0}
+
+
+def configure(folder, shapes, settings):
+    config = EngineConfig(model=save_sparse_checkpoint(folder, **shapes), device="cuda", **settings)
+    return replace(config, max_memory_gib=estimate_footprint_gib(config))
+
+
+def test_figure_llama_3_1_scores_its_longest_chats_within_23_gib(tmp_path):
+    config = configure(tmp_path, LONG, {})
+    engine, advice = Engine.load(config), describe_max_tokens_saving(config)
+    print(f"\nLlama-3.1-8B: limit {config.max_memory_gib} GiB. {advice}")
+    assert list_fallbacks(engine.info) == []
+    for chats in (unrelated(*[512] * 32), unrelated(131_072), group(4, 130_000, 1000)):
+        rewards(engine, chats)
+    assert get_variable("peak_bytes").value / GIB <= config.max_memory_gib <= 23
+    saved = config.max_memory_gib - estimate_footprint_gib(replace(config, max_tokens=16_384))
+    assert f"`--max-tokens 16384` saves {saved:.1f} GiB" in advice
+    assert describe_max_tokens_saving(replace(config, max_memory_gib=30)) == ""
+
+
+def test_figure_the_self_checks_fit_beside_fsfairx_within_16_gib(tmp_path):
+    config = configure(tmp_path, {}, SMALL)
+    engine = Engine.load(config)
+    print(f"\nFsfairX with small batches and no cache: limit {config.max_memory_gib} GiB")
+    assert engine.info.execution_plan.startswith("fused triton layers")
+    assert list_fallbacks(engine.info) == []
+    rewards(engine, unrelated(2048, *[512] * 8))
+    assert get_variable("peak_bytes").value / GIB <= config.max_memory_gib <= 16
+    assert describe_max_tokens_saving(config) == ""
+
+
+CASES = {
+    "Llama-3.2-1B": (LLAMA_1B, {}),
+    "Qwen3, small batches": (QWEN3_06B, SMALL | {"max_tokens": 24_000}),
+    "no cache": ({}, {"max_tokens": 2048, "prompt_cache_mib": 0}),
+    "fast": (LONG, {"numerics": "fast"}),
+    "reference": ({"model_type": "mistral", "sliding_window": 4096}, {"numerics": "reference"}),
+    "Transformers' layers": (LONG, {"layers": "model"}),
+    "fp8": ({}, SMALL | {"quantization": "fp8"}),
+    "upcast": ({"num_hidden_layers": 8}, SMALL | {"compute": "float32"}),
+    "graphs": ({"num_hidden_layers": 12}, SMALL | {"cuda_graph_rows": 2048}),
+    "eager": ({}, SMALL | {"attention": "eager", "max_tokens": 32_768}),
+    "Gemma 2": ({"model_type": "gemma2"}, SMALL | {"max_tokens": 8192}),
+    "Mixtral": ({"model_type": "mixtral", "num_local_experts": 2}, {}),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_model_loads_under_its_default_limit(tmp_path, case):
+    shapes, settings = CASES[case]
+    n_layers = min(shapes.get("num_hidden_layers", 3), 12)
+    config = configure(tmp_path, shapes | {"num_hidden_layers": n_layers}, settings)
+    engine = Engine.load(config)
+    rewards(engine, unrelated(engine.info.max_tokens))
+    assert get_variable("peak_bytes").value / GIB <= config.max_memory_gib
+
+
+@pytest.mark.parametrize(
+    ("settings", "limit", "remedy"),
+    [
+        ({}, 7, "max_tokens"),
+        ({"max_tokens": 2048}, 4.4, "token_budget"),
+        (SMALL | {"prompt_cache_mib": 4000}, 5, "prompt_cache_mib"),
+    ],
+)
+def test_the_remedy_of_a_refusal_makes_the_model_load(tmp_path, settings, limit, remedy):
+    config = configure(tmp_path, LONG | {"num_hidden_layers": 2}, settings)
+    config = replace(config, max_memory_gib=limit)
+    with pytest.raises(ModelRefused) as refusal:
+        Engine.load(config)
+    named = dict(re.findall(r"(\w+): (\d+) saves", refusal.value.message))
+    del refusal
+    release_cuda_cache()
+    named.pop("tensor_parallel", None)  # The emulator has one GPU.
+    assert list(named) == [remedy]
+    Engine.load(replace(config, **{remedy: int(named[remedy])}))
+    assert torch.cuda.memory_reserved() <= limit * GIB
