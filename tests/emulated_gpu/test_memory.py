@@ -104,7 +104,7 @@ async def test_an_update_without_memory_for_its_self_checks_keeps_the_plan(llama
 @pytest.mark.cards("L4")
 def test_a_lack_of_memory_at_load_is_reported_as_such(llama_8b):
     with only_free(14.6):
-        info = load_engine(llama_8b, **DEFAULTS).info
+        info = load_engine(llama_8b, **DEFAULTS, max_tokens=2048).info
     assert info.forward == "packed"
     assert "too little memory was free" in info.fallbacks[0]
     assert not any("failed" in fallback for fallback in info.fallbacks)
@@ -114,7 +114,7 @@ def test_a_lack_of_memory_at_load_is_reported_as_such(llama_8b):
 def test_the_cache_survives_long_chats_and_recovers_from_a_lack_of_memory(llama_8b):
     engine = load_engine(llama_8b, **AS_SHIPPED)
     size, before = engine.prompt_stats.max_bytes, count_failed_allocations()
-    rewards(engine, unrelated(32_768, 32_767))
+    rewards(engine, unrelated(131_072, 131_071))
     assert count_failed_allocations() > before
     assert engine.prompt_stats.max_bytes == size
     engine.release_prefix_cache()
