@@ -21,10 +21,8 @@ import ray
 from ray.serve.schema import ServeDeploySchema
 from ray.util.annotations import RayDeprecationWarning
 
-from cluster.rewards.plan import needs_model
 from cluster.serving.config_checks import LOOPBACK
 from cluster.serving.deployment.deploy import (
-    call_replicas,
     check_http_options,
     check_resources,
     check_runtime_envs,
@@ -37,12 +35,12 @@ from cluster.serving.deployment.deploy import (
 )
 from cluster.serving.deployment.drain import drain
 from cluster.serving.deployment.environment import use_own_environment
+from cluster.serving.deployment.footprints import list_footprints
 from cluster.serving.deployment.kept_settings import keep_running_settings
 from cluster.serving.deployment.ports import check_metrics_port, reserve_http_port
 from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.deployment.terminal_log import hide_startup_lines, log_to_file
 from cluster.serving.http.proxy_errors import enable_proxy_errors
-from cluster.serving.names import REPLICA
 from cluster.serving.runtime import ray_session
 from cluster.serving.runtime.ray_private import disable_auto_init, pause_routers, stop_routers
 from cluster.serving.runtime.registry import register_service
@@ -115,7 +113,7 @@ def serve_until_signalled(
         wait_until_ready(schema)
         if not owns_ray:
             check_weights(schema, started + timeout_s)
-        for line in _list_footprints(schema):
+        for line in list_footprints(schema):
             echo(line)
         ray_address = ray.get_runtime_context().gcs_address
         endpoint, stop_hint = _describe_endpoint(schema), _describe_how_to_stop(schema, owns_ray)
@@ -146,12 +144,6 @@ def _join(schema: ServeDeploySchema, address: str, echo: Callable[[str], None]) 
         echo(f"Ray's Python lacks the service's packages, so the service uses {sys.executable}.")
         ray.shutdown()  # Serve's controller and proxies get the environment of the job.
         ray_session.join(address, runtime_env=_get_first_runtime_env(schema))
-
-
-def _list_footprints(schema: ServeDeploySchema) -> Iterator[str]:
-    for app, config in iter_reward_apps(schema):
-        if config.replica.shared_gpus and needs_model(config):
-            yield from filter(None, call_replicas(app.name, REPLICA, "footprint"))
 
 
 def _expects_other_machines(schema: ServeDeploySchema, metrics_port: int | None) -> bool:

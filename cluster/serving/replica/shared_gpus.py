@@ -140,10 +140,13 @@ class SelectedGpus:
         if not _is_on_gpu(loaded) or not engine.max_memory_gib:
             return Footprint(where)
         from cluster.engine.device import resolve_device
+        from cluster.engine.loading.footprint import describe_max_tokens_saving
         from cluster.engine.memory_limit import describe_footprint
         from cluster.serving.replica.host_budget import describe_sleep
 
         held = describe_footprint(engine.max_memory_gib, resolve_device(engine.device))
+        if saving := describe_max_tokens_saving(engine):
+            held = f"{held}. {saving.removesuffix('.')}"
         return Footprint(where, held, describe_sleep(engine, self.n_replicas))
 
 
