@@ -64,6 +64,7 @@ MOVED: dict[str, str] = {
     "cluster.engine.template_roles": "cluster.engine.encoding.template_roles",
     "cluster.engine.templates": "cluster.engine.encoding.templates",
     "cluster.engine.tensor_files": "cluster.engine.checkpoint.tensor_files",
+    "cluster.engine.loading.footprint": "cluster.engine.footprint",
     "cluster.engine.tensor_names": "cluster.engine.checkpoint.tensor_names",
     "cluster.engine.text_pairs": "cluster.engine.encoding.text_pairs",
     "cluster.engine.tokenizer": "cluster.engine.encoding.tokenizer",

@@ -25,7 +25,7 @@ from cluster.engine.checkpoint import (
 from cluster.engine.checkpoint.formats import VLLM_BATCHES, is_hybrid
 from cluster.engine.device import resolve_device
 from cluster.engine.encoding.encoder import ChatEncoder
-from cluster.engine.loading.footprint import estimate_footprint_gib, require_weights_fit
+from cluster.engine.footprint import estimate_footprint_gib, require_weights_fit
 from cluster.engine.loading.load_checks import require_compatible_adapter, require_loadable
 from cluster.engine.loading.loading import check_tensors
 from cluster.engine.loading.memory import plan_memory

@@ -40,6 +40,7 @@ from cluster.engine.classifier import EncoderClassifier
 from cluster.engine.device import configure_cublas, require_device, resolve_device
 from cluster.engine.encoding.encoder import ChatEncoder, PairEncoder
 from cluster.engine.execution_plan import select_execution_plan
+from cluster.engine.footprint import make_limit_error, require_weights_fit
 from cluster.engine.fp8 import find_fp8_layers
 from cluster.engine.heads.heads import HeadReader, HeadResult
 from cluster.engine.host_memory import HostMemory, list_tensors, release_cuda_cache
@@ -49,7 +50,6 @@ from cluster.engine.lm_head import (
     get_token_rows,
     update_token_rows,
 )
-from cluster.engine.loading.footprint import make_limit_error, require_weights_fit
 from cluster.engine.loading.loading import require_loadable
 from cluster.engine.loading.memory import plan_memory
 from cluster.engine.memory_limit import MemoryLimit

@@ -6,8 +6,8 @@ import numpy as np
 import torch
 
 from cluster.config import EngineConfig
+from cluster.engine.footprint import SLACK_BYTES
 from cluster.engine.loading.activations import FRAGMENTATION, estimate_activation_bytes
-from cluster.engine.loading.footprint import SLACK_BYTES
 from cluster.engine.loading.memory import read_free_bytes
 from cluster.engine.memory_limit import MemoryLimit
 from cluster.engine.model.model import PackedRewardModel

@@ -16,7 +16,7 @@ from support.emulated_gpu.full_size import (
 from support.scoring import group, load_engine, rewards, unrelated
 
 from cluster import EngineConfig, Score
-from cluster.engine.loading.footprint import estimate_footprint_gib
+from cluster.engine.footprint import estimate_footprint_gib
 from cluster.engine.memory_limit import describe_footprint
 from cluster.errors import ModelRefused
 from cluster.lab.gpu_check.shared_gpu import check_limit

@@ -8,7 +8,7 @@ import torch
 
 from cluster.config import EngineConfig
 from cluster.engine.engine import Engine
-from cluster.engine.loading.footprint import estimate_footprint_gib
+from cluster.engine.footprint import estimate_footprint_gib
 from cluster.engine.memory_limit import GIB
 from cluster.lab.bench import workloads
 from cluster.types import Score

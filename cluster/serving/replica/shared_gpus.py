@@ -140,7 +140,7 @@ class SelectedGpus:
         if not _is_on_gpu(loaded) or not engine.max_memory_gib:
             return Footprint(where)
         from cluster.engine.device import resolve_device
-        from cluster.engine.loading.footprint import describe_max_tokens_saving
+        from cluster.engine.footprint import describe_max_tokens_saving
         from cluster.engine.memory_limit import describe_footprint
         from cluster.serving.replica.host_budget import describe_sleep
 
@@ -168,7 +168,7 @@ class SharedGpuFactory(EngineFactory):
         if config.device == "cpu":
             return super().fetch(config)
         from cluster.engine.device import require_device
-        from cluster.engine.loading.footprint import estimate_footprint_gib, require_weights_fit
+        from cluster.engine.footprint import estimate_footprint_gib, require_weights_fit
 
         try:
             require_device(f"cuda:{config.tensor_parallel - 1}")
