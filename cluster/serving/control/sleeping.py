@@ -139,7 +139,8 @@ async def _apply(app: str, record: SleepRecord, sleep: Sleep, deadline: float | 
         if not sleep.level:
             await call_all_replicas(batchers, "follow")
         if _are_all_at_level(responses, sleep.level):
-            if len(responses) >= await _count_shared_replicas(replicas, deadline):
+            n_needed = await _count_shared_replicas(replicas, deadline) if sleep.level else 0
+            if len(responses) >= n_needed:
                 return
         elif not any(responses) and await asyncio.to_thread(_has_scaled_to_zero, app):
             return
@@ -162,7 +163,7 @@ def _are_all_at_level(responses: Sequence[ReplicaSyncState | None], level: int) 
 
 
 async def _count_shared_replicas(replicas: Any, deadline: float | None) -> int:
-    """Return the number of replicas that must confirm a change on shared GPUs, or 0.
+    """Return the number of replicas that must confirm a sleep on shared GPUs, or 0.
 
     Serve routes no call to a replica that is loading a model, although it takes a trainer's memory.
     """
