@@ -36,7 +36,7 @@ print("result:", ray.get(score.remote()))
 class Trainer:
     def __init__(self, folder, *packages):
         self.python, self.folder = client_only.create(folder / "venv", *packages), folder
-        self.service_env = own_environment(folder)
+        self.service_env = own_environment(folder) | {"RAY_worker_niceness": "0"}
         self.env = {k: v for k, v in self.service_env.items() if k != "PYTHONPATH"}
 
     def run(self, *words, **variables):

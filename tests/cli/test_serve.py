@@ -103,10 +103,12 @@ def test_a_local_service_listens_on_loopback_only_and_has_no_usage_collector(ser
     assert {host.removeprefix("::ffff:") for host in hosts} - {"::1"} == {"127.0.0.1"}
 
 
-def test_a_ray_version_mismatch_names_both_versions_and_the_http_url(service, env):
-    code = "import ray; ray.__version__ = '2.1.0'; from cluster import connect; connect()"
+@pytest.mark.parametrize("own", ["2.99.0", "2.1.0"])
+def test_a_ray_version_mismatch_names_the_versions_and_the_http_url(service, env, own):
+    code = f"import ray; ray.__version__ = '{own}'; from cluster import connect; connect()"
+    versions = f"{version('ray')}.*{own}" if own == "2.99.0" else f"{own}.*2.55 or later"
     output = run(["-c", code], env, program=[sys.executable]).stderr
-    assert re.search(f"NotReady.*{version('ray')}.*2.1.0.*REWARD_CLUSTER_URL={service.url}", output)
+    assert re.search(f"NotReady.*{versions}.*REWARD_CLUSTER_URL={service.url}", output)
 
 
 def test_the_script_of_the_readme_and_the_example_trainers_get_rewards(service, env, tmp_path):

@@ -31,7 +31,8 @@ def find_service(
 
     Without `url` and `address`, the service is the first of: the application on a Ray cluster that
     this process can join; `REWARD_CLUSTER_URL`, unless `app` is given; the application over HTTP on
-    this machine. If there is none, the process may have joined a cluster without the application.
+    this machine, unless `RAY_ADDRESS` names a cluster. If there is none, the process may have
+    joined a cluster without the application.
 
     Raises:
         NotReady: There is neither a service nor a Ray cluster that can be joined.
@@ -57,7 +58,9 @@ def find_service(
                     *(name, URL_VARIABLE, named_url),
                 )
             return None
-    found = None if address else named_url or find_local_url(name, PROBE_TIMEOUT_S)
+    found = None if address else named_url
+    if not (found or address) and os.environ.get("RAY_ADDRESS", "") in ("", "auto"):
+        found = find_local_url(name, PROBE_TIMEOUT_S)
     if found is None and failure is not None:
         hint = "" if address else f". For a service elsewhere, set {URL_VARIABLE} or pass its URL"
         raise NotReady(failure.message + hint)

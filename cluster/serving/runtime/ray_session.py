@@ -66,7 +66,8 @@ def join(
     Raises:
         NotReady: No cluster was found, or it cannot be joined.
     """
-    require_supported_ray()
+    local = next((entry.address for entry in list_services() if app in entry.apps), "")
+    require_supported_ray(f"; use {_format_http_hint(local)}")
     if ray.is_initialized():
         _check_same_cluster(address)
         return

@@ -33,8 +33,8 @@ def has_supported_ray() -> bool:
     return True
 
 
-def require_supported_ray() -> None:
-    """Raise NotReady if Ray is not installed, or is too old to share a cluster with a service."""
+def require_supported_ray(hint: str = "") -> None:
+    """Raise NotReady, ending in `hint`, if Ray is missing or too old to run a service."""
     try:
         import ray
     except ModuleNotFoundError:
@@ -45,7 +45,7 @@ def require_supported_ray() -> None:
         found = f"Ray {ray.__version__}"
     raise NotReady(
         f"this environment has {found}, and a service's cluster has Ray "
-        f"{'.'.join(map(str, OLDEST_RAY))} or later, so only HTTP can reach the service"
+        f"{'.'.join(map(str, OLDEST_RAY))} or later, so only HTTP can reach the service{hint}"
     )
 
 
