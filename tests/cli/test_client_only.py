@@ -99,6 +99,7 @@ def test_a_service_joins_a_trainers_ray_and_is_used_unless_another_is_named(tmp_
     trainer, port = Trainer(tmp_path, "ray"), free_port()
     expected = reference.score({"input": "user\nWhat is 7 + 5?\nassistant\n", "output": "12"})
     ray = [trainer.python, "-c", "from ray.scripts.scripts import main; main()"]
+    trainer.env["RAY_AUTH_MODE"] = "token"
     trainer.env["RAY_ADDRESS"] = address = f"127.0.0.1:{(ray_port := free_port())}"
     run(["get-auth-token", "--generate"], trainer.env, program=ray).check_returncode()
     start = f"start --head --block --port={ray_port} --include-dashboard=false --num-cpus=4"
