@@ -19,6 +19,7 @@ from typing import Any
 from cluster.errors import NotReady
 from cluster.integrations.driver_variables import adopt_driver_variables
 from cluster.serving.client import locate
+from cluster.serving.client.contract import PROBE_TIMEOUT_S
 from cluster.serving.client.locate import POLL_INTERVAL_S, URL_VARIABLE, find_local_url
 from cluster.serving.client.route_table import STARTUP_GRACE_S
 from cluster.serving.names import APP
@@ -50,7 +51,7 @@ class Discovery:
         if not url and app and has_supported_ray():
             # The Ray client joins the application's cluster, or waits for it on this one.
             is_elsewhere = _is_on_ray() and not is_app_served(app)
-            url = find_local_url(app, locate.PROBE_TIMEOUT_S) if is_elsewhere else None
+            url = find_local_url(app, PROBE_TIMEOUT_S) if is_elsewhere else None
         elif not url:
             url = self._wait_for_service(name, patience_s)
         return url, name or APP, key or os.environ.get(KEY_VARIABLE)

@@ -64,7 +64,7 @@ def _fetch_driver_variables(job: str) -> dict[str, str]:
     from cluster.serving.runtime.ray_private import list_jobs
 
     driver, read = list_jobs()[job], _make_reader(VARIABLES)
-    if driver.ip == ray.util.get_node_ip_address():
+    if driver.ip == ray.util.get_node_ip_address():  # type: ignore[no-untyped-call]
         return read(driver.pid)
     nodes: list[dict[str, Any]] = ray.nodes()  # type: ignore[no-untyped-call]
     if not any(node["Alive"] and node["NodeManagerAddress"] == driver.ip for node in nodes):

@@ -122,7 +122,7 @@ class LlamaLayers:
 
 
 def _attend(layer: _Layer, qkv: Tensor, attend: AttentionFn) -> Tensor:
-    query, key, value = qkv.transpose(0, 1).split([layer.n_heads, layer.n_kv, layer.n_kv])
+    query, key, value = torch.split(qkv.transpose(0, 1), [layer.n_heads, layer.n_kv, layer.n_kv])
     return attend(query, key, value, layer.attention).flatten(1)
 
 

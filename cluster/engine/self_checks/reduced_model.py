@@ -45,7 +45,7 @@ def copy_to_float32(module: Any) -> Any:
     n_first = count_trial_layers(module)
     with limit_layers(module):
         tables, matrices = _list_shared_layers(module)
-        memo = {id(layer.weight): _share(layer.weight.data) for layer in matrices}
+        memo: dict[int, Any] = {id(layer.weight): _share(layer.weight.data) for layer in matrices}
         memo |= {id(layer.weight): _share(layer.weight.data[:1].float()) for layer in tables}
         memo = _convert_parameters(module, memo)
         float32_copy = copy.deepcopy(module, memo)

@@ -12,7 +12,7 @@ import time
 
 from cluster.errors import NotReady
 from cluster.serving.client.contract import PROBE_TIMEOUT_S
-from cluster.serving.client.http_call import DEFAULT_URL
+from cluster.serving.client.http_call import DEFAULT_URL as DEFAULT_URL
 from cluster.serving.client.http_response import HttpResponse
 from cluster.serving.names import APP
 from cluster.serving.runtime.registry import list_services
