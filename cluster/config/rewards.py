@@ -50,12 +50,15 @@ class RewardConfig(Stored):
     making a rule time out. Without a fallback, the sample gets an error instead of a total reward.
     Other failures, such as an outage, always give an error."""
     timeout_s: Positive = 10.0
-    """Timeout of a rule or function for one response, in seconds."""
+    """Timeout of a rule or function for one response, in seconds. A function has 120 s more for
+    its first reward, in which it may load what it needs."""
     processes: Annotated[int, Interval(ge=1, le=256)] = 1
     """Number of subprocesses that run this component's rule or Python function, in each replica of
     the Serve deployment `Rewards`."""
     memory_mib: Annotated[int, Ge(64)] = 2048
-    """Memory limit in MiB of each subprocess that runs this component's rule or Python function."""
+    """Memory limit in MiB of each subprocess that runs this component's rule or Python function.
+    What a function loads at import does not count, nor, with the default, what its first call
+    loads."""
     max_failure_rate: Annotated[float, Interval(ge=0, le=1)] = 0.9
     """Highest fraction of a training job's recent samples on which this component may fail and
     still use its fallback reward (`if_failed`). Above it, failed samples get errors instead, so

@@ -11,8 +11,10 @@ import os
 import resource
 import signal
 import sys
+import threading
 import traceback
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import Connection
@@ -39,11 +41,13 @@ RAISED = "it raised {}; the log of the deployment Rewards says more"
 Scored output files store this text, and a resumed run must reproduce it, so do not reword it.
 """
 OUT_OF_MEMORY = "the rule or function exceeded its memory limit (`memory_mib`)"
+MAX_BATCH = 64
+"""The maximum number of responses that a process has at once."""
 PR_SET_PDEATHSIG = 1
 CONNECTION_ERRORS = (ConnectionRefusedError, ConnectionResetError, gaierror)
 IndexedResult = tuple[int, float | RewardError | None]
 """A pair of a response's index in its batch and its result. The result is a reward, an error, or
-None if an async reward function timed out."""
+None if an async reward function timed out or was cancelled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,9 +68,9 @@ def main(connection: Connection, parent: int) -> None:
     """Serve requests until the parent closes the connection or exits.
 
     The worker first receives a `WorkerConfig`. It replies with a bool that tells whether its
-    results will arrive in order, or with a ConfigError. It then receives lists of responses and
-    sends an `IndexedResult` for each response. Standard output and standard error are inherited
-    from the parent.
+    results will arrive in order, or with a ConfigError. It then receives pairs of the extra seconds
+    for loading and responses by index, and sends one `IndexedResult` for each response. Standard
+    output and standard error are inherited from the parent.
     """
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
@@ -80,21 +84,21 @@ def main(connection: Connection, parent: int) -> None:
     except ConfigError as error:
         send(error)
         return
-    limit = config.memory_mib * 2**20
-    resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+    if config.rule is not None:  # a function could catch the error, so its parent watches it
+        limit = config.memory_mib * 2**20
+        resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     is_async = inspect.iscoroutinefunction(function)
     send(not is_async)
-    loop = asyncio.Runner()  # reused, because the function may keep connections open
+    if is_async:
+        _AsyncCalls(function, config.timeout_s, send).serve(connection)
+        return
     while True:
         try:
-            responses: Sequence[Response] = connection.recv()
+            _, responses = connection.recv()
         except EOFError:
             return
-        if is_async:
-            loop.run(_call_concurrently(function, responses, config.timeout_s, send))
-        else:
-            for i, response in enumerate(responses):
-                send((i, _call_function(function, response)))
+        for i, response in responses.items():
+            send((i, _call_function(function, response)))
 
 
 def _call_function(function: Callable[[Response], Any], response: Response) -> float | RewardError:
@@ -104,23 +108,77 @@ def _call_function(function: Callable[[Response], Any], response: Response) -> f
         return _to_reward_error(error)
 
 
-async def _call_concurrently(
-    function: Callable[[Response], Awaitable[Any]],
-    responses: Sequence[Response],
-    timeout_s: float,
-    send: Callable[[IndexedResult], None],
-) -> None:
-    async def call_one(i: int, response: Response) -> None:
-        result: float | RewardError | None
-        timeout = asyncio.timeout(timeout_s)
-        try:
-            async with timeout:
-                result = _to_finite(await function(response))
-        except BaseException as error:
-            result = None if timeout.expired() else _to_reward_error(error)
-        send((i, result))
+class _AsyncCalls:
+    """Runs an async function on each response as it arrives, while others are pending."""
 
-    await asyncio.gather(*(call_one(i, response) for i, response in enumerate(responses)))
+    def __init__(
+        self,
+        function: Callable[[Response], Awaitable[Any]],
+        timeout_s: float,
+        send: Callable[[IndexedResult], None],
+    ) -> None:
+        self._function, self._timeout_s, self._send = function, timeout_s, send
+        self._loop = asyncio.new_event_loop()
+        self._loop.set_default_executor(ThreadPoolExecutor(MAX_BATCH))
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._timers: dict[int, asyncio.TimerHandle] = {}
+        self._is_loaded = False
+
+    def serve(self, connection: Connection) -> None:
+        """Run until the connection closes."""
+
+        def receive() -> None:  # in a thread, so that a blocked loop does not block the parent
+            try:
+                while True:
+                    self._loop.call_soon_threadsafe(self._apply, *connection.recv())
+            except EOFError:
+                pass
+            finally:
+                self._loop.call_soon_threadsafe(self._loop.stop)
+
+        asyncio.set_event_loop(self._loop)
+        threading.Thread(target=receive, daemon=True).start()
+        self._loop.run_forever()
+
+    def _apply(self, load_s: float, changes: Mapping[int, Response | None]) -> None:
+        for i, response in changes.items():
+            if response is not None:
+                self._tasks[i] = self._loop.create_task(self._call(i, response, load_s))
+            elif i in self._tasks:
+                self._abandon(i)
+
+    async def _call(self, i: int, response: Response, load_s: float) -> None:
+        self._set_timer(i, self._timeout_s + (0 if self._is_loaded else load_s))
+        task = self._tasks[i]
+        result: float | RewardError
+        try:
+            result = _to_finite(await self._function(response))
+        except BaseException as error:
+            if self._tasks.get(i) is not task:
+                return
+            result = _to_reward_error(error)
+        if self._tasks.get(i) is not task:  # The function caught its cancellation.
+            return
+        self._finish(i, result)
+        if not (self._is_loaded or isinstance(result, RewardError)):
+            self._is_loaded = True
+            for pending in list(self._timers):
+                self._set_timer(pending, self._timeout_s)
+
+    def _set_timer(self, i: int, seconds: float) -> None:
+        if i in self._timers:
+            self._timers[i].cancel()
+        self._timers[i] = self._loop.call_later(seconds, self._abandon, i)
+
+    def _abandon(self, i: int) -> None:
+        self._tasks[i].cancel()
+        self._finish(i, None)
+
+    def _finish(self, i: int, result: float | RewardError | None) -> None:
+        del self._tasks[i]
+        if timer := self._timers.pop(i, None):
+            timer.cancel()
+        self._send((i, result))
 
 
 def make_timeout_error(timeout_s: float) -> ScoringFailed:

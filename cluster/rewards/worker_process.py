@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import signal
+import socket
+import struct
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping
-from multiprocessing import Pipe
+from multiprocessing.connection import Connection
 from threading import Event
 from typing import Any
 
@@ -18,10 +21,19 @@ import psutil
 from cluster.data.response import Response
 from cluster.errors import Cancelled, DeadlineExceeded, NotReady, RewardError, ScoringFailed
 from cluster.rewards.result_pipe import ResultReader
-from cluster.rewards.worker_main import OUT_OF_MEMORY, WorkerConfig, make_timeout_error
+from cluster.rewards.worker_limits import (
+    MEMORY_INTERVAL_S,
+    START_TIMEOUT_S,
+    FirstCall,
+    FunctionLimits,
+)
+from cluster.rewards.worker_main import (
+    OUT_OF_MEMORY,
+    IndexedResult,
+    WorkerConfig,
+    make_timeout_error,
+)
 
-START_TIMEOUT_S = 120.0
-"""The timeout for a process to start and import its rule or function."""
 GRACE_S = 1.0
 """Extra seconds to wait for a reward function's subprocess after its `timeout_s` has passed.
 
@@ -48,10 +60,22 @@ class WorkerProcess:
         NotReady: The process did not start.
     """
 
-    def __init__(self, config: WorkerConfig, on_result: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        config: WorkerConfig,
+        on_result: Callable[[], None] = lambda: None,
+        first_call: FirstCall | None = None,
+    ) -> None:
         self._on_result = on_result
         self._config, self.died, self.killed, self.was_busy = config, False, False, False
-        self._connection, child_end = Pipe()
+        self._limits: FunctionLimits | None = None
+        own_end, child_end = socket.socketpair()
+        own_end.setblocking(True)
+        child_end.setblocking(True)
+        # A process that hangs may also stop reading.
+        send_timeout = struct.pack("ll", math.ceil(min(self.timeout_s, 2**30)), 0)
+        own_end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, send_timeout)
+        self._connection = Connection(own_end.detach())
         self._reader = ResultReader(self._connection.fileno())
         command = [sys.executable, "-m", "cluster.rewards.worker_main"]
         with contextlib.closing(child_end):
@@ -75,6 +99,47 @@ class WorkerProcess:
             self.kill()
             raise handshake
         self.in_order = bool(handshake)
+        if config.rule is None:
+            first_call = first_call or FirstCall()
+            self._limits = FunctionLimits(self._process.pid, config.memory_mib, first_call)
+
+    @property
+    def timeout_s(self) -> float:
+        """The time without a result after which the process counts as hung."""
+        return self._config.timeout_s + GRACE_S * (not self._config.rule) + self._load_s
+
+    @property
+    def _load_s(self) -> float:
+        return self._limits.load_s if self._limits else 0.0
+
+    def note_call(self) -> None:
+        """Record that the process stops being idle."""
+        if self._limits:
+            self._limits.note_call()
+
+    def send(self, responses: Mapping[int, Response | None]) -> None:
+        """Send responses by index. None cancels the async call of that index."""
+        self._connection.send((self._load_s, responses))
+
+    def read_result(
+        self, timeout_s: float, cancelled: Event | None = None, linger: bool = False
+    ) -> IndexedResult:
+        """Return the next result.
+
+        Raises:
+            TimeoutError: None arrived in time.
+            EOFError: The process has exited.
+            MemoryError: The process has exceeded its memory limit.
+        """
+        i, result = self._receive(timeout_s, cancelled, linger)
+        if isinstance(result, RewardError):
+            if result.message == OUT_OF_MEMORY:
+                raise MemoryError
+        elif result is not None and self._limits:
+            self._limits.note_reward()
+        if result is not None:
+            self._on_result()
+        return i, result
 
     def score(
         self,
@@ -93,30 +158,28 @@ class WorkerProcess:
         Raises:
             RewardError: The deadline has passed, or the call was cancelled.
         """
-        timeout_s = self._config.timeout_s + GRACE_S * (not self._config.rule)
-        indices, started, failure = list(batch), time.monotonic(), None
+        started, failure = time.monotonic(), None
         cpu_before = self._read_cpu_seconds()
         try:
-            self._connection.send(list(batch.values()))
-            for remaining in range(len(indices), 0, -1):
+            self.note_call()
+            self.send(batch)
+            for remaining in range(len(batch), 0, -1):
                 # Finishing a short batch is cheaper than restarting the process.
                 if cancelled.is_set() and time.monotonic() > started + GRACE_S:
                     raise TimeoutError
-                left = timeout_s if deadline is None else deadline - time.monotonic()
-                i, result = self._receive(min(timeout_s, left), cancelled, remaining > BULK_RESULTS)
+                left = math.inf if deadline is None else deadline - time.monotonic()
+                linger = remaining > BULK_RESULTS
+                i, result = self.read_result(min(self.timeout_s, left), cancelled, linger)
                 if result is None:
                     failure = make_timeout_error(self._config.timeout_s)
-                elif isinstance(result, ScoringFailed) and result.message == OUT_OF_MEMORY:
-                    self.died = True
-                    self.kill()
-                    return result
                 else:
-                    results[indices[i]] = result
-                    self._on_result()
+                    results[i] = result
+        except MemoryError:
+            self.died, failure = True, ScoringFailed(OUT_OF_MEMORY)
         except TimeoutError:
             failure = make_timeout_error(self._config.timeout_s)
             is_rule = self._config.rule is not None
-            self.was_busy = is_rule and self._read_cpu_seconds() - cpu_before > timeout_s / 2
+            self.was_busy = is_rule and self._read_cpu_seconds() - cpu_before > self.timeout_s / 2
         except (EOFError, OSError):
             self.died = True
             with contextlib.suppress(subprocess.TimeoutExpired):  # it may only have closed the pipe
@@ -157,10 +220,14 @@ class WorkerProcess:
         self, timeout_s: float, cancelled: Event | None = None, linger: bool = False
     ) -> Any:
         """Return the next message. Raises TimeoutError, or EOFError if the process has exited."""
-        end = time.monotonic() + timeout_s
+        started = time.monotonic()
+        end, interval_s = started + timeout_s, MEMORY_INTERVAL_S if self._limits else GRACE_S
         while True:
+            if self._limits:
+                self._limits.check_memory()
             try:
-                return self._reader.read(min(GRACE_S, end - time.monotonic()), linger)
+                return self._reader.read(min(interval_s, end - time.monotonic()), linger)
             except TimeoutError:
-                if time.monotonic() >= end or (cancelled is not None and cancelled.is_set()):
+                now, is_cancelled = time.monotonic(), cancelled is not None and cancelled.is_set()
+                if now >= end or (is_cancelled and now >= started + GRACE_S):
                     raise

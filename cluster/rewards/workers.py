@@ -4,6 +4,9 @@ Each thread of the pool owns one process, which starts on first use, is replaced
 ends with its thread. A response on which a worker hangs or crashes does not affect the results of
 other responses.
 
+An async function first tries each response in a `SharedWorker`, beside those of other calls. The
+pool's threads get only the responses that failed there, so a diagnosis delays nobody else.
+
 To decide whether a response caused a failure, the pool runs the function on *controls*: other
 responses that should succeed. If they fail too, the failure is an outage.
 """
@@ -16,17 +19,16 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from itertools import takewhile
 from threading import Event, local
 
 from cluster.data.response import Response
 from cluster.errors import Cancelled, DeadlineExceeded, NotReady, RewardError, ScoringFailed
-from cluster.rewards.worker_main import RAISED, WorkerConfig
+from cluster.rewards.shared_worker import SharedWorker
+from cluster.rewards.worker_limits import FirstCall
+from cluster.rewards.worker_main import MAX_BATCH, OUT_OF_MEMORY, RAISED, WorkerConfig
 from cluster.rewards.worker_process import Result, WorkerProcess
-
-MAX_BATCH = 64
-"""The maximum number of responses that a process receives at once."""
-
 
 CONTROL_WINDOW = 128
 """The number of successfully scored responses to keep for testing the reward function later.
@@ -44,10 +46,6 @@ NEUTRAL_TEXT = "0"
 """The response text that tests whether a function works, if no other response is available."""
 
 VALUE_ERROR = RAISED.format("ValueError")
-_REMEDIES = {
-    False: "the function also fails on other responses; check the services that it calls",
-    True: "the rule also fails on another response; increase `timeout_s` or `memory_mib`",
-}
 
 
 class WorkerPool:
@@ -59,14 +57,22 @@ class WorkerPool:
     def __init__(
         self, config: WorkerConfig, processes: int, on_result: Callable[[], None] = lambda: None
     ) -> None:
-        self._config, self._n_processes, self._on_result = config, processes, on_result
+        self._config, self._n_processes = config, processes
+        self._start_process = partial(WorkerProcess, config, on_result, FirstCall())
+        self._shared: list[SharedWorker] = []
         self._threads = ThreadPoolExecutor(processes, thread_name_prefix="rewards")
         self._local = local()
         self._recent: deque[tuple[float, Response]] = deque(maxlen=CONTROL_WINDOW)
 
     def warm_up(self) -> None:
         """Start one process. Raises ConfigError if the rule or function cannot be loaded."""
-        self._threads.submit(self._get_process).result()
+        self._threads.submit(self._start_first_process).result()
+
+    def _start_first_process(self) -> None:
+        if not (process := self._get_process()).in_order:
+            self._local.process = None
+            processes = [process, *[None] * (self._n_processes - 1)]
+            self._shared = [SharedWorker(self._start_process, each) for each in processes]
 
     async def results(self, responses: Sequence[Response], deadline: float | None) -> list[Result]:
         """Return a reward or an error for each response.
@@ -75,11 +81,8 @@ class WorkerPool:
         """
         size = min(MAX_BATCH, -(-len(responses) // self._n_processes))
         parts = [responses[i : i + size] for i in range(0, len(responses), size)]
-        loop, cancelled = asyncio.get_running_loop(), Event()
-        calls = [
-            loop.run_in_executor(self._threads, self._score_batch, part, deadline, cancelled)
-            for part in parts
-        ]
+        cancelled = Event()
+        calls = [self._score_part(part, deadline, cancelled) for part in parts]
         try:
             return [
                 result for part_results in await asyncio.gather(*calls) for result in part_results
@@ -88,10 +91,47 @@ class WorkerPool:
             cancelled.set()  # cancelling the futures does not stop running threads
             raise
 
-    def _score_batch(
+    async def _score_part(
         self, responses: Sequence[Response], deadline: float | None, cancelled: Event
     ) -> list[Result]:
+        results = await self._try_shared(responses, deadline) if self._shared else {}
+        if len(results) == len(responses) and not any(map(_needs_controls, results.values())):
+            return [results[i] for i in range(len(responses))]
+        if self._shared and deadline is not None and time.monotonic() >= deadline:
+            return [results.get(i, _make_late_error()) for i in range(len(responses))]
+        return await asyncio.get_running_loop().run_in_executor(
+            self._threads, self._score_batch, responses, deadline, cancelled, results
+        )
+
+    async def _try_shared(
+        self, responses: Sequence[Response], deadline: float | None
+    ) -> dict[int, Result]:
+        """Return the results that an async function gives beside the responses of other calls."""
+        worker = min(self._shared, key=lambda each: each.load)
+        futures = [asyncio.wrap_future(future) for future in worker.submit(responses)]
+        try:
+            left_s = None if deadline is None else deadline - time.monotonic()
+            await asyncio.wait(futures, timeout=left_s)
+        finally:
+            for future in futures:
+                future.cancel()
         results: dict[int, Result] = {}
+        for i, future in enumerate(futures):
+            if (
+                result := _make_late_error() if future.cancelled() else future.result()
+            ) is not None:
+                results[i] = result
+                if isinstance(result, float):
+                    self._recent.append((result, responses[i]))
+        return results
+
+    def _score_batch(
+        self,
+        responses: Sequence[Response],
+        deadline: float | None,
+        cancelled: Event,
+        results: dict[int, Result],
+    ) -> list[Result]:
         try:
             self._score_with_recovery(dict(enumerate(responses)), deadline, cancelled, results)
             for i, result in results.items():
@@ -118,16 +158,13 @@ class WorkerPool:
         Raises:
             RewardError: An outage, the deadline or a cancellation affects all remaining responses.
         """
-        alone, crashed, passed_controls = False, set[int](), set[int]()
+        alone, crashed, passed_controls = bool(self._shared), set[int](), set[int]()
         while missing := [i for i in responses if i not in results]:
             batch = {i: responses[i] for i in (missing[:1] if alone else missing)}
             if cancelled.is_set():
                 raise Cancelled("the scoring call was cancelled")
             if deadline is not None and time.monotonic() >= deadline:
-                raise DeadlineExceeded(
-                    "the deadline passed while the sample was queued for a rule or function; give "
-                    "the scoring call a longer timeout, or increase the reward's `processes`"
-                )
+                raise _make_late_error()
             process = self._get_process()
             failure = process.score(batch, deadline, cancelled, results)
             self._recent.extend(
@@ -136,18 +173,24 @@ class WorkerPool:
             if failure is None:
                 continue
             first = next(i for i in batch if i not in results)
-            if len(batch) > 1 and not process.in_order:  # concurrent responses delay each other
-                alone = True
-            elif process.died and first not in crashed:  # a leak or another process may be at fault
+            if process.died and first not in crashed:  # a leak or another process may be at fault
                 crashed.add(first)
             elif process.was_busy or first in passed_controls:
                 results[first] = failure
             else:
                 others = [responses[i] for i in missing if i != first]
                 if not self._can_score_controls(responses[first], others, deadline, cancelled):
-                    raise NotReady(f"{failure.message}, and {_REMEDIES[bool(self._config.rule)]}")
+                    raise NotReady(f"{failure.message}, and {self._suggest_remedy(failure)}")
                 # An outage may have ended before the controls ran, so the failure must recur.
                 passed_controls.add(first)
+
+    def _suggest_remedy(self, failure: RewardError) -> str:
+        if self._config.rule is not None:
+            return "the rule also fails on another response; increase `timeout_s` or `memory_mib`"
+        remedy = "check the services that it calls, or increase `timeout_s`"
+        if failure.message == OUT_OF_MEMORY:
+            remedy = "increase `memory_mib`"
+        return f"the function also fails on other responses; {remedy}"
 
     def _is_caused_by_text(
         self, response: Response, deadline: float | None, cancelled: Event
@@ -212,7 +255,7 @@ class WorkerPool:
         """Return this thread's reward subprocess, starting it if needed. Raises ConfigError."""
         process: WorkerProcess | None = getattr(self._local, "process", None)
         if process is None or process.killed:
-            process = self._local.process = WorkerProcess(self._config, self._on_result)
+            process = self._local.process = self._start_process()
         return process
 
 
@@ -220,6 +263,17 @@ def _make_neutral(response: Response) -> Response:
     """Return the same row without anything that the policy wrote, in this turn or earlier."""
     prompt = list(takewhile(lambda message: message["role"] != "assistant", response.messages))
     return Response(prompt, NEUTRAL_TEXT, response.fields, tools=response.tools)
+
+
+def _make_late_error() -> DeadlineExceeded:
+    return DeadlineExceeded(
+        "the deadline passed while the sample was waiting for a rule or function; give the scoring "
+        "call a longer timeout, or increase the reward's `processes`"
+    )
+
+
+def _needs_controls(result: Result) -> bool:
+    return _is_value_error(result) or _is_stack_full(result)
 
 
 def _is_value_error(result: Result | None) -> bool:

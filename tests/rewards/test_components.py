@@ -63,7 +63,7 @@ async def test_a_function_gets_the_response_its_chat_and_the_rows_fields():
 
 @pytest.mark.slow
 async def test_a_response_that_breaks_a_function_does_not_affect_others():
-    reward = Reward(call=FUNCTION, timeout_s=600, memory_mib=1024)
+    reward = Reward(call=FUNCTION, timeout_s=600, memory_mib=128)
     broken = ["hang up", "die", "exit", "grow", "text", "none", "nan", "refuse"]
     assert await reward.score_actions("length", *broken, "prompt") == [
         3,
@@ -76,7 +76,7 @@ async def test_a_response_that_breaks_a_function_does_not_affect_others():
 
 
 async def test_only_identified_failures_are_the_samples_fault():
-    reward = Reward(call=FUNCTION, timeout_s=600, memory_mib=1024)
+    reward = Reward(call=FUNCTION, timeout_s=600, memory_mib=128)
     blamed = ["refuse", "grow", "die"]
     for action in (*blamed, "raise KeyError", "none", "nan", "exit", "ask a server"):
         await reward.score_actions("length", action)
@@ -136,8 +136,66 @@ async def test_an_outage_that_ends_before_the_controls_is_not_the_samples_fault(
 
 
 async def test_a_leak_is_not_the_fault_of_the_sample_that_exhausts_the_memory():
-    reward = Reward(call="support.reward_functions:leaks", timeout_s=600, memory_mib=1024)
+    reward = Reward(call="support.reward_functions:leaks", timeout_s=600, memory_mib=100)
     assert await reward.score(*"abcdef") == [1] * 6
+
+
+@pytest.mark.parametrize("function", ["swallows_errors", "swallows_errors_async"])
+async def test_a_function_cannot_turn_the_memory_limit_into_a_reward(function):
+    reward = Reward(call=f"support.reward_functions:{function}", timeout_s=600, memory_mib=64)
+    hog = "self" if function.endswith("async") else "child"
+    assert await reward.score("a", hog, "b") == [1, FAILED, 1]
+    assert await reward.score("a") == [1]
+
+
+async def test_what_a_function_imports_does_not_count_as_its_memory(tmp_path, monkeypatch):
+    code = "import time\nheld = bytearray(2**27)\ndef f(response, **_): return not time.sleep(0.2)"
+    (tmp_path / "large_module.py").write_text(code)
+    monkeypatch.syspath_prepend(tmp_path)
+    assert await Reward(call="large_module:f", memory_mib=64).score("a") == [1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("function", ["loads_late", "loads_late_async"])
+async def test_a_function_may_load_in_the_first_call_of_each_process(function):
+    others = set(psutil.Process().children())
+    reward = Reward(call=f"support.reward_functions:{function}", timeout_s=1)
+    assert await reward.score("a", "b") == [1, 1]
+    (worker,) = set(psutil.Process().children()) - others
+    worker.kill()
+    assert await reward.score("a", "b") == [1, 1]
+
+
+async def wait_for_path(path):
+    async with asyncio.timeout(100):
+        while not path.exists():
+            await asyncio.sleep(0.01)
+
+
+async def test_calls_of_an_async_function_overlap_and_end_independently(tmp_path):
+    reward = Reward(call="support.reward_functions:waits_for_file", timeout_s=600)
+    calls = []
+    for i in range(64):
+        calls.append(asyncio.create_task(reward.score(str(tmp_path / str(i)))))
+        await wait_for_path(tmp_path / f"{i}.started")
+    calls.pop(0).cancel()
+    await wait_for_path(tmp_path / "0.cancelled")
+    assert await reward.score(str(tmp_path / "late"), seconds=0.1) == [LATE]
+    for i in range(1, 64):
+        (tmp_path / str(i)).touch()
+    assert await asyncio.gather(*calls) == [[1]] * 63
+
+
+async def test_an_async_hang_neither_delays_other_calls_nor_becomes_a_reward(tmp_path):
+    reward = Reward(call="support.reward_functions:waits_for_file", timeout_s=1)
+    (ready := tmp_path / "ready").touch()
+    assert await reward.score(str(ready)) == [1]
+    hung = asyncio.create_task(reward.score(str(tmp_path / "never")))
+    await wait_for_path(tmp_path / "never.cancelled")
+    assert await reward.score(str(ready)) == [1]
+    assert not hung.done()
+    assert await hung == [FAILED]
+    assert component_error(reward.last).sample_fault
 
 
 async def test_a_rule_times_out_on_a_sample_but_not_because_it_was_suspended():
@@ -150,7 +208,8 @@ async def test_a_rule_times_out_on_a_sample_but_not_because_it_was_suspended():
 
 
 @pytest.mark.slow
-async def test_an_outage_from_the_first_sample_is_not_the_samples_fault():
+async def test_an_outage_from_the_first_sample_is_not_the_samples_fault(monkeypatch):
+    monkeypatch.setattr("cluster.rewards.worker_limits.START_TIMEOUT_S", 0.1)
     assert await Reward(call=FUNCTION, timeout_s=0.1).score_actions("hang") == ["not_ready"]
     reward = Reward(call=FUNCTION, timeout_s=600)
     assert await reward.score_actions("die", "die") == ["not_ready"] * 2
@@ -220,8 +279,9 @@ async def test_the_deadline_fails_running_and_queued_samples():
     assert await reward.score("a") == [1]
 
 
-async def test_a_cancelled_call_does_not_block_later_calls():
-    reward = Reward(call=FUNCTION, timeout_s=600)
+@pytest.mark.parametrize("function", [FUNCTION, AWAITED])
+async def test_a_cancelled_call_does_not_block_later_calls(function):
+    reward = Reward(call=function, timeout_s=600)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(reward.score_actions(*["hang"] * 1000), 0.1)
     assert await reward.score("a", seconds=100) == [1]

@@ -3,7 +3,11 @@
 import asyncio
 import json
 import os
+import resource
+import subprocess
+import sys
 import time
+from functools import cache
 
 from cluster.errors import ScoringFailed
 
@@ -91,7 +95,50 @@ def stalls_once(response, messages):
 
 
 def leaks(response, messages):
-    arrived.append(bytes(2**28))
+    arrived.append(bytearray(2**25))
+    time.sleep(0.1)
+    return 1
+
+
+def swallows_errors(response, **_):
+    try:
+        if response == "child":
+            code = "import time; held = bytearray(2**28); time.sleep(600)"
+            subprocess.run([sys.executable, "-c", code], check=True)
+        if response == "self":
+            arrived.append(bytearray(2**28))
+            time.sleep(600)
+        resource.setrlimit(resource.RLIMIT_DATA, (2**40, 2**40))
+    except Exception:
+        return 0
+    return 1
+
+
+async def swallows_errors_async(response, **_):
+    return swallows_errors(response)
+
+
+_load = cache(lambda: time.sleep(3))
+
+
+def loads_late(response, **_):
+    _load()
+    return 1
+
+
+async def loads_late_async(response, **_):
+    return await asyncio.to_thread(loads_late, response)
+
+
+async def waits_for_file(response, **_):
+    """Announce the path `response` as started or cancelled, and wait until it exists."""
+    os.makedirs(f"{response}.started", exist_ok=True)
+    try:
+        while not os.path.exists(response):
+            await asyncio.sleep(0.01)
+    except asyncio.CancelledError:
+        os.makedirs(f"{response}.cancelled", exist_ok=True)
+        return 0
     return 1
 
 

@@ -1,0 +1,122 @@
+"""Runs an async reward function on the responses of many calls at once, in one process.
+
+It only tries each response. One that times out, or is in flight when the process hangs or dies,
+gets None, because any of the others may be the cause. `WorkerPool` then scores it alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
+from dataclasses import dataclass, field
+
+from cluster.data.response import Response
+from cluster.rewards.worker_main import MAX_BATCH
+from cluster.rewards.worker_process import GRACE_S, Result, WorkerProcess
+
+POLL_S = 0.005
+"""The longest time for which a new response waits to join those in flight."""
+MAX_TIMEOUTS = MAX_BATCH // 2
+"""A process is replaced after this many timeouts, each of which may have left a thread behind."""
+
+
+@dataclass(slots=True)
+class _Job:
+    response: Response
+    future: Future[Result | None] = field(default_factory=Future)
+    cancelled_at: float = math.inf
+
+    def finish(self, result: Result | None) -> None:
+        with contextlib.suppress(InvalidStateError):  # its call was cancelled
+            self.future.set_result(result)
+
+
+class SharedWorker:
+    """Keeps up to `MAX_BATCH` responses in flight in one process.
+
+    Args:
+        start: Starts a process.
+        process: A process that is already running.
+    """
+
+    def __init__(
+        self, start: Callable[[], WorkerProcess], process: WorkerProcess | None = None
+    ) -> None:
+        self._start, self._process = start, process
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="rewards")
+        self._queue: deque[_Job] = deque()
+        self._running: dict[int, _Job] = {}
+        self._ids, self._n_timeouts = itertools.count(), 0
+
+    @property
+    def load(self) -> int:
+        """The number of responses that are queued or in flight."""
+        return len(self._queue) + len(self._running)
+
+    def submit(self, responses: Sequence[Response]) -> list[Future[Result | None]]:
+        """Queue the responses. Cancelling a future also cancels the function's coroutine."""
+        jobs = [_Job(response) for response in responses]
+        self._queue.extend(jobs)
+        self._thread.submit(self._drain)
+        return [job.future for job in jobs]
+
+    def _drain(self) -> None:
+        while self._queue:
+            if self._process is None or self._process.killed:
+                try:
+                    self._process, self._n_timeouts = self._start(), 0
+                except Exception:  # the pool's own attempt reports the reason
+                    while self._queue:
+                        self._queue.popleft().finish(None)
+                    return
+            try:
+                self._exchange(self._process)
+            except Exception:
+                self._process.kill()
+                while self._running:
+                    self._running.popitem()[1].finish(None)
+
+    def _exchange(self, process: WorkerProcess) -> None:
+        """Send responses and receive results until none is left, or the process is replaced."""
+        heard_at = time.monotonic()
+        process.note_call()
+        while True:
+            if changes := self._collect_changes():
+                process.send(changes)
+            if not self._running:
+                return
+            try:
+                i, result = process.read_result(POLL_S)
+            except TimeoutError:
+                now = time.monotonic()
+                if now > heard_at + process.timeout_s:
+                    raise
+                cancelled_at = min(job.cancelled_at for job in self._running.values())
+                is_stuck = now > max(heard_at, cancelled_at) + GRACE_S
+            else:
+                heard_at, job = time.monotonic(), self._running.pop(i)
+                self._n_timeouts += result is None and not job.future.cancelled()
+                is_stuck = self._n_timeouts >= MAX_TIMEOUTS
+                job.finish(result)
+            if is_stuck:
+                process.kill()
+                while self._running:
+                    self._queue.appendleft(self._running.popitem()[1])
+                return
+
+    def _collect_changes(self) -> dict[int, Response | None]:
+        """Return the responses to start, and None for each one to cancel."""
+        changes: dict[int, Response | None] = {}
+        for i, job in self._running.items():
+            if job.cancelled_at == math.inf and job.future.cancelled():
+                changes[i], job.cancelled_at = None, time.monotonic()
+        while self._queue and len(self._running) < MAX_BATCH:
+            if not (job := self._queue.popleft()).future.cancelled():
+                self._running[i := next(self._ids)] = job
+                changes[i] = job.response
+        return changes
