@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import math
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -15,6 +18,9 @@ SLOW_UPLOAD_S = 1.0
 """Seconds after which an upload counts as slow."""
 MAX_BUFFERED_BODIES = 32
 """Limit on the total size of unfinished uploads, as a multiple of `max_body_bytes`."""
+KEEP_TURN_S = 4.0
+"""Seconds for which room is reserved for a rejected request. It is asked to retry after one."""
+MAX_TICKETS = 10_000
 
 
 class BodyReader:
@@ -110,7 +116,9 @@ def _make_body_size_error(max_bytes: int) -> TooLong:
 class RequestLimit:
     """Limits the requests and tokens in flight. Use it from one event loop.
 
-    Health probes bypass the limit, so they succeed under any load.
+    A rejected request draws a ticket. Room is reserved for the lowest ticket that is being retried,
+    so that newer or smaller requests cannot starve it. Health probes bypass the limit, so they
+    succeed under any load.
 
     Attributes:
         draining: Reject all new requests.
@@ -123,9 +131,12 @@ class RequestLimit:
         self._max_tokens = config.max_tokens_per_request
         self.n_in_flight = 0
         self._tokens = 0
+        self._tickets: dict[tuple[int, int | None], float] = {}
+        self._next_ticket = itertools.count()
+        self._turn, self._reserved_tokens, self._reserved_until = math.inf, 0, 0.0
 
     @contextmanager
-    def admit(self, min_tokens: int) -> Iterator[None]:
+    def admit(self, min_tokens: int, request_id: int | None = None) -> Iterator[None]:
         """Count a request as in flight while the `with` block runs, or reject it.
 
         The sum of `min_tokens` over all requests in flight is limited too, by the same setting that
@@ -134,6 +145,7 @@ class RequestLimit:
         Args:
             min_tokens: A lower bound on the request's tokens, which assumes 16 characters per
                 token. English has 4 to 5, so the true count can be a few times larger.
+            request_id: A number that a retry repeats. Without one, the size identifies a request.
 
         Raises:
             Overloaded: Too many requests or tokens are in flight.
@@ -144,18 +156,26 @@ class RequestLimit:
                 "the service is shutting down and rejects new requests; retry later or use "
                 "another instance"
             )
-        if self.n_in_flight >= self._max_requests:
-            raise Overloaded(
-                f"too many requests are in flight ({self.n_in_flight}); retry later, or raise "
+        key = min_tokens, request_id
+        n_requests, n_tokens = self.n_in_flight, self._tokens + min_tokens
+        if time.monotonic() > self._reserved_until:
+            self._turn = math.inf
+        if self._turn < self._tickets.get(key, math.inf):
+            n_requests, n_tokens = n_requests + 1, n_tokens + self._reserved_tokens
+        if n_requests >= self._max_requests:
+            raise self._reject(
+                key,
+                f"too many requests are in flight ({n_requests}); retry later, or raise "
                 "http.max_requests",
-                retry_after_s=1.0,
             )
-        if self.n_in_flight and self._tokens + min_tokens > self._max_tokens:
-            raise Overloaded(
+        if n_requests and n_tokens > self._max_tokens:
+            raise self._reject(
+                key,
                 "too many tokens are in flight in other requests; retry later, or raise "
                 "http.max_tokens_per_request, which also limits the total over all requests",
-                retry_after_s=1.0,
             )
+        if self._tickets.pop(key, None) == self._turn:
+            self._turn = math.inf
         self.n_in_flight += 1
         self._tokens += min_tokens
         try:
@@ -163,3 +183,13 @@ class RequestLimit:
         finally:
             self.n_in_flight -= 1
             self._tokens -= min_tokens
+
+    def _reject(self, key: tuple[int, int | None], message: str) -> Overloaded:
+        if key not in self._tickets:  # It may never be retried, so nothing is reserved yet.
+            self._tickets[key] = next(self._next_ticket)
+            if len(self._tickets) > MAX_TICKETS:
+                del self._tickets[next(iter(self._tickets))]
+        elif self._tickets[key] <= self._turn:
+            self._turn, self._reserved_tokens = self._tickets[key], key[0]
+            self._reserved_until = time.monotonic() + KEEP_TURN_S
+        return Overloaded(message, retry_after_s=1.0)

@@ -123,7 +123,7 @@ class Service:
             NotReady: The service is shutting down.
             Overloaded: Too many requests or tokens are in flight.
         """
-        with self.limit.admit(query.min_tokens):
+        with self.limit.admit(query.min_tokens, query.first_sample_id):
             adapter = query.adapter or await self.adapters.resolve(
                 query.model, self.scorer, query.deadline_s
             )

@@ -4,13 +4,15 @@ import asyncio
 import json
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import httpx
 import pytest
 
 from cluster.config import HttpConfig
-from cluster.serving.http.limits import RequestLimit
+from cluster.errors import Overloaded
+from cluster.serving.http.limits import KEEP_TURN_S, RequestLimit
 
 BODY = b'{"conversations": [{"ids": [1, 2, 3, 4]}]}'
 FULL = {"max_body_bytes": len(BODY)}
@@ -71,12 +73,56 @@ def test_admission_limits_requests_and_tokens_and_stops_while_draining(connect):
 
     with limit.admit(1), limit.admit(1):
         assert statuses() == [429, 429, 429, 200]
+    assert statuses() == [200] * 4
     with limit.admit(7):
         assert statuses() == [429, 429, 429, 200]
+    assert statuses() == [200] * 4
     with limit.admit(6):
         assert statuses() == [200] * 4
     limit.draining = True
     assert statuses() == [503] * 4
+
+
+@pytest.mark.parametrize("settings", [{"max_tokens_per_request": 10}, {"max_requests": 3}], ids=str)
+async def test_requests_are_admitted_in_turn(virtual_time, settings):
+    limit, n_small = RequestLimit(HttpConfig(**settings)), 0
+
+    async def send(n_tokens, request_id):
+        while True:
+            with suppress(Overloaded), limit.admit(n_tokens, request_id):
+                return await asyncio.sleep(3)
+            await asyncio.sleep(1)
+
+    async def send_small(first_id):
+        nonlocal n_small
+        await asyncio.sleep(first_id / 1000)
+        for request_id in range(first_id, first_id + 100):
+            await send(3, request_id)
+            n_small += 1
+
+    others = [asyncio.create_task(send_small(100 * i)) for i in range(6)]
+    await asyncio.sleep(10.05)
+    n_before = n_small
+    await send(10, -1)
+    assert n_small - n_before <= 2 * len(others)
+    await asyncio.gather(*others)
+
+
+async def test_requests_that_are_not_retried_do_not_block_the_service(virtual_time):
+    limit = RequestLimit(HttpConfig(max_requests=1))
+
+    def is_admitted(request_id):
+        with suppress(Overloaded), limit.admit(1, request_id):
+            return True
+        return False
+
+    with limit.admit(1):
+        assert not is_admitted("once")
+    with limit.admit(1):
+        assert [is_admitted("twice"), is_admitted("twice")] == [False, False]
+    assert not is_admitted("new")
+    await asyncio.sleep(KEEP_TURN_S + 1)
+    assert is_admitted("newer")
 
 
 @pytest.mark.parametrize(("allowed", "status"), [(6, 200), (5, 413)])
