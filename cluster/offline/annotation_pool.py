@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, chain, islice
+from functools import partial
+from itertools import accumulate, chain, count, islice
 from typing import Any, TypeVar
 
 from cluster.config import EngineConfig, TransformConfig
@@ -15,7 +16,7 @@ from cluster.data.files.input_files import STDIN
 from cluster.data.files.jsonl import BrokenRow, Row, to_json_line
 from cluster.data.files.reader import parse_text, read_texts
 from cluster.data.results import Scorer, raise_retryable
-from cluster.errors import InvalidInput, RewardError
+from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.offline.adjacent_groups import count_group_rows
 from cluster.offline.identity import ScorerIdentity, pin_scorer
 from cluster.offline.score_file import score_rows
@@ -24,6 +25,8 @@ from cluster.offline.service_watch import ServiceSettings
 from cluster.types import Conversation, Score
 
 ROWS_PER_BLOCK = 64
+MAX_BLOCK_RETRIES = 3
+"""How often a block is given to a new worker after the death of its own."""
 T = TypeVar("T")
 RowText = tuple[int, str, str]
 """An unparsed dataset row: (row number, JSON text, error message).
@@ -108,26 +111,21 @@ def annotate(source: str, pool: PoolConfig, skip: int = 0) -> Generator[Annotate
     Raises:
         InvalidInput: If the source does not exist.
         ConfigError: If a score comes from another model than `pool.identity`.
-        RewardError: If scoring fails temporarily. To continue, call again with `skip` increased by
-            the number of rows received.
+        RewardError: If scoring fails temporarily, or workers keep dying. To continue, call again
+            with `skip` increased by the number of rows received.
     """
     import ray
     from ray.exceptions import RayTaskError
 
-    make: Any = ray.remote(_Worker).options(
-        num_gpus=pool.gpus,
-        num_cpus=0 if pool.app else 1,
-        max_restarts=-1,
-        max_task_retries=-1,
-    )
+    make: Any = ray.remote(_Worker).options(num_gpus=pool.gpus, num_cpus=0 if pool.app else 1)
     if pool.sends_groups and pool.groups:
         blocks, n_repeated = _split_between_groups(source, pool.groups, skip)
     else:
         blocks, n_repeated = split_into_chunks(read_texts(source, skip), ROWS_PER_BLOCK), 0
     workers = [make.remote(pool) for _ in range(pool.n)]
     try:
-        results = chain.from_iterable(map(ray.get, _submit_blocks(workers, blocks)))
-        yield from islice(results, n_repeated, None)
+        results = _score_blocks(workers, partial(make.remote, pool), blocks)
+        yield from islice(chain.from_iterable(results), n_repeated, None)
     except RayTaskError as error:
         raise _unwrap_error(error) from None
     finally:
@@ -167,23 +165,55 @@ def _split_between_groups(
     return read_blocks(), skip - start
 
 
-def _submit_blocks(workers: Sequence[Any], blocks: Iterable[list[RowText]]) -> Iterator[Any]:
-    """Yield a reference to each block's result in order, with two blocks in flight per worker."""
-    import ray
+def _score_blocks(
+    workers: list[Any], create_worker: Callable[[], Any], blocks: Iterable[list[RowText]]
+) -> Iterator[list[Annotated]]:
+    """Yield each block's result in order, with two blocks in flight per worker.
 
-    in_flight: deque[Any] = deque()
-    busy: dict[Any, Any] = {}
+    A dead worker is replaced in `workers`. Ray's restarts have no limit per block.
+    """
+    import ray
+    from ray.exceptions import OutOfMemoryError, RayActorError
+
+    in_flight: deque[tuple[Any, int, Any, list[RowText]]] = deque()
+
+    def collect() -> list[Annotated]:
+        ref, slot, worker, block = in_flight.popleft()
+        for n_retries in count():
+            try:
+                rows: list[Annotated] = ray.get(ref)
+                return rows
+            except (RayActorError, OutOfMemoryError) as error:
+                if getattr(error, "actor_init_failed", False):
+                    raise _unwrap_error(error) from None
+                if n_retries == MAX_BLOCK_RETRIES:
+                    raise _make_death_error(block, error) from None
+            if workers[slot] is worker:
+                ray.kill(worker)
+                workers[slot] = create_worker()
+            worker = workers[slot]
+            ref = worker.annotate.remote(block)
+        raise AssertionError("unreachable")
+
     for block in blocks:
         if len(in_flight) >= 2 * len(workers):
-            yield in_flight.popleft()
-        done = set(ray.wait(list(busy), num_returns=len(busy), timeout=0)[0]) if busy else set()
-        busy = {ref: worker for ref, worker in busy.items() if ref not in done}
-        loads = Counter(busy.values())
-        worker = min(workers, key=lambda one: loads[one])
-        ref = worker.annotate.remote(block)
-        busy[ref] = worker
-        in_flight.append(ref)
-    yield from in_flight
+            yield collect()
+        slots = {ref: slot for ref, slot, *_ in in_flight}
+        busy = ray.wait(list(slots), num_returns=len(slots), timeout=0)[1] if slots else []
+        loads = Counter(slots[ref] for ref in busy)
+        slot = min(range(len(workers)), key=loads.__getitem__)
+        in_flight.append((workers[slot].annotate.remote(block), slot, workers[slot], block))
+    while in_flight:
+        yield collect()
+
+
+def _make_death_error(block: Sequence[RowText], error: Exception) -> NotReady:
+    return NotReady(
+        f"{MAX_BLOCK_RETRIES + 1} workers in a row died before they had scored lines {block[0][0]} "
+        f"to {block[-1][0]}. The usual cause is a lack of memory; free some or lower --engines, "
+        "and rerun the command, which keeps the finished rows. Ray reports: "
+        + " ".join(str(error).split())[:600]
+    )
 
 
 class _Worker:

@@ -2,6 +2,7 @@
 
 import json
 import os
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock, patch
@@ -16,6 +17,7 @@ from cluster import EngineConfig, OfflineScorer, annotate_file
 from cluster.cli import main
 from cluster.config import TransformConfig
 from cluster.errors import InvalidInput, NotFinite, NotReady
+from cluster.offline import annotation_pool
 
 ROWS = [
     {"prompt": f"Question {i}?", "responses": [f"answer {j} of {i}" for j in range(1 + i % 4)]}
@@ -180,6 +182,34 @@ def test_groups_span_rows_and_shards(local_workers, annotate, smallest_checkpoin
 def test_strict_stops_at_the_first_invalid_row_and_cleans_up(local_workers, annotate):
     assert "line 4: not JSON" in annotate("--strict", status=2)
     assert (OUT.exists(), ray.kill.call_count) == (False, 1)
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("n_deaths", [3, 4])
+def test_a_block_outlasts_three_dead_workers_and_finished_rows_are_kept(
+    ray_cluster, tmp_path, monkeypatch, n_deaths
+):
+    class Worker:
+        def __init__(self, pool):
+            if len(os.listdir(tmp_path / "deaths")) == 1:
+                self.die()
+
+        def annotate(self, block):
+            if block[0][0] > 1 and len(os.listdir(tmp_path / "deaths")) < n_deaths:
+                self.die()
+            return [number for number, *_ in block]
+
+        def die(self):
+            (tmp_path / "deaths" / str(os.getpid())).touch()
+            os._exit(1)
+
+    (tmp_path / "deaths").mkdir()
+    monkeypatch.setattr(annotation_pool, "_Worker", Worker)
+    source, lines = str(write_lines(tmp_path / "in.jsonl", ROWS)), []
+    gives_up = pytest.raises(NotReady, match=r"4 workers in a row died .* lines 65 to 128.*--eng")
+    with gives_up if n_deaths > 3 else nullcontext():
+        lines += annotation_pool.annotate(source, annotation_pool.PoolConfig(EngineConfig()))
+    assert lines == list(range(1, 65 if n_deaths > 3 else 151))
 
 
 @pytest.mark.ray
