@@ -84,7 +84,7 @@ fields_option = click.option(
 @click.option(
     "--app", metavar="NAME", help="Score with this running Serve application instead of --model."
 )
-@api_key_option("API key for --url.")
+@api_key_option("API key for HTTP.")
 @click.option(
     "--per-turn",
     is_flag=True,

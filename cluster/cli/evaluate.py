@@ -68,7 +68,7 @@ def contender_options(command: F) -> F:
                 metavar="URL",
                 help="URL of a running service to evaluate. Repeatable.",
             ),
-            api_key_option("API key for every --url."),
+            api_key_option("API key for every service over HTTP."),
         )
     ):
         command = decorate(command)
@@ -102,7 +102,7 @@ def build_models(
             engine(build_engine_config(**split_revision(model), **engine_settings))
             for model in local_models
         ),
-        *map(application, apps),
+        *(application(app, api_key) for app in apps),
         *(service(url, api_key) for url in urls),
     ]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -29,11 +30,11 @@ from cluster.data.files.jsonl import STDIO
 @click.argument("out", metavar="OUT", type=OutFile())
 @click.option("--url", metavar="URL", help="Ask the service at this URL instead of --model.")
 @click.option("--app", metavar="NAME", help="Ask this running Serve application instead.")
-@api_key_option("API key for --url.")
+@api_key_option("API key for HTTP.")
 @click.option(
     "--plot",
     type=OutFile(),
-    show_default="OUT.png",
+    show_default="OUT.png, if matplotlib is installed",
     help="File to save the plot to: .png, .svg or .pdf.",
 )
 @by_option
@@ -75,6 +76,9 @@ def rescore(
         and out.resolve().is_relative_to(Path(source).resolve())
     ):
         raise click.UsageError("OUT is inside IN and would be read as input next time; move it out")
+    can_plot = find_spec("matplotlib") is not None  # The client does not depend on it.
+    if plot is not None and not can_plot:
+        raise click.UsageError("--plot needs matplotlib; install it, or remove --plot")
     config = build_engine_config(**options) if service is None else None
     from cluster.offline.second_opinion import rescore_file
 
@@ -96,7 +100,7 @@ def rescore(
         )
     for line in opinion.lines():
         echo(line, err=out == STDIO)
-    plot = plot or (None if out == STDIO else out.with_name(f"{out.name}.png"))
+    plot = plot or (None if out == STDIO or not can_plot else out.with_name(f"{out.name}.png"))
     if plot is not None:
         opinion.table.draw(plot, by or "stored reward", opinion.other)
         echo(f"The plot is in {plot}.", err=out == STDIO)

@@ -9,7 +9,7 @@ from typing import Any
 from cluster.config import EngineConfig
 from cluster.data.results import Scorer
 from cluster.engine.checkpoint import read_chat_template
-from cluster.offline.scorers import DEFAULT_TIMEOUT_S, UrlScorer, app_scorer, engine_scorer
+from cluster.offline.scorers import DEFAULT_TIMEOUT_S, UrlScorer, engine_scorer, find_scorer
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,9 +44,12 @@ def engine(config: EngineConfig) -> EvaluatedModel:
     return EvaluatedModel(name, lambda: engine_scorer(config), made_from, in_process=True)
 
 
-def application(app: str) -> EvaluatedModel:
-    """Return an `EvaluatedModel` that gets its rewards from the Ray Serve application `app`."""
-    return EvaluatedModel(f"app {app}", lambda: app_scorer(app), {"app": app})
+def application(app: str, key: str | None = None) -> EvaluatedModel:
+    """Return an `EvaluatedModel` that gets its rewards from the Ray Serve application `app`.
+
+    `key` is the API key, in case the application is found over HTTP.
+    """
+    return EvaluatedModel(f"app {app}", lambda: find_scorer(app, api_key=key), {"app": app})
 
 
 def service(url: str, key: str | None = None) -> EvaluatedModel:

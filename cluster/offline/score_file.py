@@ -21,7 +21,6 @@ from cluster.data.files.jsonl import (
 )
 from cluster.data.files.reader import usable_rows
 from cluster.data.results import Scorer, raise_retryable
-from cluster.engine.checkpoint import require_adapter
 from cluster.errors import ConfigError, RewardError
 from cluster.offline.identity import ScorerIdentity, pin_scorer
 from cluster.offline.plurals import format_count
@@ -31,8 +30,7 @@ from cluster.offline.score_rows import ScoredRow as ScoredRow
 from cluster.offline.score_rows import score_rows as score_rows
 from cluster.offline.scorers import (
     DEFAULT_TIMEOUT_S,
-    UrlScorer,
-    app_scorer,
+    find_scorer,
     has_group_rewards,
     identify_scorer,
 )
@@ -133,7 +131,7 @@ def score_file(
         on_tokens: Called with the number of tokens just scored.
         app: A running Serve application to use instead of `config`.
         url: The HTTP address of a running service to use instead of `config`.
-        api_key: The API key of the service at `url`.
+        api_key: The API key of a service that is called over HTTP.
         fields: Columns to send with each response, for the service's rule-based rewards and reward
             functions. An example is `answer`.
         patience_s: Seconds to wait for a service that makes no progress.
@@ -207,18 +205,16 @@ def open_scorer(
     on_tokens: Callable[[int], Any],
 ) -> FileScorer:
     """Connect to the service or load the model. See `score_file` for the arguments."""
-    if url is not None:
-        service: Scorer = UrlScorer(url, api_key, patience_s, adapter)
-    elif app is not None:
-        service = app_scorer(app, patience_s, adapter)
-    else:
+    if url is None and app is None:
         return FileScorer(*_load_model(config or EngineConfig(), adapter, on_tokens))
+    service = find_scorer(app, url, api_key, patience_s, adapter)
     return FileScorer(*_use_service(service, on_tokens), None, has_group_rewards(service))
 
 
 def _load_model(
     config: EngineConfig, adapter: str, on_tokens: Callable[[int], None]
 ) -> tuple[Scorer, ScorerIdentity, ModelInfo]:
+    from cluster.engine.checkpoint import require_adapter
     from cluster.engine.offline import OfflineScorer  # importing torch takes seconds
 
     require_adapter(config, adapter)

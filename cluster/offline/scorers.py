@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Any
 from cluster.config import EngineConfig
 from cluster.data.files.groups import Response
 from cluster.data.results import JUDGE_AS_REWARD_MESSAGE, Scorer, raise_retryable
-from cluster.engine.checkpoint import require_adapter
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady, RewardError
 from cluster.offline.identity import ScorerIdentity
 from cluster.offline.service_watch import ServiceSettings, ServiceWatch
-from cluster.rewards.judges.trial import make_trial_fields
 from cluster.serving.client.plan_json import redact_rewards
+from cluster.serving.names import APP
 from cluster.types import SCORING_VERSION, Conversation, Message, ModelInfo, Score
 
 if TYPE_CHECKING:
@@ -53,10 +52,26 @@ def scorer(
 
 def engine_scorer(config: EngineConfig, adapter: str = "") -> Scorer:
     """Load an engine in this process. Raises ModelRefused or ConfigError, like `Engine.load`."""
+    from cluster.engine.checkpoint import require_adapter
     from cluster.engine.offline import OfflineScorer
 
     require_adapter(config, adapter)
     return partial(OfflineScorer.load(config).score, adapter=adapter)
+
+
+def find_scorer(
+    app: str | None,
+    url: str | None = None,
+    api_key: str | None = None,
+    patience_s: float = DEFAULT_TIMEOUT_S,
+    adapter: str = "",
+) -> Scorer:
+    """Connect to the service that a command's `--app` or `--url` names; see `find_service`."""
+    from cluster.serving.client.locate import find_service
+
+    if (url := find_service(app, url=url)) is not None:
+        return UrlScorer(url, api_key, patience_s, adapter)
+    return app_scorer(app or APP, patience_s, adapter)
 
 
 def app_scorer(
@@ -313,6 +328,8 @@ def identify_components(
         n = (plan.total.group_size or 2) if name in plan.group_names else 1
         options: dict[str, Any] = {"groups": [0] * n} if n > 1 else {}
         if judge := plan.rewards[name].judge:
+            from cluster.rewards.judges.trial import make_trial_fields  # The client lacks Jinja.
+
             options["fields"] = [make_trial_fields(judge)] * n
         result, *_ = score([_PROBE_CHAT] * n, rewards=[name], **options)
         raise_retryable([result])

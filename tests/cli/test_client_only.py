@@ -14,6 +14,8 @@ from trainers import reference
 from cluster.serving.deployment.local_cluster import free_port
 
 SERVE = ["serve", "tiny", "--device=cpu", "--dtype=float32"]
+ROW = {"prompt": "What is 7 + 5?", "responses": ["12"]}
+PAIR = {"prompt": "What is 7 + 5?", "chosen": "12", "rejected": "Bananas."}
 TRAINER = """
 import ray
 from cluster.errors import NotReady
@@ -66,6 +68,17 @@ class Trainer:
             assert status["queue"]["asleep"] == level
         assert "got the reward" in self.command("doctor reward", **variables)
 
+    def check_scoring(self, service):
+        (self.folder / "in.jsonl").write_text(json.dumps(ROW))
+        self.command(f"score in.jsonl --out first.jsonl {service}")
+        self.command(f"rescore first.jsonl second.jsonl {service}")
+        row = json.loads((self.folder / "second.jsonl").read_text())
+        assert row["rewards"] + row["other_rewards"] == pytest.approx([expected()] * 2, abs=1e-4)
+
+
+def expected():
+    return reference.score({"input": "user\nWhat is 7 + 5?\nassistant\n", "output": "12"})
+
 
 @pytest.fixture(scope="module")
 def without_ray(tmp_path_factory):
@@ -76,8 +89,11 @@ def test_the_client_needs_none_of_the_packages_that_trainers_pin():
     assert not re.search(r"torch|transformers|ray|<|==", str(client_only.PROJECT["dependencies"]))
 
 
-@pytest.mark.parametrize("line", ["serve tiny", "demo", "doctor tiny", "verify"])
+@pytest.mark.parametrize(
+    "line", ["serve tiny", "demo", "doctor tiny", "verify", "score in --model=tiny"]
+)
 def test_a_command_that_needs_the_service_says_so_in_one_line(without_ray, line):
+    (without_ray.folder / "in").write_text(json.dumps(ROW))
     done = without_ray.run("-m", "cluster", *line.split())
     assert done.returncode == 2
     assert re.fullmatch(r"Error: .* needs the whole reward-cluster package; .*\n", done.stderr)
@@ -93,11 +109,21 @@ def test_commands_reach_a_private_service_without_ray(without_ray):
         assert f"localhost:{port} is awake" in trainer.command("wake", **elsewhere)
         assert trainer.run("-m", "cluster", "wake", "--app=other", **elsewhere).returncode == 2
 
+        trainer.check_scoring(f"--url=localhost:{port}")
+        trainer.check_scoring("--app=reward")
+        other = trainer.run("-m", "cluster", "score", "in.jsonl", "--app=other", **elsewhere)
+        assert (other.returncode, other.stdout) == (2, "")
+
+        (pairs := trainer.folder / "pairs.jsonl").write_text(json.dumps(PAIR))
+        code = "import ray; ray.__version__ = '2.48.0'; from cluster.cli import main; main()"
+        evaluate = ["evaluate", "pairs", pairs, "--app=reward"]
+        done = run(evaluate, trainer.service_env, program=[sys.executable, "-c", code])
+        assert done.returncode == 0, done.stderr
+
 
 @pytest.mark.ray
 def test_a_service_joins_a_trainers_ray_and_is_used_unless_another_is_named(tmp_path):
     trainer, port = Trainer(tmp_path, "ray"), free_port()
-    expected = reference.score({"input": "user\nWhat is 7 + 5?\nassistant\n", "output": "12"})
     ray = [trainer.python, "-c", "from ray.scripts.scripts import main; main()"]
     trainer.env["RAY_AUTH_MODE"] = "token"
     trainer.env["RAY_ADDRESS"] = address = f"127.0.0.1:{(ray_port := free_port())}"
@@ -112,8 +138,9 @@ def test_a_service_joins_a_trainers_ray_and_is_used_unless_another_is_named(tmp_
 
         done = run(serve, trainer.service_env)
         assert done.returncode == 0, done.stderr
-        assert float(trainer.train()) == pytest.approx(expected, abs=1e-4)
+        assert float(trainer.train()) == pytest.approx(expected(), abs=1e-4)
         trainer.check_commands()
+        trainer.check_scoring("--app=reward")
 
         # Ray's workers do not inherit these variables.
         url, briefly = f"http://127.0.0.1:{port}", {"REWARD_CLUSTER_PATIENCE_S": "1"}

@@ -188,6 +188,7 @@ def test_an_evaluation_does_not_store_a_judges_credentials(url, source, tmp_path
     config = parse_config(ClusterConfig, {"rewards": {"style": {"judge": judge}}})
     client = HttpClient(url)
     client.reward_plan = lambda _: RewardPlan.from_config(config)  # Ray clients see the whole plan.
+    monkeypatch.setattr("cluster.serving.client.locate.find_service", Mock(return_value=None))
     monkeypatch.setattr("cluster.serving.runtime.ray_session.join_service", Mock())
     monkeypatch.setattr("cluster.serving.client.connect.RewardService", lambda *_, **__: client)
     evaluate("pairs", source, [application("reward")], out=tmp_path / "out", resamples=10)
