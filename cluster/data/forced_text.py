@@ -1,7 +1,7 @@
-"""Tells text that a trainer forced into the policy's turn from a tool's output.
+"""Recognizes text that a trainer forced into the policy's turn.
 
-Both have the loss mask 0, which only means that they are not trained on. Where neither a stop token
-nor turn markers separate masked text from the turn, the text itself has to show who wrote it.
+Forced text and a tool's output both have the loss mask 0. Tools can return anything, so masked text
+is their output unless it has one of the few forms here.
 """
 
 from __future__ import annotations
@@ -9,63 +9,88 @@ from __future__ import annotations
 import re
 
 from cluster.data.response import split_reasoning
+from cluster.data.text.reasoning import REASONING_TAGS, tag_pattern
 
-_TAIL_CHARS = 2000
-"""How much of the end of a turn is searched for a call."""
-_TOOL_TAG = r"(?!(?:seed:)?think>|answer>)([A-Za-z][\w:-]{0,40})"
-_OUTPUT_START = re.compile(
-    rf"\s*+(?:<{_TOOL_TAG}[ >]|<\|\w*(?:result|output|response|observation)\w*\|>"
-    rf"|(?i:```output|(?:observation|output|result|tool|user)[ \d]{{0,4}}:))"
+_MAX_PHRASE_CHARS = 500
+"""The longest text that a trainer is assumed to force."""
+_REASONING_END = re.compile("|".join(tag_pattern(tags.closing) for tags in REASONING_TAGS))
+_MARKUP = re.compile(r"<(?!/?answer>)[^\s<>][^<>\n]{0,80}>")
+_NOT_PROSE = re.compile(r"(?m)[:<>{}`=|]|^[ \t]*+[\d(\[]")
+_SECOND_THOUGHT = re.compile(
+    r"\A\s*(?:(?:But |Oh,? )?[Ww]ait(?: a \w+)?(?:[,.!…—]|\s*\Z)|Hmm+\b|Alternatively\b|Let me\b)"
+    r"|\bWait\s*\Z|[,，] ?\Z"
 )
-_CLOSING_TAG = re.compile(rf"</{_TOOL_TAG}>")
-_TAGGED_CALL = re.compile(rf"{_CLOSING_TAG.pattern}\Z")
-_UNTAGGED_CALL = re.compile(
-    r'(?m)(?:```|\{\s*+"(?s:.*)\}\]?|^Action[\w ]{0,8}:.*|\b[a-z_][\w.]{3,40}[(\[].*[)\]])\Z'
+_ANSWER_OPENING = r"(?:(?:\$\$?|\\[\[(])\s*)?\\boxed\{|<answer>"
+_LEAD_IN = re.compile(
+    r"(?i)(?:(?:\A|(?<=[.!\n]))[\s#*]*+(?:(?:so|thus|therefore|hence),? )?(?:the |my )?"
+    r"(?:final answer(?: is)?|answer is)|\A[\s#*]*+answer(?=\**:))"
+    rf"[\s*:]*+(?:{_ANSWER_OPENING})?\s*|(?:{_ANSWER_OPENING})\s*"
 )
-_FORCING = re.compile(r"\A\s*+Wait\b|(?:\bWait,?|(?i:answer(?: is)?)[*:]{1,3}|\\boxed\{)\s*\Z")
-_LEAD_IN = re.compile(r"[,:{] ?\Z")
+_ANSWER_END = re.compile(r"\s*(?:</answer>|\}[$.]*)\s*")
+_MID_TEXT = re.compile(r"[\w.,;!?]\s*\Z")
 
 
-def is_forced(before: str, text: str, after: str) -> bool:
-    """Return whether masked `text` is part of the policy's turn.
+def is_forced(before: str, text: str, ends_turn: bool) -> bool:
+    """Return whether masked `text` is evidently part of the policy's turn.
 
     Args:
         before: The turn so far, with its prefill.
         text: Masked text without turn markers.
-        after: What the policy wrote next, or the stop token that ends the masked text.
+        ends_turn: Whether a masked stop token follows `text`.
     """
-    tail = before.rstrip()[-_TAIL_CHARS:]
-    if _OUTPUT_START.match(text) or _TAGGED_CALL.search(tail):
+    if len(text) > _MAX_PHRASE_CHARS:
         return False
-    # The start of the output may be the stop string, which the policy writes.
-    is_call = _UNTAGGED_CALL.search(tail) or _OUTPUT_START.fullmatch(tail.rpartition("\n")[2])
-    is_reasoning = not split_reasoning(before).closed
-    # A budget can run out anywhere, also after text that resembles a call.
-    if ends_reasoning(text):
-        return is_reasoning or not is_call
-    if _CLOSING_TAG.search(text):
-        return False
-    if _FORCING.search(text):
-        return True
-    if is_call:
-        return False
-    if is_reasoning or _LEAD_IN.search(text) or ends_reasoning(after):
-        return True
-    starts_line = "\n" in (before[-1:], text[:1])
-    ends_line = "\n" in (text[-1:], after[:1])
-    return bool(after) and not (starts_line and ends_line)
+    if _ends_reasoning(text):
+        return not split_output(before, text)[0]
+    return (
+        (_is_prose(text) and bool(_SECOND_THOUGHT.search(text)))
+        or _leads_to_answer(text)
+        or _closes_answer(before, text)
+        or (ends_turn and _finishes_turn(before, text))
+    )
 
 
-def split_output(text: str) -> tuple[str, str]:
-    """Return a tool's output, and a forced end of the reasoning that follows its closing tag."""
-    opening = _OUTPUT_START.match(text)
-    if opening and opening[1]:
-        output, closing, rest = text.rpartition(f"</{opening[1]}>")
-        if closing and ends_reasoning(rest):
-            return output + closing, rest.lstrip()
-    return text, ""
+def split_output(before: str, text: str) -> tuple[str, str]:
+    """Return the tool's output in masked `text`, and a forced end of the reasoning after it."""
+    closing = _REASONING_END.search(text) if _ends_reasoning(text) else None
+    if closing is None or len(tail := text[closing.end() :]) > _MAX_PHRASE_CHARS:
+        return text, ""
+    tags = list(_MARKUP.finditer(text, 0, closing.start()))
+    start = tags[-1].end() if len(tags) > 1 else 0
+    has_phrase = _is_prose(text[start : closing.start()])
+    is_budget = has_phrase and not split_reasoning(before).closed and not _MARKUP.search(tail)
+    if tail.strip() and not (is_budget or _leads_to_answer(tail)):
+        return text, ""
+    start = start if has_phrase else closing.start()
+    return text[:start], text[start:].lstrip()
 
 
-def ends_reasoning(text: str) -> bool:
+def _ends_reasoning(text: str) -> bool:
     """Return whether `text` closes reasoning that began before it."""
     return bool(split_reasoning(text).prefill)
+
+
+def _is_prose(text: str) -> bool:
+    return len(text) <= _MAX_PHRASE_CHARS and not _NOT_PROSE.search(text)
+
+
+def _leads_to_answer(text: str) -> bool:
+    """Return whether `text` is a phrase that stops where the final answer begins."""
+    last = next((m for m in _LEAD_IN.finditer(text) if m.end() == len(text)), None)
+    return last is not None and _is_prose(text[: last.start()])
+
+
+def _closes_answer(before: str, text: str) -> bool:
+    opening = "<answer>" if "<" in text else "\\boxed{"
+    return bool(_ANSWER_END.fullmatch(text)) and opening in before
+
+
+def _finishes_turn(before: str, text: str) -> bool:
+    """Return whether `text`, which a stop token follows, reads as the rest of the policy's text."""
+    if _MARKUP.search(text) or text[-1].isspace():
+        return False
+    last_line = before.rstrip().rpartition("\n")[2][-_MAX_PHRASE_CHARS:]
+    if not re.search(r"\w", text) or _LEAD_IN.match(text) or _leads_to_answer(last_line):
+        return True
+    is_same_line = "\n" not in before[-1:] + text[:1]
+    return bool(_MID_TEXT.search(last_line)) and (is_same_line or _is_prose(text))

@@ -97,8 +97,9 @@ def read_masked_rollout(
     prefill = THINK * prompt.rstrip().endswith(THINK)
     for masked, turn in zip(pieces[1::2], [*pieces[2::2], ""], strict=False):
         before = str(parts.pop())
-        end = _find_forced_end(parser, before if parts else prefill + before, masked, turn)
-        *read, start = _read_reply(parser, before + masked[:end], masked[end:])
+        opening = "" if parts else prefill
+        end = _find_forced_end(parser, opening + before, masked)
+        *read, start = _read_reply(parser, before + masked[:end], masked[end:], opening)
         is_repeated = str(start).strip() == THINK and turn.lstrip().startswith(THINK)
         parts += [*read, turn if is_repeated else f"{start}{turn}"]
     return _assemble_rollout(converter, prompt, parts, messages)
@@ -138,21 +139,21 @@ def _get_parser(converter: Converter) -> TemplateParser:
     return converter.policy
 
 
-def _find_forced_end(parser: TemplateParser, before: str, masked: str, after: str) -> int:
+def _find_forced_end(parser: TemplateParser, before: str, masked: str) -> int:
     """Return how many characters of `masked` continue the policy's turn `before`."""
     closings = tuple(tags.closing for tags in REASONING_TAGS)  # gpt-oss's starts with a stop token.
     stops = (stop.start() for stop in parser.markup.stop.finditer(masked))
     end = next((i for i in stops if not masked.startswith(closings, i)), len(masked))
-    text, after = masked[:end], masked[end:] or after
+    text, ends_turn = masked[:end], end < len(masked)
     is_separate = (
         parser.generation.strip_stops(before) != before
         or parser.has_markers(text)
         or get_reply_reader(parser.markup).count_openings(text)
     )
-    return end if text.strip() and not is_separate and is_forced(before, text, after) else 0
+    return end if text.strip() and not is_separate and is_forced(before, text, ends_turn) else 0
 
 
-def _read_reply(parser: TemplateParser, turn: str, reply: str) -> list[Part]:
+def _read_reply(parser: TemplateParser, turn: str, reply: str, prefill: str) -> list[Part]:
     """Return `turn`, the `reply` to it, and the text with which the reply starts the next turn."""
     if has_only_tags(parser.markup.stop.sub("", reply)):
         return [turn + reply]  # The trainer has only ended the turn or its reasoning.
@@ -165,7 +166,8 @@ def _read_reply(parser: TemplateParser, turn: str, reply: str) -> list[Part]:
         rest = rest[match.end :]
     if len(parts) > 1 and not parser.has_markers(rest):
         return [*parts[:-1], *_split_at_markup(parser, rest, None)]  # A whole turn may be masked.
-    reply, forced = split_output(reply)
+    output, forced = split_output(prefill + turn, reply)
+    reply, forced = (output, forced) if output and not parser.has_markers(output) else (reply, "")
     whole = reader.wrap(reply)
     # Without markup or a stop token, the policy goes on with reasoning that it has not closed.
     is_reasoning = body == turn and THINK in turn and not split_reasoning(turn).closed

@@ -135,14 +135,18 @@ def test_masked_tokens_that_only_end_the_reasoning_are_no_reply(by_slime, sent):
         ("qwen2_5", ("<think>Add", "\nTime is up.\n</think>\n\n", "12")),
         ("qwen2_5", ("<think>Take sqrt(144)", "\n</think>\nFinal answer:", " 12")),
         ("qwen2_5", ("<think>Add", "</think>\n<answer>", "12</answer>")),
-        ("qwen2_5", ("<think>\\boxed{13}", " Wait,", " no.", "\nOnce more.\n", "Hm</think>12")),
+        ("qwen2_5", ("<think>\\boxed{13}", " Wait,", " no.", "\nLet me see.\n", "Hm</think>12")),
         ("qwen2_5", ("<think>```\nx = 13\n```", "\nWait", ", no.</think>12")),
         ("qwen2_5", ("Add.", "\nAnswer: \\boxed{", "12}")),
         ("qwen2_5", ("<think>Take sqrt(144)", "\nWait, let me check.", "</think>12")),
         ("qwen2_5", ("<think>Add</think>", "\n**Final Answer**\n", "12")),
         ("qwen2_5", ("It is", f" 12.{END}")),
         ("qwen3_6", ("Add", "\nTime is up.\n</think>\n\n", "12")),
-        ("qwen3_6", ("Add", "\nOnce more.\n", "Perhaps 12")),
+        ("qwen3_6", ("Add", "\nAlternatively,", " perhaps 12")),
+        ("qwen2_5", ("<think><b>Add</b>", "I have used 1000 tokens.</think>\nMy code:\n", "12")),
+        ("qwen2_5", ("Add", " Time is up. Final answer:", " 12")),
+        ("qwen2_5", ("<answer>12", "</answer>")),
+        ("qwen2_5", ("Answer:", f" 12{END}")),
         ("gemma4", ("<|channel>thought\nAdd", "\nTime is up.\n<channel|>", "12")),
         ("gptoss", (HARMONY.opening + "Add", f" Time is up.{HARMONY.closing}", "12<|return|>")),
     ],
@@ -178,6 +182,12 @@ def test_forced_text_stays_in_verls_turn(sent):
         ("calc(7 + 5)", " 12 "),
         ("I guess 5.", "\nToo low.\n"),
         (f"I guess 5.{END}", "Guess again:"),
+        ("<think><|begin_of_query|>x<|end_of_query|>", "<|begin_of_documents|>Basel"),
+        ("\\boxed{13}", " Incorrect, try again. "),
+        ("\\boxed{13}", " Wrong. Give your final answer:"),
+        ("<think>SEARCH river", " Wait 5 seconds and retry."),
+        ("<think>Add", "\nOnce more.\n"),
+        ("Action: add 7 5", "\nObservation: 12\nFinal Answer:"),
     ],
 )
 def test_output_is_not_taken_for_forced_text(by_slime, sent, call, output):
@@ -188,6 +198,11 @@ def test_output_is_not_taken_for_forced_text(by_slime, sent, call, output):
 def test_a_budget_may_end_right_after_output(by_slime, sent):
     by_slime(f"<think>{CODE}", f"{OUTPUT}Time is up.</think>", "12")
     assert sent()[2:] == [result(OUTPUT.strip()), answer("<think>\nTime is up.</think>12")]
+
+
+def test_output_stays_output_if_the_reasoning_is_ended_after_it(by_slime, sent):
+    by_slime("<think>add 7 5", "\nObservation: 12\n</think>", "12")
+    assert sent()[2:] == [result("Observation: 12"), answer("<think>\n</think>12")]
 
 
 def test_a_reply_may_follow_forced_text(by_slime, sent):
