@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from cluster.data.files.arrow_rows import build_row_decoder
 from cluster.data.results import catch_invalid, valid_items, with_errors
 from cluster.errors import (
     IncompleteInput,
@@ -88,7 +89,11 @@ def score_table(table: pa.Table, url: str | None, app: str | None, key: str | No
     """Score all rows in one call, and append the columns `reward` and `reward_error`."""
     import pyarrow as pa
 
-    chats = [catch_invalid(_build_conversation, row) for row in table.to_pylist()]
+    decode = build_row_decoder(table.schema)
+    chats = [
+        catch_invalid(lambda row: _build_conversation(decode(row)), row)
+        for row in table.to_pylist()
+    ]
     results = with_errors(chats, hook_service(url, app, key).score(valid_items(chats)))
     rewards = [_get_reward_or_null(result) for result in results]
     errors = ["" if isinstance(r, Score) else f"{r.message} [{r.code}]" for r in results]

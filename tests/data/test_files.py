@@ -164,7 +164,6 @@ def test_parquet_stores_missing_fields_and_empty_objects_as_null(monkeypatch):
 FAILING_WRITES = [
     ("out.jsonl", b"no JSON", TypeError, "serializable"),
     ("out.parquet", b"no JSON", TypeError, "serializable"),
-    ("out.parquet", 1, InvalidInput, r"ends in \.jsonl"),
     ("out.parquet", "\ud800", InvalidInput, "surrogates not allowed"),
 ]
 

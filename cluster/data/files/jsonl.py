@@ -226,29 +226,57 @@ def _write_parquet(path: Path, lines: TextIO) -> None:
     from pyarrow.parquet import ParquetWriter
 
     try:
-        schema = pa.schema([])
-        for batch in _batches(lines):
-            schema = pa.unify_schemas([schema, batch.schema], promote_options="permissive")
+        schema, mixed = _infer_schema(lines)
         with atomic_file(path) as raw, ParquetWriter(raw, schema, compression="zstd") as table:
-            for batch in _batches(lines, pa.struct(schema)):
-                table.write_batch(batch)
-    except (pa.ArrowException, UnicodeEncodeError) as error:
+            for chunk in _read_chunks(lines):
+                rows = [_parse_row(line) for line in chunk]
+                columns = [
+                    _to_json_array(chunk, field.name)
+                    if field.name in mixed
+                    else pa.array([row.get(field.name) for row in rows], field.type)
+                    for field in schema
+                ]
+                table.write_batch(pa.record_batch(columns, schema=schema))
+    except (pa.ArrowException, UnicodeEncodeError, OverflowError) as error:
         raise InvalidInput(
             f"cannot convert the rows to one Parquet table ({error}); use an output that ends in "
             ".jsonl"
         ) from error
 
 
-def _batches(lines: TextIO, kind: Any = None) -> Iterator[Any]:
-    """Yield the JSON lines of a file as Arrow record batches.
-
-    `kind` is the Arrow struct type of a row. Without it, the type is inferred for each batch.
-    """
+def _infer_schema(lines: TextIO) -> tuple[Any, set[str]]:
+    """Return the rows' Arrow schema, and the columns of mixed types, which are stored as JSON."""
     import pyarrow as pa
 
+    types: dict[str, Any] = {}
+    mixed: set[str] = set()
+    for chunk in _read_chunks(lines):
+        rows = [_parse_row(line) for line in chunk]
+        for name in dict.fromkeys(name for row in rows for name in row if name not in mixed):
+            try:
+                kinds = types.get(name, pa.null()), pa.array([row.get(name) for row in rows]).type
+                schemas = [pa.schema({name: kind}) for kind in kinds]
+                types[name] = pa.unify_schemas(schemas, promote_options="permissive").types[0]
+            except pa.ArrowException:
+                if not hasattr(pa, "json_"):  # before pyarrow 19
+                    raise
+                types[name] = pa.json_()
+                mixed.add(name)
+    return pa.schema(types), mixed
+
+
+def _to_json_array(lines: list[str], name: str) -> Any:
+    import pyarrow as pa
+
+    values = (json.loads(line).get(name) for line in lines)
+    texts = [None if value is None else json.dumps(value, ensure_ascii=False) for value in values]
+    return pa.array(texts, pa.json_())
+
+
+def _read_chunks(lines: TextIO) -> Iterator[list[str]]:
     lines.seek(0)
-    while chunk := [_parse_row(line) for line in islice(lines, PARQUET_BATCH_ROWS)]:
-        yield pa.RecordBatch.from_struct_array(pa.array(chunk, kind))
+    while chunk := list(islice(lines, PARQUET_BATCH_ROWS)):
+        yield chunk
 
 
 def _parse_row(line: str) -> dict[str, Any]:

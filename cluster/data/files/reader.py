@@ -25,6 +25,7 @@ from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import Any, BinaryIO, cast
 
+from cluster.data.files.arrow_rows import build_row_decoder
 from cluster.data.files.columns import NAMES, normalize_name
 from cluster.data.files.input_files import InputFile, find_input
 from cluster.data.files.jsonl import BrokenRow, Row, to_json_line
@@ -496,6 +497,12 @@ def _parquet_rows(file: InputFile, raw: BinaryIO) -> Iterator[RawRow]:
     raw.seek(0)
     try:
         for batch in ParquetFile(raw).iter_batches():
-            yield from map(_without_nulls, batch.to_pylist())
+            decode = build_row_decoder(batch.schema)
+            # Nulls inside JSON values are the data's own, so they are decoded last.
+            for row in map(_without_nulls, batch.to_pylist()):
+                try:
+                    yield decode(row)
+                except InvalidInput as error:
+                    yield BrokenRow(0, repr(row), error.message)
     except ArrowInvalid as error:
         raise InvalidInput(f"cannot read the Parquet file {file.name}: {error}") from error

@@ -1,0 +1,15 @@
+"""The Ray Data processor decodes Arrow's JSON type."""
+
+import pytest
+from datasets import Dataset
+from support.public_templates import answer, user
+
+from cluster.integrations.ray_data import score_table
+
+
+@pytest.mark.usefixtures("url")
+def test_messages_with_different_keys_are_sent_as_messages(scorer):
+    chat = [user("Rain?"), answer("No.", reasoning_content="It is dry.")]
+    table = Dataset.from_dict({"messages": [chat]}, on_mixed_types="use_json").data.table
+    assert score_table(table, None, None, None)["reward_error"].to_pylist() == [""]
+    assert scorer.asked[0][0] == [chat]
