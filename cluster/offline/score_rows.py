@@ -24,8 +24,9 @@ from cluster.data.files.row_reports import (
     with_report,
     without_report,
 )
+from cluster.data.files.saved_tools import call_queries
 from cluster.data.group_ids import GroupId, read_group_id
-from cluster.data.results import call_groups, catch_invalid
+from cluster.data.results import catch_invalid
 from cluster.data.transforms import record
 from cluster.errors import InvalidInput, RewardError
 from cluster.offline.adjacent_groups import join_groups
@@ -165,9 +166,9 @@ def _score_window(
         pending = [
             (row, lost.get(id_, q) if isinstance(q, RowQuery) else q) for id_, (row, q) in members
         ]
-    groups = [query.conversations if isinstance(query, RowQuery) else () for _, query in pending]
+    queries = [query if isinstance(query, RowQuery) else None for _, query in pending]
     if ids:
-        sent = [id_ for id_, group in zip(ids, groups, strict=True) for _ in group]
+        sent = [id_ for id_, q in zip(ids, queries, strict=True) if q for _ in q.conversations]
         score = partial(score, groups=sent)
     if fields:
         rows = [
@@ -181,7 +182,7 @@ def _score_window(
             for _ in query.conversations
         ]
         score = partial(score, fields=rows)
-    for (row, query), results in zip(pending, call_groups(groups, score), strict=True):
+    for (row, query), results in zip(pending, call_queries(queries, score), strict=True):
         if isinstance(row, BrokenRow) or isinstance(query, RewardError):
             assert isinstance(query, RewardError)
             stale = () if isinstance(row, BrokenRow) else guess_reward_columns(row.value, columns)

@@ -24,9 +24,11 @@ from cluster.data.files.formats import RowQuery, ask_of
 from cluster.data.files.groups import check_reward, read_rewards
 from cluster.data.files.jsonl import BrokenRow, Row, check_writable, row_writer, to_json_line
 from cluster.data.files.reader import usable_rows
+from cluster.data.files.recorded_ids import describe_skipped, has_recorded_ids
 from cluster.data.files.row_reports import make_report
+from cluster.data.files.saved_tools import call_queries
 from cluster.data.group_ids import hash_prompt
-from cluster.data.results import call_groups, catch_invalid
+from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, Sample
 from cluster.data.serialized import deserialize
 from cluster.errors import InvalidInput, RewardError, escape_controls
@@ -62,6 +64,7 @@ class SecondOpinion:
         other: The name of the model or service that gave the second opinion.
         n_equal: The responses whose two rewards are the same number.
         bad: One line per failure.
+        n_skipped: The recorded rows of token ids.
     """
 
     other: str
@@ -70,6 +73,7 @@ class SecondOpinion:
     n_compared: int = 0
     n_equal: int = 0
     bad: list[str] = field(default_factory=list)
+    n_skipped: int = 0
 
     def lines(self) -> list[str]:
         """Return the first failures, the table and the totals as lines of text."""
@@ -77,10 +81,10 @@ class SecondOpinion:
         if len(self.bad) > len(shown):
             shown.append(f"... and {len(self.bad) - len(shown)} more errors; see `{ERRORS_COLUMN}`")
         total = (
-            f"{format_count(self.n_rows, 'row')} rescored with {self.other}; "
+            f"{format_count(self.n_rows - self.n_skipped, 'row')} rescored with {self.other}; "
             f"{self.n_equal:,} of {format_count(self.n_compared, 'response')} got the same reward"
         )
-        return [*shown, *self.table.lines(), total]
+        return [*shown, *describe_skipped(self.n_skipped), *self.table.lines(), total]
 
 
 class _Parsed(NamedTuple):
@@ -125,11 +129,14 @@ def rescore_file(
                 options["fields"] = list(chain.from_iterable(each.fields for each in parsed))
             if scorer.has_groups:
                 options["groups"] = [i for i, each in enumerate(parsed) for _ in each.rewards]
-            conversations = [each.query.conversations for each in parsed]
-            results = iter(call_groups(conversations, partial(scorer.score, **options)))
+            queries = [each.query for each in parsed]
+            results = iter(call_queries(queries, partial(scorer.score, **options)))
             for row, each in window:
                 if isinstance(each, _Parsed):
                     value = _add_opinion(opinion, row, each, next(results))
+                elif isinstance(row, Row) and has_recorded_ids(row.value):
+                    value = _add_errors(opinion, row, [])
+                    opinion.n_skipped += 1
                 else:
                     value = _add_errors(opinion, row, [make_report(row.number, each, None)])
                 sink.write(to_json_line(value))

@@ -43,6 +43,7 @@ from cluster.data.files.columns import (
 from cluster.data.files.columns import Columns as Columns
 from cluster.data.files.columns import check_columns as check_columns
 from cluster.data.files.columns import column as column
+from cluster.data.files.recorded_ids import reject_recorded_ids
 from cluster.data.files.row_messages import (
     contains_prompt,
     flatten_text,
@@ -120,11 +121,14 @@ class RowQuery:
         keys: The names of the output columns that receive the rewards: `reward` for one response,
             `rewards` (a list) for a list of responses, or `chosen_reward` and `rejected_reward`
             for a pair. With several rejected responses, `rejected_reward` holds a list.
+        without_saved_tools: The same conversations without the tools that were inferred from a
+            saved rollout, or none if there are no such tools.
     """
 
     fields: tuple[str, ...]
     conversations: tuple[Conversation, ...]
     keys: tuple[str, ...]
+    without_saved_tools: tuple[Conversation, ...] = ()
 
     @property
     def is_pair(self) -> bool:
@@ -147,6 +151,7 @@ class RowQuery:
 
 def ask_of(row: Mapping[str, Any], columns: Columns | None = None) -> RowQuery:
     """Return the conversations to score for a row. Raises InvalidInput, which names the field."""
+    reject_recorded_ids(row)
     row = row if columns else unpack_row(row)
     fields = _collect_fields(row, columns or {})
     query = _build_query(fields, _list_fields(row))
@@ -155,12 +160,12 @@ def ask_of(row: Mapping[str, Any], columns: Columns | None = None) -> RowQuery:
         _reject_unscored_generation(row, columns or {}, query.conversations[0])
     _reject_dropped_fields(fields, query.conversations[0], REASONING_COLUMNS)
     options = [deserialize(first_value(fields, name)) for name in ("tools", "chat_template_kwargs")]
-    if not options[0] and "tools" not in (columns or {}):
-        options[0] = find_saved_tools(fields)
-    conversations = tuple(
-        with_tools(_strip_end_tokens(one), *options) for one in query.conversations
-    )
-    return replace(query, conversations=conversations)
+    chats = [_strip_end_tokens(one) for one in query.conversations]
+    conversations = tuple(with_tools(one, *options) for one in chats)
+    if options[0] or "tools" in (columns or {}) or not (saved := find_saved_tools(fields)):
+        return replace(query, conversations=conversations)
+    with_saved = tuple(with_tools(one, saved, options[1]) for one in chats)
+    return replace(query, conversations=with_saved, without_saved_tools=conversations)
 
 
 def guess_reward_columns(row: Mapping[str, Any], columns: Columns | None = None) -> Sequence[str]:

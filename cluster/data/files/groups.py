@@ -27,6 +27,7 @@ from cluster.data.files.columns import column
 from cluster.data.files.formats import parse_prompt, parse_responses
 from cluster.data.files.jsonl import BrokenRow, Row, row_writer, to_json_line
 from cluster.data.files.reader import read_rows
+from cluster.data.files.recorded_ids import describe_skipped, has_recorded_ids, reject_recorded_ids
 from cluster.data.files.row_messages import extract_reply
 from cluster.data.files.row_reports import get_report, with_report
 from cluster.data.serialized import deserialize
@@ -131,6 +132,7 @@ def parse_group(row: Row, component: str | None = None) -> ResponseGroup:
         InvalidInput: The row is invalid. If one response is the cause, `item` is its index.
     """
     scored = row.value
+    reject_recorded_ids(scored)
     try:
         messages = parse_prompt(scored)
     except InvalidInput:
@@ -285,6 +287,7 @@ class Rejects:
 
     def __init__(self, path: Path | None, strict: bool = False) -> None:
         self.n = 0
+        self._n_skipped = 0
         self._path = path
         self._strict = strict
         self._sink: TextIO | None = None
@@ -307,17 +310,19 @@ class Rejects:
     def keep_valid(self, rows: Iterable[R | Reject]) -> Iterator[R]:
         """Yield the valid rows. Record each invalid one, or raise InvalidInput in strict mode."""
         for row in rows:
-            if isinstance(row, Reject):
-                self._add(row)
-            else:
+            if not isinstance(row, Reject):
                 yield row
+            elif has_recorded_ids(row.row):
+                self._n_skipped += 1
+            else:
+                self._add(row)
 
     def lines(self) -> list[str]:
         """Return lines for the user that list the first invalid rows and name the rejects file."""
         more = self.n - len(self._shown)
         rest = [f"... and {more} more invalid rows"] if more else []
         where = [f"invalid rows were written to {self._path}"] if self.n and self._path else []
-        return [*self._shown, *rest, *where]
+        return [*describe_skipped(self._n_skipped), *self._shown, *rest, *where]
 
     def _add(self, reject: Reject) -> None:
         line = f"line {reject.number}: {reject.error}"

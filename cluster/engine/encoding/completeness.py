@@ -17,6 +17,7 @@ from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
 from cluster.data.conversation import normalize_role
+from cluster.data.files.saved_tools import LEFT_OUT
 from cluster.data.serialized import load_json
 from cluster.engine.encoding.rendering import to_chat_with_tools
 from cluster.engine.encoding.template_roles import has_role
@@ -261,6 +262,6 @@ def _build_error(part: _Part, chat: ChatWithTools) -> InvalidInput:
         "content": f"message {part.message}, {what}",
     }[part.kind]
     return InvalidInput(
-        f"this model's chat template leaves out {description}, so the reward would ignore that "
-        "part; remove it to score the rest of the chat"
+        f"{LEFT_OUT} {description}, so the reward would ignore that part; remove it to score the "
+        "rest of the chat"
     )

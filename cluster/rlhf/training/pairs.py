@@ -21,7 +21,7 @@ from cluster.data.files.formats import Columns, RowQuery, ask_of, column
 from cluster.data.files.groups import Reject
 from cluster.data.files.jsonl import BrokenRow, Row
 from cluster.data.files.reader import read_rows
-from cluster.data.results import call_groups
+from cluster.data.files.saved_tools import call_queries
 from cluster.data.text.frames import begins_templated
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, RewardError
@@ -81,8 +81,8 @@ def stream_pairs(
     """
     rows = (_parse_row(row, columns, score_column) for row in read_rows(source))
     while chunk := list(islice(rows, TOKENIZE_BATCH_ROWS)):
-        conversations = [row.conversations if isinstance(row, _ParsedRow) else () for row in chunk]
-        for row, sides in zip(chunk, call_groups(conversations, encoder.encode_all), strict=True):
+        queries = [row.query if isinstance(row, _ParsedRow) else None for row in chunk]
+        for row, sides in zip(chunk, call_queries(queries, encoder.encode_all), strict=True):
             if isinstance(row, Reject):
                 yield row
             elif row.scores:
@@ -98,7 +98,7 @@ class _ParsedRow:
 
     number: int
     row: dict[str, Any]
-    conversations: Sequence[Conversation]
+    query: RowQuery
     scores: Sequence[float]
     margin: float
 
@@ -110,7 +110,7 @@ def _parse_row(
         return Reject(row.number, {"text": row.text}, InvalidInput(row.reason))
     try:
         query, scores = training_query(row.value, columns, score_column)
-        return _ParsedRow(row.number, row.value, query.conversations, scores, _margin(row.value))
+        return _ParsedRow(row.number, row.value, query, scores, _margin(row.value))
     except RewardError as error:
         return Reject(row.number, row.value, error)
 
@@ -181,7 +181,7 @@ def _pair(
         same = InvalidInput(f"`chosen` and `rejected` have identical tokens{when}")
         return Reject(parsed.number, parsed.row, same)
     kind = str(parsed.row.get("subset", ""))
-    prompt = _common_prefix(parsed.conversations[0], parsed.conversations[place])
+    prompt = _common_prefix(parsed.query.conversations[0], parsed.conversations[place])
     return Pair(chosen, rejected, parsed.margin, kind, prompt)
 
 
