@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 import sympy
 
 from cluster.rewards.math_notation import normalize, to_plain_text
-from cluster.rewards.math_results import Candidate, find_readings, find_reference
+from cluster.rewards.math_results import Candidate, find_readings, find_reference, find_stated_value
 from cluster.rewards.math_values import Result, evaluate, is_equal, is_time, search
 
 _MAYBE_EULER = re.compile(
@@ -32,12 +32,12 @@ class ReferenceCheck(NamedTuple):
 
 def check_reference(reference: str) -> ReferenceCheck:
     """Return whether a reference is compared by value, only as text, or not at all."""
-    result = _read_reference(reference)
+    result, *stated = _read_reference(reference)
     if not result.text:
         return ReferenceCheck("unusable", "it has only punctuation or formatting")
     if result.value is sympy.zoo or result.value is sympy.nan:
         return ReferenceCheck("unusable", "its value is undefined")
-    if result.value is not None or is_time(result):
+    if any(each.value is not None or is_time(each) for each in (result, *stated)):
         return ReferenceCheck("value")
     if "\\text{" in normalize(find_reference(reference)):
         return ReferenceCheck("text", "it contains words")
@@ -68,14 +68,19 @@ def _is_equivalent(answer: str, reference: str, needs_e: bool = False) -> bool:
         actual = _read_candidate(candidate)
         if needs_e and (actual.value is None or not actual.value.has(sympy.E)):
             return False
-        return is_equal(expected, actual)
+        return any(is_equal(each, actual) for each in expected)
 
     return any(all(map(matches, reading)) for reading in find_readings(answer))
 
 
 @lru_cache(maxsize=1024)
-def _read_reference(reference: str) -> Result:
-    return _read_candidate(Candidate(find_reference(reference)))
+def _read_reference(reference: str) -> tuple[Result, ...]:
+    """Return the whole reference, and then the result that it states if it is a sentence."""
+    text = find_reference(reference)
+    whole = _read_candidate(Candidate(text))
+    if whole.value is None and (stated := find_stated_value(text)):
+        return whole, _read_candidate(Candidate(stated))
+    return (whole,)
 
 
 def _read_candidate(candidate: Candidate) -> Result:

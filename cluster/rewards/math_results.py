@@ -72,6 +72,13 @@ _PREPOSITIONS = {"in", "for", "per", "after", "every", "over", "during", "within
 _OPERATIONS = {"plus", "minus", "times", "divided", "out", "results", "make", "but"}
 _COMPOUND_UNITS = {("day", "hour"), ("hour", "minute"), ("minute", "second"), ("year", "month")}
 _DOUBT = re.compile(rf"(?i)\b(?:or|{_GUESS}|also|might|could)\b")
+_STATED_VALUE = re.compile(
+    r"(?:The|There|It)"
+    r"(?: (?!(?:not?|if|when|and|or|but|that)\b)(?:[a-z]+|\$?[A-Za-z](?:\(\w\))?\$?)){0,12}"
+    r" (?:is|are|has|have)(?: exactly)? (\$[^$]+\$|-?\d+(?:[./]\d+)?)"
+    rf"(?: (?!(?:not?|and|or|but|if)\b)[a-z]+){{0,{MAX_UNIT_WORDS}}}\.?"
+)
+"""Matches a sentence that only states one value, as in "The function f(x) has 3 zeros."."""
 
 
 class Candidate(NamedTuple):
@@ -98,6 +105,17 @@ def find_reference(reference: str) -> str:
     text = normalize_text(extract_marked_result(reference))
     boxes = find_boxes(text)
     return join_boxes(text, boxes) if boxes else text
+
+
+def find_stated_value(reference: str) -> str | None:
+    """Return the one value that a reference states in a sentence, or None."""
+    if anchor := _find_anchor(reference, -1):
+        statement, *later = _SENTENCE_END.split(reference[anchor.end() :].lstrip("* \n"))
+        rest = " ".join(later)
+        is_last = not (re.search(r"\d|[\\$]", rest) or _find_words(rest) & _RETRACTIONS)
+        return statement if later and is_last and not _DOUBT.search(rest) else None
+    stated = _STATED_VALUE.fullmatch(reference)
+    return reference[stated.start(1) :] if stated else None
 
 
 def find_readings(response: str) -> list[Reading]:

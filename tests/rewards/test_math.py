@@ -183,6 +183,24 @@ def test_a_box_that_repeats_up_to_the_token_limit_is_graded(box, reward):
     assert grade("Find $x - y$. " + box * 5000, "3") == reward
 
 
+@pytest.mark.parametrize(
+    ("reference", "reward"),
+    [
+        ("Final Answer: The final answer is $12$. I hope it is correct.", 1),
+        ("The function f(x) has 12 extremum points.", 1),
+        ("There are 12 apples.", 1),
+        ("The answer is 12. The other is 13.", 0),
+        ("The answer is 12. Or maybe not.", 0),
+        ("The function has 12 maxima and no minima.", 0),
+        ("The ratio is greater than 12", 0),
+        ("The number is 12 squared.", 0),
+        ("The value is 12 at most.", 0),
+    ],
+)
+def test_a_sentence_equals_the_one_value_that_it_states(reference, reward):
+    assert [grade(rf"\boxed{{{text}}}", reference) for text in (reference, 12, 2)] == [1, reward, 0]
+
+
 def test_a_reference_is_usable_by_value_as_text_or_not_at_all():
     from cluster.rewards.math_answers import check_reference
 
