@@ -435,7 +435,8 @@ def rules(samples: int, rounds: int, json_file: Path | None) -> None:
 
     Requires the `rewards` extra. Compares the `math` rule in the service with the same rule in a
     plain process pool on the same cores. Also measures three cheap rules (regex, length,
-    repetition), and the service's memory use at one and ten times --samples.
+    repetition), the service's memory use at one and ten times --samples, and how well single calls
+    of an async function overlap.
     """
     from cluster.lab.bench.rules import bench_rules
 

@@ -112,6 +112,11 @@ def _render_rules(result: Result) -> View:
     ).format_map(result["ratios"])
     for load in result["memory"]:
         yield f"Peak memory with {load['samples']:,} samples in flight: {load['mib']:,.0f} MiB"
+    waiting = result["waiting"]
+    yield (
+        "{calls} single calls of an async function that waits {wait_s:g} s: {seconds:.2f} s, or "
+        "{ratio:.2f} times the ideal {ideal_s:g} s"
+    ).format(**waiting, ratio=waiting["seconds"] / waiting["ideal_s"])
 
 
 def _render_heads(result: Result) -> View:

@@ -158,6 +158,7 @@ def test_the_rules_benchmark_compares_the_service_with_a_process_pool():
     output = subprocess.check_output(command, text=True)
     assert "`math` rule, service / process pool: " in output
     assert "Peak memory with 80 samples" in output
+    assert "times the ideal 2 s" in output
 
 
 @pytest.fixture(scope="module")

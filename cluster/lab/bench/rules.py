@@ -8,6 +8,8 @@ the stricter comparison.
 
 from __future__ import annotations
 
+import asyncio
+import math
 import os
 import random
 import statistics
@@ -27,8 +29,10 @@ from cluster.data.response import Response
 from cluster.data.results import rewards_of
 from cluster.rewards.rules import make_math_rule
 from cluster.rewards.validation import check_installed
+from cluster.rewards.worker_main import MAX_BATCH
 
 CALL_SAMPLES = 512
+WAITING_CALLS, WAIT_S = 256, 0.5
 GROUP_SIZE = 8
 REASONING_WORDS = 200
 CHEAP_RULES: dict[str, Any] = {
@@ -64,8 +68,9 @@ def bench_rules(samples: int, rounds: int, log: Callable[[str], None]) -> dict[s
     from cluster.serving.deployment.local_cluster import local_service
 
     cores = len(os.sched_getaffinity(0))
-    math = {"rule": {"math": {}}, "processes": min(cores, 256), "timeout_s": 60}
-    config = parse_config(ClusterConfig, {"rewards": {"math": math, **CHEAP_RULES}})
+    rule = {"rule": {"math": {}}, "processes": min(cores, 256), "timeout_s": 60}
+    rewards = {"math": rule, **CHEAP_RULES, "waits": {"call": f"{__name__}:wait_for_backend"}}
+    config = parse_config(ClusterConfig, {"rewards": rewards})
     check_installed(config)
     batches = [_make_rollouts(samples, seed) for seed in range(rounds + 1)]
     with local_service(config) as client:
@@ -84,6 +89,9 @@ def bench_rules(samples: int, rounds: int, log: Callable[[str], None]) -> dict[s
         (cheap,) = _measure(
             [batches[0], *[large] * rounds], (score_cheap, _cpu_seconds), verify=False
         )
+        log("Measuring single calls of an async function that waits")
+        waits_s = [_time_waiting_calls(client) for _ in range(rounds + 1)]
+    ideal_s = math.ceil(WAITING_CALLS / MAX_BATCH) * WAIT_S
     return {
         "bench": "rules",
         "cores": cores,
@@ -95,7 +103,27 @@ def bench_rules(samples: int, rounds: int, log: Callable[[str], None]) -> dict[s
         },
         "ratios": {key: served[key] / baseline[key] for key in baseline},
         "memory": memory,
+        "waiting": {
+            "calls": WAITING_CALLS,
+            "wait_s": WAIT_S,
+            "seconds": statistics.median(waits_s[1:]),
+            "ideal_s": ideal_s,
+        },
     }
+
+
+async def wait_for_backend(response: str, **_: Any) -> float:
+    """A reward function that only waits."""
+    await asyncio.sleep(WAIT_S)
+    return float(response)
+
+
+def _time_waiting_calls(client: Any) -> float:
+    started, numbers = time.perf_counter(), list(range(WAITING_CALLS))
+    calls = [client.score.remote([("Count.", str(i))], rewards=["waits"]) for i in numbers]
+    if [rewards_of(call.future().result())[0] for call in calls] != numbers:
+        raise RuntimeError("benchmark aborted: a call got another's reward; please report this bug")
+    return time.perf_counter() - started
 
 
 def _make_rollouts(n: int, seed: int) -> list[Rollout]:
