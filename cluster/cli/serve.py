@@ -46,7 +46,11 @@ COMMON_OPTIONS = (
 )
 @click.option("--revision", help="Hub commit, tag or branch of the model.")
 @click.option("--local", is_flag=True, help="Serve on this machine's CPU, without CONFIG.")
-@click.option("--check", is_flag=True, help="Validate the config and exit without serving.")
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Validate the config, load its rules and functions, and exit without serving.",
+)
 @dataset_option
 @dataset_field_option
 @click.option(
@@ -240,10 +244,13 @@ def serve(
     for warning in (*find_revision_warnings(schema), *find_admin_key_warnings(schema)):
         echo(f"WARNING: {warning}", err=True)
     if check:
+        from cluster.cli.reward_check import check_rewards
         from cluster.serving.deployment.deploy import with_key_digests
 
         _, access = with_key_digests(schema)
         verdict = "valid"
+        if names := check_rewards(schema, is_local=address == "local"):
+            verdict = f"the settings are correct, but not loaded: {', '.join(names)}"
         if unchecked := ", ".join(list_hub_models(schema)):
             echo(
                 f"WARNING: not checked: whether {unchecked} exists and can be served. Run "

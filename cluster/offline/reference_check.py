@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import signal
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
@@ -13,12 +14,18 @@ from cluster.config import ExactRule, MathRule
 from cluster.data.fields import get_named_column
 from cluster.data.files.jsonl import BrokenRow
 from cluster.data.files.reader import usable_rows
+from cluster.data.verl_row import expand_verl_row
 from cluster.errors import IncompleteInput, InvalidInput
 from cluster.offline.plurals import format_count
 from cluster.rewards.plan import RewardPlan
 from cluster.rewards.rules import make_math_rule, read_references
 
-UNUSABLE, AS_TEXT = "unusable", "compared as text"
+UNUSABLE, AS_TEXT, AMBIGUOUS = "unusable", "compared as text", "ambiguous"
+MAX_LISTED_LINES = 5
+"""The number of further lines that a finding names, unless its rows must be corrected."""
+_CLOSED_ANSWERS = {"yes", "no", "true", "false"}
+_MISSING_VALUE = re.compile(r"(?i)n/a|nan|null|<na>|#(?:n/a|div/0!|name\?|(?:null|num|ref|value)!)")
+_DECIMAL_COMMA = re.compile(r"-?(?![1-9]\d{0,2},\d{3}(?!\d))\d+,\d+(?: ?\\?%)?")
 
 
 class _Finding(NamedTuple):
@@ -53,30 +60,34 @@ class ReferenceChecker:
         self.fields = {name: columns.get(name, name) for name in names if name}
 
     def check(self, source: str, say: Callable[[str], object]) -> bool:
-        """Report each finding and the totals, and return whether every row is usable.
+        """Report each distinct finding and the totals, and return whether every row is usable.
 
         Call this in the main thread.
 
         Raises:
             InvalidInput: The dataset cannot be read, or has none of the columns.
         """
-        counts = Counter[str]()
+        counts, lines = Counter[str](), defaultdict[_Finding, list[int]](list)
         for row in usable_rows(source, self._require_column):
             if isinstance(row, BrokenRow):
                 findings = [_Finding(UNUSABLE, row.reason)]
             else:
                 findings = list(self._check_row(row.value))
-            for kind, reason in findings:
-                say(f"line {row.number}: {kind}: {reason}")
+            for finding in dict.fromkeys(findings):
+                lines[finding].append(row.number)
             counts.update({"rows", *(finding.kind for finding in findings)})
+        for (kind, reason), (first, *others) in lines.items():
+            say(f"line {first}: {kind}: {reason}{_list_lines(others, kind)}")
         say(
             f"{format_count(counts['rows'], 'row')} checked for {', '.join(self.rules)}: "
             f"{counts[UNUSABLE]} {UNUSABLE}, {counts[AS_TEXT]} {AS_TEXT}"
+            + f", {counts[AMBIGUOUS]} {AMBIGUOUS}"
+            * bool(counts[AMBIGUOUS])
         )
         return not counts[UNUSABLE]
 
     def _require_column(self, row: Mapping[str, Any]) -> None:
-        if all(get_named_column(row, name, ...) is ... for name in self.fields.values()):
+        if all(_get_column(row, name, ...) is ... for name in self.fields.values()):
             field, name = next(iter(self.fields.items()))
             raise InvalidInput(
                 f"there is no column {name!r} (the row has: {', '.join(row):.200}); if the trainer "
@@ -84,7 +95,7 @@ class ReferenceChecker:
             )
 
     def _check_row(self, row: Mapping[str, Any]) -> Iterator[_Finding]:
-        fields = {field: get_named_column(row, name) for field, name in self.fields.items()}
+        fields = {field: _get_column(row, name) for field, name in self.fields.items()}
         try:
             routed = self._plan.get_route_weights(fields)
         except IncompleteInput as error:
@@ -113,9 +124,27 @@ class ReferenceChecker:
                 yield _Finding(finding.kind, f"{text!r:.80}: {finding.reason}")
 
 
+def _get_column(row: Mapping[str, Any], name: str, default: Any = None) -> Any:
+    """Return a column, which in a row of verl may be nested where its hook finds it."""
+    value = get_named_column(row, name, ...)
+    nested = (row.get(key) or {} for key in ("extra_info", "tool_extra_fields"))
+    is_verl = all(isinstance(each, Mapping) for each in (row.get("reward_model"), *nested))
+    if value is ... and is_verl:
+        return get_named_column(expand_verl_row(row), name, default)
+    return default if value is ... else value
+
+
+def _list_lines(lines: list[int], kind: str) -> str:
+    listed = lines if kind == UNUSABLE else lines[:MAX_LISTED_LINES]
+    more = f" and {len(lines) - len(listed)} more" * (len(lines) > len(listed))
+    return f" (also on {', '.join(map(str, listed))}{more})" if lines else ""
+
+
 def _check_exact(reference: str, rule: ExactRule) -> _Finding | None:
     if rule.after and rule.after in reference:
         return _Finding(UNUSABLE, f"it contains {rule.after!r}; keep only what follows that")
+    if _MISSING_VALUE.fullmatch(reference.strip()):
+        return _Finding(AMBIGUOUS, "it may stand for a missing value")
     if reference.startswith(('["', "['")):
         return _Finding(AS_TEXT, "it is one text, not a list of accepted answers")
     return None
@@ -125,6 +154,14 @@ def _check_exact(reference: str, rule: ExactRule) -> _Finding | None:
 def _check_math(reference: str, timeout_s: float) -> _Finding | None:
     from cluster.rewards.math_answers import check_reference
 
+    bare = reference.strip().removeprefix("\\text{").strip("$ .}")
+    if bare.lower() in _CLOSED_ANSWERS:
+        return None
+    if _MISSING_VALUE.fullmatch(bare):
+        return _Finding(UNUSABLE, "it stands for a missing value")
+    if _DECIMAL_COMMA.fullmatch(bare):
+        reason = "write a decimal with a point, and a list with a space after the comma"
+        return _Finding(AMBIGUOUS, f"it is read as two numbers; {reason}")
     try:
         with _limit_cpu_time(timeout_s):
             use, reason = check_reference(reference)

@@ -38,6 +38,29 @@ def test_each_finding_has_its_row_and_reason(check):
     assert done.exit_code == 1
 
 
+def test_equal_findings_share_a_line_and_closed_answers_have_none(check):
+    answers = ["Yes", "no", r"\text{True}", "False.", *["n is even"] * 8, "1/0", "1/0"]
+    done = check([{"answer": each} for each in answers])
+    assert list_findings(done) == {5: "compared as text", 13: "unusable"}
+    assert "(also on 6, 7, 8, 9, 10 and 2 more)" in done.stdout
+    assert done.stdout.endswith(
+        "(also on 14)\n14 rows checked for correct: 2 unusable, 8 compared as text\n"
+    )
+
+
+def test_missing_values_and_decimal_commas_are_found(check):
+    answers = ["n/a", "NaN", "#DIV/0!", "2,5", "0,125", "2, 5", "1,200", "n/2"]
+    done = check([{"answer": each} for each in answers])
+    kinds = dict.fromkeys([1, 2, 3], "unusable") | dict.fromkeys([4, 5], "ambiguous")
+    assert list_findings(done) == kinds
+
+
+def test_a_row_of_verl_has_the_fields_that_its_hook_sends(check):
+    rows = [{"reward_model": {"ground_truth": each}, "extra_info": None} for each in ("1", "1/0")]
+    done = check(rows, rewards={"correct": {"rule": {"math": {"reference": "ground_truth"}}}})
+    assert list_findings(done) == {2: "unusable"}
+
+
 def test_a_row_is_checked_for_the_rules_of_its_route(check):
     rewards = MATH | {"same": {"rule": {"exact": {"reference": "info.gold", "after": "####"}}}}
     rows = [
