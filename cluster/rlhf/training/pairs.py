@@ -181,7 +181,7 @@ def _pair(
         same = InvalidInput(f"`chosen` and `rejected` have identical tokens{when}")
         return Reject(parsed.number, parsed.row, same)
     kind = str(parsed.row.get("subset", ""))
-    prompt = _common_prefix(parsed.query.conversations[0], parsed.conversations[place])
+    prompt = _common_prefix(parsed.query.conversations[0], parsed.query.conversations[place])
     return Pair(chosen, rejected, parsed.margin, kind, prompt)
 
 
