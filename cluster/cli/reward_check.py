@@ -31,7 +31,7 @@ def check_rewards(schema: ServeDeploySchema, is_local: bool) -> list[str]:
     Raises:
         ConfigError: The service would refuse a reward. The message lists every such reward.
     """
-    problems, unchecked = [], []
+    problems, unchecked = list[str](), list[str]()
     for app, config in iter_reward_apps(schema):
         rewards = {name: each for name, each in config.rewards.items() if _needs_loading(each)}
         environment = _get_runtime_env(app)
