@@ -47,6 +47,9 @@ class ExactRule(Stored):
     """Give 0 unless the response contains reasoning that has ended, for example with `</think>`.
     Set this if the policy's chat template puts `<think>` into the prompt. A response that is cut
     off while reasoning then contains no tag, and would otherwise be graded as a final answer."""
+    normalize: bool = False
+    """Ignore case, spacing, ASCII punctuation and the articles a, an and the, as the exact match of
+    question answering does. It is not for numbers: `-1.5` then equals `15`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

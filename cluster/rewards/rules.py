@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import string
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from decimal import Decimal
@@ -72,8 +73,20 @@ def make_math_rule(config: MathRule) -> Rule:
     return rule
 
 
+_NO_PUNCTUATION = str.maketrans("", "", string.punctuation)
+_ARTICLE = re.compile(r"\b(?:an?|the)\b")
+
+
+def _normalize_qa_answer(text: str) -> str:
+    """Never remove everything, or an empty response would match the reference `A`."""
+    bare = text.lower().translate(_NO_PUNCTUATION)
+    return " ".join(_ARTICLE.sub(" ", bare).split() or bare.split() or text.split())
+
+
 def _make_exact_rule(config: ExactRule) -> Rule:
     def normalize(text: str) -> str:
+        if config.normalize:
+            return _normalize_qa_answer(text.casefold() if config.ignore_case else text)
         return text.strip().casefold() if config.ignore_case else text.strip()
 
     after_reasoning_tag = split_reasoning(config.after or "").reasoning is not None

@@ -69,6 +69,19 @@ async def test_a_judge_is_shown_the_chat_and_the_response_and_its_tokens_are_cou
     assert (server.asked, reward.tokens) == ([{"model": "m", "max_tokens": 5}], [("own", 7, 3)])
 
 
+@pytest.mark.parametrize(
+    ("reply", "expected"),
+    [
+        (r"It says \boxed{Yes}, which is wrong. So \boxed{No}", 0),
+        ("It is right.\n\n\\boxed{Yes}", 1),
+        (r"The response ends with \boxed{Yes}.", FAILED),
+        ("\\boxed{No}, although it says:\n\\boxed{Yes}", FAILED),
+    ],
+)
+async def test_a_boxed_label_that_quotes_the_response_is_no_verdict(server, reply, expected):
+    assert await judge(server, said(reply), **YES_NO).score(r"\boxed{Yes}") == [expected]
+
+
 async def test_a_custom_prompt_can_use_the_rows_fields(server):
     reward = judge(server, prompt="{{ chat }}|{{ response }}|{{ answer }}")
     chat = ([*CHAT, CHAT[0]], "{{ x }}")
@@ -85,6 +98,7 @@ VERDICTS = [
     ({}, {"Rating: [[6]]": 6, "Good. Score: 8 out of 10": 8, "Score: 4\nIt has 2 errors.": 4}),
     ({}, {"Good.\n```\nScore: 8\n```": 8, "`Score: 8`": 8, "## Score\n8": 8, '"score": 8': 8}),
     (YES_NO, {"Yes": 1, "no.": 0, "No errors.\nFinal Decision: **YES**": 1, "So [[No]]": 0}),
+    (YES_NO, {r"So it is $\boxed{No}$.": 0, r"\[\boxed{\text{yes}}\]": 1, "\\boxed{Yes}?\nNo": 0}),
     (YES_NO | IN_JSON, {'{"verdict": "No"}': 0}),
     (IN_JSON, {'<think>{"score": 9}</think>{"score": 2}': 2, '{"r": "<think>", "score": 3}': 3}),
     ({}, {"Good.\nScore: 10": 10, "**Score: 8**": 8, "Score: 3\nNo:\nScore: 7.5/10.": 7.5}),
@@ -93,6 +107,7 @@ VERDICTS = [
     (RUBRIC, {'{"right": 10, "clear": 5}': 1, '{"right": 5, "clear": 1}': 0.375}),
 ]
 NO_VERDICTS = [
+    (YES_NO, [r"\boxed{Yes} or \boxed{No}", r"\boxed{Nobody}", r"\boxed{Yes} is wrong"]),
     ({}, ["Score: 9\nNo.\n```\nScore: 2\n```", "Overall score: 3\nSpelling\nScore: 9"]),
     (YES_NO, ["Yes\nIs anything missing? No."]),
     ({}, ["<think>\nScore: 9", "<think>\nScore: 9\n</think>Bad.", "Score: 9\nNo, I give it a 2."]),

@@ -10,6 +10,7 @@ from cluster.errors import ConfigError, IncompleteInput, InvalidInput
 from cluster.rewards.rules import PACKAGES, make_rule
 
 MATH, EXACT, THINKS = {"math": {}}, {"exact": {}}, r"(?s)\A<think>.*</think>\s*\S"
+QA = {"exact": {"normalize": True}}
 ENGLISH = "I think that you should talk to your doctor first."
 CODE = "It adds one to the number:\n```\nfür_alle_straßen = 'das ist richtig'\n```"
 FORMULA = "Also gilt $x = 4$.\n\\[\\sum_{i=1}^n \\sin(x_i) \\leq \\alpha\\]"
@@ -83,6 +84,8 @@ def apply_rule(rule, text, answer):
         (EXACT, 18.0, {"18": 1}),  # as a column with missing values stores 18
         (EXACT, 0.5, {"0.5": 1}),
         ({"exact": {"ignore_case": True}}, "Paris", {"PARIS": 1}),
+        (QA, "Beatles", {"the Beatles": 1, "<answer> BEATLES. </answer>": 1, "Beat les": 0}),
+        (QA, "A", {"a.": 1, "": 0, "the": 0, "?": 0}),
         ({"exact": {"after": "####"}}, "Paris", {"It is in France. #### Paris": 1, "Paris": 0}),
         ({"regex": {"pattern": THINKS}}, None, {"<think>\na</think> b": 1, "<think>a</think>": 0}),
         ({"json": {}}, None, {'{"a": 1}': 1, "NaN": 0, "[" * 100_000: 0}),

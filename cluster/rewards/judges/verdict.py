@@ -30,6 +30,10 @@ _START = rf"(?:^|(?<=[.!?] )){_MARKUP}(?:(?:final|overall) )?"
 _SCALE = re.compile(r"(?i)\d\s*(?:/|out of)\s*(\d+)")
 _BLOCK_QUOTE = re.compile(r"(?m)^[ \t]*>.*$")
 _QUOTATION = re.compile(r'```[\s\S]*?```|"[^"\n]*"|“[^“”\n]*”')
+_LEAD = re.compile(
+    r"(?i)(?:\A|[.!?]\s*\n|\b(?:verdict|decision|judge?ment)(?: is)?:?)[\s*$\\\[(]*\Z"
+)
+"""Matches the text before a boxed label that is the judge's own, rather than a quotation."""
 
 
 class Rating(float):
@@ -82,6 +86,10 @@ class VerdictParser:
         self._key = "verdict" if config.labels else "better" if config.is_pairwise else "score"
         self._pattern = compile_verdict_pattern(config)
         self._mention = self._pattern if config.pattern else _compile_mention_pattern(config)
+        self._boxed = None
+        if config.labels and not config.pattern:
+            value = _build_value_pattern(config)
+            self._boxed = re.compile(rf"(?i)\\boxed ?\{{ ?(?:\\[a-z]+\{{)? ?{value} ?\}}")
         self._quotes = [(_QUOTATION, " ")] * (not config.pattern) + [(_BLOCK_QUOTE, "")]
         self.schema = self._build_schema() if config.json_verdict or config.rubric else None
 
@@ -95,7 +103,10 @@ class VerdictParser:
         if self._config.paired_scores:
             return _read_paired_scores(_parse_object(reply, quotable))
         if self.schema is None:
-            return self._parse_text(split_reasoning(reply).answer, quotable)
+            text = split_reasoning(reply).answer
+            if self._boxed and not self._pattern.search(text):
+                return self._parse_boxed(text, quotable, self._boxed)
+            return self._parse_text(text, quotable)
         verdicts = _parse_object(reply, quotable)
         if not (rubric := self._config.rubric):
             return self._to_reward(verdicts.get(self._key))
@@ -119,6 +130,8 @@ class VerdictParser:
             members = [*re.finditer(rf'"{self._key}"\s*:\s*"?((?<=")[^"]*|[^\s,}}]*)', reply)]
             return (reply, *members[-1].span(1)) if members else (reply, 0, 0)
         text = split_reasoning(reply).answer
+        if self._boxed and not self._pattern.search(text):
+            return text, *[*self._boxed.finditer(text)][-1].span(1)
         unquoted, origins = text, list(range(len(text)))
         for pattern, filler in self._quotes:
             for match in reversed([*pattern.finditer(unquoted)]):
@@ -182,6 +195,24 @@ class VerdictParser:
             embedded = re.search(r"\w", before) and re.search(r"\w", after)
             if only_quoted or contradicted or introduced or embedded:
                 return None
+        return reward
+
+    def _parse_boxed(self, text: str, quotable: str, pattern: re.Pattern[str]) -> float | None:
+        """Read a boxed label. Responses box their answers too, so it is only the last resort."""
+        if not (boxes := list(pattern.finditer(text))):
+            return None
+        reward = self._parse_match(boxes[-1])
+        others = set(map(self._parse_match, boxes)) - {reward}
+        quoted = set(map(self._parse_match, pattern.finditer(quotable)))
+        if others - quoted or self._find_mentions(text) - {reward}:
+            return None
+        before, after = text[: boxes[-1].start()], text[boxes[-1].end() :]
+        if re.match(r"[^\n.!]*\w", after):  # The sentence is about the box.
+            return None
+        if reward in quoted and (
+            others or re.search(r"\w", after) or not _LEAD.search(before[-60:])
+        ):
+            return None
         return reward
 
     def _ends_with_correction(self, matches: list[re.Match[str]]) -> bool:
