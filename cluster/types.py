@@ -177,8 +177,8 @@ def _get_default(owner: Any, missing: Field[Any]) -> Any:
 class Message(TypedDict):
     """One turn of a chat, in the form that chat templates read.
 
-    Callers may also pass `content` as OpenAI's list of text parts. The optional fields are rendered
-    if the model's template supports them.
+    Callers may also pass `content` as OpenAI's list of parts, whose media moves to `images`,
+    `videos` and `audio`. The other optional fields are rendered if the model's template has them.
     """
 
     role: str
@@ -187,6 +187,9 @@ class Message(TypedDict):
     tool_calls: NotRequired[Sequence[Mapping[str, Any]]]
     tool_call_id: NotRequired[str]
     name: NotRequired[str]
+    images: NotRequired[Sequence[Any]]
+    videos: NotRequired[Sequence[Any]]
+    audio: NotRequired[Sequence[Any]]
 
 
 Chat = Sequence[Message]

@@ -47,6 +47,7 @@ nav:
       - Watch a run: runs.md
       - Composite rewards: rewards.md
       - Judges: judges.md
+      - Images and other media: media.md
       - Models: models.md
       - Files and evaluation: data.md
       - Training: training.md

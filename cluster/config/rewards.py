@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Literal
 
 from annotated_types import Ge, Interval
 
@@ -63,6 +63,10 @@ class RewardConfig(Stored):
     """Highest fraction of a training job's recent samples on which this component may fail and
     still use its fallback reward (`if_failed`). Above it, failed samples get errors instead, so
     that a broken reward does not go unnoticed. 1 disables this check."""
+    media: Literal["refuse", "ignore", "send"] = "refuse"
+    """What a model or judge does with a sample that has images, video or audio. `refuse` gives the
+    sample an error, and `ignore` scores its text alone. `send` shows the images to a judge on a
+    server. Rules and functions always get the text."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,7 +1,7 @@
 """Admission of a call's samples: applies the limits, and measures the work of tokenizing them.
 
 Nothing here validates or parses a sample. A prompt that is sent once with many responses counts
-once per response, but is checked and measured only once.
+once per response, but is checked and measured only once. Media is replaced by its digests.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 
 from cluster.data.conversation import normalize_role
+from cluster.data.images import ImageTable
 from cluster.data.limits import LimitChecker
+from cluster.data.media import find_media
 from cluster.data.sample import Sample
 from cluster.errors import RewardError
 
@@ -50,6 +52,7 @@ class Admission:
     def __init__(self, per_turn: bool = False) -> None:
         self._per_turn, self.limits = per_turn, LimitChecker()
         self._measured: dict[tuple[int, object], tuple[Any, Any]] = {}
+        self._images = ImageTable()
         self.n_values = self.n_chars = 0
 
     def admit(self, conversation: Any, fields: Any = None) -> Sample | RewardError:
@@ -64,6 +67,8 @@ class Admission:
         sample = Sample.of(conversation, self._per_turn)
         if error := self.limits.find_error(sample):
             return error
+        if any(find_media(sample)):
+            sample = self._images.reduce(sample)
         parts = [*sample.body] if sample.form == "pair" else [sample.body]
         for part in parts + _list_options(sample):
             n_values, n_chars = self._measure(part)

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from cluster.data.limits import MAX_MESSAGES, LimitChecker, check_message_limits, make_nesting_error
+from cluster.data.media import MEDIA_KEYS, has_media, lift_media, list_sources
 from cluster.data.sample import Checked as Checked
 from cluster.data.sample import Sample, is_pair, unpack_array
 from cluster.data.text.frames import ANY_GENERATION, begins_templated
@@ -36,8 +37,6 @@ _ROLE_ALIASES |= dict.fromkeys(("bot", "model", "ai"), "assistant")
 _TEXT_FIELDS = dict.fromkeys(("reasoning_content", "reasoning", "thinking"), "reasoning_content")
 _TEXT_FIELDS |= {name: name for name in ("name", "tool_call_id")}
 """Maps the optional text fields of a message to their standard names."""
-_UNSUPPORTED_FIELDS = ("images", "image", "audio", "video", "videos", "function_call")
-"""Fields that affect the meaning of a message but cannot be passed to a text model."""
 
 _SERIALIZED_MESSAGES = re.compile(r"""\s*\[\s*\{\s*['"](?:role|content|from|value)['"]\s*:""")
 """Matches a list of messages that was passed as a JSON string by mistake.
@@ -80,7 +79,7 @@ class Reader:
             reply = Message(role="assistant", content=ANY_GENERATION.strip_stops(response))
             messages = append_response(prompt, reply)
         else:
-            messages = check_messages(sample.body)
+            messages = check_messages(sample.body, allow_media=True)
         return self.add_options(messages, sample.options) if sample.options else messages
 
     def check_prompt(self, prompt: Any) -> list[Message]:
@@ -93,7 +92,7 @@ class Reader:
                 # No `blame_sample`: the dataset supplies the prompt, not the policy.
                 raise InvalidInput("the conversation is empty; give at least one prompt message")
             # Holding a reference to the prompt keeps its id from being reused.
-            self._prompts[id(prompt)] = prompt, check_messages(messages)
+            self._prompts[id(prompt)] = prompt, check_messages(messages, allow_media=True)
         return self._prompts[id(prompt)][1]
 
     def add_options(
@@ -127,7 +126,7 @@ def append_response(prompt: Sequence[Any], response: Message) -> list[Message]:
     last = (get_message_fields(prompt[-1]) if len(prompt) else None) or {}
     if not (last.get("role") == response["role"] == "assistant") or last.get("tool_calls"):
         return [*prompt, response]
-    prefill = _check_message(last, len(prompt) - 1)
+    prefill = _check_message(lift_media(last), len(prompt) - 1)
     start = prefill["content"]
     if response.get("reasoning_content") and start.strip() == "<think>":
         start = ""  # A reasoning parser has already consumed the closing tag.
@@ -163,8 +162,10 @@ def make_user_message(text: str) -> Message:
     return {"role": "user", "content": text}
 
 
-def check_messages(value: Any) -> list[Message]:
+def check_messages(value: Any, allow_media: bool = False) -> list[Message]:
     """Validate messages, join their text parts, and drop the fields that no template renders.
+
+    With `allow_media`, a message may have media; see `cluster.data.media`.
 
     Raises:
         InvalidInput: The list is empty, or a message lacks a role or text content, contains a lone
@@ -181,7 +182,14 @@ def check_messages(value: Any) -> list[Message]:
     messages = value if is_plain else _convert_within_limits(value)
     if not messages:
         raise InvalidInput("the conversation has no message with text").blame_sample()
-    return [_check_message(message, index) for index, message in enumerate(messages)]
+    checked = [_check_message(message, index) for index, message in enumerate(messages)]
+    if not (is_plain or allow_media) and has_media(checked):
+        index = next(i for i, message in enumerate(checked) if has_media([message]))
+        raise InvalidInput(
+            f"message {index} has an image, video or audio, but only text can be used here; "
+            "remove it"
+        )
+    return checked
 
 
 def _convert_within_limits(messages: Sequence[Any]) -> list[Any]:
@@ -278,12 +286,11 @@ def _check_message(message: Any, index: int) -> Message:
     generated = role == "assistant"
     if len(fields) == 2 and "content" in fields:
         return {"role": role, "content": _check_content(fields["content"], location, generated)}
-    for name in _UNSUPPORTED_FIELDS:
-        if fields.get(name):
-            raise InvalidInput(
-                f"{location}: `{name}` cannot be scored; remove the field, or move its text into "
-                "`content`"
-            )
+    if fields.get("function_call"):
+        raise InvalidInput(
+            f"{location}: `function_call` cannot be scored; remove the field, or move its text "
+            "into `content`"
+        )
     calls = fields.get("tool_calls")
     content = fields.get("content")
     checked: Message = {
@@ -298,6 +305,9 @@ def _check_message(message: Any, index: int) -> Message:
         if fields.get(name):
             text = check_text(fields[name], f"{location}: {name}", generated)
             checked.setdefault(standard, text)  # type: ignore[misc]
+    for key in MEDIA_KEYS:
+        if sources := list_sources(fields.get(key)):
+            checked[key] = sources  # type: ignore[literal-required]
     return checked
 
 
@@ -339,7 +349,7 @@ def _check_part(part: Any, location: str, generated: bool) -> str:
         )
         raise InvalidInput(
             f'{location} must be {{"type": "text", "text": ...}}, not {actual}: '
-            "only text can be scored"
+            "only text can be scored, beside parts of type image, video and audio"
         )
     return check_text(part.get("text"), f"{location}: text", generated)
 

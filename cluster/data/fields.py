@@ -11,6 +11,12 @@ from typing import Any
 import numpy as np
 
 LABEL_FIELDS = ("label", "answer")
+MESSAGE_FIELDS = (
+    *("role", "content", "tool_calls", "name", "tool_call_id"),
+    *("reasoning_content", "reasoning", "thinking"),
+    *("images", "image", "audio", "video", "videos", "function_call"),
+)
+"""The fields of a message that validation looks at. Any other field is dropped."""
 _CAMEL = re.compile(r"(?<=[a-z])(?=[A-Z][a-z])")
 """A word boundary in a camel-case name such as `systemPrompt`."""
 
@@ -35,6 +41,17 @@ def get_named_column(row: Mapping[str, Any], name: str, default: Any = None) -> 
         return value
     values = [value for key, value in row.items() if normalize_name(key) == normalize_name(name)]
     return values[0] if len(values) == 1 else default
+
+
+def read_fields(message: Any) -> Mapping[str, Any] | None:
+    """Return the fields of a dict or an object, or None if it is not a message."""
+    if isinstance(message, Mapping):
+        return message
+    if hasattr(message, "model_dump"):  # pydantic models, including those of OpenAI's client
+        return dict(message.model_dump())
+    if hasattr(message, "role") and hasattr(message, "content"):
+        return {name: getattr(message, name, None) for name in MESSAGE_FIELDS}
+    return None
 
 
 def normalize_name(key: Any) -> str:

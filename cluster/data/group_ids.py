@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from cluster.data.conversation import Reader
 from cluster.data.converter import get_reading
 from cluster.data.fields import get_named_column, to_builtin
+from cluster.data.media import MEDIA_KEYS, has_media
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, Sample
 from cluster.errors import InvalidInput
@@ -145,6 +146,8 @@ def hash_prompt(messages: Sequence[Mapping[str, Any]], salt: str = "") -> bytes:
             end = i - (message["role"] == "tool")
             break
     text = "\0".join([salt, *(str(message.get("content")) for message in messages[:end])])
+    if has_media(messages[:end]):
+        text += repr([message.get(key) for message in messages[:end] for key in MEDIA_KEYS])
     return hashlib.sha256(text.encode(errors="surrogatepass")).digest()[:8]
 
 

@@ -143,7 +143,7 @@ class Response(Stored):
 
 
 def parse_response(
-    conversation: Conversation,
+    conversation: Conversation | Sample,
     fields: Mapping[str, Any] | None = None,
     reader: Reader | None = None,
     converter: Converter = BUILT_IN,

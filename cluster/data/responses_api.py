@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from cluster.data.media import MEDIA_KEYS, lift_media
 from cluster.errors import InvalidInput
 
 ITEM_TYPES = ("reasoning", "function_call", "function_call_output")
@@ -21,8 +22,10 @@ class _Lines(list[Any]):
 def add_item(messages: list[Any], item: Mapping[str, Any]) -> None:
     """Add an item of one of the `ITEM_TYPES` to `messages`. Raises InvalidInput."""
     if item["type"] == "function_call_output":
-        content = join_text_parts(item.get("output"))
-        messages.append({"role": "tool", "content": content, "tool_call_id": item.get("call_id")})
+        item = lift_media(item, "output")
+        result = {"role": "tool", "content": join_text_parts(item.get("output"))}
+        media = {key: item[key] for key in MEDIA_KEYS if key in item}
+        messages.append(result | {"tool_call_id": item.get("call_id")} | media)
     elif item["type"] == "reasoning":
         parts = item.get("content") or item.get("summary") or []
         if not isinstance(parts, list | tuple):

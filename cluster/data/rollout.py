@@ -290,4 +290,4 @@ def _read_known_prompt(
     if parsed and has_definitions and not parsed[0].tools:
         return parsed  # The definitions have stayed text, which `messages` lack.
     tools, prefill = (parsed[0].tools, parsed[1]) if parsed else ((), parser.find_prefill(prompt))
-    return ChatWithTools(check_messages(messages), tools), prefill
+    return ChatWithTools(check_messages(messages, allow_media=True), tools), prefill

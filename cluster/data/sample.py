@@ -71,6 +71,8 @@ class Sample:
         reading: The result of the last `Converter.read`, or None if that failed.
         read_by: That converter.
         encoded: The encoder, the adapter and the resulting token ids, if they are kept for a retry.
+        media: None unless `Admission` has found media, which the conversation then names by digest.
+            It maps the digests of the images that were sent to their data URIs.
     """
 
     conversation: Any
@@ -82,6 +84,7 @@ class Sample:
     reading: Reading | None = None
     read_by: object = None
     encoded: tuple[object, str, Any] | None = None
+    media: Mapping[str, str] | None = None
 
     @classmethod
     def of(cls, conversation: Any, per_turn: bool = False) -> Sample:

@@ -11,16 +11,12 @@ from contextlib import suppress
 from typing import Any
 
 from cluster.data import responses_api
-from cluster.data.fields import to_builtin
+from cluster.data.fields import MESSAGE_FIELDS as MESSAGE_FIELDS
+from cluster.data.fields import read_fields, to_builtin
+from cluster.data.media import lift_media
 from cluster.data.serialized import deserialize, load_json
 from cluster.errors import InvalidInput
 
-MESSAGE_FIELDS = (
-    *("role", "content", "tool_calls", "name", "tool_call_id"),
-    *("reasoning_content", "reasoning", "thinking"),
-    *("images", "image", "audio", "video", "videos", "function_call"),
-)
-"""The fields of a message that validation looks at. Any other field is dropped."""
 RENAMED_ROLES = {"human": "user", "gpt": "assistant", "tool_response": "tool"}
 SHAREGPT_ROLES = {**RENAMED_ROLES, "chatgpt": "assistant", "observation": "tool"} | {
     role: role for role in ("system", "user", "assistant", "tool")
@@ -37,7 +33,7 @@ def convert_messages(messages: Iterable[Any]) -> list[Any]:
     """
     converted: list[Any] = []
     for message in messages:
-        fields = _read_object(message)
+        fields = read_fields(message)
         if fields is None:
             converted.append(message)
         elif "role" not in fields and fields.get("type") in responses_api.ITEM_TYPES:
@@ -56,7 +52,7 @@ def convert_messages(messages: Iterable[Any]) -> list[Any]:
 
 def get_message_fields(message: Any) -> Mapping[str, Any] | None:
     """Return a message's fields under OpenAI's names, or None if it is not a message."""
-    fields = _read_object(message)
+    fields = read_fields(message)
     if fields is None:
         return None
     if "from" in fields and "value" in fields and "role" not in fields:
@@ -72,18 +68,8 @@ def get_message_fields(message: Any) -> Mapping[str, Any] | None:
     return {**fields, "role": RENAMED_ROLES[fields["role"]]} if is_renamed else fields
 
 
-def _read_object(message: Any) -> Mapping[str, Any] | None:
-    if isinstance(message, Mapping):
-        return message
-    if hasattr(message, "model_dump"):  # pydantic models, including those of OpenAI's client
-        return dict(message.model_dump())
-    if hasattr(message, "role") and hasattr(message, "content"):
-        return {name: getattr(message, name, None) for name in MESSAGE_FIELDS}
-    return None
-
-
 def _convert_message(fields: Mapping[str, Any], earlier: list[Any]) -> dict[str, Any]:
-    message: dict[str, Any] = dict(fields)
+    message: dict[str, Any] = dict(lift_media(fields))
     for name in message.keys() & {"content", "tool_calls"}:
         if not isinstance(message[name], str):
             message[name] = to_builtin(message[name])

@@ -14,13 +14,15 @@ in swift/rlhf_trainers/grpo_trainer.py, which instantiates them with `args`, and
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from cluster.data.results import Failed
+from cluster.data.results import Failed, catch_invalid
 from cluster.errors import InvalidInput
 from cluster.integrations.groups import failing_together, score_groups
 from cluster.integrations.loop_client import Results
+from cluster.integrations.media import attach_media, fetch_plan, select_media
 from cluster.integrations.progress import get_trainer_progress
 from cluster.integrations.samples import (
     add_tools,
@@ -28,7 +30,7 @@ from cluster.integrations.samples import (
     select_batch_fields,
 )
 from cluster.integrations.service import build_call_options, hook_service
-from cluster.types import Conversation, Score
+from cluster.types import Conversation
 
 MEDIA_COLUMNS = ("images", "videos", "audios")
 
@@ -63,10 +65,10 @@ class RewardCluster:
         with failing_together(self.group_size):
             chats, options = self._build_request(completions, messages, columns)
         if not self.group_size:
-            return self._select_rewards(hook_service().score(chats, **options), columns)
+            return self._select_rewards(hook_service().score(chats, **options))
         prompts = columns.get("prompt_id") or [None] * len(chats)
         results = score_groups(hook_service().score, chats, prompts, self.group_size, **options)
-        return self._select_rewards(results, columns)
+        return self._select_rewards(results)
 
     def _build_request(
         self, completions: Sequence[str], messages: Any, columns: Mapping[str, Any]
@@ -74,18 +76,23 @@ class RewardCluster:
         chats = _build_chats(completions, messages)
         if "tools" not in self.ignore and columns.get("tools") is not None:
             chats = [add_tools(*pair) for pair in zip(chats, columns["tools"], strict=True)]
+        chats = self._add_media(chats, columns)
         fields = select_batch_fields(columns, self.fields, len(completions))
         return chats, build_call_options(self.component, fields, *get_trainer_progress(columns))
 
-    def _select_rewards(self, results: Results, columns: Mapping[str, Any]) -> list[float | None]:
-        for name in MEDIA_COLUMNS:
-            for index, media in enumerate(() if name in self.ignore else columns.get(name) or ()):
-                if media and isinstance(score := results[index], Score) and _needs_media(score):
-                    raise InvalidInput(
-                        f"the sample has `{name}`, which reward models and judges cannot see; to "
-                        f"score the text alone, set `ignore = [{name!r}]` in a subclass",
-                        index,
-                    )
+    def _add_media(self, chats: list[Any], columns: Mapping[str, Any]) -> list[Any]:
+        names = [n for n in MEDIA_COLUMNS if n not in self.ignore and columns.get(n) is not None]
+        rows = [select_media({name: columns[name][i] for name in names}) for i in range(len(chats))]
+        if not any(rows):
+            return chats
+        if plan := fetch_plan(hook_service()):
+            affected = plan.blind_names | plan.image_judges
+            if affected.isdisjoint([self.component] if self.component else plan.rewards):
+                return chats
+        pairs = zip(chats, rows, strict=True)
+        return [catch_invalid(attach_media, *pair, hook_service()) for pair in pairs]
+
+    def _select_rewards(self, results: Results) -> list[float | None]:
         return hook_service().columns.select(results, self.failed, self.component, unrouted=None)
 
 
@@ -97,20 +104,10 @@ class AsyncRewardCluster(RewardCluster):
     ) -> list[float | None]:
         if self.group_size:  # This blocks, so that all processes exchange groups in the same order.
             return super().__call__(completions, messages, **columns)
-        chats, options = self._build_request(completions, messages, columns)
-        return self._select_rewards(await hook_service().score_async(chats, **options), columns)
-
-
-def _needs_media(score: Score) -> bool:
-    """Return whether a reward model or an LLM judge contributed to `score`.
-
-    Those would need the sample's images, video or audio to rate it correctly. Rule-based rewards
-    and custom reward functions do not.
-    """
-    sources = [component.source for component in score.components.values()]
-    if not sources:
-        return not score.unrouted
-    return not all(source.startswith(("rule ", "call ")) for source in sources)
+        chats, options = await asyncio.to_thread(
+            self._build_request, completions, messages, columns
+        )
+        return self._select_rewards(await hook_service().score_async(chats, **options))
 
 
 def _build_chats(completions: Sequence[str], messages: Any) -> list[Conversation]:

@@ -11,6 +11,7 @@ import numpy as np
 from cluster.data.conversation import append_response, make_user_message
 from cluster.data.fields import get_field, to_builtin
 from cluster.data.limits import MAX_NESTING, is_too_deep
+from cluster.data.media import MEDIA_KEYS
 from cluster.data.sample import with_tools
 from cluster.data.trainer_messages import MESSAGE_FIELDS, convert_messages
 from cluster.errors import InvalidInput
@@ -146,5 +147,7 @@ def _convert_message(message: Any) -> Message:
     fields: Mapping[str, Any] = message if isinstance(message, Mapping) else {}
     converted: Any = {"role": "", "content": ""}  # a turn may have only reasoning or tool calls
     present = (name for name in MESSAGE_FIELDS if fields.get(name) is not None)
-    converted |= {name: to_builtin(fields[name]) for name in present}
+    converted |= {
+        name: fields[name] if name in MEDIA_KEYS else to_builtin(fields[name]) for name in present
+    }
     return cast(Message, converted)

@@ -31,9 +31,11 @@ from cluster.data.rollout import (
 )
 from cluster.data.text.generation import THINK
 from cluster.errors import ConfigError
+from cluster.integrations.media import Media, attach_media, fetch_plan, select_media
 from cluster.integrations.policy_text import POLICY_VARIABLE, Sample, find_converter
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
+from cluster.rewards.media import describe_unseen_media, log_unseen_media, may_need_media
 from cluster.serving.phase_mark import find_marked_phase, unwrap_label
 
 PROMPT_END_TOKENS = 64
@@ -72,20 +74,33 @@ def reward_func_of(
         batch = samples if isinstance(samples, list) else [samples]
         default = os.environ.get(POLICY_VARIABLE, getattr(args, "hf_checkpoint", None))
         name = default if policy is None else policy
+        client = service or hook_service()
+        media = [select_media(getattr(each, "multimodal_inputs", None)) for each in batch]
+        plan = await asyncio.to_thread(fetch_plan, client) if any(media) else None
+        shows_images = bool(plan and plan.image_judges)
+
+        def read(sample: Any, own: Media) -> Any:
+            chat = _read_sample(args, name, sample)
+            return attach_media(chat, own, client) if shows_images else chat
+
         chats: list[Any] = await asyncio.to_thread(
-            lambda: [catch_invalid(_read_sample, args, name, each) for each in batch]
+            lambda: [catch_invalid(read, *pair) for pair in zip(batch, media, strict=True)]
         )
         rows = [
             select_fields(each.metadata, fields) | label_fields(unwrap_label(each.label))
             for each in batch
         ]
-        client = service or hook_service()
         phase = find_marked_phase(each.metadata for each in batch)
         phase = phase or find_marked_phase(each.label for each in batch)
         options = build_call_options(None, rows if any(rows) else None, phase=phase)
         if batch is samples and getattr(args, "group_rm", False):
             options["groups"] = [0] * len(batch)
-        rewards = client.columns.select(await client.score_async(chats, **options), failed)
+        results = await client.score_async(chats, **options)
+        # Earlier releases scored the text alone, so media that no judge gets is not an error.
+        unsent = [r for r, own in zip(results, media, strict=True) if own and may_need_media(r)]
+        if unsent and not shows_images:
+            log_unseen_media(describe_unseen_media(plan, unsent))
+        rewards = client.columns.select(results, failed)
         return rewards if batch is samples else rewards[0]
 
     return reward_cluster

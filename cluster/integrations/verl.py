@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any, Literal, TypedDict, cast
@@ -32,12 +33,20 @@ from cluster.data.decoded_turns import (
 )
 from cluster.data.results import Failed, catch_invalid
 from cluster.data.rollout import warn_about_replies
+from cluster.data.sample import Sample
 from cluster.errors import InvalidInput, RewardError
 from cluster.integrations.driver_variables import adopt_driver_variables
+from cluster.integrations.media import fetch_plan
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
 from cluster.integrations.verl_manager import RewardManager as RewardManager
+from cluster.rewards.media import (
+    describe_unseen_media,
+    has_placeholder,
+    log_unseen_media,
+    may_need_media,
+)
 from cluster.serving.client.locate import URL_VARIABLE
 from cluster.serving.phase_mark import find_marked_phase
 from cluster.types import Conversation, Message, Score
@@ -45,6 +54,7 @@ from cluster.types import Conversation, Message, Score
 logger = logging.getLogger(__name__)
 
 PROMPT_KEYS = ("prompt", "question")
+_MEDIA_TAG = re.compile("<(?:image|video|audio)>")
 _USE_THE_MANAGER = "use cluster.integrations.verl's RewardManager"
 
 
@@ -109,6 +119,8 @@ async def compute_score(
     rows = _build_field_options(fields, [data_source], [ground_truth], [extra_info])
     options = build_call_options(None, None, *get_verl_progress(extra_info, extra_info))
     results = await service.score_async(chats, **rows, **options)
+    if scores := _list_image_tag_scores(chats, results):
+        await asyncio.to_thread(_warn_about_image_tag, service, scores)
     return _build_score_dicts(service, results, failed, components)[0]
 
 
@@ -146,6 +158,8 @@ def compute_score_batch(
     rows = _build_field_options(fields, data_sources, truths, infos)
     options = build_call_options(None, None, phase=find_marked_phase(infos))
     results = service.score(chats, **rows, **options)
+    if scores := _list_image_tag_scores(chats, results):
+        _warn_about_image_tag(service, scores)
     return _build_score_dicts(service, results, failed, components)
 
 
@@ -189,6 +203,26 @@ def _warn_about_question() -> None:
         "prompt that the policy saw. Use cluster.integrations.verl's RewardManager, which reads "
         "raw_prompt, or set prompt_key=question in reward_kwargs if this is intended."
     )
+
+
+def _list_image_tag_scores(chats: Sequence[Any], results: Sequence[Any]) -> list[Score]:
+    """Return the scores that a model or judge gave to prompts with verl's tag for an image."""
+    return [
+        result
+        for chat, result in zip(chats, results, strict=True)
+        if may_need_media(result) and has_placeholder(Sample.of(chat), _MEDIA_TAG)
+    ]
+
+
+def _warn_about_image_tag(service: HookService, scores: Sequence[Score]) -> None:
+    plan = fetch_plan(service)
+    is_shown = plan and any(not plan.image_judges.isdisjoint(s.components) for s in scores)
+    if is_shown or describe_unseen_media(plan, scores):
+        log_unseen_media(
+            "a prompt has the tag <image>, <video> or <audio>, but verl passes no media to reward "
+            f"functions, so the reward rates the text alone; {_USE_THE_MANAGER} with a judge that "
+            "has `media: send`, or set `media: ignore` if this is intended"
+        )
 
 
 def _split_rollout(text: str, n_turns: int) -> list[Message]:

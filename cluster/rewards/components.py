@@ -17,11 +17,13 @@ from cluster.data.conversation import Reader
 from cluster.data.converter import BUILT_IN, Converter
 from cluster.data.response import parse_response
 from cluster.data.results import catch_invalid, valid_items, with_errors
+from cluster.data.sample import Sample
 from cluster.errors import ConfigError, RewardError
 from cluster.rewards.groups import compare_lengths, form_groups
 from cluster.rewards.judge import Backend, Judge
 from cluster.rewards.judges.client import RecordUsage
 from cluster.rewards.judges.verdict import JudgeCall, Result
+from cluster.rewards.media import apply_media_setting
 from cluster.rewards.plan import RewardPlan, describe_source, make_failed_component
 from cluster.rewards.validation import check_installed as check_installed
 from cluster.rewards.validation import find_reward_problems as find_reward_problems
@@ -110,16 +112,17 @@ class Components:
         `groups` is empty, or has each sample's group id. `CallOptions` describes the other options.
         """
         read = Reader(vocab_size=None)
+        samples = [Sample.of(q.conversation) for q in questions]
         responses = [
-            catch_invalid(parse_response, q.conversation, q.fields, read, self._converter)
-            for q in questions
+            catch_invalid(parse_response, sample, q.fields, read, self._converter)
+            for sample, q in zip(samples, questions, strict=True)
         ]
         rows: list[dict[str, Component]] = [{} for _ in questions]
 
         async def compute_component(name: str) -> None:
             indices = [i for i, question in enumerate(questions) if name in question.names]
             selected, ids = (
-                [responses[i] for i in indices],
+                [apply_media_setting(self._plan, name, samples[i], responses[i]) for i in indices],
                 [groups[i] if groups else None for i in indices],
             )
             call = JudgeCall(deadline, priority, job, job_name)

@@ -176,6 +176,17 @@ class RewardPlan:
         return {n: c.judge.app for n, c in self.rewards.items() if c.judge and c.judge.app}
 
     @cached_property
+    def blind_names(self) -> frozenset[str]:
+        """The names of the models and judges that neither see media nor are set to ignore it."""
+        rewards = self.rewards.items()
+        return frozenset(n for n, c in rewards if c.media == "refuse" and not (c.rule or c.call))
+
+    @cached_property
+    def image_judges(self) -> frozenset[str]:
+        """The names of the judges that get a sample's images."""
+        return frozenset(name for name, config in self.rewards.items() if config.media == "send")
+
+    @cached_property
     def group_names(self) -> frozenset[str]:
         """The names of the components that compare the responses of a group."""
         return frozenset(

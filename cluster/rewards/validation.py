@@ -74,6 +74,8 @@ def _find_reward_problems(name: str, config: RewardConfig) -> Iterator[str]:
         actual = " and ".join(given) or "none"
         yield f"exactly one of {', '.join(SOURCES)} must be set, got {actual}"
     yield from _find_clip_problems(config.clip)
+    if config.media == "send" and (config.judge is None or config.judge.app):
+        yield "`media: send` applies only to a judge on a server (judge.url); use `media: ignore`"
     if config.rule is not None:
         try:
             # Only the service needs these packages, and a group rule has no settings to check.

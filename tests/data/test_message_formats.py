@@ -85,7 +85,10 @@ def test_a_row_in_the_format_of_the_responses_api():
     with pytest.raises(InvalidInput, match=r"`response\.output` has no items"):
         ask_of(row | {"response": {"output": []}})
     request["input"] = [user([text("input_text", "What is this?"), {"type": "input_image"}])]
-    with pytest.raises(InvalidInput, match="not of type 'input_image'"):
+    read = Reader(None)(*ask_of(row).conversations).messages[1]
+    assert read == user("What is this?") | {"images": [{"type": "input_image"}]}
+    request["input"] = [user([text("input_text", "What is this?"), {"type": "input_file"}])]
+    with pytest.raises(InvalidInput, match="not of type 'input_file'"):
         Reader(None)(*ask_of(row).conversations)
 
 

@@ -58,7 +58,8 @@ def url(scorer, monkeypatch):
 
     Nothing listens at their default address.
     """
-    with listening(build_http_app(scorer, HttpConfig())) as (host, port), socket.socket() as silent:
+    app = build_http_app(scorer, HttpConfig(), inspector=scorer)
+    with listening(app) as (host, port), socket.socket() as silent:
         silent.bind((host, 0))
         monkeypatch.setattr(locate, "DEFAULT_URL", "http://{}:{}".format(*silent.getsockname()))
         monkeypatch.setenv("REWARD_CLUSTER_URL", f"http://{host}:{port}")

@@ -13,12 +13,13 @@ import pytest
 from pydantic import BaseModel
 from support.http import made_score
 
-from cluster.config import EngineConfig
+from cluster.config import EngineConfig, RewardConfig, TotalConfig
 from cluster.data.conversation import Reader
 from cluster.engine.encoding.tokenizer import load_tokenizer
 from cluster.errors import InvalidInput, NotFinite, RewardError, TooLong
 from cluster.integrations import ms_swift, nemo_rl, openrlhf, ray_data, skyrl, trl, verifiers, verl
 from cluster.integrations.progress import get_verl_progress
+from cluster.rewards.plan import RewardPlan
 from cluster.types import ChatWithTools, Component
 
 pytestmark = pytest.mark.usefixtures("url")
@@ -171,12 +172,15 @@ def test_tools_reach_the_service(scorer):
     assert last_request(scorer) == chat
 
 
-def test_ms_swift_rejects_images_only_where_a_model_scores(reward):
+def test_ms_swift_rejects_images_only_where_a_model_scores(reward, scorer):
+    rewards = {"quality": RewardConfig(model=True), "correct": RewardConfig(call="a:b")}
+    scorer.plan = RewardPlan(rewards, TotalConfig())
+
     def run(**settings):
         hook = type("Hook", (ms_swift.RewardCluster,), settings)()
         return hook(["12"], [[USER, message("assistant", "12")]], images=[["a.png"]], a=["12"])
 
-    with pytest.raises(InvalidInput, match="item 0: the sample has `images`"):
+    with pytest.raises(InvalidInput, match="item 0: the sample has an image"):
         run(failed=FAILED)
     assert run(ignore=["images"]) == [reward(([USER], "12"))]
     assert run(component="correct", fields=["a"]) == [1]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 
+from cluster.data.media import PLACEHOLDER
 from cluster.data.text import frames
 from cluster.data.text.grammar import compile_alternatives
 from cluster.errors import InvalidInput
@@ -17,13 +18,20 @@ MAX_TAIL_MATCHES = 16
 _LEADING = re.compile(rf"(?:\ufffd|{compile_alternatives(frames.LEADING_TOKENS).pattern})*+")
 """Matches padding, and the remains of a character that truncation has split."""
 _TOKENS = re.compile(r"<[^<>\s]{1,40}>|\[[A-Z]{3}\]")
+_MEDIA_TOKENS = re.compile(
+    r"(<[^<>\s]{1,40}>|\[IMG\])\1{3,}+"
+    rf"|{PLACEHOLDER.pattern}|<\|(?:vision|audio)_(?:start|end|bos|eos)\|>|<(?:image|video|audio)>"
+    r"|<end_of_image>|</?img>|<global-img>|<row_\d+_col_\d+>|<[\d.]{1,9} seconds>|\[IMG\w{0,6}\]"
+)
+"""Matches a run of any one token, a placeholder, and what processors write around its expansion."""
 
 
 def split_query(query: str, prompt: str) -> Conversation:
     """Return the prompt and the response of `query`, or `query` itself if `prompt` is empty.
 
-    The query's copy of the prompt may be padded, cut on the left, or changed by decoding.
-    If only the query is templated, `prompt` is the text of a message in it.
+    The query's copy of the prompt may be padded, cut on the left, or changed by decoding, and
+    its placeholders for media may be expanded. If only the query is templated, `prompt` is the text
+    of a message in it.
 
     Raises:
         InvalidInput: The query does not contain the end of the prompt.
@@ -34,7 +42,8 @@ def split_query(query: str, prompt: str) -> Conversation:
         return JoinedPair((prompt, query[len(prompt) :]))
     if not frames.begins_templated(prompt) and (templated := _split_templated(query, prompt)):
         return templated
-    if (end := _find_end(query, prompt)) is None:
+    end = _find_end(query, prompt)
+    if end is None and (end := _find_after_expansion(query, prompt)) is None:
         if frames.begins_templated(query) and not frames.find_template_marker(prompt):
             return query
         raise InvalidInput(
@@ -67,6 +76,22 @@ def _find_end(query: str, prompt: str) -> int | None:
     if (start := query.find(prompt)) >= 0:  # after padding with an unknown token
         return start + len(prompt)
     return _find_after_decoding(query, prompt)
+
+
+def _find_after_expansion(query: str, prompt: str) -> int | None:
+    """Find the prompt's end if a processor has replaced its placeholders by many tokens."""
+    matches = list(_MEDIA_TOKENS.finditer(query))
+    text, end = _MEDIA_TOKENS.sub("", prompt), None
+    if matches and text.strip():
+        reduced = _MEDIA_TOKENS.sub("", query)
+        end = _find_end(reduced, text)
+        unknown = next((match[1] for match in matches if match[1] and match[1] in text), "")
+        if end is None and unknown and not text.rstrip().endswith(unknown):
+            end = _find_end(reduced, text.replace(unknown, ""))
+    for match in matches:
+        if end is not None and match.start() < end:
+            end += len(match[0])
+    return end
 
 
 def _find_after_truncation(query: str, prompt: str) -> int | None:

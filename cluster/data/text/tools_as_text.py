@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from cluster.data.media import MEDIA_KEYS
 from cluster.types import Chat, ChatWithTools, Message
 
 
@@ -16,8 +17,12 @@ def write_tools_as_text(chat: Chat | ChatWithTools) -> list[Message]:
         role, content = message["role"], message["content"]
         if role == "tool":
             result = _enclose("tool_response", content)
-            earlier = [messages.pop()["content"]] if previous == "tool" else []
+            joined: list[Any] = [messages.pop(), message] if previous == "tool" else [message]
+            earlier = [each["content"] for each in joined[:-1]]
             messages.append({"role": "user", "content": "\n".join([*earlier, result])})
+            for key in MEDIA_KEYS:
+                if sources := [source for each in joined for source in each.get(key, ())]:
+                    messages[-1][key] = sources  # type: ignore[literal-required]
         else:
             calls = [
                 _enclose("tool_call", _dump(c["function"])) for c in message.get("tool_calls", ())

@@ -7,6 +7,7 @@ from typing import Any
 
 from cluster.data.conversation import Checked, Reader
 from cluster.data.converter import SET_POLICY, Converter, Reading
+from cluster.data.media import has_media
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
 from cluster.data.text.frames import begins_templated
@@ -77,8 +78,16 @@ class Inputs:
 
     def _read(self, sample: Sample, reader: Reader) -> Reading:
         if self.converter is not None:
-            return self.converter.read(sample, reader)
-        return Reading(reader("".join(sample.body) if sample.is_joined else sample))
+            reading = self.converter.read(sample, reader)
+        else:
+            reading = Reading(reader("".join(sample.body) if sample.is_joined else sample))
+        if has_media(reading.messages):
+            raise InvalidInput(
+                "the sample has an image, video or audio, which the reward model cannot see; to "
+                "score the text alone, remove it, or serve the model as "
+                "`rewards: {quality: {model: true, media: ignore}}`"
+            )
+        return reading
 
     def _fit_tools(self, reading: Reading) -> Checked:
         """Return the chat, with tools that were read from text as text if the model needs that."""

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import aiohttp
 
 from cluster.config.judges import JudgeConfig
+from cluster.data.media import without_media
 from cluster.errors import ConfigError, NotReady, RewardError, ScoringFailed, TooLong
 from cluster.rewards.judges.endpoint import JudgeEndpoint
 from cluster.types import Message
@@ -274,7 +275,11 @@ class JudgeClient:
 
 
 def _to_openai_message(message: Message) -> Mapping[str, Any]:
-    """Return `message` with the arguments of its tool calls as JSON text, as the API requires."""
+    """Return `message` with its images as parts, and its calls' arguments as JSON text."""
+    if images := message.get("images"):
+        parts = [{"type": "image_url", "image_url": {"url": uri}} for uri in images]
+        text = [{"type": "text", "text": message["content"]}] if message["content"] else []
+        return {**without_media(message), "content": [*parts, *text]}
 
     def convert(call: Mapping[str, Any]) -> dict[str, Any]:
         arguments = call["function"].get("arguments", {})

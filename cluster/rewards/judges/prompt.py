@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, NamedTuple, NoReturn
 
 from jinja2 import StrictUndefined, Template, TemplateError, UndefinedError, meta, nodes
@@ -13,6 +14,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from cluster.config.judges import JudgeConfig
 from cluster.data.fields import get_field, to_builtin
+from cluster.data.media import has_media, list_images, without_media
 from cluster.data.response import Response, split_reasoning
 from cluster.data.serialized import load_json
 from cluster.errors import ConfigError, IncompleteInput
@@ -24,6 +26,8 @@ HISTORY = "history"
 """The entry of `judge.messages` that stands for the turns before the response."""
 NEUTRAL_RESPONSE = "I do not know."
 _RESPONSE_VARIABLES = {"response", "parsed", "first", "second"}
+_IMAGES = "images of the turns"
+"""The key of each earlier turn's images among the variables. No template can name it."""
 
 
 class Prompt(NamedTuple):
@@ -122,8 +126,11 @@ class PromptRenderer:
         return Prompt(messages, "", {})
 
     def _build_variables(self, response: Response, history: Sequence[Message]) -> dict[str, Any]:
-        escape = self.frame.escape
-        variables: dict[str, Any] = {"parsed": _Escaped(response, escape)}
+        escape, images = self.frame.escape, [list_images([message]) for message in history]
+        if has_media(response.messages):  # A template could print their data URIs.
+            history = [*map(without_media, history)]
+            response = replace(response, messages=[*map(without_media, response.messages)])
+        variables: dict[str, Any] = {"parsed": _Escaped(response, escape), _IMAGES: images}
         for name in self.variables & response.fields.keys():
             variables[name] = _mark_null(escape(to_builtin(response.fields[name])), name)
         variables["chat"] = escape(_format_chat(history, response.tools))
@@ -143,14 +150,37 @@ class PromptRenderer:
 
     def _render(self, variables: Mapping[str, Any], quotable: str) -> Prompt:
         messages: list[Message] = []
+        images = variables.get(_IMAGES, ())
+        unplaced = [image for of_turn in images for image in of_turn]
         for each in self._templates:
             if each is None:
-                messages += variables["chat_turns"]
+                turns, unplaced = _add_turn_images(variables["chat_turns"], images)
+                messages += turns
                 continue
             content = _render_template(each.template, variables)
             if content or each.variables & _RESPONSE_VARIABLES:
                 messages.append({"role": each.role, "content": content})
+        if unplaced:  # The API takes images only in user messages.
+            last = max((i for i, m in enumerate(messages) if m["role"] == "user"), default=None)
+            if last is None:
+                messages.append({"role": "user", "content": "", "images": unplaced})
+            else:
+                shown = [*messages[last].get("images", ()), *unplaced]
+                messages[last] = {**messages[last], "images": shown}
         return Prompt(messages, quotable, variables)
+
+
+def _add_turn_images(
+    turns: Sequence[Message], images: Sequence[list[str]]
+) -> tuple[list[Message], list[str]]:
+    """Return the turns with the images of the user's, and the images of the others."""
+    shown: list[Message] = []
+    others: list[str] = []
+    for turn, own in zip(turns, images, strict=True):
+        is_users = turn["role"] == "user"
+        shown.append({**turn, "images": own} if own and is_users else turn)
+        others += [] if is_users else own
+    return shown, others
 
 
 def _escape_turn(message: Message, escape: Callable[[Any], Any]) -> Any:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from cluster.config.judges import JudgeConfig
 from cluster.data.fields import get_field
+from cluster.data.media import has_media
 from cluster.data.response import Response
 from cluster.data.results import catch_invalid
 from cluster.errors import IncompleteInput, RewardError, TooLong
@@ -127,6 +128,11 @@ class Tasks:
         """Compare a group's members. One that makes its comparisons fail is left out of all."""
         self._list_pairs(range(len(group)))  # The limit on comparisons comes before any work.
         n_shared = _count_shared_messages(group)
+        if any(has_media(member.messages[n_shared:]) for member in group):
+            raise IncompleteInput(
+                "the members of a group have different images, but a comparison shows only those "
+                "of the shared prompt; use a judge that rates each response, or set `media: ignore`"
+            )
         texts = [format_response(member, n_shared) for member in group]
 
         def show(i: int, j: int | None = None) -> Callable[[], Prompt]:

@@ -14,12 +14,15 @@ from __future__ import annotations
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Generator, Iterator, Sequence
+from contextlib import aclosing
+from functools import cached_property
 from typing import TYPE_CHECKING, Self
 
 from cluster.data.conversation import as_list
 from cluster.data.group_ids import Groups, check_grouping
 from cluster.data.transforms import Transforms, uses_groups
 from cluster.serving.calls import CallOptions, Fields, ScoreResult, raise_first_error
+from cluster.serving.client.media import AsyncClientMedia, ClientMedia
 from cluster.types import Conversation, ModelInfo, Phase
 
 if TYPE_CHECKING:
@@ -96,8 +99,10 @@ class Client(ABC):
             groups=groups,
             phase=phase,
         )
+        items = self._media.prepare(self.reward_plan, items, options)
         _check_grouping(items, options)
         results = self._score(items, options)
+        self._media.warn_if_unseen(self.reward_plan, items, results)
         if strict:
             raise_first_error(results)
         return results
@@ -131,7 +136,11 @@ class Client(ABC):
             adapter=adapter,
             per_turn=per_turn,
         )
-        return self._stream(items, options)
+        return self._stream(self._media.prepare(self.reward_plan, items, options), options)
+
+    @cached_property
+    def _media(self) -> ClientMedia:
+        return ClientMedia()
 
     @abstractmethod
     def ready(self) -> bool:
@@ -244,8 +253,10 @@ class AsyncClient(ABC):
             groups=groups,
             phase=phase,
         )
+        items = await self._media.prepare(self.reward_plan, items, options)
         _check_grouping(items, options)
         results = await self._score(items, options)
+        await self._media.warn_if_unseen(self.reward_plan, items, results)
         if strict:
             raise_first_error(results)
         return results
@@ -271,7 +282,19 @@ class AsyncClient(ABC):
             adapter=adapter,
             per_turn=per_turn,
         )
-        return self._stream(items, options)
+        return self._prepare_and_stream(items, options)
+
+    async def _prepare_and_stream(
+        self, items: list[Conversation], options: CallOptions
+    ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
+        items = await self._media.prepare(self.reward_plan, items, options)
+        async with aclosing(self._stream(items, options)) as results:
+            async for result in results:
+                yield result
+
+    @cached_property
+    def _media(self) -> AsyncClientMedia:
+        return AsyncClientMedia()
 
     @abstractmethod
     async def ready(self) -> bool:

@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from cluster.data.conversation import Reader
 from cluster.data.fields import to_builtin
+from cluster.data.images import ImageTable
 from cluster.data.limits import check_nesting
+from cluster.data.media import find_media
 from cluster.data.sample import Sample
 from cluster.errors import InvalidInput, RewardError
 from cluster.serving.calls import CallOptions
@@ -22,6 +24,37 @@ from cluster.serving.client.identity import JOB_VARIABLE
 from cluster.types import ChatWithTools, Conversation
 
 _JOINED, _PREFILLED = b',"joined":true}', b',"joined":false}'
+
+
+class ItemWithImages(bytes):
+    """A conversation as JSON that names its images by digest, so that a request has each once.
+
+    Attributes:
+        images: The data URIs by digest.
+    """
+
+    images: Mapping[str, str]
+
+    def __new__(cls, item: bytes, images: Mapping[str, str]) -> ItemWithImages:
+        self = super().__new__(cls, item)
+        self.images = images
+        return self
+
+
+def add_images(items: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield a request's items, with the first mention of each image replaced by its data URI."""
+    sent: set[str] = set()
+    for item in items:
+        for digest, uri in get_images(item).items():
+            if digest not in sent:
+                sent.add(digest)
+                item = item.replace(digest.encode(), uri.encode(), 1)
+        yield item
+
+
+def get_images(item: bytes) -> Mapping[str, str]:
+    """Return the data URIs that a serialized item needs, by digest."""
+    return item.images if isinstance(item, ItemWithImages) else {}
 
 
 def serialize_items(
@@ -32,12 +65,18 @@ def serialize_items(
     The JSON includes the conversation's entry of `fields`, its per-sample metadata.
     """
     validate = Reader(vocab_size=None)  # the service checks the range of token ids
+    images = ImageTable()
     items: list[bytes | RewardError] = []
     for index, conversation in enumerate(conversations):
         try:
-            item = _to_item(Sample.of(conversation), validate)
+            if isinstance(conversation, InvalidInput):
+                raise conversation
+            sample = Sample.of(conversation)
+            sample = images.reduce(sample) if any(find_media(sample)) else sample
+            item = _to_item(sample, validate)
             extra = {"fields": _convert_fields(fields[index])} if fields else {}
-            items.append(_to_json(extra | item))
+            text = _to_json(extra | item)
+            items.append(ItemWithImages(text, sample.media) if sample.media else text)
         except InvalidInput as error:
             items.append(error.at(index))
     return items

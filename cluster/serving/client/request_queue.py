@@ -7,7 +7,7 @@ from collections.abc import Hashable, Mapping, Sequence
 
 from cluster.data.group_ids import GroupId
 from cluster.errors import RewardError
-from cluster.serving.client.http_request import without_joined
+from cluster.serving.client.http_request import add_images, get_images, without_joined
 from cluster.serving.client.identity import make_first_sample_id
 
 MAX_BODY_BYTES = 7 * 2**20
@@ -63,16 +63,18 @@ class RequestQueue:
 
     def build_items(self) -> list[bytes]:
         """Return the next request's conversations as JSON, with their group ids."""
+        indices = self.list_indices()
+        items = zip(indices, add_images(self._items[i] for i in indices), strict=True)
         return [
-            b'{"group":%b,%b' % (json.dumps(self._ids[i]).encode(), self._items[i][1:])
+            b'{"group":%b,%b' % (json.dumps(self._ids[i]).encode(), item[1:])
             if i in self._ids
-            else self._items[i]
-            for i in self.list_indices()
+            else item
+            for i, item in items
         ]
 
     def count_bytes(self) -> int:
         """Return the size of the next request's conversations."""
-        return sum(len(self._items[i]) for i in self.list_indices())
+        return sum(map(len, add_images(self._items[i] for i in self.list_indices())))
 
     def pop(self) -> Request:
         """Remove and return the next request."""
@@ -115,12 +117,17 @@ def _pack(
         groups.setdefault(ids[i] if ids else i, []).append(i)
     requests: list[Request] = []
     n_items = n_bytes = 0
+    sent: set[str] = set()
     for group in groups.values():
         size = sum(len(items[i]) + 1 for i in group)
+        images = {digest: uri for i in group for digest, uri in get_images(items[i]).items()}
+        added = sum(len(images[digest]) for digest in images.keys() - sent) if images else 0
         is_full = max_items is not None and n_items + len(group) > max_items
-        if not requests or is_full or n_bytes + size > MAX_BODY_BYTES:
+        if not requests or is_full or n_bytes + size + added > MAX_BODY_BYTES:
             requests.append([])
             n_items = n_bytes = 0
+            sent, added = set(), sum(map(len, images.values()))
         requests[-1].append(group)
-        n_items, n_bytes = n_items + len(group), n_bytes + size
+        n_items, n_bytes = n_items + len(group), n_bytes + size + added
+        sent.update(images)
     return requests

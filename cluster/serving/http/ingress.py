@@ -89,6 +89,10 @@ class ServiceScorer:
         return ModelProbe(route_on_current_loop(serve.get_deployment_handle(REPLICA, self._app)))
 
     @property
+    def plan(self) -> RewardPlan | None:
+        return self._scorer.plan
+
+    @property
     def plan_id(self) -> str:
         return self._scorer.plan_id
 

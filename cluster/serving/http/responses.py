@@ -43,16 +43,19 @@ def render_score_response(
     query: ScoreQuery,
     results_N: Sequence[ScoreResult],
     request_id: str,
-    warning: str = "",
+    warnings: Sequence[str] = (),
     plan_id: str = "",
 ) -> Response:
     """Build the response of `/v1/score`, with the results in request order."""
     entries = [_render_entry(item, r) for item, r in zip(query.items, results_N, strict=True)]
-    return _render_scores("results", entries, query, results_N, request_id, warning, plan_id)
+    return _render_scores("results", entries, query, results_N, request_id, warnings, plan_id)
 
 
 def render_rank_response(
-    query: ScoreQuery, results_N: Sequence[ScoreResult], request_id: str, warning: str = ""
+    query: ScoreQuery,
+    results_N: Sequence[ScoreResult],
+    request_id: str,
+    warnings: Sequence[str] = (),
 ) -> Response:
     """Build the response of `/v1/rank`: highest reward first, ties in order, errors last."""
 
@@ -62,7 +65,7 @@ def render_rank_response(
 
     order = sorted(range(len(results_N)), key=get_sort_key)
     entries = [_render_entry(query.items[i], results_N[i]) for i in order]
-    return _render_scores("ranking", entries, query, results_N, request_id, warning)
+    return _render_scores("ranking", entries, query, results_N, request_id, warnings)
 
 
 def render_tokenize_response(
@@ -81,7 +84,7 @@ def _render_scores(
     query: ScoreQuery,
     results_N: Sequence[ScoreResult],
     request_id: str,
-    warning: str,
+    warnings: Sequence[str],
     plan_id: str = "",
 ) -> Response:
     if failed := _render_total_failure(query, results_N, entries, request_id):
@@ -98,8 +101,8 @@ def _render_scores(
         body["reward_plan"] = plan_id
     if query.transforms:
         body["transforms"] = as_json(query.transforms)
-    if warning:
-        body["warnings"] = [warning]
+    if warnings:
+        body["warnings"] = list(warnings)
     return Response(to_json(body), headers=headers, media_type="application/json")
 
 

@@ -94,11 +94,11 @@ def _build_scoring_routes(service: Service) -> APIRouter:
 
     async def respond(request: Request, query: ScoreQuery, body: dict[str, Any]) -> Response:
         try:
-            results, warning = await _score_in_groups(service, query, body)
+            results, warnings = await _score_in_groups(service, query, body)
         except RewardError as error:  # A poll may collect the response through another replica.
             return service.reject(request, error)
         plan_id = service.scorer.plan_id
-        return render_score_response(query, results, get_request_id(request), warning, plan_id)
+        return render_score_response(query, results, get_request_id(request), warnings, plan_id)
 
     @routes.post(
         "/rank",
@@ -110,8 +110,8 @@ def _build_scoring_routes(service: Service) -> APIRouter:
         """Sort the responses by descending raw reward, with ties in order and errors last."""
         body = await service.read_body(request)
         query = parse_rank_request(body, config).with_headers(request.headers)
-        results, warning = await _score_in_groups(service, query, body)
-        return render_rank_response(query, results, get_request_id(request), warning)
+        results, warnings = await _score_in_groups(service, query, body)
+        return render_rank_response(query, results, get_request_id(request), warnings)
 
     @routes.get("/model", summary="Describe the served model")
     async def model() -> ModelInfo:
@@ -261,11 +261,11 @@ def build_sleep_routes(service: Service, sleeper: Sleeper) -> APIRouter:
 
 async def _score_in_groups(
     service: Service, query: ScoreQuery, body: dict[str, Any]
-) -> tuple[list[Score | RewardError], str]:
-    """Return the results and the warning about groups. A text's prompt is known once it is read."""
+) -> tuple[list[Score | RewardError], list[str]]:
+    """Return the results and the warnings. A text's prompt is known once it is read."""
     has_text = any(sample.form == "text" for sample in valid_items(query.samples))
     warning = "" if has_text else check_query_groups(query, body)
     results = await service.score(query)
     if has_text and valid_items(results):
         warning = check_query_groups(query, body)
-    return results, warning
+    return results, [*filter(None, (warning, service.check_unseen_media(query, results)))]

@@ -31,9 +31,20 @@ class TextPart(BaseModel):
     text: StrictStr
 
 
+class MediaPart(BaseModel):
+    """An image, video or audio. Only a judge with `media: send` sees an image, which must be a data
+    URI in `image_url.url`. The service opens no path or URL."""
+
+    type: Literal[
+        "image", "image_url", "input_image",
+        "video", "video_url", "input_video",
+        "audio", "audio_url", "input_audio",
+    ]  # fmt: skip
+
+
 MessageContent = Annotated[
-    StrictStr | Annotated[list[TextPart], Field(min_length=1)],
-    Field(description="A string, or a list of text parts, which are joined with newlines."),
+    StrictStr | Annotated[list[TextPart | MediaPart], Field(min_length=1)],
+    Field(description="A string, or a list of parts, whose texts are joined with newlines."),
 ]
 
 
@@ -416,8 +427,8 @@ AppliedTransforms = Annotated[
 Warnings = Annotated[
     list[str] | None,
     Field(
-        description="Reasons to doubt `transformed_reward`, such as conversations that are alone "
-        "in their groups. Absent if there are none."
+        description="Reasons to doubt the rewards, such as conversations that are alone in their "
+        "groups, or images that a model did not see. Absent if there are none."
     ),
 ]
 

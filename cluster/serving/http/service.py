@@ -17,6 +17,7 @@ from cluster.data.results import valid_items, with_errors
 from cluster.data.transforms import add_transformed_rewards
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, NotReady, RewardError
+from cluster.rewards.media import describe_unseen_media, list_placeholder_scores
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.calls import CallOptions, CallTokens
 from cluster.serving.deadline import sleep_before_retry
@@ -154,6 +155,11 @@ class Service:
             [item.group for item in query.items],
         )
 
+    def check_unseen_media(self, query: ScoreQuery, results: Sequence[Score | RewardError]) -> str:
+        """Return a warning, or "", about rewards for media that is only a placeholder."""
+        scores = list_placeholder_scores(query.samples, results)
+        return describe_unseen_media(self.scorer.plan, scores) if scores else ""
+
     async def process_valid_items(
         self,
         query: ScoreQuery,
@@ -175,6 +181,10 @@ class Service:
 
 class Scorer(Protocol):
     """The interface through which routes score conversations."""
+
+    @property
+    def plan(self) -> RewardPlan | None:
+        """The reward plan of the call that has just returned."""
 
     @property
     def plan_id(self) -> str:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from cluster.data.media import map_media, to_text_sample
 from cluster.data.response import move_prefill
 from cluster.data.sample import Sample
 from cluster.errors import RewardError
@@ -49,7 +50,7 @@ class ComponentFetcher:
         async def fetch_computed() -> None:
             subset = {
                 i: Question(
-                    _to_plain(question.conversation),
+                    _to_plain(question.conversation, not plan.image_judges.isdisjoint(names)),
                     question.fields,
                     question.names if names == question.names else names,  # pickled once
                 )
@@ -73,7 +74,7 @@ class ComponentFetcher:
 
         async def fetch_model(name: str, app: str | None, adapter: str) -> None:
             subset = {
-                i: Sample.of(q.conversation).for_another_model()
+                i: to_text_sample(Sample.of(q.conversation)).for_another_model()
                 for i, q in enumerate(questions)
                 if name in q.names
             }
@@ -108,12 +109,15 @@ class ComponentFetcher:
             return [error] * len(conversations)
 
 
-def _to_plain(conversation: Any) -> Any:
+def _to_plain(conversation: Any, with_images: bool) -> Any:
     """Return what `Rewards` gets: the messages that were read from text, or else the input."""
     sample = Sample.of(conversation)
+    plain = sample.conversation
     if sample.has_text and sample.reading and sample.reading.messages:
-        return move_prefill(sample, sample.reading)
-    return sample.conversation
+        plain = move_prefill(sample, sample.reading)
+    if with_images and (uris := sample.media):
+        return map_media(Sample.of(plain), lambda _, digest: uris.get(digest, digest))
+    return plain
 
 
 def _to_component(source: str, result: ScoreResult) -> Component:

@@ -75,6 +75,11 @@ class CompositeScorer:
         return self._model.encoder
 
     @property
+    def plan(self) -> RewardPlan | None:
+        """The reward plan, if there is one. A call returns only while its plan is current."""
+        return self._plan
+
+    @property
     def plan_id(self) -> str:
         """The id of the reward plan, or "". A call returns only while its plan is current."""
         return _get_plan_id(self._plan)

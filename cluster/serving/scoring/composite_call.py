@@ -10,12 +10,14 @@ from typing import Any
 
 from cluster.config.judges import OWN_APP
 from cluster.data.failures import CircuitBreaker, component_error
+from cluster.data.media import to_text_sample
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
 from cluster.errors import DeadlineExceeded, InvalidInput, RevisionChanged, RewardError
 from cluster.rewards.components import Question
 from cluster.rewards.groups import make_lone_member_error
 from cluster.rewards.judge import JUDGE_CHANGED_MESSAGE
+from cluster.rewards.media import find_media_error
 from cluster.rewards.plan import (
     RewardPlan,
     describe_source,
@@ -113,7 +115,7 @@ class CompositeCall:
             questions, model_input = {}, {}
             for i, conversation in arrived.items():
                 sample = self._samples.get(i) or self._add_sample(i, conversation)
-                model_input[i] = conversation if sample.uses_model else _SKIP_MODEL
+                model_input[i] = to_text_sample(conversation) if sample.uses_model else _SKIP_MODEL
                 if needed := select(tuple(sample.weights)):
                     questions[i] = Question(conversation, self._get_fields(i), needed)
             for window in split_into_windows({i: arrived[i] for i in questions}):
@@ -250,6 +252,8 @@ class CompositeCall:
             sample = _Partial({}, base=conversation)
         elif isinstance(weights, InvalidInput):
             sample = _Partial({}, base=weights)
+        elif error := find_media_error(self._plan, weights.keys(), conversation):
+            sample = _Partial({}, base=error)
         else:
             uses_model = not self._plan.local_models.isdisjoint(weights)
             sample = _Partial(weights, uses_model, conversation)

@@ -60,8 +60,8 @@ def test_a_newly_deployed_adapter_is_not_mistaken_for_the_base_model(client, sco
 UNSUPPORTED = {"instruction": "Be strict.", "truncate_prompt_tokens": 5, "max_tokens_per_doc": 5}
 UNSUPPORTED |= {"chat_template": "{{ messages }}", "chat_template_kwargs": 5}
 REJECTED = [
-    ("/classify", {"messages": [IMAGE]}, "message 0: part 1 of content"),
-    ("/get_reward", {"prompt": [IMAGE], "response": "yo"}, "message 0: part 1 of content"),
+    ("/classify", {"messages": [IMAGE]}, "the sample has an image"),
+    ("/get_reward", {"prompt": [IMAGE], "response": "yo"}, "the sample has an image"),
     ("/classify", {"messages": [], "input": None}, "`messages` must be a list of at least one"),
     ("/score", PAIR | {"chat_template_kwargs": {"thinking": 1}}, "thinking"),
     *(

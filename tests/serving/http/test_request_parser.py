@@ -7,7 +7,7 @@ import pytest
 GOOD = {"ids": [1, 2]}
 GROUP = {"prompt": "hi", "responses": ["a", "b"]}
 USER = {"role": "user", "content": "hi"}
-PARTS = [{"type": "text", "text": "x"}, {"type": "image_url", "image_url": {"url": "data:,"}}]
+PARTS = [{"type": "text", "text": "x"}, {"type": "file", "file": {"file_id": "a"}}]
 ITEMS = [
     (17, "an item must be an object with the keys {messages}, {prompt, response},"),
     ({"prompt": "hi", "respons": "x"}, "found keys 'prompt', 'respons'"),

@@ -24,6 +24,7 @@ from cluster.data.failures import CircuitBreaker
 from cluster.data.results import catch_invalid, rewards_of
 from cluster.data.text.frames import begins_templated
 from cluster.errors import InvalidInput, NotReady, RewardError
+from cluster.rewards.media import log_unseen_media
 from cluster.serving.http.api_keys import Credentials, require_key
 from cluster.serving.http.dialects.endpoint import (
     Body,
@@ -172,6 +173,7 @@ async def handle_dialect_request(
         query, items=items, adapter=parsed.adapter, model=parsed.model, phase=parsed.phase
     )
     results = await service.score(query)
+    log_unseen_media(service.check_unseen_media(query, results))  # These APIs have no warnings.
     rewards = _extract_rewards(results, service.config.reward_for_failed, service.breaker)
     if n_failed := sum(isinstance(result, RewardError) for result in results):
         service.metrics.record_substitutions("reward", n_failed)

@@ -1,0 +1,220 @@
+"""Digests and data URIs of images, and the limits on those that a judge gets.
+
+A digest keeps two prompts that differ only in their media apart, in groups and in recordings. Only
+`ImageEncoder`, which runs in the caller's process, opens a file. Nothing fetches a URL.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import io
+import os
+import re
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from cluster.data.media import map_media
+from cluster.data.sample import Sample
+from cluster.errors import IncompleteInput, TooLong
+
+MAX_IMAGES = 32
+"""The most images of one sample that a judge gets."""
+MAX_IMAGE_BYTES = 6 * 2**20
+"""The limit on the total size of those images as data URIs, which fits one HTTP request."""
+MAX_PIXELS = 50_000_000
+"""A larger decoded image is rejected before it is compressed."""
+CACHE_BYTES = 64 * 2**20
+"""How much of the latest data URIs is kept, for a group whose members come in separate calls."""
+
+_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
+_DATA_URI = re.compile(r"data:image/[a-z0-9.+-]{1,20};base64,[A-Za-z0-9+/]++={0,2}")
+_SIGNATURES = {"png": rb"\x89PNG", "jpeg": rb"\xff\xd8\xff", "webp": rb"(?s)RIFF....WEBP"}
+_SOURCE_KEYS = (
+    *("bytes", "image", "image_url", "video", "video_url", "audio", "audio_url", "input_audio"),
+    *("url", "path", "data", "array", "value", "file_id"),
+)
+"""The keys under which parts and `datasets` hold media. The first that has a value counts."""
+
+
+def is_data_uri(source: Any) -> bool:
+    """Return whether `source` is an image as a base64 data URI."""
+    return isinstance(source, str) and _DATA_URI.fullmatch(source) is not None
+
+
+def check_image_limits(n_images: int, n_bytes: int = 0) -> None:
+    """Raise TooLong if a sample's images, or their data URIs, exceed a limit."""
+    if n_images > MAX_IMAGES:
+        raise TooLong(
+            f"the sample has {n_images} images, over the limit of {MAX_IMAGES} for a judge; send "
+            "fewer"
+        )
+    if n_bytes > MAX_IMAGE_BYTES:
+        raise TooLong(
+            f"the sample's images have more than {MAX_IMAGE_BYTES // 2**20} MiB as data URIs, the "
+            "limit for a judge; scale them down"
+        )
+
+
+class ImageTable:
+    """Replaces the media of one call by digests, and keeps the images that came as data URIs.
+
+    A digest that the caller sends stands for an earlier image of the call, if there is one.
+    """
+
+    def __init__(self) -> None:
+        self._digests: dict[int, tuple[Any, str]] = {}
+        self._uris: dict[str, str] = {}
+
+    def reduce(self, sample: Sample) -> Sample:
+        """Return a sample that has media with digests in its place, and with `media` set."""
+        uris: dict[str, str] = {}
+
+        def convert(key: str, source: Any) -> str:
+            digest = self.digest(source)
+            if key == "images" and digest in self._uris:
+                uris[digest] = self._uris[digest]
+            return digest
+
+        reduced = Sample.of(map_media(sample, convert), sample.per_turn)
+        reduced.media = uris
+        return reduced
+
+    def digest(self, source: Any) -> str:
+        """Return the digest of a source, or "" if it has no content. A path counts as its text."""
+        value = unwrap_source(source)
+        if id(value) not in self._digests:
+            # Holding a reference to the value keeps its id from being reused.
+            self._digests[id(value)] = value, (digest := _compute_digest(value))
+            if is_data_uri(value):
+                self._uris.setdefault(digest, value)
+        return self._digests[id(value)][1]
+
+
+class ImageEncoder:
+    """Converts the images of one call to data URIs. Equal images share one string."""
+
+    def __init__(self) -> None:
+        self._uris: dict[Any, tuple[Any, str]] = {}
+
+    def encode(self, source: Any) -> str:
+        """Return the data URI of a PIL image, a uint8 array, a file's bytes or path, or a URI.
+
+        Raises:
+            IncompleteInput: The source is something else, or cannot be read.
+            TooLong: The image exceeds a limit.
+        """
+        value = unwrap_source(source)
+        key = value if isinstance(value, str | bytes) else id(value)
+        if key not in self._uris:
+            try:
+                self._uris[key] = value, _encode(value)
+            except (TooLong, IncompleteInput):
+                raise
+            except Exception as error:  # Pillow raises many types for a damaged file.
+                raise IncompleteInput(
+                    f"an image of the sample cannot be read for the judge ({error!r:.200}); pass "
+                    "a PIL image, an image file's bytes or local path, or a base64 data URI"
+                ) from None
+        return self._uris[key][1]
+
+
+def unwrap_source(source: Any) -> Any:
+    """Return the value that a part such as `{"image_url": {"url": ...}}` holds, or None."""
+    for _ in range(3):
+        if isinstance(source, Mapping):
+            source = next((source[k] for k in _SOURCE_KEYS if source.get(k) is not None), None)
+    return os.fspath(source) if isinstance(source, os.PathLike) else source
+
+
+def _is_pil(value: Any) -> bool:
+    return hasattr(value, "getpalette")
+
+
+def _compute_digest(value: Any) -> str:
+    if value is None or (isinstance(value, str) and (not value or _DIGEST.fullmatch(value))):
+        return value or ""
+    digest = hashlib.sha256()
+    for frame in map(unwrap_source, value) if isinstance(value, list | tuple) else [value]:
+        with suppress(Exception):  # Rules do not need an image, so a damaged one is no error.
+            if isinstance(frame, str):
+                digest.update(frame.encode(errors="surrogatepass"))
+            elif isinstance(frame, bytes | bytearray):
+                digest.update(frame)
+            elif _is_pil(frame):
+                header = frame.mode, frame.size, frame.getpalette(), frame.info.get("transparency")
+                digest.update(repr(header).encode())
+                digest.update(frame.tobytes())
+            elif (array := np.ascontiguousarray(frame)).dtype != object:
+                digest.update(repr((array.dtype, array.shape)).encode())
+                digest.update(array.tobytes())
+    return f"sha256:{digest.hexdigest()}"
+
+
+def _encode(value: Any) -> str:
+    if value is None or (isinstance(value, str) and (not value or _DIGEST.fullmatch(value))):
+        raise ValueError("it has no pixels")
+    if isinstance(value, str) and value.startswith("data:"):
+        check_image_limits(1, len(value))
+        if not is_data_uri(value):
+            raise ValueError("its data URI is not an image in base64")
+        return value
+    if isinstance(value, str):
+        if re.match(r"(?i)https?://", value):
+            raise ValueError("URLs are not fetched")
+        path = Path(value.removeprefix("file://"))
+        if not path.is_file():
+            raise FileNotFoundError(value)
+        if path.stat().st_size > 4 * MAX_PIXELS:
+            check_image_limits(1, path.stat().st_size)
+        value = path.read_bytes()
+    if isinstance(value, bytes | bytearray):
+        kind = next((k for k, start in _SIGNATURES.items() if re.match(start, value)), None)
+        if kind and _fits(value):
+            return _to_uri(kind, value)
+    from PIL import Image
+
+    if isinstance(value, bytes | bytearray):
+        value = Image.open(io.BytesIO(value))
+    return _encode_pixels(value if _is_pil(value) else Image.fromarray(value))
+
+
+_cache: dict[str, str] = {}
+_cache_lock = threading.Lock()
+
+
+def _encode_pixels(image: Any) -> str:
+    """Return a PNG, or a JPEG if that would exceed the limit."""
+    if image.width * image.height > MAX_PIXELS:
+        raise TooLong(
+            f"an image has {image.width} x {image.height} pixels, over the limit of {MAX_PIXELS} "
+            "for a judge; scale it down"
+        )
+    with _cache_lock:  # Members of a group that arrive together wait for the first.
+        image.load()
+        if (digest := _compute_digest(image)) not in _cache:
+            kind, file = "png", io.BytesIO()
+            is_supported = image.mode in ("1", "L", "LA", "P", "RGB", "RGBA")
+            (image if is_supported else image.convert("RGB")).save(file, kind, compress_level=3)
+            if not _fits(file.getvalue()):
+                kind, file = "jpeg", io.BytesIO()
+                image.convert("RGB").save(file, kind, quality=90)
+            uri = _to_uri(kind, file.getvalue())
+            check_image_limits(1, len(uri))
+            while len(_cache) >= 1024 or sum(map(len, _cache.values())) + len(uri) > CACHE_BYTES:
+                del _cache[next(iter(_cache))]
+            _cache[digest] = uri
+        return _cache[digest]
+
+
+def _fits(data: bytes | bytearray) -> bool:
+    return len(data) * 4 // 3 + 32 <= MAX_IMAGE_BYTES
+
+
+def _to_uri(kind: str, data: bytes | bytearray) -> str:
+    return f"data:image/{kind};base64,{base64.b64encode(data).decode()}"

@@ -1,0 +1,71 @@
+"""Media that a trainer keeps beside its prompts, as slime and ms-swift do.
+
+A hook adds it to the messages only if a reward is affected, so that rules and functions also work
+with a service that does not know media.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+from cluster.data.converter import BUILT_IN, Reading
+from cluster.data.media import PLACEHOLDER, find_media, get_messages, list_sources, replace_messages
+from cluster.data.sample import Sample
+from cluster.integrations.service import HookService
+from cluster.serving.client.media import ClientMedia
+
+if TYPE_CHECKING:
+    from cluster.rewards.plan import RewardPlan
+
+_COLUMN_KEYS = {"images": "images", "videos": "videos", "audios": "audio", "audio": "audio"}
+_WRAPPED_PLACEHOLDER = re.compile(
+    rf"(?:<\|vision_start\|>)?(?:{PLACEHOLDER.pattern})+(?:<\|vision_end\|>)?"
+)
+_plans: WeakKeyDictionary[HookService, ClientMedia] = WeakKeyDictionary()
+_fetching = threading.Lock()
+
+Media = dict[str, list[Any]]
+
+
+def select_media(row: Mapping[str, Any] | None) -> Media:
+    """Return the sources among one sample's columns, under the keys that messages use."""
+    found = ((key, list_sources((row or {}).get(name))) for name, key in _COLUMN_KEYS.items())
+    return {key: sources for key, sources in found if sources}
+
+
+def fetch_plan(service: HookService) -> RewardPlan | None:
+    """Return the reward plan of a hook's service, if it has one and can tell. This can block."""
+
+    def fetch(deadline_s: float) -> RewardPlan | None:
+        with service.open_client() as client:
+            return client.reward_plan(deadline_s)
+
+    with _fetching:  # The samples of a step arrive together.
+        known = _plans.setdefault(service, ClientMedia())
+        known.refresh(fetch)
+        return known.plan
+
+
+def attach_media(sample: Any, media: Media, service: HookService) -> Any:
+    """Return a sample with `media` in its first user message, unless its messages have their own.
+
+    Raises:
+        InvalidInput: The sample cannot be read.
+    """
+    if not media:
+        return sample
+    if not isinstance(sample, Reading) and Sample.of(sample).text_prompt is not None:
+        sample = (service.converter or BUILT_IN).read(sample)
+    held = Sample.of(sample.chat if isinstance(sample, Reading) else sample)
+    if any(find_media(held)) or not (messages := list(get_messages(held))):
+        return sample
+    first = next((i for i, message in enumerate(messages) if message["role"] == "user"), 0)
+    messages[first] = message = {**messages[first], **media}
+    if isinstance(message["content"], str):
+        message["content"] = _WRAPPED_PLACEHOLDER.sub("<image>", message["content"])
+    chat = replace_messages(held, messages)
+    return sample._replace(chat=chat, has_prefill=False) if isinstance(sample, Reading) else chat

@@ -1,0 +1,175 @@
+"""The `media` setting of a reward: who gets a sample's images, who ignores them, and who refuses.
+
+A model or judge never misses media silently. It refuses a sample whose messages have media. If the
+prompt has only a placeholder, earlier releases returned a reward, which is kept with a warning.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import replace
+from functools import cache
+from typing import TYPE_CHECKING, Any, TypeGuard
+
+from cluster.data.admission import is_assistant
+from cluster.data.conversation import Reader
+from cluster.data.converter import BUILT_IN
+from cluster.data.images import check_image_limits, is_data_uri, unwrap_source
+from cluster.data.media import (
+    PLACEHOLDER,
+    find_media,
+    get_messages,
+    has_media,
+    list_images,
+    without_media,
+)
+from cluster.data.response import Response
+from cluster.data.results import catch_invalid
+from cluster.data.sample import Reading, Sample
+from cluster.errors import IncompleteInput, InvalidInput, RewardError
+from cluster.types import Message, Score
+
+if TYPE_CHECKING:
+    from cluster.rewards.plan import RewardPlan
+
+logger = logging.getLogger(__name__)
+
+_IGNORE = "to score the text alone, set `media: ignore` for that entry of `rewards`"
+
+
+def find_media_error(plan: RewardPlan, names: Set[str], sample: Sample) -> RewardError | None:
+    """Return why one of the rewards `names` cannot score an admitted sample, or None."""
+    if sample.media is None and not plan.image_judges:
+        return None
+    messages = [message for _, message in find_media(sample)]
+    for name in names:
+        if error := catch_invalid(_check, plan, name, sample, messages, sample.media or {}):
+            return type(error)(f"reward {name!r}: {error.message}").blame_sample(error.sample_fault)
+    return None
+
+
+def apply_media_setting(
+    plan: RewardPlan, name: str, sample: Sample, response: Response | InvalidInput
+) -> Response | InvalidInput:
+    """Return the parsed `response` of a sample as the rule, function or judge `name` gets it."""
+    if isinstance(response, InvalidInput) or sample.reading is None:
+        return response
+    messages = sample.reading.messages
+    if name in plan.image_judges:
+        messages = [*map(_unwrap_images, messages)]
+        shown = replace(response, messages=[*map(_unwrap_images, response.messages)])
+        return catch_invalid(_check, plan, name, sample, messages, None) or shown
+    if not has_media(messages):
+        return response
+    text = replace(response, messages=[*map(without_media, response.messages)])
+    return catch_invalid(_check, plan, name, sample, messages, None) or text
+
+
+def _unwrap_images(message: Message) -> Message:
+    images = [*map(unwrap_source, message.get("images", ()))]
+    return {**message, "images": images} if images else message
+
+
+def _check(
+    plan: RewardPlan,
+    name: str,
+    sample: Sample,
+    messages: Sequence[Mapping[str, Any]],
+    uris: Mapping[str, str] | None,
+) -> None:
+    """Raise InvalidInput if a reward would miss the media of `messages`.
+
+    Their images are keys of `uris`, or the data URIs themselves if that is None.
+    """
+    if name in plan.blind_names and has_media(messages):
+        config = plan.rewards[name]
+        can_see = config.judge and not config.judge.app
+        raise InvalidInput(
+            f"the sample has an image, video or audio, which the "
+            f"{'judge' if config.judge else 'model'} cannot see; {_IGNORE}"
+            + (", or `media: send` to show images to the judge" if can_see else "")
+        )
+    if name not in plan.image_judges:
+        return
+    if any("videos" in message or "audio" in message for message in messages):
+        raise InvalidInput(
+            f"the sample has video or audio, but a judge gets only images; {_IGNORE}"
+        )
+    images = list_images(messages)
+    check_image_limits(len(images))
+    sent = images if uris is None else [uris.get(digest) for digest in images]
+    check_image_limits(0, sum(len(uri) for uri in sent if isinstance(uri, str)))
+    if not all(map(is_data_uri, sent) if uris is None else sent):
+        raise IncompleteInput(
+            "the judge needs the pixels of each image, and the service opens no path or URL; send "
+            "base64 data URIs, or use a hook or client of this release, which encodes them"
+        )
+    if not images and has_placeholder(sample):
+        raise IncompleteInput(
+            "the prompt has the placeholder of an image, video or audio, but the trainer did not "
+            f"pass any pixels for the judge; send images as parts of messages, or, {_IGNORE}"
+        )
+    if uris is None and messages and is_assistant(messages[-1]) and has_media(messages[-1:]):
+        raise InvalidInput(f"the response has an image, which a judge is not shown; {_IGNORE}")
+
+
+def has_placeholder(sample: Sample, pattern: re.Pattern[str] = PLACEHOLDER) -> bool:
+    """Return whether a sample has a placeholder for media before the policy's first turn."""
+    text = sample.body if sample.form == "text" else sample.text_prompt
+    if text is None:
+        return _opens_with_placeholder(get_messages(sample), pattern)
+    if "<" not in text or not pattern.search(text):
+        return False
+    reading = sample.reading or catch_invalid(BUILT_IN.read, sample.conversation, Reader(None))
+    if isinstance(reading, Reading) and reading.messages:
+        return _opens_with_placeholder(reading.messages, pattern)
+    return sample.form == "pair"
+
+
+def _opens_with_placeholder(messages: Sequence[Any], pattern: re.Pattern[str]) -> bool:
+    for i, message in enumerate(messages):
+        content = message.get("content") if isinstance(message, dict) else None
+        if isinstance(content, str) and "<" in content and pattern.search(content):
+            return not any(map(is_assistant, messages[: i + 1]))
+    return False
+
+
+def may_need_media(result: object) -> TypeGuard[Score]:
+    """Return whether `result` is a score to which a model or a judge has contributed."""
+    if not isinstance(result, Score):
+        return False
+    if not result.components:
+        return not result.unrouted
+    return not all(c.source.startswith(("rule ", "call ")) for c in result.components.values())
+
+
+def list_placeholder_scores(conversations: Sequence[Any], results: Sequence[Any]) -> list[Score]:
+    """Return the scores that a model or judge gave to prompts with a placeholder."""
+    return [
+        result
+        for conversation, result in zip(conversations, results, strict=True)
+        if may_need_media(result) and has_placeholder(Sample.of(conversation))
+    ]
+
+
+def describe_unseen_media(plan: RewardPlan | None, scores: Iterable[Score]) -> str:
+    """Return the warning about scores of samples whose media was not sent, or "" if none is due."""
+    if plan and not any(
+        not score.components or not plan.blind_names.isdisjoint(score.components)
+        for score in scores
+    ):
+        return ""
+    return (
+        "a prompt has an image, video or audio that the reward model or judge did not see, so the "
+        "reward rates the text alone; if that is intended, set `media: ignore` for that entry of "
+        "`rewards`"
+    )
+
+
+@cache
+def log_unseen_media(warning: str) -> None:
+    """Log a warning about media that a reward did not see, once per process."""
+    if warning:
+        logger.warning("%s%s.", warning[0].upper(), warning[1:])

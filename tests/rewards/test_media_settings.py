@@ -1,0 +1,134 @@
+"""What rules, functions and judges get of a sample's media, and how a prompt with media is read."""
+
+import asyncio
+import json
+
+import pytest
+from support.judge_server import judge_server, said
+
+from cluster.config import ClusterConfig
+from cluster.config.loader import parse_config
+from cluster.data.admission import Admission
+from cluster.data.conversation import Reader, check_messages
+from cluster.data.group_ids import hash_prompt
+from cluster.data.text.query import split_query
+from cluster.data.text.tools_as_text import write_tools_as_text
+from cluster.errors import InvalidInput
+from cluster.rewards.components import Components, Question
+from cluster.rewards.plan import RewardPlan
+from cluster.rewards.validation import find_reward_problems
+
+A, B = "data:image/png;base64,AAAA", "data:image/png;base64,BBBB"
+ANSWER = {"role": "assistant", "content": "Red."}
+
+
+def shown(uri, role="user", text="Look."):
+    parts = [{"type": "image_url", "image_url": {"url": uri}}, {"type": "text", "text": text}]
+    return {"role": role, "content": parts}
+
+
+EPISODE = [shown(A), {"role": "assistant", "content": "Zoom."}, shown(B, "tool"), ANSWER]
+
+
+def judge(chats, reply="Score: 7", media="send", **settings):
+    """Return the judge's component for each chat, and the messages of its requests."""
+    with judge_server() as server:
+        server.replies = [said(reply)]
+        rewards = {"j": {"judge": {"url": server.url, **settings}, "media": media}}
+        components = Components(
+            RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
+        )
+        questions = [Question(chat, {}, {"j"}) for chat in chats]
+
+        async def run():
+            try:
+                return await components.compute(questions, None, [0] * len(chats))
+            finally:
+                await components._backends["j"]._backend._client.close()
+
+        return [row["j"] for row in asyncio.run(run())], [r["messages"] for r in server.asked]
+
+
+def list_uris(messages):
+    return [
+        (m["role"], [part["image_url"]["url"] for part in m["content"][:-1]])
+        for m in messages
+        if isinstance(m["content"], list)
+    ]
+
+
+def test_images_are_parts_of_user_messages_and_never_text():
+    _, [request] = judge([EPISODE], prompt="{{ chat_turns }} {{ parsed.messages }} {{ response }}")
+    assert list_uris(request) == [("user", [A, B])]
+    assert json.dumps(request).count("base64") == 2
+    _, [request] = judge([EPISODE], messages=["history", shown_text("{{ response }}")])
+    assert list_uris(request) == [("user", [A]), ("user", [B])]
+
+
+def shown_text(text):
+    return {"role": "user", "content": text}
+
+
+def test_only_samples_with_equal_images_share_a_request():
+    _, requests = judge([[shown(uri), ANSWER] for uri in (A, B, A)])
+    assert sorted(map(list_uris, requests)) == [[("user", [A])], [("user", [B])]]
+
+
+def test_a_comparison_shows_the_shared_images_and_refuses_others():
+    _, requests = judge([([shown(A)], text) for text in "ab"], "Better: 1", compare="ring")
+    assert [*map(list_uris, requests)] == [[("user", [A])]] * 2
+    results, requests = judge([EPISODE, [shown(A), ANSWER]], "Better: 1", compare="ring")
+    assert "different images" in results[0].message
+    assert not requests
+
+
+@pytest.mark.parametrize(
+    ("media", "chat", "cause"),
+    [
+        ("refuse", EPISODE, "cannot see"),
+        ("send", [shown(A), shown(B, "assistant")], "response has"),
+    ],
+)
+def test_a_judge_is_not_asked_about_what_it_would_miss(media, chat, cause):
+    [result], requests = judge([chat], media=media)
+    assert cause in result.message
+    assert not requests
+
+
+@pytest.mark.parametrize("reward", [{"model": True}, {"judge": {"app": "other"}}, {"call": "a:b"}])
+def test_only_an_external_judge_can_be_sent_images(reward):
+    config = parse_config(ClusterConfig, {"rewards": {"r": reward | {"media": "send"}}})
+    assert any("`media: send` applies only" in each for each in find_reward_problems(config))
+
+
+def test_admitted_samples_keep_only_digests():
+    first, second = (Admission().admit([shown(uri), ANSWER]) for uri in (A, B))
+    assert "base64" not in json.dumps(first.conversation)
+    assert list(first.media.values()) == [A]
+    assert len({hash_prompt(Reader(None)(each)) for each in (first, second)}) == 2
+
+
+def test_media_survives_conversions_or_is_rejected():
+    output = [{"type": "input_image", "image_url": B}]
+    chat = Reader(None)([*EPISODE[:3], {"type": "function_call_output", "output": output}, ANSWER])
+    assert [len(m.get("images", ())) for m in write_tools_as_text(chat)] == [1, 0, 2, 0]
+    with pytest.raises(InvalidInput, match="message 0 has an image"):
+        check_messages(EPISODE)
+
+
+@pytest.mark.parametrize("n", [1, 4, 100, 16384])
+@pytest.mark.parametrize(
+    ("placeholder", "start", "token", "end"),
+    [
+        ("<|image_pad|>", "", "<|image_pad|>", ""),
+        ("<start_of_image>", "\n\n<start_of_image>", "<image_soft_token>", "<end_of_image>\n\n"),
+        ("<image>", "<img>", "<IMG_CONTEXT>", "</img>"),
+        ("<|video_pad|>", "", "<0.5 seconds><|vision_start|><|video_pad|><|vision_end|>", ""),
+        ("<new>", "", "<new>", ""),
+    ],
+)
+def test_a_query_is_split_however_far_its_images_are_expanded(n, placeholder, start, token, end):
+    prompt = f"<|im_start|>user\n{placeholder}Is it{placeholder}<|im_end|>\n<|im_start|>assistant\n"
+    seen = prompt.replace(placeholder, start + token * n + end)
+    for response in ("Yes.", f"{token * 5} No<|im_end|>\n<|im_start|>assistant\nYes."):
+        assert split_query(seen + response, prompt) == (prompt, response)
