@@ -16,6 +16,7 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
+from traceback import clear_frames
 
 import torch
 
@@ -241,32 +242,44 @@ class Engine:
         """Return an engine on the same weights with the adapters of `config`.
 
         Only new or changed adapters are loaded, and this engine is not modified. The other settings
-        of `config` must equal this engine's.
+        of `config` must equal this engine's, except that it may raise a memory limit.
 
         Raises:
-            ModelRefused: An adapter does not match the model.
+            ModelRefused: An adapter does not match the model, or does not fit the limit.
         """
-        if (limit := self._limit) is None:
-            return self._with_adapters(config)
-        n_failed, size = count_failed_allocations(self.model.device), self.prefix_cache.max_bytes
+        if (old := self._limit) is None:
+            return self._with_adapters(config, self.config.max_memory_gib)
+        gib = max(config.max_memory_gib or 0, self.config.max_memory_gib or 0)
+        limit = MemoryLimit(replace(config, max_memory_gib=gib), self.model.device)
+        is_raised, size = limit.n_bytes > old.n_bytes, self.prefix_cache.max_bytes
         try:
-            engine = self._with_adapters(config)
-            is_complete = count_failed_allocations(self.model.device) == n_failed
-            if shortage := engine._fill(limit) if is_complete else "its adapters":
-                self.prefix_cache.resize(size)
-                raise make_limit_error(config, shortage)
-            return engine
-        finally:
+            if is_raised:
+                limit.enforce()
+            return self._with_adapters_within(limit, replace(config, max_memory_gib=gib))
+        except BaseException as error:
+            clear_frames(error.__traceback__)  # They hold the refused adapters.
+            self.prefix_cache.resize(size)
+            if is_raised:
+                old.enforce()
             self._hold_memory()
+            raise
 
-    def _with_adapters(self, config: EngineConfig) -> Engine:
+    def _with_adapters_within(self, limit: MemoryLimit, config: EngineConfig) -> Engine:
+        n_failed = count_failed_allocations(self.model.device)
+        engine = self._with_adapters(config, config.max_memory_gib)
+        is_complete = count_failed_allocations(self.model.device) == n_failed
+        if shortage := engine._fill(limit) if is_complete else "its adapters":
+            raise make_limit_error(config, shortage)
+        return engine
+
+    def _with_adapters(self, config: EngineConfig, max_memory_gib: float | None) -> Engine:
         _reject_conflicts(config)
         if self.info.headless and not config.adapters:
             raise ModelRefused(
                 f"model {config.model!r} has no reward head, and no adapter provides one; use a "
                 "reward model, or add an adapter that has a head to `adapters`"
             )
-        config = pin(replace(self.config, adapters=config.adapters))
+        config = pin(replace(self.config, adapters=config.adapters, max_memory_gib=max_memory_gib))
         engine = copy.copy(self)
         engine.config = config
         engine._host_memory = engine._limit = None

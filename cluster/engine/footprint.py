@@ -16,6 +16,7 @@ from typing import Any
 from cluster.config import EngineConfig, find_conflicts
 from cluster.engine.attention.varlen import CASCADE_DEPTH
 from cluster.engine.checkpoint import load_config, resolve_load_dtype
+from cluster.engine.device import resolve_device
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.loading.activations import (
     estimate_activation_bytes,
@@ -26,7 +27,7 @@ from cluster.engine.loading.activations import (
     has_adapters,
 )
 from cluster.engine.loading.memory import estimate_weight_bytes, list_loaded_tensors
-from cluster.engine.memory_limit import GIB, MIB, count_overhead_bytes
+from cluster.engine.memory_limit import GIB, MIB, MemoryLimit, count_overhead_bytes
 from cluster.engine.model.llama_layers import FAMILIES
 from cluster.engine.model.rope_scaling import find_rope_switch_length
 from cluster.errors import ModelRefused
@@ -37,6 +38,8 @@ SLACK_BYTES = GIB // 4
 TRIAL_TOKENS = 1024
 """The tokens that a self-check's batch may have beyond its longest chat."""
 MIN_ADVISED_TOKENS = 2048
+GROWTH_STEPS = 16
+"""A limit that grows for adapters does so by their estimate divided by this number."""
 WEIGHTS = "its weights"
 _LAYER = re.compile(r"\.(\d+)\.")
 
@@ -148,6 +151,26 @@ def describe_max_tokens_saving(config: EngineConfig) -> str:
         f"If no chat has more than {config.token_budget} tokens, `--max-tokens "
         f"{config.token_budget}` saves {gib:g} GiB on each GPU."
     )
+
+
+def raise_limit_for_adapters(config: EngineConfig, refusal: ModelRefused) -> EngineConfig:
+    """Return `config` with the next larger limit to try, after its load has lacked memory.
+
+    Raises:
+        ModelRefused: It has no adapters, its limit is their estimate, or the GPU lacks the memory.
+    """
+    limit = config.max_memory_gib or 0
+    if not has_adapters(config) or (estimate := estimate_footprint_gib(config)) <= limit:
+        raise refusal
+    gib = min(estimate, math.ceil(10 * (limit + estimate / GROWTH_STEPS)) / 10)
+    raised = replace(config, max_memory_gib=gib)
+    needed = MemoryLimit(raised, resolve_device(config.device))
+    if needed.read_available_bytes() < needed.n_bytes:
+        raise ModelRefused(
+            f"the GPU has too little free memory to raise the limit to {gib:g} GiB for the "
+            f"adapters; free some and deploy again. Cause: {refusal.message}"
+        )
+    return raised
 
 
 def require_weights_fit(config: EngineConfig) -> None:

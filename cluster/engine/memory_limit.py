@@ -55,8 +55,7 @@ class MemoryLimit:
         if not self.n_bytes:
             return
         release_cuda_cache()
-        free, total = torch.cuda.mem_get_info(self._index)
-        free += torch.cuda.memory_reserved(self._index)
+        free, total = self.read_available_bytes(), torch.cuda.mem_get_info(self._index)[1]
         if free < self.n_bytes:
             raise ModelRefused(
                 f"the model is to hold {self._gib:g} GiB of its GPU (max_memory_gib), but only "
@@ -65,6 +64,10 @@ class MemoryLimit:
             )
         torch._C._accelerator_setAllocatorSettings(ALLOCATOR_SETTINGS)
         torch.cuda.set_per_process_memory_fraction(self.n_bytes / total, self._index)
+
+    def read_available_bytes(self) -> int:
+        """Return the GPU's free memory, with what this process's allocator has reserved."""
+        return torch.cuda.mem_get_info(self._index)[0] + torch.cuda.memory_reserved(self._index)
 
     def lift(self) -> None:
         """Remove the cap."""

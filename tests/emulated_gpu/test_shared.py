@@ -150,3 +150,54 @@ def test_adapters_do_not_change_the_footprint(random_checkpoint, tmp_path):
         adapted.with_adapters(replace(engine.config, adapters={"whole": str(random_checkpoint)}))
     assert used_gib() == pytest.approx(ready, abs=0.07)
     assert adapted.prompt_stats.max_bytes > GIB / 2
+
+
+@pytest.fixture(scope="module")
+def long_context(tmp_path_factory):
+    """A model whose longest chat needs far more in an adapter's layers, and such an adapter."""
+    folder = tmp_path_factory.mktemp("long")
+    shapes = {"num_hidden_layers": 2, "hidden_size": 256, "head_dim": 16}
+    model = save_sparse_checkpoint(folder / "base", **shapes)
+    adapter = save_adapter(folder / "kind", model, target_modules=["q_proj", "up_proj"])
+    return {"model": model, "adapters": {"kind": str(adapter)}}
+
+
+async def start_without_adapters(model, **settings):
+    replica = Replica(EngineConfig(token_budget=2048, **settings), SharedGpuFactory(), 600)
+    await replica.reconfigure({"model": model})
+    return replica, (await replica.served()).engine.max_memory_gib
+
+
+async def score_longest_chat(replica, adapter):
+    chats = [replace(chat, adapter=adapter) for chat in unrelated(32_768)]
+    [score] = (await replica.score(EncodedBatch.from_encodings(chats))).to_scores(chats)
+    assert isinstance(score, Score), score
+
+
+async def test_the_default_limit_grows_for_a_later_adapter_if_the_gpu_has_room(long_context):
+    replica, first = await start_without_adapters(long_context["model"])
+    ready = used_gib()
+    leave_free(0.8)
+    await replica.reconfigure(long_context)
+    assert "too little free memory" in (await replica.info()).load_error
+    assert used_gib() == pytest.approx(ready, abs=0.07)
+    await score_longest_chat(replica, "")
+
+    leave_free(20)
+    await replica.reconfigure(long_context)
+    assert (await replica.info()).load_error is None
+    grown = (await replica.served()).engine
+    assert first < grown.max_memory_gib < estimate_footprint_gib(grown)
+    for adapter in ("kind", ""):
+        await score_longest_chat(replica, adapter)
+        assert used_gib() - ready == pytest.approx(grown.max_memory_gib - first, abs=0.07)
+    await replica.reconfigure({"model": long_context["model"]})
+    assert (await replica.served()).engine == replace(grown, adapters={})
+
+
+async def test_an_explicit_limit_does_not_grow_for_an_adapter(long_context):
+    limit = estimate_footprint_gib(EngineConfig(model=long_context["model"], token_budget=2048))
+    replica, _ = await start_without_adapters(long_context["model"], max_memory_gib=limit)
+    await replica.reconfigure(long_context)
+    assert "Raise engine.max_memory_gib" in (await replica.info()).load_error
+    assert get_variable("peak_bytes").value <= limit * GIB

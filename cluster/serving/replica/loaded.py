@@ -75,7 +75,8 @@ class LoadedWeights:
 
         Return None if changing the adapters is not enough, and the base model must be reloaded.
         """
-        same_base = replace(self.engine, adapters=engine.adapters) == engine
+        limit = max(self.engine.max_memory_gib or 0, engine.max_memory_gib or 0) or None
+        same_base = replace(self.engine, adapters=engine.adapters, max_memory_gib=limit) == engine
         if not same_base or not isinstance(self.backend, SupportsAdapters):
             return None
         if "" in self.find_changed_files():

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
@@ -155,7 +155,10 @@ def _is_on_gpu(loaded: LoadedWeights | None) -> bool:
 
 
 class SharedGpuFactory(EngineFactory):
-    """Loads every model within the limit of the first, for which the trainer has left room."""
+    """Loads every model within the limit of the first, for which the trainer has left room.
+
+    Only adapters that do not fit make a default limit grow; see `fit`.
+    """
 
     _n_replicas = 1  # for a factory that an earlier release has pickled
 
@@ -192,10 +195,47 @@ class SharedGpuFactory(EngineFactory):
 
         with admit_load(config, self._n_replicas) if self._n_replicas > 1 else nullcontext():
             backend = super().__call__(config)
-        if self._limit_gib is None and (record := _find_limit_record()):
+        self._keep_limit(config)
+        return backend
+
+    def fit(
+        self, config: EngineConfig, load: Callable[[EngineConfig], LoadedWeights]
+    ) -> LoadedWeights:
+        """Call `load`, and raise the default limit in steps for as long as adapters lack memory.
+
+        The estimate allows for any adapter, so taking it at once would cost the trainer too much.
+        """
+        if config.device == "cpu":
+            return load(config)
+        from cluster.engine.device import resolve_device
+        from cluster.engine.footprint import raise_limit_for_adapters
+        from cluster.engine.out_of_memory import count_failed_allocations
+
+        # The limit may have grown since the download.
+        gib = max(config.max_memory_gib or 0, self._limit_gib or 0)
+        config, device = replace(config, max_memory_gib=gib), resolve_device(config.device)
+        while True:
+            n_failed = count_failed_allocations(device)
+            try:
+                loaded = load(config)
+                break
+            except ModelRefused as error:
+                if count_failed_allocations(device) == n_failed:
+                    raise
+                config = raise_limit_for_adapters(config, error)
+        if config.max_memory_gib != gib:
+            logger.warning(
+                "The adapters raised this replica's memory limit from %g to %g GiB. Check that the "
+                "trainer still fits beside it.",
+                *(gib, config.max_memory_gib),
+            )
+        self._keep_limit(config)
+        return loaded
+
+    def _keep_limit(self, config: EngineConfig) -> None:
+        if self._limit_gib != config.max_memory_gib and (record := _find_limit_record()):
             record.put(config.max_memory_gib)
         self._limit_gib = config.max_memory_gib
-        return backend
 
 
 def _wait_for_memory(config: EngineConfig) -> None:

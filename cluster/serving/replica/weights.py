@@ -306,7 +306,7 @@ class WeightManager:
 
     async def _load(self, target: DownloadedModel) -> None:
         old_load_id = None if self.loaded is None else self.loaded.load_id
-        self.loaded = loaded = await self._device.run(self._build_weights, target)
+        self.loaded = loaded = await self._device.run(self._build_within_limit, target)
         if old_load_id is not None and isinstance(loaded.backend, SupportsCacheSizing):
             await self._device.run(loaded.backend.size_prefix_cache)  # The old weights are gone.
         announcement = self._coordinator.announce(loaded, old_load_id)
@@ -314,8 +314,18 @@ class WeightManager:
             self._first_announcement = asyncio.create_task(announcement)
         else:
             await announcement
-        self._last_good = target
+        self._last_good = target._replace(engine=loaded.engine)
         logger.info("Serving %s at revision %s.", target.engine.model, loaded.get_source().revision)
+
+    def _build_within_limit(self, target: DownloadedModel) -> LoadedWeights:
+        """Call `_build_weights`, through the factory's `fit` if the factory chose the limit."""
+        fit = getattr(self._make_backend, "fit", None)
+        if fit is None or self._engine.max_memory_gib:
+            return self._build_weights(target)
+        loaded: LoadedWeights = fit(
+            target.engine, lambda engine: self._build_weights(target._replace(engine=engine))
+        )
+        return loaded
 
     def _build_weights(self, target: DownloadedModel) -> LoadedWeights:
         """Load the model of `target`, or only its adapters if the base model is unchanged.
