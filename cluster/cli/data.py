@@ -45,6 +45,7 @@ from cluster.offline.selection import (
     sft_chat,
     sft_completion,
 )
+from cluster.serving.progress import DEFAULT_PATIENCE_S
 
 if TYPE_CHECKING:
     from cluster.offline.annotate import Annotated
@@ -53,9 +54,9 @@ service_timeout_option = click.option(
     "--patience-s",
     type=click.FloatRange(min=0, min_open=True),
     metavar="SECONDS",
-    default=600.0,
+    default=DEFAULT_PATIENCE_S,
     show_default=True,
-    help="Time to wait for a service that makes no progress before failing.",
+    help="Time to wait for a model or reward of the service that makes no progress.",
 )
 fields_option = click.option(
     "--field",

@@ -291,7 +291,7 @@ class HttpConfig(Stored):
     Clients that connect through Ray may always use up to 1000."""
     deadline_s: Positive = 300.0
     """Request timeout in seconds. Unfinished requests get 504. This package's clients and hooks
-    poll instead, and by default give up after this long without progress."""
+    poll instead. For an HTTP client without `patience_s`, this is the patience."""
     transforms: tuple[TransformConfig, ...] = ()
     """Post-processing steps for rewards, such as clipping or normalisation, for requests that
     specify no `transforms` of their own. HTTP responses also include the raw rewards."""

@@ -15,7 +15,7 @@ import os
 import threading
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cache, partial
 from typing import Any
 
@@ -44,8 +44,7 @@ from cluster.integrations.wait_log import WaitLog
 from cluster.serving.calls import Fields
 from cluster.serving.client.coalescer import Coalescer as Coalescer
 from cluster.serving.client.contract import Client
-from cluster.serving.client.http_call import DEFAULT_TIMEOUT_S
-from cluster.serving.progress import PATIENCE_VARIABLE
+from cluster.serving.progress import DEFAULT_PATIENCE_S, PATIENCE_VARIABLE
 from cluster.types import Conversation, Message, Phase, Score
 
 
@@ -196,7 +195,7 @@ class HookService:
 
     def open_client(self) -> Client:
         """Find the service and return a new blocking client for it, which the caller closes."""
-        return self._open(*self._discovery.find(read_patience_s() or DEFAULT_TIMEOUT_S))
+        return self._open(*self._discovery.find(read_patience_s()))
 
     def _create_client(self) -> Callable[..., Results]:
         return partial(self.open_client().score, adapter=get_default_adapter())
@@ -211,7 +210,7 @@ class HookService:
             return client
         from cluster.serving.client.connect import RewardService
 
-        service = RewardService(app, patience_s=read_patience_s() or DEFAULT_TIMEOUT_S)
+        service = RewardService(app, patience_s=read_patience_s())
         self._wait_log.set_service(f"{app!r} on this Ray cluster", service)
         return service
 
@@ -227,21 +226,22 @@ class HookService:
             return self._async_call
 
     def _create_async_client(self) -> Callable[..., Awaitable[Results]]:
-        url, app, key = self._discovery.find(read_patience_s() or DEFAULT_TIMEOUT_S)
+        url, app, key = self._discovery.find(read_patience_s())
         self._open(url, app, key)
         if url is not None:
-            return PerLoopClient(url, key, read_patience_s()).score
-        from cluster.serving.client.connect import AsyncRewardService
+            merger = CallMerger(PerLoopClient(url, key, read_patience_s()).open)
+        else:
+            from cluster.serving.client.connect import AsyncRewardService
 
-        service = AsyncRewardService(app, patience_s=read_patience_s() or DEFAULT_TIMEOUT_S)
-        score = partial(service.score, adapter=get_default_adapter())
-        return CallMerger(score).score
+            service = AsyncRewardService(app, patience_s=read_patience_s())
+            merger = CallMerger(lambda: nullcontext(service))
+        return partial(merger.score, adapter=get_default_adapter())
 
 
-def read_patience_s() -> float | None:
-    """Return the value of `REWARD_CLUSTER_PATIENCE_S`, or None if it is not set."""
+def read_patience_s() -> float:
+    """Return the hooks' patience: `REWARD_CLUSTER_PATIENCE_S`, or else the default."""
     if not (text := os.environ.get(PATIENCE_VARIABLE, "").strip()):
-        return None
+        return DEFAULT_PATIENCE_S
     with suppress(ValueError):
         if 0 < (seconds := float(text)) < math.inf:
             return seconds

@@ -9,26 +9,34 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from cluster.data.converter import Converter, Reading
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import decode_by_author, read_masked_rollout, read_rollout
 from cluster.errors import InvalidInput
-from cluster.integrations.call_merger import CallMerger
+from cluster.integrations.call_merger import MAX_ITEMS
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import select_fields
 from cluster.integrations.service import build_call_options, hook_service
+from cluster.serving.client.coalescer import Coalescer
 
 
-async def _read_in_thread(readers: Sequence[Callable[[], Reading]], **_: Any) -> list[Any]:
+async def _read_in_thread(readers: Sequence[Callable[[], Reading]]) -> list[Any]:
     return await asyncio.to_thread(lambda: [catch_invalid(read) for read in readers])
 
 
-_read_merged: Callable[..., Awaitable[list[Any]]] = CallMerger(_read_in_thread).score
-"""Rollouts that arrive together are decoded together, so that they also share a scoring call."""
+_readers: WeakValueDictionary[asyncio.AbstractEventLoop, Coalescer] = WeakValueDictionary()
+
+
+async def _read_merged(readers: Sequence[Callable[[], Reading]]) -> list[Any]:
+    """Decode the rollouts that arrive together in one go, so that they also share a request."""
+    if (coalescer := _readers.get(loop := asyncio.get_running_loop())) is None:
+        coalescer = _readers[loop] = Coalescer(_read_in_thread, 1, MAX_ITEMS, split_on=Exception)
+    return await coalescer.score(readers)
 
 
 class RewardManager:

@@ -18,7 +18,6 @@ from typing import Any, Literal
 
 from cluster.errors import ConfigError, RewardError
 from cluster.integrations.service import HookService, read_patience_s
-from cluster.serving.client.http_call import DEFAULT_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 
@@ -60,7 +59,7 @@ def _request(
 ) -> None:
     """Put the service to sleep or wake it, and wait through an outage as a scoring call does."""
     if timeout_s is None:
-        timeout_s = read_patience_s() or DEFAULT_TIMEOUT_S
+        timeout_s = read_patience_s()
     deadline = time.monotonic() + timeout_s
     while True:
         try:

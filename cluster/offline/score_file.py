@@ -23,6 +23,7 @@ from cluster.data.files.reader import usable_rows
 from cluster.data.results import Scorer, raise_retryable
 from cluster.errors import ConfigError, RewardError
 from cluster.offline.identity import ScorerIdentity, pin_scorer
+from cluster.offline.late_rows import is_late
 from cluster.offline.plurals import format_count
 from cluster.offline.provenance import write_provenance
 from cluster.offline.score_rows import DETAIL_COLUMNS as DETAIL_COLUMNS
@@ -33,6 +34,7 @@ from cluster.offline.scorers import (
     find_scorer,
     has_group_rewards,
     identify_scorer,
+    keep_late_rows,
 )
 from cluster.types import Conversation, ModelInfo, Score, Stored
 
@@ -134,7 +136,8 @@ def score_file(
         api_key: The API key of a service that is called over HTTP.
         fields: Columns to send with each response, for the service's rule-based rewards and reward
             functions. An example is `answer`.
-        patience_s: Seconds to wait for a service that makes no progress.
+        patience_s: Seconds to wait for a model or reward that makes no progress. The rows that
+            wait for it then get an error.
         per_turn: Also write the reward after each assistant turn, as `reward_turns`.
 
     Returns:
@@ -144,7 +147,7 @@ def score_file(
         InvalidInput: If the source cannot be read or no adapter has that name.
         ConfigError: If the arguments conflict, or the service changes its model during the run.
         ModelRefused: If the model cannot be used.
-        NotReady: If the service does not respond. No file is written after any of these errors.
+        NotReady: If the service scores nothing. No file is written after any of these errors.
     """
     check_backend(config, app, url, fields)
     check_writable(out)
@@ -155,7 +158,7 @@ def score_file(
         on_tokens(n_tokens)
 
     score, identity, info, has_groups = open_scorer(
-        config, app, url, api_key, patience_s, adapter, count
+        config, app, url, api_key, patience_s, adapter, count, keeps_late_rows=True
     )
     report = ScoreReport(
         info, made_by=identity.to_manifest(), scoring_version=identity.scoring_version
@@ -203,12 +206,14 @@ def open_scorer(
     patience_s: float,
     adapter: str,
     on_tokens: Callable[[int], Any],
+    keeps_late_rows: bool = False,
 ) -> FileScorer:
     """Connect to the service or load the model. See `score_file` for the arguments."""
     if url is None and app is None:
         return FileScorer(*_load_model(config or EngineConfig(), adapter, on_tokens))
     service = find_scorer(app, url, api_key, patience_s, adapter)
-    return FileScorer(*_use_service(service, on_tokens), None, has_group_rewards(service))
+    score, identity = _use_service(service, on_tokens, keeps_late_rows)
+    return FileScorer(score, identity, None, has_group_rewards(service))
 
 
 def _load_model(
@@ -226,19 +231,19 @@ def _load_model(
 
 
 def _use_service(
-    service: Scorer, on_tokens: Callable[[int], None]
+    service: Scorer, on_tokens: Callable[[int], None], keeps_late_rows: bool
 ) -> tuple[Scorer, ScorerIdentity]:
     """Return a scoring function that calls `service`, and the identity of its scores.
 
-    The scoring function raises if the service is down or switches to another model. That aborts the
-    run, instead of recording the problem as an error of individual rows.
+    The scoring function raises if the service switches to another model or, unless
+    `keeps_late_rows` is set, is down. That aborts the run.
     """
     identity = identify_scorer(service)
-    pinned = pin_scorer(service, identity)
+    pinned = pin_scorer(keep_late_rows(service) if keeps_late_rows else service, identity)
 
     def score(conversations: Sequence[Conversation], **more: Any) -> Sequence[Score | RewardError]:
         results = pinned(conversations, **more)
-        raise_retryable(results)
+        raise_retryable(result for result in results if not is_late(result))
         on_tokens(sum(result.n_tokens for result in results if isinstance(result, Score)))
         return results
 

@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Any
 from cluster.config import EngineConfig
 from cluster.data.files.groups import Response
 from cluster.data.results import JUDGE_AS_REWARD_MESSAGE, Scorer, raise_retryable
-from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady, RewardError
+from cluster.errors import ConfigError, InvalidInput, NotReady, RewardError
 from cluster.offline.identity import ScorerIdentity
+from cluster.offline.late_rows import LateRows, is_late
 from cluster.offline.service_watch import ServiceSettings, ServiceWatch
 from cluster.serving.client.plan_json import redact_rewards
 from cluster.serving.names import APP
+from cluster.serving.progress import DEFAULT_PATIENCE_S
 from cluster.types import SCORING_VERSION, Conversation, Message, ModelInfo, Score
 
 if TYPE_CHECKING:
@@ -23,8 +25,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-DEFAULT_TIMEOUT_S = 600.0
-"""Default seconds to wait for a service that makes no progress."""
+DEFAULT_TIMEOUT_S = DEFAULT_PATIENCE_S
 
 
 def scorer(
@@ -113,6 +114,15 @@ class _ServiceScorer:
         self.check_settings()
         return results
 
+    def score_what_finishes(
+        self, conversations: Sequence[Conversation], **more: Any
+    ) -> list[Score | RewardError]:
+        """Like a call, but return the errors of the samples that time out."""
+        results = self._client.score(conversations, **{"adapter": self._adapter, **more})
+        if not all(map(is_late, results)):
+            self.check_settings()
+        return results
+
     def check_settings(self) -> None:
         """Record the service's reward settings or, if they are recorded, compare with them."""
         if self.watch is None:
@@ -159,6 +169,16 @@ class UrlScorer(_ServiceScorer):
 def get_service_settings(score: Scorer) -> ServiceSettings | None:
     """Return the settings of the service that `score` has called, or None if it uses no service."""
     return score.watch.settings if isinstance(score, _ServiceScorer) and score.watch else None
+
+
+def keep_late_rows(score: Scorer) -> Scorer:
+    """Return a scorer whose timeouts fail single rows, and not the run; see `LateRows`."""
+    if not isinstance(score, _ServiceScorer):
+        return score
+    settings = get_service_settings(score)
+    return LateRows(
+        score.score_what_finishes, settings.plan.total.route if settings and settings.plan else None
+    )
 
 
 def has_group_rewards(score: Scorer) -> bool:
@@ -219,10 +239,10 @@ def list_mutable_plan_keys(made_from: Mapping[str, Any]) -> list[str]:
 
 def raise_if_unavailable(results: Sequence[object], app: str, patience_s: float) -> None:
     """Raise NotReady if any result shows that the service did not respond in time."""
-    if late := [result for result in results if isinstance(result, DeadlineExceeded | NotReady)]:
+    if late := [result for result in results if is_late(result)]:
         raise NotReady(
             f"the reward service {app!r} did not score {len(late)} of {len(results)} "
-            f"conversations within {patience_s:.0f} s; rerun the command once it is back "
+            f"conversations with a patience of {patience_s:g} s; rerun the command once it is back "
             f"(annotation and training resume from their saved progress). Cause: {late[0].message}"
         )
 

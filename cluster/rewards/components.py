@@ -106,10 +106,13 @@ class Components:
         priority: int = 0,
         job: str = "",
         job_name: str = "",
+        patience_s: float | None = None,
+        emit: Callable[[str, Mapping[int, Component]], None] = lambda *_: None,
     ) -> list[dict[str, Component]]:
         """Compute the requested components of each sample. A failed one holds its error.
 
         `groups` is empty, or has each sample's group id. `CallOptions` describes the other options.
+        `emit` gets a component's name and some of its results by index, as soon as they are known.
         """
         read = Reader(vocab_size=None)
         samples = [Sample.of(q.conversation) for q in questions]
@@ -125,30 +128,50 @@ class Components:
                 [apply_media_setting(self._plan, name, samples[i], responses[i]) for i in indices],
                 [groups[i] if groups else None for i in indices],
             )
-            call = JudgeCall(deadline, priority, job, job_name)
-            self._n_calls[name] += 1
-            try:
-                results = await self._compute(name, selected, ids, call)
-            finally:
-                self._n_calls[name] -= 1
+            call = JudgeCall(deadline, priority, job, job_name, patience_s)
             # Most rules have few distinct values, and a shared component is pickled only once.
             create = partial(self._make_component, name)
             shared = cache(create)
-            for i, result in zip(indices, results, strict=True):
-                rows[i][name] = shared(result) if type(result) is float else create(result)
+
+            def store(results: Mapping[int, Result]) -> None:
+                new = {
+                    i: shared(result) if type(result) is float else create(result)
+                    for k, result in results.items()
+                    if name not in rows[i := indices[k]]
+                }
+                for i, component in new.items():
+                    rows[i][name] = component
+                emit(name, new)
+
+            self._n_calls[name] += 1
+            try:
+                store(dict(enumerate(await self._compute(name, selected, ids, call, store))))
+            finally:
+                self._n_calls[name] -= 1
 
         await asyncio.gather(*map(compute_component, self._sources))
         return rows
 
     async def _compute(
-        self, name: str, responses: Sequence[Any], ids: Sequence[Hashable | None], call: JudgeCall
+        self,
+        name: str,
+        responses: Sequence[Any],
+        ids: Sequence[Hashable | None],
+        call: JudgeCall,
+        emit: Callable[[Mapping[int, Result]], None],
     ) -> Sequence[Result]:
         """Return the component's result for each of `responses`, some of which may be errors."""
         backend, valid = self._backends[name], valid_items(responses)
+        if name not in self._plan.group_names:
+            emit({i: e for i, e in enumerate(responses) if isinstance(e, RewardError)})
         if isinstance(backend, WorkerPool):
-            return with_errors(
-                responses, await backend.results(valid, call.deadline) if valid else []
-            )
+            positions = [i for i, e in enumerate(responses) if not isinstance(e, RewardError)]
+
+            def emit_valid(results: Mapping[int, Result]) -> None:
+                emit({positions[k]: result for k, result in results.items()})
+
+            found = await backend.results(valid, call.deadline, emit_valid) if valid else []
+            return with_errors(responses, found)
         results: dict[int, Result] = {}
         if name in self._plan.group_names:
             units, errors = form_groups(responses, ids)
@@ -156,7 +179,7 @@ class Components:
             errors = {i: e for i, e in enumerate(responses) if isinstance(e, RewardError)}
             units = [[i] for i in range(len(responses)) if i not in errors]
         if isinstance(backend, Judge):
-            results = await backend.score(responses, units, call) if units else {}
+            results = await backend.score(responses, units, call, emit) if units else {}
         else:
             for unit in units:
                 lengths = compare_lengths([responses[i] for i in unit], backend)

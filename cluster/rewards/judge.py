@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
@@ -57,15 +57,21 @@ class Judge:
         backend: Backend | None = None,
     ) -> None:
         self._config, self._renderer = config, PromptRenderer(config)
+        self._is_external = backend is None
         self._backend = backend or ExternalBackend(config, self._renderer, count)
 
     async def score(
-        self, responses: Sequence[Any], units: Sequence[Sequence[int]], call: JudgeCall
+        self,
+        responses: Sequence[Any],
+        units: Sequence[Sequence[int]],
+        call: JudgeCall,
+        emit: Callable[[Mapping[int, Result]], None] = lambda _: None,
     ) -> dict[int, Result]:
         """Return a reward or an error by position, for the responses in `units`.
 
         A unit holds the positions of a group's members, or of one response. The rewards of a hosted
-        judge all come from one revision of its model.
+        judge all come from one revision of its model. Those of an external judge also go to `emit`,
+        as each unit finishes.
         """
         try:
             variables = await self._backend.fetch_variables(call)
@@ -75,10 +81,17 @@ class Judge:
         tasks = Tasks(self._config, self._renderer, variables, count_tokens)
         expansion = Expansion((tasks.create([responses[i] for i in unit]), unit) for unit in units)
         models: set[tuple[str, str, str]] = set()
+        results: dict[int, Result] = {}
+
+        def take_finished() -> None:
+            if self._is_external and (finished := expansion.pop_results()):
+                results.update(finished)
+                emit(finished)
+
         with suppress(TimeoutError):
             async with asyncio.timeout_at(call.deadline):
-                await self._run(expansion, call, models)
-        results = expansion.stop()
+                await self._run(expansion, call, models, take_finished)
+        results |= expansion.stop()
         late = DeadlineExceeded(
             "the deadline passed before the judge replied; give the scoring call a longer timeout"
         )
@@ -89,23 +102,29 @@ class Judge:
         await self._backend.check()
 
     async def _run(
-        self, expansion: Expansion, call: JudgeCall, models: set[tuple[str, str, str]]
+        self,
+        expansion: Expansion,
+        call: JudgeCall,
+        models: set[tuple[str, str, str]],
+        take_finished: Callable[[], None],
     ) -> None:
         """Judge window after window, and add the origin of each verdict to `models`."""
         running: dict[asyncio.Task[list[Result]], Window] = {}
         try:
             while running or expansion.has_work:
                 if expansion.has_work and self._has_room(running.values()):
-                    window = await asyncio.to_thread(expansion.render_window)
-                    if window.prompts:
-                        judging = self._backend.judge(window.prompts, call)
-                        running[asyncio.create_task(judging)] = window
+                    rendered = await asyncio.to_thread(expansion.render_window)
+                    for window in rendered.split() if self._is_external else [rendered]:
+                        if window.prompts:
+                            judging = self._backend.judge(window.prompts, call)
+                            running[asyncio.create_task(judging)] = window
                 else:
                     await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
                 for task in [task for task in running if task.done()]:
                     verdicts = task.result()
                     models |= {v.model for v in verdicts if isinstance(v, Rating) and v.model}
                     expansion.deliver(running.pop(task), verdicts)
+                take_finished()
         finally:
             for task in running:
                 task.cancel()

@@ -48,6 +48,19 @@ NEUTRAL_TEXT = "0"
 VALUE_ERROR = RAISED.format("ValueError")
 
 
+class _Call(Event):
+    """What the batches of one call share. It is set when the call is cancelled.
+
+    Attributes:
+        outage: The error that has ended one batch, and that the others need not find out again.
+    """
+
+    def __init__(self, responses: Sequence[Response]) -> None:
+        super().__init__()
+        self.responses = responses
+        self.outage: RewardError | None = None
+
+
 class WorkerPool:
     """Scores responses with one rule or function, in a pool of `processes` worker processes.
 
@@ -74,25 +87,35 @@ class WorkerPool:
             processes = [process, *[None] * (self._n_processes - 1)]
             self._shared = [SharedWorker(self._start_process, each) for each in processes]
 
-    async def results(self, responses: Sequence[Response], deadline: float | None) -> list[Result]:
-        """Return a reward or an error for each response.
+    async def results(
+        self,
+        responses: Sequence[Response],
+        deadline: float | None,
+        emit: Callable[[Mapping[int, Result]], None] = lambda _: None,
+    ) -> list[Result]:
+        """Return a reward or an error for each response, and `emit` them by index as they come.
 
         `deadline` is a `time.monotonic` value, or None for no deadline.
         """
         size = min(MAX_BATCH, -(-len(responses) // self._n_processes))
-        parts = [responses[i : i + size] for i in range(0, len(responses), size)]
-        cancelled = Event()
-        calls = [self._score_part(part, deadline, cancelled) for part in parts]
+        if self._config.rule is None:  # A function may be slow, and would hold up its batch.
+            size = 1
+        call = _Call(responses)
+
+        async def score(start: int) -> list[Result]:
+            results = await self._score_part(responses[start : start + size], deadline, call)
+            emit(dict(enumerate(results, start)))
+            return results
+
         try:
-            return [
-                result for part_results in await asyncio.gather(*calls) for result in part_results
-            ]
+            parts = await asyncio.gather(*map(score, range(0, len(responses), size)))
         except asyncio.CancelledError:
-            cancelled.set()  # cancelling the futures does not stop running threads
+            call.set()  # cancelling the futures does not stop running threads
             raise
+        return [result for part in parts for result in part]
 
     async def _score_part(
-        self, responses: Sequence[Response], deadline: float | None, cancelled: Event
+        self, responses: Sequence[Response], deadline: float | None, call: _Call
     ) -> list[Result]:
         results = await self._try_shared(responses, deadline) if self._shared else {}
         if len(results) == len(responses) and not any(map(_needs_controls, results.values())):
@@ -100,7 +123,7 @@ class WorkerPool:
         if self._shared and deadline is not None and time.monotonic() >= deadline:
             return [results.get(i, _make_late_error()) for i in range(len(responses))]
         return await asyncio.get_running_loop().run_in_executor(
-            self._threads, self._score_batch, responses, deadline, cancelled, results
+            self._threads, self._score_batch, responses, deadline, call, results
         )
 
     async def _try_shared(
@@ -129,20 +152,21 @@ class WorkerPool:
         self,
         responses: Sequence[Response],
         deadline: float | None,
-        cancelled: Event,
+        call: _Call,
         results: dict[int, Result],
     ) -> list[Result]:
         try:
-            self._score_with_recovery(dict(enumerate(responses)), deadline, cancelled, results)
+            self._score_with_recovery(dict(enumerate(responses)), deadline, call, results)
             for i, result in results.items():
                 if _is_value_error(result):
-                    if self._is_caused_by_text(responses[i], deadline, cancelled):
+                    if self._is_caused_by_text(responses[i], deadline, call):
                         results[i] = ScoringFailed(VALUE_ERROR)
                 elif isinstance(result, RewardError) and _is_stack_full(result):
-                    control = self._score_alone(_make_neutral(responses[i]), deadline, cancelled)
+                    control = self._score_alone(_make_neutral(responses[i]), deadline, call)
                     # The function may reject the neutral text, which still shows that it returns.
                     result.blame_sample(control is not None and not _is_stack_full(control))
         except RewardError as error:
+            call.outage = error
             return [results.get(i, error) for i in range(len(responses))]
         return [results[i] for i in range(len(responses))]
 
@@ -150,7 +174,7 @@ class WorkerPool:
         self,
         responses: Mapping[int, Response],
         deadline: float | None,
-        cancelled: Event,
+        call: _Call,
         results: dict[int, Result],
     ) -> None:
         """Score `responses` into `results`, restarting the worker after a hang or a crash.
@@ -161,12 +185,14 @@ class WorkerPool:
         alone, crashed, passed_controls = bool(self._shared), set[int](), set[int]()
         while missing := [i for i in responses if i not in results]:
             batch = {i: responses[i] for i in (missing[:1] if alone else missing)}
-            if cancelled.is_set():
+            if call.is_set():
                 raise Cancelled("the scoring call was cancelled")
+            if call.outage:
+                raise call.outage.with_traceback(None)
             if deadline is not None and time.monotonic() >= deadline:
                 raise _make_late_error()
             process = self._get_process()
-            failure = process.score(batch, deadline, cancelled, results)
+            failure = process.score(batch, deadline, call, results)
             self._recent.extend(
                 [(value, batch[i]) for i in batch if isinstance(value := results.get(i), float)]
             )
@@ -178,8 +204,8 @@ class WorkerPool:
             elif process.was_busy or first in passed_controls:
                 results[first] = failure
             else:
-                others = [responses[i] for i in missing if i != first]
-                if not self._can_score_controls(responses[first], others, deadline, cancelled):
+                others = [each for each in call.responses if each is not responses[first]]
+                if not self._can_score_controls(responses[first], others, deadline, call):
                     raise NotReady(f"{failure.message}, and {self._suggest_remedy(failure)}")
                 # An outage may have ended before the controls ran, so the failure must recur.
                 passed_controls.add(first)

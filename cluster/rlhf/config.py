@@ -14,6 +14,7 @@ from cluster.offline.selection import PairMethod
 from cluster.offline.trackers import Tracker
 from cluster.rlhf.default_rates import DPO_LR, PPO_LR, PPO_VALUE_LR, RAFT_LR, keeps_default_rates
 from cluster.rlhf.default_rates import ToyRate as ToyRate  # for pickles of 0.3.0
+from cluster.serving.progress import DEFAULT_PATIENCE_S
 from cluster.types import BosPolicy, InsertedFields, Numerics, Stored, Truncation
 
 
@@ -352,7 +353,7 @@ class PpoConfig(Stored):
     """Number of GPUs that Ray reserves for each rollout worker."""
     sampling: Sampling = field(default_factory=lambda: Sampling(n=2, max_new_tokens=48))
     """Settings for sampling responses from the policy."""
-    patience_s: Positive = 600.0
+    patience_s: Positive = DEFAULT_PATIENCE_S
     """Seconds for which a step waits for rewards while the service makes no progress. The run then
     aborts; checkpoints are kept."""
     max_failed_share: Share = 0.5

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from numbers import Integral
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -21,6 +21,7 @@ from cluster.serving.deadline import (
     decode_deadline,
     describe_value,
 )
+from cluster.serving.progress import Patience
 from cluster.types import MAX_PRIORITY, MAX_STEP, Phase, Score
 
 if TYPE_CHECKING:
@@ -36,6 +37,8 @@ tokenized separately. Together, these texts may have this many characters per al
 """
 
 ScoreResult = Score | RewardError
+EmitPart = Callable[[Mapping[int, ScoreResult]], None]
+"""Receives some of a call's results, by index, as soon as they are final."""
 Fields = Sequence[Mapping[str, Any]] | None
 """The `fields` option of a call: a mapping of metadata, such as the answer, per conversation."""
 
@@ -72,6 +75,8 @@ class CallOptions:
         attempt: See `Position`.
         sample_ids: A number for each conversation that a retry repeats, or empty.
         wait: Whether to wait in a full queue even where calls are otherwise rejected, as over HTTP.
+        patience: The limit of a call without a deadline.
+        is_merged: Whether each sample is a call of its own, which a hook has merged with others.
     """
 
     priority: int = 0
@@ -89,6 +94,17 @@ class CallOptions:
     attempt: str = ""
     sample_ids: Sequence[int] = ()
     wait: bool = False
+    patience: Patience = field(default_factory=Patience)
+    is_merged: bool = False
+
+    def select(self, indices: Sequence[int]) -> CallOptions:
+        """Return the options of a call with only the samples at `indices`."""
+        return replace(
+            self,
+            fields=self.fields and [self.fields[i] for i in indices],
+            groups=self.groups and [self.groups[i] for i in indices],
+            sample_ids=self.sample_ids and [self.sample_ids[i] for i in indices],
+        )
 
     @property
     def position(self) -> Position:

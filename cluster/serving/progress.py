@@ -1,25 +1,49 @@
-"""Progress: when the service last scored anything, and how long a caller waits without that.
+"""Patience: how long a call without a deadline waits for a stage that makes no progress.
 
 A call may be queued behind other callers for any time, so its own results cannot tell a busy
-service from a stalled one. Instead, each stage (a model, rule, function or judge) reports its last
-result. A caller sees progress while all busy stages that its client actor or Ingress uses make it.
+service from a stalled one. Instead, each stage (a model, rule, function or judge) knows when it
+last gave a result to anyone, and fails the samples that have waited for too long since then.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from cluster.errors import DeadlineExceeded
 
+DEFAULT_PATIENCE_S = 600.0
 PATIENCE_VARIABLE = "REWARD_CLUSTER_PATIENCE_S"
 """The environment variable that sets `patience_s` for all trainer hooks."""
 MIN_CHECK_INTERVAL_S, MAX_CHECK_INTERVAL_S = 0.1, 10.0
 
 Stages = Mapping[str, tuple[float, str]]
 """By name: the seconds since a stage's last result, and what calls wait for, or "" if none does."""
+
+
+@dataclass(slots=True)
+class Patience:
+    """The patience of one call, in seconds. It is None if the caller states none.
+
+    A large call reaches a deployment in many parts. Once one has waited in vain, the later ones get
+    a tenth of the time, or an outage would take the whole patience for each.
+    """
+
+    seconds: float | None = None
+    _spent: set[str] = field(default_factory=set)
+
+    def get_seconds(self, deployment: str) -> float | None:
+        """Return the patience of the next part for `deployment`."""
+        return self.seconds and self.seconds / (10 if deployment in self._spent else 1)
+
+    def spend(self, deployment: str) -> None:
+        """Note that a part has waited for `deployment` in vain."""
+        self._spent.add(deployment)
 
 
 class Progress(NamedTuple):
@@ -67,18 +91,50 @@ class StallTimer:
         seconds = min(self.patience_s / 10, self.left_s, MAX_CHECK_INTERVAL_S)
         return max(seconds, MIN_CHECK_INTERVAL_S)
 
-    @property
-    def cause(self) -> str:
-        """What calls were waiting for at the last `update`."""
-        return self._progress.cause
-
     def update(self, progress: Progress) -> None:
         """Take a report into account. It never shortens the time that is left."""
         self._progress = Progress(max(progress.at, self._progress.at), progress.cause)
 
+    def extend(self, seconds: float) -> None:
+        """Leave out a time during which this process could not listen."""
+        self._progress = self._progress._replace(at=self._progress.at + seconds)
+
     def make_error(self) -> DeadlineExceeded:
         """Return the result of the items that are unscored when the timer expires."""
         return DeadlineExceeded(
-            f"the service made no progress for {self.patience_s:g} s: {self.cause}; check "
-            f"`reward-cluster status`, or raise `patience_s` ({PATIENCE_VARIABLE} for a hook)"
+            f"the service made no progress for {self.patience_s:g} s: {self._progress.cause}; "
+            f"check `reward-cluster status`, or raise `patience_s` ({PATIENCE_VARIABLE} for a hook)"
         )
+
+
+@contextmanager
+def watch_progress(
+    patience_s: float | None,
+    read: Callable[[], Progress],
+    expire: Callable[[DeadlineExceeded], object],
+    grace_s: float = 0.0,
+) -> Iterator[None]:
+    """Call `expire` once if `read` shows no progress within the block for `patience_s + grace_s`.
+
+    `read` is called more often towards the end, so it may return the result of the last query.
+    """
+    if patience_s is None or patience_s == math.inf:
+        yield
+        return
+    loop, timer = asyncio.get_running_loop(), StallTimer(patience_s)
+    handle: asyncio.TimerHandle
+
+    def check() -> None:
+        nonlocal handle
+        timer.update(read())
+        if (left_s := timer.left_s + grace_s) <= 0:
+            expire(timer.make_error())
+        else:
+            pause_s = min(max(left_s / 2, MIN_CHECK_INTERVAL_S), MAX_CHECK_INTERVAL_S)
+            handle = loop.call_later(pause_s, check)
+
+    handle = loop.call_later(timer.interval_s, check)
+    try:
+        yield
+    finally:
+        handle.cancel()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
+import time
 
 from ray.exceptions import (
     ActorDiedError,
@@ -18,6 +20,7 @@ from ray.exceptions import (
 )
 
 from cluster.errors import MAX_RETRY_AFTER_S, Overloaded, RewardError
+from cluster.serving.progress import DEFAULT_PATIENCE_S
 
 PROCESS_DIED: tuple[type[Exception], ...] = (
     ActorDiedError,
@@ -44,6 +47,9 @@ MAYBE_TRANSIENT: tuple[type[Exception], ...] = (RaySystemError, IncompleteRespon
 """Errors that are transient after a node or process is lost, but permanent if a bug causes them.
 They get at most `MAYBE_TRANSIENT_ATTEMPTS` attempts."""
 MAYBE_TRANSIENT_ATTEMPTS = 3
+UNSTATED_RETRY_S = 30.0
+"""How long a reward is retried for a caller that states no limit. Clients of 0.4.0 do not, and they
+discard a whole call when their own patience runs out."""
 
 
 def is_process_lost(error: BaseException) -> bool:
@@ -92,6 +98,12 @@ def compute_backoff_s(error: BaseException, attempt: int) -> float:
     if isinstance(error, Overloaded):
         return min(MAX_RETRY_AFTER_S, max(0.02, error.retry_after_s)) * random.uniform(0.5, 1.0)
     return min(2.0, 0.05 * 2.0 ** min(attempt, 6)) * random.uniform(0.5, 1.0)
+
+
+def compute_retry_limit(deadline: float | None, patience_s: float | None) -> float:
+    """Return the `time.monotonic` value until which a reward that fails now is retried."""
+    seconds = {None: UNSTATED_RETRY_S, math.inf: DEFAULT_PATIENCE_S}.get(patience_s, patience_s)
+    return deadline or time.monotonic() + (seconds or 0.0)
 
 
 def _is_lost(error: BaseException) -> bool:

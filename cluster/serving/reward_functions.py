@@ -7,8 +7,10 @@ import gc
 import io
 import os
 import pickle
-from collections import Counter
-from collections.abc import Hashable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import aclosing
+from functools import partial
 from typing import Any
 
 from ray import serve
@@ -27,23 +29,28 @@ from cluster.rewards.plan import (
 )
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.batching.job_calls import JobCalls
+from cluster.serving.calls import CallOptions
 from cluster.serving.deadline import (
     decode_deadline,
 )
-from cluster.serving.progress import Stages
+from cluster.serving.parts import LINGER_S, iter_parts
+from cluster.serving.progress import Patience, Stages
 from cluster.serving.protocol import to_bytes
 from cluster.serving.retry import (
     is_being_cancelled,
 )
 from cluster.serving.runtime.ray_private import use_single_event_loop
 from cluster.serving.scoring.app_scorers import AppScorers
+from cluster.serving.scoring.component_call import ComponentCall, RetryBudget
 from cluster.serving.scoring.hosted_judge import HostedBackend
-from cluster.serving.scoring.rewards_client import PLAN_CHANGED_MESSAGE, ComponentRows
+from cluster.serving.scoring.rewards_client import PLAN_CHANGED_MESSAGE
 from cluster.serving.telemetry.metrics import ComponentMetrics
 from cluster.serving.telemetry.ray_metrics import RaySink
+from cluster.types import Component
 
 HIDDEN_PREFIX = "REWARD_CLUSTER_CREDENTIAL_"
 """The prefix of the variables that `reward-cluster serve` puts in the place of credentials."""
+_Row = tuple[int, Mapping[str, Component]]
 
 
 @use_single_event_loop
@@ -58,6 +65,7 @@ class Rewards:
         self._sink = RaySink()
         self._metrics = ComponentMetrics(self._sink)
         self._jobs = JobCalls()
+        self._budgets: dict[str, RetryBudget] = defaultdict(RetryBudget)
         self._scorers = AppScorers(BatcherClient)
         if not any(HIDDEN_PREFIX in text for text in list_judge_credentials(plan)):
             self._start()
@@ -84,9 +92,14 @@ class Rewards:
         app = own if config.app == OWN_APP else str(config.app)
         return HostedBackend(config, app, self._scorers, count)
 
-    async def answer(
-        self, ask: bytes, groups: Sequence[Hashable] = (), priority: int = 0, job_name: str = ""
-    ) -> bytes:
+    async def stream(
+        self,
+        ask: bytes,
+        groups: Sequence[Any],
+        priority: int,
+        job_name: str,
+        patience_s: float | None,
+    ) -> AsyncIterator[bytes]:
         """Run the requested rules, functions and judges on each sample.
 
         Args:
@@ -95,37 +108,69 @@ class Rewards:
             groups: Each sample's group id, if a component compares groups.
             priority: The priority of hosted judges' inputs.
             job_name: The name by which a hosted judge's autoscaler knows the caller.
+            patience_s: The patience of a call without a deadline.
 
-        Returns:
-            A pickled list with one dict per sample, which maps reward names to values or errors.
+        Yields:
+            Pickled lists of the samples that have finished: each one's position, and a dict that
+            maps reward names to values or errors.
 
         Raises:
             RevisionChanged: This replica has a different reward config, as happens during a rolling
                 update.
             Cancelled: The caller's Ray job has finished.
         """
+        run = partial(self._run, ask, groups, priority, job_name, patience_s)
+        async with aclosing(iter_parts(run, LINGER_S)) as parts:
+            async for part in parts:
+                yield to_bytes(part)
+
+    async def answer(
+        self, ask: bytes, groups: Sequence[Any] = (), priority: int = 0, job_name: str = ""
+    ) -> bytes:
+        """Return all rows of `stream` in one pickled list, for callers from before 0.5.0."""
+        rows: list[_Row] = []
+        await self._run(ask, groups, priority, job_name, None, rows.append)
+        return to_bytes([row for _, row in sorted(rows, key=lambda each: each[0])])
+
+    async def _run(
+        self,
+        ask: bytes,
+        groups: Sequence[Any],
+        priority: int,
+        job_name: str,
+        patience_s: float | None,
+        emit: Callable[[_Row], None],
+    ) -> None:
+        def count_and_emit(i: int, row: Mapping[str, Component]) -> None:
+            for name, component in row.items():
+                if component.code:
+                    codes[name, component.code] += 1
+            emit((i, row))
+
+        codes: Counter[tuple[str, str]] = Counter()
         request = io.BytesIO(ask)
         plan_id, questions, deadline = pickle.load(request)
         if plan_id != self._plan.id:
             raise RevisionChanged(PLAN_CHANGED_MESSAGE)
         job, end = request.read().decode(), decode_deadline(deadline)
-        task = asyncio.create_task(
-            self._components.compute(questions, end, groups, priority, job, job_name)
+        options = CallOptions(
+            priority, end, job, job_name=job_name, groups=groups, patience=Patience(patience_s)
         )
+        shared = self._plan, self._components, self._budgets
+        task = asyncio.create_task(ComponentCall(*shared, questions, options, count_and_emit).run())
         call: Any = _CancellableCall(task)
         try:
             with self._jobs.track(job, call):
-                rows = await task
+                await task
         except asyncio.CancelledError:
             if is_being_cancelled():
                 raise
             raise Cancelled(
                 "the call was cancelled because the caller's Ray job has finished"
             ) from None
-        codes = Counter((name, c.code) for row in rows for name, c in row.items() if c.code)
-        for (name, code), n in codes.items():
-            self._metrics.record_error(name, code, n)
-        return to_bytes(rows)
+        finally:
+            for (name, code), n in codes.items():
+                self._metrics.record_error(name, code, n)
 
     async def progress(self) -> Stages:
         """Return when each reward last gave a result, and whether calls are waiting for it."""
@@ -149,7 +194,7 @@ class Rewards:
 class _CancellableCall:
     """Wraps the asyncio task of a request, to cancel it when the caller's Ray job finishes."""
 
-    def __init__(self, task: asyncio.Task[ComponentRows]) -> None:
+    def __init__(self, task: asyncio.Task[None]) -> None:
         self._task = task
 
     def fail_remaining(self, error: RewardError) -> None:

@@ -11,7 +11,7 @@ arguments that differ from their defaults and ignores unknown result fields. A s
 unknown argument, because ignoring it could change a reward. Result records have the same keys as
 the entries of `/v1/score`, so one parser reads both.
 
-A scoring request may also have `caller`, which only the statistics use and older services ignore.
+A scoring request may also have `caller`, which older services ignore, so it cannot change a reward.
 """
 
 from __future__ import annotations

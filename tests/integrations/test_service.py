@@ -124,14 +124,14 @@ async def test_the_first_calls_connect_once_without_blocking_the_event_loop():
     hook._create_async_client.assert_called_once()
 
 
-async def test_calls_for_the_same_rewards_are_one_request_with_results_for_each(url, scorer):
+async def test_single_samples_for_the_same_rewards_are_one_request(url, scorer):
     [score], bad = await hook_service().score_async([CHAT]), ("Hi", "word " * 10_000)
-    calls = [hook_service().score_async(chats) for chats in ([CHAT, bad], [], [bad, CHAT])]
+    calls = [hook_service().score_async(chats) for chats in ([CHAT], [], [bad], [bad, CHAT])]
     other = hook_service().rewards_async([CHAT], component="correct", fields=[{"a": "Hello!"}])
-    first, empty, third, correct = await asyncio.gather(*calls, other)
-    assert (first[0], first[1].item, third[0].item, third[1]) == (score, 1, 0, score)
+    [first], empty, [error], third, correct = await asyncio.gather(*calls, other)
+    assert (first, error.item, third[0].item, third[1]) == (score, 0, 0, score)
     assert (empty, correct) == ([], [1])
-    assert sorted(len(chats) for chats, *_ in scorer.asked) == [1, 1, 4]
+    assert sorted(len(chats) for chats, *_ in scorer.asked) == [1, 1, 2, 2]
 
 
 async def test_calls_queued_behind_requests_in_flight_are_merged_unless_cancelled():

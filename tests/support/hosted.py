@@ -26,6 +26,8 @@ def read_recipe(name):
 class HostedJudge:
     """One judge. It stands in for the batcher, and records each input's ids in `inputs`."""
 
+    app = "judge"
+
     def __init__(self, engine, **settings):
         config = parse_config(
             ClusterConfig, {"rewards": {"own": {"judge": {"app": "self", **settings}}}}

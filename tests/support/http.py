@@ -43,7 +43,7 @@ class FakeScorer:
         self.steps.append(options.step)
         self.options.append(options)
         self.rows.append(list(options.fields))
-        deadline_s = options.deadline - time.monotonic()
+        deadline_s = options.deadline and options.deadline - time.monotonic()
         sent = [getattr(sample, "conversation", sample) for sample in conversations]
         self.asked.append((sent, options.priority, deadline_s))
         self.by.append(options.adapter)
@@ -55,6 +55,9 @@ class FakeScorer:
             return with_errors(conversations, self.instead) if has_errors else self.instead
         encoded = encode_samples(self.encoder, valid_items(conversations))
         return with_errors(conversations, [result_of(item) for item in encoded])
+
+    async def score_each(self, conversations, options, emit):
+        emit(dict(enumerate(await self.score(conversations, options))))
 
     async def info(self):
         if not self.serving:

@@ -47,6 +47,8 @@ KINDS = {
 class BatcherClient:
     """Builds the batch that would be sent to the batcher, and returns fake scores."""
 
+    app = "app"
+
     async def fetch_served(self, deadline):
         return ServedModel(INFO, EngineConfig())
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -34,6 +34,14 @@ class Window:
 
     prompts: list[Prompt] = field(default_factory=list)
     owners: list[tuple[_Progress, int]] = field(default_factory=list)
+
+    def split(self) -> list[Window]:
+        """Return a window for each task."""
+        windows: dict[int, Window] = defaultdict(Window)
+        for prompt, owner in zip(self.prompts, self.owners, strict=True):
+            windows[id(owner[0])].prompts.append(prompt)
+            windows[id(owner[0])].owners.append(owner)
+        return list(windows.values())
 
 
 class Expansion:
@@ -84,8 +92,13 @@ class Expansion:
             elif len(progress.verdicts) == len(progress.round.prompts):
                 self._ready.appendleft(progress)
 
+    def pop_results(self) -> dict[int, Result]:
+        """Remove and return the results of the finished tasks by position."""
+        results, self._results = self._results, {}
+        return results
+
     def stop(self) -> dict[int, Result]:
-        """Stop rendering, and return the results of the finished tasks by position."""
+        """Stop rendering, and return the results that have not been popped."""
         self._is_stopped = True
         return self._results.copy()
 

@@ -71,6 +71,7 @@ class JudgeCall(NamedTuple):
     priority: int = 0
     job: str = ""
     job_name: str = ""
+    patience_s: float | None = None
 
 
 class VerdictParser:

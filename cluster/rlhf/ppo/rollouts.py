@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 from typing import Any
@@ -19,12 +18,11 @@ import numpy.typing as npt
 import ray
 
 from cluster.data.files.groups import Prompt
-from cluster.errors import NotReady, RewardError
+from cluster.errors import DeadlineExceeded, NotReady, RewardError
 from cluster.rlhf.config import PpoConfig, Sampling
 from cluster.rlhf.policy import Policy
-from cluster.serving.client.actor_progress import ActorProgress
-from cluster.serving.client.identity import get_job_name
-from cluster.serving.progress import StallTimer
+from cluster.serving.client.actor_call import submit_scoring
+from cluster.serving.client.actor_progress import ActorProgress, NoResponse, ResponseTimer
 from cluster.types import Chat, Score
 
 Weights = Mapping[str, npt.NDArray[Any]]
@@ -224,29 +222,31 @@ class Collector:
             options["groups"] = [i // self._config.sampling.n for i in range(len(rows))]
         # Without a step, the random baseline stays out of the service's per-step reward statistics.
         options["step"] = None if self._config.random else step
-        submit = self._client.score.remote
-        if name := get_job_name():
-            with suppress(TypeError):  # The actor of an earlier release has no such argument.
-                return submit(conversations, caller={"job_name": name}, **options)
-        return submit(conversations, **options)
+        return submit_scoring(self._client, conversations, self._config.patience_s, **options)
 
     def _wait_for_scores(self, scores: Sequence[Any]) -> list[list[Score | RewardError]]:
         """Wait for the scoring calls, logging progress. Raises NotReady on timeout."""
-        timeout_s, began = self._config.patience_s, time.monotonic()
-        progress, timer = ActorProgress(timeout_s), StallTimer(timeout_s)
+        timer, began = ResponseTimer(ActorProgress(self._config.patience_s)), time.monotonic()
         missing, reported_s = list(scores), 0.0
-        while missing := ray.wait(missing, num_returns=len(missing), timeout=timer.interval_s)[1]:
-            if (waited := time.monotonic() - began) >= reported_s + REPORT_EVERY_S:
-                self._say(f"waiting for rewards: {len(missing)} calls pending for {waited:.0f} s")
-                reported_s = waited
-            if progress.has_stalled(self._client, timer):
-                for score in missing:
-                    ray.cancel(score)
-                raise NotReady(
-                    f"{len(missing)} of {len(scores)} calls to the reward service timed out after "
-                    f"{timeout_s:.0f} s without progress ({timer.cause}); rerun the command to "
-                    "resume from the last checkpoint once the service is available, or raise "
-                    "`ppo.patience_s`"
-                )
-        results: list[list[Score | RewardError]] = ray.get(list(scores))
+        try:
+            while missing := ray.wait(missing, num_returns=len(missing), timeout=timer.interval_s)[
+                1
+            ]:
+                if (waited := time.monotonic() - began) >= reported_s + REPORT_EVERY_S:
+                    self._say(
+                        f"waiting for rewards: {len(missing)} calls pending for {waited:.0f} s"
+                    )
+                    reported_s = waited
+                timer.check(self._client)
+            results: list[list[Score | RewardError]] = ray.get(list(scores))
+        except NoResponse as late:
+            for score in missing:
+                ray.cancel(score)
+            results = [late.list_errors(1) for _ in missing]
+        if errors := [r for call in results for r in call if isinstance(r, DeadlineExceeded)]:
+            raise NotReady(
+                f"calls to the reward service timed out ({errors[0].message}); rerun the command "
+                "to resume from the last checkpoint once the service is available, or raise "
+                "`ppo.patience_s`"
+            )
         return results

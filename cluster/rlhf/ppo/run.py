@@ -58,7 +58,8 @@ from cluster.rlhf.start import (
     split_by_seed,
 )
 from cluster.rlhf.toy_policy import GENERATED, starting_policy
-from cluster.serving.client.actor_progress import ActorProgress, Stalled
+from cluster.serving.client.actor_call import submit_scoring
+from cluster.serving.client.actor_progress import ActorProgress, NoResponse, ResponseTimer
 from cluster.serving.client.connect import RewardService, connect
 from cluster.serving.deployment.local_cluster import local_service
 from cluster.serving.runtime.ray_session import join_service
@@ -257,10 +258,11 @@ def run_ppo(
         The service's other rewards are skipped, because they may need dataset columns that a test
         chat lacks.
         """
-        ref = client.score.remote(list(chats), rewards=list(rewards), **more)
+        ref = submit_scoring(client, list(chats), ppo.patience_s, rewards=list(rewards), **more)
+        timer = ResponseTimer(ActorProgress(ppo.patience_s))
         try:
-            results: list[Score | RewardError] = ActorProgress(ppo.patience_s).get(client, ref)
-        except Stalled as stall:
+            results: list[Score | RewardError] = timer.get(client, ref)
+        except NoResponse as stall:
             ray.cancel(ref)
             return stall.list_errors(len(chats))
         return results

@@ -8,9 +8,12 @@ on models, tokenizers or HTTP.
 from __future__ import annotations
 
 import asyncio
+import io
 import math
+import pickle
 import time
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from contextvars import Context
 from dataclasses import replace
 from types import MappingProxyType
@@ -38,13 +41,12 @@ from cluster.serving.batching.scheduler import Scheduler
 from cluster.serving.calls import check_call_options
 from cluster.serving.control.sleeping import ASLEEP_MESSAGE, SleepRecord
 from cluster.serving.deadline import Deadline, decode_deadline
-from cluster.serving.progress import Stages
+from cluster.serving.progress import Progress, Stages, watch_progress
 from cluster.serving.protocol import (
     BatchResult,
     ItemResult,
     ServedModel,
     Source,
-    from_bytes,
     to_bytes,
 )
 from cluster.serving.runs.host import StatisticsHost
@@ -124,6 +126,7 @@ class Batcher(StatisticsHost):
         wait: bool = False,
         job: str | None = None,
         job_name: str = "",
+        patience_s: float | None = None,
     ) -> BatchResult:
         """Score all items. A failed item is an error in the result.
 
@@ -135,23 +138,27 @@ class Batcher(StatisticsHost):
             job: The caller's Ray job. If that job finishes first, the call is cancelled.
             job_name: The caller's name for its training job. The autoscaler tells jobs apart by
                 this name, or by `job` if it is empty.
+            patience_s: Seconds without a result for any call, after which unscored items get
+                DeadlineExceeded.
 
         Raises:
             InvalidInput: The priority or the deadline is invalid.
             Overloaded: The queue is full.
         """
         call = self._admit(batch, priority, deadline, wait)
-        try:
-            with self._jobs.track(job, call), self._load_tracker.track_call(job_name or job, call):
-                async for _ in call.iter_completed():
-                    pass
-        finally:
-            self._table.remove(call)
+        with self._track(call, job, job_name, patience_s):
+            async for _ in call.iter_completed():
+                pass
         return self._make_result(call.get_all_results())
 
     async def score_bytes(self, request: bytes) -> bytes:
-        """Run `score_batch` with pickled arguments, and return the pickled result."""
-        return to_bytes(await self.score_batch(*from_bytes(request)))
+        """Run `score_batch` with pickled arguments, and return the pickled result.
+
+        The patience follows the pickle as text, where earlier releases ignore it.
+        """
+        arguments = pickle.load(rest := io.BytesIO(request))
+        patience: dict[str, Any] = {"patience_s": float(text)} if (text := rest.read()) else {}
+        return to_bytes(await self.score_batch(*arguments, **patience))
 
     async def score_stream(
         self,
@@ -164,10 +171,21 @@ class Batcher(StatisticsHost):
     ) -> AsyncIterator[tuple[list[int], BatchResult]]:
         """Like `score_batch`, but yield (indices, results) as batches complete."""
         call = self._admit(batch, priority, deadline, wait)
+        with self._track(call, job, job_name):
+            async for index in call.iter_completed():
+                yield index, self._make_result(call.get_results(index))
+
+    @contextmanager
+    def _track(
+        self, call: PendingCall, job: str | None, job_name: str, patience_s: float | None = None
+    ) -> Iterator[None]:
         try:
-            with self._jobs.track(job, call), self._load_tracker.track_call(job_name or job, call):
-                async for index in call.iter_completed():
-                    yield index, self._make_result(call.get_results(index))
+            with (
+                self._jobs.track(job, call),
+                self._load_tracker.track_call(job_name or job, call),
+                watch_progress(patience_s, self._read_progress, call.fail_remaining),
+            ):
+                yield
         finally:
             self._table.remove(call)
 
@@ -206,7 +224,7 @@ class Batcher(StatisticsHost):
         """Return when the model last scored a sequence, and what calls are waiting for."""
         now, name, cause = time.monotonic(), f"the model of application {self._app!r}", ""
         if self._table.has_waiters():
-            cause = f"samples are waiting for {name}{self._explain_timeout()}"
+            cause = self._read_progress().cause
         elif now - self._model_missed_at < MODEL_WANTED_S:
             cause = f"no replica has responded with {name} loaded"
         return {name: (now - self._scored_at, cause)}
@@ -274,6 +292,10 @@ class Batcher(StatisticsHost):
     async def _read_sleep_state(self) -> None:
         self._sleep_level = (await asyncio.to_thread(self._sleep_record.read)).level
         self._dispatcher.set_paused(self._sleep_level > 0)
+
+    def _read_progress(self) -> Progress:
+        cause = f"samples are waiting for the model of application {self._app!r}"
+        return Progress(self._scored_at, cause + self._explain_timeout())
 
     def _explain_timeout(self) -> str:
         if self._may_start_replica():

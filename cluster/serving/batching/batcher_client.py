@@ -21,7 +21,7 @@ from cluster.errors import DeadlineExceeded, RewardError
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.batching.router import ONLY
-from cluster.serving.batching.waits import MODEL, waits
+from cluster.serving.batching.waits import waits
 from cluster.serving.deadline import await_by_deadline, encode_deadline, sleep_before_retry
 from cluster.serving.names import BATCHER, routers
 from cluster.serving.protocol import BatchResult, ServedModel, from_bytes, to_bytes
@@ -57,6 +57,7 @@ class SubmitOptions:
     job: str | None
     job_name: str = ""
     wait: bool = True
+    patience_s: float | None = None
 
 
 class BatcherClient:
@@ -74,7 +75,7 @@ class BatcherClient:
 
     def __init__(self, app: str, *, wait: bool = True) -> None:
         self.plan_id: str | None = None
-        self._app = app
+        self.app = app
         self._wait = wait
         self._handle = AppHandle(app)
 
@@ -87,6 +88,7 @@ class BatcherClient:
         job: str | None = None,
         job_name: str = "",
         wait: bool = False,
+        patience_s: float | None = None,
     ) -> AsyncIterator[IndexedResult]:
         """Yield (index, result) exactly once for every key of `encodings`.
 
@@ -98,9 +100,12 @@ class BatcherClient:
             job: The caller's Ray job. If that job finishes first, the batcher cancels the call.
             job_name: The caller's name for its training job, by which the autoscaler knows it.
             wait: Whether to wait even if this client was created with `wait=False`.
+            patience_s: Lets the batcher return the finished part of a call that has stalled. A
+                stream has delivered that part already.
         """
         results: asyncio.Queue[IndexedResult] = asyncio.Queue()
-        options = SubmitOptions(priority, deadline, stream, job, job_name, wait or self._wait)
+        wait = wait or self._wait
+        options = SubmitOptions(priority, deadline, stream, job, job_name, wait, patience_s)
         task = asyncio.create_task(self._emit_all(dict(encodings), options, results.put_nowait))
         try:
             for _ in range(len(encodings)):
@@ -134,7 +139,7 @@ class BatcherClient:
     async def _call_statistics_host(self, method: str, message: bytes) -> Any:
         """All processes choose the same batcher, so that one sees every step whole."""
         async with self._handle.open_call() as batcher:
-            router = routers.get((self._app, BATCHER))
+            router = routers.get((self.app, BATCHER))
             ids = [each.unique_id for each in router.curr_replicas] if router else []
             only = {ONLY: min(ids)} if len(ids) > 1 else {}
             return await await_response(getattr(batcher, method).remote(message, **only))
@@ -152,8 +157,7 @@ class BatcherClient:
         """Pass one result per item of `pending` to `emit`, even on a failure or a cancellation."""
         final_error = CALL_ENDED
         try:
-            with waits.track([(self._app, MODEL)]):
-                final_error = await self._submit_with_retries(pending, options, emit)
+            final_error = await self._submit_with_retries(pending, options, emit)
         except Exception as error:
             final_error = to_reward_error(error)
         finally:
@@ -217,7 +221,8 @@ class BatcherClient:
         job = (options.job, options.job_name) if options.job_name else (options.job,)
         request = (batch, options.priority, sent_deadline, options.wait, *job)
         if not options.stream:
-            response = await await_by_deadline(_score_batch(batcher, to_bytes(request)), deadline)
+            sent = to_bytes(request) + str(options.patience_s or "").encode()
+            response = await await_by_deadline(_score_batch(batcher, sent), deadline)
             result: BatchResult = from_bytes(response)
             self._note(result)
             for i, item in zip(keys, result.to_scores(encodings), strict=True):
@@ -239,13 +244,13 @@ class BatcherClient:
     def _note(self, result: BatchResult) -> None:
         self.plan_id = result.plan
         if len(result.errors) < len(result):
-            waits.note_result(self._app, BATCHER)
+            waits.note_result(self.app, BATCHER)
 
     async def _call_with_retries(
         self, deadline: float | None, call: Callable[[DeploymentHandle[Any]], Awaitable[T]]
     ) -> T:
         """Call a batcher method other than scoring, and retry transient errors until `deadline`."""
-        with self._warn_while_waiting(), waits.track([(self._app, MODEL)]):
+        with self._warn_while_waiting():
             for attempt in itertools.count():
                 try:
                     async with self._handle.open_call() as batcher:
@@ -271,7 +276,7 @@ class BatcherClient:
             logger.warning(
                 "No response from application %r for %.0f s; still waiting. Check that it is "
                 "deployed under this name and has a running replica.",
-                self._app,
+                self.app,
                 time.monotonic() - started,
             )
             timer = loop.call_later(WARNING_INTERVAL_S, warn)

@@ -14,11 +14,12 @@ from __future__ import annotations
 
 import gc
 import inspect
+import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import asdict, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -43,6 +44,8 @@ from cluster.serving.client.named_actors import CONTROL_GROUP
 from cluster.serving.client.object_refs import resolve_refs
 from cluster.serving.deadline import Deadline
 from cluster.serving.names import APP
+from cluster.serving.parts import LINGER_S, iter_parts
+from cluster.serving.progress import Patience
 from cluster.serving.runtime.ray_jobs import exit_with_job
 from cluster.serving.scoring.call import ScoringCall
 from cluster.types import Chat, Conversation, ModelInfo, Phase, Score
@@ -51,7 +54,6 @@ if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan, RewardSelection
     from cluster.serving.batching.batcher_client import BatcherClient
     from cluster.serving.scoring.composite import CompositeScorer
-    from cluster.serving.scoring.progress_probe import ProgressProbe
 
 Ref = ray.ObjectRef[Any]
 
@@ -67,7 +69,8 @@ class RewardClient:
       starts again if a restarted actor reruns it.
     - `job`: The hexadecimal id of the caller's Ray job. The service drops the calls of a job that
       has finished. The default is the actor's job.
-    - `caller`: What the statistics should know. `{"job_name": ...}` names the training job.
+    - `caller`: `{"job_name": ...}` names the training job for the statistics, and
+      `{"patience_s": ...}` gives a call without a deadline a patience.
 
     Args:
         app: The name of the Serve application.
@@ -82,6 +85,7 @@ class RewardClient:
         self._app, self._job = app, job
         self._is_shut = False
         self._n_calls = 0
+        self._process_id = secrets.token_hex(8)
         self._prepare()
         if job and ends_with_job:
             exit_with_job(job)
@@ -131,7 +135,7 @@ class RewardClient:
             groups=groups,
             phase=phase,
         )
-        call = ScoringCall(n, resolve_refs(conversations), _add_caller(options, caller, n))
+        call = _make_call(conversations, options, caller)
         with self._track_call():
             if self._is_shut:
                 results: list[ScoreResult] = [_make_shutdown_error(i) for i in range(n)]
@@ -221,14 +225,10 @@ class RewardClient:
             adapter=adapter,
             per_turn=per_turn,
         )
-        with self._track_call():
-            if self._is_shut:
-                for i in range(n):
-                    yield i, _make_shutdown_error(i)
-                return
-            call = ScoringCall(n, resolve_refs(conversations), _add_caller(options, caller, n))
-            async for i, result in self._scorer.stream(call):
-                yield i, result
+        async with aclosing(self._iter_parts(_make_call(conversations, options, caller))) as parts:
+            async for part in parts:
+                for indexed in part:
+                    yield indexed
 
     async def rewards(
         self,
@@ -349,6 +349,32 @@ class RewardClient:
         except RewardError as error:
             yield wire.make_response(error)
 
+    async def _handle_merged(self, request: Mapping[str, Any]) -> AsyncIterator[wire.Record]:
+        """Score calls of one sample each, which a hook has merged, and yield lists of results."""
+        try:
+            _, arguments = self._read_request(request, {"score_merged": "score"})
+            conversations, caller = arguments.pop("conversations"), arguments.pop("caller", None)
+            options = replace(CallOptions.create(len(conversations), **arguments), is_merged=True)
+            call = _make_call(conversations, options, caller)
+            async with aclosing(self._iter_parts(call, LINGER_S)) as parts:
+                async for part in parts:
+                    yield wire.make_response([(i, wire.result_to_record(r)) for i, r in part])
+        except RewardError as error:
+            yield wire.make_response(error)
+
+    async def _iter_parts(
+        self, call: ScoringCall, linger_s: float = 0.0
+    ) -> AsyncGenerator[list[tuple[int, ScoreResult]], None]:
+        with self._track_call():
+            if self._is_shut:
+                yield [(i, _make_shutdown_error(i)) for i in range(len(call.items))]
+                return
+            async with aclosing(
+                iter_parts(partial(self._scorer.score_each, call), linger_s)
+            ) as parts:
+                async for part in parts:
+                    yield [indexed for results in part for indexed in results.items()]
+
     @ray.method(concurrency_group=CONTROL_GROUP)
     async def shut(self) -> int:
         """Reject new calls before a shutdown, and return the number of calls in flight."""
@@ -362,8 +388,13 @@ class RewardClient:
         return as_record_for_any_release(await read_status(self._app, timeout_s))
 
     async def _read_progress(self) -> wire.Record:
-        at, cause = await self._progress.fetch()
+        from cluster.serving.batching.waits import waits
+
+        at, cause = await waits.fetch_progress()
         return {"idle_s": time.monotonic() - at, "cause": cause}
+
+    async def _ping(self) -> wire.Record:
+        return {"idle_s": 0.0, "cause": "it does not respond", "process": self._process_id}
 
     def _read_request(
         self, request: Mapping[str, Any], methods: Mapping[str, str]
@@ -397,12 +428,6 @@ class RewardClient:
         return BatcherClient(self._app)
 
     @cached_property
-    def _progress(self) -> ProgressProbe:
-        from cluster.serving.scoring.progress_probe import ProgressProbe
-
-        return ProgressProbe()
-
-    @cached_property
     def _scorer(self) -> CompositeScorer:
         from cluster.serving.batching.batcher_client import BatcherClient
         from cluster.serving.scoring.component_fetcher import ComponentFetcher
@@ -430,7 +455,7 @@ class RewardClient:
     _inside = _track_call
 
 
-_WIRE_METHODS = {"status": "_read_status", "progress": "_read_progress"} | {
+_WIRE_METHODS = {"status": "_read_status", "progress": "_read_progress", "ping": "_ping"} | {
     name: name
     for name in (
         "score",
@@ -446,18 +471,24 @@ _WIRE_METHODS = {"status": "_read_status", "progress": "_read_progress"} | {
 """Maps the method name in a request of `handle` to the `RewardClient` method that runs it."""
 
 
-def _add_caller(options: CallOptions, caller: Any, n: int) -> CallOptions:
+def _make_call(conversations: Sequence[Any], options: CallOptions, caller: Any) -> ScoringCall:
     """Add what a caller says about itself. Unknown keys may come from a later release."""
     if not isinstance(caller := {} if caller is None else caller, Mapping):
         raise InvalidInput('`caller` must be a mapping, such as {"job_name": "my-run"}')
-    first = caller.get("first_sample_id")
-    return replace(
+    n, first, patience_s = len(conversations), *map(caller.get, ("first_sample_id", "patience_s"))
+    if patience_s is not None and not (isinstance(patience_s, int | float) and patience_s > 0):
+        raise InvalidInput("`patience_s` in `caller` must be a number of seconds above 0")
+    options = replace(
         options,
         job_name=check_job_name(caller.get("job_name")),
         attempt=make_ray_attempt(options.job),
         phase=options.phase or check_phase(caller.get("phase")),
         sample_ids=range(first, first + n) if isinstance(first, int) else (),
+        patience=Patience(patience_s if options.deadline is None else None),
     )
+    if "sample_offsets" in caller:  # A stream is resumed with the samples that have no result.
+        options = replace(options, sample_ids=[first + i for i in caller["sample_offsets"]])
+    return ScoringCall(n, resolve_refs(conversations, options.patience.seconds), options)
 
 
 def _make_shutdown_error(index: int) -> NotReady:

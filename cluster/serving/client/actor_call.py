@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -11,12 +12,12 @@ import ray
 from ray.exceptions import ActorDiedError, PendingCallsLimitExceeded
 
 from cluster.data.limits import reject_over_limits
-from cluster.errors import InvalidInput, NotReady
+from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.serving import wire
-from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
+from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.client.identity import get_job_name, make_first_sample_id
 from cluster.serving.client.named_actors import find_service_actor
-from cluster.serving.deadline import cap_wait_s, is_past
+from cluster.serving.deadline import cap_wait_s
 from cluster.serving.retry import compute_backoff_s
 from cluster.serving.runtime.ray_jobs import get_current_job_id
 from cluster.types import Conversation, Score
@@ -30,7 +31,16 @@ MAX_ACTOR_DEATHS = 5
 have failed with ActorDiedError."""
 _NEWER_OPTIONS = frozenset({"per_turn", "groups"})
 """The options that an actor from before the wire format does not have."""
-_SCORING_HANDLERS = {"score": "handle", "score_stream": "handle_stream"}
+_SCORING_HANDLERS = {
+    "score": "handle",
+    "score_stream": "handle_stream",
+    "score_merged": "handle_merged",
+}
+
+
+def applies_patience(actor: Any) -> bool:
+    """Return whether the actor's release applies a call's patience, and takes merged calls."""
+    return hasattr(actor, "handle_merged")
 
 
 def compute_response_timeout_s(deadline: float | None) -> float | None:
@@ -48,7 +58,7 @@ class ActorCall:
     release that predates this format, its method is called directly.
 
     Attributes:
-        ref: The pending response, or the generator of responses for `score_stream`.
+        ref: The pending response, or the generator of responses for a stream.
 
     Raises:
         InvalidInput: The actor's release does not support the method or an option.
@@ -56,7 +66,7 @@ class ActorCall:
 
     def __init__(self, actor: Any, method: str, arguments: Mapping[str, Any]) -> None:
         self._method, self._uses_wire = method, hasattr(actor, "package_version")
-        is_stream, arguments = method == "score_stream", dict(arguments)
+        is_stream, arguments = method in ("score_stream", "score_merged"), dict(arguments)
         if self._uses_wire:
             if "conversations" in arguments:
                 record = wire.conversations_to_record(arguments["conversations"])
@@ -76,15 +86,16 @@ class ActorCall:
         self.ref: Any = remote.remote(**arguments)
 
     def parse(self, response: Any) -> Any:
-        """Return the value of a response, or raise its error."""
+        """Return the value of a response, or raise its error. A stream's is a list of results."""
         if not self._uses_wire:
-            return response
+            return [response] if self._method == "score_stream" else response
         value = wire.read_response(response)
         match self._method:
             case "score":
                 return [wire.result_from_record(record, i) for i, record in enumerate(value)]
-            case "score_stream":
-                return value[0], wire.result_from_record(value[1])
+            case "score_stream" | "score_merged":
+                part = value if self._method == "score_merged" else [value]
+                return [(i, wire.result_from_record(record)) for i, record in part]
             case "model":
                 return wire.model_from_record(value)
         return value
@@ -117,7 +128,7 @@ def _is_swamped(actor: Any, timeout_s: float) -> bool:
 
 
 def make_score_arguments(
-    conversations: Sequence[Conversation], options: CallOptions
+    conversations: Sequence[Conversation], options: CallOptions, patience_s: float | None = None
 ) -> wire.Record:
     """Return the keyword arguments for the client actor's `score` or `score_stream` method.
 
@@ -130,8 +141,17 @@ def make_score_arguments(
         "job_name": get_job_name(),
         "phase": options.phase,
         "first_sample_id": make_first_sample_id(),
+        "patience_s": patience_s,
     }
     return {"conversations": conversations, "caller": caller, **arguments}
+
+
+def submit_scoring(actor: Any, conversations: Any, patience_s: float, **options: Any) -> Any:
+    """Return the future of the actor's `score`, which gets this job's name and patience."""
+    with suppress(TypeError):  # The actor of an early release has no `caller`.
+        caller = {"job_name": get_job_name(), "patience_s": patience_s}
+        return actor.score.remote(conversations, caller=caller, **options)
+    return actor.score.remote(conversations, **options)
 
 
 class StreamState:
@@ -143,17 +163,24 @@ class StreamState:
         missing: The conversations without a result, by their index in the stream.
     """
 
-    def __init__(self, conversations: Sequence[Conversation], options: CallOptions) -> None:
+    def __init__(
+        self, conversations: Sequence[Conversation], options: CallOptions, patience_s: float
+    ) -> None:
         self.missing = dict(enumerate(conversations))
-        self._options = options
+        self._options, self._patience_s = options, patience_s
+        self._first_sample_id = make_first_sample_id()
         self._requested: list[int] = []
         self._n_deaths = self._n_stalled_attempts = 0
 
     def begin_attempt(self) -> wire.Record:
         """Return the arguments of a `score_stream` call for the conversations without a result."""
-        self._requested, fields = list(self.missing), self._options.fields
-        options = replace(self._options, fields=fields and [fields[i] for i in self._requested])
-        return make_score_arguments(list(self.missing.values()), options)
+        self._requested = list(self.missing)
+        options = self._options.select(self._requested)
+        arguments = make_score_arguments([*self.missing.values()], options, self._patience_s)
+        if self._options.is_merged:  # The statistics must recognize a sample that is sent again.
+            ids = {"first_sample_id": self._first_sample_id, "sample_offsets": self._requested}
+            arguments["caller"] |= ids
+        return arguments
 
     def record(self, position: int, result: ScoreResult) -> tuple[int, ScoreResult]:
         """Record the result at `position` in the current attempt, and return `(index, result)`.
@@ -164,15 +191,10 @@ class StreamState:
         del self.missing[index]
         return index, result if isinstance(result, Score) else result.at(index)
 
-    def expire(self) -> list[tuple[int, ScoreResult]]:
-        """If the deadline has passed, return `(index, error)` for each unscored conversation.
-
-        `index` is the conversation's position in the call. These conversations are not retried.
-        """
-        if not is_past(self._options.deadline):
-            return []
+    def fail(self, error: RewardError) -> list[tuple[int, ScoreResult]]:
+        """Return `(index, error)` for each unscored conversation, which ends the stream."""
         indices, self.missing = list(self.missing), {}
-        return [(i, make_deadline_error(i)) for i in indices]
+        return [(i, error.at(i)) for i in indices]
 
     def end_attempt(self, error: BaseException | None) -> tuple[float, bool]:
         """Record that an attempt at the streaming call ended with conversations still unscored.

@@ -33,8 +33,10 @@ def make_facade(cls: type[Any], control_group: str) -> type[Any]:
     Its method `handle_control` is `handle` in `control_group`. The methods of that group have slots
     of their own, so they do not queue behind scoring calls.
 
-    Neither method may be defined on `cls`. For an actor from an older release, Ray builds the
-    handle from the caller's own copy of `cls`, so the old actor would appear to have it too.
+    Its method `handle_merged` also tells a client that the actor applies a call's patience.
+
+    None of these may be public in `cls`. For an actor from an older release, Ray builds the handle
+    from the caller's own copy of `cls`, so the old actor would appear to have it too.
     """
     module, name, version = cls.__module__, cls.__name__, cluster.__version__
 
@@ -54,6 +56,8 @@ def make_facade(cls: type[Any], control_group: str) -> type[Any]:
     for control_name in _CONTROL_METHODS & methods.keys():
         methods[control_name] = _make_control(control_name, methods[control_name], control_group)
     methods["handle_control"] = _make_control("handle_control", methods["handle"], control_group)
+    methods["handle_merged"] = _make_forwarder("_handle_merged", cls._handle_merged)
+    methods["handle_merged"].__name__ = "handle_merged"
     members = {"__init__": __init__, "package_version": package_version, "__module__": module}
     return type(name, (), methods | members)
 

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing
 from typing import Any
 
 from cluster.errors import RewardError
 from cluster.types import Score
 
 Results = list[Score | RewardError]
-ScoreFunction = Callable[[Sequence[Any]], Awaitable[Results]]
+Indexed = AsyncGenerator[tuple[int, Score | RewardError], None]
+ScoreFunction = Callable[[Sequence[Any]], Awaitable[Results] | Indexed]
 _Call = tuple[Sequence[Any], asyncio.Future[Results]]
 MAX_IN_FLIGHT = 8
 MAX_ITEMS = 128
 """Maximum conversations in a merged request. A larger call is sent alone."""
+WAIT_PER_REQUEST_S, MIN_WAIT_S = 1 / 16, 0.25
 
 
 class Coalescer:
@@ -27,13 +30,14 @@ class Coalescer:
     cancelled while it waits is never sent, and a request is cancelled once all its calls are.
 
     Args:
-        ask: The function that scores a merged request.
+        ask: Scores a merged request. It returns the results, or yields `(index, result)` so that
+            each call returns as soon as it has its own.
         under_way: The maximum number of requests in flight.
         max_items: The maximum number of conversations in a merged request.
-        max_wait_s: If set, a request that is full or has waited this long is sent even beyond
-            `under_way`.
-        split_on: If a merged request raises this, its calls are sent again separately, so that only
-            the caller that caused the error gets it.
+        max_wait_s: If set, a request is sent even beyond `under_way` once it is full or has
+            waited. That wait grows with the number of requests in flight, up to this value.
+        split_on: If a merged request raises this, its unfinished calls are sent again separately,
+            so that only the caller that caused the error gets it.
     """
 
     def __init__(
@@ -68,8 +72,10 @@ class Coalescer:
             self._timer.cancel()
             self._timer = None
         elif self._waiting and not self._timer and self._max_wait_s is not None:
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(self._max_wait_s, self._dispatch, True)
+            wait_s = min(
+                max(MIN_WAIT_S, len(self._requests) * WAIT_PER_REQUEST_S), self._max_wait_s
+            )
+            self._timer = asyncio.get_running_loop().call_later(wait_s, self._dispatch, True)
 
     def _may_send(self) -> bool:
         is_full = self._max_wait_s is not None and self._n_waiting_items >= self._max_items
@@ -91,42 +97,48 @@ class Coalescer:
         request = asyncio.create_task(self._send(calls))
         self._requests.add(request)
         request.add_done_callback(self._end_request)
-        callers = asyncio.gather(*(future for _, future in calls), return_exceptions=True)
-        callers.add_done_callback(lambda _: request.cancel())
+        futures = [future for _, future in calls]
+        callers = asyncio.gather(*futures, return_exceptions=True)
+        callers.add_done_callback(
+            lambda _: any(f.cancelled() for f in futures) and request.cancel()
+        )
 
     def _end_request(self, request: asyncio.Task[None]) -> None:
         self._requests.discard(request)
         self._dispatch()
 
     async def _send(self, calls: Sequence[_Call]) -> None:
+        places = [(k, i) for k, (items, _) in enumerate(calls) for i in range(len(items))]
+        received: list[dict[int, Score | RewardError]] = [{} for _ in calls]
+
+        def finish(k: int) -> None:
+            conversations, future = calls[k]
+            if len(received[k]) == len(conversations) and not future.done():
+                future.set_result([received[k][i] for i in range(len(conversations))])
+
         try:
-            results = await self._score(
-                [item for conversations, _ in calls for item in conversations]
-            )
-        except self._split_on as error:
-            if len(calls) > 1:  # a single call may be the cause
-                # Sent one after another, each call would wait for a whole timeout in an outage.
-                await asyncio.gather(*(self._send([call]) for call in calls if not call[1].done()))
-            elif not calls[0][1].done():
-                calls[0][1].set_exception(error)
-            return
+            answer = self._score([item for conversations, _ in calls for item in conversations])
+            stream = answer if isinstance(answer, AsyncGenerator) else _enumerate(answer)
+            async with aclosing(stream):
+                async for position, result in stream:
+                    k, i = places[position]
+                    received[k][i] = result.at(i) if isinstance(result, RewardError) else result
+                    finish(k)
+            for k in range(len(calls)):
+                finish(k)
         except Exception as error:
-            for _, future in calls:
-                if not future.done():
+            unfinished = [call for call in calls if not call[1].done()]
+            if isinstance(error, self._split_on) and len(calls) > 1:  # one call may be the cause
+                # Sent one after another, each call would wait for a whole timeout in an outage.
+                await asyncio.gather(*(self._send([call]) for call in unfinished))
+            else:
+                for _, future in unfinished:
                     future.set_exception(error)
-            return
-        except asyncio.CancelledError:
+        finally:
             for _, future in calls:
                 future.cancel()
-            raise
-        start = 0
-        for conversations, future in calls:
-            call_results = results[start : start + len(conversations)]
-            start += len(conversations)
-            if not future.done():
-                future.set_result(
-                    [
-                        item.at(i) if isinstance(item, RewardError) else item
-                        for i, item in enumerate(call_results)
-                    ]
-                )
+
+
+async def _enumerate(results: Awaitable[Results]) -> Indexed:
+    for indexed in enumerate(await results):
+        yield indexed

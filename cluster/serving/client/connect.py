@@ -11,23 +11,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncGenerator, Generator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Generator, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import ray
 from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
 
 from cluster.errors import DeadlineExceeded, NotReady, RewardError
-from cluster.serving.calls import CallOptions, ScoreResult, make_deadline_error
+from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.client.actor import RewardClient
 from cluster.serving.client.actor_call import (
     ActorCall,
     StreamState,
+    applies_patience,
     compute_response_timeout_s,
     make_score_arguments,
     start_control_call,
 )
-from cluster.serving.client.actor_progress import ActorProgress, Stalled
+from cluster.serving.client.actor_progress import ActorProgress, NoResponse, ResponseTimer
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient, Client
 from cluster.serving.client.named_actors import (
     create_actor,
@@ -141,8 +142,8 @@ class RewardService(Client):
         app: The name of the Serve application.
         client: A handle from `connect` to use instead of this job's client actor. If that actor
             exits, calls raise `NotReady`.
-        patience_s: If the service makes no progress for this many seconds, each item of a `score`
-            call without a deadline becomes a `DeadlineExceeded`. By default, such a call waits.
+        patience_s: In a call without a deadline, an item becomes a `DeadlineExceeded` if what it
+            waits for makes no progress for this many seconds. By default, it waits.
 
     Raises:
         NotReady: No Ray cluster was found, or it does not serve `app`.
@@ -156,7 +157,7 @@ class RewardService(Client):
         patience_s: float | None = None,
     ) -> None:
         check_deadline(patience_s)
-        self._progress = None if patience_s is None else ActorProgress(patience_s)
+        self._progress = ActorProgress(patience_s)
         self._app = app if client is None else None
         self.client: Any = client if client is not None else connect(app)
 
@@ -260,39 +261,39 @@ class RewardService(Client):
         self.client = connect(self._app)
 
     def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
-        arguments = make_score_arguments(items, options)
+        arguments = make_score_arguments(items, options, self._progress.patience_s)
         try:
             results: list[ScoreResult] = self._call_with_reconnect(
                 "score", arguments, options.deadline
             )
-        except GetTimeoutError:
-            return [make_deadline_error(i) for i in range(len(items))]
-        except Stalled as stall:
-            return stall.list_errors(len(items))
+        except NoResponse as late:
+            return late.list_errors(len(items))
         return results
 
     def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> Generator[tuple[int, ScoreResult], None, None]:
-        state = StreamState(items, options)
-        while state.missing:
-            call = ActorCall(self.client, "score_stream", state.begin_attempt())
-            failure: BaseException | None = None
-            try:
-                while (ref := _wait_for_next(call.ref, options.deadline)) is not None:
-                    yield state.record(*call.parse(ray.get(ref)))
-            except RewardError as error:
-                raise unwrap_ray_error(error) from None
-            except PROCESS_DIED as error:
-                failure = error
-            finally:
-                ray.cancel(call.ref)
-            yield from state.expire()
-            if state.missing:
-                seconds, needs_new_actor = state.end_attempt(failure)
-                if failure is not None and needs_new_actor:
-                    self.reconnect(failure, Deadline.from_monotonic(options.deadline))
-                time.sleep(seconds)
+        state = StreamState(items, options, self._progress.patience_s)
+        timer = ResponseTimer(self._progress, options.deadline)
+        try:
+            while state.missing:
+                call = ActorCall(self.client, "score_stream", state.begin_attempt())
+                failure: BaseException | None = None
+                try:
+                    with _scoring(call), contextlib.suppress(StopIteration):
+                        while state.missing:
+                            for indexed in call.parse(timer.get(self.client, call.ref)):
+                                yield state.record(*indexed)
+                except PROCESS_DIED as error:
+                    failure = error
+                if state.missing:
+                    timer.check(self.client)
+                    seconds, needs_new_actor = state.end_attempt(failure)
+                    if failure is not None and needs_new_actor:
+                        self.reconnect(failure, Deadline.from_monotonic(options.deadline))
+                    time.sleep(seconds)
+        except NoResponse as late:
+            yield from state.fail(late.error)
 
     def _probe(self, method: str) -> Any:
         """Call the client actor's `ready` or `model` method, and return the result.
@@ -329,31 +330,28 @@ class RewardService(Client):
 
     def _call(self, method: str, arguments: Mapping[str, Any], deadline: float | None) -> Any:
         if method == "score":
-            call = ActorCall(self.client, method, arguments)
-        else:
-            call = start_control_call(self.client, method, arguments, deadline)
+            with _scoring(call := ActorCall(self.client, method, arguments)):
+                return call.parse(
+                    ResponseTimer(self._progress, deadline).get(self.client, call.ref)
+                )
+        # It is never cancelled, because a half-done sleep or weight update should run to its end.
+        call = start_control_call(self.client, method, arguments, deadline)
         try:
-            if method == "score" and deadline is None and self._progress:
-                response = self._progress.get(self.client, call.ref)
-            else:
-                response = ray.get(call.ref, timeout=compute_response_timeout_s(deadline))
+            return call.parse(ray.get(call.ref, timeout=compute_response_timeout_s(deadline)))
         except RewardError as error:
             raise unwrap_ray_error(error) from None
-        except BaseException:
-            if method == "score":  # a half-done sleep or weight update should run to its end
-                ray.cancel(call.ref)
-            raise
-        return call.parse(response)
 
 
-def _wait_for_next(refs: Any, deadline: float | None) -> Any:
-    """Return the next `ObjectRef` of a stream, or None if the stream ended or timed out."""
-    if (
-        deadline is not None
-        and not ray.wait([refs], timeout=compute_response_timeout_s(deadline))[0]
-    ):
-        return None
-    return next(refs, None)
+@contextlib.contextmanager
+def _scoring(call: ActorCall) -> Iterator[None]:
+    """Cancel `call` if the block is interrupted, and remove Ray's wrapper from its errors."""
+    try:
+        yield
+    except RewardError as error:
+        raise unwrap_ray_error(error) from None
+    except BaseException:
+        ray.cancel(call.ref)
+        raise
 
 
 class AsyncRewardService(AsyncClient):
@@ -403,7 +401,8 @@ class AsyncRewardService(AsyncClient):
         await asyncio.to_thread(self._service.update_weights, tensors, version, partial, deadline_s)
 
     async def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
-        arguments = make_score_arguments(items, options)  # A retry repeats the sample ids.
+        # A retry repeats the sample ids.
+        arguments = make_score_arguments(items, options, self._service._progress.patience_s)
         try:
             return await self._score_once(arguments, options)
         except ActorDiedError as error:
@@ -413,56 +412,54 @@ class AsyncRewardService(AsyncClient):
     async def _score_once(
         self, arguments: Mapping[str, Any], options: CallOptions
     ) -> list[ScoreResult]:
-        call = ActorCall(self._service.client, "score", arguments)
+        actor = self._service.client
+        timer = ResponseTimer(self._service._progress, options.deadline)
         try:
-            if options.deadline is None and (progress := self._service._progress):
-                response = await progress.get_async(self._service.client, call.ref)
-            else:
-                timeout_s = compute_response_timeout_s(options.deadline)
-                response = await asyncio.wait_for(call.ref, timeout_s)
-        except Stalled as stall:
-            ray.cancel(call.ref)
-            return stall.list_errors(len(arguments["conversations"]))
-        except RewardError as error:
-            raise unwrap_ray_error(error) from None
-        except TimeoutError:
-            ray.cancel(call.ref)
-            return [make_deadline_error(i) for i in range(len(arguments["conversations"]))]
-        except BaseException:
-            ray.cancel(call.ref)
-            raise
-        results: list[ScoreResult] = call.parse(response)
+            with _scoring(call := ActorCall(actor, "score", arguments)):
+                results: list[ScoreResult] = call.parse(await timer.get_async(actor, call.ref))
+        except NoResponse as late:
+            return late.list_errors(len(arguments["conversations"]))
         return results
 
     async def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
-        state = StreamState(items, options)
-        while state.missing:
-            call = ActorCall(self._service.client, "score_stream", state.begin_attempt())
-            failure: BaseException | None = None
-            try:
-                while True:
-                    async with asyncio.timeout(compute_response_timeout_s(options.deadline)):
-                        response = await (await anext(call.ref))
-                    yield state.record(*call.parse(response))
-            except (StopAsyncIteration, TimeoutError):
-                pass
-            except RewardError as error:
-                raise unwrap_ray_error(error) from None
-            except PROCESS_DIED as error:
-                failure = error
-            finally:
-                ray.cancel(call.ref)
-            for expired in state.expire():
-                yield expired
-            if state.missing:
-                seconds, needs_new_actor = state.end_attempt(failure)
-                if failure is not None and needs_new_actor:
-                    await self._reconnect(failure, options)
-                await asyncio.sleep(seconds)
+        service, method = self._service, "score_merged" if options.is_merged else "score_stream"
+        state = StreamState(items, options, service._progress.patience_s)
+        timer = ResponseTimer(service._progress, options.deadline)
+        try:
+            while state.missing:
+                actor, failure = service.client, None
+                if options.is_merged and not applies_patience(actor):
+                    indices = list(state.missing)
+                    results = await self._score([*state.missing.values()], options.select(indices))
+                    for indexed in zip(indices, results, strict=True):
+                        yield indexed
+                    return
+                call = ActorCall(actor, method, state.begin_attempt())
+                try:
+                    with _scoring(call), contextlib.suppress(StopAsyncIteration):
+                        while state.missing:
+                            response = await timer.get_async(actor, _get_next(call.ref))
+                            for indexed in call.parse(response):
+                                yield state.record(*indexed)
+                except PROCESS_DIED as error:
+                    failure = error
+                if state.missing:
+                    timer.check(actor)
+                    seconds, needs_new_actor = state.end_attempt(failure)
+                    if failure is not None and needs_new_actor:
+                        await self._reconnect(failure, options)
+                    await asyncio.sleep(seconds)
+        except NoResponse as late:
+            for indexed in state.fail(late.error):
+                yield indexed
 
     async def _reconnect(self, error: BaseException, options: CallOptions) -> None:
         await asyncio.to_thread(
             self._service.reconnect, error, Deadline.from_monotonic(options.deadline)
         )
+
+
+async def _get_next(refs: Any) -> Any:
+    return await (await anext(refs))

@@ -289,8 +289,10 @@ class AsyncClient(ABC):
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
         items = await self._media.prepare(self.reward_plan, items, options)
         async with aclosing(self._stream(items, options)) as results:
-            async for result in results:
-                yield result
+            async for i, result in results:
+                if options.is_merged:
+                    await self._media.warn_if_unseen(self.reward_plan, [items[i]], [result])
+                yield i, result
 
     @cached_property
     def _media(self) -> AsyncClientMedia:

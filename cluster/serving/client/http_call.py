@@ -2,9 +2,9 @@
 
 A call is split into several requests if it is too large for one. A slow request is polled. A
 request is retried if it gets no response, the service applies backpressure (429, 503) or a gateway
-cannot reach it. Without a deadline, both go on while the service makes progress. A request is sent
-again if a later one shows that the weights or the reward plan have changed. Both HTTP clients use
-`ScoreCall`. A running service documents the protocol at `/openapi.json`.
+cannot reach it. The service applies the call's deadline or patience, so the client only checks that
+it responds. A request is sent again if a later one shows that the weights or the reward plan have
+changed. A running service documents the protocol at `/openapi.json`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from cluster.serving.client.http_response import (
     make_missing_path_error,
     parse_results,
 )
-from cluster.serving.client.polling import POLL_BODY, Polling, parse_progress
+from cluster.serving.client.polling import POLL_BODY, POLL_GRACE_S, Polling, parse_progress
 from cluster.serving.client.request_queue import MAX_BODY_BYTES, Request, RequestQueue
 from cluster.serving.client.route_table import (
     STARTING,
@@ -54,15 +54,14 @@ from cluster.serving.client.route_table import (
     make_unrouted_error,
 )
 from cluster.serving.deadline import GRACE_S, check_deadline
-from cluster.serving.progress import StallTimer
+from cluster.serving.progress import DEFAULT_PATIENCE_S, MAX_CHECK_INTERVAL_S, StallTimer
 from cluster.types import Conversation, Score
 
 logger = logging.getLogger(__name__)
 
 DEFAULT_URL = "http://127.0.0.1:8000"
 """The default address of `reward-cluster serve`."""
-DEFAULT_TIMEOUT_S = 600.0
-"""The default `patience_s`: how long a client waits while the service makes no progress."""
+DEFAULT_TIMEOUT_S = DEFAULT_PATIENCE_S
 SCORE_PATH = "/v1/score"
 SLEEP_ROUTE, WAKE_ROUTE, IS_SLEEPING_ROUTE = (
     ("POST", "/sleep"),
@@ -92,9 +91,6 @@ STREAM_REQUEST_ITEMS = 128
 """The maximum conversations per request in `stream`. Smaller requests return results sooner."""
 GATEWAY_STATUSES = (408, 429, 502, 503, 504)
 """The statuses with which a reverse proxy reports a temporary failure, in a body of its own."""
-MAX_FAILED_TRIES = 3
-"""A request whose items have failed this often, over more than `patience_s`, is given up despite
-progress, because its retries may be all that the service works on."""
 _CHANGED_MESSAGE = (
     "the model's weights or the reward config changed during the call; retry the call"
 )
@@ -116,8 +112,7 @@ class ScoreCall:
         conversations: The conversations to score.
         options: The call's options. Reward transforms are applied here, because the members of a
             group without ids can be in different requests.
-        retry_timeout_s: The client's `patience_s`. Without a deadline, it is also the timeout of a
-            single HTTP request.
+        retry_timeout_s: The client's `patience_s`.
         max_items: The maximum number of conversations per request.
         clock: The source of `time.monotonic` values.
 
@@ -127,8 +122,8 @@ class ScoreCall:
 
     pause_s: float
     _polling: Polling
-    _retry_timer: StallTimer
-    _failures: list[float]
+    _timer: StallTimer
+    _resend_until: float | None
 
     def __init__(
         self,
@@ -142,7 +137,7 @@ class ScoreCall:
         self._transforms = parse_transforms(options.transforms or ())
         self._service_transforms: list[Any] = []
         self._url, self._clock = url, clock
-        self._has_default_patience = retry_timeout_s is None
+        self._patience_s = retry_timeout_s
         self._retry_timeout_s = DEFAULT_TIMEOUT_S if retry_timeout_s is None else retry_timeout_s
         self._conversations = conversations
         self._options = options
@@ -155,7 +150,13 @@ class ScoreCall:
         self._finished: list[tuple[Request, dict[str, object]]] = []
         self._rescore_until: float | None = None
         self._deadline = options.deadline
-        self._unrouted_s = 0.0
+        self._unrouted_s = self._silent_at = 0.0
+        self._popped: set[int] = set()
+        # A service from before 0.4.0 responds only when it has finished, so a request is cut short
+        # once at most, and not if that could make it miss its deadline.
+        left_s = DEFAULT_PATIENCE_S if self._deadline is None else self._deadline - clock()
+        self._expects_poll = left_s > 10 * (MAX_CHECK_INTERVAL_S + POLL_GRACE_S)
+        self._has_polled = False
         self._reset_retries()
 
     def build_next_body(self) -> bytes | None:
@@ -166,10 +167,12 @@ class ScoreCall:
             self._expire()
         if not self._requests:
             return None
-        if self._polling.token:
-            return POLL_BODY
-        self._polling.start()
-        return make_body(self._requests.build_items(), self._options, left_s)
+        is_poll = bool(self._polling.token)
+        body = (
+            POLL_BODY if is_poll else make_body(self._requests.build_items(), self._options, left_s)
+        )
+        self._silent_at = self._clock() + self.timeout_s
+        return body
 
     def build_headers(self) -> dict[str, str]:
         """Return the headers for the body that `build_next_body` has returned."""
@@ -177,7 +180,7 @@ class ScoreCall:
         return {
             **JSON_HEADERS,
             **phase,
-            **self._polling.build_headers(),
+            **self._polling.build_headers(self._timer.interval_s),
             identity.ATTEMPT_HEADER: identity.find_attempt(),
             identity.SAMPLE_ID_HEADER: str(self._requests.get_first_sample_id()),
         }
@@ -188,11 +191,12 @@ class ScoreCall:
 
         It ends a little after the call's deadline, so that the service can report the expiry first.
         """
-        if self._polling.is_cancelling:
-            return MIN_TIMEOUT_S
-        if self._deadline is None:
-            return max(self._retry_timeout_s, MIN_TIMEOUT_S)
-        return max(self._deadline - self._clock() + GRACE_S, MIN_TIMEOUT_S)
+        seconds = self._retry_timeout_s
+        if self._deadline is not None:
+            seconds = self._deadline - self._clock() + GRACE_S
+        if self._polling.is_on and (self._has_polled or self._expects_poll):
+            seconds = min(seconds, self._timer.interval_s + POLL_GRACE_S)
+        return max(seconds, MIN_TIMEOUT_S)
 
     def handle_response(self, response: HttpResponse) -> None:
         """Record the results in the response to the last request, or schedule a retry.
@@ -208,20 +212,19 @@ class ScoreCall:
             reason = error.get("message", "not authorized")
             raise Unauthorized(f"{self._url}: {reason}; pass the service's API key")
         if progress := parse_progress(body, self._clock()):
-            self._polling.timer.update(progress)
-            self._retry_timer.update(progress)
-        if self._handle_polling(response.status, body):
+            self._timer.update(progress)
+        if uses_groups(listed := body.get("transforms")):
+            # Not parsed: the service has validated them, and a trainer may lack pydantic.
+            self._service_transforms = [SimpleNamespace(**step) for step in listed or ()]
+        if self._handle_polling(response.status, body, indices):
             return
         entries = body.get("results")
         results = parse_results(entries) if isinstance(entries, list) else []
         if len(results) != len(indices):
             self._handle_rejection(response, error)
-        elif any(isinstance(result, RewardError) and result.retryable for result in results):
-            self._retry_failed_items(response)
+        elif self._resends_failed_items(results, body, response):
+            pass
         elif not (any(map(_has_unknown_key, results)) and self._requests.drop_new_keys()):
-            if uses_groups(listed := body.get("transforms")):
-                # Not parsed: the service has validated them, and a trainer may lack pydantic.
-                self._service_transforms = [SimpleNamespace(**step) for step in listed or ()]
             self._store(dict(zip(indices, results, strict=True)))
             self._finished.append((self._requests.pop(), list_versions(body, results)))
             self._reset_retries()
@@ -255,6 +258,9 @@ class ScoreCall:
         Raises:
             NotReady: The retry timeout has expired.
         """
+        if (overdue_s := self._clock() - self._silent_at) >= 0:
+            self._expects_poll = False
+            self._timer.extend(overdue_s)  # An async client's event loop may have been blocked.
         self._schedule_retry(str(error) or type(error).__name__)
         if self._polling.token:
             return
@@ -281,6 +287,7 @@ class ScoreCall:
     def pop_results(self) -> list[tuple[int, ScoreResult]]:
         """Remove and return the `(index, result)` pairs that have arrived so far, for a stream."""
         results, self._results, self._finished = self._results, {}, []
+        self._popped.update(results)
         if self._service_transforms:  # they compared only the rewards of one request
             return [
                 (i, replace(one, transformed_reward=None) if isinstance(one, Score) else one)
@@ -288,13 +295,15 @@ class ScoreCall:
             ]
         return list(results.items())
 
-    def _handle_polling(self, status: int, body: Mapping[str, Any]) -> bool:
+    def _handle_polling(self, status: int, body: Mapping[str, Any], indices: list[int]) -> bool:
         """Update the polling state, and return whether the response says nothing else."""
         polling, self.pause_s = self._polling, 0.0
-        if polling.is_cancelling:
-            self._expire(polling.timer.make_error())
-        elif status == 202 and isinstance(body.get("poll"), str):
-            polling.accept(body)
+        if status == 202 and isinstance(body.get("poll"), str):
+            entries, self._has_polled = body.get("finished", []), True
+            polling.accept(body["poll"], len(entries))
+            self._store({indices[e["item"]]: wire.result_from_record(e) for e in entries})
+            if self._deadline is None and self._timer.left_s <= 0:  # The service is of 0.4.0.
+                self._expire(self._timer.make_error())
         elif polling.token and body.get("results") == []:
             polling.lose()
         else:
@@ -338,13 +347,16 @@ class ScoreCall:
         else:
             self._expire()
 
-    def _retry_failed_items(self, response: HttpResponse) -> None:
-        self._failures.append(now := self._clock())
-        reason = "the service returned a retryable error for some conversations"
-        is_lasting = now - self._failures[0] > self._retry_timeout_s
-        if self._deadline is None and is_lasting and len(self._failures) >= MAX_FAILED_TRIES:
-            raise self._give_up(reason)
-        self._schedule_retry(reason, response)
+    def _resends_failed_items(
+        self, results: Sequence[ScoreResult], body: Mapping[str, Any], response: HttpResponse
+    ) -> bool:
+        """Send a request with retryable errors again, unless the service has retried them."""
+        if body.get("retried") or not any(getattr(each, "retryable", False) for each in results):
+            return False
+        pause_s, now = response.parse_retry_after(), self._clock()
+        self._resend_until = self._resend_until or self._deadline or now + self._retry_timeout_s
+        self.pause_s = pause_s if now + pause_s < self._resend_until else 0.0
+        return bool(self.pause_s)
 
     def _store(self, results: Mapping[int, ScoreResult]) -> None:
         for i, result in results.items():
@@ -352,7 +364,7 @@ class ScoreCall:
                 result = IncompleteInput(_GROUP_TOO_LARGE + result.message).made_of(
                     result.components
                 )
-            if i not in self._invalid:
+            if i not in self._invalid and i not in self._popped:
                 self._results[i] = result if isinstance(result, Score) else result.at(i)
 
     def _fail(self, request: Request, error: RewardError) -> None:
@@ -380,14 +392,11 @@ class ScoreCall:
     def _schedule_retry(self, reason: str, response: HttpResponse | None = None) -> None:
         """Set `pause_s`, or raise NotReady if the retry timeout would expire during the pause."""
         pause_s = DEFAULT_RETRY_AFTER_S if response is None else response.parse_retry_after()
-        if self._polling.is_cancelling:
-            self._expire(self._polling.timer.make_error())
-            return
         if self._deadline is not None:
             pause_s = min(pause_s, max(0.0, self._deadline - self._clock()))
             if not pause_s:
                 self._polling.token = ""
-        elif pause_s > self._retry_timer.left_s:
+        elif pause_s > self._timer.left_s:
             raise self._give_up(reason)
         self.pause_s = pause_s
 
@@ -400,12 +409,11 @@ class ScoreCall:
 
     def _reset_retries(self) -> None:
         self.pause_s = 0.0
-        self._retry_timer = StallTimer(self._retry_timeout_s, self._clock)
-        self._failures = []
-        if self._deadline is None:
-            self._polling = Polling(self._retry_timeout_s, self._has_default_patience, self._clock)
-        else:
-            self._polling = Polling(math.inf, False, self._clock)
+        self._resend_until = None
+        patience_s = self._patience_s if self._deadline is None else None
+        self._polling = Polling(patience_s, self._options.is_merged)
+        seconds = self._retry_timeout_s if self._deadline is None else math.inf
+        self._timer = StallTimer(seconds, self._clock)
 
     def _expire(self, error: DeadlineExceeded | None = None) -> None:
         while self._requests:

@@ -47,9 +47,9 @@ class HttpClient(Client):
     Args:
         url: The service's address, including any route prefix. `host:port` is also accepted.
         key: The API key, if the service requires one.
-        patience_s: Seconds for which a call without a deadline waits while the service makes no
-            progress. The default is 600, or the service's `http.deadline_s` if that is shorter
-            and the service has accepted the request.
+        patience_s: Seconds for which a call without a deadline waits for a model or reward that
+            makes no progress, or for a service that does not respond. The default is 600, or the
+            service's `http.deadline_s` if that is shorter and the service has accepted the request.
         client: An httpx client to use instead of `url` and `key`. It keeps its own timeouts.
         pause: The function that waits between retries, given the seconds.
 

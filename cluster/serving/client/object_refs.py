@@ -10,15 +10,19 @@ import numpy as np
 import ray
 from ray.exceptions import RayTaskError
 
-from cluster.errors import InvalidInput
+from cluster.errors import DeadlineExceeded, InvalidInput
 
 
-async def resolve_refs(conversations: Sequence[Any]) -> AsyncIterator[dict[int, Any]]:
+async def resolve_refs(
+    conversations: Sequence[Any], patience_s: float | None = None
+) -> AsyncIterator[dict[int, Any]]:
     """Yield the conversations as they become available, in dicts keyed by their list position.
 
     Plain values come first, and each `ObjectRef` follows once it is fetched. If the task behind an
     `ObjectRef` failed, an InvalidInput takes the place of that conversation.
     """
+    from cluster.serving.batching.waits import waits  # A trainer's process may lack Serve.
+
     plain_values = {i: c for i, c in enumerate(conversations) if not isinstance(c, ray.ObjectRef)}
     if plain_values:
         yield plain_values
@@ -29,8 +33,15 @@ async def resolve_refs(conversations: Sequence[Any]) -> AsyncIterator[dict[int, 
     }
     try:
         while pending:
-            done, _ = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            async with waits.watch((), patience_s):
+                done, _ = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             yield {pending.pop(task): task.result() for task in done}
+    except DeadlineExceeded:
+        late = DeadlineExceeded(
+            f"the item's ObjectRef was not ready after {patience_s:g} s without progress; check "
+            "the Ray task that produces this conversation, or raise `patience_s`"
+        )
+        yield dict.fromkeys(pending.values(), late)
     finally:
         for task in pending:
             task.cancel()

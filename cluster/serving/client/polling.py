@@ -3,17 +3,25 @@
 With `WAIT_HEADER`, a request that is unfinished after that time gets 202 and a token, and the
 service continues it. The client then polls: it sends the token in `POLL_HEADER`, with an empty list
 of conversations. A service that does not know the token, whatever its release, scores that list.
+
+A service that honours `PATIENCE_HEADER` reports `idle_s` as 0, so that each 202 counts as progress.
+With `RECEIVED_HEADER`, a 202 also has the results that have finished after that many others.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-from cluster.serving.progress import Progress, StallTimer
+from cluster.serving.progress import Progress
 
 WAIT_HEADER, POLL_HEADER = "X-Reward-Wait-S", "X-Reward-Poll"
+PATIENCE_HEADER, RECEIVED_HEADER = "X-Reward-Patience-S", "X-Reward-Received"
+DEFAULT_PATIENCE = "default"
+"""The value of `PATIENCE_HEADER` that leaves the patience to the service."""
 POLL_BODY = b'{"conversations":[]}'
+POLL_GRACE_S = 10.0
+"""Seconds beyond a request's wait after which its connection counts as silent."""
 MAX_LOSSES = 3
 """A request that was lost this often is sent without polling. A load balancer may be spreading the
 polls over separate services."""
@@ -22,43 +30,35 @@ polls over separate services."""
 class Polling:
     """The polls for one request.
 
-    Args:
-        patience_s: The seconds without progress after which the request is cancelled.
-        follows_service: Whether the service's `http.deadline_s` applies instead, if it is shorter.
-        clock: The source of `time.monotonic` values.
-
     Attributes:
         token: Identifies the request while the service continues it, and is otherwise "".
-        is_cancelling: Whether the service has stalled, so that the next poll cancels the request.
+        n_received: The number of results that have arrived under this token.
     """
 
-    def __init__(
-        self, patience_s: float, follows_service: bool, clock: Callable[[], float]
-    ) -> None:
-        self._follows_service, self._clock = follows_service, clock
-        self._n_losses = 0
-        self.timer = StallTimer(patience_s, clock)
+    def __init__(self, patience_s: float | None, wants_parts: bool) -> None:
+        self._patience_s, self._wants_parts = patience_s, wants_parts
+        self._n_losses = self.n_received = 0
         self.token = ""
-        self.is_cancelling = False
 
-    def start(self) -> None:
-        """Note that the request is sent with its conversations, which starts `http.deadline_s`."""
-        if self._follows_service:
-            self.timer = StallTimer(self.timer.patience_s, self._clock)
+    @property
+    def is_on(self) -> bool:
+        """Whether the request asks to be polled."""
+        return self._n_losses < MAX_LOSSES and (self._patience_s is None or self._patience_s > 0)
 
-    def build_headers(self) -> dict[str, str]:
+    def build_headers(self, wait_s: float) -> dict[str, str]:
         """Return the headers for the request or its next poll."""
-        if self.timer.patience_s <= 0 or self._n_losses >= MAX_LOSSES:
+        if not self.is_on:
             return {}
-        wait_s = 0.0 if self.is_cancelling else self.timer.interval_s
-        return {WAIT_HEADER: f"{wait_s:.3f}"} | ({POLL_HEADER: self.token} if self.token else {})
+        patience = DEFAULT_PATIENCE if self._patience_s is None else f"{self._patience_s:g}"
+        headers = {WAIT_HEADER: f"{wait_s:.3f}", PATIENCE_HEADER: patience}
+        if self._wants_parts:
+            headers[RECEIVED_HEADER] = str(self.n_received if self.token else 0)
+        return headers | ({POLL_HEADER: self.token} if self.token else {})
 
-    def accept(self, body: Mapping[str, Any]) -> None:
-        """Take in the body of a 202 response, after `timer` has been updated with it."""
-        self.token = body["poll"]
-        if self._follows_service and isinstance(limit := body.get("patience_s"), int | float):
-            self.timer.patience_s = min(self.timer.patience_s, limit)
-        self.is_cancelling = self.timer.left_s <= 0
+    def accept(self, token: str, n_results: int) -> None:
+        """Note a 202 response."""
+        self.n_received = n_results + (self.n_received if token == self.token else 0)
+        self.token = token
 
     def lose(self) -> None:
         """Note that the service no longer has the request, which must be sent again."""

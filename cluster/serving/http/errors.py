@@ -78,10 +78,10 @@ def make_error_response(error: RewardError, scope: Scope) -> Response:
 
 
 def make_native_error_response(
-    error: RewardError, request_id: str, results: Sequence[Any] | None = None
+    error: RewardError, request_id: str, results: Sequence[Any] | None = None, **more: Any
 ) -> Response:
     """Build an error response in the native API's format, with per-item `results` if given."""
-    body: dict[str, Any] = {"error": render_error(error), "request_id": request_id}
+    body: dict[str, Any] = {"error": render_error(error), "request_id": request_id, **more}
     if results is not None:
         body["results"] = results
     return _make_json_response(error.http_status, body, make_error_headers(error))

@@ -9,7 +9,7 @@ import asyncio
 import functools
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import Any
 
 from fastapi import Response
@@ -23,7 +23,8 @@ from cluster.errors import ConfigError, InvalidInput, NotReady, RevisionChanged,
 from cluster.rewards.plan import RewardPlan, needs_model
 from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.batching.batcher_client import BatcherClient
-from cluster.serving.calls import CallOptions
+from cluster.serving.batching.waits import waits
+from cluster.serving.calls import CallOptions, EmitPart
 from cluster.serving.client.service_client import start_heartbeats
 from cluster.serving.config_checks import find_exposure_problem
 from cluster.serving.control.sleeping import fall_asleep, is_asleep, wake_up
@@ -32,7 +33,7 @@ from cluster.serving.http.app import build_http_app, get_latest_http_app
 from cluster.serving.http.limits import RequestLimit
 from cluster.serving.http.metrics_route import build_metrics_route
 from cluster.serving.http.middleware import BodyInScope
-from cluster.serving.http.polled_requests import PolledRequests
+from cluster.serving.http.polled_requests import Poll, PolledRequests
 from cluster.serving.http.rejected_samples import RejectedSamples
 from cluster.serving.http.row_scorer import RowScorer
 from cluster.serving.http.service import TokenizedChat, tokenize_conversations
@@ -54,7 +55,6 @@ from cluster.serving.runtime.ray_private import (
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite import CompositeScorer
-from cluster.serving.scoring.progress_probe import ProgressProbe
 from cluster.serving.scoring.served_encoder import ServedEncoder
 from cluster.serving.status.snapshots import Snapshot
 from cluster.serving.status.status import read_samples, read_status
@@ -104,10 +104,22 @@ class ServiceScorer:
         results = await self._scorer.score(ScoringCall.of(conversations, options))
         if any(isinstance(result, RewardError) and result.retryable for result in results):
             self._rejected.keep(samples)
+        self._count_errors(results)
+        return results
+
+    async def score_each(
+        self, conversations: Sequence[Any], options: CallOptions, emit: EmitPart
+    ) -> None:
+        def count_and_emit(part: Mapping[int, Score | RewardError]) -> None:
+            self._count_errors(part.values())
+            emit(part)
+
+        await self._scorer.score_each(ScoringCall.of(conversations, options), count_and_emit)
+
+    def _count_errors(self, results: Iterable[Score | RewardError]) -> None:
         for result in results:
             if isinstance(result, InvalidInput | RevisionChanged):  # the batcher counts the rest
                 self._metrics.record_error(result.code)
-        return results
 
     async def info(self) -> ModelInfo:
         return await self._probe.fetch_info()
@@ -236,8 +248,9 @@ class Ingress:
         self._rows = RowScorer(batcher.app_name, metrics)
         head = HeadMonitor()
         self._replicas = AppHandle(batcher.app_name, INGRESS)
-        progress = ProgressProbe()
-        self._polled = PolledRequests(config.http.deadline_s, progress.fetch, self._forward_poll)
+        self._polled = PolledRequests(
+            config.http.deadline_s, waits.fetch_progress, self._forward_poll
+        )
         app = build_http_app(
             scorer,
             config.http,
@@ -300,14 +313,14 @@ class Ingress:
         """Return the number of requests in flight."""
         return self._limit.n_in_flight + self._rows.n_in_flight + self._polled.count_uncollected()
 
-    async def poll(self, token: str, wait_s: float) -> Response | None:
+    async def poll_for(self, poll: Poll) -> Response | None:
         """Answer a poll that another replica received, or return None if the token is unknown."""
-        return await self._polled.poll_here(token, wait_s)
+        return await self._polled.poll_here(poll)
 
-    async def _forward_poll(self, token: str, wait_s: float) -> Response | None:
+    async def _forward_poll(self, poll: Poll) -> Response | None:
         async with self._replicas.open_call() as replicas:
             response: Response | None = await call_until_answered(
-                replicas, "poll", token, wait_s, timeout_s=wait_s + FORWARD_GRACE_S
+                replicas, "poll_for", poll, timeout_s=poll.wait_s + FORWARD_GRACE_S
             )
         return response
 

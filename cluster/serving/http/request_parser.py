@@ -37,6 +37,7 @@ from cluster.serving.client.identity import ATTEMPT_HEADER, PHASE_HEADER, SAMPLE
 from cluster.serving.http import schemas
 from cluster.serving.http.item_parser import QueryItem, parse_fields, parse_group, parse_item
 from cluster.serving.http.json_body import describe_json_type, reject_unknown_keys, to_integer
+from cluster.serving.progress import Patience
 from cluster.types import Conversation, Phase
 
 CHARS_PER_TOKEN = 16
@@ -60,6 +61,8 @@ class ScoreQuery:
         own_deadline_s: The body's `deadline_s`, which `http.deadline_s` has not capped.
         is_polled: Whether the client polls. The request then waits in a full queue, and has no
             deadline but its own.
+        patience_s: The patience that a polling client has stated.
+        is_merged: See `CallOptions`.
     """
 
     items: list[QueryItem]
@@ -79,6 +82,8 @@ class ScoreQuery:
     first_sample_id: int | None = None
     own_deadline_s: float | None = None
     is_polled: bool = False
+    patience_s: float | None = None
+    is_merged: bool = False
 
     def with_headers(self, headers: Mapping[str, str]) -> ScoreQuery:
         """Add what the request's headers say about the caller. Raises InvalidInput."""
@@ -110,6 +115,8 @@ class ScoreQuery:
             attempt=self.attempt,
             sample_ids=() if first is None else [first + i for i in positions],
             wait=self.is_polled,
+            patience=Patience(self.patience_s if deadline_s is None else None),
+            is_merged=self.is_merged,
         )
 
 

@@ -6,7 +6,7 @@ The suffix `_N` marks a sequence with one entry per conversation.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -49,6 +49,14 @@ def render_score_response(
     """Build the response of `/v1/score`, with the results in request order."""
     entries = [_render_entry(item, r) for item, r in zip(query.items, results_N, strict=True)]
     return _render_scores("results", entries, query, results_N, request_id, warnings, plan_id)
+
+
+def render_part(
+    query: ScoreQuery, results: Mapping[int, ScoreResult]
+) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Return the entries of some finished items, and the other keys that a client needs."""
+    entries = [_render_entry(query.items[i], result) for i, result in results.items()]
+    return entries, {"transforms": as_json(query.transforms)} if query.transforms else {}
 
 
 def render_rank_response(
@@ -97,6 +105,7 @@ def _render_scores(
         "revision": _find_common_value([score.revision for score in scores]),
         name: entries,
     }
+    body |= _describe_retries(query, results_N)
     if plan_id:
         body["reward_plan"] = plan_id
     if query.transforms:
@@ -116,8 +125,15 @@ def _render_total_failure(
         if isinstance(result, RewardError)
     ]
     if errors and len(errors) == len(results_N):
-        return make_native_error_response(pick_representative_error(errors), request_id, entries)
+        error, more = pick_representative_error(errors), _describe_retries(query, errors)
+        return make_native_error_response(error, request_id, entries, **more)
     return None
+
+
+def _describe_retries(query: ScoreQuery, results_N: Sequence[ScoreResult]) -> dict[str, bool]:
+    """Tell a client that has stated its patience not to resend the items that still fail."""
+    has_retried = query.patience_s and any(getattr(r, "retryable", False) for r in results_N)
+    return {"retried": True} if has_retried else {}
 
 
 def _render_entry(item: QueryItem, result: ScoreResult | TokenizedChat) -> dict[str, Any]:

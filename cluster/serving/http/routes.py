@@ -8,15 +8,17 @@ the error that `errors.pick_representative_error` selects, and each item's error
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from fastapi import APIRouter, Depends, Request, Response
 
 from cluster.data.results import valid_items
 from cluster.errors import InvalidInput, NotReady, RewardError
+from cluster.serving.calls import EmitPart
 from cluster.serving.client.plan_json import plan_to_json
-from cluster.serving.client.polling import POLL_HEADER
 from cluster.serving.http import schemas
 from cluster.serving.http.api_keys import require_key, require_some_key
 from cluster.serving.http.console import SECURITY_HEADERS
@@ -29,6 +31,7 @@ from cluster.serving.http.errors import (
     make_error_response,
     set_error_formatter,
 )
+from cluster.serving.http.polled_requests import AddResults
 from cluster.serving.http.request_parser import (
     ScoreQuery,
     check_query_groups,
@@ -36,6 +39,7 @@ from cluster.serving.http.request_parser import (
     parse_score_request,
 )
 from cluster.serving.http.responses import (
+    render_part,
     render_rank_response,
     render_score_response,
     render_tokenize_response,
@@ -79,22 +83,32 @@ def _build_scoring_routes(service: Service) -> APIRouter:
 
         With the header `X-Reward-Wait-S: SECONDS`, an unfinished request continues, and gets 202
         with a token in `poll`. Repeat that header with `X-Reward-Poll: TOKEN` and no conversations
-        to get its response."""
+        to get its response. `X-Reward-Patience-S: SECONDS` limits its wait for a model or reward
+        that makes no progress. With `X-Reward-Received: N`, each item is scored as a call of its
+        own, and a 202 lists in `finished` the results that follow the first N to finish."""
         body = await service.read_body(request)
         if endpoint := select_endpoint(dialect_endpoints, body):
             set_error_formatter(request.scope, endpoint.format_error)
             return await handle_dialect_request(service, endpoint, body, get_request_id(request))
         query = parse_score_request(body, config).with_headers(request.headers)
         polled = service.polled
-        if polled is None or (wait_s := polled.read_wait_s(request.headers)) is None:
+        if polled is None or (poll := polled.read_headers(request.headers)) is None:
             return await respond(request, query, body)
-        if token := request.headers.get(POLL_HEADER):
-            return await polled.poll(token, wait_s) or await respond(request, query, body)
-        return await polled.start(respond(request, replace(query, is_polled=True), body), wait_s)
+        if poll.token:
+            return await polled.poll(poll) or await respond(request, query, body)
+        is_merged = poll.n_received is not None
+        query = replace(query, is_polled=True, patience_s=poll.patience_s, is_merged=is_merged)
+        return await polled.start(partial(respond, request, query, body), poll)
 
-    async def respond(request: Request, query: ScoreQuery, body: dict[str, Any]) -> Response:
+    async def respond(
+        request: Request, query: ScoreQuery, body: dict[str, Any], add: AddResults | None = None
+    ) -> Response:
+        def emit(results: Mapping[int, Score | RewardError]) -> None:
+            if add:
+                add(*render_part(query, results))
+
         try:
-            results, warnings = await _score_in_groups(service, query, body)
+            results, warnings = await _score_in_groups(service, query, body, emit)
         except RewardError as error:  # A poll may collect the response through another replica.
             return service.reject(request, error)
         plan_id = service.scorer.plan_id
@@ -260,12 +274,12 @@ def build_sleep_routes(service: Service, sleeper: Sleeper) -> APIRouter:
 
 
 async def _score_in_groups(
-    service: Service, query: ScoreQuery, body: dict[str, Any]
+    service: Service, query: ScoreQuery, body: dict[str, Any], emit: EmitPart | None = None
 ) -> tuple[list[Score | RewardError], list[str]]:
     """Return the results and the warnings. A text's prompt is known once it is read."""
     has_text = any(sample.form == "text" for sample in valid_items(query.samples))
     warning = "" if has_text else check_query_groups(query, body)
-    results = await service.score(query)
+    results = await service.score(query, emit)
     if has_text and valid_items(results):
         warning = check_query_groups(query, body)
     return results, [*filter(None, (warning, service.check_unseen_media(query, results)))]

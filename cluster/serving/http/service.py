@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any, Protocol, TypeVar
@@ -19,7 +19,7 @@ from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.rewards.media import describe_unseen_media, list_placeholder_scores
 from cluster.rewards.plan import RewardPlan
-from cluster.serving.calls import CallOptions, CallTokens
+from cluster.serving.calls import CallOptions, CallTokens, EmitPart
 from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.errors import make_error_response
@@ -117,13 +117,25 @@ class Service:
         """Return whether a replica is serving and new requests are accepted."""
         return not self.limit.draining and await self.scorer.ready()
 
-    async def score(self, query: ScoreQuery) -> list[Score | RewardError]:
+    async def score(
+        self, query: ScoreQuery, emit: EmitPart | None = None
+    ) -> list[Score | RewardError]:
         """Score a parsed request, and return a score or an error for each conversation, in order.
+
+        `emit` gets each result of a merged request as soon as it is ready.
 
         Raises:
             NotReady: The service is shutting down.
             Overloaded: Too many requests or tokens are in flight.
         """
+        results: dict[int, Score | RewardError] = {}
+
+        def take(part: Mapping[int, Score | RewardError]) -> None:
+            found = {positions[k]: result for k, result in part.items()}
+            results.update(found)
+            if emit:
+                emit({i: _transform_alone(query, i, result) for i, result in found.items()})
+
         with self.limit.admit(query.min_tokens, query.first_sample_id):
             adapter = query.adapter or await self.adapters.resolve(
                 query.model, self.scorer, query.deadline_s
@@ -136,12 +148,11 @@ class Service:
                 or item.get_compared_group() is not None
             ]
             chats = [query.samples[i] for i in positions]
-            found = (
-                await self.scorer.score(chats, query.to_options(positions, adapter))
-                if chats
-                else []
-            )
-        results = dict(zip(positions, found, strict=True))
+            options = query.to_options(positions, adapter)
+            if chats and query.is_merged:
+                await self.scorer.score_each(chats, options, take)
+            elif chats:
+                results |= zip(positions, await self.scorer.score(chats, options), strict=True)
         for i, item in enumerate(query.items):
             if isinstance(item.conversation, RewardError):
                 if i not in results:
@@ -179,6 +190,10 @@ class Service:
         return with_errors(conversations, await process(valid) if valid else ())
 
 
+def _transform_alone(query: ScoreQuery, i: int, result: Score | RewardError) -> Score | RewardError:
+    return add_transformed_rewards([query.samples[i]], [result], query.transforms, [None])[0]
+
+
 class Scorer(Protocol):
     """The interface through which routes score conversations."""
 
@@ -198,6 +213,11 @@ class Scorer(Protocol):
         The conversations are admitted samples. If the queue is full, the result is an `Overloaded`
         error, unless `options.wait` is set. An error in place of a sample becomes its result.
         """
+
+    async def score_each(
+        self, conversations: Sequence[Any], options: CallOptions, emit: EmitPart
+    ) -> None:
+        """Like `score`, but treat each conversation as a call, and emit it when it is ready."""
 
     async def info(self) -> ModelInfo:
         """Describe the model that the replicas serve. Raises NotReady if no replica is serving."""

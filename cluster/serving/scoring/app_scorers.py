@@ -7,7 +7,10 @@ from collections.abc import Callable
 
 from cluster.errors import NotReady
 from cluster.serving.batching.batcher_client import BatcherClient
+from cluster.serving.calls import CallOptions
+from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.names import REPLICA
+from cluster.serving.retry import compute_retry_limit
 from cluster.serving.runtime.ray_session import fetch_serve_status
 from cluster.serving.runtime.scale_to_zero import count_replicas, is_on_standby
 from cluster.serving.scoring.scoring import ConversationScorer
@@ -33,6 +36,17 @@ class AppScorers:
                 )
             self._scorers.setdefault(app, ConversationScorer(self._connect(app)))
         return self._scorers[app]
+
+    async def wait_for(self, app: str, options: CallOptions) -> ConversationScorer:
+        """Like `get`, but give an application that is being deployed the time to appear."""
+        limit = compute_retry_limit(options.deadline, options.patience.get_seconds(app))
+        while True:
+            try:
+                return await self.get(app)
+            except NotReady:
+                if not await sleep_before_retry(2.0, limit):
+                    options.patience.spend(app)
+                    raise
 
     async def fetch_status(self, app: str) -> str:
         """Return Serve's status of `app`, such as "RUNNING", or "" if it is unknown.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from cluster.data.media import map_media, to_text_sample
@@ -15,7 +15,8 @@ from cluster.rewards.plan import RewardPlan, make_failed_component
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.scoring.app_scorers import AppScorers
-from cluster.serving.scoring.rewards_client import ComponentRows, RewardFunctionsClient
+from cluster.serving.scoring.component_call import EmitRow
+from cluster.serving.scoring.rewards_client import RewardFunctionsClient
 from cluster.serving.scoring.scoring import feed_at_once
 from cluster.types import Component, Score
 
@@ -37,15 +38,24 @@ class ComponentFetcher:
         self._client = RewardFunctionsClient(app, connect(app).fetch_reward_plan)
 
     async def fetch(
-        self, plan: RewardPlan, questions: Sequence[Question], options: CallOptions
-    ) -> ComponentRows:
+        self, plan: RewardPlan, questions: Sequence[Question], options: CallOptions, emit: EmitRow
+    ) -> None:
         """Fetch the reward components, such as rules and judges, that each sample needs.
 
-        `questions` has one request per sample. The result has one dict per sample, which maps a
-        component's name to its value or error. For group rewards, `options.groups` has the id of
+        `questions` has one request per sample. For group rewards, `options.groups` has the id of
         each question, and the members of a group are neighbours.
         """
-        rows: ComponentRows = [{} for _ in questions]
+        rows: list[dict[str, Component]] = [{} for _ in questions]
+        n_missing = [
+            bool(plan.function_names & names) + len(plan.extra_models.keys() & names)
+            for names in (question.names for question in questions)
+        ]
+
+        def store(i: int, components: Mapping[str, Component]) -> None:
+            rows[i] |= components
+            n_missing[i] -= 1
+            if not n_missing[i]:
+                emit(i, rows[i])
 
         async def fetch_computed() -> None:
             subset = {
@@ -58,19 +68,13 @@ class ComponentFetcher:
                 if (names := plan.function_names & question.names)
             }
             if subset:
-                request = list(subset.values())
-                groups = [options.groups[i] for i in subset] if options.groups else ()
-                computed = await self._client.compute_components(
+                indices = list(subset)
+                await self._client.compute_components(
                     plan,
-                    request,
-                    options.deadline,
-                    options.job,
-                    groups,
-                    options.priority,
-                    options.load_name,
+                    list(subset.values()),
+                    options.select(indices),
+                    lambda position, components: store(indices[position], components),
                 )
-                for i, components in zip(subset, computed, strict=True):
-                    rows[i] |= components
 
         async def fetch_model(name: str, app: str | None, adapter: str) -> None:
             subset = {
@@ -85,16 +89,16 @@ class ComponentFetcher:
                 adapter=adapter,
                 job_name=options.load_name,
                 wait=options.wait,
+                patience=options.patience,
             )
             results = await self._score(app or self._app, list(subset.values()), call)
             source = f"adapter {adapter}" if app is None else f"app {app}"
             for i, result in zip(subset, results, strict=True):
-                rows[i][name] = _to_component(source, result)
+                store(i, {name: _to_component(source, result)})
 
         await asyncio.gather(
             fetch_computed(), *(fetch_model(n, *m) for n, m in plan.extra_models.items())
         )
-        return rows
 
     async def _score(
         self, app: str, conversations: Sequence[object], options: CallOptions
@@ -102,7 +106,7 @@ class ComponentFetcher:
         if not conversations:
             return []
         try:
-            scorer = await self._scorers.get(app)
+            scorer = await self._scorers.wait_for(app, options)
             feed = feed_at_once(dict(enumerate(conversations)))
             return await scorer.score(len(conversations), feed, options)
         except RewardError as error:

@@ -7,20 +7,21 @@ include the reward model, the sample is not tokenized, and the model's limits do
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import aclosing, closing
+from collections.abc import Callable, Sequence
+from contextlib import aclosing, closing, nullcontext
 from dataclasses import replace
 from functools import lru_cache
 
 from cluster.data.failures import CircuitBreaker
 from cluster.data.transforms import add_transformed_rewards, parse_transforms
-from cluster.errors import InvalidInput, RevisionChanged, RewardError
+from cluster.errors import DeadlineExceeded, InvalidInput, RevisionChanged, RewardError
 from cluster.rewards.plan import NO_MODEL_MESSAGE, RewardPlan, check_reward_selection
 from cluster.serving.batching.batcher_client import BatcherClient
-from cluster.serving.calls import CallOptions, ScoreResult
-from cluster.serving.runs.reporter import RecordResults, RewardStatsReporter
+from cluster.serving.batching.waits import MODEL, waits
+from cluster.serving.calls import CallOptions, EmitPart, ScoreResult
+from cluster.serving.parts import iter_parts, open_task_group
+from cluster.serving.runs.reporter import RewardStatsReporter
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite_call import CompositeCall
@@ -100,15 +101,60 @@ class CompositeScorer:
         steps = parse_transforms(options.transforms)
         return add_transformed_rewards(samples.items, results, steps, options.groups)
 
-    async def stream(self, samples: ScoringCall) -> AsyncIterator[tuple[int, ScoreResult]]:
-        """Yield (index, result) as each sample is scored.
+    async def score_each(self, samples: ScoringCall, emit: EmitPart) -> None:
+        """Score each sample as if it were a call of its own, and emit results as they are ready.
 
         Each sample's total reward uses one revision of each model, even during a rolling update.
         """
-        with self._stats_reporter.track(samples.options) as record:
-            async with aclosing(self._stream(samples, record)) as results:
-                async for indexed in results:
-                    yield indexed
+        options, items = samples.options, samples.items
+        plan = await self._get_plan(options)
+        call = self._start_call(plan, options)
+
+        async def collect(on_ready: Callable[[tuple[int, ScoreResult]], None]) -> None:
+            async def wait_for_components(i: int, result: ScoreResult) -> None:
+                assert call is not None
+                await call.collect(i, result)
+                on_ready((i, result))
+
+            feed, model_options = samples.feed(), _make_model_options(plan, options)
+            async with open_task_group() as waiting:
+                await self._model.run(
+                    len(items),
+                    call.start_fetching(feed, plan.non_base_names) if plan and call else feed,
+                    model_options,
+                    lambda i, result: (
+                        waiting.create_task(wait_for_components(i, result))
+                        if call
+                        else on_ready((i, result))
+                    ),
+                    # Streaming from the batcher would cost more than merging saves.
+                    stream=not options.is_merged,
+                )
+
+        async def rescore(i: int) -> None:
+            [result] = await self.score(ScoringCall.of([items[i]], options.select([i])))
+            emit({i: result.at(i) if isinstance(result, RewardError) else result})
+
+        with (
+            self._stats_reporter.track(options) as record,
+            closing(call) if call else nullcontext(),
+        ):
+            async with open_task_group() as rescoring, aclosing(iter_parts(collect)) as parts:
+                async for part in parts:
+                    indices, results = [i for i, _ in part], [result for _, result in part]
+                    if plan and call:
+                        results = self._compute_totals(plan, call, indices, options)
+                    has_changed = await self._has_plan_changed(plan, results, options)
+                    final = {}
+                    for i, result in zip(indices, results, strict=True):
+                        if items[i] and (has_changed or (call and _is_mixed(call, i))):
+                            rescoring.create_task(rescore(i))
+                        else:
+                            final[i] = result
+                    if final and _is_watched(options):
+                        kept = list(final)
+                        record(options.select(kept), [items[i] for i in kept], [*final.values()])
+                    emit(final)
 
     async def _score_with_one_plan(self, samples: ScoringCall) -> list[ScoreResult]:
         options = samples.options
@@ -123,53 +169,6 @@ class CompositeScorer:
                     r if isinstance(r, RewardError) else error.at(i) for i, r in enumerate(results)
                 ]
             plan = self._plan
-
-    async def _stream(
-        self, samples: ScoringCall, record: RecordResults
-    ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
-        options, feed = samples.options, samples.feed()
-        plan = await self._get_plan(options)
-        call = self._start_call(plan, options)
-        if plan is not None and call is not None:
-            feed = call.start_fetching(feed, plan.non_base_names)
-        completed: asyncio.Queue[tuple[int, ScoreResult] | None] = asyncio.Queue()
-
-        async def finish(i: int, result: ScoreResult) -> None:
-            if plan is not None and call is not None:
-                await call.collect(i, result)
-                (result,) = self._compute_totals(plan, call, [i], options)
-            sample = samples.items[i]
-            mixed = call is not None and (call.has_mixed_revisions([i]) or call.was_read_again([i]))
-            single = replace(
-                options, fields=options.fields[i : i + 1], sample_ids=options.sample_ids[i : i + 1]
-            )
-            if mixed or (sample and await self._has_plan_changed(plan, [result], options)):
-                (result,) = await self.score(ScoringCall.of([sample], single))
-            elif _is_watched(options):
-                record(single, [sample], [result])
-            completed.put_nowait((i, result.at(i) if isinstance(result, RewardError) else result))
-
-        async def run() -> None:
-            try:
-                async with asyncio.TaskGroup() as group:
-                    async for i, result in self._model.stream(
-                        len(samples.items), feed, _make_model_options(plan, options)
-                    ):
-                        group.create_task(finish(i, result))
-            except ExceptionGroup as errors:
-                raise errors.exceptions[0] from None
-            finally:
-                completed.put_nowait(None)
-                if call is not None:
-                    call.close()
-
-        running = asyncio.create_task(run())
-        try:
-            while (finished := await completed.get()) is not None:
-                yield finished
-            await running
-        finally:
-            running.cancel()
 
     async def _score_with_plan(
         self, plan: RewardPlan | None, samples: ScoringCall
@@ -214,7 +213,8 @@ class CompositeScorer:
                 )
             return None
         if not _is_model_only(options):
-            return CompositeCall(plan, self._fetcher, SampleReader(plan, self.encoder), options)
+            reader = SampleReader(plan, self.encoder, self._batcher.app)
+            return CompositeCall(plan, self._fetcher, reader, options)
         if not plan.has_model:
             raise InvalidInput(
                 "a call with `adapter` or an empty `rewards` list needs a reward model, but "
@@ -244,7 +244,7 @@ class CompositeScorer:
         unknown = any(plan is None or name not in plan.rewards for name in requested)
         expired = plan is not None and time.monotonic() > self._plan_expires
         if unknown or expired or self._batcher.plan_id != _get_plan_id(plan):
-            await self._refresh_plan(options.deadline)
+            await self._refresh_plan(options)
         return self._plan
 
     async def _has_plan_changed(
@@ -255,20 +255,23 @@ class CompositeScorer:
             return False
         suspect = any(isinstance(r, RewardError) and r.code in _STALE_PLAN_CODES for r in results)
         outdated = self._batcher.plan_id not in (None, _get_plan_id(self._plan))
-        if (suspect or outdated) and not await self._refresh_plan(options.deadline):
+        if (suspect or outdated) and not await self._refresh_plan(options):
             return outdated
         return _get_plan_id(self._plan) != _get_plan_id(plan)
 
-    async def _refresh_plan(self, deadline: float | None) -> bool:
+    async def _refresh_plan(self, options: CallOptions) -> bool:
         """Fetch the composite reward config from the batcher, and return whether that succeeded.
 
         A failure is not raised here, because scoring fails for the same reason, and reports that
         reason for each sample.
         """
-        self._plan_expires = time.monotonic() + PLAN_TTL_S
+        self._plan_expires, app = time.monotonic() + PLAN_TTL_S, self._batcher.app
         try:
-            self._plan = await self._batcher.fetch_reward_plan(deadline)
-        except RewardError:
+            async with waits.watch([(app, MODEL)], options.patience.get_seconds(app)):
+                self._plan = await self._batcher.fetch_reward_plan(options.deadline)
+        except RewardError as error:
+            if isinstance(error, DeadlineExceeded):
+                options.patience.spend(app)
             return False
         return True
 
@@ -280,6 +283,10 @@ def _make_breaker(scope: tuple[str, str], name: str, max_failure_rate: float) ->
     gets a separate breaker.
     """
     return CircuitBreaker(max_failure_rate, f"rewards.{name}.max_failure_rate")
+
+
+def _is_mixed(call: CompositeCall, i: int) -> bool:
+    return call.has_mixed_revisions([i]) or call.was_read_again([i])
 
 
 def _get_plan_id(plan: RewardPlan | None) -> str:

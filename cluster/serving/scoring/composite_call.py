@@ -59,7 +59,8 @@ class _Partial:
         base: The reward model's `Score`, or the error that fails the sample. The final result is a
             copy of this score with the weighted total as its reward.
         components: The components that have arrived so far, by name.
-        fetches: The tasks that fetch the components other than the base model's.
+        fetches: The tasks that fetch the components other than the base model's, each with the
+            future that is set as soon as it has those of this sample.
         read_by: The converter that read the sample's text for rules and judges.
     """
 
@@ -69,7 +70,7 @@ class _Partial:
     read_by: object = None
     base: ScoreResult = NO_MODEL_SCORE
     components: dict[str, Component] = field(default_factory=dict)
-    fetches: list[asyncio.Task[None]] = field(default_factory=list)
+    fetches: list[tuple[asyncio.Task[None], asyncio.Future[None]]] = field(default_factory=list)
 
 
 class CompositeCall:
@@ -118,8 +119,12 @@ class CompositeCall:
                 model_input[i] = to_text_sample(conversation) if sample.uses_model else _SKIP_MODEL
                 if needed := select(tuple(sample.weights)):
                     questions[i] = Question(conversation, self._get_fields(i), needed)
-            for window in split_into_windows({i: arrived[i] for i in questions}):
-                self._start_fetch({i: questions[i] for i in window})
+            # A merged call that does not use the model must not wait for its tokenizer.
+            kinds = [self._options.is_merged and self._samples[i].uses_model for i in questions]
+            for kind in set(kinds):
+                alike = {i: arrived[i] for i, k in zip(questions, kinds, strict=True) if k == kind}
+                for window in split_into_windows(alike):
+                    self._start_fetch({i: questions[i] for i in window})
             if group_names:
                 self._fail_groups(arrived, group_names, _GROUP_NOT_READY)
                 self._fetch_groups(groups.add(arrived), group_names)
@@ -143,8 +148,10 @@ class CompositeCall:
                 return
             for name in sample.weights.keys() - self._plan.non_base_names:
                 sample.components[name] = component
-        for fetch in sample.fetches:
-            await fetch
+        for task, arrived in sample.fetches:
+            await arrived
+            if task.done():
+                task.result()
 
     def has_mixed_revisions(self, indices: Iterable[int]) -> bool:
         """Return whether the samples' rewards mix two revisions or settings of one model."""
@@ -303,18 +310,27 @@ class CompositeCall:
 
     def _start_fetch(self, questions: Mapping[int, Question], ids: Sequence[Any] = ()) -> None:
         options = replace(self._options, groups=[ids[i] for i in questions] if ids else ())
-        task = asyncio.create_task(self._fetch(questions, options))
-        self._tasks.append(task)
-        for i in questions:
-            self._samples[i].fetches.append(task)
+        indices = list(questions)
+        arrivals = [asyncio.get_running_loop().create_future() for _ in indices]
 
-    async def _fetch(self, questions: Mapping[int, Question], options: CallOptions) -> None:
-        async with self._slots:
-            uses_model = any(self._samples[i].uses_model for i in questions)
-            inputs = self._get_inputs(questions)
-            converter = await self._reader.read(inputs, uses_model, options.deadline)
-            for i in questions:
-                self._samples[i].read_by = converter
-            rows = await self._fetcher.fetch(self._plan, list(questions.values()), options)
-        for i, components in zip(questions, rows, strict=True):
-            self._samples[i].components |= components
+        def store(position: int, components: Mapping[str, Component]) -> None:
+            self._samples[indices[position]].components |= components
+            if not arrivals[position].done():
+                arrivals[position].set_result(None)
+
+        async def fetch() -> None:
+            try:
+                async with self._slots:
+                    uses_model = any(self._samples[i].uses_model for i in indices)
+                    inputs = self._get_inputs(indices)
+                    converter = await self._reader.read(inputs, uses_model, options)
+                    for i in indices:
+                        self._samples[i].read_by = converter
+                    await self._fetcher.fetch(self._plan, [*questions.values()], options, store)
+            finally:
+                for position in range(len(indices)):
+                    store(position, {})
+
+        self._tasks.append(task := asyncio.create_task(fetch()))
+        for i, arrived in zip(indices, arrivals, strict=True):
+            self._samples[i].fetches.append((task, arrived))

@@ -119,6 +119,7 @@ class HostedBackend:
 
     async def judge(self, prompts: Sequence[Prompt], call: JudgeCall) -> list[Result]:
         options = CallOptions(call.priority, call.deadline, call.job, job_name=call.job_name)
+        options.patience.seconds = call.patience_s
         try:
             scorer, encoder = await self._scorers.get(self._app), await self._get_encoder(call)
             config, tokens = await self._place_labels(encoder, call)

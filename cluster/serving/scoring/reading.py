@@ -14,6 +14,8 @@ from cluster.data.sample import Sample
 from cluster.engine.encoding.policy import load_converter
 from cluster.errors import RewardError
 from cluster.rewards.plan import RewardPlan
+from cluster.serving.batching.waits import MODEL, waits
+from cluster.serving.calls import CallOptions
 from cluster.serving.scoring.served_encoder import ServedEncoder
 from cluster.serving.scoring.windows import is_small, run_in_window_thread
 
@@ -25,29 +27,32 @@ class SampleReader:
     unread goes to `Rewards` as it was sent, which reads it or reports why it cannot.
     """
 
-    def __init__(self, plan: RewardPlan, encoder: ServedEncoder) -> None:
-        self._plan, self._encoder = plan, encoder
+    def __init__(self, plan: RewardPlan, encoder: ServedEncoder, app: str) -> None:
+        self._plan, self._encoder, self._app = plan, encoder, app
 
     async def read(
-        self, samples: Sequence[Sample], uses_model: bool, deadline: float | None
+        self, samples: Sequence[Sample], uses_model: bool, options: CallOptions
     ) -> Converter | None:
         """Read the pairs and texts among `samples`, and return the converter, if one was used.
 
         Only samples that the model is to score anyway wait for its tokenizer.
         """
         texts = [sample for sample in samples if sample.has_text]
-        converter = await self._find_converter(uses_model, deadline) if texts else None
+        converter = await self._find_converter(uses_model, options) if texts else None
         if converter and is_small(texts):
             _read_all(converter, texts)
         elif converter:
             await run_in_window_thread(partial(_read_all, converter, texts))
         return converter
 
-    async def _find_converter(self, uses_model: bool, deadline: float | None) -> Converter | None:
+    async def _find_converter(self, uses_model: bool, options: CallOptions) -> Converter | None:
         # Only the replicas reject an outdated encoder, and rules alone never reach them.
         encoder = self._encoder.get_cached(self._plan.policy) if self._plan.has_model else None
-        with suppress(RewardError):
-            encoder = await self._encoder.get(deadline) if uses_model else encoder
+        if uses_model:
+            with suppress(RewardError):
+                patience_s = options.patience.get_seconds(self._app)
+                async with waits.watch([(self._app, MODEL)], patience_s):
+                    encoder = await self._encoder.get(options.deadline)
         if encoder and encoder.converter:
             return encoder.converter
         with suppress(RewardError):

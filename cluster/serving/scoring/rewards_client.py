@@ -6,11 +6,11 @@ import asyncio
 import itertools
 import logging
 import time
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Hashable, Iterator, Mapping, Sequence
 from typing import Any
 
 from cluster.config.judges import OWN_APP
-from cluster.errors import DeadlineExceeded, RevisionChanged, RewardError
+from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, RevisionChanged, RewardError
 from cluster.rewards.components import Question
 from cluster.rewards.plan import (
     RewardPlan,
@@ -20,6 +20,7 @@ from cluster.rewards.plan import (
 from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.batching.batcher_client import await_response, to_reward_error
 from cluster.serving.batching.waits import MODEL, Stage, waits
+from cluster.serving.calls import CallOptions
 from cluster.serving.deadline import (
     Deadline,
     await_by_deadline,
@@ -28,6 +29,7 @@ from cluster.serving.deadline import (
 from cluster.serving.names import REWARDS
 from cluster.serving.protocol import from_bytes, to_bytes
 from cluster.serving.retry import (
+    IncompleteResponse,
     compute_backoff_s,
     is_being_cancelled,
     is_retryable,
@@ -35,13 +37,11 @@ from cluster.serving.retry import (
 )
 from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.probes import PROBE_TIMEOUT_S
+from cluster.serving.scoring.component_call import EmitRow
 from cluster.types import Component
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 
-ComponentRows = list[dict[str, Component]]
-"""One dict per sample. It maps the name of each component of the composite reward to that
-component's value or error."""
 MAX_SAMPLES_PER_REQUEST = 256
 """The maximum samples per request to `Rewards`. A larger call is split, so that it spreads over the
 replicas and the autoscaler sees its size."""
@@ -49,6 +49,7 @@ PLAN_CHECK_INTERVAL_S = 5.0
 """Seconds between checks that the reward config has not changed while a request is pending. An
 update may remove the `Rewards` deployment, and the request would then wait forever."""
 PLAN_CHANGED_MESSAGE = "the service's reward config changed during the call; retry the call"
+_LATE_CODES = DeadlineExceeded.code, NotReady.code
 
 
 class RewardFunctionsClient:
@@ -66,88 +67,86 @@ class RewardFunctionsClient:
         self._current_plan = CachedCall(lambda: fetch_plan(time.monotonic() + PROBE_TIMEOUT_S), 0.0)
 
     async def compute_components(
-        self,
-        plan: RewardPlan,
-        questions: Sequence[Question],
-        deadline: float | None,
-        job: str = "",
-        groups: Sequence[Hashable] = (),
-        priority: int = 0,
-        job_name: str = "",
-    ) -> ComponentRows:
-        """Run the requested rules, functions and judges; return their values or errors per sample.
+        self, plan: RewardPlan, questions: Sequence[Question], options: CallOptions, emit: EmitRow
+    ) -> None:
+        """Run the requested rules, functions and judges, and call `emit` once for each sample.
 
         Requests that get lost are retried. If the service's reward config has changed from `plan`,
-        the error is RevisionChanged. `groups` is empty, or has each question's group id; the
-        members of a group must be neighbours.
+        the error is RevisionChanged. The members of a group must be neighbours.
         """
-        # A service before 0.3.0 takes no further arguments, and has no component that needs them.
-        is_extended = plan.group_names or plan.hosted_judges
-        name = (job_name,) if job_name and plan.hosted_judges else ()
-        requests = asyncio.gather(
-            *(
-                self._request(
-                    plan,
-                    questions[part],
-                    deadline,
-                    job,
-                    (groups[part], priority, *name) if is_extended else (),
-                )
-                for part in _split_into_requests(len(questions), groups)
-            )
-        )
+        pending = dict(enumerate(questions))
+
+        def settle(i: int, row: Mapping[str, Component]) -> None:
+            if pending.pop(i, None) is not None:
+                if any(each.code in _LATE_CODES for each in row.values()):
+                    options.patience.spend(REWARDS)
+                emit(i, row)
+
+        async def request(part: range) -> None:
+            if error := await self._request(plan, questions, part, pending, options, settle):
+                fail(part, error)
+
+        def fail(part: range, error: RewardError) -> None:
+            for i in filter(pending.__contains__, part):
+                settle(i, _fail(plan, questions[i], error))
+
+        requests = asyncio.gather(*map(request, _split(len(questions), options.groups)))
         try:
-            # If an update removes the deployment, Serve would queue these requests forever.
-            with waits.track(self._list_stages(plan, questions)):
+            patience_s = options.patience.get_seconds(REWARDS)
+            async with waits.watch(self._list_stages(plan, questions), patience_s):
+                # If an update removes the deployment, Serve would queue these requests forever.
                 while not (await asyncio.wait([requests], timeout=PLAN_CHECK_INTERVAL_S))[0]:
                     if not await self._is_deployed(plan):
-                        return _fail_all(plan, questions, RevisionChanged(PLAN_CHANGED_MESSAGE))
-            return [row for rows in requests.result() for row in rows]
+                        raise RevisionChanged(PLAN_CHANGED_MESSAGE)
+            requests.result()
+        except RewardError as error:
+            fail(range(len(questions)), error)
         finally:
             if requests.cancel():
                 requests.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     def _list_stages(self, plan: RewardPlan, questions: Sequence[Question]) -> list[Stage]:
         names = {name for question in questions for name in question.names}
-        hosts = [app for name, app in plan.hosted_judges.items() if name in names]
-        models = [(self._app if app == OWN_APP else app, MODEL) for app in hosts]
-        return [(self._app, name) for name in names] + models
+        hosts = {n: self._app if app == OWN_APP else app for n, app in plan.hosted_judges.items()}
+        return [(hosts[name], MODEL) if name in hosts else (self._app, name) for name in names]
 
     async def _request(
         self,
         plan: RewardPlan,
         questions: Sequence[Question],
-        deadline: float | None,
-        job: str,
-        arguments: tuple[Any, ...],
-    ) -> ComponentRows:
+        part: range,
+        pending: Container[int],
+        options: CallOptions,
+        settle: EmitRow,
+    ) -> RewardError | None:
+        """Settle the questions in `part`, and return the error of those that remain pending."""
         for attempt in itertools.count():
+            indices = [i for i in part if options.groups or i in pending]  # A group is sent whole.
             try:
+                try:
+                    ask = _serialize(plan, [questions[i] for i in indices], options)
+                except Exception:  # A field's own code can raise anything.
+                    indices = _drop_unpicklable(plan, questions, indices, options, settle)
+                    ask = _serialize(plan, [questions[i] for i in indices], options)
                 async with self._handle.open_call() as rewards:
-                    # The job id goes after the pickle, where earlier releases ignore it.
-                    request = (
-                        to_bytes((plan.id, questions, Deadline.from_monotonic(deadline)))
-                        + job.encode()
-                    )
-                    response = await_response(rewards.answer.remote(request, *arguments))
-                    rows: ComponentRows = from_bytes(await await_by_deadline(response, deadline))
-                    waits.note_result(self._app, REWARDS)
-                    return rows
+                    await _ask(rewards, plan, ask, indices, options, settle, self._app)
+                return None
             except (Exception, asyncio.CancelledError) as error:
                 if is_being_cancelled():
                     raise
                 cause = unwrap_ray_error(error)
             if not is_retryable(cause, attempt):
-                return _fail_all(plan, questions, to_reward_error(cause))
+                return to_reward_error(cause)
             if not await self._is_deployed(plan):
-                return _fail_all(plan, questions, RevisionChanged(PLAN_CHANGED_MESSAGE))
-            if not await sleep_before_retry(compute_backoff_s(cause, attempt), deadline):
-                message = f"the reward was not computed before the deadline; last error: {cause}"
-                return _fail_all(plan, questions, DeadlineExceeded(message))
+                return RevisionChanged(PLAN_CHANGED_MESSAGE)
+            if not await sleep_before_retry(compute_backoff_s(cause, attempt), options.deadline):
+                return DeadlineExceeded(
+                    f"the reward was not computed before the deadline; last error: {cause}"
+                )
             logger.info(
-                "Retrying the rules, functions and judges of %d samples automatically after a "
-                "temporary failure: %s",
-                len(questions),
+                "Retrying the rules, functions and judges of up to %d samples automatically after "
+                "a temporary failure: %s",
+                len(indices),
                 cause,
             )
         raise AssertionError("unreachable")
@@ -160,20 +159,87 @@ class RewardFunctionsClient:
         return current is not None and current.id == plan.id
 
 
-def _split_into_requests(n: int, groups: Sequence[Hashable]) -> Iterator[slice]:
-    """Yield slices of about `MAX_SAMPLES_PER_REQUEST` samples that do not divide a group."""
+async def _ask(
+    rewards: Any,
+    plan: RewardPlan,
+    ask: bytes,
+    indices: Sequence[int],
+    options: CallOptions,
+    settle: EmitRow,
+    app: str,
+) -> None:
+    """Send one request for the questions at `indices`, and settle each as its row arrives."""
+    groups = options.groups and [options.groups[i] for i in indices]
+    arguments: tuple[Any, ...] = groups, options.priority, options.load_name
+    patience_s = options.patience.get_seconds(REWARDS)
+    parts = rewards.options(stream=True).stream.remote(ask, *arguments, patience_s)
+    n_missing = len(indices)
+    try:
+        while n_missing:
+            for i, row in from_bytes(await await_by_deadline(anext(parts), options.deadline)):
+                settle(indices[i], row)
+                n_missing -= 1
+            waits.note_result(app, REWARDS)
+        return
+    except StopAsyncIteration:
+        raise IncompleteResponse("the response of Rewards is missing some samples") from None
+    except BaseException as error:
+        parts.cancel()
+        if "method 'stream' that does not exist" not in str(error):
+            raise
+    # The replica is from before 0.5.0. Still older ones take only the arguments that they need.
+    n_arguments = 2 + bool(plan.hosted_judges and options.load_name)
+    arguments = arguments[: n_arguments if plan.group_names or plan.hosted_judges else 0]
+    response = await_response(rewards.answer.remote(ask, *arguments))
+    rows = from_bytes(await await_by_deadline(response, options.deadline))
+    waits.note_result(app, REWARDS)
+    for i, row in zip(indices, rows, strict=True):
+        settle(i, row)
+
+
+def _serialize(plan: RewardPlan, questions: Sequence[Question], options: CallOptions) -> bytes:
+    # The job id goes after the pickle, where earlier releases ignore it.
+    deadline = Deadline.from_monotonic(options.deadline)
+    return to_bytes((plan.id, questions, deadline)) + options.job.encode()
+
+
+def _drop_unpicklable(
+    plan: RewardPlan,
+    questions: Sequence[Question],
+    indices: Sequence[int],
+    options: CallOptions,
+    settle: EmitRow,
+) -> list[int]:
+    """Fail the questions that cannot be pickled, with their groups, and return the others."""
+    units = [options.groups[i] if options.groups else i for i in indices]
+    errors = {}
+    for i, unit in zip(indices, units, strict=True):
+        try:
+            to_bytes(questions[i])
+        except Exception as error:
+            errors[unit] = InvalidInput(
+                f"the sample cannot be sent to the service's rules and functions "
+                f"({type(error).__name__}); use plain values in `fields`, or classes that the "
+                "service can import"
+            )
+    for i, unit in zip(indices, units, strict=True):
+        if unit in errors:
+            settle(i, _fail(plan, questions[i], errors[unit]))
+    return [i for i, unit in zip(indices, units, strict=True) if unit not in errors]
+
+
+def _split(n: int, groups: Sequence[Hashable]) -> Iterator[range]:
+    """Yield ranges of about `MAX_SAMPLES_PER_REQUEST` samples that do not divide a group."""
     start = 0
     while start < n:
-        end = start + MAX_SAMPLES_PER_REQUEST
+        end = min(n, start + MAX_SAMPLES_PER_REQUEST)
         while groups and end < n and groups[end] == groups[end - 1]:
             end += 1
-        yield slice(start, end)
+        yield range(start, end)
         start = end
 
 
-def _fail_all(plan: RewardPlan, questions: Sequence[Question], error: RewardError) -> ComponentRows:
-    failures = {
-        n: make_failed_component(describe_source(plan.rewards[n]), error)
-        for n in plan.function_names
+def _fail(plan: RewardPlan, question: Question, error: RewardError) -> dict[str, Component]:
+    return {
+        n: make_failed_component(describe_source(plan.rewards[n]), error) for n in question.names
     }
-    return [{name: failures[name] for name in question.names} for question in questions]

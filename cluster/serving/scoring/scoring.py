@@ -3,7 +3,7 @@
 A large call is split into windows (groups of conversations), so that only a few windows' token ids
 are in memory at a time. Every item gets a score or an error by the deadline. All scores that
 `score` returns come from one model revision: during a rolling update it rescores the others.
-`stream` yields each result immediately, so its revisions can differ.
+`run` emits each result immediately, so its revisions can differ.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Any
 from cluster.errors import DeadlineExceeded, RevisionChanged, RewardError
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.calls import CallOptions, CallTokens, ScoreResult
+from cluster.serving.parts import open_task_group
 from cluster.serving.scoring.rescoring import RescoreBackoff
 from cluster.serving.scoring.served_encoder import ServedEncoder
 from cluster.serving.scoring.window_scorer import EmitResult, WindowScorer
@@ -40,7 +41,7 @@ class ConversationScorer:
     """
 
     def __init__(self, batcher: BatcherClient, max_tokens: int | None = None) -> None:
-        self._max_tokens = max_tokens
+        self._app, self._max_tokens = batcher.app, max_tokens
         self._windows = WindowScorer(batcher)
 
     @property
@@ -57,29 +58,11 @@ class ConversationScorer:
         scored again, and get RevisionChanged if time runs out.
         """
         results: dict[int, ScoreResult] = {}
-        received = await self._run(n, feed, options, results.__setitem__)
+        received = await self.run(n, feed, options, results.__setitem__)
         await self._unify_revisions(received, results, options)
         return [results[i] for i in range(n)]
 
-    async def stream(
-        self, n: int, feed: ConversationFeed, options: CallOptions
-    ) -> AsyncIterator[tuple[int, ScoreResult]]:
-        """Score `n` conversations, and yield (index, score or error) as each one finishes."""
-        queue: asyncio.Queue[tuple[int, ScoreResult] | None] = asyncio.Queue()
-
-        def emit(i: int, item: ScoreResult) -> None:
-            queue.put_nowait((i, item))
-
-        running = asyncio.create_task(self._run(n, feed, options, emit, stream=True))
-        running.add_done_callback(lambda _: queue.put_nowait(None))
-        try:
-            while (result := await queue.get()) is not None:
-                yield result
-            await running
-        finally:
-            running.cancel()
-
-    async def _run(
+    async def run(
         self,
         n: int,
         feed: ConversationFeed,
@@ -87,7 +70,10 @@ class ConversationScorer:
         emit: EmitResult,
         stream: bool = False,
     ) -> dict[int, Any]:
-        """Score the `n` samples from `feed`, call `emit` exactly once for each, and return them."""
+        """Score the `n` samples from `feed`, call `emit` exactly once for each, and return them.
+
+        With `stream`, results arrive batch by batch, and otherwise window by window.
+        """
         missing = set(range(n))
         received: dict[int, Any] = {}
         tokens = CallTokens(self._max_tokens)
@@ -95,6 +81,8 @@ class ConversationScorer:
         def emit_once(i: int, item: ScoreResult) -> None:
             if i in missing:
                 missing.discard(i)
+                if isinstance(item, DeadlineExceeded):
+                    options.patience.spend(self._app)
                 emit(i, item.at(i) if isinstance(item, RewardError) else item)
 
         slots = asyncio.Semaphore(MAX_WINDOWS_PER_CALL)
@@ -110,20 +98,15 @@ class ConversationScorer:
             finally:
                 slots.release()
 
-        try:
-            async with asyncio.TaskGroup() as group:
-                async for arrived in _stop_at_deadline(feed, options.deadline):
-                    received.update(arrived)
-                    for i, item in arrived.items():
-                        if isinstance(item, RewardError):
-                            emit_once(i, item)
-                    for items in split_into_windows(
-                        {i: arrived[i] for i in arrived if i in missing}
-                    ):
-                        await slots.acquire()
-                        group.create_task(score_window(items))
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
+        async with open_task_group() as group:
+            async for arrived in _stop_at_deadline(feed, options.deadline):
+                received.update(arrived)
+                for i, item in arrived.items():
+                    if isinstance(item, RewardError):
+                        emit_once(i, item)
+                for items in split_into_windows({i: arrived[i] for i in arrived if i in missing}):
+                    await slots.acquire()
+                    group.create_task(score_window(items))
         for i in sorted(missing):
             emit_once(
                 i,
@@ -164,7 +147,7 @@ class ConversationScorer:
             i = keys[position]
             results[i] = item.at(i) if isinstance(item, RewardError) else item
 
-        await self._run(
+        await self.run(
             len(keys), feed_at_once(dict(enumerate(conversations.values()))), options, emit
         )
 

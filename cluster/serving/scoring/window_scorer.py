@@ -25,6 +25,7 @@ from cluster.errors import (
     UnknownAdapter,
 )
 from cluster.serving.batching.batcher_client import BatcherClient
+from cluster.serving.batching.waits import MODEL, waits
 from cluster.serving.calls import CallOptions, CallTokens, ScoreResult
 from cluster.serving.deadline import is_past, sleep_before_retry
 from cluster.serving.retry import compute_backoff_s
@@ -34,7 +35,7 @@ from cluster.serving.scoring.window_slots import WindowSlots
 from cluster.serving.scoring.windows import get_size, is_small, run_in_window_thread
 from cluster.types import Encoding, Score
 
-EmitResult = Callable[[int, ScoreResult], None]
+EmitResult = Callable[[int, ScoreResult], object]
 Encoded = Encoding | EncodedTurns
 
 WINDOWS_PER_PRIORITY = 1000
@@ -79,8 +80,14 @@ class WindowScorer:
 
         # HTTP requests have a token limit, and a full queue must reject them, not hold them here.
         size = sum(map(get_size, window.values())) if tokens.limit is None else 0
-        async with self._acquire_slots(options, max(1, size // SLOT_CHARS)):
+        async with (
+            waits.watch([(self._batcher.app, MODEL)], self._get_patience_s(options)),
+            self._acquire_slots(options, max(1, size // SLOT_CHARS)),
+        ):
             await self._score(dict(window), options, emit_checked, stream, tokens)
+
+    def _get_patience_s(self, options: CallOptions) -> float | None:
+        return options.patience.get_seconds(self._batcher.app)
 
     async def _score(
         self,
@@ -162,6 +169,7 @@ class WindowScorer:
             options.job,
             options.load_name,
             options.wait,
+            self._get_patience_s(options),
         )
 
     async def _submit_turns(

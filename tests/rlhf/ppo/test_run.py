@@ -160,7 +160,7 @@ def test_an_unresponsive_service_aborts_the_run_and_keeps_its_checkpoints(
     monkeypatch.setattr("cluster.rlhf.ppo.rollouts.REPORT_EVERY_S", 0.2)
     train(settings, client, steps=1)
     never = ray.remote(num_cpus=0)(asyncio.Event).remote()
-    with pytest.raises(NotReady, match="3 of 3 calls to the reward service timed out after 1 s"):
+    with pytest.raises(NotReady, match=r"calls to the reward service timed out .*no progress"):
         train(settings, scripted(client, lambda *_: never.wait.remote()), patience_s=1.0)
     assert "waiting for rewards: 3 calls" in capsys.readouterr().out
     assert [row.step for row in train(settings, client, steps=2)] == [2]

@@ -5,7 +5,7 @@ import math
 import time
 from concurrent.futures import Future
 from contextlib import nullcontext
-from itertools import cycle
+from itertools import count, cycle
 from types import SimpleNamespace
 
 import httpx
@@ -15,17 +15,18 @@ from support.http import made_score
 from cluster.config import HttpConfig
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady
 from cluster.integrations.service import HookService
+from cluster.lab.virtual_time import advance_clock
 from cluster.serving import wire
-from cluster.serving.batching.waits import MODEL, Waits
+from cluster.serving.batching import waits as waits_module
+from cluster.serving.batching.waits import GRACE_S, MODEL, Waits
 from cluster.serving.calls import CallOptions
-from cluster.serving.client.actor_progress import ActorProgress, Stalled
+from cluster.serving.client.actor_progress import ActorProgress, NoResponse, ResponseTimer
 from cluster.serving.client.http_call import ScoreCall
 from cluster.serving.client.http_response import HttpResponse
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.app import build_http_app
 from cluster.serving.http.polled_requests import ABANDONED_AFTER_S, PolledRequests
-from cluster.serving.progress import Progress
-from cluster.serving.scoring import progress_probe
+from cluster.serving.progress import Progress, watch_progress
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 SCORE, BODY = made_score(1.0), {"conversations": [{"text": "Hi"}]}
@@ -34,7 +35,7 @@ SCORE, BODY = made_score(1.0), {"conversations": [{"text": "Hi"}]}
 class Service:
     """Ingress replicas that take turns. A call takes `takes_s`; progress ends at `stalls_at`."""
 
-    plan_id, result = "", SCORE
+    plan_id, result, ignores = "", SCORE, ()
 
     def __init__(self, takes_s=1000, stalls_at=math.inf, n=2, polls=True, **settings):
         self.takes_s, self.stalls_at, self.began = takes_s, stalls_at, time.monotonic()
@@ -44,7 +45,7 @@ class Service:
             PolledRequests(config.deadline_s, self.progress, self.forward) for _ in range(n)
         ]
         self.apps = cycle(
-            build_http_app(self, config, keys=KeyRing([]), polled=each if polls else None)
+            build_http_app(self, config, keys=KeyRing.load(config), polled=each if polls else None)
             for each in self.replicas[:]
         )
 
@@ -53,17 +54,23 @@ class Service:
         return time.monotonic() - self.began
 
     async def progress(self):
+        return self.read_progress()
+
+    def read_progress(self):
         return Progress(min(time.monotonic(), self.began + self.stalls_at), "it is asleep")
 
-    async def forward(self, *poll):
-        responses = await asyncio.gather(*(each.poll_here(*poll) for each in self.replicas))
+    async def forward(self, poll):
+        responses = await asyncio.gather(*(each.poll_here(poll) for each in self.replicas))
         return next(filter(None, responses), None)
 
     async def score(self, chats, options):
         self.n_started, self.n_running = self.n_started + 1, self.n_running + 1
+        stall = asyncio.get_running_loop().create_future()
         try:
-            async with asyncio.timeout_at(options.deadline):
-                return await asyncio.sleep(self.takes_s, [self.result])
+            with watch_progress(options.patience.seconds, self.read_progress, stall.set_result):
+                async with asyncio.timeout_at(options.deadline):
+                    await asyncio.wait([stall], timeout=self.takes_s)
+            return [stall.result() if stall.done() else self.result]
         except TimeoutError:
             return [DeadlineExceeded("expired in the queue")]
         finally:
@@ -77,20 +84,26 @@ class Service:
         options = CallOptions.create(1, deadline_s=deadline_s)
         call = ScoreCall("http://localhost", ["Hi"], options, patience_s, clock=time.monotonic)
         while (body := call.build_next_body()) is not None:
-            sent = await self.post(content=body, headers=call.build_headers())
+            headers = {k: v for k, v in call.build_headers().items() if k not in self.ignores}
+            sent = await self.post(content=body, headers=headers)
             call.handle_response(HttpResponse(sent.status_code, sent.content, "5"))
             await asyncio.sleep(call.pause_s)
         return call.collect_results()[0]
 
-    def make_actor(self, error=None, responds=True):
+    def make_actor(self, error=None, responds=True, processes=None):
+        """Return an actor of 0.4.0, or with `processes` one that applies the patience itself."""
+
         def remote(request):
             report = {"idle_s": max(0, self.elapsed_s - self.stalls_at), "cause": "it is asleep"}
+            if request["method"] == "ping":
+                report = {"idle_s": 0, "cause": "it does not respond", "process": next(processes)}
             future = Future()
             if responds:
                 future.set_result(wire.make_response(error or report))
             return SimpleNamespace(future=lambda: future)
 
-        return SimpleNamespace(package_version="", handle=SimpleNamespace(remote=remote))
+        newer = {"handle_merged": None} if processes else {}
+        return SimpleNamespace(package_version="", handle=SimpleNamespace(remote=remote), **newer)
 
 
 @pytest.mark.parametrize("deadline_s", [None, 1100])
@@ -116,12 +129,50 @@ async def test_a_stalled_request_is_cancelled_and_fails_with_the_cause(patience_
     assert service.n_running == 0
 
 
-async def test_time_without_progress_counts_before_and_after_a_request_is_accepted():
+async def test_the_client_applies_its_patience_for_a_service_that_does_not():
+    service = Service(stalls_at=50)
+    service.ignores = ["X-Reward-Patience-S"]
+    assert "no progress for 20 s: it is asleep" in (await service.call(20)).message
+    assert service.elapsed_s == pytest.approx(70, abs=1)
+
+
+async def test_a_request_that_a_stalled_service_keeps_rejecting_is_given_up():
     service = Service(stalls_at=0, n=1, max_requests=1)
-    first = asyncio.create_task(service.call(30))
+    first = asyncio.create_task(service.call(300))
     await asyncio.sleep(1)
-    assert {type(await service.call(60)), type(await first)} == {DeadlineExceeded}
-    assert service.elapsed_s == pytest.approx(61, abs=1)
+    with pytest.raises(NotReady, match=r"gave up .* too many requests"):
+        await service.call(60)
+    assert service.elapsed_s == pytest.approx(61, abs=5)
+    assert isinstance(await first, DeadlineExceeded)
+
+
+async def test_a_token_works_only_with_its_own_key(tmp_path):
+    (tmp_path / "keys").write_text("first-key-of-this-test\nsecond-key-of-this-test\n")
+    service = Service(takes_s=5, keys_file=str(tmp_path / "keys"))
+
+    async def post(key, body, **headers):
+        headers |= {"Authorization": f"Bearer {key}-key-of-this-test", "X-Reward-Wait-S": "3"}
+        return (await service.post(json=body, headers=headers)).json()
+
+    poll = {"X-Reward-Poll": (await post("first", BODY))["poll"]}
+    for _ in service.replicas:
+        assert (await post("second", {"conversations": []}, **poll))["results"] == []
+    [result] = (await post("first", {"conversations": []}, **poll))["results"]
+    assert result["reward"] == SCORE.reward
+
+
+@pytest.mark.parametrize("deadline_s", [None, 600])
+async def test_a_silent_connection_is_replaced_and_a_blocked_loop_costs_no_patience(deadline_s):
+    options = CallOptions.create(1, deadline_s=deadline_s)
+    call = ScoreCall("http://localhost", ["Hi"], options, 45, clock=time.monotonic)
+    body = call.build_next_body()
+    assert call.timeout_s <= 20
+    advance_clock(call.timeout_s + 100)
+    call.handle_failure(TimeoutError())
+    assert call.build_next_body()[:20] == body[:20]
+    assert call.timeout_s >= 45, "a service before 0.4.0 responds only when it has finished"
+    call.handle_response(HttpResponse(202, b'{"poll": "a", "idle_s": 0, "cause": ""}'))
+    assert call.timeout_s <= 20
 
 
 @pytest.mark.parametrize("stalls_at", [0, math.inf])
@@ -131,11 +182,11 @@ async def test_a_deadline_is_absolute(stalls_at):
     assert service.elapsed_s == pytest.approx(400, abs=1)
 
 
-async def test_retries_that_keep_failing_are_not_progress():
+@pytest.mark.parametrize(("ignores", "n_tries"), [((), 1), (["X-Reward-Patience-S"], 4)])
+async def test_failed_items_are_resent_only_to_a_service_that_has_not_retried(ignores, n_tries):
     service = Service(takes_s=15)
-    service.result = NotReady("the judge is down")
-    with pytest.raises(NotReady, match="gave up"):
-        await service.call(60)
+    service.result, service.ignores = NotReady("the judge is down"), ignores
+    assert ((await service.call(60)).message, service.n_started) == ("the judge is down", n_tries)
 
 
 async def test_a_request_finishes_although_its_polls_reach_another_service():
@@ -158,9 +209,10 @@ async def test_a_request_that_nobody_polls_is_cancelled():
     assert (await service.post(json=BODY, headers={"X-Reward-Wait-S": "nan"})).status_code == 400
 
 
-async def test_a_ray_call_outlasts_its_patience():
-    call = asyncio.sleep(5000, SCORE)
-    assert await ActorProgress(600).get_async(Service().make_actor(), call) == SCORE
+@pytest.mark.parametrize("processes", [None, cycle("ab")])
+async def test_a_ray_call_outlasts_its_patience(processes):
+    actor, call = Service().make_actor(processes=processes), asyncio.sleep(5000, SCORE)
+    assert await ResponseTimer(ActorProgress(600)).get_async(actor, call) == SCORE
 
 
 @pytest.mark.parametrize(
@@ -169,12 +221,13 @@ async def test_a_ray_call_outlasts_its_patience():
         ({}, 1600, "it is asleep"),
         ({"responds": False}, 600, "does not respond"),
         ({"error": InvalidInput("the service has no method")}, 600, "too old"),
+        ({"processes": count()}, 650, "keeps restarting"),
     ],
 )
 async def test_a_stalled_ray_call_fails_with_the_cause(actor, ends_at, cause):
-    service = Service(stalls_at=1000)
-    with pytest.raises(Stalled) as caught:
-        await ActorProgress(600).get_async(service.make_actor(**actor), asyncio.sleep(5000))
+    service, timer = Service(stalls_at=1000), ResponseTimer(ActorProgress(600))
+    with pytest.raises(NoResponse) as caught:
+        await timer.get_async(service.make_actor(**actor), asyncio.sleep(5000))
     assert cause in caught.value.list_errors(1)[0].message
     assert service.elapsed_s == pytest.approx(ends_at, abs=1)
 
@@ -184,6 +237,24 @@ def test_progress_is_that_of_the_slowest_stage_with_work():
     assert Progress.of([model, rules], 100) == (10, "queued")
     assert Progress.of([model, {"model": (5, "")}, rules], 100) == (95, "queued")
     assert Progress.of([{"model": (90, "")}, rules], 100) == (99, "running")
+
+
+@pytest.fixture
+def waits(monkeypatch):
+    reports = {
+        ("app", "Batcher"): {"model": (2, "queued")},
+        ("app", "Rewards"): {"rule": (1, "running"), "judge": (500, "judging")},
+    }
+
+    async def call_all_replicas(handle, *_, **__):
+        return [reports.get(handle)]
+
+    def make_handle(*target):
+        return SimpleNamespace(open_call=lambda: nullcontext(target))
+
+    monkeypatch.setattr(waits_module, "AppHandle", make_handle)
+    monkeypatch.setattr(waits_module, "call_all_replicas", call_all_replicas)
+    return Waits()
 
 
 @pytest.mark.parametrize(
@@ -196,32 +267,32 @@ def test_progress_is_that_of_the_slowest_stage_with_work():
         ([], 30, "tokenized"),
     ],
 )
-async def test_only_the_stages_that_a_process_waits_for_count(monkeypatch, stages, idle_s, cause):
-    reports = {
-        ("app", "Batcher"): {"model": (2, "queued")},
-        ("app", "Rewards"): {"rule": (1, "running"), "judge": (500, "judging")},
-    }
-
-    async def call_all_replicas(handle, *_, **__):
-        return [reports.get(handle)]
-
-    def make_handle(*target):
-        return SimpleNamespace(open_call=lambda: nullcontext(target))
-
-    monkeypatch.setattr(progress_probe, "waits", waits := Waits())
-    monkeypatch.setattr(progress_probe, "AppHandle", make_handle)
-    monkeypatch.setattr(progress_probe, "call_all_replicas", call_all_replicas)
+async def test_a_client_of_0_4_0_learns_of_the_slowest_awaited_stage(waits, stages, idle_s, cause):
     waits.note_result("old", "Batcher")
     await asyncio.sleep(30)
-    with waits.track(stages):
-        progress = await progress_probe.ProgressProbe().fetch()
+    async with waits.watch(stages, None):
+        progress = await waits.fetch_progress()
     assert time.monotonic() - progress.at == pytest.approx(idle_s)
     assert cause in progress.cause
 
 
+async def test_only_the_wait_for_a_stalled_or_missing_stage_ends(waits):
+    async def wait(*stages):
+        began = time.monotonic()
+        try:
+            async with waits.watch(stages, 60):
+                return await asyncio.sleep(1000, "done")
+        except DeadlineExceeded as error:
+            return round(time.monotonic() - began - GRACE_S), error.message.split(": ")[1][:11]
+
+    model, rule, judge = ("app", MODEL), ("app", "rule"), ("app", "judge")
+    found = await asyncio.gather(wait(model), wait(rule, judge), wait(judge), wait(("gone", MODEL)))
+    assert found == ["done", "done", (60, "judging; ch"), (60, "the Batcher")]
+
+
 async def test_a_short_outage_does_not_limit_the_wait_that_follows():
     service = Service(takes_s=0, n=1, max_requests=1)
-    service.result = NotReady("the judge is down")
+    service.result, service.ignores = NotReady("the judge is down"), ["X-Reward-Patience-S"]
     first = asyncio.create_task(service.call(60))
     await asyncio.sleep(22)
     service.result, service.takes_s = SCORE, 100

@@ -365,4 +365,4 @@ async def test_the_judges_batcher_learns_which_job_is_calling(folder):
     judge.iter_results = Mock(wraps=judge.iter_results)
     question = Question(CHATS[0], {"claim": "it is right"}, {"own"})
     await judge.components.compute([question], None, job="0100", job_name="ppo")
-    assert judge.iter_results.call_args.args[-3:-1] == ("0100", "ppo")
+    assert judge.iter_results.call_args.args[4:6] == ("0100", "ppo")

@@ -6,6 +6,7 @@ import threading
 import time
 from asyncio import create_task, gather, sleep
 from dataclasses import replace
+from functools import partial
 from itertools import chain, count, cycle, repeat
 from unittest.mock import Mock
 
@@ -24,6 +25,7 @@ from cluster.errors import InvalidInput
 from cluster.rewards.plan import RewardPlan, make_failed_component
 from cluster.serving.calls import CallOptions
 from cluster.serving.http import ingress
+from cluster.serving.parts import iter_parts
 from cluster.serving.protocol import ServedModel, to_bytes
 from cluster.serving.runs.host import StatisticsHost
 from cluster.serving.runs.moments import LENGTH, REPETITION, report
@@ -67,6 +69,8 @@ class Service:
     the row's field `gives` after `takes_s` seconds.
     """
 
+    app = "app"
+
     def __init__(self):
         self.tokenizer, self.engine = "x", EngineConfig(model="m")  # of the replicas
         self.reported = iter(())  # tokenizers that the next probes report instead
@@ -81,6 +85,12 @@ class Service:
     async def score(self, *known, deadline_s=3600, **options):
         options = CallOptions(deadline=deadline_s and time.monotonic() + deadline_s, **options)
         return await self.scorer.score(ScoringCall(sum(map(len, known)), feed(*known), options))
+
+    async def stream(self, call):
+        async for part in iter_parts(partial(self.scorer.score_each, call)):
+            for results in part:
+                for indexed in results.items():
+                    yield indexed
 
     async def rewards(self, *texts, **options):
         return summarize(await self.score(dict(enumerate(texts)), **options))
@@ -127,13 +137,14 @@ class Service:
                 source = f"m:{e.adapter}", f"k1+{revision}" if e.adapter else revision, "invariant"
                 yield i, Score(float(e.input_ids.sum()), 1, 0, False, 0, 0, *source)
 
-    async def fetch(self, plan, questions, options):
+    async def fetch(self, plan, questions, options, emit):
         self.component_requests.append([q.names for q in questions])
         await sleep(max(q.fields.get("takes_s", 0) for q in questions))
         usual = 1.0 if plan is self.deployed else errors.RevisionChanged("ask again")
         rows = [dict.fromkeys(q.names, component(q.fields.get("gives", usual))) for q in questions]
         adapter = Component(1.0, "adapter", revision=next(self.adapter_revisions))
-        return [row | dict.fromkeys(row.keys() & plan.extra_models, adapter) for row in rows]
+        for i, row in enumerate(rows):
+            emit(i, row | dict.fromkeys(row.keys() & plan.extra_models, adapter))
 
 
 def component(value):
@@ -168,7 +179,7 @@ async def test_calls_are_scored_by_their_options_and_share_one_tokenizer(service
     calls = [service.rewards("a", **options) for _ in range(5)]
     assert await gather(*calls) == [[97]] * 5
     assert service.scorer.encoder.is_loaded()
-    assert (service.options, service.n_probes) == ((3, None, False, "0100", "ppo", False), 1)
+    assert (service.options, service.n_probes) == ((3, None, False, "0100", "ppo", False, None), 1)
 
 
 async def test_a_rolling_update_changes_the_tokenizer_and_a_rollback_reuses_it(service):
@@ -267,7 +278,7 @@ async def test_while_no_replica_responds_each_call_ends_at_its_own_deadline(serv
 
 
 async def test_a_stream_yields_results_before_all_items_have_arrived(service):
-    stream = service.scorer.stream(ScoringCall(2, feed({1: "a"}, {0: "b"}), CallOptions()))
+    stream = service.stream(ScoringCall(2, feed({1: "a"}, {0: "b"}), CallOptions()))
     assert [(i, len(service.requests)) async for i, _ in stream] == [(1, 1), (0, 2)]
 
 
@@ -276,7 +287,7 @@ async def test_an_unexpected_error_ends_a_call_and_a_stream(service):
     with pytest.raises(KeyError):
         await service.rewards("a")
     with pytest.raises(KeyError):
-        await anext(service.scorer.stream(ScoringCall(1, feed({0: "a"}), CallOptions())))
+        await anext(service.stream(ScoringCall(1, feed({0: "a"}), CallOptions())))
 
 
 @pytest.mark.parametrize("limit", ["WINDOW_ITEMS", "WINDOW_CHARS"])
@@ -447,7 +458,7 @@ async def test_other_rewards_are_computed_while_the_model_scores(service):
 async def test_a_stream_waits_for_nothing_but_an_items_own_rewards(service):
     service.deploy(quality=MODEL, brief=RULE)
     options = CallOptions(fields=[{"takes_s": 100}, {}])
-    stream = service.scorer.stream(ScoringCall(2, feed({0: "a"}, {1: "b"}), options))
+    stream = service.stream(ScoringCall(2, feed({0: "a"}, {1: "b"}), options))
     assert [(i, item.reward) async for i, item in stream] == [(1, 99), (0, 98)]
 
 
@@ -458,7 +469,7 @@ async def test_samples_without_a_model_component_are_neither_tokenized_nor_score
     service.deploy(brief={**RULE, "weight": 2})
     (score,) = await service.score({0: "x"}, rewards=["brief"])
     assert (score.reward, score.model, score.scoring_version) == (2, "", SCORING_VERSION)
-    stream = service.scorer.stream(ScoringCall(1, feed({0: "x"}), CallOptions()))
+    stream = service.stream(ScoringCall(1, feed({0: "x"}), CallOptions()))
     assert [result async for result in stream] == [(0, score)]
     assert service.loaded == service.requests == []
     with pytest.raises(InvalidInput, match="has no reward model"):
@@ -479,7 +490,7 @@ async def test_all_components_of_a_total_use_one_weight_version(service):
     assert (score.reward, score.revision) == (99, "r2")
     assert service.component_requests == [[{"kind", "brief"}], [{"kind"}]], "rules run only once"
     service.revisions = chain(["r1"], repeat("r2"))
-    stream = service.scorer.stream(ScoringCall(1, feed({0: "a"}), CallOptions()))
+    stream = service.stream(ScoringCall(1, feed({0: "a"}), CallOptions()))
     assert [result async for result in stream] == [(0, score)]
     service.revisions = repeat("r1")
     assert await service.rewards("a", deadline_s=0.5) == ["revision_changed"]
@@ -580,11 +591,11 @@ def groups_sent(service, monkeypatch):
     """Deploy a group reward, and return the (conversation, group id) pairs of each request."""
     sent, fetch = [], service.fetch
 
-    def record(plan, questions, options):
+    def record(plan, questions, options, emit):
         if any("ranked" in question.names for question in questions):
             texts = [question.conversation.body for question in questions]
             sent.append([*zip(texts, options.groups, strict=True)])
-        return fetch(plan, questions, options)
+        return fetch(plan, questions, options, emit)
 
     monkeypatch.setattr(service, "fetch", record)
     service.deploy(ranked=GROUP_RULE, rule=RULE)
@@ -623,9 +634,9 @@ async def test_an_outage_of_one_member_is_reported_for_all(service, groups_sent)
 async def test_a_hosted_judge_runs_again_if_its_revisions_are_mixed(service, monkeypatch):
     revisions = iter(["r1", "r2", "r2", "r2"])
 
-    async def fetch(plan, questions, options):
+    async def fetch(plan, questions, options, emit):
         revision = next(revisions)
-        return [{"own": Component(float(revision[1]), "judge", revision=revision)}] * len(questions)
+        emit(0, {"own": Component(float(revision[1]), "judge", revision=revision)})
 
     monkeypatch.setattr(service, "fetch", fetch)
     service.deploy(own={"judge": {"app": "other"}})

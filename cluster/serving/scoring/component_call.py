@@ -1,0 +1,190 @@
+"""One request to `Rewards`: retries each sample's failed components, and applies the patience."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import random
+import time
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+
+from cluster.errors import DeadlineExceeded, NotReady, RewardError
+from cluster.rewards.components import Components, Question
+from cluster.rewards.plan import RewardPlan, describe_source, make_failed_component
+from cluster.serving.calls import CallOptions
+from cluster.serving.parts import open_task_group
+from cluster.serving.progress import Progress, watch_progress
+from cluster.serving.retry import compute_retry_limit
+from cluster.types import Component
+
+EmitRow = Callable[[int, Mapping[str, Component]], None]
+"""Receives a sample's position, and the value or error of each of its components by name."""
+
+FIRST_PAUSE_S, MAX_PAUSE_S = 0.1, 10.0
+RETRIES_PER_S, RETRIES_PER_SUCCESS, MAX_SAVED_RETRIES = 2.0, 2.0, 64.0
+
+
+class RetryBudget:
+    """Limits a component's repeated retries while its backend is down, over all calls.
+
+    Successes earn retries, so a backend that mostly works is not slowed, and one that has recovered
+    gets the waiting samples at a rate that doubles with each round.
+    """
+
+    def __init__(self) -> None:
+        self._n_saved = MAX_SAVED_RETRIES
+        self._turn, self._earned = asyncio.Lock(), asyncio.Event()
+
+    def note_success(self) -> None:
+        """Earn further retries."""
+        self._n_saved = min(self._n_saved + RETRIES_PER_SUCCESS, MAX_SAVED_RETRIES)
+        self._earned.set()
+
+    async def acquire(self) -> None:
+        """Wait for the turn of one retry."""
+        async with self._turn:
+            if self._n_saved < 1:
+                self._earned.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(1 / RETRIES_PER_S):
+                        await self._earned.wait()
+            self._n_saved = max(0.0, self._n_saved - 1)
+
+
+class ComponentCall:
+    """Computes the components of a request's samples, and emits each sample once it has them all.
+
+    Only NotReady is retried, for a sample alone or, under a group reward, for its group.
+
+    Args:
+        plan: The reward config.
+        components: Computes the components.
+        budgets: The retry budget of each component, which all calls share.
+        questions: One per sample.
+        options: The call's deadline, patience, groups, priority and job.
+        emit: Receives the samples.
+    """
+
+    def __init__(
+        self,
+        plan: RewardPlan,
+        components: Components,
+        budgets: Mapping[str, RetryBudget],
+        questions: Sequence[Question],
+        options: CallOptions,
+        emit: EmitRow,
+    ) -> None:
+        self._plan, self._components, self._budgets = plan, components, budgets
+        self._questions, self._options, self._emit = questions, options, emit
+        self._rows: list[dict[str, Component]] = [{} for _ in questions]
+        self._failures: dict[tuple[int, str], Component] = {}
+        self._n_missing, self._is_done = len(questions), asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def run(self) -> None:
+        """Return once every sample has been emitted."""
+        names = {name for question in self._questions for name in question.names}
+        with ExitStack() as watches:
+            # A hosted judge waits for a batcher, which applies the patience.
+            for name in names - self._plan.hosted_judges.keys():
+                read, expire = partial(self._read_progress, name), partial(self._expire, name)
+                watches.enter_context(watch_progress(self._options.patience.seconds, read, expire))
+            async with open_task_group() as self._group:
+                first_try = self._compute(self._questions, self._options, self._take_first)
+                self._tasks.append(self._group.create_task(first_try))
+                if self._n_missing:
+                    await self._is_done.wait()
+                for task in self._tasks:
+                    task.cancel()
+
+    async def _compute(
+        self,
+        questions: Sequence[Question],
+        options: CallOptions,
+        on_results: Callable[[str, Mapping[int, Component]], None],
+    ) -> None:
+        job = options.priority, options.job, options.job_name, options.patience.seconds
+        await self._components.compute(
+            questions, options.deadline, options.groups, *job, on_results
+        )
+
+    def _take_first(self, name: str, results: Mapping[int, Component]) -> None:
+        """Settle the results of the first try, or start their retries. A group arrives whole."""
+        ids = self._options.groups if name in self._plan.group_names else ()
+        units: dict[Hashable, dict[int, Component]] = defaultdict(dict)
+        for i, component in results.items():
+            units[ids[i] if ids and ids[i] is not None else (i,)][i] = component
+        for unit in units.values():
+            if not self._take(name, unit) and self._n_missing:
+                self._tasks.append(self._group.create_task(self._retry(name, list(unit))))
+
+    def _take(self, name: str, unit: Mapping[int, Component]) -> bool:
+        """Settle the results of one sample or group, and return whether they are final."""
+        if failure := next((each for each in unit.values() if each.code == NotReady.code), None):
+            self._failures |= {
+                (i, name): each if each.code else failure for i, each in unit.items()
+            }
+            return False
+        for i, component in unit.items():
+            if component.code == DeadlineExceeded.code:
+                component = self._explain((i, name), component)
+            elif not component.code:
+                self._budgets[name].note_success()
+            self._settle(i, name, component)
+        return True
+
+    async def _retry(self, name: str, indices: list[int]) -> None:
+        limit = compute_retry_limit(self._options.deadline, self._options.patience.seconds)
+        questions = [self._questions[i]._replace(names={name}) for i in indices]
+        results: dict[int, Component] = {}
+        for attempt in itertools.count():
+            try:
+                # Only the pause is limited, because a retry may be queued behind other work.
+                async with asyncio.timeout_at(limit):
+                    pause_s = min(FIRST_PAUSE_S * 2 ** min(attempt, 10), MAX_PAUSE_S)
+                    await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
+                    if attempt:  # A single reset must not wait behind the samples that always fail.
+                        await self._budgets[name].acquire()
+            except TimeoutError:
+                break
+            if name in self._rows[indices[0]]:  # The patience has run out.
+                return
+            await self._compute(
+                questions,
+                self._options.select(indices),
+                lambda found, some: results.update(some if found == name else {}),
+            )
+            if self._take(name, {i: results[position] for position, i in enumerate(indices)}):
+                return
+        for i in indices:
+            self._settle(i, name, self._explain((i, name), self._failures[i, name]))
+
+    def _explain(self, key: tuple[int, str], late: Component) -> Component:
+        """Return the last failure of a sample whose time is up, which says more than `late`."""
+        if (failure := self._failures.get(key, late)).code != NotReady.code:
+            return failure
+        return replace(failure, message=f"{failure.message} (retried until the call's time limit)")
+
+    def _read_progress(self, name: str) -> Progress:
+        idle_s, _ = self._components.measure_progress().get(name, (math.inf, False))
+        return Progress(time.monotonic() - idle_s, f"samples are waiting for the reward {name!r}")
+
+    def _expire(self, name: str, error: RewardError) -> None:
+        late = make_failed_component(describe_source(self._plan.rewards[name]), error)
+        for i in range(len(self._questions)):
+            self._settle(i, name, self._explain((i, name), late))
+
+    def _settle(self, i: int, name: str, component: Component) -> None:
+        row, names = self._rows[i], self._questions[i].names
+        if name in names and name not in row:
+            row[name] = component
+            if len(row) == len(names):
+                self._emit(i, row)
+                self._n_missing -= 1
+                if not self._n_missing:
+                    self._is_done.set()

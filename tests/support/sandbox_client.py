@@ -1,0 +1,32 @@
+"""Reward functions that stand in for the client of a sandbox. The row's fields script it."""
+
+import asyncio
+import os
+import random
+import time
+
+
+def _connect(response, log, resets):
+    """Count the run in the file `log`, and fail with the probability `resets`."""
+    n_runs = 0
+    if log:
+        with open(log, "a") as file:
+            file.write(".")
+            n_runs = file.tell()
+    if random.Random(f"{response} {n_runs}").random() < resets:
+        raise ConnectionResetError("the sandbox reset the connection")
+
+
+async def run_async(response, messages, hold="", log="", resets=0.0, **_):
+    """Return the response's length, once the file `hold` is gone."""
+    _connect(response, log, resets)
+    while os.path.exists(hold):
+        await asyncio.sleep(0.02)
+    return len(response)
+
+
+def run(response, messages, hold="", log="", resets=0.0, **_):
+    _connect(response, log, resets)
+    while os.path.exists(hold):
+        time.sleep(0.02)
+    return len(response)
