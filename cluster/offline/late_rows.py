@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 from cluster.data.fields import get_field
 from cluster.errors import DeadlineExceeded, NotReady, RewardError
@@ -14,7 +14,7 @@ MAX_LATE_IN_A_ROW = 32
 Results = Sequence[Score | RewardError]
 
 
-def is_late(result: object) -> bool:
+def is_late(result: object) -> TypeGuard[RewardError]:
     """Return whether a result shows that the service, or a reward, was not available in time."""
     return isinstance(result, DeadlineExceeded | NotReady)
 
