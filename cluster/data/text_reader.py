@@ -7,10 +7,11 @@ The content of messages is never parsed.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -23,12 +24,15 @@ from cluster.data.text.template_parser import ParsedPrompt, TemplateParser
 from cluster.errors import InvalidInput
 from cluster.types import ChatWithTools, ForeignTemplate, Message
 
+logger = logging.getLogger(__name__)
+
 POLICY = "policy"
 """The name of the policy's template in `Score.retemplated`."""
 CACHED_PROMPTS = 64
 """How many parsed prompts are kept, since the responses to one prompt arrive together."""
 MAX_HEADER_PIECES = 6
 _HEADER_PIECE = re.compile(r"<[^<>]{1,40}>|\w{1,20}|\s{1,4}|:")
+_ROLES = ("system", "user", "assistant")
 SET_POLICY = "set `policy` to the policy's Hub name or folder (engine.policy in a service)"
 
 
@@ -128,6 +132,9 @@ class TextReader:
         if self._own and (parsed := self._own.parse_prompt(prompt, is_target=True)):
             return self._from_own_template(parsed, prompt)
         if self.policy and self.policy.claims(prompt):
+            # A rollout's calls could not be read if the definitions stayed text.
+            if not self.policy.has_definitions(prompt) and (found := self._parse_variant(prompt)):
+                return found
             raise _build_policy_error(prompt)
         if not frames.begins_templated(prompt):
             return None
@@ -140,12 +147,13 @@ class TextReader:
     def read_text(self, text: str) -> Reading:
         """Read a text in which nothing marks where the response starts."""
         if self.policy and (parsed := self.policy.parse_text(text, self._is_shared)):
-            return _from_template(self.policy, parsed, POLICY).complete(parsed.rest)
+            prompt = _from_template(self.policy, parsed, POLICY)
+            return _drop_default_system(prompt, text).complete(parsed.rest)
         own = self._own
         # Mistral's template would read Llama-2's spaces as part of the response.
         is_llama2 = "[/INST] " in text and text.rstrip().endswith(" </s>")
         if own and not is_llama2 and (parsed := own.parse_text(text, is_target=True)):
-            prompt = self._from_own_template(parsed, text)
+            prompt = _drop_default_system(self._from_own_template(parsed, text), text)
             has_other_tools = prompt.tools == "unread" and not own.has_definitions(text)
             is_own = prompt.chat == parsed.chat and not has_other_tools
             rendered = own.complete_text(text, parsed) if is_own else None
@@ -160,13 +168,27 @@ class TextReader:
         framed = None if is_policys else marker and frames.parse_frames(text, self._frame, True)
         if framed:
             return _from_frame(framed).complete(framed.rest)
+        if is_policys and (variant := self._parse_variant(text, has_response=True)):
+            return variant.complete(variant.rest)
         if own and marker and _has_only_own(own, text) and (not is_policys or own.claims(text)):
             return Reading(own.close_text(text))
         if is_policys:
             raise _build_policy_error(text)
         if marker:
             raise _build_unknown_error(marker)
+        if own and text.endswith((*frames.PADDING_TOKENS, *frames.ANY_GENERATION.stops)):
+            _warn_about_unread_text()
         return Reading(text)
+
+    def _parse_variant(self, text: str, has_response: bool = False) -> _Prompt | None:
+        """Parse text that a trainer's own template wrote with the policy's markers."""
+        assert self.policy is not None
+        framed = frames.parse_frames(text, self._frame, has_response)
+        if framed is None or any(m["role"] not in _ROLES for m in framed.messages):
+            return None
+        _warn_about_variant(framed.template)
+        prompt, strip_stops = _from_frame(framed), self.policy.generation.strip_stops
+        return prompt._replace(read_response=lambda turn: prompt.read_response(strip_stops(turn)))
 
     def _from_own_template(self, parsed: ParsedPrompt, text: str) -> _Prompt:
         """Use the reward model's reading of a text that a related template may have written."""
@@ -179,6 +201,34 @@ class TextReader:
             chat=replace(parsed.chat, messages=messages),
             tools="unread" if frames.has_tool_definitions(messages) else prompt.tools,
         )
+
+
+def _drop_default_system(prompt: _Prompt, text: str) -> _Prompt:
+    """Remove another template's default system message, which LLaMA-Factory adds to its text."""
+    first, rest = list(prompt.chat.messages[:1]), prompt.chat.messages[1:]
+    if not (rest and first[0]["content"].strip()) or frames.strip_template_defaults(first, text):
+        return prompt
+    return prompt._replace(chat=replace(prompt.chat, messages=rest))
+
+
+@cache
+def _warn_about_variant(frame: str) -> None:
+    logger.warning(
+        "The chat template of `policy` did not write this text, so it is read with the built-in "
+        "frame %r. This is expected if the trainer has its own templates, as LLaMA-Factory does. "
+        "Otherwise, check `policy`.",
+        frame,
+    )
+
+
+@cache
+def _warn_about_unread_text() -> None:
+    logger.warning(
+        "A text ends with a policy's stop token, but no known template wrote it, so it is scored "
+        "as it was sent, without the model's chat template. If it is a chat, train with the "
+        "policy's own template and %s, or send messages.",
+        SET_POLICY,
+    )
 
 
 def _has_only_own(own: TemplateParser, text: str) -> bool:
@@ -206,6 +256,12 @@ def _from_frame(framed: frames.FramedPrompt) -> _Prompt:
 
 
 def _build_unknown_error(marker: str | None) -> InvalidInput:
+    if marker == frames.NO_SPECIAL_TOKENS:
+        return InvalidInput(
+            f"the text is a chat, but {marker}, so it cannot be read back into messages reliably; "
+            "decode the policy's text with its special tokens, send messages, or set "
+            "`engine.retemplate: never` to score every text as it was sent"
+        )
     return InvalidInput(
         f"the text was rendered with another model's chat template (detected by {marker}) and "
         f"cannot be read back into messages reliably; {SET_POLICY}, send messages, or set "

@@ -22,6 +22,7 @@ from cluster.data.text.generation import (
     strip_empty_reasoning,
     strip_trailing,
 )
+from cluster.data.text.plain_dialogues import Dialogue, parse_dialogue
 from cluster.data.text.reasoning import HARMONY_ANSWER, REASONING_TAGS, tag_pattern
 from cluster.types import ForeignTemplate, Message
 
@@ -132,7 +133,7 @@ The lookbehind avoids quadratic time on long runs of whitespace.
 _CHATML_MARKS = ("<|im_start|>", "<|im_end|>", "<|im_sep|>")
 _CHATML_DEFAULTS = (
     r"\AYou are Qwen, created by Alibaba Cloud\. You are a helpful assistant\.\Z"
-    r"|\AYou are a helpful AI assistant named SmolLM, trained by Hugging Face\Z"
+    r"|\AYou are a helpful AI assistant named SmolLM, trained by Hugging Face\.?\Z"
     r"|\AYou are (?:a helpful function-calling AI assistant\."
     r"|O(?:LM|lm)o, a helpful [^\n]{0,60}? built by Ai2\.)"
     r"(?: Your date cutoff is [^\n]{0,80}?huggingface\.co/allenai\.)?"
@@ -299,6 +300,8 @@ _PLAIN = re.compile(
 """Matches a dialogue in a template without special tokens, such as `User: ... Assistant:`."""
 _STRIPPED = re.compile(r"\s*(?>(?:system\n.*?)?user\n).*(?:assistant|\nmodel)(?:\n|\Z)", re.DOTALL)
 """A chat that was decoded without special tokens, whose roles look like ordinary words."""
+NO_SPECIAL_TOKENS = "its special tokens were removed"
+"""Stands in for the marker of such a chat."""
 _ROLES = {"model": "assistant", "chatbot": "assistant", "developer": "system"}
 _ROLES |= {"inst": "user", "/inst": "assistant", "human": "user"}
 _ROLES |= {"instruction": "user", "response": "assistant"}
@@ -329,7 +332,21 @@ def find_template_marker(text: str) -> str | None:
         return marker.group()
     if plain := _PLAIN.match(text):
         return plain[1]
-    return "its special tokens were removed" if _STRIPPED.match(text) else None
+    if _find_dialogue(text):
+        return "its role names"
+    return NO_SPECIAL_TOKENS if _STRIPPED.match(text) else None
+
+
+def _find_dialogue(text: str) -> Dialogue | None:
+    preamble = re.match(_BEGINNING, text)
+    assert preamble is not None
+    body = text[preamble.end() :]
+    dialogue = parse_dialogue(body)
+    if dialogue is None or dialogue.frame == "transcript":
+        return dialogue
+    # A message in another template may quote these words.
+    marks = {*list_markers(body), first_token(text)} - {None}
+    return dialogue if all(str(mark).startswith("A chat") for mark in marks) else None
 
 
 def list_markers(text: str) -> list[str]:
@@ -362,6 +379,8 @@ def begins_templated(text: str) -> bool:
         is_header = "[/INST]" in ending[0] or _NAMES_ASSISTANT.search(text[-64:])
         if is_header and _GLUED_MARK.search(text):
             return True
+    if text.startswith("System: ", preamble.end()) and (dialogue := _find_dialogue(text)):
+        return dialogue.rest == ""
     plain = _PLAIN.match(text) or _STRIPPED.match(text)
     prefills = ("", "<think>", "<think></think>")
     return plain is not None and "".join(text[plain.end() :].split()) in prefills
@@ -416,6 +435,11 @@ def parse_frames(
         template: The only frame to try. By default, all are tried.
         has_response: Whether the text ends with a response, which could imitate plain-word markers.
     """
+    dialogue = _find_dialogue(text)
+    is_read = dialogue and dialogue.rest is not None and template in (None, dialogue.frame)
+    plain = FramedPrompt(*dialogue) if dialogue and is_read else None
+    if plain and plain.template == "transcript":  # That frame would keep the EOS tokens as text.
+        return plain
     candidates: list[FramedPrompt] = []
     for name, markup in _MARKUP_BY_TEMPLATE.items():
         if template not in (None, name) or markup.marks[0] not in text:
@@ -429,7 +453,7 @@ def parse_frames(
         (*((m["role"], m["content"].strip()) for m in each.messages), (each.rest or "").strip())
         for each in candidates
     }
-    return candidates[0] if len(distinct) == 1 else None
+    return candidates[0] if len(distinct) == 1 else plain
 
 
 def strip_template_defaults(messages: list[Message], text: str | None = None) -> list[Message]:
