@@ -258,9 +258,10 @@ def _from_frame(framed: frames.FramedPrompt) -> _Prompt:
 def _build_unknown_error(marker: str | None) -> InvalidInput:
     if marker == frames.NO_SPECIAL_TOKENS:
         return InvalidInput(
-            f"the text is a chat, but {marker}, so it cannot be read back into messages reliably; "
-            "decode the policy's text with its special tokens, send messages, or set "
-            "`engine.retemplate: never` to score every text as it was sent"
+            f"the text was rendered with another model's chat template, but {marker}, so it "
+            "cannot be read back into messages reliably; decode the policy's text with its special "
+            "tokens, send messages, or set `engine.retemplate: never` to score every text as it "
+            "was sent"
         )
     return InvalidInput(
         f"the text was rendered with another model's chat template (detected by {marker}) and "

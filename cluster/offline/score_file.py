@@ -20,6 +20,7 @@ from cluster.data.files.jsonl import (
     to_json_line,
 )
 from cluster.data.files.reader import usable_rows
+from cluster.data.files.recorded_ids import describe_skipped, has_recorded_ids
 from cluster.data.results import Scorer, raise_retryable
 from cluster.errors import ConfigError, RewardError
 from cluster.offline.identity import ScorerIdentity, pin_scorer
@@ -57,6 +58,7 @@ class ScoreReport(Stored):
         made_by: The name, revision and numerics mode of the model that scored.
         scoring_version: The version of the scoring code, which increases when a release changes
             some rewards.
+        n_skipped: The number of recorded rows of token ids, which get an error but are not bad.
     """
 
     info: ModelInfo | None
@@ -69,6 +71,7 @@ class ScoreReport(Stored):
     bad: list[str] = field(default_factory=list)
     made_by: Mapping[str, str] = field(default_factory=dict)
     scoring_version: int = 1
+    n_skipped: int = 0
 
     def add_row(self, row: ScoredRow) -> None:
         """Add a scored row to the report's counts.
@@ -76,6 +79,9 @@ class ScoreReport(Stored):
         A preference pair counts as correctly ranked only if `chosen` has a strictly higher reward.
         """
         self.n_rows += 1
+        if has_recorded_ids(row.value):
+            self.n_skipped += 1
+            return
         self.n_bad += bool(row.errors)
         self.bad += [f"line {row.number}: {e.message} [{e.code}]" for e in row.errors]
         if row.error is None and "chosen_reward" in row.value:
@@ -87,6 +93,7 @@ class ScoreReport(Stored):
         shown = self.bad[:MAX_LISTED_ERRORS]
         if len(self.bad) > len(shown):
             shown.append(f"... and {len(self.bad) - len(shown)} more errors; see the output rows")
+        shown += describe_skipped(self.n_skipped)
         total = (
             f"{format_count(self.n_rows, 'row')} ({self.n_bad} bad), {self.n_tokens:,} tokens in "
             f"{self.seconds:.1f} s ({self.n_tokens / max(self.seconds, 1e-9):,.0f} tokens/s)"

@@ -122,7 +122,8 @@ def score_rows(
             pending.append((row, query))
             n_conversations += len(query.conversations) if isinstance(query, RowQuery) else 0
         if sends_groups:
-            ids += [f"line {members[0].number}"] * len(members)
+            name = f"line {members[0].number}"  # A line of ms-swift's log has several rows.
+            ids += [f"{name}, row {len(ids)}" if name in ids else name] * len(members)
         if n_conversations >= window or len(pending) >= window:
             yield from flush()
             pending, n_conversations, ids = [], 0, []

@@ -27,12 +27,14 @@ from cluster.data.files.reader import usable_rows
 from cluster.data.files.recorded_ids import describe_skipped, has_recorded_ids
 from cluster.data.files.row_reports import make_report
 from cluster.data.files.saved_tools import call_queries
+from cluster.data.files.trainer_logs import STEP_COLUMNS, find_logged_rollout
 from cluster.data.group_ids import hash_prompt
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, Sample
 from cluster.data.serialized import deserialize
 from cluster.errors import InvalidInput, RewardError, escape_controls
 from cluster.offline.agreement import AgreementTable, StepKey
+from cluster.offline.logged_rewards import check_sums, find_log_without_total, read_logged_part
 from cluster.offline.plurals import format_count
 from cluster.offline.score_file import MAX_LISTED_ERRORS, check_backend, open_scorer
 from cluster.offline.scorers import DEFAULT_TIMEOUT_S
@@ -112,8 +114,8 @@ def rescore_file(
 ) -> SecondOpinion:
     """Write every row of `source` to `out` with a second reward, and compare the two.
 
-    `by` names a component of the stored reward to compare instead of the total. `score_file`
-    documents the other arguments and the errors.
+    `by` names a component of the stored reward, or a column of a trainer's log, to compare instead
+    of the total. `score_file` documents the other arguments and the errors.
     """
     check_backend(config, app, url, fields)
     check_writable(out)
@@ -122,7 +124,7 @@ def rescore_file(
     scorer = open_scorer(config, app, url, api_key, patience_s, adapter, on_tokens)
     opinion = SecondOpinion(scorer.identity.model or app or url or "")
     with row_writer(out) as sink:
-        for window in _split_into_windows(rows, parse):
+        for window in _split_into_windows(rows if by else check_sums(rows), parse):
             parsed = [each for _, each in window if isinstance(each, _Parsed)]
             options: dict[str, Any] = {}
             if scorer.info is None and any(row for each in parsed for row in each.fields):
@@ -151,15 +153,14 @@ def _parse_row(
     row = _restore_cells(row, columns or {})
     query = ask_of(row, columns)
     n = len(query.conversations)
-    cells = [column(row, key) for key in query.keys]
-    if None in cells:
-        raise InvalidInput(
-            f"`{query.keys[cells.index(None)]}` is missing, so there is no reward to compare with; "
-            "run `reward-cluster score` on the file first"
-        )
-    stored = [one for cell in cells for one in (cell if isinstance(cell, list) else [cell])]
-    if by is not None:
-        stored = read_rewards(row, by)
+    if by is None and (log := find_log_without_total(row)):
+        stored: list[Any] = [log.total]
+        if column(row, "reward") is None:
+            row = {**row, "reward": log.total}  # The console reads it.
+    elif by is not None and find_logged_rollout(row) and not _has_component(row, by):
+        stored = [read_logged_part(row, by)]
+    else:
+        stored = _read_stored(row, query, by)
     if len(stored) != n:
         raise InvalidInput(f"the row has {n} responses but {len(stored)} rewards; score it again")
     rewards = [None if one is None else check_reward(one, i) for i, one in enumerate(stored)]
@@ -171,10 +172,30 @@ def _parse_row(
     return _Parsed(row, query, rewards, list(fields))
 
 
+def _has_component(row: Mapping[str, Any], name: str) -> bool:
+    return not isinstance(catch_invalid(read_rewards, row, name), InvalidInput)
+
+
+def _read_stored(row: Mapping[str, Any], query: RowQuery, by: str | None) -> list[Any]:
+    """Return the rewards that `score`, `annotate` or a recording wrote."""
+    cells = [column(row, key) for key in query.keys]
+    if None in cells:
+        raise InvalidInput(
+            f"`{query.keys[cells.index(None)]}` is missing, so there is no reward to compare with; "
+            "run `reward-cluster score` on the file first"
+        )
+    if by is not None:
+        return read_rewards(row, by)
+    return [one for cell in cells for one in (cell if isinstance(cell, list) else [cell])]
+
+
 def _restore_cells(row: Mapping[str, Any], columns: Columns) -> dict[str, Any]:
     """Restore what a CSV file stores as text or as null: rewards, lists and empty responses."""
     restored = dict(row)
     keys = {normalize_name(key): key for key in row}
+    log = find_logged_rollout(row)
+    if log and row[log.response] is None and any(isinstance(row[k], str) for k in log.rewards):
+        restored[log.response] = ""
     for name, response in _RESPONSE_FIELDS.items():
         if not isinstance(cell := column(row, name), str):
             continue
@@ -250,10 +271,12 @@ def _add_errors(
 
 def _find_step(row: Mapping[str, Any]) -> StepKey:
     """Rows that hold different selections of a run's rewards are compared separately."""
-    run = " ".join(text for key in ("run", "selection") if isinstance(text := row.get(key), str))
-    for unit in ("step", "burst"):
-        if (text := str(row.get(unit)).removesuffix(".0")).isdecimal() and len(text) < 20:
-            return StepKey(run, unit, int(text))
+    names = (column(row, key) for key in ("run", "selection"))
+    run = " ".join(name for name in names if isinstance(name, str))
+    for name in (*STEP_COLUMNS, "burst"):
+        text = str(row.get(name, column(row, name))).strip().removesuffix(".0")
+        if text.isdecimal() and len(text) < 20:
+            return StepKey(run, "burst" if name == "burst" else "step", int(text))
     return StepKey("", "", None)
 
 

@@ -28,7 +28,7 @@ def test_only_tools_that_nobody_asked_for_are_omitted(tmp_path, command, key):
     assert "leaves out `tools`" in json.dumps(asked)
 
 
-@pytest.mark.parametrize("command", ["rescore", "pairs", "select"])
+@pytest.mark.parametrize("command", ["score", "rescore", "pairs", "select"])
 async def test_recorded_token_ids_are_skipped_with_one_notice(monkeypatch, tmp_path, command):
     job = Watched(monkeypatch, tmp_path / "samples")
     for step, chats in enumerate([[[20, 21], [20, 22]]] * 2 + [[("Q", "A"), ("Q", "B")]]):

@@ -29,7 +29,6 @@ from typing import Any
 
 from cluster._moved import moved_names
 from cluster.data.conversation import make_user_message
-from cluster.data.decoded_turns import roles_alternate, split_decoded_turns
 from cluster.data.files.columns import (
     CONTEXT_COLUMNS,
     GENERATION_COLUMNS,
@@ -55,10 +54,11 @@ from cluster.data.files.row_messages import (
     prompt_messages,
     to_messages,
 )
+from cluster.data.files.trainer_logs import find_logged_rollout, read_logged_texts
 from cluster.data.responses_api import unpack_row
 from cluster.data.sample import is_pair, with_tools
 from cluster.data.serialized import deserialize
-from cluster.data.text.frames import ANY_GENERATION, begins_templated, strip_template_defaults
+from cluster.data.text.frames import ANY_GENERATION, begins_templated
 from cluster.data.text.generation import THINK
 from cluster.data.text.reasoning import HARMONY_ANSWER, REASONING_TAGS
 from cluster.data.trainer_messages import convert_messages, find_saved_tools, get_message_fields
@@ -194,7 +194,7 @@ def _reject_reference(row: Mapping[str, Any], columns: Columns, scored: str) -> 
     That is the case if its name, `scored`, is one such as `answer`, and another column has a name
     that suggests model output, such as `prediction`.
     """
-    if scored not in _MAYBE_REFERENCE or _is_verl_dump(row):
+    if scored not in _MAYBE_REFERENCE or find_logged_rollout(row):
         return
     excluded = {scored, *map(normalize_name, [*columns, *columns.values()])}
     for key, value in row.items():
@@ -255,31 +255,6 @@ def find_reference_columns(row: Mapping[str, Any], query: RowQuery) -> set[str]:
     return present.intersection(_MAYBE_REFERENCE) - {query.column}
 
 
-def _is_verl_dump(fields: Mapping[str, Any]) -> bool:
-    has_texts = all(isinstance(fields.get(name), str) for name in ("input", "output"))
-    return has_texts and "step" in fields and ("gts" in fields or "score" in fields)
-
-
-def _parse_verl_dump(prompt: str, response: str) -> dict[str, Any]:
-    """Parse a row of a verl rollout dump, whose text was decoded without special tokens.
-
-    Returns:
-        The prompt's messages as `input` and the response as `output`, or an empty dict if the
-            prompt cannot be split into turns.
-    """
-    turns = split_decoded_turns(prompt)
-    dialogue = turns[1:] if turns and turns[0]["role"] == "system" else turns
-    if len(dialogue) < 2 or not roles_alternate(dialogue):
-        return {}
-    if "user\n<tool_response>" in response:
-        raise InvalidInput(
-            "`output` of this verl rollout contains several turns that cannot be separated "
-            "reliably; provide the conversation as `messages`"
-        )
-    *messages, prefill = strip_template_defaults(turns)
-    return {"input": messages, "output": prefill["content"] + response}
-
-
 def _strip_end_tokens(conversation: Conversation) -> Conversation:
     """Remove trailing end-of-turn tokens from the last assistant message of a list of messages."""
     if not isinstance(conversation, list) or conversation[-1]["role"] != "assistant":
@@ -338,10 +313,13 @@ def _collect_fields(row: Mapping[str, Any], columns: Columns) -> dict[str, Any]:
     `columns` is the user's `--columns` mapping. A column that it maps to a field, such as `prompt`,
     replaces every column that would otherwise be recognized as that field.
     """
+    log = find_logged_rollout(row)
+    row = {**row, **read_logged_texts(row, log)} if log else row
     fields: dict[str, Any] = {}
     for key, value in row.items():
         name = normalize_name(key)
-        if is_null_cell(value, name):
+        # A reward function may have any name, such as `context`.
+        if is_null_cell(value, name) or (log and log.rewards.get(key) is not None):
             continue
         if fields.setdefault(name, value) != value and any(
             name in names for names in NAMES.values()
@@ -350,9 +328,6 @@ def _collect_fields(row: Mapping[str, Any], columns: Columns) -> dict[str, Any]:
                 f"two columns with different values both normalize to the name `{name}`; remove "
                 "one of them"
             )
-    if _is_verl_dump(row):
-        parsed = _parse_verl_dump(row["input"], row["output"])
-        row, fields = {**row, **parsed}, fields | parsed
     for name, source in columns.items():
         if source and source not in row:
             raise InvalidInput(

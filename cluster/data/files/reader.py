@@ -29,6 +29,7 @@ from cluster.data.files.arrow_rows import build_row_decoder
 from cluster.data.files.columns import NAMES, normalize_name
 from cluster.data.files.input_files import InputFile, find_input
 from cluster.data.files.jsonl import BrokenRow, Row, to_json_line
+from cluster.data.files.trainer_logs import LISTS_STEPS, split_step
 from cluster.data.limits import MAX_PARSED_NESTING, is_too_deep, make_nesting_error
 from cluster.data.trainer_messages import without_nulls
 from cluster.errors import ConfigError, InvalidInput, install_hint
@@ -218,13 +219,36 @@ def _named_rows(
             empty = False
             continue
         try:
-            for position, raw in _file_rows(file):
+            for position, raw in _split_log_lines(_file_rows(file)):
                 empty = False
                 yield file.name, position, raw
         except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
             raise InvalidInput(f"{file.name} cannot be read: {error}") from error
     if empty:
         raise InvalidInput(f"{source} has no rows")
+
+
+def _split_log_lines(rows: Iterable[NumberedRow]) -> Iterator[NumberedRow]:
+    """Replace each line of ms-swift's log by its rows, which share its number."""
+    previous = None
+    for position, raw in rows:
+        if (split := _split_log_line(raw)) is None:
+            yield position, raw
+        elif raw != previous:  # It logs the last step again when training ends.
+            yield from ((position, row) for row in split)
+        previous = raw
+
+
+def _split_log_line(raw: RawRow) -> Sequence[RawRow] | None:
+    if isinstance(raw, bytes) and LISTS_STEPS.search(raw):
+        row = _parse_raw(0, raw)
+        value = row.value if isinstance(row, Row) else None
+    else:
+        value = raw if isinstance(raw, dict) else None
+    try:
+        return split_step(value) if value else None
+    except InvalidInput as error:
+        return [BrokenRow(0, json.dumps(value, default=repr), error.message)]
 
 
 def _file_rows(file: InputFile) -> Iterator[NumberedRow]:
