@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from cluster.data.conversation import Reader
+from cluster.data.conversation import Reader, check_messages
 from cluster.data.files.columns import CONTEXT_COLUMNS, REASONING_COLUMNS, column
 from cluster.data.files.formats import ask_of
 from cluster.data.files.groups import (
@@ -86,6 +86,7 @@ def _parse_part(row: Row, component: str | None) -> _Part:
     messages = chat.messages if isinstance(chat, ChatWithTools) else chat
     if not isinstance(messages, list) or not any(m["role"] == "assistant" for m in messages[1:]):
         raise InvalidInput("`messages` must be a list of messages with a prompt and a response")
+    check_messages(messages)  # The trainers that read the output would ignore media.
     if component is not None:
         reward = read_rewards(row.value, component)[0]
     start = count_opening(messages)
