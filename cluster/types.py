@@ -366,7 +366,7 @@ class Component(Stored):
         source: What produced the value, such as `rule math` for the built-in math rule.
         code: The error code, or "" if there is a value.
         message: The error message, or "" if there is a value.
-        parts: The scores of a judge's rubric criteria, by name.
+        parts: The scores of a judge's rubric criteria, or a function's other numbers, by name.
         sample_fault: Whether the sample, rather than the service, caused the error. None uses the
             default of the error class for `code`.
         substitute: The configured fallback reward (`if_failed`) that the total uses in place of
@@ -421,7 +421,7 @@ class Score(Stored):
         components: For a composite reward, the value or error of each reward in the total, by name.
         scoring_version: The `SCORING_VERSION` of the code that computed the reward.
         unrouted: Names of the reward components that were skipped, because the `total.routes`
-            setting does not assign them to this sample.
+            setting does not assign them to this sample, or their function returned None.
         turn_rewards: The reward after each assistant turn, if the call set `per_turn`.
         encoder: The `ModelInfo.encoder` of the model that scored, or "" if it is not reported.
         head_settings: The `ModelInfo.head_settings` of the model that scored.

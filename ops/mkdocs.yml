@@ -71,6 +71,7 @@ nav:
       - Environments and versions: reference/environments.md
   - Reward reference:
       - Composite reward settings: reference/rewards.md
+      - Trainers' functions: reference/functions.md
       - Rules: reference/rules.md
       - Judge formats: reference/judges.md
       - Text from a policy: reference/policy-text.md

@@ -21,11 +21,11 @@ from cluster.types import Component
 
 CLASSES = all_error_classes()
 SAMPLE_FAULT_CODES = {"too_long", "scoring_failed"}
-MASKED_CODES = {*SAMPLE_FAULT_CODES, "invalid_input", "empty_input", "not_finite"}
+MASKED_CODES = {*SAMPLE_FAULT_CODES, "invalid_input", "empty_input", "not_applicable", "not_finite"}
 
 
 def test_every_class_has_a_unique_code_and_an_http_error_status():
-    assert len({cls.code for cls in CLASSES}) == len(CLASSES) == 19
+    assert len({cls.code for cls in CLASSES}) == len(CLASSES) == 20
     assert all(400 <= cls.http_status < 600 for cls in CLASSES)
     retryable = {cls.code for cls in CLASSES if cls.retryable}
     assert retryable == {"overloaded", "not_ready", "revision_changed"}

@@ -11,6 +11,7 @@ from annotated_types import Ge, Interval
 from cluster.config.judges import JudgeConfig
 from cluster.config.loader import STRICT, Positive, Text
 from cluster.config.rules import RuleConfig
+from cluster.credentials import protect
 from cluster.types import Stored
 
 Reward = Annotated[float, Interval(ge=-1e6, le=1e6)]
@@ -35,7 +36,8 @@ class RewardConfig(Stored):
     rule: RuleConfig | None = None
     """Compute the reward with a built-in rule."""
     call: Text | None = None
-    """Compute the reward with a Python function, given as `package.module:function`."""
+    """Compute the reward with a Python function, given as `package.module:name` or
+    `path/to/file.py:name`. It may be written for verl, TRL, ms-swift, slime or OpenRLHF."""
     judge: JudgeConfig | None = None
     """Compute the reward with an LLM judge."""
     weight: Reward = 1.0
@@ -67,6 +69,15 @@ class RewardConfig(Stored):
     """What a model or judge does with a sample that has images, video or audio. `refuse` gives the
     sample an error, and `ignore` scores its text alone. `send` shows the images to a judge on a
     server. Rules and functions always get the text."""
+    kwargs: Mapping[str, Any] | None = None
+    """Keyword arguments of the function, or of the class or factory that creates it. For ms-swift
+    and slime, they are the attributes of `args`."""
+    group: bool = False
+    """Call a batch function with all responses of a group, because it compares them. By default,
+    each of its batches has one response."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "kwargs", protect(self.kwargs))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

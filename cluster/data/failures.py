@@ -22,6 +22,7 @@ from cluster.errors import (
     ConfigError,
     EmptyInput,
     InvalidInput,
+    NotApplicable,
     NotFinite,
     RewardError,
     ScoringFailed,
@@ -115,7 +116,7 @@ _UNFLAGGED_SAMPLE_FAULTS = re.compile(
 
 Its errors have no `sample_fault`, and nothing else in them tells that release from later ones.
 """
-_SINGLE_SAMPLE_CODES = (InvalidInput.code, EmptyInput.code, NotFinite.code)
+_SINGLE_SAMPLE_CODES = (InvalidInput.code, EmptyInput.code, NotApplicable.code, NotFinite.code)
 """Errors that come from one sample's content. A missing field or adapter has another code."""
 _FUNCTION_SOURCES = ("rule ", "call ")
 

@@ -12,7 +12,7 @@ from cluster.data.failures import (
     find_working_functions,
     is_sample_fault,
 )
-from cluster.errors import ConfigError, InvalidInput, RewardError, error_of
+from cluster.errors import ConfigError, InvalidInput, NotApplicable, RewardError, error_of
 from cluster.types import Conversation, Score
 
 Scorer = Callable[[Sequence[Conversation]], Sequence[Score | RewardError]]
@@ -79,7 +79,8 @@ def rewards_of(
         component: The name of one part of a composite reward, to return instead of the total. If
             that part failed and the service applied its `if_failed` setting, that value is used.
         unrouted: The value for a sample to which `component` does not apply, because the service's
-            `total.routes` setting selects other components for that kind of sample.
+            `total.routes` setting selects other components for that kind of sample, or because
+            its function returned None. None also stands for a total to which nothing applies.
         breaker: A circuit breaker, which disables `failed` while nearly all samples fail. Pass one
             to track the failure rate across calls. Otherwise it is measured over `results` alone.
 
@@ -92,7 +93,8 @@ def rewards_of(
     outcomes = {
         index: _select_reward(result, component)
         for index, result in enumerate(results)
-        if unrouted == "raise" or component not in result.unrouted
+        if (unrouted == "raise" or component not in result.unrouted)
+        and not (unrouted is None and isinstance(result, NotApplicable))
     }
     errors = {i: outcome for i, outcome in outcomes.items() if isinstance(outcome, RewardError)}
     working = find_working_functions(results) if errors else ()
@@ -127,8 +129,8 @@ def _select_reward(result: Score | RewardError, name: str | None) -> float | Rew
         if name in result.unrouted:
             return ConfigError(
                 f"the reward {name!r} was not computed, because the service's `total.routes` "
-                "setting selects other rewards for this sample; pass `unrouted=VALUE` to give "
-                "such samples a value"
+                "setting selects other rewards for this sample, or its function returned None; "
+                "pass `unrouted=VALUE` to give such samples a value"
             )
         if isinstance(result, RewardError) and not result.components:
             return result

@@ -12,6 +12,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from cluster.errors import InvalidInput, RewardError
+from cluster.integrations.function_inputs import ListOffers, score_with_offers, select_values
 from cluster.integrations.rendezvous import agree_to_exchange
 from cluster.types import Score
 
@@ -23,11 +24,13 @@ class Member(NamedTuple):
         conversation: What is scored.
         fields: Its dataset columns.
         prompt: A value that is equal for the members of a group.
+        offer: What the trainer would pass to its own reward function.
     """
 
     conversation: Any
     fields: Any
     prompt: Any
+    offer: Any = None
 
 
 def score_groups(
@@ -36,6 +39,7 @@ def score_groups(
     prompts: Sequence[Any],
     group_size: int,
     fields: Sequence[Any] | None = None,
+    offers: ListOffers | None = None,
     **options: Any,
 ) -> list[Score | RewardError]:
     """Return the results of this process's samples, scoring each group in one call.
@@ -50,7 +54,8 @@ def score_groups(
     """
     with failing_together(group_size):
         rows = fields or [None] * len(conversations)
-        members = [Member(*each) for each in zip(conversations, rows, prompts, strict=True)]
+        values = [*map(select_values, offers())] if offers else [{}] * len(conversations)
+        members = [Member(*each) for each in zip(conversations, rows, prompts, values, strict=True)]
     dist = _get_distributed()
     if dist is None or not agree_to_exchange(dist, len(members), group_size):
         _check_groups(members, group_size)
@@ -152,4 +157,5 @@ def _score(
     if members[0].fields is not None:
         options = options | {"fields": [member.fields for member in members]}
     groups = [i // size for i in range(len(members))]
-    return list(score([member.conversation for member in members], groups=groups, **options))
+    chats, offers = [each.conversation for each in members], [each.offer for each in members]
+    return score_with_offers(score, chats, lambda: offers, groups=groups, **options)

@@ -16,10 +16,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from cluster.data.results import Failed, catch_invalid
+from cluster.data.trainer_values import COMPLETION, TEXT
 from cluster.errors import InvalidInput
+from cluster.integrations.function_inputs import offer_columns
 from cluster.integrations.groups import failing_together, score_groups
 from cluster.integrations.loop_client import Results
 from cluster.integrations.media import attach_media, fetch_plan, select_media
@@ -78,7 +81,9 @@ class RewardCluster:
             chats = [add_tools(*pair) for pair in zip(chats, columns["tools"], strict=True)]
         chats = self._add_media(chats, columns)
         fields = select_batch_fields(columns, self.fields, len(completions))
-        return chats, build_call_options(self.component, fields, *get_trainer_progress(columns))
+        options = build_call_options(self.component, fields, *get_trainer_progress(columns))
+        given = {**columns, "messages": messages, TEXT: completions, COMPLETION: completions}
+        return chats, options | {"offers": partial(offer_columns, given, len(completions))}
 
     def _add_media(self, chats: list[Any], columns: Mapping[str, Any]) -> list[Any]:
         names = [n for n in MEDIA_COLUMNS if n not in self.ignore and columns.get(n) is not None]

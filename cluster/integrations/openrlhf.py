@@ -19,11 +19,14 @@ in a thread with three lists of length 1 and reads `rewards`, `scores` and `extr
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Literal
 
 from cluster.data.fields import label_fields
 from cluster.data.results import catch_invalid
 from cluster.data.text.query import split_query
+from cluster.data.trainer_values import PROMPT, QUERY, get_pair_values
+from cluster.integrations.function_inputs import Offer, offer_to
 from cluster.integrations.policy_text import find_converter, score_samples
 from cluster.integrations.service import (
     HookService,
@@ -91,8 +94,10 @@ def reward_func_of(
         is_service = service is None or isinstance(service, HookService)
         fields = rows if (is_service or label is not None) and any(rows) else None
         options = build_call_options(None, fields, phase=phase if is_service else None)
+        score = (service or hook_service()).score
+        options |= offer_to(score, partial(_list_offers, queries, prompts, labels, chats))
         converter = find_converter(policy)
-        results = score_samples((service or hook_service()).score, chats, converter, **options)
+        results = score_samples(score, chats, converter, **options)
 
         def column(name: str | None) -> Any:
             return torch.tensor(columns.select(results, failed, name), dtype=torch.float32)
@@ -105,3 +110,13 @@ def reward_func_of(
         }
 
     return reward_cluster
+
+
+def _list_offers(
+    queries: Sequence[str], prompts: Sequence[str], labels: Sequence[Any], chats: Sequence[Any]
+) -> list[Offer]:
+    rows = zip(queries, prompts, labels or [None] * len(queries), chats, strict=True)
+    return [
+        get_pair_values(chat) | {QUERY: query, PROMPT: prompt, "label": label}
+        for query, prompt, label, chat in rows
+    ]

@@ -132,5 +132,7 @@ class _Call:
         for name in ("fields", "groups"):
             if options.get(name) is not None and len(chats) < len(self._samples):
                 options[name] = [options[name][i] for i in chats]
+        if offers := options.get("offers"):
+            options["offers"] = lambda: [*map(offers().__getitem__, chats)]
         if chats:
             yield list(chats.values()), options

@@ -26,6 +26,7 @@ from cluster.data.results import Failed, rewards_of
 from cluster.errors import ConfigError, RewardError
 from cluster.integrations.call_merger import CallMerger
 from cluster.integrations.discovery import Discovery, is_app_served
+from cluster.integrations.function_inputs import FunctionInputs, ListOffers
 from cluster.integrations.loop_client import PerLoopClient, Results, get_default_adapter
 from cluster.integrations.policy_text import (
     Sample,
@@ -74,7 +75,8 @@ class RewardColumns:
         """
         breaker = self._breakers[component]
         if component is None:
-            return rewards_of(results, failed, breaker=breaker)
+            nothing: Failed = None if unrouted is None else "raise"  # Only None is not invented.
+            return rewards_of(results, failed, unrouted=nothing, breaker=breaker)
         return rewards_of(results, failed, component, unrouted=unrouted, breaker=breaker)
 
 
@@ -104,6 +106,8 @@ class HookService:
         self._connecting = threading.Lock()
         self._wait_log = WaitLog()
         self._discovery = Discovery(url, app, key)
+        self._client: Client | None = None
+        self.inputs = FunctionInputs(lambda: self._client)
         self._call: Callable[..., Results] | None = None
         self._async_call: Callable[..., Awaitable[Results]] | None = None
 
@@ -115,11 +119,14 @@ class HookService:
         """The converter for the policy's text, or None if the service is to read it."""
         return find_converter(self._policy)
 
-    def score(self, conversations: Sequence[Sample], **more: Any) -> Results:
+    def score(
+        self, conversations: Sequence[Sample], *, offers: ListOffers | None = None, **more: Any
+    ) -> Results:
         """Return a score or an error for each conversation, in order.
 
         Args:
             conversations: The conversations to score.
+            offers: Returns what the trainer would pass to its own reward function for each sample.
             **more: `fields` (extra data for each sample, such as a reference answer), `rewards`
                 (the names of the reward components to compute), `step` (the training step),
                 `phase` and `groups` (each sample's group id); see `RewardClient`.
@@ -132,18 +139,23 @@ class HookService:
                 if self._call is None:
                     find_converter(self._policy)
                     self._call = self._create_client()
-            results = score_samples(self._call, as_list(conversations), self.converter, **more)
+            send = partial(score_samples, self._call, as_list(conversations), self.converter)
+            results = self.inputs.score(send, offers, more) if offers else send(**more)
             self._wait_log.record(results)
         return results
 
-    async def score_async(self, conversations: Sequence[Sample], **more: Any) -> Results:
+    async def score_async(
+        self, conversations: Sequence[Sample], *, offers: ListOffers | None = None, **more: Any
+    ) -> Results:
         """Score like `score`, asynchronously. This can be called from any event loop."""
         with self._wait_log.waiting():
             call = self._async_call
             if call is None:
                 call = await asyncio.to_thread(self._connect_async)
-            samples = as_list(conversations)
-            results = await score_samples_async(call, samples, self.converter, **more)
+            send = partial(score_samples_async, call, as_list(conversations), self.converter)
+            results = await (
+                self.inputs.score_async(send, offers, more) if offers else send(**more)
+            )
             self._wait_log.record(results)
         return results
 
@@ -198,7 +210,8 @@ class HookService:
         return self._open(*self._discovery.find(read_patience_s()))
 
     def _create_client(self) -> Callable[..., Results]:
-        return partial(self.open_client().score, adapter=get_default_adapter())
+        self._client = self.open_client()
+        return partial(self._client.score, adapter=get_default_adapter())
 
     def _open(self, url: str | None, app: str, key: str | None) -> Client:
         """Create a blocking client, through which the wait log also learns the service's state."""
@@ -227,7 +240,7 @@ class HookService:
 
     def _create_async_client(self) -> Callable[..., Awaitable[Results]]:
         url, app, key = self._discovery.find(read_patience_s())
-        self._open(url, app, key)
+        self._client = self._open(url, app, key)
         if url is not None:
             merger = CallMerger(PerLoopClient(url, key, read_patience_s()).open)
         else:

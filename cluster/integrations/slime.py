@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import lru_cache, partial
 from itertools import pairwise
 from typing import Any, Literal
@@ -30,7 +30,9 @@ from cluster.data.rollout import (
     warn_about_replies,
 )
 from cluster.data.text.generation import THINK
+from cluster.data.trainer_values import PROMPT, SAMPLE, TEXT
 from cluster.errors import ConfigError
+from cluster.integrations.function_inputs import Offer, offer_to
 from cluster.integrations.media import Media, attach_media, fetch_plan, select_media
 from cluster.integrations.policy_text import POLICY_VARIABLE, Sample, find_converter
 from cluster.integrations.samples import build_conversation, select_fields
@@ -38,6 +40,11 @@ from cluster.integrations.service import HookService, build_call_options, hook_s
 from cluster.rewards.media import describe_unseen_media, log_unseen_media, may_need_media
 from cluster.serving.phase_mark import find_marked_phase, unwrap_label
 
+SENT_ATTRIBUTES = (
+    *("index", "group_index", "status", "response_length"),
+    *("tokens", "loss_mask", "rollout_log_probs"),
+)
+"""What a function in the service can read of a sample, besides its texts, label and metadata."""
 PROMPT_END_TOKENS = 64
 """How much of the prompt that the policy saw is decoded to find its prefill."""
 
@@ -93,6 +100,7 @@ def reward_func_of(
         phase = find_marked_phase(each.metadata for each in batch)
         phase = phase or find_marked_phase(each.label for each in batch)
         options = build_call_options(None, rows if any(rows) else None, phase=phase)
+        options |= offer_to(client.score_async, lambda: [*map(_offer, batch)])
         if batch is samples and getattr(args, "group_rm", False):
             options["groups"] = [0] * len(batch)
         results = await client.score_async(chats, **options)
@@ -104,6 +112,16 @@ def reward_func_of(
         return rewards if batch is samples else rewards[0]
 
     return reward_cluster
+
+
+def _offer(sample: Any) -> Offer:
+    label, metadata = unwrap_label(sample.label), sample.metadata
+    own = {name: getattr(sample, name) for name in SENT_ATTRIBUTES if hasattr(sample, name)}
+    if "status" in own:
+        own["status"] = getattr(own["status"], "value", own["status"])
+    columns = metadata if isinstance(metadata, Mapping) else {}
+    named = {"label": label, "metadata": metadata, TEXT: sample.response, PROMPT: sample.prompt}
+    return {"ground_truth": label, **columns, **named, SAMPLE: own}
 
 
 def _read_sample(args: Any, policy: str | None, sample: Any) -> Sample:

@@ -19,13 +19,15 @@ trl/experimental/online_dpo/online_dpo_trainer.py.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
 from cluster.data.failures import CircuitBreaker
 from cluster.data.results import Failed, Scorer, rewards_of
+from cluster.data.trainer_values import COMPLETION, PROMPT, TEXT
+from cluster.integrations.function_inputs import Offer, offer_columns, offer_to, score_with_offers
 from cluster.integrations.groups import failing_together, score_groups
 from cluster.integrations.progress import get_trainer_progress
 from cluster.integrations.samples import build_conversation, select_batch_fields
@@ -42,7 +44,9 @@ def reward_cluster(
         RewardError: A completion cannot be scored.
     """
     options = build_call_options(None, None, *get_trainer_progress(columns))
-    return list(rewards_of(hook_service().score(_build_chats(prompts, completions), **options)))
+    offers = partial(_list_offers, prompts, completions, columns)
+    results = hook_service().score(_build_chats(prompts, completions), offers=offers, **options)
+    return rewards_of(results, unrouted=None)
 
 
 async def reward_cluster_async(
@@ -75,13 +79,12 @@ class RewardFunc:
             progress = get_trainer_progress(columns)._asdict()
         accepted = {name: value for name, value in progress.items() if _accepts(self.score, name)}
         options = build_call_options(None, rows, **accepted)
+        options["offers"] = partial(_list_offers, prompts, completions, columns)
         if self.group_size:
-            results: Sequence[Any] = score_groups(
-                self.score, chats, prompts, self.group_size, **options
-            )
+            results = score_groups(self.score, chats, prompts, self.group_size, **options)
         else:
-            results = self.score(chats, **options)
-        return rewards_of(results, self.failed, breaker=self.breaker)
+            results = score_with_offers(self.score, chats, **options)
+        return rewards_of(results, self.failed, unrouted=None, breaker=self.breaker)
 
 
 class AsyncRewardFunc(partial[Any]):
@@ -139,11 +142,12 @@ async def _rewards_async(
         rows = select_batch_fields(columns, fields, len(prompts))
         client = service or hook_service()
         progress = get_trainer_progress(columns)
-    if not group_size:
-        return await client.rewards_async(chats, failed, component, rows, *progress)
-    # This blocks, so that all processes exchange their groups in the same order.
     options = build_call_options(component, rows, *progress)
-    results = score_groups(client.score, chats, prompts, group_size, **options)
+    offers = partial(_list_offers, prompts, completions, columns)
+    if group_size:  # This blocks, so that all processes exchange their groups in the same order.
+        results = score_groups(client.score, chats, prompts, group_size, offers=offers, **options)
+    else:
+        results = await client.score_async(chats, **offer_to(client.score_async, offers), **options)
     return client.columns.select(results, failed, component, unrouted=None)
 
 
@@ -236,6 +240,16 @@ def _accepts(score: Scorer, option: str) -> bool:
         return option in inspect.signature(score).parameters
     except (TypeError, ValueError):
         return False
+
+
+def _list_offers(
+    prompts: Sequence[Any], completions: Sequence[Any], columns: Mapping[str, Any]
+) -> list[Offer]:
+    data = {name: values for name, values in columns.items() if name != "environments"}
+    rows = offer_columns({**data, PROMPT: [*prompts], COMPLETION: [*completions]}, len(prompts))
+    return [
+        row | ({TEXT: row[COMPLETION]} if isinstance(row[COMPLETION], str) else {}) for row in rows
+    ]
 
 
 def _build_chats(prompts: Sequence[Any], completions: Sequence[Any]) -> list[Conversation]:

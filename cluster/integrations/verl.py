@@ -21,7 +21,7 @@ import logging
 import os
 import re
 from collections.abc import Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any, Literal, TypedDict, cast
 
 from cluster.data.decoded_turns import (
@@ -34,8 +34,10 @@ from cluster.data.decoded_turns import (
 from cluster.data.results import Failed, catch_invalid
 from cluster.data.rollout import warn_about_replies
 from cluster.data.sample import Sample
+from cluster.data.trainer_values import TEXT
 from cluster.errors import InvalidInput, RewardError
 from cluster.integrations.driver_variables import adopt_driver_variables
+from cluster.integrations.function_inputs import Offer
 from cluster.integrations.media import fetch_plan
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import build_conversation, select_fields
@@ -118,6 +120,9 @@ async def compute_score(
     chats = [catch_invalid(_build_chat, solution_str, extra_info, prompt_key, split_turns)]
     rows = _build_field_options(fields, [data_source], [ground_truth], [extra_info])
     options = build_call_options(None, None, *get_verl_progress(extra_info, extra_info))
+    options["offers"] = partial(
+        _list_offers, [data_source], [solution_str], [ground_truth], [extra_info]
+    )
     results = await service.score_async(chats, **rows, **options)
     if scores := _list_image_tag_scores(chats, results):
         await asyncio.to_thread(_warn_about_image_tag, service, scores)
@@ -157,6 +162,7 @@ def compute_score_batch(
     truths = [None] * len(solution_strs) if ground_truths is None else ground_truths
     rows = _build_field_options(fields, data_sources, truths, infos)
     options = build_call_options(None, None, phase=find_marked_phase(infos))
+    options["offers"] = partial(_list_offers, data_sources, solution_strs, truths, infos)
     results = service.score(chats, **rows, **options)
     if scores := _list_image_tag_scores(chats, results):
         _warn_about_image_tag(service, scores)
@@ -278,6 +284,14 @@ def _build_field_options(
         for source, truth, info in zip(sources, truths, infos, strict=True)
     ]
     return {"fields": [select_fields(sample, names) for sample in samples]}
+
+
+def _list_offers(*columns: Sequence[Any]) -> list[Offer]:
+    return [
+        {"label": truth, **(info or {}), TEXT: text}
+        | {"data_source": source, "ground_truth": truth, "extra_info": info}
+        for source, text, truth, info in zip(*columns, strict=True)
+    ]
 
 
 def _build_score_dicts(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -17,12 +18,17 @@ from weakref import WeakValueDictionary
 from cluster.data.converter import Converter, Reading
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import decode_by_author, read_masked_rollout, read_rollout
+from cluster.data.trainer_values import PROMPT, TEXT
+from cluster.data.verl_row import expand_verl_row
 from cluster.errors import InvalidInput
 from cluster.integrations.call_merger import MAX_ITEMS
+from cluster.integrations.function_inputs import Offer
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import select_fields
 from cluster.integrations.service import build_call_options, hook_service
 from cluster.serving.client.coalescer import Coalescer
+
+logger = logging.getLogger(__name__)
 
 
 async def _read_in_thread(readers: Sequence[Callable[[], Reading]]) -> list[Any]:
@@ -48,12 +54,14 @@ class RewardManager:
     Args:
         config: verl's config.
         tokenizer: The policy's tokenizer.
-        compute_score: Ignored, like verl's other arguments.
+        compute_score: Ignored, like verl's other arguments. Name your function in the service's
+            `rewards` instead.
     """
 
     def __init__(self, config: Any, tokenizer: Any, compute_score: Any = None, **_: Any) -> None:
         from cluster.engine.encoding.policy import build_policy_parser, find_stop_ids
 
+        _warn_about_unused_function(config["reward"])
         settings = config["reward"].get("reward_kwargs") or {}
         self._service = hook_service(*(settings.get(name) for name in ("url", "app", "key")))
         self._failed = settings.get("failed", "raise")
@@ -84,7 +92,7 @@ class RewardManager:
             given.get("extra_info"), given.get("tool_extra_fields"), given, self._is_synchronous
         )
         results = await self._service.score_async(
-            [chat], **build_call_options(None, rows, *progress)
+            [chat], offers=lambda: [self._offer(item)], **build_call_options(None, rows, *progress)
         )
         columns = {"score": None, **{name: name for name in self._components}}
         select = self._service.columns.select
@@ -111,11 +119,7 @@ class RewardManager:
                 "dataset, as verl's RLHFDataset does"
             )
         prompt, response = tensors["prompts"], tensors["responses"]
-        if "response_len" in columns:  # The agent loop pads both on the right, unlike their mask.
-            in_prompt, in_response = slice(columns["prompt_len"]), slice(columns["response_len"])
-        else:
-            mask = tensors["attention_mask"].bool()
-            in_prompt, in_response = mask[: len(prompt)], mask[len(prompt) :]
+        in_prompt, in_response = _find_tokens(item)
         seen, ids = self._decode(prompt[in_prompt].tolist()), response[in_response].tolist()
         messages = list(columns["raw_prompt"])
         # Only whole batches have this mask. The agent loop, which scores each rollout, omits it.
@@ -148,7 +152,37 @@ class RewardManager:
         return str(self._tokenizer.decode(ids, clean_up_tokenization_spaces=False))
 
     def _select_fields(self, columns: Mapping[str, Any]) -> dict[str, Any]:
-        info = {**(columns.get("extra_info") or {}), **(columns.get("tool_extra_fields") or {})}
-        truth = (columns.get("reward_model") or {}).get("ground_truth")
-        row = {**info, **columns, "extra_info": info, "ground_truth": truth}
-        return select_fields(row, self._fields)
+        return select_fields(expand_verl_row(columns), self._fields)
+
+    def _offer(self, item: Any) -> Offer:
+        """Return what verl's manager `naive` passes to a reward function, and the other columns."""
+        columns = item.non_tensor_batch
+        row, ids = expand_verl_row(columns), item.batch["responses"][_find_tokens(item)[1]].tolist()
+        row["extra_info"] |= {
+            "num_turns": columns.get("__num_turns__"),
+            "rollout_reward_scores": columns.get("reward_scores", {}),
+        }
+        text = partial(self._tokenizer.decode, ids, skip_special_tokens=True)
+        own = {TEXT: text, PROMPT: columns.get("raw_prompt"), "completion_ids": ids}
+        return {"label": row["ground_truth"], **row, **own}
+
+
+def _find_tokens(item: Any) -> tuple[Any, Any]:
+    """Return the indices of the prompt's and of the response's tokens, without padding."""
+    tensors, columns = item.batch, item.non_tensor_batch
+    if "response_len" in columns:  # The agent loop pads both on the right, unlike their mask.
+        return slice(columns["prompt_len"]), slice(columns["response_len"])
+    mask, n_prompt = tensors["attention_mask"].bool(), len(tensors["prompts"])
+    return mask[:n_prompt], mask[n_prompt:]
+
+
+def _warn_about_unused_function(reward: Mapping[str, Any]) -> None:
+    function = reward.get("custom_reward_function") or {}
+    if path := function.get("path"):
+        logger.warning(
+            "RewardManager does not call verl's custom_reward_function. To keep that reward, add "
+            "`call: '%s:%s'` to the service's `rewards`, with its reward_kwargs as `kwargs`. Then "
+            "remove reward.custom_reward_function.path.",
+            str(path).removeprefix("pkg://").removeprefix("file://"),
+            function.get("name") or "compute_score",
+        )

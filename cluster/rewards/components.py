@@ -19,6 +19,7 @@ from cluster.data.response import parse_response
 from cluster.data.results import catch_invalid, valid_items, with_errors
 from cluster.data.sample import Sample
 from cluster.errors import ConfigError, RewardError
+from cluster.rewards.function_calls import prepare_response, score_groups, to_result
 from cluster.rewards.groups import compare_lengths, form_groups
 from cluster.rewards.judge import Backend, Judge
 from cluster.rewards.judges.client import RecordUsage
@@ -86,6 +87,18 @@ class Components:
         judges = [each for each in self._backends.values() if isinstance(each, Judge)]
         await asyncio.gather(*(judge.check() for judge in judges))
 
+    def list_function_inputs(self) -> dict[str, list[str]]:
+        """Return which of a trainer's values each function needs, by its component's `source`."""
+        inputs: dict[str, list[str]] = {}
+        for name, source in self._sources.items():
+            if self._plan.rewards[name].call:
+                inputs[source] = sorted({*inputs.get(source, ()), *self._get_inputs(name)})
+        return inputs
+
+    def _get_inputs(self, name: str) -> Sequence[str]:
+        backend = self._backends[name]
+        return backend.inputs if isinstance(backend, WorkerPool) else ()
+
     def measure_progress(self) -> dict[str, tuple[float, bool]]:
         """Return the seconds since each component's last result, and whether it has work.
 
@@ -124,8 +137,10 @@ class Components:
 
         async def compute_component(name: str) -> None:
             indices = [i for i, question in enumerate(questions) if name in question.names]
+            inputs = self._get_inputs(name)
+            prepared = {i: prepare_response(responses[i], samples[i], inputs) for i in indices}
             selected, ids = (
-                [apply_media_setting(self._plan, name, samples[i], responses[i]) for i in indices],
+                [apply_media_setting(self._plan, name, samples[i], prepared[i]) for i in indices],
                 [groups[i] if groups else None for i in indices],
             )
             call = JudgeCall(deadline, priority, job, job_name, patience_s)
@@ -164,6 +179,8 @@ class Components:
         backend, valid = self._backends[name], valid_items(responses)
         if name not in self._plan.group_names:
             emit({i: e for i, e in enumerate(responses) if isinstance(e, RewardError)})
+        elif isinstance(backend, WorkerPool):
+            return await score_groups(backend, responses, ids, call.deadline)
         if isinstance(backend, WorkerPool):
             positions = [i for i, e in enumerate(responses) if not isinstance(e, RewardError)]
 
@@ -188,7 +205,7 @@ class Components:
 
     def _make_component(self, name: str, result: Result) -> Component:
         source, revision, settings = self._sources[name], "", ""
-        if isinstance(result, RewardError):
+        if isinstance(result := to_result(result), RewardError):
             return make_failed_component(source, result)
         if model := getattr(result, "model", None):
             model_name, revision, settings = model
@@ -212,9 +229,6 @@ class Components:
             return Judge(judge, count, self._host(judge, count))
         if config.rule is not None and config.rule.relative_length:
             return config.rule.relative_length
-        worker_config = WorkerConfig(
-            config.rule, config.call or "", config.timeout_s, config.memory_mib
-        )
-        workers = WorkerPool(worker_config, config.processes, note_result)
+        workers = WorkerPool(WorkerConfig.from_reward(config), config.processes, note_result)
         workers.warm_up()
         return workers

@@ -84,23 +84,33 @@ class RewardPlan:
             that have a certain value in one field.
         policy: The service's `engine.policy`, whose template reads text for rules and judges. It
             is not part of `id`.
+        takes_trainer_values: Whether the service has functions, and a release that can give them a
+            trainer's values.
     """
 
     rewards: Mapping[str, RewardConfig]
     total: TotalConfig
     policy: str | None = field(default=None, compare=False, repr=False)
+    takes_trainer_values: bool = field(default=False, compare=False, repr=False)
 
     @classmethod
     def from_config(cls, config: ClusterConfig) -> RewardPlan | None:
         """Return the composite reward that a service's config defines, or None if it has none."""
-        return cls(config.rewards, config.total, config.engine.policy) if config.rewards else None
+        if not config.rewards:
+            return None
+        has_functions = any(reward.call for reward in config.rewards.values())
+        return cls(config.rewards, config.total, config.engine.policy, has_functions)
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The id is sent along, because a release with other config fields would compute another.
         return (
             type(self),
             (PortablePickle(self.rewards), PortablePickle(self.total)),
-            {"id": self.id, "policy": self.policy},
+            {
+                "id": self.id,
+                "policy": self.policy,
+                "takes_trainer_values": self.takes_trainer_values,
+            },
         )
 
     @cached_property
@@ -192,7 +202,7 @@ class RewardPlan:
         return frozenset(
             name
             for name, c in self.rewards.items()
-            if (c.judge and c.judge.compare) or (c.rule and c.rule.relative_length)
+            if (c.judge and c.judge.compare) or (c.rule and c.rule.relative_length) or c.group
         )
 
     def get_weights(self, selection: RewardSelection) -> dict[str, float]:

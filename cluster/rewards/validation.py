@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from cluster.config import ClusterConfig, RewardConfig, TotalConfig
 from cluster.data.results import JUDGE_AS_REWARD_MESSAGE
 from cluster.errors import ConfigError
+from cluster.rewards.functions.loading import is_call_path
 from cluster.rewards.judges.checks import find_judge_problems
 from cluster.rewards.plan import RewardPlan, get_rule, needs_model
 from cluster.rewards.rules import PACKAGES, describe_missing_package, make_rule
@@ -85,13 +86,13 @@ def _find_reward_problems(name: str, config: RewardConfig) -> Iterator[str]:
             yield error.message
     if config.judge is not None:
         yield from find_judge_problems(config.judge)
-    if config.call is not None and not _is_import_path(config.call):
-        yield f"`call` must have the form package.module:function, got {config.call!r}"
-
-
-def _is_import_path(call: str) -> bool:
-    module, _, function = call.partition(":")
-    return function.isidentifier() and all(part.isidentifier() for part in module.split("."))
+    if config.call is not None and not is_call_path(config.call):
+        yield (
+            "`call` must have the form package.module:function or path/to/file.py:function, got "
+            f"{config.call!r}"
+        )
+    if config.call is None and (config.kwargs or config.group):
+        yield "`kwargs` and `group` apply only to a function; remove them, or set `call`"
 
 
 def _find_clip_problems(bounds: Iterable[float] | None) -> Iterator[str]:

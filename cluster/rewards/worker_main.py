@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import importlib
 import inspect
-import math
 import os
 import resource
 import signal
@@ -21,17 +19,17 @@ from multiprocessing.connection import Connection
 from socket import gaierror
 from typing import Any
 
-from cluster.config import RuleConfig
-from cluster.data.fields import LABEL_FIELDS
+from cluster.config import RewardConfig, RuleConfig
 from cluster.data.response import Response
 from cluster.errors import (
     ConfigError,
-    IncompleteInput,
     NotReady,
     RewardError,
     ScoringFailed,
     escape_controls,
 )
+from cluster.rewards.functions.binding import BoundFunction, bind_function
+from cluster.rewards.functions.outcomes import to_finite
 from cluster.rewards.result_pipe import send_result
 from cluster.rewards.rules import make_rule
 
@@ -55,22 +53,30 @@ class WorkerConfig:
     """What a reward subprocess runs, and its time and memory limits.
 
     It runs the built-in `rule` if that is set. Otherwise it runs the Python function that `call`
-    names as `package.module:function`.
+    names, with the reward's `kwargs` and `group`.
     """
 
     rule: RuleConfig | None
     call: str
     timeout_s: float
     memory_mib: int
+    kwargs: Mapping[str, Any] | None = None
+    group: bool = False
+
+    @classmethod
+    def from_reward(cls, reward: RewardConfig) -> WorkerConfig:
+        """Return the config of a rule's or a function's workers."""
+        limits = reward.timeout_s, reward.memory_mib
+        return cls(reward.rule, reward.call or "", *limits, reward.kwargs, reward.group)
 
 
 def main(connection: Connection, parent: int) -> None:
     """Serve requests until the parent closes the connection or exits.
 
-    The worker first receives a `WorkerConfig`. It replies with a bool that tells whether its
-    results will arrive in order, or with a ConfigError. It then receives pairs of the extra seconds
-    for loading and responses by index, and sends one `IndexedResult` for each response. Standard
-    output and standard error are inherited from the parent.
+    The worker first receives a `WorkerConfig`. It replies with whether its results will arrive in
+    order and `BoundFunction.inputs`, or with a ConfigError. It then receives pairs of the extra
+    seconds for loading and responses by index, and sends one `IndexedResult` for each response.
+    Standard output and standard error are inherited from the parent.
     """
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
@@ -78,8 +84,10 @@ def main(connection: Connection, parent: int) -> None:
     config: WorkerConfig = connection.recv()
     send = partial(send_result, connection.fileno())
     try:
-        function: Callable[[Response], Any] = (
-            _load_function(config.call) if config.rule is None else make_rule(config.rule)
+        function, inputs = (
+            bind_function(config.call, config.kwargs, config.group)
+            if config.rule is None
+            else BoundFunction(make_rule(config.rule))
         )
     except ConfigError as error:
         send(error)
@@ -88,7 +96,7 @@ def main(connection: Connection, parent: int) -> None:
         limit = config.memory_mib * 2**20
         resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     is_async = inspect.iscoroutinefunction(function)
-    send(not is_async)
+    send((not is_async, inputs))
     if is_async:
         _AsyncCalls(function, config.timeout_s, send).serve(connection)
         return
@@ -103,7 +111,7 @@ def main(connection: Connection, parent: int) -> None:
 
 def _call_function(function: Callable[[Response], Any], response: Response) -> float | RewardError:
     try:
-        return _to_finite(function(response))
+        return to_finite(function(response))
     except BaseException as error:
         return _to_reward_error(error)
 
@@ -152,7 +160,7 @@ class _AsyncCalls:
         task = self._tasks[i]
         result: float | RewardError
         try:
-            result = _to_finite(await self._function(response))
+            result = to_finite(await self._function(response))
         except BaseException as error:
             if self._tasks.get(i) is not task:
                 return
@@ -217,78 +225,6 @@ def _is_outage(error: BaseException | None) -> bool:
     while error is not None and not isinstance(error, CONNECTION_ERRORS):
         error = error.__cause__ or error.__context__
     return error is not None
-
-
-def _to_finite(value: Any) -> float:
-    """Convert a function's return value to a finite float, or raise ScoringFailed."""
-    try:
-        number = math.nan if isinstance(value, str | bytes) else float(value)
-    except (TypeError, ValueError, OverflowError):
-        number = math.nan
-    if not math.isfinite(number):
-        what = repr(value) if isinstance(value, float) else f"a {type(value).__name__}"
-        raise ScoringFailed(
-            f"the reward function returned {what}, not a finite number; make it return a finite "
-            "float for every response"
-        ).blame_sample(False)
-    return number
-
-
-def _load_function(path: str) -> Callable[[Response], Any]:
-    """Import a reward function and wrap it to take a `Response`. Raises ConfigError."""
-    module, _, name = path.partition(":")
-    try:
-        function = getattr(importlib.import_module(module), name)
-    except Exception as error:
-        raise ConfigError(
-            f"the function {path!r} cannot be imported: {type(error).__name__}: {error}. The "
-            "module must be in the service's environment; check `runtime_env` and PYTHONPATH"
-        ) from None
-    if not callable(function):
-        raise ConfigError(
-            f"a reward's `call` setting must name a function, but {path!r} is a "
-            f"{type(function).__name__}"
-        )
-
-    try:
-        parameters = dict(inspect.signature(function).parameters)
-    except ValueError:  # compiled functions may have no signature
-        parameters = {}
-    required = {
-        name
-        for name, p in parameters.items()
-        if p.default is p.empty and p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)
-    }
-    if hasattr(function, "__wrapped__"):  # a decorator may supply arguments
-        required.clear()
-    takes_any = not parameters or any(p.kind is p.VAR_KEYWORD for p in parameters.values())
-    unwanted = set() if takes_any else {*LABEL_FIELDS} - parameters.keys()
-
-    def build_arguments(response: Response) -> Mapping[str, Any]:
-        if taken := response.fields.keys() & {"messages", "response"}:
-            raise IncompleteInput(
-                f"the field name {min(taken)!r} is reserved for an argument of reward functions; "
-                "rename the field"
-            )
-        given = {"messages": response.messages, "response": response.text, **response.fields}
-        if "parsed" in parameters:
-            given.setdefault("parsed", response)
-        if missing := required - given.keys():
-            raise IncompleteInput(
-                f"the row has no field {min(missing)!r}, which {path} requires; pass it in "
-                f"`fields`, or with `--field {min(missing)}` on the command line"
-            )
-        if all(name in given for name in LABEL_FIELDS):  # Trainers send their label unasked.
-            return {name: value for name, value in given.items() if name not in unwanted}
-        return given
-
-    if inspect.iscoroutinefunction(function):
-
-        async def call_async(response: Response) -> Any:
-            return await function(**build_arguments(response))
-
-        return call_async
-    return lambda response: function(**build_arguments(response))
 
 
 if __name__ == "__main__":

@@ -50,6 +50,7 @@ class WorkerProcess:
 
     Attributes:
         in_order: Whether the worker scores responses one after another, rather than concurrently.
+        inputs: The names of the trainer's values that the function needs.
         died: Whether the process exited unexpectedly or ran out of memory.
         killed: Whether the process has been killed and must be replaced.
         was_busy: Whether a rule that timed out had used the CPU for over half of its time limit.
@@ -98,7 +99,7 @@ class WorkerProcess:
         if isinstance(handshake, RewardError):
             self.kill()
             raise handshake
-        self.in_order = bool(handshake)
+        self.in_order, self.inputs = handshake
         if config.rule is None:
             first_call = first_call or FirstCall()
             self._limits = FunctionLimits(self._process.pid, config.memory_mib, first_call)

@@ -73,6 +73,7 @@ class WorkerPool:
         self._config, self._n_processes = config, processes
         self._start_process = partial(WorkerProcess, config, on_result, FirstCall())
         self._shared: list[SharedWorker] = []
+        self.inputs: Sequence[str] = ()
         self._threads = ThreadPoolExecutor(processes, thread_name_prefix="rewards")
         self._local = local()
         self._recent: deque[tuple[float, Response]] = deque(maxlen=CONTROL_WINDOW)
@@ -82,7 +83,9 @@ class WorkerPool:
         self._threads.submit(self._start_first_process).result()
 
     def _start_first_process(self) -> None:
-        if not (process := self._get_process()).in_order:
+        process = self._get_process()
+        self.inputs = process.inputs
+        if not process.in_order:
             self._local.process = None
             processes = [process, *[None] * (self._n_processes - 1)]
             self._shared = [SharedWorker(self._start_process, each) for each in processes]

@@ -20,7 +20,7 @@ from cluster.config.judges import OWN_APP, JudgeConfig
 from cluster.data.converter import BUILT_IN
 from cluster.engine.encoding.policy import load_converter
 from cluster.engine.encoding.tokenizer import import_transformers_without_torch
-from cluster.errors import Cancelled, RevisionChanged, RewardError
+from cluster.errors import Cancelled, NotApplicable, RevisionChanged, RewardError
 from cluster.rewards.components import Components
 from cluster.rewards.judges.client import RecordUsage
 from cluster.rewards.plan import (
@@ -170,7 +170,8 @@ class Rewards:
             ) from None
         finally:
             for (name, code), n in codes.items():
-                self._metrics.record_error(name, code, n)
+                if code != NotApplicable.code:
+                    self._metrics.record_error(name, code, n)
 
     async def progress(self) -> Stages:
         """Return when each reward last gave a result, and whether calls are waiting for it."""
@@ -178,6 +179,10 @@ class Rewards:
             name: (idle_s, f"samples are waiting for the reward {name!r}" if is_busy else "")
             for name, (idle_s, is_busy) in self._components.measure_progress().items()
         }
+
+    async def function_inputs(self) -> dict[str, list[str]]:
+        """Return which of a trainer's values each function needs, by its component's `source`."""
+        return self._components.list_function_inputs()
 
     async def plan_id(self) -> str:
         """Return the id of this replica's reward config, for status and readiness checks."""

@@ -118,7 +118,7 @@ async def test_a_function_gets_a_trainers_label_only_under_the_names_that_it_tak
     for function, value in [("nesting", 0), ("difference", 2)]:
         reward = Reward(call=f"support.reward_functions:{function}", timeout_s=600)
         assert await reward.score("6", **label) == [value]
-    assert await reward.score("6", **label, misspelt="4") == [FAILED]
+    assert await reward.score("6", **label, data_source="sums") == [2]
 
 
 @pytest.mark.slow

@@ -73,6 +73,9 @@ class FakeScorer:
     async def reward_plan(self, *, deadline_s):
         return self.plan
 
+    async def function_inputs(self, *, deadline_s):
+        return {}
+
     async def ready(self):
         return self.serving
 

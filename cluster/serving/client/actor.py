@@ -396,6 +396,13 @@ class RewardClient:
     async def _ping(self) -> wire.Record:
         return {"idle_s": 0.0, "cause": "it does not respond", "process": self._process_id}
 
+    async def _read_function_inputs(self, deadline_s: float | None = None) -> wire.Record:
+        from cluster.serving.scoring.function_inputs import fetch_function_inputs
+
+        deadline = self._to_deadline(deadline_s)
+        plan = await self._batcher.fetch_reward_plan(deadline)
+        return await fetch_function_inputs(self._app, plan, deadline)
+
     def _read_request(
         self, request: Mapping[str, Any], methods: Mapping[str, str]
     ) -> tuple[str, wire.Record]:
@@ -455,7 +462,12 @@ class RewardClient:
     _inside = _track_call
 
 
-_WIRE_METHODS = {"status": "_read_status", "progress": "_read_progress", "ping": "_ping"} | {
+_WIRE_METHODS = {
+    "status": "_read_status",
+    "progress": "_read_progress",
+    "ping": "_ping",
+    "function_inputs": "_read_function_inputs",
+} | {
     name: name
     for name in (
         "score",

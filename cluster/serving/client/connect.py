@@ -176,6 +176,12 @@ class RewardService(Client):
         plan: RewardPlan | None = self._control("reward_plan", deadline_s)
         return plan
 
+    def function_inputs(self, deadline_s: float | None = None) -> Mapping[str, list[str]]:
+        """Return which of a trainer's values each reward function needs. Hooks call this."""
+        if not hasattr(self.client, "package_version"):  # The first releases have no such method.
+            return {}
+        return dict(self._control("function_inputs", deadline_s))
+
     def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         self._control("sleep", deadline_s, level=level)
 

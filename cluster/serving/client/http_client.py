@@ -17,6 +17,7 @@ from cluster.serving.client.http_call import (
     CONNECT_TIMEOUT_S,
     DEFAULT_TIMEOUT_S,
     DEFAULT_URL,
+    FUNCTION_INPUTS_ROUTE,
     IS_SLEEPING_ROUTE,
     MODEL_ROUTE,
     READY_ROUTE,
@@ -88,6 +89,11 @@ class HttpClient(Client):
         return plan_from_json(
             self.url, self._send_control_request(REWARD_PLAN_ROUTE, to_request_timeout(deadline_s))
         )
+
+    def function_inputs(self, deadline_s: float | None = None) -> Mapping[str, list[str]]:
+        """Return which of a trainer's values each reward function needs. Hooks call this."""
+        body = self._send_control_request(FUNCTION_INPUTS_ROUTE, to_request_timeout(deadline_s))
+        return dict(body.get("inputs") or {})
 
     def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         self._send_control_request(SLEEP_ROUTE, deadline_s, level=level)

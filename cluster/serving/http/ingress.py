@@ -55,6 +55,7 @@ from cluster.serving.runtime.ray_private import (
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite import CompositeScorer
+from cluster.serving.scoring.function_inputs import fetch_function_inputs
 from cluster.serving.scoring.served_encoder import ServedEncoder
 from cluster.serving.status.snapshots import Snapshot
 from cluster.serving.status.status import read_samples, read_status
@@ -220,6 +221,11 @@ class ServiceInspector:
 
     async def reward_plan(self, *, deadline_s: float) -> RewardPlan | None:
         return await self._batcher.fetch_reward_plan(time.monotonic() + deadline_s)
+
+    async def function_inputs(self, *, deadline_s: float) -> dict[str, list[str]]:
+        deadline = time.monotonic() + deadline_s
+        plan = await self._batcher.fetch_reward_plan(deadline)
+        return await fetch_function_inputs(self._app, plan, deadline)
 
 
 @serve.ingress(get_latest_http_app)

@@ -243,6 +243,11 @@ def build_inspection_routes(service: Service, inspector: Inspector) -> APIRouter
         """
         return plan_to_json(await inspector.reward_plan(deadline_s=service.config.deadline_s))
 
+    @routes.get("/function_inputs", include_in_schema=False)
+    async def function_inputs() -> dict[str, Any]:
+        """Tell a trainer's hook which of its values each reward function needs."""
+        return {"inputs": await inspector.function_inputs(deadline_s=service.config.deadline_s)}
+
     return routes
 
 

@@ -325,7 +325,7 @@ Unrouted = Annotated[
     Field(
         description="The names of the reward components that were skipped for this sample. The "
         "service's `total.routes` setting chooses a sample's components by the value of one of its "
-        "`fields`, such as its task."
+        "`fields`, such as its task. A function that returned None is listed too."
     ),
 ]
 

@@ -261,6 +261,9 @@ class Inspector(Protocol):
     async def reward_plan(self, *, deadline_s: float) -> RewardPlan | None:
         """Return which reward components the service combines and how, or None if it has none."""
 
+    async def function_inputs(self, *, deadline_s: float) -> dict[str, list[str]]:
+        """Return which of a trainer's values each reward function needs."""
+
 
 class Sleeper(Protocol):
     """How routes control sleep mode; see `cluster.serving.control.sleeping`."""

@@ -17,6 +17,7 @@ from cluster.data.group_ids import hash_prompt
 from cluster.data.response import build_response
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, Sample
+from cluster.data.trainer_values import split_trainer_values
 from cluster.errors import Cancelled, InvalidInput, RewardError
 from cluster.rewards.rules import measure_distinct_ngrams
 from cluster.serving.calls import CallOptions, Position, ScoreResult
@@ -175,7 +176,7 @@ def _measure_step(
                 key = hash_prompt(messages, selection)
             else:
                 key = keys[(i,) if group_id is None else group_id]
-            fields = options.fields[i] if options.fields else {}
+            fields = split_trainer_values(options.fields[i])[0] if options.fields else {}
             members[key, selection].append(
                 _Scored(values, _make_member(sample, reading, fields, result))
             )
@@ -204,6 +205,8 @@ def _count_result(report: StepReport, result: ScoreResult, total: str) -> dict[s
             report.n_failed_by_reward[name] += 1
         else:
             values[name] = component.value
+        if component.parts and component.source.startswith("call "):
+            values |= {f"{name}.{key}": part for key, part in component.parts.items()}
         if component.revision:
             model = component.source.partition(" ")[2].removesuffix(f"@{component.revision}")
             report.models[name] = f"{model}@{component.revision}"

@@ -11,7 +11,7 @@ from collections.abc import (
 )
 from typing import Any
 
-from cluster.errors import IncompleteInput, RewardError
+from cluster.errors import IncompleteInput, NotApplicable, RewardError
 from cluster.rewards.groups import make_incomplete_error
 
 
@@ -51,5 +51,6 @@ def find_group_error(
             f"the call has {len(members)} responses with the group id {group_id!r:.60}, but "
             f"total.group_size is {size}; send each whole group in one call, under its own id"
         )
-    lost = (m for m in members if isinstance(m, RewardError) and not m.sample_fault)
+    errors = (m for m in members if isinstance(m, RewardError) and not isinstance(m, NotApplicable))
+    lost = (error for error in errors if not error.sample_fault)
     return next(map(make_incomplete_error, lost), None)

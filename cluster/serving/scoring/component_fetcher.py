@@ -9,6 +9,7 @@ from typing import Any
 from cluster.data.media import map_media, to_text_sample
 from cluster.data.response import move_prefill
 from cluster.data.sample import Sample
+from cluster.data.trainer_values import FROM_TRAINER, add_trainer_values, get_pair_values
 from cluster.errors import RewardError
 from cluster.rewards.components import Question
 from cluster.rewards.plan import RewardPlan, make_failed_component
@@ -61,7 +62,7 @@ class ComponentFetcher:
             subset = {
                 i: Question(
                     _to_plain(question.conversation, not plan.image_judges.isdisjoint(names)),
-                    question.fields,
+                    _add_text(question, options) if plan.takes_trainer_values else question.fields,
                     question.names if names == question.names else names,  # pickled once
                 )
                 for i, question in enumerate(questions)
@@ -122,6 +123,14 @@ def _to_plain(conversation: Any, with_images: bool) -> Any:
     if with_images and (uris := sample.media):
         return map_media(Sample.of(plain), lambda _, digest: uris.get(digest, digest))
     return plain
+
+
+def _add_text(question: Question, options: CallOptions) -> Mapping[str, Any]:
+    """Return the fields with the text of a pair, which reading may have changed."""
+    values = get_pair_values(question.conversation)
+    if not values and options.step is not None:
+        values = {FROM_TRAINER: True}
+    return add_trainer_values(question.fields, values)
 
 
 def _to_component(source: str, result: ScoreResult) -> Component:

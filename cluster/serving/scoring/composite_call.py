@@ -13,7 +13,13 @@ from cluster.data.failures import CircuitBreaker, component_error
 from cluster.data.media import to_text_sample
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
-from cluster.errors import DeadlineExceeded, InvalidInput, RevisionChanged, RewardError
+from cluster.errors import (
+    DeadlineExceeded,
+    InvalidInput,
+    NotApplicable,
+    RevisionChanged,
+    RewardError,
+)
 from cluster.rewards.components import Question
 from cluster.rewards.groups import make_lone_member_error
 from cluster.rewards.judge import JUDGE_CHANGED_MESSAGE
@@ -44,6 +50,10 @@ _GROUP_NOT_READY = DeadlineExceeded(
     "the deadline passed before all responses of the group were ready; allow a longer deadline"
 )
 """The result of a group reward until all members have arrived and it has been computed."""
+_NOTHING_APPLIES = (
+    "no reward applies to this sample, because each of its functions returned None; add a reward "
+    "for such samples, or remove them from the dataset"
+)
 _NO_TURN_REWARDS = (
     "per_turn requires the reward model, but this sample's rewards do not include it; add the "
     "model's reward to `rewards`, pass `adapter`, or remove per_turn"
@@ -243,8 +253,13 @@ class CompositeCall:
     def _compute_result(self, i: int) -> ScoreResult:
         sample = self._samples[i]
         result, unrouted = sample.base, self._plan.get_unrouted_names(self._get_fields(i))
+        declined = [n for n, one in sample.components.items() if one.code == NotApplicable.code]
+        weights = {name: weight for name, weight in sample.weights.items() if name not in declined}
+        unrouted += tuple(declined)
+        if isinstance(result, Score) and declined and not weights:
+            result = NotApplicable(_NOTHING_APPLIES)
         if isinstance(result, Score):
-            result = self._plan.compose_score(result, sample.components, sample.weights)
+            result = self._plan.compose_score(result, sample.components, weights)
         if isinstance(result, Score):
             return replace(result, unrouted=unrouted) if unrouted else result
         result = result.at(i)

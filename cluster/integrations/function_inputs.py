@@ -1,0 +1,192 @@
+"""Sends what a trainer would pass to its own reward function, if the service needs it.
+
+A hook offers a sample's values by name; see `data/trainer_values.py`. The service says which names
+its functions need. Nothing is sent to a service without such functions, or of an earlier release.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from functools import cache, partial
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+import numpy as np
+
+from cluster.data.failures import component_error
+from cluster.data.fields import to_builtin
+from cluster.data.limits import MAX_NESTING, is_too_deep
+from cluster.data.trainer_values import ALL_COLUMNS, add_trainer_values
+from cluster.errors import IncompleteInput, InvalidInput, RewardError
+from cluster.serving.client.http_response import MissingRoute
+from cluster.types import Score
+
+logger = logging.getLogger(__name__)
+
+ASK_TIMEOUT_S = 30.0
+Offer = Mapping[str, Any]
+"""A sample's values by name. A `partial` is called only if its value is needed."""
+ListOffers = Callable[[], Sequence[Offer]]
+"""Returns the offer of each sample of a call. It is not called if nothing is needed."""
+Results = list[Score | RewardError]
+_NOT_JSON: Any = object()
+
+
+class FunctionInputs:
+    """Knows which values the functions of one service need, and adds them to calls.
+
+    Args:
+        get_client: Returns a blocking client of the service, or None if there is none to ask.
+    """
+
+    def __init__(self, get_client: Callable[[], Any]) -> None:
+        self._get_client = get_client
+        self._names: frozenset[str] = frozenset()
+        self._seen: set[str] = set()
+        self._n_asked = 0
+        self._asking = threading.Lock()
+
+    def score(
+        self,
+        score: Callable[..., Sequence[Score | RewardError]],
+        offers: ListOffers,
+        options: Mapping[str, Any],
+    ) -> Results:
+        """Return `score(**options)`, with the needed part of each offer in its `fields`."""
+        if not self._n_asked:
+            self._ask(0)
+        n_asked, names = self._n_asked, self._names
+        results = list(score(**_add_values(options, offers, names)))
+        if sources := self._find_doubtful(results):
+            self._ask(n_asked, sources)
+        if self._names <= names:
+            return results
+        return list(score(**_add_values(options, offers, self._names)))
+
+    async def score_async(
+        self,
+        score: Callable[..., Awaitable[Results]],
+        offers: ListOffers,
+        options: Mapping[str, Any],
+    ) -> Results:
+        """Score like `score`, asynchronously."""
+        if not self._n_asked:
+            await asyncio.to_thread(self._ask, 0)
+        n_asked, names = self._n_asked, self._names
+        results = await score(**_add_values(options, offers, names))
+        if sources := self._find_doubtful(results):
+            await asyncio.to_thread(self._ask, n_asked, sources)
+        if self._names <= names:
+            return results
+        return await score(**_add_values(options, offers, self._names))
+
+    def _find_doubtful(self, results: Results) -> set[str]:
+        """Return the functions that may have started or changed since the service was asked."""
+        return {
+            one.source
+            for result in results
+            for one in result.components.values()
+            if one.source.startswith("call ")
+            and (one.source not in self._seen or one.code == IncompleteInput.code)
+            and not (one.code and component_error(one).retryable)
+        }
+
+    def _ask(self, n_asked: int, sources: Collection[str] = ()) -> None:
+        """Ask the service, unless another call has done so after the first `n_asked` times."""
+        with self._asking:
+            if self._n_asked != n_asked:
+                return
+            ask = getattr(self._get_client(), "function_inputs", None)
+            try:
+                by_source = ask(ASK_TIMEOUT_S) if ask else {}
+                self._names = frozenset(name for names in by_source.values() for name in names)
+                self._seen.update(by_source, sources)
+            except RewardError as error:  # Scoring reports an outage.
+                if isinstance(error, InvalidInput) or isinstance(error.__cause__, MissingRoute):
+                    self._seen.update(sources)  # The service is of an earlier release.
+            self._n_asked += 1
+
+
+_by_client: WeakKeyDictionary[Any, FunctionInputs] = WeakKeyDictionary()
+
+
+def score_with_offers(
+    score: Callable[..., Sequence[Score | RewardError]],
+    conversations: Sequence[Any],
+    offers: ListOffers,
+    **options: Any,
+) -> Results:
+    """Call `score`. If it is the method of a `HookService` or a client, send what is needed."""
+    owner = getattr(score, "__self__", None)
+    if not hasattr(owner, "function_inputs"):
+        return list(score(conversations, **offer_to(score, offers), **options))
+    inputs = _by_client.setdefault(owner, FunctionInputs(ref(owner)))
+    return inputs.score(partial(score, conversations), offers, options)
+
+
+def offer_to(score: Callable[..., Any], offers: ListOffers) -> dict[str, Any]:
+    """Return the option `offers` if `score` has it. A user's subclass or scorer may not."""
+    code = getattr(score, "__code__", None)
+    names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] if code else ()
+    return {"offers": offers} if "offers" in names else {}
+
+
+def offer_columns(columns: Mapping[str, Any], n: int) -> list[dict[str, Any]]:
+    """Return each sample's values in those of `columns` that have one per sample."""
+    kept = {
+        name: values
+        for name, values in columns.items()
+        if isinstance(values, list | tuple | np.ndarray) and len(values) == n
+    }
+    return [{name: values[i] for name, values in kept.items()} for i in range(n)]
+
+
+def _add_values(
+    options: Mapping[str, Any], offers: ListOffers, names: Collection[str]
+) -> Mapping[str, Any]:
+    if not names:
+        return options
+    listed = offers()
+    rows = zip(options.get("fields") or [{}] * len(listed), listed, strict=True)
+    fields = [add_trainer_values(row, select_values(offer, names)) for row, offer in rows]
+    return {**options, "fields": fields}
+
+
+def select_values(offer: Offer, names: Collection[str] | None = None) -> dict[str, Any]:
+    """Return the values that `names` selects, or else all, as JSON types."""
+    selected = {}
+    warn = _warn_about_object if names else lambda *_: None
+    for name, value in offer.items():
+        if names is None or name in names or (ALL_COLUMNS in names and not name.startswith("@")):
+            value = value() if isinstance(value, partial) else value
+            # A policy can write a deep tool call. Its conversation then gets the right error.
+            if not is_too_deep(value, MAX_NESTING - 2):
+                selected[name] = _drop_objects(to_builtin(value), name, warn)
+    return {name: value for name, value in selected.items() if value is not _NOT_JSON}
+
+
+def _drop_objects(value: Any, name: str, warn: Callable[[str, str], None]) -> Any:
+    """Remove the keys whose values are not JSON, such as images. A list is kept whole or not."""
+    if isinstance(value, dict):
+        kept = {key: _drop_objects(item, name, warn) for key, item in value.items()}
+        return {key: item for key, item in kept.items() if item is not _NOT_JSON}
+    if isinstance(value, list):
+        items = [item if type(item) is int else _drop_objects(item, name, warn) for item in value]
+        return _NOT_JSON if any(item is _NOT_JSON for item in items) else items
+    if value is None or isinstance(value, str | int | float):
+        return value
+    warn(name, type(value).__name__)
+    return _NOT_JSON
+
+
+@cache
+def _warn_about_object(name: str, kind: str) -> None:
+    logger.warning(
+        "The service's reward functions do not get all of `%s`, because a %s is not JSON. If one "
+        "reads that value, store it as text, or leave that function in the trainer.",
+        name,
+        kind,
+    )
