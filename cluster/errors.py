@@ -5,7 +5,7 @@
     │   ├── EmptyInput        400  there is no text; some compatible APIs have their own error
     │   ├── UnknownAdapter    400  no adapter has this name; the message lists the loaded ones
     │   ├── IncompleteInput   400  the sample lacks a field that a reward component requires
-    │   ├── NotApplicable     400  every reward function of the sample returned None
+    │   ├── NotApplicable     400  every reward of the sample was skipped or returned None
     │   └── TooLong           413  more tokens, bytes or items than allowed
     ├── Unauthorized          401  the API key is missing or wrong
     ├── TooSlow               408  the request body was not uploaded in time
@@ -61,7 +61,7 @@ class RewardError(Exception):
         components: For a composite reward (a weighted total of several rewards) that failed, the
             result of each of its component rewards, by name.
         unrouted: Names of the component rewards that do not apply to this sample and were skipped.
-            The `total.routes` setting selects which ones apply, and a function may return None.
+            `total.routes` and `when` select which ones apply, and a function may return None.
     """
 
     code: ClassVar[str] = "internal"
@@ -139,7 +139,7 @@ class IncompleteInput(InvalidInput):
 
 
 class NotApplicable(InvalidInput):
-    """No reward applies to the sample, because each of its functions returned None."""
+    """No reward applies to the sample, because each was skipped by its `when` or returned None."""
 
     code = "not_applicable"
 

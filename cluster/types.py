@@ -421,7 +421,8 @@ class Score(Stored):
         components: For a composite reward, the value or error of each reward in the total, by name.
         scoring_version: The `SCORING_VERSION` of the code that computed the reward.
         unrouted: Names of the reward components that were skipped, because the `total.routes`
-            setting does not assign them to this sample, or their function returned None.
+            setting does not assign them to this sample, their `when` is not met, or their function
+            returned None.
         turn_rewards: The reward after each assistant turn, if the call set `per_turn`.
         encoder: The `ModelInfo.encoder` of the model that scored, or "" if it is not reported.
         head_settings: The `ModelInfo.head_settings` of the model that scored.

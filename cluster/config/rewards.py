@@ -75,6 +75,9 @@ class RewardConfig(Stored):
     group: bool = False
     """Call a batch function with all responses of a group, because it compares them. By default,
     each of its batches has one response."""
+    when: Mapping[str, Reward] | None = None
+    """Compute this rule, function or judge only for samples to which the named rewards give exactly
+    these values, as in `{correct: 0}`. For other samples, it adds nothing to the total."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "kwargs", protect(self.kwargs))

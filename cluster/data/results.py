@@ -80,7 +80,8 @@ def rewards_of(
             that part failed and the service applied its `if_failed` setting, that value is used.
         unrouted: The value for a sample to which `component` does not apply, because the service's
             `total.routes` setting selects other components for that kind of sample, or because
-            its function returned None. None also stands for a total to which nothing applies.
+            its function returned None or its `when` is not met. None also stands for a total to
+            which nothing applies.
         breaker: A circuit breaker, which disables `failed` while nearly all samples fail. Pass one
             to track the failure rate across calls. Otherwise it is measured over `results` alone.
 
@@ -129,8 +130,8 @@ def _select_reward(result: Score | RewardError, name: str | None) -> float | Rew
         if name in result.unrouted:
             return ConfigError(
                 f"the reward {name!r} was not computed, because the service's `total.routes` "
-                "setting selects other rewards for this sample, or its function returned None; "
-                "pass `unrouted=VALUE` to give such samples a value"
+                "setting selects other rewards for this sample, its function returned None or its "
+                "`when` is not met; pass `unrouted=VALUE` to give such samples a value"
             )
         if isinstance(result, RewardError) and not result.components:
             return result

@@ -197,6 +197,11 @@ class RewardPlan:
         return frozenset(name for name, config in self.rewards.items() if config.media == "send")
 
     @cached_property
+    def conditions(self) -> dict[str, frozenset[str]]:
+        """The rewards that each component's `when` names, by the name of that component."""
+        return {name: frozenset(c.when) for name, c in self.rewards.items() if c.when}
+
+    @cached_property
     def group_names(self) -> frozenset[str]:
         """The names of the components that compare the responses of a group."""
         return frozenset(

@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from cluster.config import ClusterConfig, RewardConfig, TotalConfig
 from cluster.data.results import JUDGE_AS_REWARD_MESSAGE
 from cluster.errors import ConfigError
+from cluster.rewards.conditions import find_condition_problems
 from cluster.rewards.functions.loading import is_call_path
 from cluster.rewards.judges.checks import find_judge_problems
 from cluster.rewards.plan import RewardPlan, get_rule, needs_model
@@ -28,6 +29,7 @@ def find_reward_problems(config: ClusterConfig) -> Iterator[str]:
     yield from (f"total: {problem}" for problem in _find_clip_problems(config.total.clip))
     yield from _find_route_problems(config)
     plan = RewardPlan(config.rewards, config.total)
+    yield from find_condition_problems(plan)
     if config.total.group_size and not plan.group_names:
         yield "total.group_size requires a reward that compares a group's responses; remove it"
     n_models = sum(reward.model for reward in config.rewards.values())

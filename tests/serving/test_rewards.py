@@ -70,6 +70,17 @@ def scored(actor, **options):
 
 
 @pytest.mark.ray
+def test_a_skipped_judge_adds_nothing_and_gets_no_request(deploy_with):
+    with judge_server() as judge:
+        second = {"judge": {"url": judge.url}, "when": {"correct": 0}, "gate": 1}
+        deploy_with(correct=EXACT, second=second)
+        with client_of(APP) as actor:
+            right, wrong = scored(actor, fields=[{"answer": "4"}] * 2)
+    assert (right.reward, right.unrouted, "second" in right.components) == (1, ("second",), False)
+    assert (wrong.reward, wrong.unrouted, len(judge.asked)) == (7, (), 1)
+
+
+@pytest.mark.ray
 def test_every_client_gets_each_reward_or_its_error(deploy_with, plain_app, client, http_port):
     fields, url = [{"answer": "4"}, {"answer": "4", "do": "die"}], f"http://127.0.0.1:{http_port}"
     with judge_server() as judge:

@@ -325,7 +325,8 @@ Unrouted = Annotated[
     Field(
         description="The names of the reward components that were skipped for this sample. The "
         "service's `total.routes` setting chooses a sample's components by the value of one of its "
-        "`fields`, such as its task. A function that returned None is listed too."
+        "`fields`, such as its task. A function that returned None is listed too, and so is a "
+        "reward whose `when` is not met."
     ),
 ]
 

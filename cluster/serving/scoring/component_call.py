@@ -15,6 +15,7 @@ from functools import partial
 
 from cluster.errors import DeadlineExceeded, NotReady, RewardError
 from cluster.rewards.components import Components, Question
+from cluster.rewards.conditions import check_condition
 from cluster.rewards.plan import RewardPlan, describe_source, make_failed_component
 from cluster.serving.calls import CallOptions
 from cluster.serving.parts import open_task_group
@@ -60,6 +61,7 @@ class ComponentCall:
     """Computes the components of a request's samples, and emits each sample once it has them all.
 
     Only NotReady is retried, for a sample alone or, under a group reward, for its group.
+    A component with `when` starts for a sample once the components that it names are final.
 
     Args:
         plan: The reward config.
@@ -80,7 +82,14 @@ class ComponentCall:
         emit: EmitRow,
     ) -> None:
         self._plan, self._components, self._budgets = plan, components, budgets
-        self._questions, self._options, self._emit = questions, options, emit
+        self._requested, self._options, self._emit = questions, options, emit
+        self._questions = [_add_conditions(plan, question) for question in questions]
+        self._undecided = {
+            name: {i for i, question in enumerate(questions) if name in question.names}
+            for name in plan.conditions
+        }
+        self._decided_at: dict[str, float] = {}
+        self._ready: dict[str, list[int]] = {}
         self._rows: list[dict[str, Component]] = [{} for _ in questions]
         self._failures: dict[tuple[int, str], Component] = {}
         self._n_missing, self._is_done = len(questions), asyncio.Event()
@@ -95,7 +104,10 @@ class ComponentCall:
                 read, expire = partial(self._read_progress, name), partial(self._expire, name)
                 watches.enter_context(watch_progress(self._options.patience.seconds, read, expire))
             async with open_task_group() as self._group:
-                first_try = self._compute(self._questions, self._options, self._take_first)
+                questions, later = self._questions, self._plan.conditions.keys()
+                if later:
+                    questions = [each._replace(names=each.names - later) for each in questions]
+                first_try = self._compute(questions, self._options, self._take_first)
                 self._tasks.append(self._group.create_task(first_try))
                 if self._n_missing:
                     await self._is_done.wait()
@@ -112,6 +124,27 @@ class ComponentCall:
         await self._components.compute(
             questions, options.deadline, options.groups, *job, on_results
         )
+
+    def _decide(self, i: int, name: str) -> None:
+        """Skip or start a sample's component, now that its condition can be evaluated."""
+        self._undecided[name].remove(i)
+        self._decided_at[name] = time.monotonic()
+        if result := check_condition(self._plan, name, self._rows[i]):
+            self._settle(i, name, result)
+        elif name not in self._rows[i]:
+            if name not in self._ready:
+                self._tasks.append(self._group.create_task(self._compute_ready(name)))
+            self._ready.setdefault(name, []).append(i)
+
+    async def _compute_ready(self, name: str) -> None:
+        """Compute a component for all samples that have met its condition since the last time."""
+
+        def take(found: str, results: Mapping[int, Component]) -> None:
+            self._take_first(found, {indices[k]: each for k, each in results.items()})
+
+        indices = self._ready.pop(name)
+        questions = [self._questions[i]._replace(names={name}) for i in indices]
+        await self._compute(questions, self._options.select(indices), take)
 
     def _take_first(self, name: str, results: Mapping[int, Component]) -> None:
         """Settle the results of the first try, or start their retries. A group arrives whole."""
@@ -172,7 +205,11 @@ class ComponentCall:
 
     def _read_progress(self, name: str) -> Progress:
         idle_s, _ = self._components.measure_progress().get(name, (math.inf, False))
-        return Progress(time.monotonic() - idle_s, f"samples are waiting for the reward {name!r}")
+        now = time.monotonic()
+        # Waiting for a condition is no stall, because the components that it names are watched.
+        decided_at = now if self._undecided.get(name) else self._decided_at.get(name, -math.inf)
+        cause = f"samples are waiting for the reward {name!r}"
+        return Progress(max(now - idle_s, decided_at), cause)
 
     def _expire(self, name: str, error: RewardError) -> None:
         late = make_failed_component(describe_source(self._plan.rewards[name]), error)
@@ -184,7 +221,17 @@ class ComponentCall:
         if name in names and name not in row:
             row[name] = component
             if len(row) == len(names):
-                self._emit(i, row)
+                requested = self._requested[i].names
+                self._emit(i, row if names == requested else {n: row[n] for n in requested})
                 self._n_missing -= 1
                 if not self._n_missing:
                     self._is_done.set()
+            for dependent, others in self._plan.conditions.items():
+                if i in self._undecided[dependent] and others <= row.keys():
+                    self._decide(i, dependent)
+
+
+def _add_conditions(plan: RewardPlan, question: Question) -> Question:
+    """Also ask for the components that the requested ones depend on."""
+    needed = [others for name, others in plan.conditions.items() if name in question.names]
+    return question._replace(names=frozenset(question.names).union(*needed)) if needed else question

@@ -51,8 +51,8 @@ _GROUP_NOT_READY = DeadlineExceeded(
 )
 """The result of a group reward until all members have arrived and it has been computed."""
 _NOTHING_APPLIES = (
-    "no reward applies to this sample, because each of its functions returned None; add a reward "
-    "for such samples, or remove them from the dataset"
+    "no reward applies to this sample, because each returned None or was skipped by its `when`; "
+    "add a reward for such samples, or remove them from the dataset"
 )
 _NO_TURN_REWARDS = (
     "per_turn requires the reward model, but this sample's rewards do not include it; add the "
