@@ -50,12 +50,24 @@ def check_sums(rows: Iterable[Row | BrokenRow]) -> Iterator[Row | BrokenRow]:
     """Yield `rows`, and warn once if their rewards are sums.
 
     Raises:
-        InvalidInput: A group's advantages show that the run's reward was not that sum.
+        InvalidInput: A group's advantages show that the run's reward was not that sum, or a
+            column of rewards has text.
     """
     group: list[tuple[float, float]] = []
+    numbers: set[str] = set()
+    texts: set[str] = set()
     current, has_warned = None, False
     for row in rows:
         log = find_log_without_total(row.value) if isinstance(row, Row) else None
+        if isinstance(row, Row) and log and log.advantage is not None:
+            # In CSV, only its cells tell a column of rewards from one of text.
+            numbers |= {key for key, reward in log.rewards.items() if reward is not None}
+            texts |= {k for k, cell in row.value.items() if isinstance(cell, str)} - {*log.rewards}
+            if mixed := sorted(numbers & texts):
+                raise InvalidInput(
+                    f"line {row.number}: `{mixed[0]}` has both numbers and text, so the run's "
+                    "reward is unknown; correct that column, or compare another with --by NAME"
+                )
         if isinstance(row, Row) and log and len(log.rewards) > 1 and log.advantage is not None:
             names = ", ".join(f"`{name}`" for name in log.rewards)
             if not has_warned:

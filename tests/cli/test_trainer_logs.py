@@ -12,6 +12,7 @@ from cluster.cli import main
 from cluster.config import EngineConfig
 from cluster.data.files.reader import read_rows
 from cluster.engine.offline import OfflineScorer
+from cluster.errors import InvalidInput
 from cluster.offline.score_rows import score_rows
 from cluster.offline.second_opinion import rescore_file
 
@@ -83,6 +84,14 @@ def test_a_reward_that_the_log_lacks_is_not_guessed(tmp_path, flags, message):
     words = ["rescore", str(LOGS / "trl-weighted"), str(out), "--model", "tiny", *flags]
     done = CliRunner().invoke(main, words)
     assert (done.exit_code, message in done.output, out.exists()) == (2, True, False)
+
+
+def test_a_damaged_cell_is_not_left_out_of_the_sum(tmp_path):
+    rows = read_values(LOGS / "trl-text")
+    rows[0]["capitals"] = "#DIV/0!"
+    pd.DataFrame(rows).to_csv(tmp_path / "log.csv")
+    with pytest.raises(InvalidInput, match="`capitals` has both numbers and text"):
+        rescore_file(str(tmp_path / "log.csv"), tmp_path / "out.jsonl", CONFIG)
 
 
 def test_a_damaged_step_of_ms_swift_costs_only_its_line(tmp_path):
