@@ -38,7 +38,7 @@ class FunctionLimits:
         self._imported = self._peak = _measure_memory(self._process)
         is_default = memory_mib == RewardConfig().memory_mib
         self._load_limit = psutil.virtual_memory().available // 2 if is_default else 0
-        self._is_loaded = False
+        self._is_loaded, self._longest_s = False, 0.0
         self._called_at = self._measured_at = self._listed_at = time.monotonic()
 
     @property
@@ -53,13 +53,21 @@ class FunctionLimits:
         """Record that the process, which was idle, has received responses."""
         self._called_at = time.monotonic()
 
-    def note_reward(self) -> None:
-        """Record that the function has returned a reward, and has thus finished loading."""
-        if not self._is_loaded and self._first_call.seconds is None:
+    def note_result(self, is_reward: bool) -> None:
+        """Record that the function has returned a reward, or has raised.
+
+        A call may load and then fail, and one may return early without loading.
+        """
+        if self._is_loaded:
+            return
+        first_call = self._first_call
+        self._longest_s = max(self._longest_s, time.monotonic() - self._called_at)
+        if is_reward and first_call.seconds is None:
             peak = max(self._peak, _measure_memory(self._process))
-            self._first_call.n_bytes = min(self._load_limit, peak - self._imported)
-            self._first_call.seconds = time.monotonic() - self._called_at
-        self._is_loaded = True
+            first_call.n_bytes = min(self._load_limit, peak - self._imported)
+            first_call.seconds = self._longest_s
+        if first_call.seconds is not None:
+            self._is_loaded = self._longest_s >= first_call.seconds / 2
 
     def check_memory(self) -> None:
         """Raise MemoryError if the process or one of its descendants holds too much memory."""

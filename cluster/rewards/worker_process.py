@@ -133,12 +133,11 @@ class WorkerProcess:
             MemoryError: The process has exceeded its memory limit.
         """
         i, result = self._receive(timeout_s, cancelled, linger)
-        if isinstance(result, RewardError):
-            if result.message == OUT_OF_MEMORY:
-                raise MemoryError
-        elif result is not None and self._limits:
-            self._limits.note_reward()
+        if isinstance(result, RewardError) and result.message == OUT_OF_MEMORY:
+            raise MemoryError
         if result is not None:
+            if self._limits:
+                self._limits.note_result(is_reward=not isinstance(result, RewardError))
             self._on_result()
         return i, result
 

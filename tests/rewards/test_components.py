@@ -166,6 +166,16 @@ async def test_a_function_may_load_in_the_first_call_of_each_process(function):
     assert await reward.score("a", "b") == [1, 1]
 
 
+@pytest.mark.slow
+async def test_a_restart_allows_for_loading_that_does_not_give_the_first_reward():
+    others = set(psutil.Process().children())
+    reward = Reward(call="support.reward_functions:loads_late", timeout_s=1)
+    assert await reward.score("fail", "a") == ["not_ready", 1]
+    (worker,) = set(psutil.Process().children()) - others
+    worker.kill()
+    assert await reward.score("early", "a") == [1, 1]
+
+
 async def wait_for_path(path):
     async with asyncio.timeout(100):
         while not path.exists():

@@ -122,7 +122,10 @@ _load = cache(lambda: time.sleep(3))
 
 
 def loads_late(response, **_):
-    _load()
+    if response != "early":
+        _load()
+    if response == "fail":
+        raise ConnectionRefusedError
     return 1
 
 
