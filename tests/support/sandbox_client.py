@@ -30,3 +30,11 @@ def run(response, messages, hold="", log="", resets=0.0, **_):
     while os.path.exists(hold):
         time.sleep(0.02)
     return len(response)
+
+
+def reset_every_third(response, messages):
+    with open(os.environ["SANDBOX_LOG"], "a") as file:
+        file.write(".")
+        if file.tell() % 3 == 0:
+            raise ConnectionResetError("the sandbox reset the connection")
+    return 1

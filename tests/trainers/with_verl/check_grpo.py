@@ -1,6 +1,8 @@
-"""The short job that CI runs: GRPO over HTTP, with a composite reward, `failed` and sleep."""
+"""The short job that CI runs: GRPO over HTTP, with a flaky reward, `failed` and sleep."""
 
+import os
 import re
+from unittest.mock import patch
 
 import pytest
 from trainers import reference
@@ -12,13 +14,15 @@ COMPONENTS = "+reward.reward_kwargs.components=[quality,digit]"
 REWARDS = {
     "quality": {"model": True, "weight": 0.5},
     "digit": {"rule": {"regex": {"pattern": "[0-4]"}}, "weight": 2},
+    "sandbox": {"call": "support.sandbox_client:reset_every_third"},
 }
 
 
 @pytest.fixture(scope="module")
 def service(tmp_path_factory):
     changes = {"args.rewards": REWARDS, "args.engine.max_tokens": MAX_TOKENS}
-    with serving(tmp_path_factory.mktemp("grpo"), changes) as service:
+    log = (folder := tmp_path_factory.mktemp("grpo")) / "sandbox.log"
+    with patch.dict(os.environ, SANDBOX_LOG=str(log)), serving(folder, changes) as service:
         yield service
 
 
@@ -37,12 +41,16 @@ def run(service):
 def total(row):
     if len(reference.encode(row)) > MAX_TOKENS:
         return -5.0
-    return 0.5 * reference.score(row) + 2 * bool(re.search("[0-4]", row["output"]))
+    return 0.5 * reference.score(row) + 2 * bool(re.search("[0-4]", row["output"])) + 1
 
 
 def test_each_sample_gets_its_total_or_the_failed_reward(run):
     rows = run.check(total, validated=[0, 2])
     assert 0 < sum(row["score"] == -5 for row in rows) < len(rows)
+
+
+def test_the_run_has_outlasted_reset_connections(run, service):
+    assert (service.folder / "sandbox.log").stat().st_size > 10
 
 
 def test_verl_logs_the_components(run):
