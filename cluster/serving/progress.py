@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -30,20 +30,21 @@ Stages = Mapping[str, tuple[float, str]]
 class Patience:
     """The patience of one call, in seconds. It is None if the caller states none.
 
-    A large call reaches a deployment in many parts. Once one has waited in vain, the later ones get
-    a tenth of the time, or an outage would take the whole patience for each.
+    A large call reaches a stage in many parts. Once one has waited in vain, the later ones get a
+    tenth of the time, or an outage would take the whole patience for each.
     """
 
     seconds: float | None = None
-    _spent: set[str] = field(default_factory=set)
+    _spent: set[Hashable] = field(default_factory=set)
 
-    def get_seconds(self, deployment: str) -> float | None:
-        """Return the patience of the next part for `deployment`."""
-        return self.seconds and self.seconds / (10 if deployment in self._spent else 1)
+    def get_seconds(self, *stages: Hashable) -> float | None:
+        """Return the patience of the next part, which waits for `stages`."""
+        is_spent = stages and self._spent.issuperset(stages)
+        return self.seconds and self.seconds / (10 if is_spent else 1)
 
-    def spend(self, deployment: str) -> None:
-        """Note that a part has waited for `deployment` in vain."""
-        self._spent.add(deployment)
+    def spend(self, stage: Hashable) -> None:
+        """Note that a part has waited for `stage` in vain: a reward's name, or `(app, MODEL)`."""
+        self._spent.add(stage)
 
 
 class Progress(NamedTuple):

@@ -98,7 +98,7 @@ class Rewards:
         groups: Sequence[Any],
         priority: int,
         job_name: str,
-        patience_s: float | None,
+        patience: Patience,
     ) -> AsyncIterator[bytes]:
         """Run the requested rules, functions and judges on each sample.
 
@@ -108,7 +108,7 @@ class Rewards:
             groups: Each sample's group id, if a component compares groups.
             priority: The priority of hosted judges' inputs.
             job_name: The name by which a hosted judge's autoscaler knows the caller.
-            patience_s: The patience of a call without a deadline.
+            patience: The patience of a call without a deadline.
 
         Yields:
             Pickled lists of the samples that have finished: each one's position, and a dict that
@@ -119,7 +119,7 @@ class Rewards:
                 update.
             Cancelled: The caller's Ray job has finished.
         """
-        run = partial(self._run, ask, groups, priority, job_name, patience_s)
+        run = partial(self._run, ask, groups, priority, job_name, patience)
         async with aclosing(iter_parts(run, LINGER_S)) as parts:
             async for part in parts:
                 yield to_bytes(part)
@@ -129,7 +129,7 @@ class Rewards:
     ) -> bytes:
         """Return all rows of `stream` in one pickled list, for callers from before 0.5.0."""
         rows: list[_Row] = []
-        await self._run(ask, groups, priority, job_name, None, rows.append)
+        await self._run(ask, groups, priority, job_name, Patience(), rows.append)
         return to_bytes([row for _, row in sorted(rows, key=lambda each: each[0])])
 
     async def _run(
@@ -138,7 +138,7 @@ class Rewards:
         groups: Sequence[Any],
         priority: int,
         job_name: str,
-        patience_s: float | None,
+        patience: Patience,
         emit: Callable[[_Row], None],
     ) -> None:
         def count_and_emit(i: int, row: Mapping[str, Component]) -> None:
@@ -154,7 +154,7 @@ class Rewards:
             raise RevisionChanged(PLAN_CHANGED_MESSAGE)
         job, end = request.read().decode(), decode_deadline(deadline)
         options = CallOptions(
-            priority, end, job, job_name=job_name, groups=groups, patience=Patience(patience_s)
+            priority, end, job, job_name=job_name, groups=groups, patience=patience
         )
         shared = self._plan, self._components, self._budgets
         task = asyncio.create_task(ComponentCall(*shared, questions, options, count_and_emit).run())

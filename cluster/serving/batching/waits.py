@@ -95,11 +95,11 @@ class Waits:
         """Record that a deployment has just returned a reward."""
         self._get_deployment(app, deployment).result_at = self._result_at = time.monotonic()
 
-    async def fetch_progress(self) -> Progress:
-        """Return the progress of the slowest awaited stage, for callers that decide themselves."""
+    async def fetch_progress(self) -> list[Progress]:
+        """Return the progress of each awaited stage, for callers that decide themselves."""
         stages = set(+self._counts)
         await asyncio.gather(*(each.query.get() for each in set(map(self._find, stages))))
-        return min((self._read([stage]) for stage in stages), default=self._read(()))
+        return [self._read([stage]) for stage in stages] or [self._read(())]
 
     def _read(self, stages: Collection[Stage]) -> Progress:
         for deployment in set(map(self._find, stages)):

@@ -390,7 +390,7 @@ class RewardClient:
     async def _read_progress(self) -> wire.Record:
         from cluster.serving.batching.waits import waits
 
-        at, cause = await waits.fetch_progress()
+        at, cause = min(await waits.fetch_progress())
         return {"idle_s": time.monotonic() - at, "cause": cause}
 
     async def _ping(self) -> wire.Record:

@@ -86,19 +86,19 @@ class PolledRequests:
 
     Args:
         deadline_s: The setting `http.deadline_s`.
-        fetch_progress: Returns the service's progress.
+        fetch_progress: Returns the progress of each stage that requests wait for.
         forward: Calls `poll_here` on the other replicas, and returns the owner's response.
     """
 
     def __init__(
         self,
         deadline_s: float,
-        fetch_progress: Callable[[], Awaitable[Progress]],
+        fetch_progress: Callable[[], Awaitable[Sequence[Progress]]],
         forward: Callable[[Poll], Awaitable[Response | None]],
     ) -> None:
         self._deadline_s, self._fetch_progress, self._forward = deadline_s, fetch_progress, forward
         self._requests: dict[tuple[str, str], _Request] = {}
-        self._progress = Progress()
+        self._progress: Sequence[Progress] = [Progress()]
         self._refresh = CachedCall(self._update_progress, MIN_CHECK_INTERVAL_S)
 
     def read_headers(self, headers: Mapping[str, str]) -> Poll | None:
@@ -166,7 +166,7 @@ class PolledRequests:
             if poll.n_received is not None:
                 body |= {"finished": request.finished[poll.n_received :], **request.more}
             responding = Progress(time.monotonic(), "it does not respond")
-            return _report(202, body, responding if poll.patience_s else self._progress)
+            return _report(202, body, responding if poll.patience_s else min(self._progress))
         self._drop(poll)
         if request.task.cancelled():
             return None
@@ -174,7 +174,8 @@ class PolledRequests:
             return response
         self._refresh.start()
         headers = {"Retry-After": response.headers.get("Retry-After", "1")}
-        return _report(429, json.loads(bytes(response.body)), self._progress, headers)
+        # Any stage that works makes room, whichever the rejected request needs.
+        return _report(429, json.loads(bytes(response.body)), max(self._progress), headers)
 
     async def _update_progress(self) -> None:
         self._progress = await self._fetch_progress()

@@ -150,6 +150,8 @@ class Service:
             chats = [query.samples[i] for i in positions]
             options = query.to_options(positions, adapter)
             if chats and query.is_merged:
+                if emit:
+                    emit({i: e for i, e in enumerate(query.samples) if isinstance(e, RewardError)})
                 await self.scorer.score_each(chats, options, take)
             elif chats:
                 results |= zip(positions, await self.scorer.score(chats, options), strict=True)

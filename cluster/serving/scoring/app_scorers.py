@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from cluster.errors import NotReady
 from cluster.serving.batching.batcher_client import BatcherClient
+from cluster.serving.batching.waits import MODEL
 from cluster.serving.calls import CallOptions
 from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.names import REPLICA
@@ -39,13 +40,13 @@ class AppScorers:
 
     async def wait_for(self, app: str, options: CallOptions) -> ConversationScorer:
         """Like `get`, but give an application that is being deployed the time to appear."""
-        limit = compute_retry_limit(options.deadline, options.patience.get_seconds(app))
+        limit = compute_retry_limit(options.deadline, options.patience.get_seconds((app, MODEL)))
         while True:
             try:
                 return await self.get(app)
             except NotReady:
                 if not await sleep_before_retry(2.0, limit):
-                    options.patience.spend(app)
+                    options.patience.spend((app, MODEL))
                     raise
 
     async def fetch_status(self, app: str) -> str:

@@ -267,11 +267,11 @@ class CompositeScorer:
         """
         self._plan_expires, app = time.monotonic() + PLAN_TTL_S, self._batcher.app
         try:
-            async with waits.watch([(app, MODEL)], options.patience.get_seconds(app)):
+            async with waits.watch([(app, MODEL)], options.patience.get_seconds((app, MODEL))):
                 self._plan = await self._batcher.fetch_reward_plan(options.deadline)
         except RewardError as error:
             if isinstance(error, DeadlineExceeded):
-                options.patience.spend(app)
+                options.patience.spend((app, MODEL))
             return False
         return True
 

@@ -23,6 +23,7 @@ from cluster.rewards.judges.prompt import Prompt, PromptRenderer
 from cluster.rewards.judges.tasks import CountTokens
 from cluster.rewards.judges.trial import make_trial_prompt
 from cluster.rewards.judges.verdict import JudgeCall, Rating, Result
+from cluster.serving.batching.waits import MODEL, waits
 from cluster.serving.calls import CallOptions
 from cluster.serving.deadline import is_past
 from cluster.serving.scoring.app_scorers import AppScorers
@@ -138,7 +139,9 @@ class HostedBackend:
         ]
 
     async def _get_encoder(self, call: JudgeCall) -> ChatEncoder:
-        return await (await self._scorers.get(self._app)).encoder.get(call.deadline)
+        scorer = await self._scorers.get(self._app)
+        async with waits.watch([(self._app, MODEL)], call.patience_s):
+            return await scorer.encoder.get(call.deadline)
 
     async def _place_labels(
         self, encoder: ChatEncoder, call: JudgeCall

@@ -50,7 +50,7 @@ class SampleReader:
         encoder = self._encoder.get_cached(self._plan.policy) if self._plan.has_model else None
         if uses_model:
             with suppress(RewardError):
-                patience_s = options.patience.get_seconds(self._app)
+                patience_s = options.patience.get_seconds((self._app, MODEL))
                 async with waits.watch([(self._app, MODEL)], patience_s):
                     encoder = await self._encoder.get(options.deadline)
         if encoder and encoder.converter:

@@ -6,11 +6,20 @@ import asyncio
 import itertools
 import logging
 import time
-from collections.abc import Awaitable, Callable, Container, Hashable, Iterator, Mapping, Sequence
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Container,
+    Hashable,
+    Iterator,
+    Mapping,
+    Sequence,
+    Set,
+)
 from typing import Any
 
 from cluster.config.judges import OWN_APP
-from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, RevisionChanged, RewardError
+from cluster.errors import DeadlineExceeded, NotReady, RevisionChanged, RewardError
 from cluster.rewards.components import Question
 from cluster.rewards.plan import (
     RewardPlan,
@@ -78,35 +87,46 @@ class RewardFunctionsClient:
 
         def settle(i: int, row: Mapping[str, Component]) -> None:
             if pending.pop(i, None) is not None:
-                if any(each.code in _LATE_CODES for each in row.values()):
-                    options.patience.spend(REWARDS)
+                for name, component in row.items():
+                    if component.code in _LATE_CODES:
+                        options.patience.spend(name)
                 emit(i, row)
 
         async def request(part: range) -> None:
-            if error := await self._request(plan, questions, part, pending, options, settle):
-                fail(part, error)
+            error = await self._request(plan, questions, part, pending, options, settle)
+            if error is None:
+                return
+            units = list(_split(part, options.groups, 1))
+            if isinstance(error, RewardError) or len(units) == 1:
+                fail(part, to_reward_error(error))
+            else:  # One sample may be the cause, as with a field that cannot be unpickled.
+                middle = units[len(units) // 2].start
+                await asyncio.gather(
+                    request(range(part.start, middle)), request(range(middle, part.stop))
+                )
 
         def fail(part: range, error: RewardError) -> None:
             for i in filter(pending.__contains__, part):
                 settle(i, _fail(plan, questions[i], error))
 
-        requests = asyncio.gather(*map(request, _split(len(questions), options.groups)))
+        whole, names = range(len(questions)), {n for each in questions for n in each.names}
+        parts = _split(whole, options.groups, MAX_SAMPLES_PER_REQUEST)
+        requests = asyncio.gather(*map(request, parts))
         try:
-            patience_s = options.patience.get_seconds(REWARDS)
-            async with waits.watch(self._list_stages(plan, questions), patience_s):
+            patience_s = options.patience.get_seconds(*names)
+            async with waits.watch(self._list_stages(plan, names), patience_s):
                 # If an update removes the deployment, Serve would queue these requests forever.
                 while not (await asyncio.wait([requests], timeout=PLAN_CHECK_INTERVAL_S))[0]:
                     if not await self._is_deployed(plan):
                         raise RevisionChanged(PLAN_CHANGED_MESSAGE)
             requests.result()
         except RewardError as error:
-            fail(range(len(questions)), error)
+            fail(whole, error)
         finally:
             if requests.cancel():
                 requests.add_done_callback(lambda done: done.cancelled() or done.exception())
 
-    def _list_stages(self, plan: RewardPlan, questions: Sequence[Question]) -> list[Stage]:
-        names = {name for question in questions for name in question.names}
+    def _list_stages(self, plan: RewardPlan, names: Set[str]) -> list[Stage]:
         hosts = {n: self._app if app == OWN_APP else app for n, app in plan.hosted_judges.items()}
         return [(hosts[name], MODEL) if name in hosts else (self._app, name) for name in names]
 
@@ -118,16 +138,12 @@ class RewardFunctionsClient:
         pending: Container[int],
         options: CallOptions,
         settle: EmitRow,
-    ) -> RewardError | None:
+    ) -> BaseException | None:
         """Settle the questions in `part`, and return the error of those that remain pending."""
         for attempt in itertools.count():
             indices = [i for i in part if options.groups or i in pending]  # A group is sent whole.
             try:
-                try:
-                    ask = _serialize(plan, [questions[i] for i in indices], options)
-                except Exception:  # A field's own code can raise anything.
-                    indices = _drop_unpicklable(plan, questions, indices, options, settle)
-                    ask = _serialize(plan, [questions[i] for i in indices], options)
+                ask = _serialize(plan, [questions[i] for i in indices], options)
                 async with self._handle.open_call() as rewards:
                     await _ask(rewards, plan, ask, indices, options, settle, self._app)
                 return None
@@ -136,7 +152,7 @@ class RewardFunctionsClient:
                     raise
                 cause = unwrap_ray_error(error)
             if not is_retryable(cause, attempt):
-                return to_reward_error(cause)
+                return cause
             if not await self._is_deployed(plan):
                 return RevisionChanged(PLAN_CHANGED_MESSAGE)
             if not await sleep_before_retry(compute_backoff_s(cause, attempt), options.deadline):
@@ -171,8 +187,7 @@ async def _ask(
     """Send one request for the questions at `indices`, and settle each as its row arrives."""
     groups = options.groups and [options.groups[i] for i in indices]
     arguments: tuple[Any, ...] = groups, options.priority, options.load_name
-    patience_s = options.patience.get_seconds(REWARDS)
-    parts = rewards.options(stream=True).stream.remote(ask, *arguments, patience_s)
+    parts = rewards.options(stream=True).stream.remote(ask, *arguments, options.patience)
     n_missing = len(indices)
     try:
         while n_missing:
@@ -203,37 +218,12 @@ def _serialize(plan: RewardPlan, questions: Sequence[Question], options: CallOpt
     return to_bytes((plan.id, questions, deadline)) + options.job.encode()
 
 
-def _drop_unpicklable(
-    plan: RewardPlan,
-    questions: Sequence[Question],
-    indices: Sequence[int],
-    options: CallOptions,
-    settle: EmitRow,
-) -> list[int]:
-    """Fail the questions that cannot be pickled, with their groups, and return the others."""
-    units = [options.groups[i] if options.groups else i for i in indices]
-    errors = {}
-    for i, unit in zip(indices, units, strict=True):
-        try:
-            to_bytes(questions[i])
-        except Exception as error:
-            errors[unit] = InvalidInput(
-                f"the sample cannot be sent to the service's rules and functions "
-                f"({type(error).__name__}); use plain values in `fields`, or classes that the "
-                "service can import"
-            )
-    for i, unit in zip(indices, units, strict=True):
-        if unit in errors:
-            settle(i, _fail(plan, questions[i], errors[unit]))
-    return [i for i, unit in zip(indices, units, strict=True) if unit not in errors]
-
-
-def _split(n: int, groups: Sequence[Hashable]) -> Iterator[range]:
-    """Yield ranges of about `MAX_SAMPLES_PER_REQUEST` samples that do not divide a group."""
-    start = 0
-    while start < n:
-        end = min(n, start + MAX_SAMPLES_PER_REQUEST)
-        while groups and end < n and groups[end] == groups[end - 1]:
+def _split(whole: range, groups: Sequence[Hashable], size: int) -> Iterator[range]:
+    """Yield ranges of about `size` samples that do not divide a group."""
+    start = whole.start
+    while start < whole.stop:
+        end = min(whole.stop, start + size)
+        while groups and end < whole.stop and groups[end] == groups[end - 1]:
             end += 1
         yield range(start, end)
         start = end

@@ -14,6 +14,7 @@ from typing import Any
 
 from cluster.errors import DeadlineExceeded, RevisionChanged, RewardError
 from cluster.serving.batching.batcher_client import BatcherClient
+from cluster.serving.batching.waits import MODEL
 from cluster.serving.calls import CallOptions, CallTokens, ScoreResult
 from cluster.serving.parts import open_task_group
 from cluster.serving.scoring.rescoring import RescoreBackoff
@@ -82,7 +83,7 @@ class ConversationScorer:
             if i in missing:
                 missing.discard(i)
                 if isinstance(item, DeadlineExceeded):
-                    options.patience.spend(self._app)
+                    options.patience.spend((self._app, MODEL))
                 emit(i, item.at(i) if isinstance(item, RewardError) else item)
 
         slots = asyncio.Semaphore(MAX_WINDOWS_PER_CALL)

@@ -87,7 +87,7 @@ class WindowScorer:
             await self._score(dict(window), options, emit_checked, stream, tokens)
 
     def _get_patience_s(self, options: CallOptions) -> float | None:
-        return options.patience.get_seconds(self._batcher.app)
+        return options.patience.get_seconds((self._batcher.app, MODEL))
 
     async def _score(
         self,

@@ -54,7 +54,7 @@ class Service:
         return time.monotonic() - self.began
 
     async def progress(self):
-        return self.read_progress()
+        return [self.read_progress()]
 
     def read_progress(self):
         return Progress(min(time.monotonic(), self.began + self.stalls_at), "it is asleep")
@@ -271,7 +271,7 @@ async def test_a_client_of_0_4_0_learns_of_the_slowest_awaited_stage(waits, stag
     waits.note_result("old", "Batcher")
     await asyncio.sleep(30)
     async with waits.watch(stages, None):
-        progress = await waits.fetch_progress()
+        progress = min(await waits.fetch_progress())
     assert time.monotonic() - progress.at == pytest.approx(idle_s)
     assert cause in progress.cause
 
