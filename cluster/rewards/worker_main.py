@@ -42,7 +42,7 @@ OUT_OF_MEMORY = "the rule or function exceeded its memory limit (`memory_mib`)"
 MAX_BATCH = 64
 """The maximum number of responses that a process has at once."""
 PR_SET_PDEATHSIG = 1
-CONNECTION_ERRORS = (ConnectionRefusedError, ConnectionResetError, gaierror)
+CONNECTION_ERRORS = (ConnectionRefusedError, ConnectionResetError, ConnectionAbortedError, gaierror)
 IndexedResult = tuple[int, float | RewardError | None]
 """A pair of a response's index in its batch and its result. The result is a reward, an error, or
 None if an async reward function timed out or was cancelled."""
@@ -222,7 +222,12 @@ def _describe_exception(error: BaseException) -> str:
 
 def _is_outage(error: BaseException | None) -> bool:
     """Return whether a connection error, possibly wrapped by a library, caused `error`."""
-    while error is not None and not isinstance(error, CONNECTION_ERRORS):
+    # Not every subclass: a response's own program can cause BrokenPipeError.
+    while (
+        error is not None
+        and type(error) is not ConnectionError
+        and not isinstance(error, CONNECTION_ERRORS)
+    ):
         error = error.__cause__ or error.__context__
     return error is not None
 

@@ -138,7 +138,8 @@ class WorkerProcess:
         if result is not None:
             if self._limits:
                 self._limits.note_result(is_reward=not isinstance(result, RewardError))
-            self._on_result()
+            if not isinstance(result, NotReady):
+                self._on_result()
         return i, result
 
     def score(

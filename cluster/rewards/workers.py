@@ -64,7 +64,7 @@ class _Call(Event):
 class WorkerPool:
     """Scores responses with one rule or function, in a pool of `processes` worker processes.
 
-    `on_result` is called in a worker's thread whenever the rule or function has returned.
+    `on_result` is called in a worker's thread for each result that is not an outage.
     """
 
     def __init__(
@@ -76,6 +76,7 @@ class WorkerPool:
         self.inputs: Sequence[str] = ()
         self._threads = ThreadPoolExecutor(processes, thread_name_prefix="rewards")
         self._local = local()
+        self._failed_controls: list[Response] = []
         self._recent: deque[tuple[float, Response]] = deque(maxlen=CONTROL_WINDOW)
 
     def warm_up(self) -> None:
@@ -255,8 +256,12 @@ class WorkerPool:
             return self._score_alone(_make_neutral(failed), deadline, cancelled) is not None
         if controls := self._select_controls():
             return all(map(succeeds, controls))
+        # A retry comes alone, and the neutral text may not need the backend that was found down.
+        others = others or [each for each in self._failed_controls if each.text != failed.text]
         untested = others[-UNTESTED_CONTROLS:] or [replace(failed, text=NEUTRAL_TEXT)]
-        return any(map(succeeds, untested))
+        if not (works := any(map(succeeds, untested))):
+            self._failed_controls = [*untested, failed]
+        return works
 
     def _select_controls(self) -> list[Response]:
         """Return up to two responses that were recently scored, to test the reward function with.

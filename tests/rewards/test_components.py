@@ -75,6 +75,20 @@ async def test_a_response_that_breaks_a_function_does_not_affect_others():
     )
 
 
+async def test_a_connection_error_is_an_outage_and_no_progress():
+    reward = Reward(call=FUNCTION, timeout_s=600)
+    assert await reward.score_actions("find the server busy") == ["not_ready"]
+    assert reward.components.measure_progress()["own"][0] == float("inf")
+    assert await reward.score_actions("break a pipe") == [FAILED]
+
+
+async def test_a_retry_does_not_blame_a_sample_for_the_outage_that_it_met(monkeypatch):
+    monkeypatch.setattr("cluster.rewards.worker_limits.START_TIMEOUT_S", 0)
+    reward = Reward(call="support.reward_functions:hangs_on_code", timeout_s=0.2)
+    assert await reward.score("code 1", "code 2") == ["not_ready"] * 2
+    assert await reward.score("code 1") == ["not_ready"]
+
+
 async def test_only_identified_failures_are_the_samples_fault():
     reward = Reward(call=FUNCTION, timeout_s=600, memory_mib=128)
     blamed = ["refuse", "grow", "die"]

@@ -30,6 +30,10 @@ def as_asked(response, messages, do="length", outage_file="", **_):
         raise SystemExit
     if do == "ask a server":
         raise RuntimeError("no verdict") from ConnectionRefusedError()
+    if do == "find the server busy":
+        raise ConnectionError
+    if do == "break a pipe":
+        raise BrokenPipeError
     if do == "refuse":
         raise CannotBeUnpickled
     if do == "grow":
@@ -147,3 +151,7 @@ async def waits_for_file(response, **_):
 
 def quoting(response, **_):
     raise ValueError(f"cannot parse {response}")
+
+
+def hangs_on_code(response, messages):
+    return time.sleep(600) if response.startswith("code") else 0

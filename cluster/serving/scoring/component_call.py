@@ -9,7 +9,7 @@ import random
 import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 
@@ -27,34 +27,46 @@ EmitRow = Callable[[int, Mapping[str, Component]], None]
 """Receives a sample's position, and the value or error of each of its components by name."""
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.1, 10.0
-RETRIES_PER_S, RETRIES_PER_SUCCESS, MAX_SAVED_RETRIES = 2.0, 2.0, 64.0
+RETRIES_PER_S, RETRIES_PER_SUCCESS, MAX_SAVED_RETRIES = 2, 2, 64
 
 
 class RetryBudget:
     """Limits a component's repeated retries while its backend is down, over all calls.
 
     Successes earn retries, so a backend that mostly works is not slowed, and one that has recovered
-    gets the waiting samples at a rate that doubles with each round.
+    gets the waiting samples at a rate that doubles with each round. The latest sample goes first,
+    so that it does not wait behind those that always fail.
     """
 
     def __init__(self) -> None:
         self._n_saved = MAX_SAVED_RETRIES
-        self._turn, self._earned = asyncio.Lock(), asyncio.Event()
+        self._waiting: dict[asyncio.Future[None], None] = {}
+        self._timer: asyncio.TimerHandle | None = None
 
     def note_success(self) -> None:
         """Earn further retries."""
         self._n_saved = min(self._n_saved + RETRIES_PER_SUCCESS, MAX_SAVED_RETRIES)
-        self._earned.set()
+        self._grant()
 
     async def acquire(self) -> None:
         """Wait for the turn of one retry."""
-        async with self._turn:
-            if self._n_saved < 1:
-                self._earned.clear()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(1 / RETRIES_PER_S):
-                        await self._earned.wait()
-            self._n_saved = max(0.0, self._n_saved - 1)
+        self._waiting[turn := asyncio.get_running_loop().create_future()] = None
+        self._grant()
+        try:
+            await turn
+        finally:
+            self._waiting.pop(turn, None)
+
+    def _grant(self, is_due: bool = False) -> None:
+        if is_due:
+            self._timer, self._n_saved = None, self._n_saved + 1
+        while self._waiting and self._n_saved:
+            if not (turn := self._waiting.popitem()[0]).done():
+                turn.set_result(None)
+                self._n_saved -= 1
+        if self._waiting and not self._timer:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(1 / RETRIES_PER_S, self._grant, True)
 
 
 class ComponentCall:
@@ -102,7 +114,9 @@ class ComponentCall:
             # A hosted judge waits for a batcher, which applies the patience.
             for name in names - self._plan.hosted_judges.keys():
                 read, expire = partial(self._read_progress, name), partial(self._expire, name)
-                watches.enter_context(watch_progress(self._options.patience.seconds, read, expire))
+                watches.enter_context(
+                    watch_progress(self._options.patience.get_seconds(name), read, expire)
+                )
             async with open_task_group() as self._group:
                 questions, later = self._questions, self._plan.conditions.keys()
                 if later:
@@ -120,7 +134,12 @@ class ComponentCall:
         options: CallOptions,
         on_results: Callable[[str, Mapping[int, Component]], None],
     ) -> None:
-        job = options.priority, options.job, options.job_name, options.patience.seconds
+        job = (
+            options.priority,
+            options.job,
+            options.job_name,
+            options.patience.get_seconds(*self._plan.hosted_judges),
+        )
         await self._components.compute(
             questions, options.deadline, options.groups, *job, on_results
         )
@@ -172,12 +191,13 @@ class ComponentCall:
         return True
 
     async def _retry(self, name: str, indices: list[int]) -> None:
-        limit = compute_retry_limit(self._options.deadline, self._options.patience.seconds)
+        limit = compute_retry_limit(
+            self._options.deadline, self._options.patience.get_seconds(name)
+        )
         questions = [self._questions[i]._replace(names={name}) for i in indices]
         results: dict[int, Component] = {}
         for attempt in itertools.count():
             try:
-                # Only the pause is limited, because a retry may be queued behind other work.
                 async with asyncio.timeout_at(limit):
                     pause_s = min(FIRST_PAUSE_S * 2 ** min(attempt, 10), MAX_PAUSE_S)
                     await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
@@ -187,11 +207,14 @@ class ComponentCall:
                 break
             if name in self._rows[indices[0]]:  # The patience has run out.
                 return
+            began = time.monotonic()
             await self._compute(
                 questions,
                 self._options.select(indices),
                 lambda found, some: results.update(some if found == name else {}),
             )
+            if self._options.deadline is None:  # A retry may be queued behind any amount of work.
+                limit += time.monotonic() - began
             if self._take(name, {i: results[position] for position, i in enumerate(indices)}):
                 return
         for i in indices:

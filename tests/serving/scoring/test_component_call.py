@@ -29,7 +29,9 @@ RESET = NotReady("it raised ConnectionResetError")
 
 
 class Backends:
-    """Each run takes 0.1 s. `fails` gets a reward, a sample and its run, and returns an error."""
+    """`fails` gets a reward, a sample and the number of its run, and returns an error or None."""
+
+    takes_s = 0.1
 
     def __init__(self, fails):
         self.fails, self.runs, self.began = fails, Counter(), time.monotonic()
@@ -43,7 +45,7 @@ class Backends:
         return dict.fromkeys(REWARDS, (0.0, True))
 
     async def compute(self, questions, *arguments):
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(self.takes_s)
         for name in REWARDS:
             results = {}
             for i, (sample, _, names) in enumerate(questions):
@@ -86,8 +88,8 @@ async def test_a_backend_that_is_down_gets_no_storm_and_is_named(patience_s, dea
     calls = [backends.score(range(i, i + 256), **options) for i in range(0, 1024, 256)]
     messages = {row["tests"] for rows in await asyncio.gather(*calls) for row in rows}
     assert messages == {f"{RESET.message} (retried until the call's time limit)"}
-    assert backends.elapsed_s == pytest.approx(limit_s, abs=1)
-    assert backends.runs.total() <= 2 * 1024 + 64 + 2 * limit_s
+    assert backends.elapsed_s == pytest.approx(limit_s, rel=0.05)
+    assert backends.runs.total() <= 2 * 1024 + 64 + 2 * backends.elapsed_s
 
 
 async def test_the_waiting_samples_follow_quickly_once_a_backend_is_back():
@@ -96,9 +98,16 @@ async def test_the_waiting_samples_follow_quickly_once_a_backend_is_back():
     assert backends.elapsed_s < 215
 
 
-async def test_one_reset_does_not_wait_behind_samples_that_always_fail():
-    backends = Backends(lambda _, sample, run: (sample != "healthy" or run == 1) and RESET)
+@pytest.mark.parametrize(("n_resets", "patience_s"), [(1, 1), (3, 10)])
+async def test_a_few_resets_do_not_wait_behind_samples_that_always_fail(n_resets, patience_s):
+    backends = Backends(lambda _, sample, run: (sample != "healthy" or run <= n_resets) and RESET)
     hopeless = asyncio.create_task(backends.score(range(1024)))
     await asyncio.sleep(60)
-    assert await backends.score(["healthy"], patience_s=1) == [{"tests": 1}]
+    assert await backends.score(["healthy"], patience_s=patience_s) == [{"tests": 1}]
     hopeless.cancel()
+
+
+async def test_time_in_a_backends_queue_does_not_count_against_the_retries():
+    backends = Backends(lambda _, __, run: run < 4 and RESET)
+    backends.takes_s = 1000
+    assert await backends.score(["healthy"]) == [{"tests": 1}]
