@@ -28,6 +28,8 @@ EmitRow = Callable[[int, Mapping[str, Component]], None]
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.1, 10.0
 RETRIES_PER_S, RETRIES_PER_SUCCESS, MAX_SAVED_RETRIES = 2, 2, 64
+UNTIMED_RETRIES = 8
+"""The retries of which only the pause counts, because each may be queued behind a whole step."""
 
 
 class RetryBudget:
@@ -213,7 +215,7 @@ class ComponentCall:
                 self._options.select(indices),
                 lambda found, some: results.update(some if found == name else {}),
             )
-            if self._options.deadline is None:  # A retry may be queued behind any amount of work.
+            if self._options.deadline is None and attempt < UNTIMED_RETRIES:
                 limit += time.monotonic() - began
             if self._take(name, {i: results[position] for position, i in enumerate(indices)}):
                 return

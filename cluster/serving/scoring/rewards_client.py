@@ -16,6 +16,7 @@ from collections.abc import (
     Sequence,
     Set,
 )
+from pickle import PicklingError
 from typing import Any
 
 from cluster.config.judges import OWN_APP
@@ -98,7 +99,7 @@ class RewardFunctionsClient:
                 return
             units = list(_split(part, options.groups, 1))
             if isinstance(error, RewardError) or len(units) == 1:
-                fail(part, to_reward_error(error))
+                fail(part, _explain(error))
             else:  # One sample may be the cause, as with a field that cannot be unpickled.
                 middle = units[len(units) // 2].start
                 await asyncio.gather(
@@ -228,6 +229,15 @@ def _split(whole: range, groups: Sequence[Hashable], size: int) -> Iterator[rang
             end += 1
         yield range(start, end)
         start = end
+
+
+def _explain(error: BaseException) -> RewardError:
+    if isinstance(error, PicklingError | TypeError | AttributeError | ImportError):
+        return RewardError(
+            f"{to_reward_error(error).message}. If `fields` has objects of your own classes, "
+            "replace them with plain values"
+        )
+    return to_reward_error(error)
 
 
 def _fail(plan: RewardPlan, question: Question, error: RewardError) -> dict[str, Component]:

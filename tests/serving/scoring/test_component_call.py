@@ -15,7 +15,7 @@ from cluster.rewards.plan import RewardPlan, make_failed_component
 from cluster.serving.calls import CallOptions
 from cluster.serving.progress import Patience
 from cluster.serving.retry import UNSTATED_RETRY_S
-from cluster.serving.scoring.component_call import ComponentCall, RetryBudget
+from cluster.serving.scoring.component_call import UNTIMED_RETRIES, ComponentCall, RetryBudget
 from cluster.types import Component
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -111,3 +111,6 @@ async def test_time_in_a_backends_queue_does_not_count_against_the_retries():
     backends = Backends(lambda _, __, run: run < 4 and RESET)
     backends.takes_s = 1000
     assert await backends.score(["healthy"]) == [{"tests": 1}]
+    backends.fails = lambda *_: RESET
+    await backends.score(["hopeless"])
+    assert backends.runs["tests", "hopeless"] == UNTIMED_RETRIES + 2
