@@ -14,7 +14,7 @@ import numpy as np
 from cluster.data.conversation import normalize_role
 from cluster.data.images import ImageTable
 from cluster.data.limits import LimitChecker
-from cluster.data.media import find_media
+from cluster.data.media import contains_media
 from cluster.data.sample import Sample
 from cluster.errors import RewardError
 
@@ -67,7 +67,7 @@ class Admission:
         sample = Sample.of(conversation, self._per_turn)
         if error := self.limits.find_error(sample):
             return error
-        if any(find_media(sample)):
+        if contains_media(sample):
             sample = self._images.reduce(sample)
         parts = [*sample.body] if sample.form == "pair" else [sample.body]
         for part in parts + _list_options(sample):

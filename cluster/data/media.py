@@ -83,6 +83,32 @@ def without_media(message: Any) -> Message:
     return text  # type: ignore[no-any-return]
 
 
+def is_plain_text(conversation: Any, pattern: re.Pattern[str] | None = None) -> bool:
+    """Return True if a conversation evidently has no media, and no match of `pattern` either.
+
+    This quick test spares ordinary samples the others. A pair's response is not looked at.
+    """
+    body = conversation.conversation if type(conversation) is Sample else conversation
+    if isinstance(body, tuple) and len(body) == 2 and type(body[1]) is str:
+        body = body[0]
+    if type(body) is str:
+        return pattern is None or "<" not in body or not pattern.search(body)
+    if type(body) is not list:
+        return False
+    for message in body:
+        if type(message) is not dict or len(message) != 2:
+            return False
+        text = message.get("content")
+        if type(text) is not str or (pattern and "<" in text and pattern.search(text)):
+            return False
+    return True
+
+
+def contains_media(conversation: Any) -> bool:
+    """Return whether an unvalidated conversation or a `Sample` has media in its messages."""
+    return not is_plain_text(conversation) and any(find_media(Sample.of(conversation)))
+
+
 def get_messages(sample: Sample) -> Sequence[Any]:
     """Return the unvalidated messages of a sample or of its prompt, or none if that is text."""
     messages = sample.body[0] if sample.form == "pair" else sample.body

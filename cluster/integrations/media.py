@@ -13,7 +13,13 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from cluster.data.converter import BUILT_IN, Reading
-from cluster.data.media import PLACEHOLDER, find_media, get_messages, list_sources, replace_messages
+from cluster.data.media import (
+    PLACEHOLDER,
+    contains_media,
+    get_messages,
+    list_sources,
+    replace_messages,
+)
 from cluster.data.sample import Sample
 from cluster.integrations.service import HookService
 from cluster.serving.client.media import ClientMedia
@@ -61,7 +67,7 @@ def attach_media(sample: Any, media: Media, service: HookService) -> Any:
     if not isinstance(sample, Reading) and Sample.of(sample).text_prompt is not None:
         sample = (service.converter or BUILT_IN).read(sample)
     held = Sample.of(sample.chat if isinstance(sample, Reading) else sample)
-    if any(find_media(held)) or not (messages := list(get_messages(held))):
+    if contains_media(held) or not (messages := list(get_messages(held))):
         return sample
     first = next((i for i, message in enumerate(messages) if message["role"] == "user"), 0)
     messages[first] = message = {**messages[first], **media}

@@ -33,7 +33,6 @@ from cluster.data.decoded_turns import (
 )
 from cluster.data.results import Failed, catch_invalid
 from cluster.data.rollout import warn_about_replies
-from cluster.data.sample import Sample
 from cluster.data.trainer_values import TEXT
 from cluster.errors import InvalidInput, RewardError
 from cluster.integrations.driver_variables import adopt_driver_variables
@@ -43,12 +42,7 @@ from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
 from cluster.integrations.verl_manager import RewardManager as RewardManager
-from cluster.rewards.media import (
-    describe_unseen_media,
-    has_placeholder,
-    log_unseen_media,
-    may_need_media,
-)
+from cluster.rewards.media import describe_unseen_media, list_placeholder_scores, log_unseen_media
 from cluster.serving.client.locate import URL_VARIABLE
 from cluster.serving.phase_mark import find_marked_phase
 from cluster.types import Conversation, Message, Score
@@ -124,7 +118,7 @@ async def compute_score(
         _list_offers, [data_source], [solution_str], [ground_truth], [extra_info]
     )
     results = await service.score_async(chats, **rows, **options)
-    if scores := _list_image_tag_scores(chats, results):
+    if scores := list_placeholder_scores(chats, results, _MEDIA_TAG):
         await asyncio.to_thread(_warn_about_image_tag, service, scores)
     return _build_score_dicts(service, results, failed, components)[0]
 
@@ -164,7 +158,7 @@ def compute_score_batch(
     options = build_call_options(None, None, phase=find_marked_phase(infos))
     options["offers"] = partial(_list_offers, data_sources, solution_strs, truths, infos)
     results = service.score(chats, **rows, **options)
-    if scores := _list_image_tag_scores(chats, results):
+    if scores := list_placeholder_scores(chats, results, _MEDIA_TAG):
         _warn_about_image_tag(service, scores)
     return _build_score_dicts(service, results, failed, components)
 
@@ -209,15 +203,6 @@ def _warn_about_question() -> None:
         "prompt that the policy saw. Use cluster.integrations.verl's RewardManager, which reads "
         "raw_prompt, or set prompt_key=question in reward_kwargs if this is intended."
     )
-
-
-def _list_image_tag_scores(chats: Sequence[Any], results: Sequence[Any]) -> list[Score]:
-    """Return the scores that a model or judge gave to prompts with verl's tag for an image."""
-    return [
-        result
-        for chat, result in zip(chats, results, strict=True)
-        if may_need_media(result) and has_placeholder(Sample.of(chat), _MEDIA_TAG)
-    ]
 
 
 def _warn_about_image_tag(service: HookService, scores: Sequence[Score]) -> None:

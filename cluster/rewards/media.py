@@ -22,6 +22,7 @@ from cluster.data.media import (
     find_media,
     get_messages,
     has_media,
+    is_plain_text,
     list_images,
     without_media,
 )
@@ -145,12 +146,16 @@ def may_need_media(result: object) -> TypeGuard[Score]:
     return not all(c.source.startswith(("rule ", "call ")) for c in result.components.values())
 
 
-def list_placeholder_scores(conversations: Sequence[Any], results: Sequence[Any]) -> list[Score]:
+def list_placeholder_scores(
+    conversations: Sequence[Any], results: Sequence[Any], pattern: re.Pattern[str] = PLACEHOLDER
+) -> list[Score]:
     """Return the scores that a model or judge gave to prompts with a placeholder."""
     return [
         result
         for conversation, result in zip(conversations, results, strict=True)
-        if may_need_media(result) and has_placeholder(Sample.of(conversation))
+        if not is_plain_text(conversation, pattern)
+        and may_need_media(result)
+        and has_placeholder(Sample.of(conversation), pattern)
     ]
 
 

@@ -16,7 +16,7 @@ from cluster.data.conversation import Reader
 from cluster.data.fields import to_builtin
 from cluster.data.images import ImageTable
 from cluster.data.limits import check_nesting
-from cluster.data.media import find_media
+from cluster.data.media import contains_media
 from cluster.data.sample import Sample
 from cluster.errors import InvalidInput, RewardError
 from cluster.serving.calls import CallOptions
@@ -72,7 +72,7 @@ def serialize_items(
             if isinstance(conversation, InvalidInput):
                 raise conversation
             sample = Sample.of(conversation)
-            sample = images.reduce(sample) if any(find_media(sample)) else sample
+            sample = images.reduce(sample) if contains_media(sample) else sample
             item = _to_item(sample, validate)
             extra = {"fields": _convert_fields(fields[index])} if fields else {}
             text = _to_json(extra | item)

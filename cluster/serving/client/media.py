@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from cluster.data.images import ImageEncoder, ImageTable, check_image_limits
-from cluster.data.media import find_media, list_images, map_media
+from cluster.data.media import contains_media, find_media, list_images, map_media
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
 from cluster.errors import InvalidInput
@@ -78,7 +78,7 @@ class ClientMedia(_KnownPlan):
 
     def prepare(self, fetch: Fetch, items: list[Any], options: CallOptions) -> list[Any]:
         """Return the items as they are sent. One whose images cannot be sent becomes an error."""
-        if not _has_media(items):
+        if not any(map(contains_media, items)):
             return items
         self.refresh(fetch, options.deadline)
         return self._reduce(items, options)
@@ -105,7 +105,7 @@ class AsyncClientMedia(_KnownPlan):
     """The asyncio version of `ClientMedia`."""
 
     async def prepare(self, fetch: AsyncFetch, items: list[Any], options: CallOptions) -> list[Any]:
-        if not _has_media(items):
+        if not any(map(contains_media, items)):
             return items
         await self._refresh(fetch, options.deadline)
         return await asyncio.to_thread(self._reduce, items, options)
@@ -124,10 +124,6 @@ class AsyncClientMedia(_KnownPlan):
                 self.plan = await fetch(cap_wait_s(deadline, PLAN_TIMEOUT_S))
                 self.is_known = True
             self._fetched_at = time.monotonic()
-
-
-def _has_media(items: Sequence[Any]) -> bool:
-    return any(any(find_media(Sample.of(item))) for item in items)
 
 
 def _encode_images(sample: Sample, table: ImageTable, encoder: ImageEncoder) -> Any:
