@@ -26,6 +26,8 @@ PARSED_TEXT = "@parsed"
 """`Response.text` as the service read it. It differs in a control, which has another response."""
 FROM_TRAINER = "@from_trainer"
 """Marks the messages of a training step. An older hook may have parsed them and lost some text."""
+CONSIDERED = "@considered"
+"""The names that a hook looked for. It may have other values, which it did not know to send."""
 ALL_COLUMNS = "*"
 
 

@@ -1,7 +1,7 @@
 """Sends what a trainer would pass to its own reward function, if the service needs it.
 
 A hook offers a sample's values by name; see `data/trainer_values.py`. The service says which names
-its functions need. Nothing is sent to a service without such functions, or of an earlier release.
+its functions need. Nothing is sent to a service without functions, or of an earlier release.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import numpy as np
 from cluster.data.failures import component_error
 from cluster.data.fields import to_builtin
 from cluster.data.limits import MAX_NESTING, is_too_deep
-from cluster.data.trainer_values import ALL_COLUMNS, add_trainer_values
+from cluster.data.trainer_values import ALL_COLUMNS, CONSIDERED, add_trainer_values
 from cluster.errors import IncompleteInput, InvalidInput, RewardError
 from cluster.serving.client.http_response import MissingRoute
 from cluster.types import Score
@@ -30,7 +30,7 @@ ASK_TIMEOUT_S = 30.0
 Offer = Mapping[str, Any]
 """A sample's values by name. A `partial` is called only if its value is needed."""
 ListOffers = Callable[[], Sequence[Offer]]
-"""Returns the offer of each sample of a call. It is not called if nothing is needed."""
+"""Returns the offer of each sample of a call. It is called only for a service with functions."""
 Results = list[Score | RewardError]
 _NOT_JSON: Any = object()
 
@@ -45,6 +45,7 @@ class FunctionInputs:
     def __init__(self, get_client: Callable[[], Any]) -> None:
         self._get_client = get_client
         self._names: frozenset[str] = frozenset()
+        self._has_answer = False
         self._seen: set[str] = set()
         self._n_asked = 0
         self._asking = threading.Lock()
@@ -62,9 +63,10 @@ class FunctionInputs:
         results = list(score(**_add_values(options, offers, names)))
         if sources := self._find_doubtful(results):
             self._ask(n_asked, sources)
-        if self._names <= names:
+        needed = self._get_needed(sources)
+        if needed is not None and needed <= names | {CONSIDERED}:
             return results
-        return list(score(**_add_values(options, offers, self._names)))
+        return list(score(**_add_values(options, offers, needed)))
 
     async def score_async(
         self,
@@ -79,9 +81,14 @@ class FunctionInputs:
         results = await score(**_add_values(options, offers, names))
         if sources := self._find_doubtful(results):
             await asyncio.to_thread(self._ask, n_asked, sources)
-        if self._names <= names:
+        needed = self._get_needed(sources)
+        if needed is not None and needed <= names | {CONSIDERED}:
             return results
-        return await score(**_add_values(options, offers, self._names))
+        return await score(**_add_values(options, offers, needed))
+
+    def _get_needed(self, doubtful: Collection[str]) -> frozenset[str] | None:
+        """Return the names to send, or None for all if the service did not say what it needs."""
+        return None if doubtful and not self._has_answer else self._names
 
     def _find_doubtful(self, results: Results) -> set[str]:
         """Return the functions that may have started or changed since the service was asked."""
@@ -102,11 +109,17 @@ class FunctionInputs:
             ask = getattr(self._get_client(), "function_inputs", None)
             try:
                 by_source = ask(ASK_TIMEOUT_S) if ask else {}
-                self._names = frozenset(name for names in by_source.values() for name in names)
+                needed = {name for names in by_source.values() for name in names}
+                # A function that needs nothing may need something after a redeploy.
+                self._names = frozenset(needed | {CONSIDERED} if by_source else ())
                 self._seen.update(by_source, sources)
+                self._has_answer = True
             except RewardError as error:  # Scoring reports an outage.
-                if isinstance(error, InvalidInput) or isinstance(error.__cause__, MissingRoute):
-                    self._seen.update(sources)  # The service is of an earlier release.
+                has_no_route = isinstance(error.__cause__, MissingRoute)
+                self._has_answer = has_no_route or isinstance(error, InvalidInput)
+                if self._has_answer:  # The service is of an earlier release.
+                    self._names = frozenset()
+                    self._seen.update(sources)
             self._n_asked += 1
 
 
@@ -145,13 +158,14 @@ def offer_columns(columns: Mapping[str, Any], n: int) -> list[dict[str, Any]]:
 
 
 def _add_values(
-    options: Mapping[str, Any], offers: ListOffers, names: Collection[str]
+    options: Mapping[str, Any], offers: ListOffers, names: Collection[str] | None
 ) -> Mapping[str, Any]:
-    if not names:
+    if names is not None and not names:
         return options
-    listed = offers()
+    considered = {CONSIDERED: sorted({*names} - {CONSIDERED})} if names else {}
+    listed = [select_values(offer, names) | considered for offer in offers()]
     rows = zip(options.get("fields") or [{}] * len(listed), listed, strict=True)
-    fields = [add_trainer_values(row, select_values(offer, names)) for row, offer in rows]
+    fields = [add_trainer_values(row, values) for row, values in rows]
     return {**options, "fields": fields}
 
 

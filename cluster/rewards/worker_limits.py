@@ -16,6 +16,8 @@ from cluster.config import RewardConfig
 
 START_TIMEOUT_S = 120.0
 """The time that a process may take to import its rule or function, and again for the first call."""
+MAX_LOADING_REWARDS = 100
+"""The rewards after which a process counts as loaded, even if none of its calls was slow."""
 MEMORY_INTERVAL_S = 0.05
 CHILDREN_INTERVAL_S = 1.0
 """Seconds between searches for child processes, each of which reads the whole process table."""
@@ -38,7 +40,7 @@ class FunctionLimits:
         self._imported = self._peak = _measure_memory(self._process)
         is_default = memory_mib == RewardConfig().memory_mib
         self._load_limit = psutil.virtual_memory().available // 2 if is_default else 0
-        self._is_loaded, self._longest_s = False, 0.0
+        self._is_loaded, self._longest_s, self._n_rewards = False, 0.0, 0
         self._called_at = self._measured_at = self._listed_at = time.monotonic()
 
     @property
@@ -61,13 +63,15 @@ class FunctionLimits:
         if self._is_loaded:
             return
         first_call = self._first_call
+        self._n_rewards += is_reward
         self._longest_s = max(self._longest_s, time.monotonic() - self._called_at)
         if is_reward and first_call.seconds is None:
             peak = max(self._peak, _measure_memory(self._process))
             first_call.n_bytes = min(self._load_limit, peak - self._imported)
             first_call.seconds = self._longest_s
         if first_call.seconds is not None:
-            self._is_loaded = self._longest_s >= first_call.seconds / 2
+            was_slow = self._longest_s >= first_call.seconds / 2
+            self._is_loaded = was_slow or self._n_rewards >= MAX_LOADING_REWARDS
 
     def check_memory(self) -> None:
         """Raise MemoryError if the process or one of its descendants holds too much memory."""

@@ -22,6 +22,7 @@ from cluster.serving.client.plan_json import plan_to_json
 
 USER = {"role": "user", "content": "Add."}
 ROW = {"data_source": "sums", "ground_truth": "12", "label": "12", "solution": "12"}
+HELPER = "def g(solution_str='', ground_truth='?', **_): return ground_truth in solution_str\n"
 PREAMBLE = "from functools import partial, wraps\nfrom support.trainer_functions import *\n"
 
 
@@ -79,6 +80,10 @@ def start(**settings):
         "@decorate\ndef f(solution_str='', ground_truth=''): return ground_truth == '12'",
         "def d(g): return lambda *a, **k: g(*a, **k)\n"
         "@d\ndef f(solution_str='', **_): return len(solution_str) == 4",
+        HELPER + "def f(*args, **kwargs): return g(**kwargs)",
+        HELPER + "def h(**kw): return g(**kw)\ndef f(ground_truth, **kw):"
+        " return h(ground_truth=ground_truth, **kw)",
+        "def f(solution_str, extra_info=None, reward_router_address=None, **_): return 1",
     ],
 )
 def test_a_function_gets_what_its_trainer_passes(score, code):
@@ -97,6 +102,12 @@ def test_a_function_gets_what_its_trainer_passes(score, code):
         "@wraps(g)\ndef f(response, **kw): return g(solution_str=response, **kw)",
         "def g(text): return text == '12'\n"
         "@wraps(g)\ndef f(**kw): return g(*[kw[n] for n in ['response']])",
+        "def f(response, messages, completions): return completions == 1",
+        "def g(response, **_): return response == '12'\ndef f(**kw): return g(**kw)",
+        HELPER + "def f(**kw): return g(kw['response'], '12', **kw)",
+        HELPER + "def h(kw): return kw['response']\ndef f(**kw): return g(h(kw), '12')",
+        "def g(solution_str): return solution_str == '12'\n"
+        "def h(response, **_): return response\ndef f(**kw): return g(h(**kw))",
     ],
 )
 def test_our_convention_keeps_its_arguments(score, code):
@@ -129,6 +140,8 @@ def test_the_plan_shows_no_credential_of_a_function():
         ("def f(completions, **kw): return [kw.get('trainer_state')]", {}, "`trainer_state`"),
         ("def f(completions, environments, **_): return environments", {}, "`environments`"),
         ("def f(solution_str, reward_router_address): ...", {}, "`reward_router_address`"),
+        (HELPER + "def h(completions=()): ...\ndef f(**k): g(**k), h(**k)", {}, "g, h.*ambiguous"),
+        (HELPER + "def h(response, **_): ...\ndef f(**k): g(**k), h(**k)", {}, "ambiguous"),
         ("def f(solution_str): ...", {"n": 1}, "no parameter 'n'"),
         ("def f(solution_str, /): ...", {}, "by keyword"),
         (
@@ -142,6 +155,28 @@ def test_the_plan_shows_no_credential_of_a_function():
 def test_an_unusable_function_is_refused_at_load(write, code, settings, message):
     with pytest.raises(ConfigError, match=message):
         bind_function(write(code), settings)
+
+
+@pytest.mark.parametrize("name", ["reward_router_address", "reward_model_tokenizer"])
+def test_an_optional_object_of_verl_must_be_set(score, name):
+    code = f"def f(solution_str, {name}=None): return {name} is None"
+    with pytest.raises(ConfigError, match=name):
+        score(code)
+    rewards = {"r": {"call": "a:b", "kwargs": {name: None}}}
+    assert score(code, **parse_config(ClusterConfig, {"rewards": rewards}).rewards["r"].kwargs) == 1
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "def f(completions, response, **_): return [completions + response == ['a', 'b']]",
+        "def f(completions, **kw): return [kw.get('response') == ['b']]",
+        "@decorate\ndef f(completions, response): return [response == ['b']]",
+        "def f(solution_strs, response): return [solution_strs + response == ['a', 'b']]",
+    ],
+)
+def test_a_batch_function_may_have_a_column_named_response(score, code):
+    assert score(code, ("Add.", "a"), {"@trainer": {"response": "b"}}) == 1
 
 
 def test_a_helper_cannot_swallow_the_lack_of_the_trainers_state(score):
@@ -162,6 +197,9 @@ def test_a_helper_cannot_swallow_the_lack_of_the_trainers_state(score):
     ("code", "message"),
     [
         ("def f(solution_str, ground_truth=None): return ground_truth == 1", "'ground_truth'"),
+        ("def f(solution_str, extra_info=None): return extra_info is None", "'extra_info'"),
+        ("def f(solution_str, **kw): return kw.get('data_source', 0)", "'data_source'"),
+        ("def f(solution_strs, extra_infos=()): return [len(extra_infos)]", "'extra_info'"),
         ("def f(completions, solution): return [1]", "no field 'solution'"),
         ("def f(response, messages, references=()): return 1", "'reference', but"),
     ],

@@ -103,7 +103,8 @@ def test_openrlhfs_hook_sends_the_query_and_the_label():
 
 def test_a_plain_call_keeps_the_text_of_a_pair(url):
     prompt = "<|im_start|>user\nAdd.<|im_end|>\n<|im_start|>assistant\n"
-    row, text = {"task": "verl", "data_source": "sums", "ground_truth": "12"}, " 12\n<|im_end|>"
+    row = {"task": "verl", "data_source": "sums", "ground_truth": "12", "extra_info": {}}
+    text = " 12\n<|im_end|>"
     history = [*CHAT, {"role": "assistant", "content": "Hm?"}, *CHAT]
     chats = [(prompt, text), (history, text), [*history, {"role": "assistant", "content": text}]]
     with HttpClient(url) as client:

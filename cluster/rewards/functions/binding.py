@@ -14,13 +14,13 @@ from cluster.data.response import Response
 from cluster.data.trainer_values import ALL_COLUMNS, COMPLETION, PROMPT, QUERY, SAMPLE, TEXT
 from cluster.errors import ConfigError, IncompleteInput, RewardError
 from cluster.rewards.functions.conventions import (
-    CHECKER,
     OURS,
     SETTINGS,
     TRL,
     Convention,
     find_convention,
 )
+from cluster.rewards.functions.forwarding import find_forwarded
 from cluster.rewards.functions.inputs import MISSING, Inputs
 from cluster.rewards.functions.loading import import_callable
 from cluster.rewards.functions.outcomes import Outcome, OutcomeReader, split_batch
@@ -29,6 +29,7 @@ from cluster.rewards.functions.signature import Signature, is_async
 GROUP_FIELD = "@group"
 """The field of a `Response` that stands for a group. It has the members."""
 _Arguments = tuple[list[Any], dict[str, Any]]
+_VERL_OBJECTS = ("reward_router_address", "reward_model_tokenizer")
 _DERIVED_FROM = {
     COMPLETION: (TEXT, PROMPT),
     QUERY: (TEXT,),
@@ -71,7 +72,8 @@ def bind_function(
         else _TrainerBinding(call, signature, convention, given, is_grouped)
     )
     # A row with such a field shows that the parameter is a column of a function in our convention.
-    columns = signature.names & {*convention.markers[:1]} if signature.takes_any else set()
+    may_be_ours = signature.takes_any or signature.names >= {"response", "messages"}
+    columns = signature.names & {*convention.markers[:1]} if may_be_ours else set()
 
     def select(response: Response) -> _OwnBinding | _TrainerBinding:
         return usual if columns.isdisjoint(response.fields) else own
@@ -93,7 +95,7 @@ def _create(
     call: str, function: Any, settings: dict[str, Any]
 ) -> tuple[Any, Signature, Convention, dict[str, Any]]:
     """Return the reward function, which a class or a factory creates, and the unused settings."""
-    signature, convention = _inspect(function)
+    signature, convention = _inspect(call, function)
     is_class = inspect.isclass(function) and any("__call__" in vars(c) for c in function.__mro__)
     if is_class or (convention is None and signature.required <= settings.keys()):
         arguments = settings
@@ -109,7 +111,7 @@ def _create(
             ) from None
         if callable(created):
             function, settings = created, {}
-            signature, convention = _inspect(function)
+            signature, convention = _inspect(call, function)
     if convention is None:
         raise ConfigError(
             f"{call} would not receive the response, because its parameters are "
@@ -125,15 +127,11 @@ def _create(
     return function, signature, convention, settings
 
 
-def _inspect(function: Any) -> tuple[Signature, Convention | None]:
+def _inspect(call: str, function: Any) -> tuple[Signature, Convention | None]:
     signature = Signature(function)
     convention = find_convention(function, signature)
-    if convention is OURS and not signature.keys and (inner := signature.find_decorated()):
-        inner_signature = Signature(inner)
-        found = find_convention(inner, inner_signature)
-        if found and found.markers and found is not CHECKER:
-            return inner_signature, found
-    return signature, convention
+    forwarded = find_forwarded(call, function, signature) if convention is OURS else None
+    return forwarded or (signature, convention)
 
 
 def _make_missing_error(call: str, name: str) -> IncompleteInput:
@@ -159,6 +157,7 @@ class _OwnBinding:
 
     def build_arguments(self, response: Response) -> _Arguments:
         inputs, signature = Inputs(response), self._signature
+        inputs.check_considered(self.inputs)
         if taken := inputs.fields.keys() & {"messages", "response"}:
             raise IncompleteInput(
                 f"the field name {min(taken)!r} is reserved for an argument of reward functions; "
@@ -226,6 +225,8 @@ class _TrainerBinding:
 
     def build_arguments(self, response: Response) -> _Arguments:
         rows = [Inputs(member) for member in self._list_members(response)]
+        for row in rows:
+            row.check_considered(self.inputs)
         args = [self._collect(rows, name, source) for name, source in self._by_position.items()]
         sources = dict(self._by_keyword)
         for row in rows:
@@ -264,10 +265,8 @@ class _TrainerBinding:
             is_read = name in signature.names and signature.reads(name)
             is_required = name in signature.required or name in self._by_position
             is_standard = name in self._convention.keywords or name in self._by_position
-            # verl always passes a reference, so that its default was never meant to be used.
-            if (is_required and (is_read or not is_standard)) or (
-                source == "ground_truth" and is_read
-            ):
+            is_needed = is_required or source in self._convention.always_passed
+            if (is_needed and is_read) or (is_required and not is_standard):
                 raise _make_missing_error(self._call, source)
             if not is_required and all(value is MISSING for value in values):
                 return MISSING
@@ -287,17 +286,14 @@ class _TrainerBinding:
 
     def _add_trainer_objects(self) -> None:
         signature, constants = self._signature, self._constants
-        unavailable = (*self._convention.unavailable, "reward_model_tokenizer")
+        unavailable = (*self._convention.unavailable, *_VERL_OBJECTS)
         for name in (name for name in unavailable if name not in constants):
-            is_passed = name in self._convention.unavailable
-            if name in signature.names and is_passed and signature.reads(name):
+            if name in signature.names and signature.reads(name):
                 self._refuse(name)
             if name in signature.required:
-                if signature.reads(name):
+                if name == "reward_router_address":  # It is written for verl's own model server.
                     self._refuse(name)
                 constants[name] = None
-        if "reward_router_address" in signature.required - constants.keys():
-            self._refuse("reward_router_address")
         if self._convention.unavailable and signature.reads_any:
             constants.setdefault("trainer_state", _Unavailable(self._note_misuse))
         if self._convention is TRL:
@@ -312,7 +308,7 @@ class _TrainerBinding:
         raise ConfigError(
             f"{self._call} needs `{name}`, which exists only in the process of "
             f"{self._convention.name}; leave this function in the trainer, or give the argument a "
-            "fixed value in the reward's `kwargs`"
+            "fixed value, which may be null, in the reward's `kwargs`"
         )
 
 

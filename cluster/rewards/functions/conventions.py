@@ -30,6 +30,7 @@ class Convention:
         is_batched: Whether arguments and results are lists, with an entry per response.
         has_columns: Whether the trainer passes each dataset column by keyword.
         may_decline: Whether None means that the function does not apply to a response.
+        always_passed: The columns that every call has, so that their defaults are never used.
         unavailable: The arguments that exist only in the trainer's process.
     """
 
@@ -40,6 +41,7 @@ class Convention:
     is_batched: bool = False
     has_columns: bool = False
     may_decline: bool = False
+    always_passed: tuple[str, ...] = ("ground_truth",)
     unavailable: tuple[str, ...] = ()
 
 
@@ -52,12 +54,14 @@ VERL = Convention(
     "verl",
     ("solution_str",),
     keywords={"solution_str": TEXT, **{name: name for name in _VERL_COLUMNS}},
+    always_passed=_VERL_COLUMNS,
 )
 VERL_BATCH = Convention(
     "verl",
     ("solution_strs",),
     keywords={"solution_strs": TEXT, **{f"{name}s": name for name in _VERL_COLUMNS}},
     is_batched=True,
+    always_passed=_VERL_COLUMNS,
 )
 TRL = Convention(
     "TRL",
@@ -96,8 +100,14 @@ def find_convention(function: Any, signature: Signature) -> Convention | None:
     if any(cls.__name__ in ("ORM", "AsyncORM") for cls in type(function).__mro__) and first:
         return MS_SWIFT
     wrappers = list_wrappers(function)  # One may adapt a trainer's function to our convention.
-    if "parsed" in signature.parameters or any("response" in each.names for each in wrappers):
+    if "parsed" in signature.parameters:
         return OURS
+    if outer := next((each for each in (*wrappers, signature) if "response" in each.names), None):
+        for convention in (TRL, VERL_BATCH):
+            if convention.markers[0] in outer.required & names:  # `response` is a column.
+                return convention
+        if outer is not signature:
+            return OURS
     if "response" in names:
         is_open = signature.takes("messages") or wrappers
         return CHECKER if not is_open and "label" in names else OURS

@@ -7,7 +7,7 @@ the conversation lost nothing.
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import cache
 from typing import Any
@@ -16,6 +16,7 @@ from cluster.data.fields import get_field
 from cluster.data.response import Response
 from cluster.data.trainer_values import (
     COMPLETION,
+    CONSIDERED,
     FROM_TRAINER,
     PARSED_TEXT,
     PROMPT,
@@ -52,6 +53,15 @@ class Inputs:
             if COMPLETION in values:
                 is_text = isinstance(values[COMPLETION], str)
                 self._values[COMPLETION] = response.text if is_text else [self._reply]
+
+    def check_considered(self, names: Iterable[str]) -> None:
+        """Raise IncompleteInput if a hook selected its values without knowing of all `names`."""
+        considered = self._values.get(CONSIDERED)
+        if isinstance(considered, list) and (new := [n for n in names if n not in considered]):
+            raise IncompleteInput(
+                f"the function needs {new[0]!r}, but did not when the trainer's hook last asked; "
+                "send the sample again once the service has finished its update"
+            )
 
     @property
     def parsed(self) -> Response:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from inspect import Parameter
+from itertools import pairwise
 from types import CodeType
 from typing import Any
 
@@ -25,6 +26,7 @@ class Signature:
         takes_any: Whether it takes `**kwargs`, or has no signature, as in compiled code.
         keys: The names that it looks up in `kwargs`, as in `kwargs["solution"]`.
         reads_any: Whether it uses `kwargs` at all.
+        forwards: Whether it unpacks `kwargs`, as in `helper(**kwargs)`.
         inner: The function that has the code, without decorators.
     """
 
@@ -42,6 +44,7 @@ class Signature:
         self.takes_any = bool(rest)
         self.keys = set(_find_keys(self._code, rest)) if self._code and rest else set()
         self.reads_any = self.takes_any and self.reads(rest)
+        self.forwards = self.takes_any and _unpacks(self._code, rest)
 
     @property
     def names(self) -> set[str]:
@@ -65,6 +68,19 @@ class Signature:
         helpers = [scope.get(name) for code in _walk(self._code) for name in code.co_names]
         roots = [self._code, *(one.__code__ for one in helpers if inspect.isfunction(one))]
         return any(text in code.co_consts for root in roots for code in _walk(root))
+
+    def spells(self, name: str) -> bool:
+        """Return whether its own code has `name` as a string, or as the keyword of a call."""
+        constants = [constant for code in _walk(self._code) for constant in code.co_consts]
+        return any(name in (one if isinstance(one, tuple) else (one,)) for one in constants)
+
+    def list_helpers(self) -> list[Any]:
+        """Return the global functions that the code names, also as `module.function`."""
+        names = dict.fromkeys(name for code in _walk(self._code) for name in code.co_names)
+        scope = getattr(self.inner, "__globals__", {})
+        modules = [vars(scope[name]) for name in names if inspect.ismodule(scope.get(name))]
+        found = [each.get(name) for each in (scope, *modules) for name in names]
+        return [one for one in found if inspect.isfunction(one) or isinstance(one, partial)]
 
     def find_decorated(self) -> Any:
         """Return the function inside a decorator that lacks `functools.wraps`, or None."""
@@ -111,6 +127,14 @@ def _loads(instruction: dis.Instruction, name: str) -> bool:
     # Since Python 3.13, one instruction may load two variables.
     names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
     return any(kind in instruction.opname for kind in ("LOAD_FAST", "LOAD_DEREF")) and name in names
+
+
+def _unpacks(root: CodeType | None, variable: str) -> bool:
+    return any(
+        _loads(one, variable) and after.opname in ("DICT_MERGE", "DICT_UPDATE")
+        for code in _walk(root)
+        for one, after in pairwise(dis.get_instructions(code))
+    )
 
 
 def _find_keys(root: CodeType, variable: str) -> Iterator[str]:
