@@ -12,7 +12,7 @@ import io
 import os
 import re
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -102,18 +102,36 @@ class ImageEncoder:
     def __init__(self) -> None:
         self._uris: dict[Any, tuple[Any, str]] = {}
 
-    def encode(self, source: Any) -> str:
-        """Return the data URI of a PIL image, a uint8 array, a file's bytes or path, or a URI.
+    def encode(self, sources: Sequence[Any]) -> list[str]:
+        """Return the data URIs of one sample's PIL images, uint8 arrays, files or URIs.
+
+        If together they exceed the limit, those with more than an equal share of it become JPEG.
 
         Raises:
-            IncompleteInput: The source is something else, or cannot be read.
-            TooLong: The image exceeds a limit.
+            IncompleteInput: A source is something else, or cannot be read.
+            TooLong: The images exceed a limit.
         """
+        check_image_limits(len(sources))
+        uris: list[str] = []
+        for source in sources:
+            uris.append(self._encode(source, MAX_IMAGE_BYTES))
+            if sum(map(len, uris)) > MAX_IMAGE_BYTES:
+                break
+        else:
+            return uris
+        smaller: list[str] = []
+        for i, source in enumerate(sources):
+            uri = self._encode(source, MAX_IMAGE_BYTES // len(sources))
+            smaller.append(min([uri, *uris[i : i + 1]], key=len))
+            check_image_limits(0, sum(map(len, smaller)))
+        return smaller
+
+    def _encode(self, source: Any, share: int) -> str:
         value = unwrap_source(source)
-        key = value if isinstance(value, str | bytes) else id(value)
+        key = value if isinstance(value, str | bytes) else id(value), share
         if key not in self._uris:
             try:
-                self._uris[key] = value, _encode(value)
+                self._uris[key] = value, _encode(value, share)
             except (TooLong, IncompleteInput):
                 raise
             except Exception as error:  # Pillow raises many types for a damaged file.
@@ -156,7 +174,7 @@ def _compute_digest(value: Any) -> str:
     return f"sha256:{digest.hexdigest()}"
 
 
-def _encode(value: Any) -> str:
+def _encode(value: Any, share: int) -> str:
     if value is None or (isinstance(value, str) and (not value or _DIGEST.fullmatch(value))):
         raise ValueError("it has no pixels")
     if isinstance(value, str) and value.startswith("data:"):
@@ -175,21 +193,21 @@ def _encode(value: Any) -> str:
         value = path.read_bytes()
     if isinstance(value, bytes | bytearray):
         kind = next((k for k, start in _SIGNATURES.items() if re.match(start, value)), None)
-        if kind and _fits(value):
+        if kind and _fits(value, share):
             return _to_uri(kind, value)
     from PIL import Image
 
     if isinstance(value, bytes | bytearray):
         value = Image.open(io.BytesIO(value))
-    return _encode_pixels(value if _is_pil(value) else Image.fromarray(value))
+    return _encode_pixels(value if _is_pil(value) else Image.fromarray(value), share)
 
 
-_cache: dict[str, str] = {}
+_cache: dict[tuple[str, int], str] = {}
 _cache_lock = threading.Lock()
 
 
-def _encode_pixels(image: Any) -> str:
-    """Return a PNG, or a JPEG if that would exceed the limit."""
+def _encode_pixels(image: Any, share: int) -> str:
+    """Return a PNG, or a JPEG if its data URI would exceed `share` bytes."""
     if image.width * image.height > MAX_PIXELS:
         raise TooLong(
             f"an image has {image.width} x {image.height} pixels, over the limit of {MAX_PIXELS} "
@@ -197,23 +215,23 @@ def _encode_pixels(image: Any) -> str:
         )
     with _cache_lock:  # Members of a group that arrive together wait for the first.
         image.load()
-        if (digest := _compute_digest(image)) not in _cache:
+        if (key := (_compute_digest(image), share)) not in _cache:
             kind, file = "png", io.BytesIO()
             is_supported = image.mode in ("1", "L", "LA", "P", "RGB", "RGBA")
             (image if is_supported else image.convert("RGB")).save(file, kind, compress_level=3)
-            if not _fits(file.getvalue()):
+            if not _fits(file.getvalue(), share):
                 kind, file = "jpeg", io.BytesIO()
                 image.convert("RGB").save(file, kind, quality=90)
             uri = _to_uri(kind, file.getvalue())
             check_image_limits(1, len(uri))
             while len(_cache) >= 1024 or sum(map(len, _cache.values())) + len(uri) > CACHE_BYTES:
                 del _cache[next(iter(_cache))]
-            _cache[digest] = uri
-        return _cache[digest]
+            _cache[key] = uri
+        return _cache[key]
 
 
-def _fits(data: bytes | bytearray) -> bool:
-    return len(data) * 4 // 3 + 32 <= MAX_IMAGE_BYTES
+def _fits(data: bytes | bytearray, share: int) -> bool:
+    return len(data) * 4 // 3 + 32 <= share
 
 
 def _to_uri(kind: str, data: bytes | bytearray) -> str:

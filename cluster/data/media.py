@@ -16,7 +16,7 @@ import numpy as np
 
 from cluster.data.fields import read_fields
 from cluster.data.sample import Sample
-from cluster.types import Message
+from cluster.types import JoinedPair, Message
 
 MEDIA_KEYS = ("images", "videos", "audio")
 PLACEHOLDER = re.compile(
@@ -24,6 +24,9 @@ PLACEHOLDER = re.compile(
     r"|start_of_image|image_soft_token|IMG_CONTEXT|fake_token_around_image)>"
 )
 """The tokens that stand for media in templated text. `<image>` is also an SVG tag."""
+WRAPPED_PLACEHOLDER = re.compile(
+    rf"(?:<\|vision_start\|>)?(?:{PLACEHOLDER.pattern})+(?:<\|vision_end\|>)?"
+)
 
 _FIELD_KEYS = {key: key for key in MEDIA_KEYS} | {"image": "images", "video": "videos"}
 _PART_KEYS = {
@@ -34,6 +37,12 @@ _PART_KEYS = {
 
 Convert = Callable[[str, Any], Any]
 """Returns what replaces a source, given its key in `MEDIA_KEYS` and the source."""
+
+
+class ExpandedPair(JoinedPair):
+    """A pair whose prompt has media, as the expansion of a tag in the trainer's query showed."""
+
+    __slots__ = ()
 
 
 def lift_media(message: Mapping[str, Any], text_key: str = "content") -> Mapping[str, Any]:
@@ -90,6 +99,8 @@ def is_plain_text(conversation: Any, pattern: re.Pattern[str] | None = None) -> 
     """
     body = conversation.conversation if type(conversation) is Sample else conversation
     if isinstance(body, tuple) and len(body) == 2 and type(body[1]) is str:
+        if pattern and type(body) is ExpandedPair:
+            return False
         body = body[0]
     if type(body) is str:
         return pattern is None or "<" not in body or not pattern.search(body)
@@ -107,6 +118,24 @@ def is_plain_text(conversation: Any, pattern: re.Pattern[str] | None = None) -> 
 def contains_media(conversation: Any) -> bool:
     """Return whether an unvalidated conversation or a `Sample` has media in its messages."""
     return not is_plain_text(conversation) and any(find_media(Sample.of(conversation)))
+
+
+def copy_media(source: Sequence[Any], target: Sequence[Any]) -> list[Any]:
+    """Return `target`, parsed from the text of the validated messages `source`, with their media.
+
+    If the turns do not correspond, the first user message gets all of it.
+    """
+    copied, offset = list(target), len(target) - len(source)
+    is_aligned = offset >= 0 and [m["role"] for m in target[offset:]] == [m["role"] for m in source]
+    first = next((i for i, message in enumerate(target) if message["role"] == "user"), 0)
+    for i, message in enumerate(source):
+        at = i + offset if is_aligned else first
+        for key in MEDIA_KEYS:
+            if key in message:
+                text = WRAPPED_PLACEHOLDER.sub("", copied[at]["content"])
+                sources = [*copied[at].get(key, ()), *message[key]]
+                copied[at] = {**copied[at], "content": text, key: sources}
+    return copied
 
 
 def get_messages(sample: Sample) -> Sequence[Any]:

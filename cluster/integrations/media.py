@@ -6,7 +6,6 @@ with a service that does not know media.
 
 from __future__ import annotations
 
-import re
 import threading
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -14,13 +13,15 @@ from weakref import WeakKeyDictionary
 
 from cluster.data.converter import BUILT_IN, Reading
 from cluster.data.media import (
-    PLACEHOLDER,
+    WRAPPED_PLACEHOLDER,
     contains_media,
     get_messages,
     list_sources,
     replace_messages,
 )
+from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
+from cluster.errors import InvalidInput
 from cluster.integrations.service import HookService
 from cluster.serving.client.media import ClientMedia
 
@@ -28,9 +29,6 @@ if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
 
 _COLUMN_KEYS = {"images": "images", "videos": "videos", "audios": "audio", "audio": "audio"}
-_WRAPPED_PLACEHOLDER = re.compile(
-    rf"(?:<\|vision_start\|>)?(?:{PLACEHOLDER.pattern})+(?:<\|vision_end\|>)?"
-)
 _plans: WeakKeyDictionary[HookService, ClientMedia] = WeakKeyDictionary()
 _fetching = threading.Lock()
 
@@ -56,6 +54,12 @@ def fetch_plan(service: HookService) -> RewardPlan | None:
         return known.plan
 
 
+def list_routed(plan: RewardPlan, fields: Mapping[str, Any]) -> list[str]:
+    """Return the rewards that apply to a row. Without a route it has none, and is rejected."""
+    weights = catch_invalid(plan.get_route_weights, fields)
+    return [] if isinstance(weights, InvalidInput) else list(weights)
+
+
 def attach_media(sample: Any, media: Media, service: HookService) -> Any:
     """Return a sample with `media` in its first user message, unless its messages have their own.
 
@@ -72,6 +76,6 @@ def attach_media(sample: Any, media: Media, service: HookService) -> Any:
     first = next((i for i, message in enumerate(messages) if message["role"] == "user"), 0)
     messages[first] = message = {**messages[first], **media}
     if isinstance(message["content"], str):
-        message["content"] = _WRAPPED_PLACEHOLDER.sub("<image>", message["content"])
+        message["content"] = WRAPPED_PLACEHOLDER.sub("<image>", message["content"])
     chat = replace_messages(held, messages)
     return sample._replace(chat=chat, has_prefill=False) if isinstance(sample, Reading) else chat

@@ -25,7 +25,7 @@ from cluster.errors import InvalidInput
 from cluster.integrations.function_inputs import offer_columns
 from cluster.integrations.groups import failing_together, score_groups
 from cluster.integrations.loop_client import Results
-from cluster.integrations.media import attach_media, fetch_plan, select_media
+from cluster.integrations.media import attach_media, fetch_plan, list_routed, select_media
 from cluster.integrations.progress import get_trainer_progress
 from cluster.integrations.samples import (
     add_tools,
@@ -79,21 +79,25 @@ class RewardCluster:
         chats = _build_chats(completions, messages)
         if "tools" not in self.ignore and columns.get("tools") is not None:
             chats = [add_tools(*pair) for pair in zip(chats, columns["tools"], strict=True)]
-        chats = self._add_media(chats, columns)
         fields = select_batch_fields(columns, self.fields, len(completions))
+        chats = self._add_media(chats, columns, fields or [{}] * len(chats))
         options = build_call_options(self.component, fields, *get_trainer_progress(columns))
         given = {**columns, "messages": messages, TEXT: completions, COMPLETION: completions}
         return chats, options | {"offers": partial(offer_columns, given, len(completions))}
 
-    def _add_media(self, chats: list[Any], columns: Mapping[str, Any]) -> list[Any]:
+    def _add_media(
+        self, chats: list[Any], columns: Mapping[str, Any], fields: Sequence[Mapping[str, Any]]
+    ) -> list[Any]:
         names = [n for n in MEDIA_COLUMNS if n not in self.ignore and columns.get(n) is not None]
         rows = [select_media({name: columns[name][i] for name in names}) for i in range(len(chats))]
         if not any(rows):
             return chats
         if plan := fetch_plan(hook_service()):
             affected = plan.blind_names | plan.image_judges
-            if affected.isdisjoint([self.component] if self.component else plan.rewards):
-                return chats
+            for i, row in enumerate(fields):
+                names = [self.component] if self.component else list_routed(plan, row)
+                if affected.isdisjoint(names):
+                    rows[i] = {}
         pairs = zip(chats, rows, strict=True)
         return [catch_invalid(attach_media, *pair, hook_service()) for pair in pairs]
 

@@ -23,10 +23,13 @@ from functools import partial
 from typing import Any, Literal
 
 from cluster.data.fields import label_fields
+from cluster.data.media import ExpandedPair
 from cluster.data.results import catch_invalid
 from cluster.data.text.query import split_query
 from cluster.data.trainer_values import PROMPT, QUERY, get_pair_values
+from cluster.errors import IncompleteInput
 from cluster.integrations.function_inputs import Offer, offer_to
+from cluster.integrations.media import fetch_plan, list_routed
 from cluster.integrations.policy_text import find_converter, score_samples
 from cluster.integrations.service import (
     HookService,
@@ -34,6 +37,7 @@ from cluster.integrations.service import (
     build_call_options,
     hook_service,
 )
+from cluster.rewards.media import NO_PIXELS, describe_unseen_media, log_unseen_media, may_need_media
 from cluster.serving.phase_mark import find_marked_phase, unwrap_label
 from cluster.types import Conversation
 
@@ -94,10 +98,19 @@ def reward_func_of(
         is_service = service is None or isinstance(service, HookService)
         fields = rows if (is_service or label is not None) and any(rows) else None
         options = build_call_options(None, fields, phase=phase if is_service else None)
-        score = (service or hook_service()).score
+        client = service or hook_service()
+        score = client.score
+        # Only the query shows that these samples have media, and the service gets the prompt.
+        expanded = [i for i, chat in enumerate(chats) if isinstance(chat, ExpandedPair)]
+        plan = fetch_plan(client) if expanded and isinstance(client, HookService) else None
+        for i in expanded:
+            if plan and plan.image_judges.intersection(list_routed(plan, rows[i] if rows else {})):
+                chats[i] = IncompleteInput(NO_PIXELS)
         options |= offer_to(score, partial(_list_offers, queries, prompts, labels, chats))
         converter = find_converter(policy)
         results = score_samples(score, chats, converter, **options)
+        if unseen := [result for i in expanded if may_need_media(result := results[i])]:
+            log_unseen_media(describe_unseen_media(plan, unseen))
 
         def column(name: str | None) -> Any:
             return torch.tensor(columns.select(results, failed, name), dtype=torch.float32)

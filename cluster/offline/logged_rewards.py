@@ -50,22 +50,26 @@ def check_sums(rows: Iterable[Row | BrokenRow]) -> Iterator[Row | BrokenRow]:
     """Yield `rows`, and warn once if their rewards are sums.
 
     Raises:
-        InvalidInput: A group's advantages show that the run's reward was not that sum, or a
-            column of rewards has text.
+        InvalidInput: A group's advantages show that the run's reward was not that sum, a column
+            of rewards has text, or a column depends only on the prompt.
     """
     group: list[tuple[float, float]] = []
     numbers: set[str] = set()
     texts: set[str] = set()
-    current, has_warned = None, False
+    integers: set[str] = set()
+    current, has_warned, variation = None, False, _Variation()
     for row in rows:
         log = find_log_without_total(row.value) if isinstance(row, Row) else None
         if isinstance(row, Row) and log and log.advantage is not None:
             # In CSV, only its cells tell a column of rewards from one of text.
             numbers |= {key for key, reward in log.rewards.items() if reward is not None}
-            texts |= {k for k, cell in row.value.items() if isinstance(cell, str)} - {*log.rewards}
-            if mixed := sorted(numbers & texts):
+            others = row.value.keys() - log.rewards.keys()
+            texts |= {key for key in others if isinstance(row.value[key], str)}
+            integers |= {key for key in others if isinstance(row.value[key], int)}
+            if mixed := sorted(numbers & (texts | integers)):
+                kinds = "numbers and text" if mixed[0] in texts else "floats and integers"
                 raise InvalidInput(
-                    f"line {row.number}: `{mixed[0]}` has both numbers and text, so the run's "
+                    f"line {row.number}: `{mixed[0]}` has both {kinds}, so the run's "
                     "reward is unknown; correct that column, or compare another with --by NAME"
                 )
         if isinstance(row, Row) and log and len(log.rewards) > 1 and log.advantage is not None:
@@ -74,6 +78,7 @@ def check_sums(rows: Iterable[Row | BrokenRow]) -> Iterator[Row | BrokenRow]:
                 logger.warning("The log has no total, so the sum of %s is compared.", names)
                 has_warned = True
             key = [column(row.value, name) for name in STEP_COLUMNS], row.value[log.prompt]
+            variation.add(log.rewards, starts_group=key != current)
             group, current = group if key == current else [], key
             group += [] if log.total is None else [(log.total, log.advantage)]
             # A prompt may have several groups in a step. The advantages of each add up to 0.
@@ -86,6 +91,36 @@ def check_sums(rows: Iterable[Row | BrokenRow]) -> Iterator[Row | BrokenRow]:
                     )
                 group = []
         yield row
+    if constant := variation.list_prompt_columns():
+        raise InvalidInput(
+            f"`{constant[0]}` is constant in every group, so the advantages cannot show whether it "
+            "is a reward or other logged data, such as a reference; compare one column with --by "
+            "NAME"
+        )
+
+
+class _Variation:
+    """Tracks which columns vary in a log, and which of them also vary within a group."""
+
+    def __init__(self) -> None:
+        self._in_log: dict[str, float] = {}
+        self._in_group: dict[str, float] = {}
+        self._varying: set[str] = set()
+        self._varying_in_group: set[str] = set()
+        self._has_groups = False
+
+    def add(self, rewards: Mapping[str, float | None], starts_group: bool) -> None:
+        if starts_group:
+            self._in_group.clear()
+        self._has_groups |= not starts_group
+        for name, reward in rewards.items():
+            if reward is not None and self._in_log.setdefault(name, reward) != reward:
+                self._varying.add(name)
+            if reward is not None and self._in_group.setdefault(name, reward) != reward:
+                self._varying_in_group.add(name)
+
+    def list_prompt_columns(self) -> list[str]:
+        return sorted(self._varying - self._varying_in_group) if self._has_groups else []
 
 
 def _name_advantage(log: LoggedRollout) -> str:

@@ -19,6 +19,7 @@ from cluster.data.converter import BUILT_IN
 from cluster.data.images import check_image_limits, is_data_uri, unwrap_source
 from cluster.data.media import (
     PLACEHOLDER,
+    ExpandedPair,
     find_media,
     get_messages,
     has_media,
@@ -38,6 +39,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _IGNORE = "to score the text alone, set `media: ignore` for that entry of `rewards`"
+NO_PIXELS = (
+    "the prompt has the placeholder of an image, video or audio, but the trainer did not pass any "
+    f"pixels for the judge; send images as parts of messages, or, {_IGNORE}"
+)
 
 
 def find_media_error(plan: RewardPlan, names: Set[str], sample: Sample) -> RewardError | None:
@@ -108,16 +113,15 @@ def _check(
             "base64 data URIs, or use a hook or client of this release, which encodes them"
         )
     if not images and has_placeholder(sample):
-        raise IncompleteInput(
-            "the prompt has the placeholder of an image, video or audio, but the trainer did not "
-            f"pass any pixels for the judge; send images as parts of messages, or, {_IGNORE}"
-        )
+        raise IncompleteInput(NO_PIXELS)
     if uris is None and messages and is_assistant(messages[-1]) and has_media(messages[-1:]):
         raise InvalidInput(f"the response has an image, which a judge is not shown; {_IGNORE}")
 
 
 def has_placeholder(sample: Sample, pattern: re.Pattern[str] = PLACEHOLDER) -> bool:
     """Return whether a sample has a placeholder for media before the policy's first turn."""
+    if isinstance(sample.conversation, ExpandedPair):
+        return True
     text = sample.body if sample.form == "text" else sample.text_prompt
     if text is None:
         return _opens_with_placeholder(get_messages(sample), pattern)

@@ -94,6 +94,41 @@ def test_a_damaged_cell_is_not_left_out_of_the_sum(tmp_path):
         rescore_file(str(tmp_path / "log.csv"), tmp_path / "out.jsonl", CONFIG)
 
 
+def write_extras(path, extras):
+    """Write two groups as TRL does, with the columns of `log_extra` after the function's."""
+    rows = [
+        {"step": 1, "prompt": f"Q{i // 2}", "completion": f"A{i}", "accuracy": float(i % 2)}
+        | {name: cells[i] for name, cells in extras.items()}
+        | {"advantage": i % 2 - 0.5}
+        for i in range(4)
+    ]
+    table = pd.DataFrame(rows)
+    (table.to_csv if path.suffix == ".csv" else table.to_parquet)(path, index=False)
+    return str(path)
+
+
+@pytest.mark.parametrize(
+    ("name", "extras"),
+    [
+        ("log.parquet", {"gold": [42, 42, 7, 7]}),
+        ("log.parquet", {"solution": [42.0] * 4}),
+        ("log.csv", {"gold_parsed": ["42"] * 4, "answer_parsed": ["[unparseable]", "42"] * 2}),
+    ],
+)
+def test_extra_columns_are_not_rewards(tmp_path, name, extras):
+    rescore_file(write_extras(tmp_path / name, extras), out := tmp_path / "out.jsonl", CONFIG)
+    assert [row["reward"] for row in read_values(out)] == [0, 1, 0, 1]
+
+
+@pytest.mark.parametrize("name", ["log.parquet", "log.csv"])
+def test_a_column_that_depends_only_on_the_prompt_needs_by(tmp_path, name):
+    source = write_extras(tmp_path / name, {"gold": [42.0, 42.0, 7.0, 7.0]})
+    with pytest.raises(InvalidInput, match=r"`gold` is constant in every group.*--by"):
+        rescore_file(source, out := tmp_path / "out.jsonl", CONFIG)
+    assert not out.exists()
+    assert rescore_file(source, out, CONFIG, by="accuracy").n_rows == 4
+
+
 def test_a_damaged_step_of_ms_swift_costs_only_its_line(tmp_path):
     first, second, *_ = (LOGS / "ms-swift/completions.jsonl").read_text().splitlines()
     damaged = json.loads(first)

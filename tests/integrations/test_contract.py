@@ -19,6 +19,7 @@ from cluster.engine.encoding.tokenizer import load_tokenizer
 from cluster.errors import InvalidInput, NotFinite, RewardError, TooLong
 from cluster.integrations import ms_swift, nemo_rl, openrlhf, ray_data, skyrl, trl, verifiers, verl
 from cluster.integrations.progress import get_verl_progress
+from cluster.rewards.media import log_unseen_media
 from cluster.rewards.plan import RewardPlan
 from cluster.types import ChatWithTools, Component
 
@@ -184,6 +185,33 @@ def test_ms_swift_rejects_images_only_where_a_model_scores(reward, scorer):
         run(failed=FAILED)
     assert run(ignore=["images"]) == [reward(([USER], "12"))]
     assert run(component="correct", fields=["a"]) == [1]
+
+
+def test_ms_swift_sends_no_images_for_a_row_that_is_routed_to_a_rule(scorer):
+    rewards = {"quality": RewardConfig(model=True), "correct": RewardConfig(call="a:b")}
+    total = TotalConfig(route="task", routes={"math": ["correct"], "chat": ["quality"]})
+    scorer.plan = RewardPlan(rewards, total)
+    hook = type("Hook", (ms_swift.RewardCluster,), {"fields": ["task"]})()
+    chat = [USER, message("assistant", "12")]
+    hook(["12"], [chat], images=[["a.png"]], task=["math"])
+    assert last_request(scorer) == chat
+    with pytest.raises(InvalidInput, match="item 1: the sample has an image"):
+        hook(["12"] * 2, [chat] * 2, images=[["a.png"]] * 2, task=["math", "chat"])
+
+
+@pytest.mark.parametrize("media", ["refuse", "send"])
+def test_openrlhf_reports_an_image_that_only_its_query_shows(reward, scorer, caplog, media):
+    scorer.plan = RewardPlan({"quality": RewardConfig(model=True, media=media)}, TotalConfig())
+    log_unseen_media.cache_clear()
+    prompt = "<|im_start|>user\n<image>What colour?<|im_end|>\n<|im_start|>assistant\n"
+    batch = [prompt.replace("<image>", "<image>" * 576) + "red"], [prompt], [None]
+    if media == "send":
+        with pytest.raises(InvalidInput, match="did not pass any pixels"):
+            openrlhf.reward_func_of(failed=FAILED)(*batch)
+    else:
+        rewards = openrlhf.reward_func_of()(*batch)["rewards"]
+        assert rewards.item() == pytest.approx(reward((prompt, "red")))
+        assert caplog.text.count("did not see") == 1
 
 
 def test_verl_splits_multi_turn_rollouts_by_its_turn_count(scorer):

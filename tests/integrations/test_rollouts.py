@@ -146,6 +146,15 @@ def test_masked_tokens_that_only_end_the_reasoning_are_no_reply(by_slime, sent):
         ("qwen2_5", ("<think><b>Add</b>", "I have used 1000 tokens.</think>\nMy code:\n", "12")),
         ("qwen2_5", ("Add", " Time is up. Final answer:", " 12")),
         ("qwen2_5", ("<answer>12", "</answer>")),
+        ("qwen2_5", ("<think>Add", "\n[Thinking budget exceeded]\n</think>\n\n", "12")),
+        ("qwen2_5", ("<think>Add", "\nTime is up: answer now.\n</think>\n\n", "12")),
+        ("qwen2_5", ("Add", "\nThe correct answer is: ", "12")),
+        ("qwen2_5", ("Add", "\nWhat is the final answer? Answer:", " 12")),
+        ("qwen2_5", ("Add", "\nTherefore, the answer (arabic numerals) is", " 12")),
+        ("qwen2_5", ("<think>Add", " Wait let me check.", "</think>12")),
+        ("qwen2_5", ("<think>Add", "\nOn the other hand,", " no.</think>12")),
+        ("qwen2_5", ("<answer>13</answer>", "\nWait", ", <answer>12</answer>")),
+        ("qwen2_5", ("\\boxed{12}", f".{END}")),
         ("qwen2_5", ("Answer:", f" 12{END}")),
         ("gemma4", ("<|channel>thought\nAdd", "\nTime is up.\n<channel|>", "12")),
         ("gptoss", (HARMONY.opening + "Add", f" Time is up.{HARMONY.closing}", "12<|return|>")),
@@ -187,6 +196,10 @@ def test_forced_text_stays_in_verls_turn(sent):
         ("\\boxed{13}", " Wrong. Give your final answer:"),
         ("<think>SEARCH river", " Wait 5 seconds and retry."),
         ("<think>Add", "\nOnce more.\n"),
+        ("<search>river</search>", "\nThe Rhine flows through Basel, Strasbourg,"),
+        ("Action: search[river]", "\nThe Rhine flows through Basel, Strasbourg,"),
+        ("<answer>13</answer>", "\nHmm, that is wrong. Try again.\n"),
+        ("<ask>price?</ask>", "\nLet me check. It costs 12 dollars.\n"),
         ("Action: add 7 5", "\nObservation: 12\nFinal Answer:"),
     ],
 )
@@ -200,9 +213,23 @@ def test_a_budget_may_end_right_after_output(by_slime, sent):
     assert sent()[2:] == [result(OUTPUT.strip()), answer("<think>\nTime is up.</think>12")]
 
 
-def test_output_stays_output_if_the_reasoning_is_ended_after_it(by_slime, sent):
-    by_slime("<think>add 7 5", "\nObservation: 12\n</think>", "12")
-    assert sent()[2:] == [result("Observation: 12"), answer("<think>\n</think>12")]
+@pytest.mark.parametrize(
+    ("call", "output"),
+    [
+        ("add 7 5", "Observation: 12"),
+        ("<search>capital</search>", "Paris is the capital of France."),
+        ("search(capital)", "The capital: Paris"),
+    ],
+)
+def test_output_stays_output_if_the_reasoning_is_ended_after_it(by_slime, sent, call, output):
+    by_slime(f"<think>{call}", f"\n{output}\n</think>", "12")
+    assert sent()[2:] == [result(output), answer("<think>\n</think>12")]
+
+
+@pytest.mark.parametrize("call", [CODE, "print(x)", "Show x"])
+def test_output_without_words_does_not_finish_the_turn(by_slime, sent, call):
+    by_slime(call, f"[]{END}")
+    assert sent()[1:] == [answer(call), result(f"[]{END}")]
 
 
 def test_a_reply_may_follow_forced_text(by_slime, sent):
@@ -344,3 +371,23 @@ def test_verls_function_does_not_blame_a_layout_that_it_cannot_split(text, warni
 def test_tagged_results_are_found_in_any_decoded_text(call, sent):
     by_function(DECODED.replace("call\n", call), num_turns=4)
     assert sent() == [user("Hi"), answer(call.strip()), result("12"), answer("It is 12.")]
+
+
+def test_media_is_kept_if_the_tool_definitions_stay_text():
+    tokenizer = make_tokenizer("gptoss")
+    place = {"type": "object", "properties": {"x": {"type": "integer"}}}
+    parameters = {"type": "object", "properties": {"place": place}}
+    function = {"name": "zoom", "description": "Zoom in.", "parameters": parameters}
+    prompt = tokenizer.apply_chat_template(
+        [user("<|vision_start|><|image_pad|><|image_pad|><|vision_end|>Where?")],
+        tools=[{"type": "function", "function": function}],
+        tokenize=False,
+        add_generation_prompt=True,
+    )
+    image = {"type": "image", "image": "a.png"}
+    raw = [{"role": "user", "content": [image, {"type": "text", "text": "Where?"}]}]
+    converter = Converter(build_policy_parser(tokenizer))
+    response = "<|channel|>final<|message|>Here.<|return|>"
+    system, *turns = read_rollout(converter, prompt, response, 0, raw).messages
+    assert "Zoom in." in system["content"]
+    assert turns == [user("Where?") | {"images": [image]}, answer("Here.")]

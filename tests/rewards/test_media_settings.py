@@ -1,9 +1,12 @@
 """What rules, functions and judges get of a sample's media, and how a prompt with media is read."""
 
 import asyncio
+import io
 import json
 
+import numpy as np
 import pytest
+from PIL import Image
 from support.judge_server import judge_server, said
 
 from cluster.config import ClusterConfig
@@ -11,12 +14,15 @@ from cluster.config.loader import parse_config
 from cluster.data.admission import Admission
 from cluster.data.conversation import Reader, check_messages
 from cluster.data.group_ids import hash_prompt
+from cluster.data.images import MAX_IMAGE_BYTES, ImageEncoder
 from cluster.data.text.query import split_query
 from cluster.data.text.tools_as_text import write_tools_as_text
-from cluster.errors import InvalidInput
+from cluster.errors import InvalidInput, TooLong
 from cluster.rewards.components import Components, Question
+from cluster.rewards.media import find_media_error, list_placeholder_scores
 from cluster.rewards.plan import RewardPlan
 from cluster.rewards.validation import find_reward_problems
+from cluster.types import Score
 
 A, B = "data:image/png;base64,AAAA", "data:image/png;base64,BBBB"
 ANSWER = {"role": "assistant", "content": "Red."}
@@ -132,3 +138,37 @@ def test_a_query_is_split_however_far_its_images_are_expanded(n, placeholder, st
     seen = prompt.replace(placeholder, start + token * n + end)
     for response in ("Yes.", f"{token * 5} No<|im_end|>\n<|im_start|>assistant\nYes."):
         assert split_query(seen + response, prompt) == (prompt, response)
+
+
+@pytest.mark.parametrize("is_templated", [True, False])
+@pytest.mark.parametrize(
+    ("tag", "seen", "has_media"),
+    [
+        ("<image>", "<image>" * 576, True),
+        ("<image>", "<fake_token_around_image><global-img>" + "<image>" * 64, True),
+        ("<new>", "<new>" * 576, True),
+        ("<image>", "<image>", False),
+    ],
+    ids=["llava", "smolvlm", "unknown", "svg"],
+)
+def test_an_expansion_shows_that_a_query_has_media(tag, seen, has_media, is_templated):
+    template = "<|im_start|>user\n{}What colour?<|im_end|>\n<|im_start|>assistant\n".format
+    prompt = template(tag) if is_templated else f"{tag}What colour?"
+    query = "<|im_end|>" * 8 + template(seen) + "<image>" * 8
+    sample = Admission().admit(split_query(query, prompt))
+    rewards = {"j": {"judge": {"url": "http://127.0.0.1"}, "media": "send"}}
+    plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
+    assert ("any pixels" in str(find_media_error(plan, {"j"}, sample))) == has_media
+    assert len(list_placeholder_scores([sample], [Score(1.0, 1, 0, False, 0, 0, "m", "r", "fast")])) == has_media
+
+
+def test_the_images_of_a_sample_share_its_limit():
+    noise = np.random.default_rng(0).integers(0, 255, (2, 1024, 1024, 3), np.uint8)
+    Image.fromarray(noise[0]).save(file := io.BytesIO(), "PNG")
+    encoder, sources = ImageEncoder(), [file.getvalue(), noise[1], noise[1, :8, :8]]
+    assert encoder.encode(sources[:1])[0].startswith("data:image/png")
+    uris = encoder.encode(sources)
+    assert [uri[11:14] for uri in uris] == ["jpe", "jpe", "png"]
+    assert sum(map(len, uris)) <= MAX_IMAGE_BYTES
+    with pytest.raises(TooLong, match="6 MiB"):
+        encoder.encode(sources[:1] * 16)

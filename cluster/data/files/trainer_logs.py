@@ -25,6 +25,8 @@ STEP_COLUMNS = ("step", "gen_step")
 LISTS_STEPS = re.compile(rb'(?i)step"\s*:\s*\[')
 """Matches the JSON lines that `split_step` may split, so that the others need no parsing."""
 _ADVANTAGE_COLUMNS = ("advantage", "advantages")
+_EXTRA_COLUMNS = ("solution", "gold_parsed", "answer_parsed")
+"""What TRL's own reward functions add with `log_extra`."""
 
 
 class LoggedRollout(NamedTuple):
@@ -65,14 +67,15 @@ def find_logged_rollout(row: Mapping[str, Any]) -> LoggedRollout | None:
     advantage = next((keys[name] for name in _ADVANTAGE_COLUMNS if name in keys), None)
     if advantage is None or not {"prompt", "completion"} <= keys.keys():
         return None
-    # Only its position tells a function's column from others, such as ms-swift's `entropy`.
+    # A function's column is known by its position, unlike ms-swift's `entropy`, and has floats.
     order = list(row)
     between = order[order.index(keys["completion"]) + 1 : order.index(advantage)]
     is_csv = isinstance(row[advantage], str)
     rewards = {
         key: number
         for key in between
-        if key not in (step, keys["prompt"]) and (is_csv or not isinstance(row[key], str))
+        if key not in (step, keys["prompt"]) and normalize_name(key) not in _EXTRA_COLUMNS
+        if is_csv or isinstance(row[key], float | None)
         if (number := parse_number(row[key])) is not None or _is_missing(row[key])
     }
     trainer = "TRL" if normalize_name(advantage) == "advantage" else "ms-swift"

@@ -12,6 +12,8 @@ from typing import NamedTuple
 from cluster.types import ForeignTemplate, Message
 
 _EOS = r"(?:<\|(?:end|eo|im_end)\w{0,16}\|>|</s>|<eos>|<end_of_turn>|<｜end▁of▁sentence｜>)"
+_VICUNA_END = re.compile(rf"{_EOS}(?:USER: |<|\[PAD|\s*+\Z)| ASSISTANT: ?\Z")
+"""Matches the end of a response or of a prompt, which ordinary text with role names lacks."""
 
 
 class _Layout(NamedTuple):
@@ -59,6 +61,8 @@ def parse_dialogue(text: str) -> Dialogue | None:
     """Parse a text without leading padding, or return None if it has none of the layouts."""
     for frame, start, response, next_user in _LAYOUTS:
         if not (re.search(response, text) and (opening := re.match(start, text, re.DOTALL))):
+            continue
+        if frame == "vicuna" and opening[1] and not _VICUNA_END.search(text, opening.end()):
             continue
         messages = [Message(role="system", content=opening[1])] if opening[1] else []
         for exchange in re.split(next_user, text[opening.end() :]):

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from itertools import islice
 
-from cluster.data.media import PLACEHOLDER
+from cluster.data.media import PLACEHOLDER, ExpandedPair
 from cluster.data.text import frames
 from cluster.data.text.grammar import compile_alternatives
 from cluster.errors import InvalidInput
@@ -24,6 +25,7 @@ _MEDIA_TOKENS = re.compile(
     r"|<end_of_image>|</?img>|<global-img>|<row_\d+_col_\d+>|<[\d.]{1,9} seconds>|\[IMG\w{0,6}\]"
 )
 """Matches a run of any one token, a placeholder, and what processors write around its expansion."""
+_MEDIA_TAGS = ("<image>", "<video>", "<audio>")
 
 
 def split_query(query: str, prompt: str) -> Conversation:
@@ -31,7 +33,7 @@ def split_query(query: str, prompt: str) -> Conversation:
 
     The query's copy of the prompt may be padded, cut on the left, or changed by decoding, and
     its placeholders for media may be expanded. If only the query is templated, `prompt` is the text
-    of a message in it.
+    of a message in it. An expansion makes the result an `ExpandedPair`.
 
     Raises:
         InvalidInput: The query does not contain the end of the prompt.
@@ -40,6 +42,24 @@ def split_query(query: str, prompt: str) -> Conversation:
         return query
     if query.startswith(prompt):
         return JoinedPair((prompt, query[len(prompt) :]))
+    split = _split_changed(query, prompt)
+    if isinstance(split, JoinedPair) and _is_expanded(query.removesuffix(split[1]), prompt):
+        return ExpandedPair(split)
+    return split
+
+
+def _is_expanded(seen: str, prompt: str) -> bool:
+    """Return whether `seen`, the query's copy of `prompt`, has the expansion of a placeholder."""
+    if any(seen.count(tag) > prompt.count(tag) > 0 for tag in _MEDIA_TAGS):
+        return True
+    if PLACEHOLDER.search(seen):
+        return True
+    # A run at the start is padding.
+    runs = (match for match in _MEDIA_TOKENS.finditer(seen) if match[1] and match.start())
+    return any(run[1] in prompt and run[0] not in prompt for run in islice(runs, MAX_TAIL_MATCHES))
+
+
+def _split_changed(query: str, prompt: str) -> Conversation:
     if not frames.begins_templated(prompt) and (templated := _split_templated(query, prompt)):
         return templated
     end = _find_end(query, prompt)

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from cluster.data.images import ImageEncoder, ImageTable, check_image_limits
+from cluster.data.images import ImageEncoder, ImageTable
 from cluster.data.media import contains_media, find_media, list_images, map_media
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
@@ -128,16 +128,7 @@ class AsyncClientMedia(_KnownPlan):
 
 def _encode_images(sample: Sample, table: ImageTable, encoder: ImageEncoder) -> Any:
     """Return a conversation with its images as data URIs. Raises InvalidInput."""
-    check_image_limits(len(list_images(message for _, message in find_media(sample))))
-    n_bytes = 0
-
-    def convert(key: str, source: Any) -> str:
-        nonlocal n_bytes
-        if key != "images":
-            return table.digest(source)
-        uri = encoder.encode(source)
-        n_bytes += len(uri)
-        check_image_limits(0, n_bytes)
-        return uri
-
-    return map_media(sample, convert)
+    uris = iter(encoder.encode(list_images(message for _, message in find_media(sample))))
+    return map_media(
+        sample, lambda key, each: next(uris) if key == "images" else table.digest(each)
+    )

@@ -36,6 +36,9 @@ def test_the_text_is_read_as_its_chat(name):
         if kind == "system" and template in MERGES_SYSTEM:
             chat = [user(f"{chat[0]['content']}\n\n{chat[1]['content']}"), chat[2]]
         cut_off = text[: text.rindex("12") + 2]
+        if (template, kind) == ("vicuna", "system"):
+            assert BUILT_IN.read(cut_off).chat == cut_off  # Only the EOS token marks this layout.
+            cut_off = text
         for parser in (None, policy_parser(policy)):
             for model in ("qwen3", "llama3"):
                 converter = Converter(parser, own_parser(model))
@@ -56,6 +59,11 @@ def test_a_prompt_in_the_policys_own_template_keeps_a_system_message_that_is_ano
         chat, tokenize=False, add_generation_prompt=True
     )
     assert Converter(policy_parser("qwen3")).read((prompt, "Yes")).chat == [*chat, answer("Yes")]
+
+
+def test_role_names_alone_do_not_make_a_text_vicuna():
+    text = "Write a demo.\nSure.USER: hi ASSISTANT: yo"
+    assert BUILT_IN.read(text).chat == text
 
 
 def test_a_response_cannot_add_turns_in_plain_words():
