@@ -24,7 +24,9 @@ FUNCTIONAL = {"input": "7\n5", "output": "12", "testtype": "functional"}
 @pytest.fixture
 def sandbox(monkeypatch):
     """The example's names, connected to a sandbox that isolates nothing."""
+    monkeypatch.syspath_prepend(EXAMPLE.parent)
     app, state = FastAPI(), SimpleNamespace(**runpy.run_path(str(EXAMPLE)), sent=[], reply=None)
+    state.LIMITS = sys.modules["sandbox_tests.client"].LIMITS
 
     @app.post("/run_code")
     def run_code(body: dict):
@@ -45,6 +47,7 @@ def sandbox(monkeypatch):
     with listening(app) as (host, port):
         monkeypatch.setenv("SANDBOX_URL", f"http://{host}:{port}")
         yield state
+    del sys.modules["sandbox_tests.client"]  # Each test has its own limits and event loop.
 
 
 @pytest.mark.parametrize(
