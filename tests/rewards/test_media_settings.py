@@ -159,7 +159,10 @@ def test_an_expansion_shows_that_a_query_has_media(tag, seen, has_media, is_temp
     rewards = {"j": {"judge": {"url": "http://127.0.0.1"}, "media": "send"}}
     plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
     assert ("any pixels" in str(find_media_error(plan, {"j"}, sample))) == has_media
-    assert len(list_placeholder_scores([sample], [Score(1.0, 1, 0, False, 0, 0, "m", "r", "fast")])) == has_media
+    assert (
+        len(list_placeholder_scores([sample], [Score(1.0, 1, 0, False, 0, 0, "m", "r", "fast")]))
+        == has_media
+    )
 
 
 def test_the_images_of_a_sample_share_its_limit():
