@@ -16,4 +16,5 @@ class BothManagers(RewardManager):
         # verl logs only the total of a training sample, so a difference has to stop the run.
         assert result["reward_extra_info"]["own"] == by_verl
         result["reward_score"] -= by_verl
+        result["reward_extra_info"]["score"] -= by_verl  # A validation dump has this one.
         return result
