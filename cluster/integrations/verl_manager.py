@@ -16,6 +16,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from cluster.data.converter import Converter, Reading
+from cluster.data.media import PLACEHOLDER
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import decode_by_author, read_masked_rollout, read_rollout
 from cluster.data.trainer_values import PROMPT, TEXT
@@ -26,6 +27,7 @@ from cluster.integrations.function_inputs import Offer
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import select_fields
 from cluster.integrations.service import build_call_options, hook_service
+from cluster.rewards.media import log_unseen_media, may_need_media
 from cluster.serving.client.coalescer import Coalescer
 
 logger = logging.getLogger(__name__)
@@ -94,6 +96,11 @@ class RewardManager:
         results = await self._service.score_async(
             [chat], offers=lambda: [self._offer(item)], **build_call_options(None, rows, *progress)
         )
+        if may_need_media(results[0]) and _has_image_from_tool(chat):
+            log_unseen_media(
+                "a tool returned an image, which verl does not pass to a reward manager, so models "
+                "and judges rate the episode without it"
+            )
         columns = {"score": None, **{name: name for name in self._components}}
         select = self._service.columns.select
         values = {key: select(results, self._failed, name)[0] for key, name in columns.items()}
@@ -165,6 +172,13 @@ class RewardManager:
         text = partial(self._tokenizer.decode, ids, skip_special_tokens=True)
         own = {TEXT: text, PROMPT: columns.get("raw_prompt"), "completion_ids": ids}
         return {"label": row["ground_truth"], **row, **own}
+
+
+def _has_image_from_tool(chat: Reading | InvalidInput) -> bool:
+    return isinstance(chat, Reading) and any(
+        message["role"] == "tool" and PLACEHOLDER.search(str(message.get("content")))
+        for message in chat.messages
+    )
 
 
 def _find_tokens(item: Any) -> tuple[Any, Any]:

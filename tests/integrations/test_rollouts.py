@@ -23,6 +23,7 @@ from cluster.data.text.reasoning import REASONING_TAGS
 from cluster.engine.encoding.policy import build_policy_parser
 from cluster.errors import InvalidInput
 from cluster.integrations import slime, verl
+from cluster.rewards.media import log_unseen_media
 
 pytestmark = pytest.mark.usefixtures("url")
 FAILED = -5.0
@@ -298,6 +299,14 @@ def test_parallel_results_are_one_reply_but_an_empty_turn_stays(sent, scorer):
 def test_a_reply_that_verl_cut_off_is_not_the_answer(sent):
     by_verl(f"{QWEN_CALL}<|endoftext|>", "<|im_start|>user\n<tool_response>\n12", max_tokens=8)
     assert [(each["role"], each["content"]) for each in sent()[2:]] == [("tool", "12")]
+
+
+def test_verl_warns_about_an_image_from_a_tool_but_not_from_the_policy(sent, caplog):
+    log_unseen_media.cache_clear()
+    by_verl(QWEN_CALL + END, qwen_reply(), f"<|image_pad|>{END}")
+    assert "a tool returned an image" not in caplog.text.lower()
+    by_verl(QWEN_CALL + END, qwen_reply("<|image_pad|>"), f"No.{END}")
+    assert "a tool returned an image" in caplog.text.lower()
 
 
 def test_verls_mask_is_used_where_it_is_passed(sent):
