@@ -54,7 +54,10 @@ def is_forced(before: str, text: str, ends_turn: bool) -> bool:
     if ends_turn and _SENTENCE_END.fullmatch(text):
         return True
     if tag := _CLOSING_TAG.search(_get_last_line(before)):
-        return tag[0] == "</answer>" and text.strip() in ("Wait", "Wait,")
+        is_wait = (
+            text.lstrip().startswith("Wait") and _is_prose(text) and _SECOND_THOUGHT.search(text)
+        )
+        return tag[0] == "</answer>" and bool(is_wait or _leads_to_answer(text))
     return (
         (_is_prose(text) and bool(_SECOND_THOUGHT.search(text)))
         or _leads_to_answer(text)
@@ -86,7 +89,7 @@ def _ends_reasoning(text: str) -> bool:
 def _announces_end(before: str, phrase: str) -> bool:
     """Return whether `phrase`, between `before` and the end of the reasoning, is the trainer's."""
     last_line = _get_last_line(before)
-    if _CLOSING_TAG.search(last_line):
+    if _CLOSING_TAG.search(last_line) and not last_line.endswith("</answer>"):
         return not phrase.strip()
     is_notice = _NOTICE.fullmatch(phrase.strip()) and not _MAY_END_CALL.search(last_line)
     return bool(is_notice) or _is_prose(phrase)

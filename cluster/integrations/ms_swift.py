@@ -96,7 +96,7 @@ class RewardCluster:
             affected = plan.blind_names | plan.image_judges
             for i, row in enumerate(fields):
                 names = [self.component] if self.component else list_routed(plan, row)
-                if affected.isdisjoint(names):
+                if affected.isdisjoint(plan.add_conditions(names)):
                     rows[i] = {}
         pairs = zip(chats, rows, strict=True)
         return [catch_invalid(attach_media, *pair, hook_service()) for pair in pairs]

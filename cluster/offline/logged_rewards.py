@@ -72,7 +72,8 @@ def check_sums(rows: Iterable[Row | BrokenRow]) -> Iterator[Row | BrokenRow]:
                     f"line {row.number}: `{mixed[0]}` has both {kinds}, so the run's "
                     "reward is unknown; correct that column, or compare another with --by NAME"
                 )
-        if isinstance(row, Row) and log and len(log.rewards) > 1 and log.advantage is not None:
+        is_inferred = log and len(log.rewards) + log.has_other_numbers > 1
+        if isinstance(row, Row) and log and is_inferred and log.advantage is not None:
             names = ", ".join(f"`{name}`" for name in log.rewards)
             if not has_warned:
                 logger.warning("The log has no total, so the sum of %s is compared.", names)

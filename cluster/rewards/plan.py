@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from numbers import Real
@@ -200,6 +200,15 @@ class RewardPlan:
     def conditions(self) -> dict[str, frozenset[str]]:
         """The rewards that each component's `when` names, by the name of that component."""
         return {name: frozenset(c.when) for name, c in self.rewards.items() if c.when}
+
+    def shows_images(self, names: Iterable[str]) -> bool:
+        """Return whether a judge gets the images of a sample with the rewards `names`."""
+        return bool(self.image_judges and self.image_judges & self.add_conditions(names))
+
+    def add_conditions(self, names: Iterable[str]) -> frozenset[str]:
+        """Return `names` and the rewards that their `when` needs, which run for them too."""
+        names = frozenset(names)
+        return names.union(*(others for name, others in self.conditions.items() if name in names))
 
     @cached_property
     def group_names(self) -> frozenset[str]:

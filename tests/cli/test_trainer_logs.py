@@ -120,6 +120,17 @@ def test_extra_columns_are_not_rewards(tmp_path, name, extras):
     assert [row["reward"] for row in read_values(out)] == [0, 1, 0, 1]
 
 
+def test_a_reward_that_was_taken_for_other_data_is_found_by_the_advantages(tmp_path):
+    rows = [
+        {"step": 1, "prompt": "Q", "completion": f"A{i}", "style": 0.1 * i, "solution": 1.0 - i}
+        | {"advantage": 0.5 - i}
+        for i in range(2)
+    ]
+    pd.DataFrame(rows).to_parquet(log := tmp_path / "log.parquet")
+    with pytest.raises(InvalidInput, match="was not the sum of `style`"):
+        rescore_file(str(log), tmp_path / "out.jsonl", CONFIG)
+
+
 @pytest.mark.parametrize("name", ["log.parquet", "log.csv"])
 def test_a_column_that_depends_only_on_the_prompt_needs_by(tmp_path, name):
     source = write_extras(tmp_path / name, {"gold": [42.0, 42.0, 7.0, 7.0]})

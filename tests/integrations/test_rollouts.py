@@ -400,3 +400,11 @@ def test_media_is_kept_if_the_tool_definitions_stay_text():
     system, *turns = read_rollout(converter, prompt, response, 0, raw).messages
     assert "Zoom in." in system["content"]
     assert turns == [user("Where?") | {"images": [image]}, answer("Here.")]
+
+
+@pytest.mark.parametrize(
+    "forced", ["\nWait, let me check again.", "\nFinal answer:", "\nTime is up.\n</think>"]
+)
+def test_text_can_be_forced_after_an_answer(by_slime, sent, forced):
+    by_slime("<think>Add. <answer>13</answer>", forced, f" 12{END}")
+    assert [message["role"] for message in sent()] == ["user", "assistant"]

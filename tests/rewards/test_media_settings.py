@@ -175,3 +175,14 @@ def test_the_images_of_a_sample_share_its_limit():
     assert sum(map(len, uris)) <= MAX_IMAGE_BYTES
     with pytest.raises(TooLong, match="6 MiB"):
         encoder.encode(sources[:1] * 16)
+
+
+def test_a_judge_that_a_condition_needs_gets_the_images():
+    judge = {"judge": {"url": "http://127.0.0.1:1/v1"}, "media": "send"}
+    rewards = {
+        "j": judge,
+        "x": {"rule": {"exact": {}}, "when": {"j": 1}},
+        "y": {"rule": {"exact": {}}},
+    }
+    plan = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
+    assert [plan.shows_images([name]) for name in "jxy"] == [True, True, False]

@@ -38,6 +38,7 @@ class LoggedRollout(NamedTuple):
         response: Its key for the response.
         rewards: Its numbers that make up the reward, by key. None is a function that gave none.
         advantage: The advantage that the trainer computed, if it is logged.
+        has_other_numbers: Whether a number among the rewards was taken for other data.
     """
 
     trainer: str
@@ -45,6 +46,7 @@ class LoggedRollout(NamedTuple):
     response: str
     rewards: dict[str, float | None]
     advantage: float | None = None
+    has_other_numbers: bool = False
 
     @property
     def total(self) -> float | None:
@@ -80,7 +82,9 @@ def find_logged_rollout(row: Mapping[str, Any]) -> LoggedRollout | None:
     }
     trainer = "TRL" if normalize_name(advantage) == "advantage" else "ms-swift"
     texts = keys["prompt"], keys["completion"]
-    return LoggedRollout(trainer, *texts, rewards, parse_number(row[advantage]))
+    others = {*between} - {step, *rewards}
+    has_other_numbers = any(parse_number(row[key]) is not None for key in others)
+    return LoggedRollout(trainer, *texts, rewards, parse_number(row[advantage]), has_other_numbers)
 
 
 def parse_number(cell: Any) -> float | None:

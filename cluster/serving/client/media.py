@@ -66,7 +66,7 @@ class _KnownPlan:
         names: Any = options.rewards
         if names is None:
             names = catch_invalid(self.plan.get_route_weights, fields)
-        return not isinstance(names, InvalidInput) and not self.plan.image_judges.isdisjoint(names)
+        return not isinstance(names, InvalidInput) and self.plan.shows_images(names)
 
 
 class ClientMedia(_KnownPlan):

@@ -97,7 +97,11 @@ class ComponentCall:
     ) -> None:
         self._plan, self._components, self._budgets = plan, components, budgets
         self._requested, self._options, self._emit = questions, options, emit
-        self._questions = [_add_conditions(plan, question) for question in questions]
+        self._questions = (
+            [q._replace(names=plan.add_conditions(q.names)) for q in questions]
+            if plan.conditions
+            else questions
+        )
         self._undecided = {
             name: {i for i, question in enumerate(questions) if name in question.names}
             for name in plan.conditions
@@ -254,9 +258,3 @@ class ComponentCall:
             for dependent, others in self._plan.conditions.items():
                 if i in self._undecided[dependent] and others <= row.keys():
                     self._decide(i, dependent)
-
-
-def _add_conditions(plan: RewardPlan, question: Question) -> Question:
-    """Also ask for the components that the requested ones depend on."""
-    needed = [others for name, others in plan.conditions.items() if name in question.names]
-    return question._replace(names=frozenset(question.names).union(*needed)) if needed else question

@@ -61,7 +61,7 @@ class ComponentFetcher:
         async def fetch_computed() -> None:
             subset = {
                 i: Question(
-                    _to_plain(question.conversation, not plan.image_judges.isdisjoint(names)),
+                    _to_plain(question.conversation, plan.shows_images(names)),
                     _add_text(question, options) if plan.takes_trainer_values else question.fields,
                     question.names if names == question.names else names,  # pickled once
                 )

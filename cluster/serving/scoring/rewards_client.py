@@ -128,7 +128,7 @@ class RewardFunctionsClient:
                 requests.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     def _list_stages(self, plan: RewardPlan, names: Set[str]) -> list[Stage]:
-        names = {*names, *(other for name in names for other in plan.conditions.get(name, ()))}
+        names = plan.add_conditions(names)
         hosts = {n: self._app if app == OWN_APP else app for n, app in plan.hosted_judges.items()}
         return [(hosts[name], MODEL) if name in hosts else (self._app, name) for name in names]
 
