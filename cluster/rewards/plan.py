@@ -251,7 +251,13 @@ class RewardPlan:
         if route is None:
             return self.get_weights(None)
         value = get_field(fields, route)
-        selected = routes.get(str(value), routes.get(DEFAULT_ROUTE)) if value is not None else None
+        if value is None:
+            raise IncompleteInput(
+                f"cannot choose the rewards for this row: its field {route!r} is None or was not "
+                "sent, and `total.route` needs it. Give the row that column, and name it in "
+                f"`fields` of the hook or client, or with `--field {route}`"
+            )
+        selected = routes.get(str(value), routes.get(DEFAULT_ROUTE))
         if selected is None:
             known = ", ".join(routes)
             raise IncompleteInput(
