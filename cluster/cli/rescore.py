@@ -12,7 +12,7 @@ import click
 
 from cluster.cli.config_flags import SettingsCommand, collect_settings
 from cluster.cli.data import fields_option, service_timeout_option
-from cluster.cli.file_options import OutFile, by_option, columns_option
+from cluster.cli.file_options import OutFile, columns_option
 from cluster.cli.messages import echo
 from cluster.cli.options import (
     adapter_option,
@@ -37,7 +37,13 @@ from cluster.data.files.jsonl import STDIO
     show_default="OUT.png, if matplotlib is installed",
     help="File to save the plot to: .png, .svg or .pdf.",
 )
-@by_option
+@click.option(
+    "--by",
+    metavar="NAME",
+    show_default="the total",
+    help="Compare with this one reward instead of the total. NAME is a key of `reward_components` "
+    "in the input rows, or a numeric column of a trainer's log, such as `advantage`.",
+)
 @service_timeout_option
 @fields_option
 @adapter_option
@@ -58,6 +64,8 @@ def rescore(
     **options: Any,
 ) -> None:
     """Get a second opinion on IN, a recording or a scored file, from another model or service.
+
+    IN may also be the log of a run of verl, TRL or ms-swift.
 
     OUT has every row of IN with `other_rewards` beside `rewards`, and opens in the console's
     Explore page. The command prints and plots, for each step, both mean rewards and how many pairs
