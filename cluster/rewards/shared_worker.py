@@ -49,6 +49,7 @@ class SharedWorker:
     ) -> None:
         self._start, self._process = start, process
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="rewards")
+        self._next: Future[None] | None = None
         self._queue: deque[_Job] = deque()
         self._running: dict[int, _Job] = {}
         self._ids, self._n_timeouts = itertools.count(), 0
@@ -62,7 +63,9 @@ class SharedWorker:
         """Queue the responses. Cancelling a future also cancels the function's coroutine."""
         jobs = [_Job(response) for response in responses]
         self._queue.extend(jobs)
-        self._thread.submit(self._drain)
+        # A drain may last for a whole run, and further ones would pile up behind it.
+        if self._next is None or self._next.running() or self._next.done():
+            self._next = self._thread.submit(self._drain)
         return [job.future for job in jobs]
 
     def _drain(self) -> None:

@@ -1,7 +1,9 @@
 """Reward functions in worker processes: each response gets a value or an error."""
 
 import asyncio
+import gc
 import time
+from concurrent.futures import Future
 
 import numpy as np
 import psutil
@@ -87,6 +89,21 @@ async def test_a_retry_does_not_blame_a_sample_for_the_outage_that_it_met(monkey
     reward = Reward(call="support.reward_functions:hangs_on_code", timeout_s=0.2)
     assert await reward.score("code 1", "code 2") == ["not_ready"] * 2
     assert await reward.score("code 1") == ["not_ready"]
+
+
+async def test_an_async_function_that_is_never_idle_keeps_nothing_of_its_calls(tmp_path):
+    def count_futures():
+        gc.collect()
+        return sum(type(each) is Future for each in gc.get_objects())
+
+    reward = Reward(call="support.sandbox_client:run_async", timeout_s=600)
+    held = asyncio.create_task(reward.score("a", hold=str(tmp_path)))
+    await reward.score("b")
+    n_before = count_futures()
+    for _ in range(50):
+        assert await reward.score("b") == [1]
+    assert count_futures() < n_before + 10
+    held.cancel()
 
 
 async def test_only_identified_failures_are_the_samples_fault():
