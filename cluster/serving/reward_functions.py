@@ -98,7 +98,7 @@ class Rewards:
         groups: Sequence[Any],
         priority: int,
         job_name: str,
-        patience: Patience,
+        patience: tuple[Any, ...],
     ) -> AsyncIterator[bytes]:
         """Run the requested rules, functions and judges on each sample.
 
@@ -108,7 +108,7 @@ class Rewards:
             groups: Each sample's group id, if a component compares groups.
             priority: The priority of hosted judges' inputs.
             job_name: The name by which a hosted judge's autoscaler knows the caller.
-            patience: The patience of a call without a deadline.
+            patience: The fields of the call's `Patience`.
 
         Yields:
             Pickled lists of the samples that have finished: each one's position, and a dict that
@@ -119,7 +119,7 @@ class Rewards:
                 update.
             Cancelled: The caller's Ray job has finished.
         """
-        run = partial(self._run, ask, groups, priority, job_name, patience)
+        run = partial(self._run, ask, groups, priority, job_name, Patience(*patience))
         async with aclosing(iter_parts(run, LINGER_S)) as parts:
             async for part in parts:
                 yield to_bytes(part)

@@ -16,6 +16,7 @@ from collections.abc import (
     Sequence,
     Set,
 )
+from dataclasses import astuple
 from pickle import PicklingError
 from typing import Any
 
@@ -189,7 +190,8 @@ async def _ask(
     """Send one request for the questions at `indices`, and settle each as its row arrives."""
     groups = options.groups and [options.groups[i] for i in indices]
     arguments: tuple[Any, ...] = groups, options.priority, options.load_name
-    parts = rewards.options(stream=True).stream.remote(ask, *arguments, options.patience)
+    patience = astuple(options.patience)  # An older replica could not unpickle the class.
+    parts = rewards.options(stream=True).stream.remote(ask, *arguments, patience)
     n_missing = len(indices)
     try:
         while n_missing:
