@@ -319,14 +319,14 @@ class Ingress:
         """Return the number of requests in flight."""
         return self._limit.n_in_flight + self._rows.n_in_flight + self._polled.count_uncollected()
 
-    async def poll_for(self, poll: Poll) -> Response | None:
+    async def poll(self, token: str, wait_s: float, *more: Any) -> Response | None:
         """Answer a poll that another replica received, or return None if the token is unknown."""
-        return await self._polled.poll_here(poll)
+        return await self._polled.poll_here(Poll(token, wait_s, *more))
 
     async def _forward_poll(self, poll: Poll) -> Response | None:
         async with self._replicas.open_call() as replicas:
             response: Response | None = await call_until_answered(
-                replicas, "poll_for", poll, timeout_s=poll.wait_s + FORWARD_GRACE_S
+                replicas, "poll", *poll, timeout_s=poll.wait_s + FORWARD_GRACE_S
             )
         return response
 

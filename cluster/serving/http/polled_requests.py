@@ -42,16 +42,16 @@ class Poll(NamedTuple):
 
     Attributes:
         token: The token that the client has sent, or "".
-        owner: A digest of the client's API key. A token is valid only with it.
+        owner: A digest of the client's API key, if it has one. A token is valid only with it.
         patience_s: The call's patience, or None if the client applies it.
         n_received: How many results the client has, or None if it wants them all at the end.
     """
 
     token: str
-    owner: str
     wait_s: float
-    patience_s: float | None
-    n_received: int | None
+    owner: str = ""
+    patience_s: float | None = None
+    n_received: int | None = None
 
 
 class _Request:
@@ -113,9 +113,9 @@ class PolledRequests:
         key = headers.get("Authorization", "").rpartition(" ")[2]
         return Poll(
             headers.get(polling.POLL_HEADER, ""),
-            hashlib.sha256(key.encode()).hexdigest(),
             # By default, clients of 0.4.0 give up after `deadline_s` without a report of progress.
             min(wait_s, self._deadline_s / 4),
+            key and hashlib.sha256(key.encode()).hexdigest(),
             patience_s,
             None if n_received is None else int(min(n_received, 2**31)),
         )

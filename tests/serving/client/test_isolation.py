@@ -284,7 +284,7 @@ def test_score_writes_the_rows_that_have_finished(url, tmp_path, hold, option):
     rows[3] = rows[3] | {"route": "async", "hold": str(hold)}
     source, out = write_lines(tmp_path / "in.jsonl", rows), tmp_path / "out.jsonl"
     where = [option, APP if option == "--app" else url, "--patience-s", "5"]
-    words = ["score", source, out, *where, "--field", "route", "--field", "hold"]
+    words = ["score", source, "--out", out, *where, "--field", "route", "--field", "hold"]
     done = CliRunner().invoke(main, [*map(str, words)], catch_exceptions=False)
     assert (done.exit_code, "40 rows (1 bad)" in done.stderr) == (1, True), done.stderr
     assert "line 4: " in done.stderr
