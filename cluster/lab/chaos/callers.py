@@ -84,7 +84,10 @@ class ChaosClient:
         sample itself causes, and must not hide an outage.
         """
         call = self._new_call("function outage", TARGET_APP, 4, must_fail=(1,))
-        self._score_and_check(call, fields=[{"outage": i == 1} for i in range(4)])
+        options = {"rewards": self._rewards, "fields": [{"outage": i == 1} for i in range(4)]}
+        # With a deadline, the service would retry the item until then.
+        ref = self._services[TARGET_APP].client.score.remote(self._get_chats(call), **options)
+        self._check_future(call, ref)
 
     def stream(self) -> None:
         """Stream the results, and check that each arrives exactly once."""
@@ -206,12 +209,15 @@ class ChaosClient:
             for call in calls
         ]
         for call, ref in zip(calls, refs, strict=True):
-            try:
-                results = ray.get(ref, timeout=CALL_TIMEOUT_S + 30)
-            except Exception as error:
-                self._ledger.record_exception(call, error)
-            else:
-                self._ledger.check_results(call, results, self._apps.get_served_revision(call.app))
+            self._check_future(call, ref)
+
+    def _check_future(self, call: CheckedCall, ref: Any) -> None:
+        try:
+            results = ray.get(ref, timeout=CALL_TIMEOUT_S + 30)
+        except Exception as error:
+            self._ledger.record_exception(call, error)
+        else:
+            self._ledger.check_results(call, results, self._apps.get_served_revision(call.app))
 
     def _score_and_check(
         self, call: CheckedCall, items: Sequence[Any] | None = None, **options: Any
