@@ -46,7 +46,7 @@ COMMON_OPTIONS = (
 )
 @click.option("--revision", help="Hub commit, tag or branch of the model.")
 @click.option("--local", is_flag=True, help="Serve on this machine's CPU, without CONFIG.")
-@click.option("--check", is_flag=True, help="Validate the config, load its rewards, and exit.")
+@click.option("--check", is_flag=True, help="Check the config and its rewards, then exit.")
 @dataset_option
 @dataset_field_option
 @click.option(
