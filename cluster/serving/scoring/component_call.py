@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import bisect
 import itertools
 import math
 import random
@@ -30,19 +31,20 @@ FIRST_PAUSE_S, MAX_PAUSE_S = 0.1, 10.0
 RETRIES_PER_S, RETRIES_PER_SUCCESS, MAX_SAVED_RETRIES = 2, 2, 64
 UNTIMED_RETRIES = 8
 """The retries of which only the pause counts, because each may be queued behind a whole step."""
+_ranks = itertools.count()
 
 
 class RetryBudget:
     """Limits a component's repeated retries while its backend is down, over all calls.
 
     Successes earn retries, so a backend that mostly works is not slowed, and one that has recovered
-    gets the waiting samples at a rate that doubles with each round. The latest sample goes first,
-    so that it does not wait behind those that always fail.
+    gets the waiting samples at a rate that doubles with each round. The sample that began to fail
+    last goes first, so that it does not wait behind those that always fail.
     """
 
     def __init__(self) -> None:
         self._n_saved = MAX_SAVED_RETRIES
-        self._waiting: dict[asyncio.Future[None], None] = {}
+        self._waiting: list[tuple[int, asyncio.Future[None]]] = []
         self._timer: asyncio.TimerHandle | None = None
 
     def note_success(self) -> None:
@@ -50,20 +52,23 @@ class RetryBudget:
         self._n_saved = min(self._n_saved + RETRIES_PER_SUCCESS, MAX_SAVED_RETRIES)
         self._grant()
 
-    async def acquire(self) -> None:
-        """Wait for the turn of one retry."""
-        self._waiting[turn := asyncio.get_running_loop().create_future()] = None
+    async def acquire(self, rank: int) -> None:
+        """Wait for the turn of one retry. Each sample has its own rank; the highest goes first."""
+        turn = asyncio.get_running_loop().create_future()
+        bisect.insort(self._waiting, (rank, turn))
         self._grant()
         try:
             await turn
         finally:
-            self._waiting.pop(turn, None)
+            i = bisect.bisect_left(self._waiting, (rank,))
+            if self._waiting[i : i + 1] == [(rank, turn)]:
+                del self._waiting[i]
 
     def _grant(self, is_due: bool = False) -> None:
         if is_due:
             self._timer, self._n_saved = None, self._n_saved + 1
         while self._waiting and self._n_saved:
-            if not (turn := self._waiting.popitem()[0]).done():
+            if not (turn := self._waiting.pop()[1]).done():
                 turn.set_result(None)
                 self._n_saved -= 1
         if self._waiting and not self._timer:
@@ -202,13 +207,14 @@ class ComponentCall:
         )
         questions = [self._questions[i]._replace(names={name}) for i in indices]
         results: dict[int, Component] = {}
+        rank = next(_ranks)
         for attempt in itertools.count():
             try:
                 async with asyncio.timeout_at(limit):
                     pause_s = min(FIRST_PAUSE_S * 2 ** min(attempt, 10), MAX_PAUSE_S)
                     await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
                     if attempt:  # A single reset must not wait behind the samples that always fail.
-                        await self._budgets[name].acquire()
+                        await self._budgets[name].acquire(rank)
             except TimeoutError:
                 break
             if name in self._rows[indices[0]]:  # The patience has run out.

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import random
 import time
 from collections import Counter, defaultdict
 
@@ -26,6 +27,11 @@ REWARDS = {
 }
 PLAN = RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": REWARDS}))
 RESET = NotReady("it raised ConnectionResetError")
+
+
+@pytest.fixture(autouse=True)
+def _seeded_pauses():
+    random.seed(0)
 
 
 class Backends:
@@ -103,7 +109,9 @@ async def test_a_few_resets_do_not_wait_behind_samples_that_always_fail(n_resets
     backends = Backends(lambda _, sample, run: (sample != "healthy" or run <= n_resets) and RESET)
     hopeless = asyncio.create_task(backends.score(range(1024)))
     await asyncio.sleep(60)
-    assert await backends.score(["healthy"], patience_s=patience_s) == [{"tests": 1}]
+    for _ in range(30):
+        backends.runs.clear()
+        assert await backends.score(["healthy"], patience_s=patience_s) == [{"tests": 1}]
     hopeless.cancel()
 
 
