@@ -30,6 +30,8 @@ PREAMBLE = "from functools import partial, wraps\nfrom support.trainer_functions
 def write(tmp_path, monkeypatch):
     """Return a function that saves code with a reward function `f`, and returns its `call`."""
     monkeypatch.setattr(sys, "path", list(sys.path))
+    # Python takes cached bytecode for a file that is rewritten with the same size within a second.
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
 
     def write(code):
         file = tmp_path / "my-reward.py"

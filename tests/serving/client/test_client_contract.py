@@ -26,9 +26,10 @@ EPISODE = [
 ]
 CHATS = [EPISODE, ("Hi", "Hello!"), (EPISODE[:2], "Yes"), "templated text", [1, 2, 3]]
 EXTRA_METHODS = {
-    "RewardService": {"update_weights", "submit", "reconnect"},  # the last two serve old callers
+    # Hooks call `function_inputs`. `submit` and `reconnect` serve old callers.
+    "RewardService": {"update_weights", "function_inputs", "submit", "reconnect"},
     "AsyncRewardService": {"update_weights"},
-    "HttpClient": set(),
+    "HttpClient": {"function_inputs"},
     "AsyncHttpClient": set(),
 }
 """The four clients, each with its public methods that are not part of the contract."""

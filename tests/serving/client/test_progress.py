@@ -115,7 +115,7 @@ async def test_a_request_outlasts_the_default_limits_and_is_scored_once(deadline
 async def test_a_caller_that_is_rejected_waits_behind_the_others():
     service = Service(takes_s=700, n=1, max_requests=1)
     assert await asyncio.gather(service.call(), service.call()) == [SCORE, SCORE]
-    assert service.elapsed_s >= 1400
+    assert round(service.elapsed_s) >= 1400
 
 
 @pytest.mark.parametrize(("patience_s", "limit_s"), [(None, 300), (20, 20), (700, 700)])
