@@ -4,6 +4,7 @@ import json
 import re
 import shlex
 from pathlib import Path
+from textwrap import indent
 
 import pytest
 import yaml
@@ -56,9 +57,16 @@ def test_the_config_with_simulated_gpus_passes_the_check(tmp_path):
     run(f"reward-cluster serve {path} --check")
 
 
-def test_the_readmes_composite_reward_passes_the_check(tmp_path):
-    (path := tmp_path / "config.yaml").write_text(block("../../README.md", "judge:"))
+def test_the_readmes_rewards_pass_the_check_and_style_cannot_outweigh_correctness(tmp_path):
+    (own := tmp_path / "own.py").write_text("def compute_score(solution_str, ground_truth): ...")
+    config = block("../../README.md", "applications:").replace("/data/my_reward.py", str(own))
+    config += indent(block("../../README.md", "judge:"), " " * 8)
+    (path := tmp_path / "config.yaml").write_text(config)
     run(f"reward-cluster serve {path} --check")
+    rewards = yaml.safe_load(config)["applications"][0]["args"]["rewards"]
+    quality, style = rewards["quality"], rewards["style"]
+    low, high = quality["clip"]
+    assert (high - low) * quality["weight"] + (10 - 1) * style["weight"] < 1
 
 
 def test_a_file_is_scored_selected_and_paired_as_shown(tmp_path, monkeypatch):
