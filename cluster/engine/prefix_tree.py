@@ -57,8 +57,9 @@ class PrefixTree:
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
-        self._free = np.arange(capacity, dtype=np.int64)[::-1].copy()
-        self._n_free = capacity
+        # A small model on a large GPU has millions of slots, so unused ones are only counted.
+        self._free = np.empty(capacity, dtype=np.int64)
+        self._n_free = self._n_never_used = capacity
         self._nodes: OrderedDict[Node, None] = OrderedDict()
 
     def __len__(self) -> int:
@@ -90,6 +91,10 @@ class PrefixTree:
             self._truncate(oldest, max(0, len(oldest.ids) - missing) if missing > 0 else 0)
         taken = min(n_slots, self._n_free)
         self._n_free -= taken
+        if self._n_free < self._n_never_used:
+            positions = np.arange(self._n_free, self._n_never_used)
+            self._free[positions] = self.capacity - 1 - positions
+            self._n_never_used = self._n_free
         return self._free[self._n_free : self._n_free + taken][::-1].copy()
 
     def release(self, slots: IntArray) -> None:
