@@ -1,5 +1,7 @@
 # The service and its CLI in a container, for KubeRay or for standalone use:
 #   docker build --file ops/Dockerfile --tag reward-cluster:0.4.0 .
+# It has the extra `rewards`. For other extras of pyproject.toml, add:
+#   --build-arg EXTRAS=quantized,train
 # To build on the official Ray image, for pods that need its tools, add:
 #   --build-arg BASE=rayproject/ray:2.60.1-py312
 # To add FlashAttention 3 (Hopper) or 4 (Hopper, Blackwell), add:
@@ -24,7 +26,15 @@ WORKDIR /opt/reward-cluster
 COPY pyproject.toml README.md LICENSE serve_config.yaml ./
 COPY ops/constraints.txt ops/
 COPY cluster cluster
-RUN python -m pip install --no-cache-dir --constraint ops/constraints.txt "${TORCH_SPEC}" . \
+ARG EXTRAS=
+# pip only warns about an unknown extra.
+RUN python -c 'import sys, tomllib; \
+known = tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]; \
+unknown = sorted(set(sys.argv[1].replace(",", " ").split()) - set(known)); \
+sys.exit(f"EXTRAS has {unknown}; choose from {list(known)}" if unknown else 0)' "${EXTRAS}"
+# A trainer's image keeps its ANTLR: Hydra needs 4.9, and math-verify accepts that.
+RUN sed --in-place '/^antlr4-python3-runtime==/d' ops/constraints.txt \
+ && python -m pip install --no-cache-dir --constraint ops/constraints.txt "${TORCH_SPEC}" ".[rewards${EXTRAS:+,$EXTRAS}]" \
  && { id -u 1000 >/dev/null 2>&1 || useradd --create-home --uid 1000 ray; } \
  && install --directory --owner 1000 /models
 ARG FLASH_ATTENTION=2

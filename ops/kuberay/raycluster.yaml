@@ -18,6 +18,12 @@ spec:
   autoscalerOptions:
     version: v2
     idleTimeoutSeconds: 60      # how long a pod stays after its last replica
+    # Pod Security `restricted`. KubeRay copies a worker's settings to its init container.
+    securityContext: &restricted
+      runAsNonRoot: true
+      allowPrivilegeEscalation: false
+      capabilities: {drop: [ALL]}
+      seccompProfile: {type: RuntimeDefault}
   headGroupSpec:
     rayStartParams:
       num-cpus: "0"
@@ -27,6 +33,7 @@ spec:
         containers:
           - name: ray-head
             image: reward-cluster:0.4.0
+            securityContext: *restricted
             env: &env
               - {name: HF_HOME, value: /models}
               - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
@@ -64,6 +71,7 @@ spec:
           containers:
             - name: ray-worker
               image: reward-cluster:0.4.0
+              securityContext: *restricted
               env: *env
               volumeMounts: *mounts
               resources:
@@ -86,6 +94,7 @@ spec:
           containers:
             - name: ray-worker
               image: reward-cluster:0.4.0
+              securityContext: *restricted
               env: *env
               volumeMounts: *mounts
               resources:
@@ -107,6 +116,7 @@ spec:
           containers:
             - name: ray-worker
               image: reward-cluster:0.4.0
+              securityContext: *restricted
               env: *env
               volumeMounts: *mounts
               resources:

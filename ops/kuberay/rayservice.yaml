@@ -85,6 +85,12 @@ spec:
     autoscalerOptions:
       version: v2
       idleTimeoutSeconds: 60    # how long a pod stays after its last replica
+      # Pod Security `restricted`. KubeRay copies a worker's settings to its init container.
+      securityContext: &restricted
+        runAsNonRoot: true
+        allowPrivilegeEscalation: false
+        capabilities: {drop: [ALL]}
+        seccompProfile: {type: RuntimeDefault}
     headGroupSpec:
       rayStartParams:
         num-cpus: "0"           # no work is scheduled on the head
@@ -94,6 +100,7 @@ spec:
           containers:
             - name: ray-head
               image: reward-cluster:0.4.0
+              securityContext: *restricted
               env: &env
                 - name: REWARD_CLUSTER_KEYS
                   valueFrom:
@@ -145,6 +152,7 @@ spec:
             containers:
               - name: ray-worker
                 image: reward-cluster:0.4.0
+                securityContext: *restricted
                 env: *env
                 ports: [*serve]
                 volumeMounts: *mounts
@@ -171,6 +179,7 @@ spec:
             containers:
               - name: ray-worker
                 image: reward-cluster:0.4.0
+                securityContext: *restricted
                 env: *env
                 ports: [*serve]
                 volumeMounts: *mounts

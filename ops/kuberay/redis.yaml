@@ -21,9 +21,17 @@ spec:
     metadata:
       labels: {app: reward-redis}
     spec:
+      # The image starts as root unless it is given its own user, 999. fsGroup lets that user write
+      # to a new volume.
+      securityContext: {runAsUser: 999, runAsGroup: 999, fsGroup: 999}
       containers:
         - name: redis
           image: redis:7.4.0
+          securityContext:      # Pod Security `restricted`
+            runAsNonRoot: true
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
           args: [--appendonly, "yes", --requirepass, $(REDIS_PASSWORD)]
           env:
             - name: REDIS_PASSWORD
