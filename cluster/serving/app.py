@@ -24,6 +24,7 @@ from cluster.errors import ConfigError, NotReady, RewardError
 from cluster.rewards.plan import RewardPlan, list_judge_credentials, needs_model
 from cluster.rewards.validation import check_installed
 from cluster.serving.batching.batcher import Batcher
+from cluster.serving.batching.router_check import check_router
 from cluster.serving.config_checks import check_cluster_config, count_shared_replicas
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.ingress import Ingress
@@ -187,6 +188,7 @@ def assemble(
         ConfigError: The config is invalid, or needs packages or GPUs that are missing.
     """
     check_packages()
+    check_router()
     check_cluster_config(config)
     check_installed(config)
     log_options = {"logging_config": logging_config} if logging_config else {}

@@ -7,7 +7,8 @@ a call. Calls without `only`, such as calls to a batcher, go to a random replica
 replica's capacity wait inside it.
 
 Upgrade risk: `DirectReplica.is_cross_language` and `RosterRouter._choose_replica_for_request`
-depend on Serve's internals. After upgrading Ray, run `tests/serving/test_failures.py`.
+depend on Serve's internals, which `router_check.py` checks at start. After upgrading Ray, also run
+`tests/serving/test_failures.py`.
 
 Serve pickles these classes by value into processes that may not have this package installed.
 """

@@ -1,4 +1,4 @@
-"""Wrappers around Ray's private APIs. No other module may use those APIs.
+"""Wrappers around Ray's private APIs. Only `batching/router.py` also uses those APIs.
 
 Ray changes them without notice, so each function imports what it needs when it is called, and has a
 fallback where a supported Ray version lacks the API. If a patch no longer fits, one that only saves
@@ -8,6 +8,7 @@ time or tidies logs is skipped, and one that keeps ports or requests on this mac
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 import logging
 import os
@@ -18,7 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
-from unittest.mock import patch
+from unittest.mock import MagicMock, patch
 
 import ray
 from ray.exceptions import RayError
@@ -564,6 +565,25 @@ def get_default_request_router() -> type[RequestRouter]:
     from ray.serve._private.request_router.pow_2_router import PowerOfTwoChoicesRequestRouter
 
     return PowerOfTwoChoicesRequestRouter
+
+
+def list_names_used_by_router() -> set[str]:
+    """Return the attributes and globals that the methods of Serve's router refer to."""
+    from ray.serve._private.router import AsyncioRouter
+
+    methods = inspect.getmembers(AsyncioRouter, inspect.isfunction)
+    return {name for _, method in methods for name in inspect.unwrap(method).__code__.co_names}
+
+
+def sends_in_java_format(replica_class: type) -> bool:
+    """Return whether this subclass of `RunningReplica` calls a Python replica as a Java one."""
+    from ray.serve.request_router import PendingRequest
+
+    replica, transport = replica_class(MagicMock(is_cross_language=False)), MagicMock()
+    request = PendingRequest(args=[b""], kwargs={}, metadata=MagicMock(), future=MagicMock())
+    with patch.object(replica, "_get_replica_wrapper", return_value=transport):
+        replica.try_send_request(request, with_rejection=False)
+    return bool(transport.send_request_java.called)
 
 
 async def call_each_replica(handle: Any, method: str, *args: Any) -> Sequence[Any]:
