@@ -290,6 +290,5 @@ def count_gpus_per_replica(config: ClusterConfig) -> int:
     raise ConfigError(
         f"engine.device is {device!r} but no node of the Ray cluster has a GPU. Add a GPU node "
         "with `ray start`, or set replica.gpus_may_join if an autoscaler will add one. To serve on "
-        "the CPU, run `reward-cluster serve --local --model MODEL`, or set engine.device: cpu and "
-        "remove num_gpus from the Replica deployment"
+        "the CPU, run `reward-cluster serve --local --model MODEL`, or set engine.device: cpu"
     )

@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+import ray
+
 from cluster.serving.names import REPLICA
 from cluster.serving.runtime.ray_private import compare_with_target
 from cluster.serving.runtime.ray_session import guard_serve_call
@@ -59,7 +61,7 @@ def _check_deployment(app: Mapping[str, Any], deployment: Mapping[str, Any]) -> 
     else:
         is_settled = counts.keys() <= {CURRENT, PENDING}
     is_complete = is_settled and counts[CURRENT] >= _get_minimum(deployment)
-    names = {PENDING: f"waiting for {_describe_needs(deployment)}"}
+    names = {PENDING: f"waiting for {_describe_needs(deployment)}"} if counts[PENDING] else {}
     states = ", ".join(f"{n} {names.get(state, state)}" for state, n in counts.items())
     if counts[OUTDATED] and counts[PENDING]:
         states += "; if this lasts, deploy with no more replicas (max_replicas) than fit"
@@ -90,7 +92,23 @@ def _get_minimum(deployment: Mapping[str, Any]) -> int:
 def _describe_needs(deployment: Mapping[str, Any]) -> str:
     options = deployment["deployment_config"].get("ray_actor_options") or {}
     if options.get("num_gpus"):
+        if _lacks_only_cpus(options["num_gpus"], cpus := options.get("num_cpus") or 0):
+            return (
+                f"{cpus:g} CPU on a node with a free GPU (to reserve none, set num_cpus: 0 in the "
+                "deployment's ray_actor_options)"
+            )
         return "a GPU"
     if (labels := options.get("label_selector")) and not options.get("fallback_strategy"):
         return "a node with " + " and ".join(f"{key}={value}" for key, value in labels.items())
     return "a worker"
+
+
+def _lacks_only_cpus(gpus: float, cpus: float) -> bool:
+    """Return whether GPUs are free, but the cluster or one of its GPU nodes has too few CPUs."""
+    if not cpus:
+        return False
+    free: dict[str, float] = ray.available_resources()  # type: ignore[no-untyped-call]
+    nodes: list[dict[str, Any]] = ray.nodes()  # type: ignore[no-untyped-call]
+    totals = [node["Resources"] for node in nodes if node["Alive"]]
+    limits = [free, *(each for each in totals if each.get("GPU", 0) >= gpus)]
+    return free.get("GPU", 0) >= gpus and any(each.get("CPU", 0) < cpus for each in limits)

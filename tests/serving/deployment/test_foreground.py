@@ -219,7 +219,9 @@ def test_without_a_gpu_the_command_ends_with_the_remedy_unless_one_may_join(run_
     assert "[config_error]" in printed
     assert "[config_error] [config_error]" not in printed
     cuda = {"args.engine.device": "cuda", "app.deployments": []}
-    assert re.search(r"no node of the Ray .* serve --local", run_serve(cuda, status=2))
+    printed = run_serve(cuda, status=2)
+    assert re.search(r"no node of the Ray .* serve --local", printed)
+    assert "num_gpus" not in printed  # This config does not set it.
     auto = {"args.engine.device": "auto", "Replica.ray_actor_options.num_gpus": 1}
     assert "requests 1 GPU" in run_serve(auto, "--timeout=0", status=2)
     assert "not running after" in run_serve(
