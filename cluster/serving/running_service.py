@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from cluster.errors import NotReady
+from cluster.errors import NotReady, RewardError
 from cluster.installation import is_client_only
 from cluster.serving.names import APP
 
@@ -58,10 +60,14 @@ class _OverHttp(RunningService):
         return f"the service at {self._client.url}"
 
     def read_status(self, timeout_s: float = STATUS_TIMEOUT_S) -> Snapshot:
-        from cluster.serving.client.http_client import fetch_status
+        from cluster.serving.client.http_client import fetch_status, fetch_version
         from cluster.serving.status.snapshots import from_record
 
-        return from_record(fetch_status(self._client))
+        record = fetch_status(self._client)
+        if "version" not in record:  # The service is from before 0.5.0.
+            with suppress(RewardError, LookupError):
+                record["version"] = fetch_version(self._client)
+        return from_record(record)
 
     def sleep(self, level: int, deadline_s: float | None) -> None:
         self._client.sleep(level, deadline_s)
@@ -115,12 +121,19 @@ class _ThroughActor(_OnRay):
         from cluster.serving.status.snapshots import Snapshot, from_record
 
         try:
-            call = ActorCall(self._find_actor(), "status", {"timeout_s": timeout_s})
+            actor = self._find_actor()
+            call = ActorCall(actor, "status", {"timeout_s": timeout_s})
             record = call.parse(ray.get(call.ref, timeout=timeout_s + ACTOR_MARGIN_S))
         except (NotReady, RayError) as error:
             reason = error.message if isinstance(error, NotReady) else "its actor does not respond"
             return Snapshot(self._app, "UNKNOWN", reason, time.monotonic())
-        return from_record(record | {"at": time.time()})
+        now = from_record(record | {"at": time.time()})
+        if not now.version and hasattr(actor, "package_version"):  # It may be from before 0.5.0.
+            with suppress(RayError):
+                return replace(
+                    now, version=ray.get(actor.package_version.remote(), timeout=timeout_s)
+                )
+        return now
 
     def sleep(self, level: int, deadline_s: float | None) -> None:
         from cluster.serving.client.connect import RewardService

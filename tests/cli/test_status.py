@@ -64,6 +64,7 @@ def run_status(monkeypatch):
         (snapshot(11.0, 4), 0, [" 0 tokens/s", "per batch 0", "saved 0.0%"]),
         (replace(NOW, models=(replace(MODEL, load_error="no such file"),)), 0, ["no such file"]),
         (replace(NOW, models=(SLOWER,)), 0, ["execution plan: eager", "fallback: no compiler"]),
+        (replace(NOW, version="0.3.1"), 0, ["reward RUNNING (version 0.3.1)"]),
         (replace(NOW, status="DEPLOYING"), 0, ["reward DEPLOYING"]),
         (replace(NOW, status="DELETING"), 1, ["reward DELETING"]),
         (

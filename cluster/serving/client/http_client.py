@@ -186,6 +186,12 @@ def fetch_status(client: HttpClient) -> dict[str, Any]:
     return dict(client._send_control_request(STATUS_ROUTE, PROBE_TIMEOUT_S))
 
 
+def fetch_version(client: HttpClient) -> str:
+    """Return the version in the service's OpenAPI schema, where every release states it."""
+    schema = client._send_control_request(("GET", "/openapi.json"), PROBE_TIMEOUT_S)
+    return str(schema["info"]["version"])
+
+
 def _make_client(address: Address) -> httpx.Client:
     return httpx.Client(
         base_url=address.url,

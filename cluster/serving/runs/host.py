@@ -10,6 +10,7 @@ from typing import Protocol
 
 from ray import serve
 
+from cluster import __version__
 from cluster.config import RecordingConfig
 from cluster.serving.names import BATCHER
 from cluster.serving.protocol import from_bytes
@@ -46,6 +47,10 @@ class StatisticsHost:
         """Save the latest steps. Serve calls this when it stops the process."""
         with suppress(AttributeError, RuntimeError):  # It never started, or Python is exiting.
             self._runs.flush()
+
+    async def version(self) -> str:
+        """Return the version of the package that this process runs, for `status`."""
+        return __version__
 
     async def claim(self, sample_ids: bytes) -> tuple[set[int], bool]:
         """Return which of the pickled ids were claimed before, and whether samples are recorded."""

@@ -91,6 +91,7 @@ class Snapshot:
         recording: The state of the folder of recorded samples, or None if there is none.
         evaluations: The samples that the jobs of `runs` sent for evaluation, in the same form.
         shared_gpus: The GPUs of each running replica, with `replica.shared_gpus`.
+        version: The version of reward-cluster that the service runs, or "" if it is unknown.
     """
 
     app: str
@@ -115,6 +116,7 @@ class Snapshot:
     recording: RecordingStatus | None = None
     evaluations: tuple[RunSummary, ...] = ()
     shared_gpus: tuple[ReplicaGpus, ...] = ()
+    version: str = ""
 
     @property
     def serves(self) -> bool:

@@ -79,8 +79,9 @@ async def read_status(
         deployed = ", ".join(serve_state.applications) or "none"
         message = f"applications on this Ray cluster: {deployed}"
         return Snapshot(app, "NOT_DEPLOYED", message, time.monotonic())
-    if delegate and (reported := await _request_status(app, patience_s)) is not None:
-        return reported
+    version, reported = await _request_status(app, patience_s) if delegate else ("", None)
+    if reported is not None:
+        return replace(reported, version=reported.version or version)
 
     async def probe(part: str, method: str, of: str = app) -> list[Any]:
         if (
@@ -95,12 +96,13 @@ async def read_status(
         return await call_all_replicas(handle, method, timeout_s=patience_s)
 
     own_usage = probe(BATCHER, "usage") if REPLICA in application.deployments else _probe_nothing()
-    reports, usage, autoscaling, reward_plans, gpus, *responses = await asyncio.gather(
+    reports, usage, autoscaling, reward_plans, gpus, versions, *responses = await asyncio.gather(
         probe(BATCHER, "runs"),
         own_usage,
         probe(BATCHER, "autoscaling"),
         probe(BATCHER, "plan"),
         probe(REPLICA, "gpus"),
+        probe(BATCHER, "version"),
         probe(REPLICA, "info"),
         probe(REPLICA, "prompt_cache"),
         probe(REPLICA, "disks"),
@@ -156,6 +158,7 @@ async def read_status(
         usage=_describe_usage(names, [usage, *others], plan),
         recording=runs.recording,
         shared_gpus=tuple(sorted(_filter_by_type(ReplicaGpus, gpus), key=lambda at: at.sort_key)),
+        version=min(_filter_by_type(str, versions), default=version),
         **summary,
     )
 
@@ -202,28 +205,32 @@ def _list_remarks(runs: Sequence[RunSummary]) -> tuple[str, ...]:
     return tuple(name(run.job) + remark for run in runs for remark in run.remarks)
 
 
-async def _request_status(app: str, timeout_s: float) -> Snapshot | None:
+async def _request_status(app: str, timeout_s: float) -> tuple[str, Snapshot | None]:
     """Ask a service that runs another reward-cluster version to report its own status.
 
     The request goes to the service's client actor, the Ray actor that trainers call. The status
-    arrives as plain data, because the pickles of two versions may differ. Returns None if the
-    versions are equal, or if the client actor cannot report the status.
+    arrives as plain data, because the pickles of two versions may differ.
+
+    Returns:
+        The actor's version or "", and the status. The status is None if the versions are equal, or
+        if the client actor cannot report it.
     """
+    version = ""
     try:
         actor: Any = await asyncio.to_thread(ray.get_actor, app, NAMESPACE)
         if not hasattr(actor, "package_version"):
-            return None
+            return version, None
         version = await asyncio.wait_for(actor.package_version.remote(), timeout_s)
         if version == cluster.__version__:
-            return None
+            return version, None
         request = wire.make_request("status", {"timeout_s": timeout_s})
         response = await asyncio.wait_for(
             getattr(actor, wire.get_control_handler(actor)).remote(request),
             timeout_s + STATUS_REQUEST_MARGIN_S,
         )
     except (RayError, ValueError, TimeoutError):
-        return None
-    return from_record(wire.read_response(response) | {"at": time.time()})
+        return version, None
+    return version, from_record(wire.read_response(response) | {"at": time.time()})
 
 
 def _summarize_rewards(parts: Sequence[RewardStats], n_replaced_totals: int) -> dict[str, Any]:

@@ -27,7 +27,8 @@ def render_status(now: Snapshot, rates: Throughput | None) -> RenderableType:
     """Render the status as a column of tables."""
     color = "green" if now.serves else "yellow"
     unresponsive = [each.name for each in now.deployments if not each.answers and each.silent]
-    words = [now.message, f"({', '.join(unresponsive)} unresponsive)" if unresponsive else ""]
+    words = [now.version and f"(version {now.version})", now.message]
+    words += [f"({', '.join(unresponsive)} unresponsive)" if unresponsive else ""]
     head = Text.assemble(now.app, " ", (now.status, color), *(f" {word}" for word in words if word))
     jobs = {label_job(job): steps for job, steps in now.jobs.items()} or {"": now.rewards}
     tables = [

@@ -112,8 +112,10 @@ def test_requests_of_a_newer_client_are_rejected_with_the_remedy(client):
 
 def test_status_of_another_version_is_read_through_the_service(plain_app, monkeypatch):
     direct = snapshot(plain_app, 60.0)
+    assert direct.version == cluster.__version__
     monkeypatch.setattr(cluster, "__version__", "another")
     monkeypatch.setattr("cluster.serving.status.status.call_all_replicas", None)  # no direct probes
     reported = snapshot(plain_app, 60.0)
     assert (reported.serves, reported.models) == (True, direct.models)
+    assert reported.version == direct.version
     assert reported.totals.items >= direct.totals.items
