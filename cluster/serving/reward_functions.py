@@ -40,6 +40,7 @@ from cluster.serving.retry import (
     is_being_cancelled,
 )
 from cluster.serving.runtime.ray_private import use_single_event_loop
+from cluster.serving.runtime.release import record_release
 from cluster.serving.scoring.app_scorers import AppScorers
 from cluster.serving.scoring.component_call import ComponentCall, RetryBudget
 from cluster.serving.scoring.hosted_judge import HostedBackend
@@ -59,6 +60,7 @@ class Rewards:
 
     def __init__(self, config: ClusterConfig) -> None:
         """Set up the configured rewards. Raises ConfigError if one cannot run on this node."""
+        record_release()
         plan = RewardPlan.from_config(config)
         assert plan is not None, "the Rewards deployment requires a `rewards` config"
         self._plan, self._policy = plan, config.engine.policy

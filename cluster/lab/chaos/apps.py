@@ -201,7 +201,7 @@ class ChaosApps:
             "applications": apps,
         }
         schema, _ = with_key_digests(ServeDeploySchema.model_validate(values))
-        deploy(schema)
+        deploy(schema, upgrade=False)  # The check would wait for frozen processes.
         return schema
 
 

@@ -47,6 +47,7 @@ from cluster.serving.names import APP
 from cluster.serving.parts import LINGER_S, iter_parts
 from cluster.serving.progress import Patience
 from cluster.serving.runtime.ray_jobs import exit_with_job
+from cluster.serving.runtime.release import record_release
 from cluster.serving.scoring.call import ScoringCall
 from cluster.types import Chat, Conversation, ModelInfo, Phase, Score
 
@@ -81,6 +82,7 @@ class RewardClient:
     def __init__(self, app: str = APP, job: str = "", ends_with_job: bool = False) -> None:
         from cluster.engine.encoding.tokenizer import import_transformers_without_torch
 
+        record_release()
         import_transformers_without_torch()
         self._app, self._job = app, job
         self._is_shut = False

@@ -16,8 +16,6 @@ from contextlib import aclosing
 from importlib import import_module
 from typing import Any
 
-import cluster
-
 _CONTROL_METHODS = {
     *("ready", "model", "reward_plan", "sleep", "wake", "is_sleeping"),
     *("update_weights", "create_client"),
@@ -38,14 +36,14 @@ def make_facade(cls: type[Any], control_group: str) -> type[Any]:
     None of these may be public in `cls`. For an actor from an older release, Ray builds the handle
     from the caller's own copy of `cls`, so the old actor would appear to have it too.
     """
-    module, name, version = cls.__module__, cls.__name__, cluster.__version__
+    module, name = cls.__module__, cls.__name__
 
     async def __init__(self: Any, *args: Any) -> None:
         self.loop = asyncio.get_running_loop()
         self.target = getattr(import_module(module), name)(*args)
 
     async def package_version(self: Any) -> str:
-        return version
+        return str(import_module("cluster").__version__)  # A restart may have changed it.
 
     package_version.__ray_concurrency_group__ = control_group  # type: ignore[attr-defined]
     methods = {

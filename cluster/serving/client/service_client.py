@@ -42,7 +42,10 @@ class ServiceClient(RewardClient):
         super().__init__(app)
         self._environment, self._is_outdated = describe_environment(), False
         self._last_heartbeat = time.monotonic()
-        own_handle: Any = ray.get_runtime_context().current_actor
+        context: Any = ray.get_runtime_context()
+        self._accepted = {self._environment}
+        self._is_restarted = context.was_current_actor_reconstructed
+        own_handle = context.current_actor
         threading.Thread(
             target=self._watch, args=(own_handle,), name="service-watch", daemon=True
         ).start()
@@ -60,11 +63,13 @@ class ServiceClient(RewardClient):
         """Record a heartbeat from an ingress replica, which keeps this actor alive.
 
         `environment` lists the replica's Python path and package versions. If they differ from this
-        actor's, as after an upgrade, the actor exits once it is idle, and the next heartbeat
-        creates its replacement.
+        actor's, it stops once it is idle. After an upgrade of its own environment, Ray restarts it,
+        so handles stay valid. Otherwise the next heartbeat creates its replacement.
         """
         self._last_heartbeat = time.monotonic()
-        self._is_outdated = environment != self._environment
+        if self._is_restarted and environment.startswith(f"{sys.executable},"):
+            self._accepted.add(environment)  # An upgrade restarts this actor before the ingress.
+        self._is_restarted, self._is_outdated = False, environment not in self._accepted
 
     def _prepare(self) -> None:
         """Do nothing at startup, so that the scoring code is only loaded by the first call.
@@ -85,7 +90,8 @@ class ServiceClient(RewardClient):
                     self._app,
                     reason,
                 )
-                ray.kill(own_handle, no_restart=True)
+                is_upgraded = self._is_outdated and describe_environment() != self._environment
+                ray.kill(own_handle, no_restart=not is_upgraded)
 
 
 def start_heartbeats(app: str) -> None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 import re
 import shutil
 import socket
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -31,6 +32,7 @@ from cluster.serving.deployment.hidden_credentials import with_hidden_credential
 from cluster.serving.deployment.rollout import Rollout, check_rollout
 from cluster.serving.deployment.serve_config import APP_IMPORT_PATH, iter_reward_apps
 from cluster.serving.deployment.start_failures import StartFailures
+from cluster.serving.deployment.upgrade import prepare_upgrade
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.names import INGRESS, REPLICA
 from cluster.serving.replica.loaded import apply_weights_config
@@ -41,6 +43,8 @@ from cluster.serving.runtime.ray_private import get_http_host_and_port
 from cluster.serving.runtime.ray_session import fetch_serve_status, get_first_line
 from cluster.serving.runtime.scale_to_zero import StandbyRecord
 from cluster.types import ModelInfo
+
+logger = logging.getLogger(__name__)
 
 MISSING_MODULE = re.compile("No module named '([^']+)'")
 FAILED_STATUSES = (ApplicationStatus.DEPLOY_FAILED, ApplicationStatus.UNHEALTHY)
@@ -178,8 +182,18 @@ def get_user_config(block: DeploymentSchema) -> dict[str, Any]:
     return block.model_dump(exclude_unset=True).get("user_config") or {}
 
 
-def deploy(schema: ServeDeploySchema) -> None:
+def deploy(
+    schema: ServeDeploySchema,
+    *,
+    upgrade: bool = True,
+    echo: Callable[[str], None] = logger.warning,
+) -> None:
     """Submit the config without waiting. Serve starts or updates whatever has changed.
+
+    Args:
+        schema: A validated Serve config.
+        upgrade: Also restart the processes whose package has been replaced since they started.
+        echo: Prints a message about such an upgrade.
 
     Raises:
         ConfigError: The cluster's Python lacks a package that Serve needs.
@@ -199,6 +213,8 @@ def deploy(schema: ServeDeploySchema) -> None:
             if ray_private.find_serve_controller_id() is None:
                 raise
             start()  # Serve replaces a proxy that is slow to start, so try again.
+        if upgrade:
+            schema = prepare_upgrade(schema, echo)
         ray_private.deploy(with_hidden_credentials(schema))
     except (RayError, RayServeException) as error:
         if MISSING_MODULE.search(str(error)):

@@ -74,7 +74,7 @@ def drain(schema: ServeDeploySchema, drain_s: float) -> PendingWork:
     names = [app.name for app, _ in iter_reward_apps(schema)]
     remaining = initial = poll_pending_work(names)
     if initial:
-        deploy(_with_draining_flag(schema))
+        deploy(_with_draining_flag(schema), upgrade=False)
     while remaining and time.monotonic() < end:
         time.sleep(POLL_INTERVAL_S)
         remaining = poll_pending_work(names)

@@ -40,6 +40,7 @@ from cluster.serving.deployment.kept_settings import keep_running_settings
 from cluster.serving.deployment.ports import check_metrics_port, reserve_http_port
 from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.deployment.terminal_log import hide_startup_lines, log_to_file
+from cluster.serving.deployment.upgrade import list_release_warnings
 from cluster.serving.http.proxy_errors import enable_proxy_errors
 from cluster.serving.runtime import ray_session
 from cluster.serving.runtime.ray_private import disable_auto_init, pause_routers, stop_routers
@@ -107,12 +108,14 @@ def serve_until_signalled(
         check_resources(schema)
         started = time.monotonic()
         check_runtime_envs(schema, timeout_s)
-        deploy(schema)
+        deploy(schema, echo=echo)
         for line in wait_until_running(schema, timeout_s, started):
             echo(line)
         wait_until_ready(schema)
         if not owns_ray:
             check_weights(schema, started + timeout_s)
+            for line in list_release_warnings(schema):
+                echo(line)
         for line in list_footprints(schema):
             echo(line)
         ray_address = ray.get_runtime_context().gcs_address

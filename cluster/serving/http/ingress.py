@@ -52,6 +52,7 @@ from cluster.serving.runtime.ray_private import (
     route_on_current_loop,
     use_single_event_loop,
 )
+from cluster.serving.runtime.release import record_release
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite import CompositeScorer
@@ -241,6 +242,7 @@ class Ingress:
         `rewards` is the handle of the deployment that runs rules, custom functions and LLM judges.
         Serve starts that deployment only because it is an argument here.
         """
+        record_release()
         import_transformers_without_torch()
         self._metrics = metrics = ServingMetrics(RaySink())
         args = batcher.app_name, config.http.max_tokens_per_request, metrics

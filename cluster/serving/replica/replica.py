@@ -34,6 +34,7 @@ from cluster.serving.replica.weights import WeightManager, WeightState
 from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.probes import find_full_disks
 from cluster.serving.runtime.ray_private import use_single_event_loop
+from cluster.serving.runtime.release import record_release
 from cluster.serving.status.snapshots import ReplicaGpus
 from cluster.serving.telemetry.logs import forward_engine_progress, hide_retry_tracebacks
 from cluster.serving.telemetry.metric_definitions import WEIGHTS_REFUSED
@@ -59,6 +60,7 @@ class Replica:
         shared_gpus: SharedGpus | None = None,
     ) -> None:
         """Set up without loading a model. Serve calls `reconfigure` next, which loads it."""
+        record_release()
         self._stuck_after_s, self._shared_gpus = stuck_after_s, shared_gpus
         self._tensor_parallel = engine.tensor_parallel
         self._gpus: SelectedGpus | None = None

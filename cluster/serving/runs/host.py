@@ -23,6 +23,7 @@ from cluster.serving.runs.persistence import Store
 from cluster.serving.runs.summary import RunsReport
 from cluster.serving.runs.views import get_current_health, list_recent_steps
 from cluster.serving.runtime.app_record import AppRecord
+from cluster.serving.runtime.release import record_release
 
 
 class RewardMetrics(Protocol):
@@ -39,6 +40,7 @@ class StatisticsHost:
     def __init__(
         self, recording: RecordingConfig, metrics: RewardMetrics, store: Store | None = None
     ) -> None:
+        record_release()
         self._metrics = metrics
         self._outcomes: Counter[tuple[str, str]] = Counter()
         self._runs = RunMonitor(recording, store or _GcsStore())

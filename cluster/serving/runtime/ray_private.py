@@ -371,6 +371,27 @@ def get_http_proxy(node_id: str) -> Any:
     return ray.get_actor(f"{constants.SERVE_PROXY_NAME}-{node_id}", constants.SERVE_NAMESPACE)
 
 
+def find_serve_actor(name: str) -> Any:
+    """Return the actor of Serve with this name, such as a replica, or None."""
+    from ray.serve._private import constants
+
+    with suppress(ValueError):
+        return ray.get_actor(name, constants.SERVE_NAMESPACE)
+    return None
+
+
+def list_serve_actors() -> list[tuple[str, Any]]:
+    """Return the controller and the healthy proxies of a running Serve, each with its role."""
+    from ray import serve
+
+    client: Any = serve.context._get_global_client()
+    details = client.get_serve_details()
+    proxies = [each for each in details["proxies"].values() if each["status"] == "HEALTHY"]
+    entries = [("controller", details["controller_info"]), *(("HTTP proxy", p) for p in proxies)]
+    actors = [(role, find_serve_actor(entry["actor_name"])) for role, entry in entries]
+    return [(role, actor) for role, actor in actors if actor is not None]
+
+
 def deploy(schema: ServeDeploySchema) -> None:
     """Submit a complete config to the running Serve instance without waiting."""
     from ray import serve

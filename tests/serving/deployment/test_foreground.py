@@ -17,7 +17,7 @@ from ray.serve.schema import ServeDeploySchema
 from support.processes import actors
 from support.serving import SHIPPED, TEST_TIMEOUT_S, Ledger, client_of, config_file, get, until
 
-from cluster import HttpClient, Score, disconnect
+from cluster import HttpClient, Score, __version__, disconnect
 from cluster.cli import main
 from cluster.errors import ConfigError, NotReady
 from cluster.serving.deployment.deploy import call_replicas, deploy
@@ -86,6 +86,25 @@ def test_a_redeploy_keeps_keys_recording_and_weights_unless_it_replaces_them(
     assert statuses("first", "third", "admin", method="POST", path="wake_up") == [401, 401, 200]
     assert statuses("first", "third") == [401, 200]
     assert ray_private.get_deployment_target(APP, "Replica").version == first_version
+    assert "Restarting" not in output
+    assert "this command is" not in output
+
+    # tests/release/check_upgrade.py replaces the package. Here, one process only believes so.
+    pretend = "import cluster.serving.runtime.release as r; r.loaded_digest = 'earlier'"
+    [batcher] = ray_private.list_app_details()[APP]["deployments"]["Batcher"]["replicas"]
+    get(
+        ray_private.find_serve_actor(batcher["actor_name"]).__ray_call__.remote(
+            lambda _: exec(pretend)
+        )
+    )
+    output = run_serve(tiny)
+    assert f"Restarting application '{APP}', to replace {__version__} with another build" in output
+    assert "this command is" not in output
+    upgraded = ray_private.get_deployment_target(APP, "Replica").version
+    assert upgraded != first_version
+    assert statuses("first", "third") == [401, 200]
+    assert "Restarting" not in run_serve(tiny)
+    assert ray_private.get_deployment_target(APP, "Replica").version == upgraded
     assert "Keeping" not in run_serve(tiny, "--drop-keys", "--recording.folder=null")
     until(lambda: statuses("first") == [200])
 

@@ -1,0 +1,158 @@
+"""Upgrades: a deployment restarts the processes whose package has been replaced since they started.
+
+Serve restarts an application only if its config changes. An upgrade therefore sets a variable in
+the application's `runtime_env`, and later deployments repeat its value, so they restart nothing.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import ray
+from ray.exceptions import PendingCallsLimitExceeded, RayError
+from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
+
+import cluster
+from cluster.serving.client.connect import list_client_actors
+from cluster.serving.deployment.serve_config import APP_IMPORT_PATH
+from cluster.serving.runtime import ray_private
+from cluster.serving.runtime.ray_session import guard_serve_call
+from cluster.serving.runtime.release import compute_digest, make_release_reader
+
+UPGRADED_AT = "REWARD_CLUSTER_UPGRADED_AT"
+PROBE_TIMEOUT_S = 10.0
+
+
+class Process(NamedTuple):
+    """An actor that has imported this package.
+
+    Attributes:
+        part: What the actor is, such as `Replica`.
+        version: The version that it runs.
+        digest: That of the files that it runs, or "" if it has not recorded one.
+        installed: The version that it would run after a restart.
+        is_outdated: Whether a restart would give it other code.
+    """
+
+    part: str
+    actor: Any
+    host: str
+    version: str
+    digest: str
+    installed: str
+    is_outdated: bool
+
+
+def prepare_upgrade(schema: ServeDeploySchema, echo: Callable[[str], None]) -> ServeDeploySchema:
+    """Restart outdated client actors, and return a config that restarts outdated applications."""
+    schema = schema.model_copy(deep=True)
+    for app, details in _iter_apps(schema):
+        deployed = (details.get("deployed_app_config") or {}).get("runtime_env") or {}
+        stamp = (deployed.get("env_vars") or {}).get(UPGRADED_AT)
+        servers = _probe(_find_replicas(details))
+        if len({each.installed for each in servers}) > 1:
+            # Serve stops a replica before it knows whether the replacement can start.
+            found = _group_by_version((each.installed, each.host) for each in servers)
+            echo(
+                f"WARNING: application {app.name!r} is not upgraded, because its nodes have "
+                f"different releases installed: {found}. Install one release on all of them, and "
+                "deploy again."
+            )
+        else:
+            if outdated := [each for each in servers if each.is_outdated]:
+                stamp = str(time.time())
+                old, new = outdated[0].version, outdated[0].installed
+                target = f"the installed {new}" if new != old else "another build of that version"
+                echo(f"Restarting application {app.name!r}, to replace {old} with {target}.")
+            _restart_clients(app.name, bool(outdated))
+        if stamp:
+            variables = app.runtime_env.get("env_vars", {}) | {UPGRADED_AT: stamp}
+            app.runtime_env = app.runtime_env | {"env_vars": variables}
+    return schema
+
+
+def _restart_clients(app: str, is_upgrade: bool) -> None:
+    """Restart in place, so that trainers' handles stay valid and Ray reruns their calls.
+
+    This precedes the rollout, in which the application's own actor of 0.4.0 would exit for good.
+    """
+    actors = list_client_actors(app)
+    responses = {id(each.actor): each.is_outdated for each in _probe(("", a) for a in actors)}
+    for actor in actors:
+        if responses.get(id(actor), is_upgrade):  # A swamped actor does not respond.
+            ray.kill(actor, no_restart=False)
+
+
+def list_release_warnings(schema: ServeDeploySchema) -> Iterator[str]:
+    """Yield a message about each part of a deployed service that runs another release."""
+    own, digest = cluster.__version__, compute_digest()
+    for app, details in _iter_apps(schema):
+        others = _group_by_version(
+            (
+                f"another build of {own}" if each.version == own else each.version,
+                f"{each.part} on {each.host}",
+            )
+            for each in _probe(_find_replicas(details))
+            if (each.version, each.digest) != (own, digest)
+        )
+        if others:
+            yield (
+                f"WARNING: this command is reward-cluster {own}, but application {app.name!r} "
+                f"runs {others}. To change that, install this release in the Python that the "
+                "service uses on those nodes, and deploy again."
+            )
+    with guard_serve_call():
+        own_actors = ray_private.list_serve_actors()
+    if kept := _group_by_version(
+        (each.version, each.part) for each in _probe(own_actors) if each.version != each.installed
+    ):
+        yield (
+            f"Serve's own processes keep the helper modules of {kept}, which a deployment cannot "
+            "replace. Rewards do not depend on them. To replace them, run `serve shutdown` between "
+            "training runs, and deploy again with all keys and flags."
+        )
+
+
+def _iter_apps(
+    schema: ServeDeploySchema,
+) -> Iterator[tuple[ServeApplicationSchema, Mapping[str, Any]]]:
+    """Yield each reward application, and Serve's details of the running one with its name."""
+    if apps := [app for app in schema.applications if app.import_path == APP_IMPORT_PATH]:
+        with guard_serve_call():
+            running = ray_private.list_app_details()
+        yield from ((app, running.get(app.name, {})) for app in apps)
+
+
+def _find_replicas(details: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    for name, deployment in details.get("deployments", {}).items():
+        for replica in deployment["replicas"]:
+            is_running = replica["state"] in ("RUNNING", "UPDATING")
+            if is_running and (actor := ray_private.find_serve_actor(replica["actor_name"])):
+                yield name, actor
+
+
+def _probe(actors: Iterable[tuple[str, Any]]) -> list[Process]:
+    """Describe those of the named actors that respond."""
+    read, asked = make_release_reader(), {}
+    for part, actor in actors:
+        with suppress(PendingCallsLimitExceeded):
+            asked[actor.__ray_call__.remote(read)] = part, actor
+    ready, _ = ray.wait(list(asked), num_returns=len(asked) or 1, timeout=PROBE_TIMEOUT_S)
+    processes = []
+    for ref in ready:
+        with suppress(RayError):
+            if release := ray.get(ref):
+                processes.append(Process(*asked[ref], **release))
+    return processes
+
+
+def _group_by_version(pairs: Iterable[tuple[str, str]]) -> str:
+    """Format (version, place) pairs, as in `0.4.0 (gpu-1, gpu-2) and 0.5.0 (head)`."""
+    places = defaultdict(list)
+    for version, place in sorted(set(pairs)):
+        places[version].append(place)
+    return " and ".join(f"{version} ({', '.join(each)})" for version, each in places.items())
