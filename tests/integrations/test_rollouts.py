@@ -1,6 +1,6 @@
 """The trainer's record says who wrote what: slime's loss mask, and verl's ids and turn count.
 
-The layouts are those of verl's tool loop and of slime's examples. `ops/model_check/trainers.py`
+The layouts are those of verl's tool loop and of slime's examples. `ops/test-trainers`
 builds them with the trainers' own code.
 """
 

@@ -1,10 +1,33 @@
 """Compares a job's history with what its trainer logged."""
 
 import re
+from statistics import fmean
 
 import pytest
+from support.serving import until
 
 NUMBER = r"(?:np\.float\d+\()?([-+.\de]+)"
+
+
+def check_steps(run, kind="train"):
+    """Assert that the service's history has the count and mean of each step that `run` dumped."""
+
+    def read_steps():
+        jobs = run.service.get("/v1/status")["runs" if kind == "train" else "evaluations"]
+        return [step for job in jobs if job["job"] == run.folder.name for step in job["steps"]]
+
+    samples = run.read_samples(kind)
+    # Results reach the history after the caller.
+    until(
+        lambda: sum(step["n_samples"] for step in read_steps()) >= sum(map(len, samples.values()))
+    )
+    assert {
+        step["first"]: (step["n_samples"], step["rewards"]["reward"]["mean"])
+        for step in read_steps()
+    } == {
+        n: (len(rows), pytest.approx(fmean(row["score"] for row in rows), abs=1e-4))
+        for n, rows in samples.items()
+    }
 
 
 def check_curve(runs, log, step, metric, counts):

@@ -1,6 +1,7 @@
-"""Starts verl and OpenRLHF with the documented settings at toy size, and checks their samples."""
+"""Starts trainers with the documented settings at toy size, and checks their samples."""
 
 import json
+import os
 import re
 import shutil
 import sys
@@ -16,6 +17,7 @@ from trainers.service import REPOSITORY
 RECIPES = REPOSITORY / "ops/examples/recipes"
 BATCH_SIZE = 16
 TIMEOUT_S = 1100
+TRAINER_PYTHON = os.environ.get("TRAINER_PYTHON", sys.executable)
 SLEEPING = "cluster.integrations.verl_sleep"
 POLICY = "actor_rollout_ref"
 PPO = [
@@ -99,6 +101,13 @@ class Run:
         variables["GPUS"] = str(self.n_gpus)
         return self._start(["bash", "recipe.sh", *sizes, *flags], steps, variables)
 
+    def start_over_http(self, *arguments, steps):
+        """Start Python with a trainer that needs neither Ray nor shims. The job has our name."""
+        variables = {"REWARD_CLUSTER_URL": self.service.url, "REWARD_CLUSTER_JOB": self.folder.name}
+        self.steps, log = steps, self.folder / "trainer.log"
+        self.program = self.service.spawn([TRAINER_PYTHON, *arguments], log, **variables)
+        return self
+
     def _start(self, words, steps, variables):
         self.steps = steps
         self.pause_at("start")
@@ -136,14 +145,20 @@ class Run:
         files = {int(file.stem): file for file in (self.folder / kind).glob("*.jsonl")}
         return {n: list(map(json.loads, files[n].read_text().splitlines())) for n in sorted(files)}
 
-    def check(self, score=reference.score, validated=(), batch_size=BATCH_SIZE):
+    def check(
+        self,
+        score=reference.score,
+        validated=(),
+        batch_size=BATCH_SIZE,
+        n_validation=toy.N_VALIDATION,
+    ):
         """Assert that the policy was trained, and that no sample is missing or wrongly scored.
 
         `validated` has the steps after which verl validates. Returns all samples.
         """
         train, validation = self.read_samples(), self.read_samples("validation")
         assert count(train) == dict.fromkeys(range(1, self.steps + 1), batch_size)
-        assert count(validation) == dict.fromkeys(validated, toy.N_VALIDATION)
+        assert count(validation) == dict.fromkeys(validated, n_validation)
         rows = [row for step in (*train.values(), *validation.values()) for row in step]
         errors = [abs(row["score"] - score(row)) for row in rows]
         assert [row for row, error in zip(rows, errors, strict=True) if not error <= 1e-4] == []

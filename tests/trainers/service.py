@@ -20,7 +20,8 @@ SHARED = REPOSITORY / "cluster/assets/configs/serve_shared.yaml"
 RAY = [sys.executable, "-c", "from ray.scripts.scripts import main; main()"]
 SERVE = [sys.executable, "-c", "from ray.serve.scripts import cli; cli()"]
 VARIABLES = {
-    "PYTHONPATH": f"{REPOSITORY}/tests/trainers/shims:{REPOSITORY}/tests:{REPOSITORY}",
+    "PYTHONPATH": f"{REPOSITORY}/tests/trainers/shims:{REPOSITORY}/tests:{REPOSITORY}"
+    + (f":{os.environ['TRAINERS_PATH']}" if os.environ.get("TRAINERS_PATH") else ""),
     "PYTHONUNBUFFERED": "1",
     "RAY_DEDUP_LOGS": "0",
     # Many logical CPUs share few real ones.

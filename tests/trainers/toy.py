@@ -16,8 +16,11 @@ TEMPLATE = (
 )
 
 
-def save_policy(folder, seed=0, words=(), template=TEMPLATE):
-    """Save a one-layer Llama whose tokens are the ASCII characters and `words`."""
+def save_policy(folder, seed=0, words=(), template=TEMPLATE, plain=False):
+    """Save a one-layer Llama whose tokens are the ASCII characters and `words`.
+
+    With `plain` and a top-k of 20, it samples no special token but the EOS.
+    """
     tokens = [*SPECIAL, *string.ascii_letters, *string.digits, *string.punctuation, *" \n", *words]
     letters = Tokenizer(models.WordLevel({token: i for i, token in enumerate(tokens)}, "?"))
     letters.pre_tokenizer = pre_tokenizers.Split(Regex(r"[\s\S]"), "isolated")
@@ -37,7 +40,11 @@ def save_policy(folder, seed=0, words=(), template=TEMPLATE):
         eos_token_id=2,
     )
     torch.manual_seed(seed)
-    LlamaForCausalLM(config).save_pretrained(folder)
+    policy = LlamaForCausalLM(config)
+    if plain:
+        policy.lm_head.weight.data[:2] = 0
+        policy.lm_head.weight.data *= 5
+    policy.save_pretrained(folder)
 
 
 def save_prompts(folder):

@@ -13,7 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from trainer_calls import Chat, run_verl
+from trainers.reward_code.calls import Chat, run_verl
 from transformers import AutoConfig, AutoTokenizer, GenerationConfig
 
 QUESTION = {"role": "user", "content": "What is 7 + 5?"}
@@ -58,6 +58,16 @@ FAMILIES = {
     "Qwen base": Family("qwen2_5", "qwen2", "hermes", _CHATML, ["<|endoftext|>"]),
     "gpt-oss": Family("gptoss", "gpt_oss", "gpt-oss", _HARMONY, ["<|return|>", "<|call|>"]),
 }
+
+
+def run_verl_tools(policy: Any) -> Iterator[tuple[str, list[Chat], list[float]]]:
+    for name, family in FAMILIES.items():
+        yield name, *call_verl_tool_loop(policy.name_or_path, family, Path.cwd())
+
+
+def run_slime_tools(policy: Any) -> Iterator[tuple[str, list[Chat], list[float]]]:
+    for name in SLIME_EXAMPLES:
+        yield name, *call_slime_example(policy.name_or_path, name, Path.cwd())
 
 
 def save_policy(vocabulary: str, family: Family, folder: Path) -> str:

@@ -1,7 +1,7 @@
-"""Runs one trainer's code blocks from ops/docs/trainers.md, for `trainer_configs.py`.
+"""Runs each trainer's code blocks from ops/docs/trainers.md with that trainer's own code.
 
-Usage: python documented_configs.py TRAINER POLICY, in an empty folder. Only the policy's name and
-the service's host are replaced in a block. Fixed responses stand in for the GPU generator.
+Only the policy's name and the service's host are replaced in a block. Fixed responses stand in for
+the GPU generator.
 
 Each function yields a name, the rewards, and the configuration's `failed`. If that is not None, the
 last response is too long to be scored.
@@ -9,6 +9,7 @@ last response is too long to be scored.
 
 import asyncio
 import json
+import os
 import re
 import runpy
 import shlex
@@ -25,12 +26,12 @@ from unittest.mock import MagicMock
 
 import ray
 import torch
-import trainer_calls as calls
 import typing_extensions
 import yaml
-from transformers import AutoTokenizer, modeling_utils  # noqa: F401  # before `stub` misleads it
+from trainers.reward_code import calls
+from transformers import modeling_utils  # noqa: F401  # before `stub` misleads it
 
-PAGE = Path(__file__).resolve().parents[1] / "docs" / "trainers.md"
+PAGE = Path(__file__).resolve().parents[3] / "ops/docs/trainers.md"
 PROMPT = [{"role": "user", "content": "What is 7 + 5?"}]
 RESPONSES = ["7 + 5 = 12", "Bananas.", "It is 13, I think."]
 WITH_LONG = [*RESPONSES, "word " * 9000 + "end"]
@@ -57,7 +58,7 @@ def read_flags(text: str) -> dict[str, str]:
 def read_row(trainer: str) -> str:
     """Return a trainer's row of the table of HTTP clients."""
     row = PAGE.read_text().partition(f"\n| {trainer} | ")[2].partition("\n")[0]
-    return row.replace("http://host:8000", calls.URL)
+    return row.replace("http://host:8000", os.environ["REWARD_CLUSTER_URL"])
 
 
 def stub(*modules: str) -> None:
@@ -240,20 +241,5 @@ def run_llama_factory(policy: Any) -> Results:
 
 def join_ray() -> None:
     """Join the service's Ray cluster, with workers in the trainers' environment."""
+    del os.environ["REWARD_CLUSTER_URL"]  # The hooks then find the service on that cluster.
     ray.init(runtime_env={"py_executable": sys.executable})
-
-
-TRAINERS = {
-    "verl": run_verl,
-    "OpenRLHF": run_openrlhf,
-    "slime": run_slime,
-    "ms-swift": run_ms_swift,
-    "verifiers": run_verifiers,
-    "SkyRL": run_skyrl,
-    "NeMo-RL": run_nemo_rl,
-    "LLaMA-Factory": run_llama_factory,
-}
-
-if __name__ == "__main__":
-    results = TRAINERS[sys.argv[1]](AutoTokenizer.from_pretrained(sys.argv[2]))
-    Path("rewards.json").write_text(json.dumps({name: rest for name, *rest in results}))

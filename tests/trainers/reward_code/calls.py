@@ -10,8 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-RECIPES = Path(__file__).resolve().parents[1] / "examples" / "recipes"
-URL = "http://127.0.0.1:8000"
+RECIPES = Path(__file__).resolve().parents[3] / "ops/examples/recipes"
 
 
 class Rollout(NamedTuple):
