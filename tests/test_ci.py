@@ -9,17 +9,29 @@ import pytest
 from support.serve_command import run
 
 ROOT = Path(__file__).resolve().parents[1]
-SCRIPTS = ("setup", "test", "test-oldest", "test-trainers", "emulated-gpu", "../.ci/install-tools")
+SCRIPTS = (
+    "setup",
+    "test",
+    "test-oldest",
+    "test-previous",
+    "test-trainers",
+    "emulated-gpu",
+    "../.ci/install-tools",
+    "../.venv/bin/python",
+)
 STAGES = ("setup", "lint", "types", "trainers", "gpu", "oldest", "avx2", "tests")
 PASSED = dict.fromkeys(STAGES, "passed")
+RELEASE = {f"release-{name}": "passed" for name in ("trainers", "previous", "upgrade", "newest")}
 
 
 @pytest.fixture
 def run_ci(tmp_path):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     (tmp_path / "ops").mkdir()
+    (tmp_path / ".venv/bin").mkdir(parents=True)
     for name in SCRIPTS:
         (tmp_path / "ops" / name).write_text('echo "$0 $*"; [[ "$0 $*" != "$FAILING"* ]]')
+    (tmp_path / ".venv/bin/python").chmod(0o755)
 
     def start(stages, failing="nothing"):
         env = os.environ | {"FAILING": failing, "PYTHON": sys.executable}
@@ -35,6 +47,11 @@ def run_ci(tmp_path):
         (["oldest"], "nothing", {"setup": "passed", "oldest": "passed", "all": "passed"}),
         ([], "ops/test --lint", PASSED | {"lint": "FAILED", "all": "FAILED"}),
         ([], "ops/emulated-gpu", PASSED | {"gpu": "FAILED", "all": "FAILED"}),
+        (
+            ["release"],
+            "ops/test-previous",
+            RELEASE | {"setup": "passed", "release-previous": "FAILED", "all": "FAILED"},
+        ),
         ([], "ops/setup", {"setup": "FAILED"}),
         ([], ".ci/install-tools", {"setup": "FAILED"}),
     ],

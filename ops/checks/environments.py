@@ -1,10 +1,11 @@
 """Test the service with the versions of Ray and other packages that trainers pin.
 
-Usage: python ops/environments.py [ENVIRONMENT ...]
+Usage: python ops/environments.py [--check] [ENVIRONMENT ...]
 
 Creates one environment per trainer (its pins, without GPU packages) and one with the newest
-versions. Runs TESTS in each and updates its row in PAGE. PYTHON and TORCH_SPEC
-work as in ops/setup.
+versions. Runs TESTS in each and updates its row in PAGE. With --check, it leaves PAGE alone,
+also runs ENGINE_TESTS on the newest versions, and exits with status 1 if a test fails. PYTHON and
+TORCH_SPEC work as in ops/setup.
 """
 
 from __future__ import annotations
@@ -38,6 +39,13 @@ TESTS = {
     "names": "tests/test_ray_names.py",
 }
 """The test that fills each column of the table."""
+ENGINE_TESTS = (
+    "tests/oldest/check_architectures.py",
+    "tests/engine/test_transformers_attention.py",
+)
+"""What another Transformers can break."""
+VARIABLES = {"FORK_SERVERS": "", "PYTHONDONTWRITEBYTECODE": ""}
+"""Each process imports the environment's Ray itself, and only the first compiles it."""
 VERSIONS = """
 import platform, ray, torch, transformers
 print(platform.python_version(), ray.__version__, transformers.__version__, torch.__version__)
@@ -52,19 +60,28 @@ def build(name: str) -> str:
     python = str(folder / "bin" / "python")
     subprocess.run([python, "-m", "pip", "install", "--quiet", "--upgrade", "pip"], check=True)
     packages = [os.environ.get("TORCH_SPEC", "torch==2.13.0"), *PINS[name], "pytest", "hypothesis"]
-    command = [python, "-m", "pip", "install", "--quiet", *packages, "--editable", ".[data]"]
-    subprocess.run(command, cwd=ROOT, check=True)
+    command = [python, "-m", "pip", "install", "--quiet", "--no-compile", *packages]
+    subprocess.run([*command, "--editable", ".[data]"], cwd=ROOT, check=True)
     return python
+
+
+def check(name: str) -> bool:
+    """Return whether the tests pass in a new environment."""
+    python, env = build(name), os.environ | VARIABLES
+    versions = subprocess.check_output([python, "-c", VERSIONS], env=env, text=True).strip()
+    print(f"{name}: Python, Ray, Transformers and torch are {versions}", flush=True)
+    command = [python, "-m", "pytest", "--tb=short", *TESTS.values()]
+    command += ENGINE_TESTS if name == "newest" else ()
+    return subprocess.call(command, cwd=ROOT, env=env) == 0
 
 
 def row(name: str) -> str:
     """Run TESTS in a new environment and return its table row: versions, then results."""
-    python = build(name)
-    versions = subprocess.check_output([python, "-c", VERSIONS], text=True).split()
+    python, env = build(name), os.environ | VARIABLES
+    versions = subprocess.check_output([python, "-c", VERSIONS], env=env, text=True).split()
     command = [python, "-m", "pytest", "-rA", "--tb=short", *TESTS.values()]
-    unforked = os.environ | {"FORK_SERVERS": ""}  # Each process must import this Ray itself.
     process = subprocess.run(
-        command, cwd=ROOT, env=unforked, stdout=subprocess.PIPE, text=True, check=False
+        command, cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True, check=False
     )
     (WORK / f"{name.replace(' ', '-')}.log").write_text(process.stdout)
     if process.returncode > 1:  # neither passed nor failed
@@ -80,7 +97,13 @@ def row(name: str) -> str:
 
 def main() -> None:
     """Test the environments named on the command line, or all of them."""
-    for name in sys.argv[1:] or PINS:
+    names = [word for word in sys.argv[1:] if word != "--check"] or list(PINS)
+    if unknown := set(names) - set(PINS):
+        sys.exit(f"unknown environment {min(unknown)!r}; choose from {', '.join(PINS)}")
+    if "--check" in sys.argv:
+        failed = [name for name in names if not check(name)]
+        sys.exit(f"tests failed in: {', '.join(failed)}" if failed else 0)
+    for name in names:
         line = row(name)
         print(line, flush=True)
         page = re.sub(rf"^\| {re.escape(name)} \| 3\..*$", line, PAGE.read_text(), flags=re.M)

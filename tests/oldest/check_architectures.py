@@ -16,8 +16,8 @@ DOCUMENTED = {row[0].removeprefix("| "): row[1] for row in ROWS if len(row) > 1}
 """How each variant is scored in float32 on the newest Transformers."""
 VARIANTS = {name: v for name, v in SCRIPT["VARIANTS"].items() if hasattr(transformers, v[0])}
 del VARIANTS["qwen3_5_with_vision"]  # This Transformers cannot build its classifier.
-NOT_PACKED = ("diffllama", "gptj")
-"""These do not use `AttentionInterface` yet."""
+NOT_PACKED = ("diffllama", "gptj") if transformers.__version__.startswith("5.5.") else ()
+"""These do not use `AttentionInterface` yet. The `release` stage runs this file on the newest."""
 
 
 @pytest.mark.parametrize("name", VARIANTS)
