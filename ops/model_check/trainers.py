@@ -1,7 +1,7 @@
 """Compare the rewards that real trainers get for a policy's rollouts with plain Transformers.
 
 The policy samples responses, and scripts stand in for it in verl's tool loop and in slime's ReTool
-and Search-R1 examples. OpenRLHF, slime (a checkout), verl, TRL and pytest must be importable;
+and Search-R1 examples. OpenRLHF, slime (a checkout), verl and TRL must be importable;
 `ops/test-trainers` installs pinned versions instead. The exit status is 1 if a reward differs from
 that of the original messages.
 """
