@@ -8,7 +8,7 @@ import itertools
 import math
 import random
 import time
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -38,13 +38,16 @@ class RetryBudget:
     """Limits a component's repeated retries while its backend is down, over all calls.
 
     Successes earn retries, so a backend that mostly works is not slowed, and one that has recovered
-    gets the waiting samples at a rate that doubles with each round. The sample that began to fail
-    last goes first, so that it does not wait behind those that always fail.
+    gets the waiting samples at a rate that doubles with each round. Turns alternate between the
+    sample that began to fail last and the one that has waited longest, so samples that always fail
+    hold up neither later nor earlier ones.
     """
 
     def __init__(self) -> None:
         self._n_saved = MAX_SAVED_RETRIES
-        self._waiting: list[tuple[int, asyncio.Future[None]]] = []
+        self._waiting: OrderedDict[int, asyncio.Future[None]] = OrderedDict()
+        self._sorted_ranks: list[int] = []
+        self._prefers_latest = itertools.cycle((True, False))
         self._timer: asyncio.TimerHandle | None = None
 
     def note_success(self) -> None:
@@ -53,22 +56,27 @@ class RetryBudget:
         self._grant()
 
     async def acquire(self, rank: int) -> None:
-        """Wait for the turn of one retry. Each sample has its own rank; the highest goes first."""
-        turn = asyncio.get_running_loop().create_future()
-        bisect.insort(self._waiting, (rank, turn))
+        """Wait for the turn of one retry. Each sample has its own rank, and later ones a higher."""
+        self._waiting[rank] = turn = asyncio.get_running_loop().create_future()
+        bisect.insort(self._sorted_ranks, rank)
         self._grant()
         try:
             await turn
         finally:
-            i = bisect.bisect_left(self._waiting, (rank,))
-            if self._waiting[i : i + 1] == [(rank, turn)]:
-                del self._waiting[i]
+            if rank in self._waiting:
+                self._remove(rank)
+
+    def _remove(self, rank: int) -> asyncio.Future[None]:
+        del self._sorted_ranks[bisect.bisect_left(self._sorted_ranks, rank)]
+        return self._waiting.pop(rank)
 
     def _grant(self, is_due: bool = False) -> None:
         if is_due:
             self._timer, self._n_saved = None, self._n_saved + 1
         while self._waiting and self._n_saved:
-            if not (turn := self._waiting.pop()[1]).done():
+            is_latest = next(self._prefers_latest)
+            rank = self._sorted_ranks[-1] if is_latest else next(iter(self._waiting))
+            if not (turn := self._remove(rank)).done():
                 turn.set_result(None)
                 self._n_saved -= 1
         if self._waiting and not self._timer:

@@ -115,6 +115,13 @@ async def test_a_few_resets_do_not_wait_behind_samples_that_always_fail(n_resets
     hopeless.cancel()
 
 
+@pytest.mark.parametrize("hopeless", [range(64), range(192, 256)])
+async def test_samples_that_always_fail_do_not_hold_up_the_others_after_an_outage(hopeless):
+    backends = Backends(lambda _, i, __: (i in hopeless or backends.elapsed_s < 60) and RESET)
+    rows = await backends.score(range(256))
+    assert [i for i, row in enumerate(rows) if row != {"tests": 1}] == list(hopeless)
+
+
 async def test_time_in_a_backends_queue_does_not_count_against_the_retries():
     backends = Backends(lambda _, __, run: run < 4 and RESET)
     backends.takes_s = 1000
