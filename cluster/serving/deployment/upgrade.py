@@ -91,12 +91,14 @@ def list_release_warnings(schema: ServeDeploySchema) -> Iterator[str]:
     """Yield a message about each part of a deployed service that runs another release."""
     own, digest = cluster.__version__, compute_digest()
     for app, details in _iter_apps(schema):
+        clients = _probe(("a client actor", actor) for actor in list_client_actors(app.name))
+        staying = [each for each in clients if not each.is_outdated]  # The others are restarting.
         others = _group_by_version(
             (
                 f"another build of {own}" if each.version == own else each.version,
                 f"{each.part} on {each.host}",
             )
-            for each in _probe(_find_replicas(details))
+            for each in (*_probe(_find_replicas(details)), *staying)
             if (each.version, each.digest) != (own, digest)
         )
         if others:
