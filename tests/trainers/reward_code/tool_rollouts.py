@@ -8,7 +8,8 @@ import asyncio
 import json
 import sys
 from collections.abc import Iterator, Sequence
-from importlib import import_module, resources
+from importlib import import_module
+from importlib.metadata import distribution
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -74,7 +75,7 @@ def save_policy(vocabulary: str, family: Family, folder: Path) -> str:
     """Save a policy without weights: a real vocabulary with the family's template and tokens."""
     tokenizer = AutoTokenizer.from_pretrained(vocabulary)
     tokenizer.add_tokens(family.tokens, special_tokens=True)
-    templates = resources.files("trl") / "chat_templates"
+    templates = distribution("trl").locate_file("trl/chat_templates")  # TRL may be hidden.
     tokenizer.chat_template = (templates / f"{family.template}.jinja").read_text()
     tokenizer.bos_token, tokenizer.eos_token = None, family.stops[0]
     tokenizer.pad_token = "<|endoftext|>"
