@@ -20,7 +20,13 @@ import pytest
 from support.behaviour.corpus import AREAS, compute_results
 from support.behaviour.records import read_records
 
-COMMITS = {"0.2.0": "4734fb2", "0.3.0": "6470f96e", "0.3.1": "c4804704", "0.4.0": "HEAD"}
+COMMITS = {
+    "0.2.0": "4734fb2",
+    "0.3.0": "6470f96e",
+    "0.3.1": "c4804704",
+    "0.4.0": "550a0b4a",
+    "0.5.0": "HEAD",
+}
 FOLDER = Path(__file__).parent / "behaviour"
 CHANGELOG = Path(__file__).parents[2] / "ops/docs/changelog.md"
 RECORDS = read_records(FOLDER)
