@@ -15,7 +15,7 @@ from typing import Any
 
 from cluster.data.conversation import check_messages, check_text, make_user_message
 from cluster.data.converter import POLICY, Converter, Reading, find_tool_use
-from cluster.data.forced_text import is_forced, split_output
+from cluster.data.forced_text import is_forced, may_be_forced, split_output
 from cluster.data.media import contains_media, copy_media
 from cluster.data.replies import Part, get_reply_reader, has_only_tags
 from cluster.data.response import split_reasoning
@@ -151,7 +151,22 @@ def _find_forced_end(parser: TemplateParser, before: str, masked: str) -> int:
         or parser.has_markers(text)
         or get_reply_reader(parser.markup).count_openings(text)
     )
-    return end if text.strip() and not is_separate and is_forced(before, text, ends_turn) else 0
+    if is_separate or not text.strip():
+        return 0
+    if is_forced(before, text, ends_turn):
+        return end
+    if may_be_forced(before, text):
+        warn_about_masked_prose()
+    return 0
+
+
+@cache
+def warn_about_masked_prose() -> None:
+    """Log, once, that the mask does not show whether a tool or the trainer wrote a text."""
+    logger.warning(
+        "Masked prose inside the policy's reasoning is scored as a tool's output. If the trainer "
+        "forces that text into the reasoning, begin it with 'Wait,' or 'Let me' to keep it there."
+    )
 
 
 def _read_reply(parser: TemplateParser, turn: str, reply: str, prefill: str) -> list[Part]:

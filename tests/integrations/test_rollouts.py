@@ -18,7 +18,12 @@ from support.rollouts import CALL, RESULT, TOOLS, WEATHER, generate, make_tokeni
 from cluster import ChatWithTools
 from cluster.data.converter import Converter
 from cluster.data.results import catch_invalid
-from cluster.data.rollout import read_masked_rollout, read_rollout, warn_about_replies
+from cluster.data.rollout import (
+    read_masked_rollout,
+    read_rollout,
+    warn_about_masked_prose,
+    warn_about_replies,
+)
 from cluster.data.text.reasoning import REASONING_TAGS
 from cluster.engine.encoding.policy import build_policy_parser
 from cluster.errors import InvalidInput
@@ -40,6 +45,7 @@ def qwen_reply(text=RESULT["content"]):
 @pytest.fixture
 def warnings(caplog):
     warn_about_replies.cache_clear()
+    warn_about_masked_prose.cache_clear()
     return lambda: [each.getMessage() for each in caplog.records if each.levelno == logging.WARNING]
 
 
@@ -207,6 +213,17 @@ def test_forced_text_stays_in_verls_turn(sent):
 def test_output_is_not_taken_for_forced_text(by_slime, sent, call, output):
     by_slime(call, output, "So 12")
     assert sent()[2] == result(output.strip())
+
+
+def test_masked_prose_inside_reasoning_warns_once_with_a_remedy(by_slime, sent, warnings):
+    by_slime("<think>Add", "\nWait, once more.\n", "12")
+    assert sent()[1:] == [answer("<think>Add\nWait, once more.\n12")]
+    by_slime("<think><search>river</search>", "It is the Rhine.", "12")
+    by_slime("I guess 5.", "\nToo low.\n", "12")
+    assert warnings() == []
+    for _ in range(2):
+        by_slime("<think>Add", "\nOnce more.\n", "12")
+    assert ["begin it with 'Wait,'" in message for message in warnings()] == [True]
 
 
 def test_a_budget_may_end_right_after_output(by_slime, sent):
