@@ -81,7 +81,7 @@ async def read_status(
         return Snapshot(app, "NOT_DEPLOYED", message, time.monotonic())
     version, reported = await _request_status(app, patience_s) if delegate else ("", None)
     if reported is not None:
-        return replace(reported, version=reported.version or version)
+        return reported
 
     async def probe(part: str, method: str, of: str = app) -> list[Any]:
         if (
@@ -230,7 +230,9 @@ async def _request_status(app: str, timeout_s: float) -> tuple[str, Snapshot | N
         )
     except (RayError, ValueError, TimeoutError):
         return version, None
-    return version, from_record(wire.read_response(response) | {"at": time.time()})
+    # An actor that 0.4.0 created names that version even after an upgrade, so the record's wins.
+    record = {"version": version} | wire.read_response(response)
+    return version, from_record(record | {"at": time.time()})
 
 
 def _summarize_rewards(parts: Sequence[RewardStats], n_replaced_totals: int) -> dict[str, Any]:
