@@ -70,7 +70,7 @@ def may_be_forced(before: str, text: str) -> bool:
     """Return whether masked `text` is prose that interrupts reasoning in which no call is seen."""
     return (
         _is_prose(text)
-        and bool(_MID_TEXT.search(_get_last_line(before)))
+        and not _MAY_END_CALL.search(_get_last_line(before))
         and not split_reasoning(before).closed
     )
 

@@ -215,14 +215,15 @@ def test_output_is_not_taken_for_forced_text(by_slime, sent, call, output):
     assert sent()[2] == result(output.strip())
 
 
-def test_masked_prose_inside_reasoning_warns_once_with_a_remedy(by_slime, sent, warnings):
-    by_slime("<think>Add", "\nWait, once more.\n", "12")
-    assert sent()[1:] == [answer("<think>Add\nWait, once more.\n12")]
+@pytest.mark.parametrize("start", ["<think>Add", "<think>So it is $12$", "<think>先加。"])
+def test_masked_prose_inside_reasoning_warns_once_with_a_remedy(by_slime, sent, warnings, start):
+    by_slime(start, "\nWait, once more.\n", "12")
+    assert sent()[1:] == [answer(f"{start}\nWait, once more.\n12")]
     by_slime("<think><search>river</search>", "It is the Rhine.", "12")
     by_slime("I guess 5.", "\nToo low.\n", "12")
     assert warnings() == []
     for _ in range(2):
-        by_slime("<think>Add", "\nOnce more.\n", "12")
+        by_slime(start, "\nOnce more.\n", "12")
     assert ["begin it with 'Wait,'" in message for message in warnings()] == [True]
 
 
