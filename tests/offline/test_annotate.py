@@ -2,6 +2,7 @@
 
 import json
 import os
+import time
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -196,6 +197,9 @@ def test_a_block_outlasts_three_dead_workers_and_finished_rows_are_kept(
 
         def annotate(self, block):
             if block[0][0] > 1 and len(os.listdir(tmp_path / "deaths")) < n_deaths:
+                # Ray sends results in the background, so dying sooner could cost the first block.
+                while not (tmp_path / "received").exists():
+                    time.sleep(0.05)
                 self.die()
             return [number for number, *_ in block]
 
@@ -208,7 +212,9 @@ def test_a_block_outlasts_three_dead_workers_and_finished_rows_are_kept(
     source, lines = str(write_lines(tmp_path / "in.jsonl", ROWS)), []
     gives_up = pytest.raises(NotReady, match=r"4 workers in a row died .* lines 65 to 128.*--eng")
     with gives_up if n_deaths > 3 else nullcontext():
-        lines += annotation_pool.annotate(source, annotation_pool.PoolConfig(EngineConfig()))
+        for line in annotation_pool.annotate(source, annotation_pool.PoolConfig(EngineConfig())):
+            lines.append(line)
+            (tmp_path / "received").touch()
     assert lines == list(range(1, 65 if n_deaths > 3 else 151))
 
 
