@@ -128,7 +128,7 @@ class _ThroughActor(_OnRay):
             reason = error.message if isinstance(error, NotReady) else "its actor does not respond"
             return Snapshot(self._app, "UNKNOWN", reason, time.monotonic())
         now = from_record(record | {"at": time.time()})
-        if "version" not in record and hasattr(actor, "package_version"):  # It is before 0.5.0.
+        if "version" not in record and hasattr(actor, "package_version"):  # Older than 0.5.0.
             with suppress(RayError):
                 return replace(
                     now, version=ray.get(actor.package_version.remote(), timeout=timeout_s)

@@ -230,7 +230,7 @@ async def _request_status(app: str, timeout_s: float) -> tuple[str, Snapshot | N
         )
     except (RayError, ValueError, TimeoutError):
         return version, None
-    # An actor that 0.4.0 created names that version even after an upgrade, so the record's wins.
+    # Prefer the version in the status: an actor that 0.4.0 created reports 0.4.0 after an upgrade.
     record = {"version": version} | wire.read_response(response)
     return version, from_record(record | {"at": time.time()})
 
