@@ -1,8 +1,8 @@
 """Wrappers around Ray's private APIs. Only `batching/router.py` also uses those APIs.
 
 Ray changes them without notice, so each function imports what it needs when it is called, and has a
-fallback where a supported Ray version lacks the API. If a patch no longer fits, one that only saves
-time or tidies logs is skipped, and one that keeps ports or requests on this machine raises.
+fallback where a supported Ray version lacks the API. If a patch no longer fits, one that keeps
+ports or requests on this machine raises, and any other is skipped with a warning.
 """
 
 from __future__ import annotations
@@ -564,6 +564,7 @@ def get_unchecked_handle(deployment: str, app: str) -> Any:
     """
     from ray import serve
 
+    _resend_state_to_new_handles()
     with _optional_patch("get a handle without waiting for Serve's controller"):
         return serve.get_deployment_handle(deployment, app, _check_exists=False)
     return serve.get_deployment_handle(deployment, app)  # type: ignore[unreachable]
@@ -574,11 +575,35 @@ def route_on_current_loop(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
 
     This has no effect if the handle has already been used.
     """
+    _resend_state_to_new_handles()
     untyped: Any = handle
     if getattr(untyped, "is_initialized", True) is False:
         with _optional_patch("route calls on the caller's event loop, which is faster,"):
             untyped._init(_run_router_in_separate_loop=False)
     return handle
+
+
+@cache
+def _resend_state_to_new_handles() -> None:
+    """Make Serve send a deployment's config and replicas again when a process adds a handle to it.
+
+    A new handle polls for both by itself, until the process's shared poll delivers a change of
+    either. If that change comes first, the handle never gets the other, and its calls wait forever.
+    """
+    purpose = "make sure that a new handle gets its deployment's config"
+    with _optional_patch(purpose):
+        from ray.serve._private.router import SharedRouterLongPollClient
+
+        shared_poll: Any = SharedRouterLongPollClient
+        register = shared_poll._register
+
+        def register_and_resend(shared: Any, router: Any, *args: Any, **kwargs: Any) -> None:
+            register(shared, router, *args, **kwargs)
+            with _optional_patch(purpose):
+                seen = shared.long_poll_client.snapshot_ids
+                seen.update({key: -1 for key in seen if router.deployment_id in key})
+
+        shared_poll._register = register_and_resend
 
 
 def get_default_request_router() -> type[RequestRouter]:

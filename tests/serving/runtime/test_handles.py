@@ -1,0 +1,57 @@
+"""Every handle of a process learns about its deployment, however many share that deployment."""
+
+import asyncio
+import os
+
+import pytest
+import ray
+from ray import serve
+from support.processes import actors
+from support.serving import TEST_TIMEOUT_S
+
+from cluster.serving.runtime.probes import call_all_replicas
+from cluster.serving.runtime.ray_private import get_unchecked_handle, route_on_current_loop
+
+APP = "two-handles"
+
+
+@pytest.fixture
+def app(ray_cluster):
+    @serve.deployment(health_check_period_s=0.5, ray_actor_options={"num_cpus": 0})
+    class Process:
+        def pid(self):
+            return os.getpid()
+
+    serve.run(Process.bind(), name=APP, route_prefix=None)
+    yield
+    serve.delete(APP)
+
+
+def own_poll(handle):
+    """Return the client that polls for this handle until the process's shared client takes over."""
+    return handle._router._asyncio_router.long_poll_client
+
+
+async def wait_for_pid(handle, other_than=None):
+    while (pids := await call_all_replicas(handle, "pid")) in ([], [None], [other_than]):
+        await asyncio.sleep(0.1)
+    return pids[0]
+
+
+@pytest.mark.ray
+async def test_a_second_handle_works_if_the_replicas_change_before_its_first_update(app):
+    async with asyncio.timeout(TEST_TIMEOUT_S):
+        first = route_on_current_loop(serve.get_deployment_handle("Process", APP))
+        old = await wait_for_pid(first)
+        while own_poll(first).is_running:
+            await asyncio.sleep(0.1)
+
+        second = route_on_current_loop(get_unchecked_handle("Process", APP))
+        delayed, deliver = [], own_poll(second)._process_update
+        own_poll(second)._process_update = delayed.append
+        [replica] = actors("Process", APP).values()
+        ray.kill(replica)
+        new = await wait_for_pid(first, other_than=old)
+        [update] = delayed
+        deliver(update)
+        assert await wait_for_pid(second, other_than=old) == new
