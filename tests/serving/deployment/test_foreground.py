@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import socket
+from contextlib import ExitStack
 from functools import partial
 from unittest.mock import Mock
 
@@ -143,8 +144,23 @@ def gpu_node(ray_cluster):
     ray_cluster.remove_node(node)
 
 
+@pytest.fixture
+def start_trainer(gpu_node):
+    """A function that reserves bundles until the test ends, so that a failure frees the GPUs."""
+    with ExitStack() as stack:
+
+        def reserve(*bundles):
+            group = ray.util.placement_group(list(bundles), "STRICT_PACK")
+            stack.callback(ray.util.remove_placement_group, group)
+            get(group.ready())
+
+        yield reserve
+
+
 @pytest.mark.ray
-def test_shared_replicas_run_while_a_trainer_holds_the_whole_node(gpu_node, run_serve, http_port):
+def test_shared_replicas_run_while_a_trainer_holds_the_whole_node(
+    gpu_node, start_trainer, run_serve, http_port
+):
     def locate(_):
         return ray.get_runtime_context().get_node_id(), os.environ["CUDA_VISIBLE_DEVICES"]
 
@@ -156,8 +172,7 @@ def test_shared_replicas_run_while_a_trainer_holds_the_whole_node(gpu_node, run_
     assert "cannot use replica.shared_gpus (63)" in printed
     flags, url = ("--model=tiny", "--device=cpu"), f"http://{HOST}:{http_port}/{APP}"
     assert "not used" in run_serve({}, *flags, "--shared-gpus=0,1", base=SHIPPED)
-    trainer = ray.util.placement_group([{"CPU": 1, "GPU": 1}] * 2, "STRICT_PACK")
-    get(trainer.ready())
+    start_trainer({"CPU": 1, "GPU": 1}, {"CPU": 1, "GPU": 1})
     with HttpClient(url) as client:
         assert isinstance(client.score([("Hi", "Hello")])[0], Score)
         for replica in actors("Replica", APP).values():
@@ -170,12 +185,11 @@ def test_shared_replicas_run_while_a_trainer_holds_the_whole_node(gpu_node, run_
     assert "pass --shared-gpus 0,1 again" in run_serve({}, *flags, base=SHIPPED, status=2)
     printed = run_serve({}, *flags, "--shared-gpus=GPU-5ebe9f43", base=SHIPPED, status=2)
     assert "run `serve shutdown` first" in printed
-    ray.util.remove_placement_group(trainer)
 
 
 @pytest.mark.ray
 def test_a_replica_that_never_got_a_gpu_is_withdrawn_with_the_queue(
-    gpu_node, run_serve, byte_tokenizer
+    start_trainer, run_serve, byte_tokenizer
 ):
     reports = {"min_replicas": 1, "metrics_interval_s": 0.5, "look_back_period_s": 2.0}
     delays = {"upscale_delay_s": 0.5, "downscale_delay_s": 0}
@@ -193,8 +207,7 @@ def test_a_replica_that_never_got_a_gpu_is_withdrawn_with_the_queue(
         ledger.submit(n_calls - len(pending), 64)
         return serve.status().applications[APP].deployments["Replica"].replica_states
 
-    trainer = ray.util.placement_group([{"GPU": 1}])
-    get(trainer.ready())
+    start_trainer({"GPU": 1})
     run_serve(changes, base=SHIPPED)
     with client_of(APP) as client:
         ledger = Ledger(client)
@@ -203,7 +216,6 @@ def test_a_replica_that_never_got_a_gpu_is_withdrawn_with_the_queue(
         until(lambda: states_under(0) == {"RUNNING": 1})
     # After the policy's delay, the reason would be the empty queue.
     until(lambda: (summary := snapshot(APP).autoscaling) and "for a trainer" in summary.reason)
-    ray.util.remove_placement_group(trainer)
 
 
 @pytest.mark.ray
