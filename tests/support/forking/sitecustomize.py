@@ -33,6 +33,9 @@ PROGRAMS = {
 # By default, this agent exits if its parent is not the raylet.
 if os.environ.get("RAY_enable_pipe_based_agent_to_parent_health_check") == "1":  # noqa: SIM112
     PROGRAMS["ray"] += r"|\S*/ray/dashboard/agent\.py"
+HAS_OWN_SERVERS = r"-m cluster chaos"
+"""A program that starts Ray with new fork servers. It waits for the base server first, whose
+imports can take longer than the 15 s that a raylet waits for its agents."""
 
 READ_BY_LIBRARIES = ("HF_HOME", "HF_HUB_", "OMP_NUM_THREADS")
 READ_AT_IMPORT = {
@@ -90,6 +93,12 @@ def request_fork(connection, words, descriptors):
     socket.send_fds(connection, [json.dumps(start).encode()], descriptors)
 
 
+def wait_for_base(folder):
+    with connect(folder, "base") as base:
+        request_fork(base, ["-c", "pass"], [0, 1, 2])
+        base.recv(16)
+
+
 def hand_over(connection, words):
     request_fork(connection, words, [0, 1, 2])
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -108,3 +117,5 @@ if folder := os.environ.get("FORK_SERVERS"):
     for kind, pattern in PROGRAMS.items():
         if re.match(pattern, " ".join(words)):
             hand_over(connect(folder, kind), words)
+    if re.match(HAS_OWN_SERVERS, " ".join(words)):
+        wait_for_base(folder)
