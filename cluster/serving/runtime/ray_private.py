@@ -16,7 +16,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from unittest.mock import MagicMock, patch
@@ -602,8 +602,17 @@ def _resend_state_to_new_handles() -> None:
             with _optional_patch(purpose):
                 seen = shared.long_poll_client.snapshot_ids
                 seen.update({key: -1 for key in seen if router.deployment_id in key})
+                own = router.long_poll_client
+                for key, listener in own.key_listeners.items():
+                    own.key_listeners[key] = partial(_notify_unless_stopped, own, listener)
 
         shared_poll._register = register_and_resend
+
+
+def _notify_unless_stopped(poll: Any, listener: Callable[[Any], None], update: Any) -> None:
+    """Drop a stopped poll's late response, which would overwrite the shared poll's newer one."""
+    if poll.is_running:
+        listener(update)
 
 
 def get_default_request_router() -> type[RequestRouter]:

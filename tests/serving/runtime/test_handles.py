@@ -6,11 +6,12 @@ import os
 import pytest
 import ray
 from ray import serve
+from ray.serve.handle import DeploymentHandle
 from support.processes import actors
 from support.serving import TEST_TIMEOUT_S
 
 from cluster.serving.runtime.probes import call_all_replicas
-from cluster.serving.runtime.ray_private import get_unchecked_handle, route_on_current_loop
+from cluster.serving.runtime.ray_private import route_on_current_loop
 
 APP = "two-handles"
 
@@ -27,6 +28,11 @@ def app(ray_cluster):
     serve.delete(APP)
 
 
+def new_handle():
+    """Return a handle that is not in Serve's cache, which would outlive the test's event loop."""
+    return route_on_current_loop(DeploymentHandle("Process", APP))
+
+
 def own_poll(handle):
     """Return the client that polls for this handle until the process's shared client takes over."""
     return handle._router._asyncio_router.long_poll_client
@@ -41,17 +47,20 @@ async def wait_for_pid(handle, other_than=None):
 @pytest.mark.ray
 async def test_a_second_handle_works_if_the_replicas_change_before_its_first_update(app):
     async with asyncio.timeout(TEST_TIMEOUT_S):
-        first = route_on_current_loop(serve.get_deployment_handle("Process", APP))
+        first = new_handle()
         old = await wait_for_pid(first)
         while own_poll(first).is_running:
             await asyncio.sleep(0.1)
 
-        second = route_on_current_loop(get_unchecked_handle("Process", APP))
+        second = new_handle()
         delayed, deliver = [], own_poll(second)._process_update
         own_poll(second)._process_update = delayed.append
         [replica] = actors("Process", APP).values()
         ray.kill(replica)
         new = await wait_for_pid(first, other_than=old)
-        [update] = delayed
-        deliver(update)
+        assert await wait_for_pid(second, other_than=old) == new
+
+        [outdated] = delayed
+        deliver(outdated)
+        await asyncio.sleep(0)
         assert await wait_for_pid(second, other_than=old) == new
