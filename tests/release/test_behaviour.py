@@ -25,7 +25,7 @@ COMMITS = {
     "0.3.0": "6470f96e",
     "0.3.1": "c4804704",
     "0.4.0": "550a0b4a",
-    "0.5.0": "HEAD",
+    "0.5.0": "d25818aa",
 }
 FOLDER = Path(__file__).parent / "behaviour"
 CHANGELOG = Path(__file__).parents[2] / "ops/docs/changelog.md"
