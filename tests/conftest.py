@@ -16,11 +16,14 @@ from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
+from support.forking import steady  # noqa: F401
 from support.serve_command import QUIET, offline_home
 
 pytest_plugins = [
     "support.ast_parse",
+    "support.diagnostics",
     "support.hub",
+    "support.leftovers",
     "support.progress",
     "support.shared_service",
     "support.skips",
@@ -39,6 +42,7 @@ os.environ["HF_HUB_OFFLINE"] = "1"
 # and its default would write a token into the home folder.
 os.environ["RAY_AUTH_MODE"] = "disabled"
 os.environ.update(QUIET)
+os.environ["PYTHONFAULTHANDLER"] = "1"  # A program that crashes prints its stacks.
 # The test models are too small to gain from a second thread. tests/engine uses all threads.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # On a busy machine, a spinning OpenMP thread takes the core from the thread that it waits for.
@@ -64,7 +68,8 @@ def pytest_sessionstart() -> None:
     os.environ["HOME"] = offline_home(Path(SESSION.enter_context(TemporaryDirectory())))
     if "FORK_SERVERS" not in os.environ:
         os.environ["FORK_SERVERS"] = SESSION.enter_context(TemporaryDirectory(dir="/tmp"))
-        paths = [str(REPOSITORY / "tests/support/forking"), os.environ.get("PYTHONPATH")]
+    paths = [str(REPOSITORY / "tests/support/forking"), os.environ.get("PYTHONPATH", "")]
+    if paths[0] not in paths[1]:
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
 
 

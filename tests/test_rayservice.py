@@ -84,7 +84,6 @@ def test_the_serve_config_scores_on_the_worker_after_a_rest_deploy(
 ):
     token = secrets.token_hex(32)
     env = lone_env | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}
-    env["RAY_raylet_start_wait_time_s"] = "300"
     env["TMPDIR"] = env["RAY_TMPDIR"]  # The dashboard's socket needs a short path.
     ports = set()
     while len(ports) < 7:

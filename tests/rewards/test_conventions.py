@@ -2,11 +2,9 @@
 
 import asyncio
 import inspect
-import os
 import sys
 import textwrap
 from dataclasses import dataclass
-from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -32,13 +30,10 @@ PREAMBLE = "from functools import partial, wraps\nfrom support.trainer_functions
 def write(tmp_path, monkeypatch):
     """Return a function that saves code with a reward function `f`, and returns its `call`."""
     monkeypatch.setattr(sys, "path", list(sys.path))
-    seconds = count(1)
 
     def write(code):
         file = tmp_path / "my-reward.py"
         file.write_text(PREAMBLE + textwrap.dedent(code))
-        # Python takes cached bytecode if the size and the second of the last change are the same.
-        os.utime(file, (0, next(seconds)))
         return f"{file}:f"
 
     return write

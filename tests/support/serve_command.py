@@ -21,9 +21,15 @@ QUIET = {
     "RAY_USAGE_STATS_REPORT_URL": "none:",  # Ray sends one report even if they are disabled.
     "REPORTER_UPDATE_INTERVAL_MS": "60000",
     "RAY_DASHBOARD_STARTUP_TIMEOUT_S": "300",
+    "RAY_agent_register_timeout_ms": "300000",
+    "RAY_gcs_server_port_wait_time_s": "300",
+    "RAY_raylet_start_wait_time_s": "300",
+    "RAY_worker_register_timeout_seconds": "600",
 }
 """Settings that reduce Ray's periodic reports, which use much of an idle service's CPU time, and
 that let Ray start on a busy machine."""
+programs = []
+"""The current test's programs and those that still run, with their variables and start times."""
 
 
 def offline_home(folder):
@@ -39,15 +45,49 @@ def own_environment(folder):
     return env | {"HOME": offline_home(folder), "TMPDIR": str(folder / "tmp"), "RAY_TMPDIR": "/tmp"}
 
 
+def describe(program):
+    """Return a program's command, the end of its output, and its exit status."""
+    is_live = isinstance(program, Program)
+    status = program.poll() if is_live else program.returncode
+    output = ""
+    with suppress(OSError):
+        output = program.log if is_live else program.stdout[-1000:] + program.stderr
+    ending = "still running" if status is None else f"exit status {status}"
+    cause = f" ({signal.strsignal(-status)})" if status and status < 0 else ""
+    return f"$ {' '.join(map(str, program.args))[:300]}\n{output[-3000:]}\n{ending}{cause}"
+
+
+def abort(process):
+    """End a program that has timed out. With PYTHONFAULTHANDLER, Python prints its stacks."""
+    process.send_signal(signal.SIGABRT)
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(30)
+    process.kill()
+    process.wait()
+
+
 def run(arguments, env, *, program=COMMAND):
-    words = [*program, *map(str, arguments)]
-    return subprocess.run(words, env=env, capture_output=True, text=True, timeout=TEST_TIMEOUT_S)
+    words, start = [*program, *map(str, arguments)], time.time()
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen(words, env=env, **pipes) as process:
+        try:
+            output = process.communicate(timeout=TEST_TIMEOUT_S)
+        except subprocess.TimeoutExpired as error:
+            abort(process)
+            try:
+                error.add_note("".join(process.communicate(timeout=5)))
+            except subprocess.TimeoutExpired as later:  # A child of the program holds the pipes.
+                error.add_note((later.stderr or b"").decode(errors="replace"))
+            raise
+    done = subprocess.CompletedProcess(words, process.returncode, *output)
+    programs.append((done, dict(env or os.environ), start))
+    return done
 
 
 def python(*arguments, env=None):
     """Run Python, assert that it succeeds, and return its standard output."""
     done = run(arguments, env, program=[sys.executable])
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0, f"exit status {done.returncode}\n{done.stderr}"
     return done.stdout
 
 
@@ -58,20 +98,29 @@ class Program(subprocess.Popen):
         self.out = out
         with out.open("w") as sink:
             super().__init__(words, env=env, cwd=out.parent, stdout=sink, stderr=sink)
+        programs.append((self, dict(env or os.environ), time.time()))
 
     @property
     def log(self):
-        return self.out.read_text()
+        return self.out.read_text(errors="replace")
 
     def wait_for(self, text):
         end = time.monotonic() + TEST_TIMEOUT_S
-        while text not in self.log and self.poll() is None and time.monotonic() < end:
+        while text not in self.log and self.poll() is None:
+            if time.monotonic() > end:
+                abort(self)
+                raise TimeoutError(f"the program did not print {text!r}:\n{self.log}")
             time.sleep(0.1)
         assert text in self.log, self.log
 
     def end(self, number=signal.SIGTERM):
         self.send_signal(number)
-        return self.wait(TEST_TIMEOUT_S)
+        try:
+            return self.wait(TEST_TIMEOUT_S)
+        except subprocess.TimeoutExpired as error:
+            abort(self)
+            error.add_note(self.log)
+            raise
 
 
 @contextmanager

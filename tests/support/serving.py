@@ -37,6 +37,9 @@ def deployed(config, app, *arguments, **options):
     deploy(config, app, *arguments, **options)
     try:
         yield
+    except Exception as error:
+        error.add_note(f"Serve's status before {app!r} was deleted: {serve.status()}")
+        raise
     finally:
         serve.delete(app)
 
@@ -74,7 +77,8 @@ def until(condition):
     """Wait for `condition`. Polling backs off, so that it leaves CPU time for the service."""
     end, pause_s = time.monotonic() + TEST_TIMEOUT_S, 0.02
     while not condition():
-        assert time.monotonic() < end, "waited too long"
+        if time.monotonic() > end:
+            raise TimeoutError("waited too long")
         time.sleep(pause_s)
         pause_s = min(1.3 * pause_s, 0.25)
 

@@ -12,6 +12,7 @@ from unittest.mock import patch
 import httpx
 import psutil
 import ray
+from support.diagnostics import explained
 from support.serve_command import Program
 from support.serving import config_file, until
 
@@ -28,9 +29,7 @@ VARIABLES = {
     "RAY_enable_worker_prestart": "0",
     "RAY_prestart_worker_first_driver": "0",
     "RAY_worker_niceness": "0",
-    "RAY_worker_register_timeout_seconds": "600",
     "RAY_health_check_failure_threshold": "60",
-    "RAY_raylet_start_wait_time_s": "180",
     # Ray's workers inherit the trainers' settings from their node.
     "VERL_USE_EXTERNAL_MODULES": "verl_cpu",
     "VERL_ENGINE_DEVICE": "cuda",
@@ -122,5 +121,6 @@ def serving(folder, changes=None, *, n_gpus=1, nodes=None, base=SHARED):
             tiny["args.replica.shared_gpus"] = [n_gpus - 1]
         config_file(folder, tiny | (changes or {}), base)
         service.start_nodes(nodes or [{"num-cpus": 32, "num-gpus": n_gpus}])
-        service.start()
-        yield service
+        with explained():
+            service.start()
+            yield service

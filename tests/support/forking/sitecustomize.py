@@ -26,6 +26,7 @@ PROGRAMS = {
         r"\S*/ray/\S*/(monitor|log_monitor|dashboard|agent/main)\.py"
         r"|\S*/(bin/reward-cluster|test_restart\.py)"
         r"|-c from cluster\.cli import main"
+        r"|-c 'wait for the server'"
     ),
     "worker": r"\S*/ray/\S*/default_worker\.py",
 }
@@ -33,10 +34,8 @@ PROGRAMS = {
 # By default, this agent exits if its parent is not the raylet.
 if os.environ.get("RAY_enable_pipe_based_agent_to_parent_health_check") == "1":  # noqa: SIM112
     PROGRAMS["ray"] += r"|\S*/ray/dashboard/agent\.py"
-HAS_OWN_SERVERS = r"-m cluster chaos"
-"""A program that starts Ray with new fork servers. It waits for the base server first, whose
-imports can take longer than the 15 s that a raylet waits for its agents."""
 
+FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGABRT)
 READ_BY_LIBRARIES = ("HF_HOME", "HF_HUB_", "OMP_NUM_THREADS")
 READ_AT_IMPORT = {
     "base": READ_BY_LIBRARIES,
@@ -93,19 +92,13 @@ def request_fork(connection, words, descriptors):
     socket.send_fds(connection, [json.dumps(start).encode()], descriptors)
 
 
-def wait_for_base(folder):
-    with connect(folder, "base") as base:
-        request_fork(base, ["-c", "pass"], [0, 1, 2])
-        base.recv(16)
-
-
 def hand_over(connection, words):
     request_fork(connection, words, [0, 1, 2])
-    for number in (signal.SIGINT, signal.SIGTERM):
+    for number in FORWARDED:
         signal.signal(number, lambda number, _: connection.send(b"%d" % number))
     status = int(connection.recv(16) or 1)
     if status < 0:
-        for number in (signal.SIGINT, signal.SIGTERM):
+        for number in FORWARDED:
             signal.signal(number, signal.SIG_DFL)
         os.kill(os.getpid(), -status)
     os._exit(status)
@@ -117,5 +110,8 @@ if folder := os.environ.get("FORK_SERVERS"):
     for kind, pattern in PROGRAMS.items():
         if re.match(pattern, " ".join(words)):
             hand_over(connect(folder, kind), words)
-    if re.match(HAS_OWN_SERVERS, " ".join(words)):
-        wait_for_base(folder)
+
+sys.path.insert(0, os.path.dirname(__file__))  # The trainers' sitecustomize runs this file by path.
+import steady  # noqa: E402, F401
+
+del sys.path[0]
