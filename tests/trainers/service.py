@@ -29,6 +29,7 @@ VARIABLES = {
     "RAY_enable_worker_prestart": "0",
     "RAY_prestart_worker_first_driver": "0",
     "RAY_worker_niceness": "0",
+    "RAY_worker_register_timeout_seconds": "600",
     "RAY_health_check_failure_threshold": "60",
     # Ray's workers inherit the trainers' settings from their node.
     "VERL_USE_EXTERNAL_MODULES": "verl_cpu",
