@@ -11,6 +11,8 @@ _ROLE_LINE = re.compile(
     r"|(?<=[^\w\s/])(system|user|assistant|ipython)\n\n"  # Llama has no line break before a role.
     r"|(user)\n(?=<tool_response>)"  # Nor has Qwen after a call that ends with <|endoftext|>.
 )
+_LLAMA_ROLE_LINE = re.compile(rf"{_ROLE_LINE.pattern}|(?<! )(user|assistant|ipython)\n\n")
+"""Also matches a role directly after a word, which could be the end of that word."""
 _ROLE_NAMES = {"model": "assistant", "ipython": "tool"}
 _RESULT_START, _RESULT_END = "<tool_response>", "</tool_response>"
 _BETWEEN_RESULTS = re.compile(rf"{_RESULT_END}\s*{_RESULT_START}")
@@ -29,13 +31,33 @@ def split_decoded_turns(text: str) -> list[Message]:
     Returns:
         One message per turn, or an empty list if the text does not start with a role name.
     """
+    return _split(text, _ROLE_LINE)
+
+
+def split_decoded_prompt(text: str) -> list[Message]:
+    """Return a prompt's turns, up to the assistant's open one, or none if they do not alternate."""
+    if text.startswith(("system\n\n", "user\n\n")) and text.endswith("assistant\n\n"):
+        turns = _split(text, _LLAMA_ROLE_LINE)
+        if _get_opening_role(turns) == "user":
+            return turns
+    turns = split_decoded_turns(text)
+    return turns if _get_opening_role(turns) else []
+
+
+def _get_opening_role(turns: list[Message]) -> str | None:
+    """Return the first role after any system message, or None if the turns do not alternate."""
+    dialogue = turns[1:] if turns and turns[0]["role"] == "system" else turns
+    return dialogue[0]["role"] if len(dialogue) >= 2 and roles_alternate(dialogue) else None
+
+
+def _split(text: str, role_line: re.Pattern[str]) -> list[Message]:
     turns: list[Message] = []
-    role = _ROLE_LINE.search(text)
+    role = role_line.search(text)
     if role is None or text[: role.start()].strip():
         return []
     while role is not None:
-        name, start = role[1] or role[2] or role[3], role.end()
-        following = _ROLE_LINE.search(text, _skip_results(text, start) if name == "user" else start)
+        name, start = "".join(role.groups("")), role.end()
+        following = role_line.search(text, _skip_results(text, start) if name == "user" else start)
         content = text[start : following.start() if following else len(text)]
         turns.append(Message(role=_ROLE_NAMES.get(name, name), content=content))
         role = following

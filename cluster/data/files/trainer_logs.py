@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from cluster.data.decoded_turns import roles_alternate, split_decoded_turns
+from cluster.data.decoded_turns import split_decoded_prompt
 from cluster.data.fields import normalize_name
 from cluster.data.text.frames import list_markers, strip_template_defaults
 from cluster.errors import InvalidInput
@@ -110,9 +110,7 @@ def read_logged_texts(row: Mapping[str, Any], log: LoggedRollout) -> dict[str, A
         return {}
     if log.trainer != "verl" and list_markers(prompt):
         return {}
-    turns = split_decoded_turns(prompt)
-    dialogue = turns[1:] if turns and turns[0]["role"] == "system" else turns
-    if len(dialogue) < 2 or not roles_alternate(dialogue):
+    if not (turns := split_decoded_prompt(prompt)):
         return {}
     if "user\n<tool_response>" in response:
         raise InvalidInput(

@@ -150,7 +150,7 @@ _MARKUP_BY_TEMPLATE: dict[ForeignTemplate, _Markup] = {
         r"<\|start_header_id\|>(\w+)<\|end_header_id\|>\n\n",
         ("<|eot_id|>", "<|eom_id|>"),
         ("<|start_header_id|>", "<|end_header_id|>", "<|eot_id|>"),
-        defaults=r"\ACutting Knowledge Date: [^\n]*\nToday Date: [^\n]*\n\n",
+        defaults=r"\ACutting Knowledge Date: [^\n]*\nToday Date: [^\n]*\n(?:\n|\Z)",
     ),
     "llama4": _Markup(
         r"<\|header_start\|>(\w+)<\|header_end\|>\n\n",
