@@ -33,7 +33,7 @@ CACHE_BYTES = 64 * 2**20
 """How much of the latest data URIs is kept, for a group whose members come in separate calls."""
 
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
-_DATA_URI = re.compile(r"data:image/[a-z0-9.+-]{1,20};base64,[A-Za-z0-9+/]++={0,2}")
+_DATA_URI = re.compile(r"data:image(?:/[a-z0-9.+-]{1,20})?;base64,[A-Za-z0-9+/]++={0,2}")
 _SIGNATURES = {"png": rb"\x89PNG", "jpeg": rb"\xff\xd8\xff", "webp": rb"(?s)RIFF....WEBP"}
 _SOURCE_KEYS = (
     *("bytes", "image", "image_url", "video", "video_url", "audio", "audio_url", "input_audio"),
@@ -45,6 +45,17 @@ _SOURCE_KEYS = (
 def is_data_uri(source: Any) -> bool:
     """Return whether `source` is an image as a base64 data URI."""
     return isinstance(source, str) and _DATA_URI.fullmatch(source) is not None
+
+
+def add_subtype(uri: str) -> str:
+    """Complete `data:image;base64,` for a PNG, JPEG or WebP file, as strict servers require."""
+    bare = re.match(r"data:image;base64,([A-Za-z0-9+/]{16})", uri)
+    kind = _find_kind(base64.b64decode(bare[1])) if bare else None
+    return uri.replace(";", f"/{kind};", 1) if kind else uri
+
+
+def _find_kind(data: bytes | bytearray) -> str | None:
+    return next((kind for kind, start in _SIGNATURES.items() if re.match(start, data)), None)
 
 
 def check_image_limits(n_images: int, n_bytes: int = 0) -> None:
@@ -192,13 +203,13 @@ def _encode(value: Any, share: int) -> str:
             check_image_limits(1, path.stat().st_size)
         value = path.read_bytes()
     if isinstance(value, bytes | bytearray):
-        kind = next((k for k, start in _SIGNATURES.items() if re.match(start, value)), None)
+        kind = _find_kind(value)
         if kind and _fits(value, share):
             return _to_uri(kind, value)
     from PIL import Image
 
     if isinstance(value, bytes | bytearray):
-        value = Image.open(io.BytesIO(value))
+        return _encode_pixels(Image.open(io.BytesIO(value)), share, is_file=True)
     return _encode_pixels(value if _is_pil(value) else Image.fromarray(value), share)
 
 
@@ -206,8 +217,13 @@ _cache: dict[tuple[str, int], str] = {}
 _cache_lock = threading.Lock()
 
 
-def _encode_pixels(image: Any, share: int) -> str:
-    """Return a PNG, or a JPEG if its data URI would exceed `share` bytes."""
+def _encode_pixels(image: Any, share: int, is_file: bool = False) -> str:
+    """Return a PNG, or a JPEG if its data URI would exceed `share` bytes.
+
+    Neither has metadata, so a file's EXIF orientation is applied to the pixels.
+    """
+    from PIL import ImageOps
+
     if image.width * image.height > MAX_PIXELS:
         raise TooLong(
             f"an image has {image.width} x {image.height} pixels, over the limit of {MAX_PIXELS} "
@@ -215,19 +231,31 @@ def _encode_pixels(image: Any, share: int) -> str:
         )
     with _cache_lock:  # Members of a group that arrive together wait for the first.
         image.load()
+        if is_file:
+            with suppress(Exception):  # Damaged metadata leaves the pixels usable.
+                image = ImageOps.exif_transpose(image)
         if (key := (_compute_digest(image), share)) not in _cache:
             kind, file = "png", io.BytesIO()
             is_supported = image.mode in ("1", "L", "LA", "P", "RGB", "RGBA")
-            (image if is_supported else image.convert("RGB")).save(file, kind, compress_level=3)
+            (image if is_supported else _to_rgb(image)).save(file, kind, compress_level=3)
             if not _fits(file.getvalue(), share):
                 kind, file = "jpeg", io.BytesIO()
-                image.convert("RGB").save(file, kind, quality=90)
+                _to_rgb(image).save(file, kind, quality=90)
             uri = _to_uri(kind, file.getvalue())
             check_image_limits(1, len(uri))
             while len(_cache) >= 1024 or sum(map(len, _cache.values())) + len(uri) > CACHE_BYTES:
                 del _cache[next(iter(_cache))]
             _cache[key] = uri
         return _cache[key]
+
+
+def _to_rgb(image: Any) -> Any:
+    """Return `image` in RGB, with transparent parts on white, as vLLM shows them to a model."""
+    from PIL import Image
+
+    if image.mode.endswith(("A", "a", "P")) or "transparency" in image.info:
+        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+    return image.convert("RGB")
 
 
 def _fits(data: bytes | bytearray, share: int) -> bool:
