@@ -207,7 +207,8 @@ async def test_a_rejected_request_fails_at_once_and_hides_the_key(server, monkey
     reward = judge(server, (status, "wrong secret", {"Location": "/other"}), key_variable="KEY")
     assert await reward.score("4") == ["config_error"]
     assert f"returned HTTP {status}: 'wrong ***'" in reward.last.message
-    assert [headers["Authorization"] for headers in server.headers] == ["Bearer secret"]
+    n_requests = 2 if status == 400 else 1  # with the control
+    assert [sent["Authorization"] for sent in server.headers] == ["Bearer secret"] * n_requests
 
 
 async def test_equal_prompts_share_a_request_and_errors_are_not_cached(server):
@@ -338,7 +339,7 @@ OVERFLOW = "This model's maximum context length is 4096 tokens. However, you req
     ("reply", "code", "sample_fault", "n_requests"),
     [
         (error(400, "Your credit balance is too low."), "config_error", False, 1),
-        (error(400, "API key expired."), "config_error", False, 1),
+        (error(400, "API key expired."), "config_error", False, 2),
         (error(429, "No quota.", "insufficient_quota"), "config_error", False, 1),
         (error(200, "Pay first.", 402), "config_error", False, 1),
         (error(500, "Broken.", **{"x-should-retry": "false"}), "not_ready", False, 1),
@@ -372,6 +373,26 @@ async def test_a_failure_has_the_same_cause_before_and_after_a_success(
         assert (reward.sample_fault, len(server.asked)) == (sample_fault, n_requests)
         server.replies = [said("Score: 7")]
         assert await reward.score(text) == [7]
+
+
+@pytest.mark.parametrize("status", [400, 403, 422])
+async def test_a_rejected_sample_is_at_fault_if_the_judge_rates_others(server, status):
+    rejection = error(status, "Unheard of.")
+    reward = judge(server, lambda r: rejection if "odd" in prompt_of(r) else said("Score: 7"))
+    for _ in range(2):
+        assert (await reward.score("odd"), reward.sample_fault) == ([FAILED], True)
+        assert "Unheard of." in reward.last.message
+        assert await reward.score("4") == [7]
+
+
+async def test_a_rejection_that_quotes_the_sample_is_no_exhausted_quota(server):
+    reward = judge(server, lambda request: error(422, prompt_of(request)), said("Score: 7"))
+    assert (await reward.score("Insufficient balance."), reward.sample_fault) == ([FAILED], True)
+
+
+async def test_a_rejection_just_before_an_outage_is_an_outage(server):
+    reward = judge(server, error(400, "No."), error(503, "Down.", **{"x-should-retry": "false"}))
+    assert (await reward.score("4"), reward.sample_fault) == (["not_ready"], False)
 
 
 async def test_a_sample_without_a_verdict_is_at_fault_if_the_judge_rates_others(server):

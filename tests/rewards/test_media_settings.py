@@ -1,6 +1,7 @@
 """What rules, functions and judges get of a sample's media, and how a prompt with media is read."""
 
 import asyncio
+import base64
 import io
 import json
 
@@ -13,6 +14,7 @@ from cluster.config import ClusterConfig
 from cluster.config.loader import parse_config
 from cluster.data.admission import Admission
 from cluster.data.conversation import Reader, check_messages
+from cluster.data.failures import component_error
 from cluster.data.group_ids import hash_prompt
 from cluster.data.images import MAX_IMAGE_BYTES, ImageEncoder
 from cluster.data.text.query import split_query
@@ -39,7 +41,7 @@ EPISODE = [shown(A), {"role": "assistant", "content": "Zoom."}, shown(B, "tool")
 def judge(chats, reply="Score: 7", media="send", **settings):
     """Return the judge's component for each chat, and the messages of its requests."""
     with judge_server() as server:
-        server.replies = [said(reply)]
+        server.replies = [reply if callable(reply) else said(reply)]
         rewards = {"j": {"judge": {"url": server.url, **settings}, "media": media}}
         components = Components(
             RewardPlan.from_config(parse_config(ClusterConfig, {"rewards": rewards}))
@@ -73,6 +75,34 @@ def test_images_are_parts_of_user_messages_and_never_text():
 
 def shown_text(text):
     return {"role": "user", "content": text}
+
+
+def encode(kind):
+    Image.new("RGB", (32, 32)).save(file := io.BytesIO(), kind)
+    return f"data:image/{kind};base64,{base64.b64encode(file.getvalue()).decode()}"
+
+
+@pytest.mark.parametrize("earlier", [[], [("Hi", "Yes")], [[shown(encode("png")), ANSWER]]])
+@pytest.mark.parametrize("settings", [{}, {"messages": ["history", shown_text("{{ response }}")]}])
+@pytest.mark.parametrize(("limit", "code"), [(1, "scoring_failed"), (0, "config_error")])
+def test_rejected_images_are_at_fault_only_if_the_judge_takes_one(earlier, settings, limit, code):
+    def rate(request):
+        uris = [uri for _, uris in list_uris(request["messages"]) for uri in uris]
+        if len(uris) > limit:
+            return 400, "Too many.", {}
+        for uri in uris:
+            Image.open(io.BytesIO(base64.b64decode(uri.partition(",")[2]))).load()
+        return said("Score: 7")
+
+    (*_, result), _ = judge([*earlier, EPISODE], rate, concurrency=1, **settings)
+    assert (result.code, component_error(result).sample_fault) == (code, bool(limit))
+
+
+@pytest.mark.parametrize("kind", ["png", "jpeg", "webp"])
+def test_a_data_uri_gets_its_missing_subtype(kind):
+    [uri] = ImageEncoder().encode([encode(kind).replace(f"image/{kind}", "image")])
+    _, [request] = judge([[shown(uri), ANSWER]])
+    assert list_uris(request) == [("user", [encode(kind)])]
 
 
 def test_only_samples_with_equal_images_share_a_request():

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import aiohttp
 
 from cluster.config.judges import JudgeConfig
+from cluster.data.images import add_subtype
 from cluster.data.media import without_media
 from cluster.errors import ConfigError, NotReady, RewardError, ScoringFailed, TooLong
 from cluster.rewards.judges.endpoint import JudgeEndpoint
@@ -77,6 +78,8 @@ class Completion(NamedTuple):
         excerpt: A description of the reply for error messages.
         logprobs: The reply's tokens with their log-probabilities, if the server sent them.
         prompt_tokens: The length of the prompt, or 0 if the server did not report it.
+        is_rejected: Whether the server refused the request, for a reason that may be either the
+            prompt or the configuration.
     """
 
     text: str
@@ -84,6 +87,7 @@ class Completion(NamedTuple):
     excerpt: str
     logprobs: Any = None
     prompt_tokens: int = 0
+    is_rejected: bool = False
 
 
 class JudgeClient:
@@ -127,7 +131,7 @@ class JudgeClient:
             NotReady: The server did not reply in time.
             TooLong: The prompt exceeds the judge's context, or the server truncated it.
             ScoringFailed: The provider's content filter rejected the prompt.
-            ConfigError: The server rejected the request for any other reason.
+            ConfigError: The server rejected the address, key, quota or token limit.
         """
         backoff, sent = FIRST_PAUSE_S, [*map(_to_openai_message, messages)]
         prompt = "\n".join(message["content"] for message in messages)
@@ -149,7 +153,12 @@ class JudgeClient:
                     self._options.pop("max_tokens", None)
                     self._options.setdefault("max_completion_tokens", request["max_tokens"])
                     continue
-                self._raise_unless_transient(status, headers, body)
+                message = f"{self.name} returned HTTP {status}: {self._quote(body)}"
+                self._raise_known_error(status, body, message, prompt)
+                if status < 500 and status not in _RETRYABLE_STATUSES:
+                    return Completion("", False, message, is_rejected=True)
+                if headers.get("x-should-retry") == "false":
+                    raise NotReady(message)
                 resume_at = time.monotonic() + _parse_retry_after(headers)
                 self._paused_until = max(self._paused_until, resume_at)
                 cause = f"status {status}: {self._quote(body)}"
@@ -181,10 +190,10 @@ class JudgeClient:
                 self._no_retries_until = now + timeout_s
         return error
 
-    def _raise_unless_transient(self, status: int, headers: Mapping[str, str], body: str) -> None:
-        message = f"{self.name} returned HTTP {status}: {self._quote(body)}"
-        rejected = ConfigError(f"{message}; check the judge's url, model, key, quota and options")
-        if status in (401, 402, 404) or _NO_QUOTA.search(body):
+    def _raise_known_error(self, status: int, body: str, message: str, prompt: str) -> None:
+        rejected = blame_config(message)
+        may_quote_prompt = status in (400, 403, 422) and _NO_QUOTA.search(prompt)
+        if status in (401, 402, 404) or (_NO_QUOTA.search(body) and not may_quote_prompt):
             self._outage = time.monotonic(), rejected
             raise rejected
         budget = self._options.get("max_completion_tokens", self._options.get("max_tokens"))
@@ -204,10 +213,8 @@ class JudgeClient:
             )
         if status == 400 and _CONTENT_FILTERED.search(body):
             raise ScoringFailed(message).blame_sample()
-        if status < 500 and status not in _RETRYABLE_STATUSES:
+        if status < 400:
             raise rejected
-        if headers.get("x-should-retry") == "false":
-            raise NotReady(message)
 
     async def _post(self, request: dict[str, Any]) -> tuple[int, Mapping[str, str], str]:
         if self._session is None:
@@ -274,10 +281,15 @@ class JudgeClient:
         return repr(self._endpoint.scrub(text)[:300])
 
 
+def blame_config(rejection: str) -> ConfigError:
+    """Return the error for a rejection that the prompt did not cause."""
+    return ConfigError(f"{rejection}; check the judge's url, model, key, quota and options")
+
+
 def _to_openai_message(message: Message) -> Mapping[str, Any]:
     """Return `message` with its images as parts, and its calls' arguments as JSON text."""
     if images := message.get("images"):
-        parts = [{"type": "image_url", "image_url": {"url": uri}} for uri in images]
+        parts = [{"type": "image_url", "image_url": {"url": add_subtype(uri)}} for uri in images]
         text = [{"type": "text", "text": message["content"]}] if message["content"] else []
         return {**without_media(message), "content": [*parts, *text]}
 

@@ -17,12 +17,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from cluster.config.judges import JudgeConfig
+from cluster.data.media import has_media
 from cluster.errors import DeadlineExceeded, NotReady, RewardError, ScoringFailed
-from cluster.rewards.judges.client import Completion, JudgeClient, RecordUsage
+from cluster.rewards.judges.client import Completion, JudgeClient, RecordUsage, blame_config
 from cluster.rewards.judges.defaults import apply_defaults
 from cluster.rewards.judges.label_tokens import LabelTokens
 from cluster.rewards.judges.labels import read_logprobs
-from cluster.rewards.judges.prompt import Prompt, PromptRenderer
+from cluster.rewards.judges.prompt import Prompt, PromptRenderer, with_neutral_image
 from cluster.rewards.judges.reply_tokens import find_verdict_token
 from cluster.rewards.judges.verdict import JudgeCall, Rating, Result, VerdictParser
 
@@ -95,6 +96,8 @@ class ExternalBackend:
         try:
             async with self._client.acquire_slot():
                 verdict = await self._request_verdict(prompt)
+                if isinstance(verdict, Completion):
+                    return await self._blame_rejection(prompt, verdict.excerpt)
                 if isinstance(verdict, ScoringFailed):
                     return verdict.blame_sample(await self._can_rate_control(prompt))
         except RewardError as error:
@@ -104,11 +107,11 @@ class ExternalBackend:
             self._cache.popitem(last=False)
         return verdict
 
-    async def _request_verdict(self, prompt: Prompt) -> float | ScoringFailed:
+    async def _request_verdict(self, prompt: Prompt) -> float | ScoringFailed | Completion:
         """Ask the judge until a reply contains a verdict, at most `judge.attempts` times.
 
         Returns:
-            The reward, or ScoringFailed if no reply contains a verdict.
+            The reward, ScoringFailed if no reply contains a verdict, or the server's rejection.
 
         Raises:
             RewardError: A request failed, or the score is above the configured range.
@@ -116,6 +119,8 @@ class ExternalBackend:
         deadline = time.monotonic() + self._config.timeout_s
         for _ in range(self._config.attempts):
             completion = await self._client.complete(prompt.messages, deadline)
+            if completion.is_rejected:
+                return completion
             verdict = self._parser.parse(completion.text, prompt.quotable)
             if verdict is not None and self._config.logprobs:
                 verdict = await self._weigh(completion)
@@ -155,7 +160,29 @@ class ExternalBackend:
         the failure is blamed on the response rather than on the judge.
         """
         try:
-            control = self._last_judged or self._renderer.render_neutral(prompt)
-            return not isinstance(await self._request_verdict(control), RewardError)
+            return await self._can_rate(self._last_judged or self._renderer.render_neutral(prompt))
         except RewardError:
             return False
+
+    async def _blame_rejection(self, prompt: Prompt, rejection: str) -> RewardError:
+        """Return the error for a rejected prompt, which is at fault if the judge rates another.
+
+        The control has an image if the prompt has one, because a judge may take only text.
+        """
+        try:
+            control = self._last_judged or self._renderer.render_neutral(prompt)
+            has_accepted_image = self._last_judged and has_media(control.messages)
+            if has_media(prompt.messages) and not has_accepted_image:
+                control = with_neutral_image(control)
+            if await self._can_rate(control):
+                return ScoringFailed(
+                    f"{rejection}; the judge rates other prompts, so correct this sample or "
+                    "configure a substitute reward for failed samples"
+                ).blame_sample()
+        except RewardError as error:
+            if error.retryable:
+                return error
+        return blame_config(rejection)
+
+    async def _can_rate(self, prompt: Prompt) -> bool:
+        return not isinstance(await self._request_verdict(prompt), ScoringFailed | Completion)

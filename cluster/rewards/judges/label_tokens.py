@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from cluster.config.judges import JudgeConfig
 from cluster.errors import ConfigError, RewardError
-from cluster.rewards.judges.client import JudgeClient, RecordUsage
+from cluster.rewards.judges.client import JudgeClient, RecordUsage, blame_config
 from cluster.rewards.judges.reply_tokens import SPACES, make_split_label_error
 
 STARTUP_TIMEOUT_S = 10.0
@@ -69,6 +69,8 @@ class LabelTokens:
             reply = await client.complete([{"role": "user", "content": request}], deadline)
         finally:
             await client.close()
+        if reply.is_rejected:
+            raise blame_config(reply.excerpt)
         with suppress(TypeError, LookupError):
             tokens = [each["token"] for each in reply.logprobs]
             if label in "".join(tokens):

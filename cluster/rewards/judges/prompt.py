@@ -25,6 +25,12 @@ from cluster.types import Message
 HISTORY = "history"
 """The entry of `judge.messages` that stands for the turns before the response."""
 NEUTRAL_RESPONSE = "I do not know."
+_NEUTRAL_IMAGE = (
+    "data:image/png;base64,iVBORw0KGgoAAAANSUhEUgAAAEAAAABACAIAAAAlC+aJAAAATUlEQVR42u3PQQ0AAAgEID"
+    "X5RTeFDzdoQCepz6aeExAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQELi3oiwCAJt186"
+    "UAAAAASUVORK5CYII="
+)
+"""A gray square of 64 x 64 pixels. Some image processors reject much smaller ones."""
 _RESPONSE_VARIABLES = {"response", "parsed", "first", "second"}
 _IMAGES = "images of the turns"
 """The key of each earlier turn's images among the variables. No template can name it."""
@@ -160,14 +166,28 @@ class PromptRenderer:
             content = _render_template(each.template, variables)
             if content or each.variables & _RESPONSE_VARIABLES:
                 messages.append({"role": each.role, "content": content})
-        if unplaced:  # The API takes images only in user messages.
-            last = max((i for i, m in enumerate(messages) if m["role"] == "user"), default=None)
-            if last is None:
-                messages.append({"role": "user", "content": "", "images": unplaced})
-            else:
-                shown = [*messages[last].get("images", ()), *unplaced]
-                messages[last] = {**messages[last], "images": shown}
+        if unplaced:
+            _append_images(messages, unplaced)
         return Prompt(messages, quotable, variables)
+
+
+def with_neutral_image(prompt: Prompt) -> Prompt:
+    """Return `prompt` with one harmless image in the place of any that it has."""
+    messages = [
+        without_media({**m, "content": m["content"] or "An image."}) if "images" in m else m
+        for m in prompt.messages
+    ]
+    _append_images(messages, [_NEUTRAL_IMAGE])
+    return prompt._replace(messages=messages)
+
+
+def _append_images(messages: list[Message], images: list[str]) -> None:
+    """Add images to the last user message, because the API takes them from no other role."""
+    last = max((i for i, m in enumerate(messages) if m["role"] == "user"), default=None)
+    if last is None:
+        messages.append({"role": "user", "content": "", "images": images})
+    else:
+        messages[last] = {**messages[last], "images": [*messages[last].get("images", ()), *images]}
 
 
 def _add_turn_images(
