@@ -209,6 +209,13 @@ def test_a_missing_column_is_an_error(score, code, message):
         score(code, fields={"reference": "12"})
 
 
+@pytest.mark.parametrize("decorator", ["", "@(lambda g: wraps(g)(lambda **kw: g(**kw)))\n"])
+@pytest.mark.parametrize(("name", "similar"), [("answer", "labels"), ("label", "answers")])
+def test_a_label_that_is_sent_unasked_is_no_misspelling(score, decorator, name, similar):
+    code = f"{decorator}def f(response, messages, {name}, {similar}=3): return {similar}"
+    assert score(code, fields={"label": "12", "answer": "12"}) == 3
+
+
 @pytest.mark.parametrize(
     "turns",
     [

@@ -170,12 +170,15 @@ class _OwnBinding:
         if self._wants_text and "solution_str" not in given:
             given["solution_str"] = inputs.text
         unwanted = {name for name in given if not signature.takes(name)}
-        if self._is_decorated:  # Trainers send their label unasked.
-            unwanted &= {*LABEL_FIELDS} if given.keys() >= {*LABEL_FIELDS} else set()
+        # Trainers send their label unasked, under both names.
+        unasked = {*LABEL_FIELDS} if given.keys() >= {*LABEL_FIELDS} else set()
+        if self._is_decorated:
+            unwanted &= unasked
         elif missing := signature.required - given.keys():
             raise _make_missing_error(self._call, min(missing))
+        unused = (unwanted - unasked) & inputs.fields.keys()
         for name in signature.parameters.keys() - given.keys():
-            for similar in get_close_matches(name, unwanted & inputs.fields.keys(), 1, 0.8):
+            for similar in get_close_matches(name, unused, 1, 0.8):
                 raise IncompleteInput(
                     f"the row has a field {similar!r}, but the parameter of {self._call} is named "
                     f"{name!r} and would keep its default; rename one of them"
