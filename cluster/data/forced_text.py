@@ -66,15 +66,6 @@ def is_forced(before: str, text: str, ends_turn: bool) -> bool:
     )
 
 
-def may_be_forced(before: str, text: str) -> bool:
-    """Return whether masked `text` is prose that interrupts reasoning in which no call is seen."""
-    return (
-        _is_prose(text)
-        and not _MAY_END_CALL.search(_get_last_line(before))
-        and not split_reasoning(before).closed
-    )
-
-
 def split_output(before: str, text: str) -> tuple[str, str]:
     """Return the tool's output in masked `text`, and a forced end of the reasoning after it."""
     closing = _REASONING_END.search(text) if _ends_reasoning(text) else None

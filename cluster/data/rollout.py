@@ -7,15 +7,16 @@ remove the trainer's, so fewer replies mean that the trainer's layout is unknown
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import groupby
 from typing import Any
 
 from cluster.data.conversation import check_messages, check_text, make_user_message
 from cluster.data.converter import POLICY, Converter, Reading, find_tool_use
-from cluster.data.forced_text import is_forced, may_be_forced, split_output
+from cluster.data.forced_text import is_forced, split_output
 from cluster.data.media import contains_media, copy_media
 from cluster.data.replies import Part, get_reply_reader, has_only_tags
 from cluster.data.response import split_reasoning
@@ -24,11 +25,13 @@ from cluster.data.text.generation import THINK, continue_turn
 from cluster.data.text.grammar import Match, compile_alternatives
 from cluster.data.text.reasoning import REASONING_TAGS
 from cluster.data.text.template_parser import TemplateParser
-from cluster.errors import InvalidInput
+from cluster.errors import ConfigError, InvalidInput
 from cluster.types import ChatWithTools
 
 logger = logging.getLogger(__name__)
 
+MASKED_TEXT_VARIABLE = "REWARD_CLUSTER_MASKED_TEXT"
+"""States what masked text inside the policy's turn is: `tool` or `forced`."""
 _PASS_THE_RECORD = (
     "write replies with the policy's chat template, or score the rollout's messages in the agent "
     "loop with a client"
@@ -91,16 +94,17 @@ def read_masked_rollout(
 
     Raises:
         InvalidInput: The prompt cannot be read.
+        ConfigError: `REWARD_CLUSTER_MASKED_TEXT` has an unknown value.
     """
-    parser = _get_parser(converter)
+    parser, meaning = _get_parser(converter), _read_meaning()
     check_text("".join(pieces), "the response", generated=True)
     parts = _split_at_markup(parser, pieces[0], None) if hides_replies else [pieces[0]]
     prefill = THINK * prompt.rstrip().endswith(THINK)
     for masked, turn in zip(pieces[1::2], [*pieces[2::2], ""], strict=False):
         before = str(parts.pop())
         opening = "" if parts else prefill
-        end = _find_forced_end(parser, opening + before, masked)
-        *read, start = _read_reply(parser, before + masked[:end], masked[end:], opening)
+        end = _find_forced_end(parser, opening + before, masked, meaning)
+        *read, start = _read_reply(parser, before + masked[:end], masked[end:], opening, meaning)
         is_repeated = str(start).strip() == THINK and turn.lstrip().startswith(THINK)
         parts += [*read, turn if is_repeated else f"{start}{turn}"]
     return _assemble_rollout(converter, prompt, parts, messages)
@@ -140,7 +144,14 @@ def _get_parser(converter: Converter) -> TemplateParser:
     return converter.policy
 
 
-def _find_forced_end(parser: TemplateParser, before: str, masked: str) -> int:
+def _read_meaning() -> str:
+    meaning = os.environ.get(MASKED_TEXT_VARIABLE, "").strip()
+    if meaning not in ("", "tool", "forced"):
+        raise ConfigError(f"{MASKED_TEXT_VARIABLE} must be `tool` or `forced`, not {meaning!r:.40}")
+    return meaning
+
+
+def _find_forced_end(parser: TemplateParser, before: str, masked: str, meaning: str) -> int:
     """Return how many characters of `masked` continue the policy's turn `before`."""
     closings = tuple(tags.closing for tags in REASONING_TAGS)  # gpt-oss's starts with a stop token.
     stops = (stop.start() for stop in parser.markup.stop.finditer(masked))
@@ -153,23 +164,36 @@ def _find_forced_end(parser: TemplateParser, before: str, masked: str) -> int:
     )
     if is_separate or not text.strip():
         return 0
-    if is_forced(before, text, ends_turn):
-        return end
-    if may_be_forced(before, text):
-        warn_about_masked_prose()
-    return 0
+    if meaning and not has_only_tags(text):
+        return end if meaning == "forced" else 0
+    guess = _Guess(is_forced(before, text, ends_turn), text)
+    if not has_only_tags(text):
+        warn_about_masked_prose(guess)
+    return end if guess.is_forced else 0
+
+
+@dataclass(frozen=True)
+class _Guess:
+    is_forced: bool
+    text: str = field(compare=False)
 
 
 @cache
-def warn_about_masked_prose() -> None:
-    """Log, once, that the mask does not show whether a tool or the trainer wrote a text."""
+def warn_about_masked_prose(guess: _Guess) -> None:
+    """Log the first masked text that is taken for forced text, and the first taken for output."""
     logger.warning(
-        "Masked prose inside the policy's reasoning is scored as a tool's output. If the trainer "
-        "forces that text into the reasoning, begin it with 'Wait,' or 'Let me' to keep it there."
+        "The masked text %r is scored as %s, which is a guess from its wording. Set %s=tool if "
+        "such text always comes from a tool or an environment, or %s=forced if the trainer always "
+        "forces it into the policy's turn.",
+        guess.text[:80],
+        "the policy's words" if guess.is_forced else "a tool's output",
+        *[MASKED_TEXT_VARIABLE] * 2,
     )
 
 
-def _read_reply(parser: TemplateParser, turn: str, reply: str, prefill: str) -> list[Part]:
+def _read_reply(
+    parser: TemplateParser, turn: str, reply: str, prefill: str, meaning: str
+) -> list[Part]:
     """Return `turn`, the `reply` to it, and the text with which the reply starts the next turn."""
     if has_only_tags(parser.markup.stop.sub("", reply)):
         return [turn + reply]  # The trainer has only ended the turn or its reasoning.
@@ -183,7 +207,10 @@ def _read_reply(parser: TemplateParser, turn: str, reply: str, prefill: str) -> 
     if len(parts) > 1 and not parser.has_markers(rest):
         return [*parts[:-1], *_split_at_markup(parser, rest, None)]  # A whole turn may be masked.
     output, forced = split_output(prefill + turn, reply)
-    reply, forced = (output, forced) if output and not parser.has_markers(output) else (reply, "")
+    has_both = output and not parser.has_markers(output) and meaning != "tool"
+    reply, forced = (output, forced) if has_both else (reply, "")
+    if forced and not meaning:
+        warn_about_masked_prose(_Guess(True, forced))
     whole = reader.wrap(reply)
     # Without markup or a stop token, the policy goes on with reasoning that it has not closed.
     is_reasoning = body == turn and THINK in turn and not split_reasoning(turn).closed

@@ -26,7 +26,7 @@ from cluster.data.rollout import (
 )
 from cluster.data.text.reasoning import REASONING_TAGS
 from cluster.engine.encoding.policy import build_policy_parser
-from cluster.errors import InvalidInput
+from cluster.errors import ConfigError, InvalidInput
 from cluster.integrations import slime, verl
 from cluster.rewards.media import log_unseen_media
 
@@ -215,16 +215,53 @@ def test_output_is_not_taken_for_forced_text(by_slime, sent, call, output):
     assert sent()[2] == result(output.strip())
 
 
-@pytest.mark.parametrize("start", ["<think>Add", "<think>So it is $12$", "<think>先加。"])
-def test_masked_prose_inside_reasoning_warns_once_with_a_remedy(by_slime, sent, warnings, start):
-    by_slime(start, "\nWait, once more.\n", "12")
-    assert sent()[1:] == [answer(f"{start}\nWait, once more.\n12")]
-    by_slime("<think><search>river</search>", "It is the Rhine.", "12")
-    by_slime("I guess 5.", "\nToo low.\n", "12")
-    assert warnings() == []
-    for _ in range(2):
-        by_slime(start, "\nOnce more.\n", "12")
-    assert ["begin it with 'Wait,'" in message for message in warnings()] == [True]
+MEANING = "REWARD_CLUSTER_MASKED_TEXT"
+AMBIGUOUS = [
+    ("<think>Add", "\nOnce more.\n", "a tool's output"),
+    ("Add.", "\n#### ", "a tool's output"),
+    ('{"steps": 1', ', "answer": ', "a tool's output"),
+    (CODE, OUTPUT, "a tool's output"),
+    ("<think>Add", "\nWait, once more.\n", "the policy's words"),
+    ("<think>Add", "\nTime is up.</think>", "the policy's words"),
+]
+
+
+@pytest.mark.parametrize(("start", "masked", "guess"), AMBIGUOUS)
+def test_a_guess_about_masked_text_warns_once(by_slime, warnings, start, masked, guess):
+    by_slime(start, masked, "12")
+    by_slime(start, f" {masked}", "12")
+    [warning] = warnings()
+    assert f"{masked!r} is scored as {guess}" in warning
+    assert MEANING in warning
+
+
+@pytest.mark.parametrize("meaning", ["tool", "forced"])
+@pytest.mark.parametrize(
+    ("start", "masked"),
+    [*(each[:2] for each in AMBIGUOUS), (f"<think>{CODE}", f"{OUTPUT}Time is up.</think>")],
+)
+def test_the_user_can_state_what_masked_text_is(
+    sent, warnings, monkeypatch, start, masked, meaning
+):
+    monkeypatch.setenv(MEANING, meaning)
+    by_verl(start, masked, "12", has_mask=True)
+    as_output, as_forced = [answer(start), result(masked.strip())], [answer(f"{start}{masked}12")]
+    assert sent()[1:3] == (as_output if meaning == "tool" else as_forced)
+    assert not warnings()
+
+
+@pytest.mark.parametrize("meaning", ["", "tool", "forced"])
+def test_markup_needs_no_guess(by_slime, sent, warnings, monkeypatch, meaning):
+    monkeypatch.setenv(MEANING, meaning)
+    by_slime("a", f"{END}\n{qwen_reply('1')}", f"b{END}", "2", "<think>c", "</think>", "12", END)
+    assert [each["content"] for each in sent()[1:]] == ["a", "1", "b", "2", "<think>c</think>12"]
+    assert not warnings()
+
+
+def test_an_unknown_meaning_of_masked_text_is_rejected(by_slime, monkeypatch):
+    monkeypatch.setenv(MEANING, "tools")
+    with pytest.raises(ConfigError, match=f"{MEANING} must be"):
+        by_slime(CODE, OUTPUT, "12")
 
 
 def test_a_budget_may_end_right_after_output(by_slime, sent):
