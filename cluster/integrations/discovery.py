@@ -12,9 +12,7 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 import time
-from typing import Any
 
 from cluster.errors import NotReady
 from cluster.integrations.driver_variables import adopt_driver_variables
@@ -23,6 +21,7 @@ from cluster.serving.client.contract import PROBE_TIMEOUT_S
 from cluster.serving.client.locate import POLL_INTERVAL_S, URL_VARIABLE, find_local_url
 from cluster.serving.client.route_table import STARTUP_GRACE_S
 from cluster.serving.names import APP
+from cluster.serving.runtime.connected_ray import get_connected_ray
 from cluster.serving.runtime.versions import has_supported_ray
 
 logger = logging.getLogger(__name__)
@@ -50,7 +49,7 @@ class Discovery:
             url = os.environ.get(URL_VARIABLE)
         if not url and app and has_supported_ray():
             # The Ray client joins the application's cluster, or waits for it on this one.
-            is_elsewhere = _is_on_ray() and not is_app_served(app)
+            is_elsewhere = get_connected_ray() and not is_app_served(app)
             url = find_local_url(app, PROBE_TIMEOUT_S) if is_elsewhere else None
         elif not url:
             url = self._wait_for_service(name, patience_s)
@@ -79,17 +78,12 @@ class Discovery:
         return None
 
 
-def _is_on_ray() -> bool:
-    ray: Any = sys.modules.get("ray")
-    return ray is not None and bool(ray.is_initialized())
-
-
 def is_app_served(app: str) -> bool:
     """Return whether this process is connected to a Ray cluster that serves `app`.
 
     Ray is not imported unless the process has already imported it.
     """
-    if not _is_on_ray() or not has_supported_ray():
+    if not get_connected_ray() or not has_supported_ray():
         return False
     from cluster.serving.client.named_actors import find_actor
     from cluster.serving.runtime.ray_session import list_applications

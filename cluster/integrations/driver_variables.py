@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 from collections.abc import Callable
 from functools import cache
 from typing import Any
+
+from cluster.serving.runtime.connected_ray import get_connected_ray
 
 logger = logging.getLogger(__name__)
 
@@ -19,7 +20,7 @@ SERVICE_VARIABLES = ("REWARD_CLUSTER_URL", "REWARD_CLUSTER_APP")
 VARIABLES = (
     *SERVICE_VARIABLES,
     *("REWARD_API_KEY", "REWARD_CLUSTER_ADAPTER", "REWARD_CLUSTER_POLICY", "REWARD_CLUSTER_JOB"),
-    *("REWARD_CLUSTER_PATIENCE_S", "REWARD_CLUSTER_MAX_FAILURE_RATE"),
+    *("REWARD_CLUSTER_PATIENCE_S", "REWARD_CLUSTER_MAX_FAILURE_RATE", "REWARD_CLUSTER_MASKED_TEXT"),
 )
 READ_TIMEOUT_S = 120.0
 """Seconds for Ray to start a worker on the driver's node."""
@@ -27,8 +28,7 @@ READ_TIMEOUT_S = 120.0
 
 def adopt_driver_variables() -> None:
     """In a Ray worker, set each of `VARIABLES` that only the job's driver has."""
-    ray: Any = sys.modules.get("ray")
-    if ray is not None and ray.is_initialized():
+    if ray := get_connected_ray():
         context = ray.get_runtime_context()
         if context.worker.mode == ray.WORKER_MODE:
             _adopt(context.get_job_id())

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import sys
+import threading
 from collections.abc import Sequence
 from typing import Any
 
@@ -36,13 +38,19 @@ def import_transformers_without_torch() -> None:
     if {"torch", "transformers"} & set(sys.modules):
         return
     os.environ.setdefault("TRANSFORMERS_NO_ADVISORY_WARNINGS", "1")  # Hides "install torch".
-    sys.modules["torch"] = None  # type: ignore[assignment]  # This hides the package.
+    find_spec, thread = importlib.util.find_spec, threading.get_ident()
+
+    def hide_torch(name: str, package: str | None = None) -> Any:
+        is_hidden = name == "torch" and threading.get_ident() == thread
+        return None if is_hidden else find_spec(name, package)
+
+    importlib.util.find_spec = hide_torch
     try:
         from transformers import is_torch_available
 
         is_torch_available()  # Transformers caches the result.
     finally:
-        del sys.modules["torch"]
+        importlib.util.find_spec = find_spec
 
 
 def load_tokenizer(config: EngineConfig) -> Any:

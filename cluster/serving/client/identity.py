@@ -12,10 +12,11 @@ import os
 import re
 import secrets
 import socket
-import sys
 from functools import cache
 from pathlib import Path
 from typing import Any
+
+from cluster.serving.runtime.connected_ray import get_connected_ray
 
 JOB_VARIABLE = "REWARD_CLUSTER_JOB"
 """The environment variable that names the training job, by which reward statistics are grouped."""
@@ -43,8 +44,7 @@ def make_first_sample_id() -> int:
 def find_attempt() -> str:
     """Return an id that the processes of this launch of a trainer share."""
     world_size = os.environ.get("WORLD_SIZE", "1")
-    ray: Any = sys.modules.get("ray")
-    if ray is not None and ray.is_initialized():
+    if ray := get_connected_ray():
         return make_ray_attempt(ray.get_runtime_context().get_job_id())
     if world_size == "1":
         parent = multiprocessing.parent_process()
