@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from cluster import EngineConfig
 from cluster.cli import main
 from cluster.cli.config import CONFIGS, config_class
-from cluster.config.loader import config_fields, markdown_table, parse_config
+from cluster.config.loader import config_fields, load_yaml, markdown_table, parse_config
 from cluster.rlhf.config import LoraSettings, PpoRun, TrainConfig
 from cluster.rlhf.training import run as training
 from cluster.serving.deployment.serve_config import LOCAL, iter_reward_apps, load_config_file
@@ -97,6 +97,22 @@ def test_a_renamed_key_is_accepted_with_a_warning():
     with pytest.warns(FutureWarning, match="was renamed"):
         loss = parse_config(PpoRun, {"ppo": {"batch": 8, "loss": {"clip": 0.5}}}).ppo.loss
     assert loss.cliprange == 0.5
+
+
+@pytest.mark.parametrize(
+    ("text", "remedy"),
+    [
+        ("kwargs: {tolerance: 1e-6}", "1.0e-6"),
+        ("kwargs: {a: {tolerance: [1.5E3]}}", "1.0e-6"),
+        ("options: {tolerance: 1e-6}", "1.0e-6"),
+        ("kwargs: {tolerance: no}", "true or false"),
+        ("kwargs: {a: '1e-6', b: 1.0e-6, c: 'no', d: false, no: e}", None),
+        ("{lr: 1e-6, revision: 12e4567}", None),
+    ],
+)
+def test_an_untyped_value_that_unexpectedly_is_text_gets_a_warning(caplog, text, remedy):
+    load_yaml(text)
+    assert ["tolerance" in m and remedy in m for m in caplog.messages] == [True] * bool(remedy)
 
 
 def test_a_config_is_frozen():

@@ -343,6 +343,8 @@ def load_yaml(text: str | bytes) -> Any:
     """
     import yaml
 
+    from cluster.config.untyped_values import UNTYPED_SETTINGS, warn_about_text
+
     class Loader(yaml.SafeLoader):
         yaml_implicit_resolvers = {  # noqa: RUF012
             first: [(tag, words) for tag, words in resolvers if tag[18:] not in ("bool", "int")]
@@ -351,7 +353,7 @@ def load_yaml(text: str | bytes) -> Any:
 
         def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
             seen: set[Any] = set()
-            for key_node, _ in node.value:
+            for key_node, value_node in node.value:
                 if key_node.tag == "tag:yaml.org,2002:merge":
                     continue  # Explicit keys may override merged ones.
                 key = self.construct_object(key_node, deep=True)
@@ -360,6 +362,8 @@ def load_yaml(text: str | bytes) -> Any:
                     problem = f"{where}: duplicate key {key!r}"
                     raise yaml.constructor.ConstructorError(problem=problem)
                 seen |= {key} if isinstance(key, Hashable) else set()
+                if key in UNTYPED_SETTINGS:
+                    warn_about_text(value_node, key)
             return super().construct_mapping(node, deep)
 
     booleans = re.compile("(?:true|True|TRUE|false|False|FALSE)$")
