@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import sys
 from importlib.util import find_spec, module_from_spec, spec_from_file_location
+from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -15,15 +17,19 @@ from cluster.errors import ConfigError
 def is_call_path(call: str) -> bool:
     """Return whether `call` has the form `package.module:name` or `path/to/file.py:name`."""
     source, _, name = call.rpartition(":")
-    is_module = all(part.isidentifier() for part in source.split("."))
-    return name.isidentifier() and (is_module or source.endswith(".py"))
+    return _is_dotted_name(name) and (_is_dotted_name(source) or source.endswith(".py"))
+
+
+def _is_dotted_name(text: str) -> bool:
+    return all(part.isidentifier() for part in text.split("."))
 
 
 def import_callable(call: str) -> Any:
     """Return the function, class or callable object that `call` names. Raises ConfigError."""
     source, _, name = call.rpartition(":")
     try:
-        found = getattr(_import(source), name)
+        module = _import(source)
+        found = attrgetter(name)(module)
     except (Exception, SystemExit) as error:
         remedy = (
             "The file and what it imports must be on every node that runs rewards; a relative "
@@ -39,6 +45,14 @@ def import_callable(call: str) -> Any:
         raise ConfigError(
             f"a reward's `call` setting must name a function, but {call!r} is a "
             f"{type(found).__name__}"
+        )
+    parent, _, method = name.rpartition(".")
+    owner = attrgetter(parent)(module) if parent else None
+    is_unbound = inspect.isclass(owner) and inspect.isfunction(found)
+    if is_unbound and [*inspect.signature(found).parameters][:1] == ["self"]:
+        raise ConfigError(
+            f"{call!r} needs an instance of {parent}; make it a static method, or create an "
+            f"instance in that module and name `INSTANCE.{method}`"
         )
     return found
 
