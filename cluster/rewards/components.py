@@ -7,6 +7,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence, Set
+from dataclasses import replace
 from functools import cache, partial
 from typing import Any, NamedTuple
 
@@ -20,6 +21,7 @@ from cluster.data.results import catch_invalid, valid_items, with_errors
 from cluster.data.sample import Sample
 from cluster.errors import ConfigError, RewardError
 from cluster.rewards.function_calls import prepare_response, score_groups, to_result
+from cluster.rewards.functions.sources import Sources
 from cluster.rewards.groups import compare_lengths, form_groups
 from cluster.rewards.judge import Backend, Judge
 from cluster.rewards.judges.client import RecordUsage
@@ -59,6 +61,7 @@ class Components:
             name and the numbers of prompt and completion tokens.
         converter: Reads templated text.
         host: Returns the backend of a hosted judge, given its settings and its token counter.
+        code: The files of each function, by its reward's name. The default reads them from disk.
 
     Raises:
         ConfigError: A reward cannot run in this environment.
@@ -70,6 +73,7 @@ class Components:
         count: CountTokens = lambda *_: None,
         converter: Converter = BUILT_IN,
         host: Callable[[JudgeConfig, RecordUsage], Backend] | None = None,
+        code: Mapping[str, Sources] | None = None,
     ) -> None:
         self._plan, self._converter, self._host = plan, converter, host
         self._count_tokens = count
@@ -80,7 +84,22 @@ class Components:
         for name in sorted(plan.function_names):
             config = plan.rewards[name]
             self._sources[name] = describe_source(config)
-            self._backends[name] = self._create_backend(name, config)
+            if not config.call:
+                self._backends[name] = self._create_backend(name, config)
+        self.use_functions(self.load_functions(code))
+
+    def load_functions(self, code: Mapping[str, Sources] | None = None) -> dict[str, WorkerPool]:
+        """Start new processes for the functions, from `code` or from disk. Raises ConfigError."""
+        return {
+            name: self._start_workers(name, (code or {}).get(name))
+            for name in self._sources
+            if self._plan.rewards[name].call
+        }
+
+    def use_functions(self, pools: Mapping[str, WorkerPool]) -> None:
+        """Score later calls with `pools`. Earlier pools end once their calls have returned."""
+        self.functions = pools
+        self._backends = {**self._backends, **pools}
 
     async def check(self) -> None:
         """Raise ConfigError if a judge's verdicts cannot be read. It waits for hosted models."""
@@ -90,14 +109,10 @@ class Components:
     def list_function_inputs(self) -> dict[str, list[str]]:
         """Return which of a trainer's values each function needs, by its component's `source`."""
         inputs: dict[str, list[str]] = {}
-        for name, source in self._sources.items():
-            if self._plan.rewards[name].call:
-                inputs[source] = sorted({*inputs.get(source, ()), *self._get_inputs(name)})
+        for name, pool in self.functions.items():
+            source = self._sources[name]
+            inputs[source] = sorted({*inputs.get(source, ()), *pool.inputs})
         return inputs
-
-    def _get_inputs(self, name: str) -> Sequence[str]:
-        backend = self._backends[name]
-        return backend.inputs if isinstance(backend, WorkerPool) else ()
 
     def measure_progress(self) -> dict[str, tuple[float, bool]]:
         """Return the seconds since each component's last result, and whether it has work.
@@ -134,10 +149,14 @@ class Components:
             for sample, q in zip(samples, questions, strict=True)
         ]
         rows: list[dict[str, Component]] = [{} for _ in questions]
+        backends = self._backends
 
         async def compute_component(name: str) -> None:
             indices = [i for i, question in enumerate(questions) if name in question.names]
-            inputs = self._get_inputs(name)
+            backend = backends[name]
+            inputs, digest = (
+                (backend.inputs, backend.digest) if isinstance(backend, WorkerPool) else ((), "")
+            )
             prepared = {i: prepare_response(responses[i], samples[i], inputs) for i in indices}
             selected, ids = (
                 [apply_media_setting(self._plan, name, samples[i], prepared[i]) for i in indices],
@@ -145,7 +164,7 @@ class Components:
             )
             call = JudgeCall(deadline, priority, job, job_name, patience_s)
             # Most rules have few distinct values, and a shared component is pickled only once.
-            create = partial(self._make_component, name)
+            create = partial(self._make_component, name, digest)
             shared = cache(create)
 
             def store(results: Mapping[int, Result]) -> None:
@@ -160,7 +179,8 @@ class Components:
 
             self._n_calls[name] += 1
             try:
-                store(dict(enumerate(await self._compute(name, selected, ids, call, store))))
+                found = await self._compute(name, backend, selected, ids, call, store)
+                store(dict(enumerate(found)))
             finally:
                 self._n_calls[name] -= 1
 
@@ -170,13 +190,14 @@ class Components:
     async def _compute(
         self,
         name: str,
+        backend: WorkerPool | Judge | ResponsePart,
         responses: Sequence[Any],
         ids: Sequence[Hashable | None],
         call: JudgeCall,
         emit: Callable[[Mapping[int, Result]], None],
     ) -> Sequence[Result]:
         """Return the component's result for each of `responses`, some of which may be errors."""
-        backend, valid = self._backends[name], valid_items(responses)
+        valid = valid_items(responses)
         if name not in self._plan.group_names:
             emit({i: e for i, e in enumerate(responses) if isinstance(e, RewardError)})
         elif isinstance(backend, WorkerPool):
@@ -203,10 +224,10 @@ class Components:
                 results |= zip(unit, lengths, strict=True)
         return [errors.get(i) or results[i] for i in range(len(responses))]
 
-    def _make_component(self, name: str, result: Result) -> Component:
-        source, revision, settings = self._sources[name], "", ""
+    def _make_component(self, name: str, digest: str, result: Result) -> Component:
+        source, revision, settings = self._sources[name], "", digest
         if isinstance(result := to_result(result), RewardError):
-            return make_failed_component(source, result)
+            return replace(make_failed_component(source, result), settings=digest)
         if model := getattr(result, "model", None):
             model_name, revision, settings = model
             source = f"{source}: {model_name}@{revision}"
@@ -214,11 +235,8 @@ class Components:
         return Component(float(result), source, parts=parts, revision=revision, settings=settings)
 
     def _create_backend(self, name: str, config: RewardConfig) -> WorkerPool | Judge | ResponsePart:
-        def note_result() -> None:
-            self._scored_at[name] = time.monotonic()
-
         def count(n_prompt: int, n_completion: int) -> None:
-            note_result()
+            self._note_result(name)
             self._count_tokens(name, n_prompt, n_completion)
 
         if (judge := config.judge) is not None:
@@ -229,6 +247,13 @@ class Components:
             return Judge(judge, count, self._host(judge, count))
         if config.rule is not None and config.rule.relative_length:
             return config.rule.relative_length
-        workers = WorkerPool(WorkerConfig.from_reward(config), config.processes, note_result)
+        return self._start_workers(name)
+
+    def _start_workers(self, name: str, sources: Sources | None = None) -> WorkerPool:
+        config, on_result = self._plan.rewards[name], partial(self._note_result, name)
+        workers = WorkerPool(WorkerConfig.from_reward(config, sources), config.processes, on_result)
         workers.warm_up()
         return workers
+
+    def _note_result(self, name: str) -> None:
+        self._scored_at[name] = time.monotonic()

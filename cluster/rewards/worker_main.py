@@ -30,6 +30,7 @@ from cluster.errors import (
 )
 from cluster.rewards.functions.binding import BoundFunction, bind_function
 from cluster.rewards.functions.outcomes import to_finite
+from cluster.rewards.functions.sources import PinnedImporter, Sources
 from cluster.rewards.result_pipe import send_result
 from cluster.rewards.rules import make_rule
 
@@ -53,7 +54,7 @@ class WorkerConfig:
     """What a reward subprocess runs, and its time and memory limits.
 
     It runs the built-in `rule` if that is set. Otherwise it runs the Python function that `call`
-    names, with the reward's `kwargs` and `group`.
+    names, with the reward's `kwargs` and `group`. Its code is `sources`, or else read from disk.
     """
 
     rule: RuleConfig | None
@@ -62,27 +63,31 @@ class WorkerConfig:
     memory_mib: int
     kwargs: Mapping[str, Any] | None = None
     group: bool = False
+    sources: Sources | None = None
 
     @classmethod
-    def from_reward(cls, reward: RewardConfig) -> WorkerConfig:
+    def from_reward(cls, reward: RewardConfig, sources: Sources | None = None) -> WorkerConfig:
         """Return the config of a rule's or a function's workers."""
         limits = reward.timeout_s, reward.memory_mib
-        return cls(reward.rule, reward.call or "", *limits, reward.kwargs, reward.group)
+        return cls(reward.rule, reward.call or "", *limits, reward.kwargs, reward.group, sources)
 
 
 def main(connection: Connection, parent: int) -> None:
     """Serve requests until the parent closes the connection or exits.
 
     The worker first receives a `WorkerConfig`. It replies with whether its results will arrive in
-    order and `BoundFunction.inputs`, or with a ConfigError. It then receives pairs of the extra
-    seconds for loading and responses by index, and sends one `IndexedResult` for each response.
-    Standard output and standard error are inherited from the parent.
+    order, `BoundFunction.inputs` and the files that it read, or with a ConfigError. It then
+    receives pairs of the extra seconds for loading and responses by index, and sends one
+    `IndexedResult` for each response. Standard output and standard error are the parent's.
     """
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         return
     config: WorkerConfig = connection.recv()
     send = partial(send_result, connection.fileno())
+    importer = PinnedImporter(config.call, config.sources)
+    if config.rule is None:
+        importer.install()
     try:
         function, inputs = (
             bind_function(config.call, config.kwargs, config.group)
@@ -96,7 +101,7 @@ def main(connection: Connection, parent: int) -> None:
         limit = config.memory_mib * 2**20
         resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     is_async = inspect.iscoroutinefunction(function)
-    send((not is_async, inputs))
+    send((not is_async, inputs, importer.finish_loading()))
     if is_async:
         _AsyncCalls(function, config.timeout_s, send).serve(connection)
         return

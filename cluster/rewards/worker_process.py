@@ -11,6 +11,7 @@ import struct
 import subprocess
 import sys
 import time
+import weakref
 from collections.abc import Callable, Mapping
 from multiprocessing.connection import Connection
 from threading import Event
@@ -48,9 +49,12 @@ Result = float | RewardError
 class WorkerProcess:
     """Starts and controls one subprocess that runs a rule or reward function.
 
+    The subprocess and its children end when this object is collected.
+
     Attributes:
         in_order: Whether the worker scores responses one after another, rather than concurrently.
         inputs: The names of the trainer's values that the function needs.
+        sources: The files that the process read, or None if `config` has them.
         died: Whether the process exited unexpectedly or ran out of memory.
         killed: Whether the process has been killed and must be replaced.
         was_busy: Whether a rule that timed out had used the CPU for over half of its time limit.
@@ -73,10 +77,7 @@ class WorkerProcess:
         own_end, child_end = socket.socketpair()
         own_end.setblocking(True)
         child_end.setblocking(True)
-        # A process that hangs may also stop reading.
-        send_timeout = struct.pack("ll", math.ceil(min(self.timeout_s, 2**30)), 0)
-        own_end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, send_timeout)
-        self._connection = Connection(own_end.detach())
+        self._connection = Connection(os.dup(own_end.fileno()))
         self._reader = ResultReader(self._connection.fileno())
         command = [sys.executable, "-m", "cluster.rewards.worker_main"]
         with contextlib.closing(child_end):
@@ -87,8 +88,13 @@ class WorkerProcess:
                 start_new_session=True,  # so that `kill` also ends its child processes
                 env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
             )
+        self._kill_group = weakref.finalize(self, _kill_group, self._process)
+        self._kill_group.atexit = False
         try:
-            self._connection.send(config)
+            with own_end:
+                _set_send_timeout(own_end, START_TIMEOUT_S)  # The sources may exceed the buffer.
+                self._connection.send(config)
+                _set_send_timeout(own_end, self.timeout_s)  # A process that hangs stops reading.
             handshake = self._receive(START_TIMEOUT_S)
         except (EOFError, OSError, TimeoutError) as error:
             self.kill()
@@ -99,7 +105,7 @@ class WorkerProcess:
         if isinstance(handshake, RewardError):
             self.kill()
             raise handshake
-        self.in_order, self.inputs = handshake
+        self.in_order, self.inputs, self.sources = handshake
         if config.rule is None:
             first_call = first_call or FirstCall()
             self._limits = FunctionLimits(self._process.pid, config.memory_mib, first_call)
@@ -207,9 +213,7 @@ class WorkerProcess:
     def kill(self) -> None:
         self.killed = True
         self._connection.close()
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.wait()
+        self._kill_group()
 
     def _read_cpu_seconds(self) -> float:
         try:
@@ -232,3 +236,14 @@ class WorkerProcess:
                 now, is_cancelled = time.monotonic(), cancelled is not None and cancelled.is_set()
                 if now >= end or (is_cancelled and now >= started + GRACE_S):
                     raise
+
+
+def _kill_group(process: subprocess.Popen[bytes]) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
+
+
+def _set_send_timeout(end: socket.socket, seconds: float) -> None:
+    timeout = struct.pack("ll", math.ceil(min(seconds, 2**30)), 0)
+    end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeout)

@@ -25,6 +25,7 @@ from threading import Event, local
 
 from cluster.data.response import Response
 from cluster.errors import Cancelled, DeadlineExceeded, NotReady, RewardError, ScoringFailed
+from cluster.rewards.functions.sources import Sources, digest_sources
 from cluster.rewards.shared_worker import SharedWorker
 from cluster.rewards.worker_limits import FirstCall
 from cluster.rewards.worker_main import MAX_BATCH, OUT_OF_MEMORY, RAISED, WorkerConfig
@@ -65,13 +66,20 @@ class WorkerPool:
     """Scores responses with one rule or function, in a pool of `processes` worker processes.
 
     `on_result` is called in a worker's thread for each result that is not an outage.
+
+    Attributes:
+        sources: The files that all processes of a function run, once `warm_up` has returned.
+        digest: Identifies `sources`. It is empty for a rule.
     """
 
     def __init__(
         self, config: WorkerConfig, processes: int, on_result: Callable[[], None] = lambda: None
     ) -> None:
         self._config, self._n_processes = config, processes
-        self._start_process = partial(WorkerProcess, config, on_result, FirstCall())
+        self._create_process = partial(WorkerProcess, on_result=on_result, first_call=FirstCall())
+        self._start_process = partial(self._create_process, config)
+        self.sources: Sources = config.sources or {}
+        self.digest = ""
         self._shared: list[SharedWorker] = []
         self.inputs: Sequence[str] = ()
         self._threads = ThreadPoolExecutor(processes, thread_name_prefix="rewards")
@@ -86,6 +94,11 @@ class WorkerPool:
     def _start_first_process(self) -> None:
         process = self._get_process()
         self.inputs = process.inputs
+        if self._config.rule is None:
+            self.sources = process.sources or self.sources
+            self.digest = digest_sources(self.sources)
+            pinned = replace(self._config, sources=self.sources)
+            self._start_process = partial(self._create_process, pinned)
         if not process.in_order:
             self._local.process = None
             processes = [process, *[None] * (self._n_processes - 1)]

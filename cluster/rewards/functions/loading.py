@@ -12,6 +12,7 @@ from types import ModuleType
 from typing import Any
 
 from cluster.errors import ConfigError
+from cluster.rewards.functions.sources import is_pinned
 
 
 def is_call_path(call: str) -> bool:
@@ -61,7 +62,7 @@ def _import(source: str) -> ModuleType:
     path = Path(source).expanduser().absolute()
     if not source.endswith(".py"):
         return importlib.import_module(source)
-    if not path.is_file():
+    if not (path.is_file() or is_pinned(path)):
         if "/" not in source and Path(source).stem.isidentifier():
             try:
                 return importlib.import_module(source)  # A package may have a module named `py`.

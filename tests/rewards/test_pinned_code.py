@@ -1,0 +1,125 @@
+"""All processes of a function run the code that the first one read."""
+
+import os
+import py_compile
+
+import psutil
+import pytest
+from support.serving import until
+
+from cluster.config import ClusterConfig
+from cluster.config.loader import parse_config
+from cluster.errors import ConfigError
+from cluster.rewards.components import Components, Question
+from cluster.rewards.plan import RewardPlan
+from cluster.rewards.validation import find_reward_problems
+
+MAIN = """
+import time, eager
+{}def f(response):
+    time.sleep(600 * (response == "hang"))
+    from tools import lazy
+    return {} + eager.X + lazy.read()
+"""
+LAZY = """
+from importlib import import_module
+def read():
+    from .deep.constant import X
+    return X + import_module("tools.graders." + "math").X
+"""
+
+
+def write(folder, files):
+    """Write the files with a fixed time, so that cached bytecode looks current."""
+    for name, text in files.items():
+        (file := folder / name).parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+        os.utime(file, (1, 1))
+
+
+def write_project(folder, digit, prefix=""):
+    files = {"reward.py": MAIN.format(prefix, digit), "eager.py": f"X = {digit}0"}
+    files |= {"tools/lazy.py": LAZY, "tools/deep/constant.py": f"X = {digit}00"}
+    write(folder, files | {"tools/graders/math.py": f"X = {digit}000"})
+
+
+def start(folder, name="f", **settings):
+    reward = {"call": f"{folder}/reward.py:{name}", **settings}
+    config = parse_config(ClusterConfig, {"rewards": {"r": reward}})
+    assert not list(find_reward_problems(config))
+    return Components(RewardPlan.from_config(config))
+
+
+async def compute(components, *texts):
+    rows = await components.compute([Question(("Q", text), {}, {"r"}) for text in texts], None)
+    return [row["r"] for row in rows]
+
+
+async def score(components, *texts):
+    return [each.value for each in await compute(components, *texts)]
+
+
+@pytest.mark.parametrize("prefix", ["", "async "])
+async def test_later_processes_and_lazy_imports_ignore_an_edit(tmp_path, prefix):
+    write_project(tmp_path, 1, prefix)
+    components = start(tmp_path, processes=2)
+    write_project(tmp_path, 2, prefix)
+    assert await score(components, *"abcdef") == [1111] * 6
+
+
+@pytest.mark.slow
+async def test_a_process_that_follows_a_timeout_needs_no_file(tmp_path):
+    write_project(tmp_path, 1)
+    write(tmp_path, {"eager.py": "X = 10 #" + "large " * 200_000})
+    components = start(tmp_path, timeout_s=0.5)
+    assert await score(components, "a") == [1111]
+    for file in tmp_path.rglob("*.py"):
+        file.unlink()
+    write(tmp_path, {"eager.py": "broken("})
+    assert await score(components, "hang", "b") == [None, 1111]
+
+
+async def test_a_new_deployment_ignores_cached_bytecode(tmp_path):
+    write_project(tmp_path, 1)
+    for file in tmp_path.rglob("*.py"):
+        py_compile.compile(file)
+    write_project(tmp_path, 2)
+    assert await score(start(tmp_path), "a") == [2222]
+
+
+async def test_the_digest_follows_only_the_code(tmp_path):
+    digests = []
+    for i, files in enumerate([{}, {"train.py": ""}, {"tools/deep/constant.py": "X = 0"}]):
+        write_project(folder := tmp_path / str(i), 1)
+        write(folder, files)
+        digests += [each.settings for each in await compute(start(folder), "a")]
+    assert digests[0] == digests[1] != digests[2]
+
+
+async def test_a_program_that_the_function_writes_is_not_pinned(tmp_path):
+    code = """
+import importlib, pathlib
+def f(response):
+    pathlib.Path(__file__).with_name("solution.py").write_text(response)
+    import solution
+    return importlib.reload(solution).X
+"""
+    write(tmp_path, {"reward.py": code, "solution.py": "X = 0"})
+    assert await score(start(tmp_path), "X = 1", "X = 2") == [1, 2]
+
+
+@pytest.mark.parametrize("prefix", ["", "async "])
+async def test_replaced_processes_end(tmp_path, prefix):
+    write(tmp_path, {"reward.py": f"import os\n{prefix}def f(response): return os.getpid()"})
+    [pid] = await score(components := start(tmp_path), "a")
+    components.use_functions(components.load_functions())
+    assert await score(components, "a") != [pid]
+    until(lambda: not psutil.pid_exists(int(pid)))
+
+
+async def test_call_names_a_static_method(tmp_path):
+    code = "class A:\n @staticmethod\n def f(response): return 3\n def g(self, response): pass"
+    write(tmp_path, {"reward.py": code})
+    assert await score(start(tmp_path, "A.f"), "a") == [3]
+    with pytest.raises(ConfigError, match="needs an instance of A"):
+        start(tmp_path, "A.g")
