@@ -17,7 +17,12 @@ from cluster.data.group_ids import hash_prompt
 from cluster.data.response import build_response
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, Sample
-from cluster.data.trainer_values import split_trainer_values
+from cluster.data.trainer_values import (
+    CONSIDERED,
+    TRAINER_FIELD,
+    get_pair_values,
+    split_trainer_values,
+)
 from cluster.errors import Cancelled, InvalidInput, RewardError
 from cluster.rewards.rules import measure_distinct_ngrams
 from cluster.serving.calls import CallOptions, Position, ScoreResult
@@ -27,6 +32,8 @@ from cluster.serving.runs.sampling import StepSampler
 from cluster.types import Phase, Score, Stored
 
 NGRAM_WORDS = 4
+MAX_VALUES_BYTES = 2**18
+"""A sample's trainer values are recorded up to this size, so that they do not displace groups."""
 
 Interval = tuple[float, float]
 
@@ -64,6 +71,7 @@ class Member(NamedTuple):
         chat: The messages that were scored, or None if the model scored the text itself or the
             sample could not be read.
         sent: Otherwise, the caller's conversation.
+        fields: The caller's fields, and under `TRAINER_FIELD` what its functions got.
     """
 
     chat: Any
@@ -176,7 +184,8 @@ def _measure_step(
                 key = hash_prompt(messages, selection)
             else:
                 key = keys[(i,) if group_id is None else group_id]
-            fields = split_trainer_values(options.fields[i])[0] if options.fields else {}
+            sent = options.fields[i] if options.fields else {}
+            fields = _select_fields(sample, sent, result) if keep_text else {}
             members[key, selection].append(
                 _Scored(values, _make_member(sample, reading, fields, result))
             )
@@ -219,6 +228,21 @@ def _get_response_text(sample: Sample, reading: Reading | InvalidInput) -> str |
         return None
     response = catch_invalid(build_response, sample, reading)
     return None if isinstance(response, InvalidInput) else response.full_text
+
+
+def _select_fields(
+    sample: Sample, sent: Mapping[str, Any], result: ScoreResult
+) -> Mapping[str, Any]:
+    """Return the fields to record, with the values that `rescore` needs to repeat a function."""
+    own, values = split_trainer_values(sent)
+    has_function = any(one.source.startswith("call ") for one in result.components.values())
+    if not (values or has_function) or values.get(CONSIDERED) == []:
+        return own
+    kept = get_pair_values(sample) | {name: values[name] for name in values if name != CONSIDERED}
+    with suppress(Exception):  # A caller may send an object that only Ray can pickle.
+        if len(pickle.dumps(kept)) <= MAX_VALUES_BYTES:
+            return {**own, TRAINER_FIELD: kept}
+    return own
 
 
 def _make_member(
