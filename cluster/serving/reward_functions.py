@@ -10,6 +10,7 @@ import pickle
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
+from dataclasses import asdict
 from functools import partial
 from typing import Any
 
@@ -22,11 +23,13 @@ from cluster.engine.encoding.policy import load_converter
 from cluster.engine.encoding.tokenizer import import_transformers_without_torch
 from cluster.errors import Cancelled, NotApplicable, RevisionChanged, RewardError
 from cluster.rewards.components import Components
+from cluster.rewards.functions.sources import list_edited
 from cluster.rewards.judges.client import RecordUsage
 from cluster.rewards.plan import (
     RewardPlan,
     list_judge_credentials,
 )
+from cluster.rewards.workers import WorkerPool
 from cluster.serving.batching.batcher_client import BatcherClient
 from cluster.serving.batching.job_calls import JobCalls
 from cluster.serving.calls import CallOptions
@@ -39,6 +42,8 @@ from cluster.serving.protocol import to_bytes
 from cluster.serving.retry import (
     is_being_cancelled,
 )
+from cluster.serving.reward_state import RewardState, describe_outage
+from cluster.serving.runtime.code_record import CodeRecord
 from cluster.serving.runtime.ray_private import use_single_event_loop
 from cluster.serving.runtime.release import record_release
 from cluster.serving.scoring.app_scorers import AppScorers
@@ -69,24 +74,60 @@ class Rewards:
         self._jobs = JobCalls()
         self._budgets: dict[str, RetryBudget] = defaultdict(RetryBudget)
         self._scorers = AppScorers(BatcherClient)
+        self._code_key, self._load_error, self._is_checked = "", "", False
         if not any(HIDDEN_PREFIX in text for text in list_judge_credentials(plan)):
             self._start()
 
     async def reconfigure(self, credentials: Mapping[str, str]) -> None:
         """Receive the judges' hidden credentials by variable name, and check the judges.
 
-        Serve calls this at startup.
+        Serve calls this at startup, and for each `serve` command, which redeploys the functions.
         """
         os.environ.update(credentials)
         self._start()
-        await self._components.check()
+        await asyncio.to_thread(self._redeploy_functions)
+        if not self._is_checked:  # A hosted judge may be asleep by the next time.
+            await self._components.check()
+            self._is_checked = True
 
     def _start(self) -> None:
         if not hasattr(self, "_components"):
             converter = load_converter(self._policy) if self._policy else BUILT_IN
             count = self._metrics.record_judge_tokens
-            self._components = Components(self._plan, count, converter, self._host)
+            record = self._open_record()
+            code, _ = (record.get() if record else None) or (None, "")
+            self._components = Components(self._plan, count, converter, self._host, code)
+            if record:
+                self._agree_on_code(record, self._components.functions)
             gc.freeze()  # otherwise large calls make the collector rescan all imported modules
+
+    def _open_record(self) -> CodeRecord | None:
+        if not self._plan.takes_trainer_values:
+            return None
+        return CodeRecord(serve.get_replica_context().app_name, self._plan.id)
+
+    def _redeploy_functions(self) -> None:
+        """Load the functions of a new deployment, or keep the running ones if that fails."""
+        if (record := self._open_record()) is None or record.key == self._code_key:
+            return
+        code, error = record.get() or (None, "")
+        pools = self._components.functions
+        if not error:
+            try:
+                pools = self._components.load_functions(code)
+            except RewardError as failure:
+                error = failure.message
+        self._agree_on_code(record, pools, error)
+
+    def _agree_on_code(
+        self, record: CodeRecord, pools: Mapping[str, WorkerPool], error: str = ""
+    ) -> None:
+        """Use `pools`, unless another replica has already stored other code."""
+        own = {name: pool.sources for name, pool in pools.items()}
+        code, self._load_error = record.setdefault((own, error))
+        components = self._components
+        components.use_functions(pools if code == own else components.load_functions(code))
+        self._code_key = record.key
 
     def _host(self, config: JudgeConfig, count: RecordUsage) -> HostedBackend:
         import_transformers_without_torch()
@@ -177,10 +218,24 @@ class Rewards:
 
     async def progress(self) -> Stages:
         """Return when each reward last gave a result, and whether calls are waiting for it."""
-        return {
-            name: (idle_s, f"samples are waiting for the reward {name!r}" if is_busy else "")
-            for name, (idle_s, is_busy) in self._components.measure_progress().items()
-        }
+        stages = {}
+        for name, (idle_s, is_busy) in self._components.measure_progress().items():
+            cause = f"samples are waiting for the reward {name!r}" if is_busy else ""
+            failure = self._budgets[name].last_failure
+            stages[name] = idle_s, describe_outage(name, failure) if failure else cause
+        return stages
+
+    async def reward_state(self) -> dict[str, Any]:
+        """Return this replica's `RewardState` as a dict."""
+        pools = self._components.functions
+        files = {path: source for pool in pools.values() for path, source in pool.sources.items()}
+        state = RewardState(
+            {name: pool.digest for name, pool in pools.items()},
+            await asyncio.to_thread(list_edited, files),
+            self._load_error,
+            {name: each.last_failure for name, each in self._budgets.items() if each.last_failure},
+        )
+        return asdict(state)
 
     async def function_inputs(self) -> dict[str, list[str]]:
         """Return which of a trainer's values each function needs, by its component's `source`."""

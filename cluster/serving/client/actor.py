@@ -405,6 +405,13 @@ class RewardClient:
         plan = await self._batcher.fetch_reward_plan(deadline)
         return await fetch_function_inputs(self._app, plan, deadline)
 
+    async def _read_reward_state(self, deadline_s: float | None = None) -> wire.Record:
+        from cluster.serving.scoring.function_inputs import fetch_reward_state
+
+        deadline = self._to_deadline(deadline_s)
+        plan = await self._batcher.fetch_reward_plan(deadline)
+        return await fetch_reward_state(self._app, plan, deadline)
+
     def _read_request(
         self, request: Mapping[str, Any], methods: Mapping[str, str]
     ) -> tuple[str, wire.Record]:
@@ -469,6 +476,7 @@ _WIRE_METHODS = {
     "progress": "_read_progress",
     "ping": "_ping",
     "function_inputs": "_read_function_inputs",
+    "reward_state": "_read_reward_state",
 } | {
     name: name
     for name in (

@@ -182,6 +182,11 @@ class RewardService(Client):
             return {}
         return dict(self._control("function_inputs", deadline_s))
 
+    def _reward_state(self, deadline_s: float) -> Mapping[str, Any]:
+        if not hasattr(self.client, "package_version"):
+            return {}
+        return dict(self._control("reward_state", deadline_s))
+
     def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         self._control("sleep", deadline_s, level=level)
 

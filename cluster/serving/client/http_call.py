@@ -72,6 +72,7 @@ READY_ROUTE, MODEL_ROUTE = ("GET", "/readyz"), ("GET", "/v1/model")
 STATUS_ROUTE = "GET", "/v1/status"
 REWARD_PLAN_ROUTE = ("GET", REWARD_PLAN_PATH)
 FUNCTION_INPUTS_ROUTE = "GET", "/v1/function_inputs"
+REWARD_STATE_ROUTE = "GET", "/v1/reward_state"
 JSON_HEADERS = {"Content-Type": "application/json"}
 TIMEOUT_MESSAGES = {
     SLEEP_ROUTE: "timed out waiting for the replicas to sleep; they continue in the background",

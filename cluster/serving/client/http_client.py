@@ -22,6 +22,7 @@ from cluster.serving.client.http_call import (
     MODEL_ROUTE,
     READY_ROUTE,
     REWARD_PLAN_ROUTE,
+    REWARD_STATE_ROUTE,
     SCORE_PATH,
     SLEEP_ROUTE,
     STATUS_ROUTE,
@@ -94,6 +95,9 @@ class HttpClient(Client):
         """Return which of a trainer's values each reward function needs. Hooks call this."""
         body = self._send_control_request(FUNCTION_INPUTS_ROUTE, to_request_timeout(deadline_s))
         return dict(body.get("inputs") or {})
+
+    def _reward_state(self, deadline_s: float) -> Mapping[str, Any]:
+        return self._send_control_request(REWARD_STATE_ROUTE, to_request_timeout(deadline_s))
 
     def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         self._send_control_request(SLEEP_ROUTE, deadline_s, level=level)

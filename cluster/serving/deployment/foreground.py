@@ -36,6 +36,12 @@ from cluster.serving.deployment.deploy import (
 from cluster.serving.deployment.drain import drain
 from cluster.serving.deployment.environment import use_own_environment
 from cluster.serving.deployment.footprints import list_footprints
+from cluster.serving.deployment.function_code import (
+    VARIABLES_NOTE,
+    check_functions,
+    iter_function_apps,
+    with_deployment_time,
+)
 from cluster.serving.deployment.kept_settings import keep_running_settings
 from cluster.serving.deployment.ports import check_metrics_port, reserve_http_port
 from cluster.serving.deployment.serve_config import iter_reward_apps
@@ -102,6 +108,9 @@ def serve_until_signalled(
             for note in keep_running_settings(schema, dropped):
                 echo(note)
             _, access = with_key_digests(schema)
+            schema = with_deployment_time(schema)
+            if any(iter_function_apps(schema)):
+                echo(VARIABLES_NOTE)
             stack.enter_context(hide_startup_lines())
         stack.callback(_leave_ray)
         stack.enter_context(_interrupt_on_signals())
@@ -114,6 +123,7 @@ def serve_until_signalled(
         wait_until_ready(schema)
         if not owns_ray:
             check_weights(schema, started + timeout_s)
+            check_functions(schema)
             for line in list_release_warnings(schema):
                 echo(line)
         for line in list_footprints(schema):

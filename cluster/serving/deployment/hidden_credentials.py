@@ -31,7 +31,8 @@ def with_hidden_credentials(schema: ServeDeploySchema) -> ServeDeploySchema:
         if block is None:
             block = DeploymentSchema(name=REWARDS)
             app.deployments = [*app.deployments, block]
-        block.user_config = variables
+        given = block.model_dump(exclude_unset=True).get("user_config") or {}
+        block.user_config = given | variables
     return schema
 
 

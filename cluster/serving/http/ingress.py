@@ -56,7 +56,7 @@ from cluster.serving.runtime.release import record_release
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite import CompositeScorer
-from cluster.serving.scoring.function_inputs import fetch_function_inputs
+from cluster.serving.scoring.function_inputs import fetch_function_inputs, fetch_reward_state
 from cluster.serving.scoring.served_encoder import ServedEncoder
 from cluster.serving.status.snapshots import Snapshot
 from cluster.serving.status.status import read_samples, read_status
@@ -227,6 +227,11 @@ class ServiceInspector:
         deadline = time.monotonic() + deadline_s
         plan = await self._batcher.fetch_reward_plan(deadline)
         return await fetch_function_inputs(self._app, plan, deadline)
+
+    async def reward_state(self, *, deadline_s: float) -> dict[str, Any]:
+        deadline = time.monotonic() + deadline_s
+        plan = await self._batcher.fetch_reward_plan(deadline)
+        return await fetch_reward_state(self._app, plan, deadline)
 
 
 @serve.ingress(get_latest_http_app)

@@ -248,6 +248,11 @@ def build_inspection_routes(service: Service, inspector: Inspector) -> APIRouter
         """Tell a trainer's hook which of its values each reward function needs."""
         return {"inputs": await inspector.function_inputs(deadline_s=service.config.deadline_s)}
 
+    @routes.get("/reward_state", include_in_schema=False)
+    async def reward_state() -> dict[str, Any]:
+        """Tell a hook or a run which code the functions have, and which rewards are failing."""
+        return await inspector.reward_state(deadline_s=service.config.deadline_s)
+
     return routes
 
 

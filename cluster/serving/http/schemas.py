@@ -317,7 +317,8 @@ ComponentSettings = Annotated[
     dict[str, str] | None,
     Field(
         description="For each component that an adapter, another application or a hosted judge "
-        "computed, by name: that model's numerics mode, tokenization and reward head."
+        "computed, by name: that model's numerics mode, tokenization and reward head. For a "
+        "function: the digest of its code."
     ),
 ]
 Unrouted = Annotated[

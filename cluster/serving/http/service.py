@@ -266,6 +266,9 @@ class Inspector(Protocol):
     async def function_inputs(self, *, deadline_s: float) -> dict[str, list[str]]:
         """Return which of a trainer's values each reward function needs."""
 
+    async def reward_state(self, *, deadline_s: float) -> dict[str, Any]:
+        """Return the `RewardState` of the rules, functions and judges as a dict."""
+
 
 class Sleeper(Protocol):
     """How routes control sleep mode; see `cluster.serving.control.sleeping`."""

@@ -504,12 +504,28 @@ def compare_with_target(
     return list(matches.values())
 
 
-def put_gcs_value(key: str, value: bytes) -> None:
+def put_gcs_value(key: str, value: bytes, overwrite: bool = True) -> None:
     """Store `value` in the GCS for the lifetime of the Ray cluster."""
     from ray.experimental import internal_kv
 
     untyped: Any = internal_kv
-    untyped._internal_kv_put(key, value, overwrite=True, namespace=KV_NAMESPACE)
+    untyped._internal_kv_put(key, value, overwrite=overwrite, namespace=KV_NAMESPACE)
+
+
+def list_gcs_keys(prefix: str) -> list[str]:
+    """Return the keys of `put_gcs_value` that start with `prefix`."""
+    from ray.experimental import internal_kv
+
+    untyped: Any = internal_kv
+    return [key.decode() for key in untyped._internal_kv_list(prefix, namespace=KV_NAMESPACE)]
+
+
+def delete_gcs_value(key: str) -> None:
+    """Delete what `put_gcs_value` stored under `key`, if anything."""
+    from ray.experimental import internal_kv
+
+    untyped: Any = internal_kv
+    untyped._internal_kv_del(key, namespace=KV_NAMESPACE)
 
 
 def get_gcs_value(key: str) -> bytes | None:

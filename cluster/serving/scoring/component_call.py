@@ -9,8 +9,8 @@ import math
 import random
 import time
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Hashable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -49,6 +49,25 @@ class RetryBudget:
         self._sorted_ranks: list[int] = []
         self._prefers_latest = itertools.cycle((True, False))
         self._timer: asyncio.TimerHandle | None = None
+        self._n_retrying, self._failure = 0, ""
+
+    @property
+    def last_failure(self) -> str:
+        """The message of the latest failure, or "" if no sample is being retried."""
+        return self._failure if self._n_retrying else ""
+
+    @contextmanager
+    def retrying(self) -> Iterator[None]:
+        """Count a sample as being retried within the block."""
+        self._n_retrying += 1
+        try:
+            yield
+        finally:
+            self._n_retrying -= 1
+
+    def note_failure(self, message: str) -> None:
+        """Remember why a sample needs a retry."""
+        self._failure = message
 
     def note_success(self) -> None:
         """Earn further retries."""
@@ -200,6 +219,7 @@ class ComponentCall:
             self._failures |= {
                 (i, name): each if each.code else failure for i, each in unit.items()
             }
+            self._budgets[name].note_failure(failure.message)
             return False
         for i, component in unit.items():
             if component.code == DeadlineExceeded.code:
@@ -210,6 +230,10 @@ class ComponentCall:
         return True
 
     async def _retry(self, name: str, indices: list[int]) -> None:
+        with self._budgets[name].retrying():
+            await self._retry_until_settled(name, indices)
+
+    async def _retry_until_settled(self, name: str, indices: list[int]) -> None:
         limit = compute_retry_limit(
             self._options.deadline, self._options.patience.get_seconds(name)
         )

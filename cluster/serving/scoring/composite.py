@@ -42,6 +42,7 @@ MAX_BREAKERS = 1024
 """The maximum number of circuit breakers to keep in memory. Each combination of reward config,
 training job and reward component has one. A breaker disables the component's fallback reward while
 too many samples fail."""
+CODE_CHANGED_MESSAGE = "a reward function was redeployed during the call; retry the call"
 _STALE_PLAN_CODES = ("revision_changed", "unknown_adapter", "config_error")
 """Error codes that may mean that the cached composite reward config (`RewardPlan`) is outdated."""
 
@@ -189,12 +190,16 @@ class CompositeScorer:
                 if not (is_reread or call.has_mixed_revisions(range(n))):
                     break
                 error = RevisionChanged(WEIGHTS_CHANGED_MESSAGE)
+                is_edited = call.has_mixed_code()
                 if not await backoff.wait(error):
-                    call.fail_model_samples(error)
+                    if is_edited:
+                        call.fail_all(RevisionChanged(CODE_CHANGED_MESSAGE))
+                    else:
+                        call.fail_model_samples(error)
                     break
                 # Rules and external judges depend on the reading, but not on the weights.
                 models = frozenset([*plan.extra_models, *plan.hosted_judges])
-                names = plan.non_base_names if is_reread else models
+                names = plan.non_base_names if is_reread or is_edited else models
             return self._compute_totals(plan, call, range(n), options)
 
     def _start_call(self, plan: RewardPlan | None, options: CallOptions) -> CompositeCall | None:

@@ -189,6 +189,22 @@ class CompositeCall:
         used |= {(app, "", revision.partition("+")[2]) for app, name, revision in used if name}
         return len(used) > len({(app, adapter) for app, adapter, _ in used})
 
+    def has_mixed_code(self) -> bool:
+        """Return whether two versions of a function's code have scored the samples."""
+        versions = {
+            (name, one.settings)
+            for sample in self._samples.values()
+            for name, one in sample.components.items()
+            if one.settings and self._plan.rewards[name].call
+        }
+        return len(versions) > len(dict(versions))
+
+    def fail_all(self, error: RevisionChanged) -> None:
+        """Set `error` as the result of every sample that has no error yet."""
+        for sample in self._samples.values():
+            if isinstance(sample.base, Score):
+                sample.base = error
+
     def was_read_again(self, indices: Iterable[int]) -> bool:
         """Return whether a new model has read a text after the rules and judges had seen it."""
         return any(

@@ -92,6 +92,7 @@ class Snapshot:
         evaluations: The samples that the jobs of `runs` sent for evaluation, in the same form.
         shared_gpus: The GPUs of each running replica, with `replica.shared_gpus`.
         version: The version of reward-cluster that the service runs, or "" if it is unknown.
+        reward_warnings: Rewards that are being retried, and functions whose files were edited.
     """
 
     app: str
@@ -117,6 +118,7 @@ class Snapshot:
     evaluations: tuple[RunSummary, ...] = ()
     shared_gpus: tuple[ReplicaGpus, ...] = ()
     version: str = ""
+    reward_warnings: tuple[str, ...] = ()
 
     @property
     def serves(self) -> bool:

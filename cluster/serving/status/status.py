@@ -27,6 +27,7 @@ from cluster.serving.autoscaling.decision import label_job
 from cluster.serving.autoscaling.summary import AutoscalingSummary
 from cluster.serving.batching.load_tracker import QueueState
 from cluster.serving.names import BATCHER, INGRESS, NAMESPACE, REPLICA, REWARDS
+from cluster.serving.reward_state import RewardState
 from cluster.serving.runs.messages import OUTCOMES, RewardStats
 from cluster.serving.runs.moments import report
 from cluster.serving.runs.summary import AppUsage, RunsReport, RunSummary, pick_current
@@ -113,7 +114,9 @@ async def read_status(
         probe(BATCHER, "reward_stats"),
         probe(REWARDS, "plan_id"),
         _probe_proxies(serve_state.proxies, patience_s),
+        probe(REWARDS, "reward_state"),
     )
+    reward_state = RewardState.from_records(responses.pop())
     standby = await _find_standby_models(app, serve_state.applications, reward_plans)
     plan = next(iter(_filter_by_type(RewardPlan, reward_plans)), None)
     names = _list_rewards_by_app(app, plan)
@@ -159,6 +162,7 @@ async def read_status(
         recording=runs.recording,
         shared_gpus=tuple(sorted(_filter_by_type(ReplicaGpus, gpus), key=lambda at: at.sort_key)),
         version=min(_filter_by_type(str, versions), default=version),
+        reward_warnings=(*reward_state.describe_outages(), *reward_state.describe_edits()),
         **summary,
     )
 

@@ -48,7 +48,8 @@ def render_status(now: Snapshot, rates: Throughput | None) -> RenderableType:
     load_failures = (f"requested weights failed to load: {reason}" for reason in errors)
     recording = now.recording
     unrecorded = [recording.error] if recording and recording.error else []
-    problems = (Text(line, "yellow") for line in (*now.full_disks, *load_failures, *unrecorded))
+    warnings = (*now.reward_warnings, *now.full_disks, *load_failures, *unrecorded)
+    problems = (Text(line, "yellow") for line in warnings)
     notes = [Text(line) for line in (*_describe_execution(now), *now.remarks)]
     if recording:
         size = f"{recording.mib:,.1f} of {recording.max_mib:,.0f} MiB"

@@ -1,0 +1,53 @@
+"""Redeployed reward functions: each `serve` command loads their files again, and no model."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+
+from ray.serve.schema import DeploymentSchema, ServeApplicationSchema, ServeDeploySchema
+
+from cluster.errors import ConfigError
+from cluster.serving.deployment.deploy import call_replicas, get_user_config
+from cluster.serving.deployment.serve_config import iter_reward_apps
+from cluster.serving.names import REWARDS
+from cluster.serving.reward_state import RewardState
+from cluster.serving.runtime.code_record import DEPLOYED_AT
+
+VARIABLES_NOTE = (
+    "Reward functions get the environment variables and working directory of `ray start`, not of "
+    "this command or the trainer. Set their variables in the application's `runtime_env.env_vars`."
+)
+
+
+def iter_function_apps(schema: ServeDeploySchema) -> Iterator[ServeApplicationSchema]:
+    """Yield the applications that have a reward function."""
+    for app, config in iter_reward_apps(schema):
+        if any(reward.call for reward in config.rewards.values()):
+            yield app
+
+
+def with_deployment_time(schema: ServeDeploySchema) -> ServeDeploySchema:
+    """Add the time to the `user_config` of `Rewards`, so that Serve notifies its replicas.
+
+    A fingerprint would not do, because the files may exist only on the service's nodes.
+    """
+    schema = schema.model_copy(deep=True)
+    for app in iter_function_apps(schema):
+        block = next((d for d in app.deployments if d.name == REWARDS), None)
+        if block is None:
+            block = DeploymentSchema(name=REWARDS)
+            app.deployments = [*app.deployments, block]
+        block.user_config = get_user_config(block) | {DEPLOYED_AT: str(time.time())}
+    return schema
+
+
+def check_functions(schema: ServeDeploySchema) -> None:
+    """Raise ConfigError if a running application has kept the earlier code of its functions."""
+    for app in iter_function_apps(schema):
+        state = RewardState.from_records(call_replicas(app.name, REWARDS, "reward_state"))
+        if state.load_error:
+            raise ConfigError(
+                f"application {app.name!r} still runs the earlier code of its reward functions, "
+                f"because {state.load_error}"
+            )
