@@ -10,6 +10,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary, ref
@@ -22,6 +23,7 @@ from cluster.data.limits import MAX_NESTING, is_too_deep
 from cluster.data.trainer_values import ALL_COLUMNS, CONSIDERED, add_trainer_values
 from cluster.errors import IncompleteInput, InvalidInput, RewardError
 from cluster.serving.client.http_response import MissingRoute
+from cluster.serving.reward_state import request_reward_state
 from cluster.types import Score
 
 logger = logging.getLogger(__name__)
@@ -45,7 +47,7 @@ class FunctionInputs:
     def __init__(self, get_client: Callable[[], Any]) -> None:
         self._get_client = get_client
         self._names: frozenset[str] = frozenset()
-        self._has_answer = False
+        self._has_answer = self._has_checked_files = False
         self._seen: set[str] = set()
         self._n_asked = 0
         self._asking = threading.Lock()
@@ -114,6 +116,8 @@ class FunctionInputs:
                 self._names = frozenset(needed | {CONSIDERED} if by_source else ())
                 self._seen.update(by_source, sources)
                 self._has_answer = True
+                if by_source and not self._has_checked_files:
+                    self._warn_about_edits()
             except RewardError as error:  # Scoring reports an outage.
                 has_no_route = isinstance(error.__cause__, MissingRoute)
                 self._has_answer = has_no_route or isinstance(error, InvalidInput)
@@ -121,6 +125,12 @@ class FunctionInputs:
                     self._names = frozenset()
                     self._seen.update(sources)
             self._n_asked += 1
+
+    def _warn_about_edits(self) -> None:
+        self._has_checked_files = True
+        with suppress(RewardError):  # An earlier release does not report edits.
+            for line in request_reward_state(self._get_client(), ASK_TIMEOUT_S).describe_edits():
+                logger.warning("A reward function has changed, but %s.", line)
 
 
 _by_client: WeakKeyDictionary[Any, FunctionInputs] = WeakKeyDictionary()

@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 
 from cluster.errors import InvalidInput, RewardError
 from cluster.serving.client.contract import Client
+from cluster.serving.reward_state import request_reward_state
 from cluster.types import Score
 
 logger = logging.getLogger(__name__)
@@ -110,6 +111,9 @@ def _describe_state(client: Client) -> str:
             if client.is_sleeping():
                 return "it is asleep until a client calls `wake`, as `reward-cluster wake` does"
         if client.ready():
+            with suppress(RewardError):  # An earlier release does not report outages.
+                if outages := request_reward_state(client, REASON_TIMEOUT_S).describe_outages():
+                    return "; ".join(outages)
             return "it is running, so the samples are probably queued; see `reward-cluster status`"
     except Exception as error:  # Ray has many types for a lost process.
         return str(error).strip().partition("\n")[0].rstrip(".") or type(error).__name__
