@@ -223,6 +223,7 @@ def _find_differences(
             "its content differs" if digests else f"{_abbreviate(before)}, now {_abbreviate(after)}"
         )
         name = re.sub(r"^service_v\d+\.(\w+)", r"\1 in the service", _INPUTS.get(key, key))
+        name = re.sub(r"^function_code\.(\w+)", r"version of the reward function '\1'", name)
         yield key, f"{name} ({how})"
 
 

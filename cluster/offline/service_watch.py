@@ -1,21 +1,22 @@
 """Detects that a service was redeployed with other reward settings while a run uses it.
 
 A score reports its own origin (see `identity`), but not the formula of a composite reward, so a run
-requests that from the service. It also requests the tokenization and the reward head, which the
-scores of releases before 0.3.0 lack.
+requests that from the service, with the digests of its functions' code. It also requests the
+tokenization and the reward head, which the scores of releases before 0.3.0 lack.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady, Unauthorized
 from cluster.serving.client.http_response import MissingRoute
 from cluster.serving.client.route_table import STARTUP_GRACE_S, UnknownPrefix
+from cluster.serving.reward_state import request_reward_state
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
@@ -38,23 +39,26 @@ class ServiceSettings:
             formula or it is unknown.
         is_plan_known: False if the service cannot report `plan`, or the run does not use it.
         model: The served model, or None if the service cannot report it.
+        code: The digest of each function's files by its reward's name, if the service reports it.
     """
 
     plan: RewardPlan | None
     is_plan_known: bool
     model: ModelInfo | None
+    code: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     def to_manifest(self) -> dict[str, Any]:
-        """Return the service's tokenization and reward head settings, to be saved with a run.
+        """Return the service's function code, tokenization and reward head, to save with a run.
 
-        A resumed run checks that they are unchanged. Their key is `service_vN`, where N is the
-        version of the scoring code. A new version may change the token ids, so only settings with
-        the same N are compared.
+        A resumed run checks that they are unchanged. The model's key is `service_vN`, where N is
+        the version of the scoring code. A new version may change the token ids, so only settings
+        with the same N are compared.
         """
+        record: dict[str, Any] = {"function_code": dict(self.code)} if self.code else {}
         if self.model is None:
-            return {}
+            return record
         settings = {"tokenization": self.model.encoder, "head": self.model.head_settings}
-        return {f"service_v{self.model.scoring_version}": settings}
+        return record | {f"service_v{self.model.scoring_version}": settings}
 
 
 class ServiceWatch:
@@ -93,6 +97,13 @@ class ServiceWatch:
                 "path"
             )
 
+    def fetch_function_inputs(self) -> Mapping[str, list[str]]:
+        """Return which of a trainer's values each function needs, by its component's `source`."""
+        if ask := getattr(self._client, "function_inputs", None):
+            with suppress(*_UNSUPPORTED):
+                return dict(self._request(lambda: ask(self._timeout_s), retry_404=False))
+        return {}
+
     def _find_change(self) -> str | None:
         """Return the name of a service setting that differs from its recorded value, or None.
 
@@ -100,6 +111,10 @@ class ServiceWatch:
         """
         if self.settings.is_plan_known and self._request(self._fetch_plan) != self.settings.plan:
             return "reward configuration"
+        code = self._request(self._fetch_code) if self.settings.code else {}
+        for name, digest in self.settings.code.items():
+            if code.get(name) != digest:
+                return f"code of the reward {name!r}"
         if (expected := self.settings.model) is None:
             return None
         model = self._request(self._client.model)
@@ -116,7 +131,14 @@ class ServiceWatch:
                 plan, is_plan_known = self._request(self._fetch_plan, retry_404=False), True
         with suppress(*_UNSUPPORTED):
             model = self._request(self._client.model, retry_404=False)
-        return ServiceSettings(plan, is_plan_known, model)
+        code: Mapping[str, str] = {}
+        if plan and any(reward.call for reward in plan.rewards.values()):
+            with suppress(*_UNSUPPORTED):
+                code = self._request(self._fetch_code, retry_404=False)
+        return ServiceSettings(plan, is_plan_known, model, code)
+
+    def _fetch_code(self) -> Mapping[str, str]:
+        return request_reward_state(self._client, self._timeout_s).code
 
     def _fetch_plan(self) -> RewardPlan | None:
         return self._client.reward_plan(self._timeout_s)
