@@ -32,6 +32,7 @@ from cluster.offline.score_rows import ScoredRow as ScoredRow
 from cluster.offline.score_rows import score_rows as score_rows
 from cluster.offline.scorers import (
     DEFAULT_TIMEOUT_S,
+    fetch_function_inputs,
     find_scorer,
     has_group_rewards,
     identify_scorer,
@@ -164,7 +165,7 @@ def score_file(
         report.n_tokens += n_tokens
         on_tokens(n_tokens)
 
-    score, identity, info, has_groups = open_scorer(
+    score, identity, info, has_groups, _ = open_scorer(
         config, app, url, api_key, patience_s, adapter, count, keeps_late_rows=True
     )
     report = ScoreReport(
@@ -190,6 +191,7 @@ class FileScorer(NamedTuple):
     identity: ScorerIdentity
     info: ModelInfo | None
     has_groups: bool = False
+    fetch_inputs: Callable[[], Mapping[str, list[str]]] = dict
 
 
 def check_backend(
@@ -220,7 +222,8 @@ def open_scorer(
         return FileScorer(*_load_model(config or EngineConfig(), adapter, on_tokens))
     service = find_scorer(app, url, api_key, patience_s, adapter)
     score, identity = _use_service(service, on_tokens, keeps_late_rows)
-    return FileScorer(score, identity, None, has_group_rewards(service))
+    fetch_inputs = partial(fetch_function_inputs, service)
+    return FileScorer(score, identity, None, has_group_rewards(service), fetch_inputs)
 
 
 def _load_model(

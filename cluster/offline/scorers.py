@@ -171,6 +171,12 @@ def get_service_settings(score: Scorer) -> ServiceSettings | None:
     return score.watch.settings if isinstance(score, _ServiceScorer) and score.watch else None
 
 
+def fetch_function_inputs(score: Scorer) -> Mapping[str, list[str]]:
+    """Return which of a trainer's values the functions of the service behind `score` need."""
+    watch = score.watch if isinstance(score, _ServiceScorer) else None
+    return watch.fetch_function_inputs() if watch else {}
+
+
 def keep_late_rows(score: Scorer) -> Scorer:
     """Return a scorer whose timeouts fail single rows, and not the run; see `LateRows`."""
     if not isinstance(score, _ServiceScorer):

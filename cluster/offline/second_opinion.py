@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -36,6 +35,7 @@ from cluster.errors import InvalidInput, RewardError, escape_controls
 from cluster.offline.agreement import AgreementTable, StepKey
 from cluster.offline.logged_rewards import check_sums, find_log_without_total, read_logged_part
 from cluster.offline.plurals import format_count
+from cluster.offline.recorded_functions import Recorded, RecordedFunctions, read_recorded
 from cluster.offline.score_file import MAX_LISTED_ERRORS, check_backend, open_scorer
 from cluster.offline.scorers import DEFAULT_TIMEOUT_S
 from cluster.types import Score
@@ -67,6 +67,7 @@ class SecondOpinion:
         n_equal: The responses whose two rewards are the same number.
         bad: One line per failure.
         n_skipped: The recorded rows of token ids.
+        notes: One line per function that did not repeat its recorded rewards.
     """
 
     other: str
@@ -76,6 +77,7 @@ class SecondOpinion:
     n_equal: int = 0
     bad: list[str] = field(default_factory=list)
     n_skipped: int = 0
+    notes: list[str] = field(default_factory=list)
 
     def lines(self) -> list[str]:
         """Return the first failures, the table and the totals as lines of text."""
@@ -86,14 +88,14 @@ class SecondOpinion:
             f"{format_count(self.n_rows - self.n_skipped, 'row')} rescored with {self.other}; "
             f"{self.n_equal:,} of {format_count(self.n_compared, 'response')} got the same reward"
         )
-        return [*shown, *describe_skipped(self.n_skipped), *self.table.lines(), total]
+        return [*shown, *describe_skipped(self.n_skipped), *self.notes, *self.table.lines(), total]
 
 
 class _Parsed(NamedTuple):
     value: dict[str, Any]
     query: RowQuery
     rewards: list[float | None]
-    fields: list[Mapping[str, Any]]
+    recorded: list[Recorded]
 
 
 def rescore_file(
@@ -123,19 +125,22 @@ def rescore_file(
     rows = usable_rows(source, parse)
     scorer = open_scorer(config, app, url, api_key, patience_s, adapter, on_tokens)
     opinion = SecondOpinion(scorer.identity.model or app or url or "")
+    functions = RecordedFunctions(scorer.fetch_inputs)
     with row_writer(out) as sink:
         for window in _split_into_windows(rows if by else check_sums(rows), parse):
             parsed = [each for _, each in window if isinstance(each, _Parsed)]
             options: dict[str, Any] = {}
-            if scorer.info is None and any(row for each in parsed for row in each.fields):
-                options["fields"] = list(chain.from_iterable(each.fields for each in parsed))
+            sent = [functions.build_fields(one) for each in parsed for one in each.recorded]
+            if scorer.info is None and any(sent):
+                options["fields"] = sent
             if scorer.has_groups:
                 options["groups"] = [i for i, each in enumerate(parsed) for _ in each.rewards]
             queries = [each.query for each in parsed]
             results = iter(call_queries(queries, partial(scorer.score, **options)))
             for row, each in window:
                 if isinstance(each, _Parsed):
-                    value = _add_opinion(opinion, row, each, next(results))
+                    checked = list(map(functions.check, each.recorded, next(results)))
+                    value = _add_opinion(opinion, row, each, checked)
                 elif isinstance(row, Row) and has_recorded_ids(row.value):
                     value = _add_errors(opinion, row, [])
                     opinion.n_skipped += 1
@@ -144,6 +149,7 @@ def rescore_file(
                 sink.write(to_json_line(value))
                 opinion.n_rows += 1
                 on_row()
+    opinion.notes = functions.describe_differences()
     return opinion
 
 
@@ -164,12 +170,8 @@ def _parse_row(
     if len(stored) != n:
         raise InvalidInput(f"the row has {n} responses but {len(stored)} rewards; score it again")
     rewards = [None if one is None else check_reward(one, i) for i, one in enumerate(stored)]
-    recorded = deserialize(row.get("fields")) if "run" in row else None
-    if not (isinstance(recorded, list) and len(recorded) == n):
-        recorded = [{}] * n
     shared = {name: v for name in names if (v := get_named_column(row, name, ...)) is not ...}
-    fields = [{**(each if isinstance(each, Mapping) else {}), **shared} for each in recorded]
-    return _Parsed(row, query, rewards, list(fields))
+    return _Parsed(row, query, rewards, read_recorded(row, n, shared))
 
 
 def _has_component(row: Mapping[str, Any], name: str) -> bool:
