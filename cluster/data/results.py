@@ -12,6 +12,7 @@ from cluster.data.failures import (
     find_working_functions,
     is_sample_fault,
 )
+from cluster.data.reward_log import get_reward_log
 from cluster.errors import ConfigError, InvalidInput, NotApplicable, RewardError, error_of
 from cluster.types import Conversation, Score
 
@@ -70,6 +71,8 @@ def rewards_of(
 ) -> list[float] | list[float | None]:
     """Convert the results of a scoring call to plain rewards, raising errors by default.
 
+    The first use of `failed` or `if_failed` for each cause is logged, and later ones are counted.
+
     Args:
         results: The results of a scoring call.
         failed: The substitute for the reward of a sample that caused its own failure, for example
@@ -91,6 +94,23 @@ def rewards_of(
     Raises:
         RewardError: The first failure without a substitute. Its `item` is the result's index.
     """
+    rewards = select_rewards(results, failed, component, unrouted, breaker, f"`failed={failed}`")
+    get_reward_log().record_components(results)
+    return rewards
+
+
+def select_rewards(
+    results: Sequence[Score | RewardError],
+    failed: Failed,
+    component: str | None,
+    unrouted: Failed,
+    breaker: CircuitBreaker | None,
+    setting: str | None,
+) -> list[Any]:
+    """Convert results like `rewards_of`, and log only the uses of `failed`.
+
+    `setting` is its name in the log, or None if these failures have been logged.
+    """
     outcomes = {
         index: _select_reward(result, component)
         for index, result in enumerate(results)
@@ -110,11 +130,14 @@ def rewards_of(
         if reason and errors:
             index, error = next(iter(errors.items()))
             raise error_of(error.code, f"{error.message} ({reason})", False).at(index)
-    rewards: list[Any] = [
+    if setting is not None:
+        setting += f" for the reward {component!r}" if component else ""
+        for error in errors.values():
+            get_reward_log().record_substitute(setting, error.code, error.message)
+    return [
         failed if index in errors else outcomes.get(index, unrouted)
         for index in range(len(results))
     ]
-    return rewards
 
 
 def _select_reward(result: Score | RewardError, name: str | None) -> float | RewardError:

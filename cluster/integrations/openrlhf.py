@@ -111,11 +111,9 @@ def reward_func_of(
         results = score_samples(score, chats, converter, **options)
         if unseen := [result for i in expanded if may_need_media(result := results[i])]:
             log_unseen_media(describe_unseen_media(plan, unseen))
-
-        def column(name: str | None) -> Any:
-            return torch.tensor(columns.select(results, failed, name), dtype=torch.float32)
-
-        rewards, logs = column(None), {name: column(name) for name in components}
+        selected = columns.select_each(results, failed, components)
+        logs = {name: torch.tensor(each, dtype=torch.float32) for name, each in selected.items()}
+        rewards = logs.pop("")
         return {
             "rewards": rewards,
             "scores": rewards,

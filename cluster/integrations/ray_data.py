@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.data.files.arrow_rows import build_row_decoder
 from cluster.data.results import catch_invalid, valid_items, with_errors
+from cluster.data.reward_log import get_reward_log
 from cluster.errors import (
     IncompleteInput,
     InvalidInput,
@@ -95,6 +96,7 @@ def score_table(table: pa.Table, url: str | None, app: str | None, key: str | No
         for row in table.to_pylist()
     ]
     results = with_errors(chats, hook_service(url, app, key).score(valid_items(chats)))
+    get_reward_log().record_components(results)
     rewards = [_get_reward_or_null(result) for result in results]
     errors = ["" if isinstance(r, Score) else f"{r.message} [{r.code}]" for r in results]
     scored = table.append_column("reward", pa.array(rewards, pa.float64()))

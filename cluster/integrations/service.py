@@ -22,7 +22,7 @@ from typing import Any
 from cluster.data.conversation import as_list
 from cluster.data.converter import Converter
 from cluster.data.failures import CircuitBreaker
-from cluster.data.results import Failed, rewards_of
+from cluster.data.results import Failed, rewards_of, select_rewards
 from cluster.errors import ConfigError, RewardError
 from cluster.integrations.call_merger import CallMerger
 from cluster.integrations.discovery import Discovery, is_app_served
@@ -78,6 +78,15 @@ class RewardColumns:
             nothing: Failed = None if unrouted is None else "raise"  # Only None is not invented.
             return rewards_of(results, failed, unrouted=nothing, breaker=breaker)
         return rewards_of(results, failed, component, unrouted=unrouted, breaker=breaker)
+
+    def select_each(
+        self, results: Sequence[Score | RewardError], failed: Failed, components: Sequence[str]
+    ) -> dict[str, list[float | None]]:
+        """Return the totals under the key "", and each of `components`. A failure counts once."""
+        return {"": self.select(results, failed)} | {
+            name: select_rewards(results, failed, name, 0.0, self._breakers[name], None)
+            for name in components
+        }
 
 
 class HookService:
@@ -187,8 +196,7 @@ class HookService:
         The total rewards are under the key "".
         """
         results = self.score(conversations, **build_call_options(None, fields, phase=phase))
-        names = ("", *components)
-        return {name: self.columns.select(results, failed, name or None) for name in names}
+        return self.columns.select_each(results, failed, components)
 
     async def rewards_async(
         self,

@@ -8,6 +8,7 @@ from support.http import FakeScorer
 from support.http_server import listening
 
 from cluster.config import EngineConfig, HttpConfig
+from cluster.data.reward_log import get_reward_log
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import ScoringFailed
 from cluster.integrations import service
@@ -64,5 +65,6 @@ def url(scorer, monkeypatch):
         monkeypatch.setattr(locate, "DEFAULT_URL", "http://{}:{}".format(*silent.getsockname()))
         monkeypatch.setenv("REWARD_CLUSTER_URL", f"http://{host}:{port}")
         service.hook_service.cache_clear()
+        get_reward_log.cache_clear()
         yield f"http://{host}:{port}"
     service.hook_service.cache_clear()

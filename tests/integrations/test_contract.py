@@ -119,6 +119,53 @@ def test_only_sample_faults_are_substituted(hook, scorer):
             score(hook, [USER], "12")
 
 
+@pytest.mark.parametrize("hook", WITH_FAILED)
+def test_the_first_use_of_failed_is_logged_with_the_remedy(hook, caplog):
+    for n in (10_000, 11_000):
+        score(hook, [USER], "word " * n)
+    [line] = list_warnings(caplog)
+    assert f"`failed={FAILED}`" in line
+    assert "truncate" in line
+
+
+def list_warnings(caplog):
+    return [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+
+
+def substituted(cause):
+    component = Component(None, "call own:f", "scoring_failed", cause, substitute=0.0)
+    return replace(made_score(0.0), components={"own": component})
+
+
+@pytest.mark.parametrize("hook", [*WITH_FAILED, "verifiers trace", "ray data"])
+def test_if_failed_is_logged_once_for_each_cause(hook, scorer, caplog):
+    for cause in ("`timeout_s`", "`timeout_s`", "`memory_mib`"):
+        scorer.instead = [substituted(cause)]
+        score(hook, [USER], "12")
+    assert [line.split()[-1] for line in list_warnings(caplog)] == ["`timeout_s`", "`memory_mib`"]
+    assert "`if_failed: 0` of the reward 'own'" in caplog.text
+
+
+def test_later_substitutes_are_counted_once_at_growing_intervals(scorer, caplog):
+    scorer.instead = [substituted(f"the reply was {'x' * i!r}") for i in range(99)]
+    texts = ["12"] * 99
+    for counts in (["A", "10"], ["A", "10", "100"]):
+        verl.compute_score_batch(texts, texts, None, [{"prompt": "Hi"}] * 99, components=["own"])
+        assert [line.split()[0] for line in list_warnings(caplog)] == counts
+
+
+def test_a_constant_function_gets_one_warning(scorer, caplog):
+    constant = {"flat": Component(0.0, "call own:f"), "format": Component(1.0, "rule regex")}
+    scorer.instead = [
+        replace(made_score(0.0), components=constant | {"rare": Component(i // 99, "call own:g")})
+        for i in range(100)
+    ]
+    for _ in range(6):
+        trl.reward_cluster(["Hi"] * 100, ["12"] * 100)
+    [line] = list_warnings(caplog)
+    assert "'flat'" in line
+
+
 def test_breaker_spans_calls_of_one_sample(scorer):
     scorer.instead = [TooLong("too long")]
     assert [score("skyrl", [USER], "12") for _ in range(31)] == [FAILED] * 31

@@ -76,6 +76,9 @@ class FakeScorer:
     async def function_inputs(self, *, deadline_s):
         return {}
 
+    async def reward_state(self, *, deadline_s):
+        return {}
+
     async def ready(self):
         return self.serving
 

@@ -21,7 +21,8 @@ from pydantic_core import to_json
 
 from cluster.data.converter import Converter
 from cluster.data.failures import CircuitBreaker
-from cluster.data.results import catch_invalid, rewards_of
+from cluster.data.results import Failed, catch_invalid, select_rewards
+from cluster.data.reward_log import RewardLog
 from cluster.data.text.frames import begins_templated
 from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.rewards.media import log_unseen_media
@@ -60,6 +61,9 @@ RETEMPLATED_HEADER = "X-Retemplated"
 
 Those texts were parsed back into messages and scored with the reward model's own template.
 """
+
+_reward_log = RewardLog(shows_messages=False)
+"""The callers of these routes have no hook that would log their substitutes."""
 
 
 def build_dialect_routes(service: Service) -> APIRouter:
@@ -194,7 +198,12 @@ def _extract_rewards(
     errors = [r.at(i) for i, r in enumerate(results_N) if isinstance(r, RewardError)]
     if fatal := [error for error in errors if substitute is None or not error.sample_fault]:
         raise pick_representative_error(fatal)
-    return rewards_of(results_N, "raise" if substitute is None else substitute, breaker=breaker)
+    failed: Failed = "raise" if substitute is None else substitute
+    rewards = select_rewards(results_N, failed, None, "raise", breaker, None)
+    _reward_log.record_components(results_N)
+    for error in errors:
+        _reward_log.record_substitute("`http.reward_for_failed`", error.code, error.message)
+    return rewards
 
 
 def _render_response(
