@@ -34,7 +34,7 @@ checkpoints, and by Ray for metrics."""
 ELSEWHERE = {"vllm", "httpx2", "triton", "verl", "hydra"}
 """vllm is imported only by the interpreter that `bench engine --vllm PYTHON` names.
 httpx2 is used if a trainer's environment has it instead of httpx.
-verl and hydra are imported only by the entry point `verl_sleep`.
+verl and hydra are imported only by `verl_sleep` and `verl_plus`, which verl runs.
 triton is installed by GPU builds of torch."""
 
 

@@ -42,10 +42,14 @@ class FunctionInputs:
 
     Args:
         get_client: Returns a blocking client of the service, or None if there is none to ask.
+
+    Attributes:
+        by_source: What each function needed when the service was last asked.
     """
 
     def __init__(self, get_client: Callable[[], Any]) -> None:
         self._get_client = get_client
+        self.by_source: Mapping[str, Collection[str]] = {}
         self._names: frozenset[str] = frozenset()
         self._has_answer = self._has_checked_files = False
         self._seen: set[str] = set()
@@ -110,7 +114,7 @@ class FunctionInputs:
                 return
             ask = getattr(self._get_client(), "function_inputs", None)
             try:
-                by_source = ask(ASK_TIMEOUT_S) if ask else {}
+                self.by_source = by_source = ask(ASK_TIMEOUT_S) if ask else {}
                 needed = {name for names in by_source.values() for name in names}
                 # A function that needs nothing may need something after a redeploy.
                 self._names = frozenset(needed | {CONSIDERED} if by_source else ())

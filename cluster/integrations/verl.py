@@ -1,4 +1,4 @@
-"""A reward manager and reward functions for verl.
+"""A reward manager and reward functions that replace verl's reward. `verl_plus` adds to it.
 
     reward.reward_manager.source=importlib
     reward.reward_manager.module.path=pkg://cluster.integrations.verl
@@ -42,6 +42,7 @@ from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
 from cluster.integrations.verl_manager import RewardManager as RewardManager
+from cluster.integrations.verl_metrics import FunctionMetrics
 from cluster.rewards.media import describe_unseen_media, list_placeholder_scores, log_unseen_media
 from cluster.serving.client.locate import URL_VARIABLE
 from cluster.serving.phase_mark import find_marked_phase
@@ -58,6 +59,7 @@ class ScoreDict(TypedDict):
     """The dict that `compute_score` returns to verl for one sample.
 
     `score` is the total reward. Each reward that is named in the `components` argument adds a key.
+    If the service runs a function that was written for verl, `acc` is that function's.
 
     verl logs every key and requires the same keys for all samples. The component keys can be used
     in verl's `gdpo_reward_keys` setting.
@@ -285,7 +287,10 @@ def _build_score_dicts(
     failed: Failed,
     components: Sequence[str],
 ) -> list[ScoreDict]:
-    columns = {"score": service.columns.select(results, failed)}
-    columns |= {name: service.columns.select(results, failed, name) for name in components}
-    rows = zip(*columns.values(), strict=True)
-    return [cast(ScoreDict, dict(zip(columns, row, strict=True))) for row in rows]
+    columns = service.columns.select_each(results, failed, components)
+    metrics, inputs = FunctionMetrics(), service.inputs.by_source
+    rows = (
+        {name or "score": each[i] for name, each in columns.items()} for i in range(len(results))
+    )
+    pairs = zip(results, rows, strict=True)
+    return [cast(ScoreDict, metrics.add(row, result, inputs)) for result, row in pairs]

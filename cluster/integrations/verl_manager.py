@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -22,15 +21,16 @@ from cluster.data.rollout import decode_by_author, read_masked_rollout, read_rol
 from cluster.data.trainer_values import PROMPT, TEXT
 from cluster.data.verl_row import expand_verl_row
 from cluster.errors import InvalidInput
+from cluster.integrations import verl_settings
 from cluster.integrations.call_merger import MAX_ITEMS
+from cluster.integrations.driver_variables import adopt_driver_variables
 from cluster.integrations.function_inputs import Offer
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import select_fields
 from cluster.integrations.service import build_call_options, hook_service
+from cluster.integrations.verl_metrics import FunctionMetrics
 from cluster.rewards.media import log_unseen_media, may_need_media
 from cluster.serving.client.coalescer import Coalescer
-
-logger = logging.getLogger(__name__)
 
 
 async def _read_in_thread(readers: Sequence[Callable[[], Reading]]) -> list[Any]:
@@ -56,19 +56,22 @@ class RewardManager:
     Args:
         config: verl's config.
         tokenizer: The policy's tokenizer.
-        compute_score: Ignored, like verl's other arguments. Name your function in the service's
-            `rewards` instead.
+        compute_score: Ignored, like verl's other arguments. To keep your function, use
+            `cluster.integrations.verl_plus`.
     """
 
     def __init__(self, config: Any, tokenizer: Any, compute_score: Any = None, **_: Any) -> None:
         from cluster.engine.encoding.policy import build_policy_parser, find_stop_ids
 
-        _warn_about_unused_function(config["reward"])
+        adopt_driver_variables()
         settings = config["reward"].get("reward_kwargs") or {}
         self._service = hook_service(*(settings.get(name) for name in ("url", "app", "key")))
         self._failed = settings.get("failed", "raise")
         self._components = tuple(settings.get("components") or ())
         self._fields = tuple(settings.get("fields") or ())
+        self._check_settings(config)
+        required = self._list_required_keys(config)
+        self._metrics = FunctionMetrics(required, verl_settings.stacks_keys(config))
         trainer = (config.get("trainer") or {}).get("v1") or {}
         self._is_synchronous = trainer.get("trainer_mode") == "sync"
         policy = config.get("actor_rollout_ref") or {}
@@ -101,9 +104,9 @@ class RewardManager:
                 "a tool returned an image, which verl does not pass to a reward manager, so models "
                 "and judges rate the episode without it"
             )
-        columns = {"score": None, **{name: name for name in self._components}}
-        select = self._service.columns.select
-        values = {key: select(results, self._failed, name)[0] for key, name in columns.items()}
+        columns = self._service.columns.select_each(results, self._failed, self._components)
+        values = {name or "score": value for name, [value] in columns.items()}
+        values = self._metrics.add(values, results[0], self._service.inputs.by_source)
         return {"reward_score": values["score"], "reward_extra_info": values}
 
     @classmethod
@@ -117,6 +120,13 @@ class RewardManager:
         return rewards.new_zeros(len(scores), width).scatter(
             1, (lengths - 1) % width, rewards[:, None]
         )
+
+    def _check_settings(self, config: Any) -> None:
+        verl_settings.warn_about_replaced(config)
+        verl_settings.warn_if_ignored(config, ("score", *self._components))
+
+    def _list_required_keys(self, config: Any) -> list[str]:
+        return verl_settings.list_required_keys(config)
 
     def _read_rollout(self, item: Any) -> Reading:
         tensors, columns = item.batch, item.non_tensor_batch
@@ -188,15 +198,3 @@ def _find_tokens(item: Any) -> tuple[Any, Any]:
         return slice(columns["prompt_len"]), slice(columns["response_len"])
     mask, n_prompt = tensors["attention_mask"].bool(), len(tensors["prompts"])
     return mask[:n_prompt], mask[n_prompt:]
-
-
-def _warn_about_unused_function(reward: Mapping[str, Any]) -> None:
-    function = reward.get("custom_reward_function") or {}
-    if path := function.get("path"):
-        logger.warning(
-            "RewardManager does not call verl's custom_reward_function. To keep that reward, add "
-            "`call: '%s:%s'` to the service's `rewards`, with its reward_kwargs as `kwargs`. Then "
-            "remove reward.custom_reward_function.path.",
-            str(path).removeprefix("pkg://").removeprefix("file://"),
-            function.get("name") or "compute_score",
-        )

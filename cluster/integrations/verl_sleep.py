@@ -14,10 +14,13 @@ from __future__ import annotations
 
 import logging
 import time
+from contextlib import suppress
 from typing import Any, Literal
 
 from cluster.errors import ConfigError, RewardError
 from cluster.integrations.service import HookService, read_patience_s
+from cluster.integrations.verl_manager import RewardManager
+from cluster.integrations.verl_plus import AddsServiceReward
 
 logger = logging.getLogger(__name__)
 
@@ -46,11 +49,16 @@ def check_config(config: Any) -> None:
 
 def _find_service(config: Any) -> HookService:
     """Return the service that verl's reward function or reward manager calls."""
+    from verl.trainer.ppo.reward import resolve_reward_manager_cls
+
     reward = config.reward
     uses_manager = reward.reward_manager.name == "RewardManager"
-    settings = (reward if uses_manager else reward.custom_reward_function).get(
-        "reward_kwargs"
-    ) or {}
+    with suppress(ValueError):  # The manager may be registered only in verl's workers.
+        uses_manager = uses_manager or issubclass(
+            resolve_reward_manager_cls(config), RewardManager | AddsServiceReward
+        )
+    section = reward if uses_manager else reward.custom_reward_function
+    settings = section.get("reward_kwargs") or {}
     return HookService(*(settings.get(name) for name in ("url", "app", "key")))
 
 

@@ -1,0 +1,107 @@
+"""Finds the settings of verl under which a reward would be dropped, or counted twice.
+
+They follow verl 0.9: `RewardLoopWorker.compute_score` in verl/experimental/reward_loop/, and
+`compute_gdpo_outcome_advantage` in verl/trainer/ppo/core_algos.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+from cluster.data.fields import get_field
+from cluster.errors import ConfigError
+
+logger = logging.getLogger(__name__)
+
+KEEP_VERLS_MANAGER = (
+    "set reward.reward_manager.module.path=pkg://cluster.integrations.verl_plus with the name of "
+    "verl's own manager, which adds the service's total to verl's reward"
+)
+
+
+def name_function(config: Any) -> str:
+    """Return verl's custom reward function as `call` would name it, or "" if there is none."""
+    if not (path := get_field(config, "reward.custom_reward_function.path")):
+        return ""
+    name = get_field(config, "reward.custom_reward_function.name") or "compute_score"
+    return f"{str(path).removeprefix('pkg://').removeprefix('file://')}:{name}"
+
+
+def list_required_keys(config: Any) -> list[str]:
+    """Return the keys of `reward_extra_info` that verl's algorithm reads."""
+    groups = get_field(config, "algorithm.filter_groups") or {}
+    metric = groups.get("metric") if groups.get("enable") else None
+    return [*_list_gdpo_keys(config), *([metric] if metric else [])]
+
+
+def stacks_keys(config: Any) -> bool:
+    """Return whether verl stops if a sample lacks a key that the first of its batch has."""
+    is_older = "trainer" in config and not get_field(config, "trainer.use_v1")
+    return is_older or bool(get_field(config, "reward.reward_model.enable"))
+
+
+def warn_if_ignored(config: Any, keys: Sequence[str]) -> None:
+    """Warn if verl would not train on the service's reward, whose `keys` start with the total's."""
+    if get_field(config, "reward.reward_model.enable") and not name_function(config):
+        logger.warning(
+            "verl will ignore the service's reward: with reward.reward_model.enable and no "
+            "custom_reward_function, it never calls a reward manager. Set "
+            "reward.reward_model.enable=false, and serve that model in the service."
+        )
+    if (used := _list_gdpo_keys(config)) and set(used).isdisjoint(keys):
+        logger.warning(
+            "verl will ignore the service's total: the estimator gdpo trains only on "
+            "algorithm.gdpo_reward_keys (%s). Add %r to them, with a weight if you set "
+            "gdpo_reward_weights.",
+            *(", ".join(used), keys[0]),
+        )
+
+
+def warn_about_replaced(config: Any) -> None:
+    """Warn about the parts of verl's own reward that `RewardManager` does not compute."""
+    if function := name_function(config):
+        logger.warning(
+            "RewardManager does not call verl's custom_reward_function. To keep that reward, %s. "
+            "Or move it into the service's `rewards` as `call: '%s'`, with its reward_kwargs as "
+            "`kwargs`, and remove reward.custom_reward_function.path.",
+            *(KEEP_VERLS_MANAGER, function),
+        )
+    if get_field(config, "reward.reward_kwargs.overlong_buffer_cfg.enable"):
+        logger.warning(
+            "RewardManager does not apply DAPO's length penalty (overlong_buffer_cfg). To keep "
+            "it, %s.",
+            KEEP_VERLS_MANAGER,
+        )
+
+
+def reject_own_hook(config: Any) -> None:
+    """Raise `ConfigError` if verl's custom function is the one that calls the service."""
+    if re.search(r"\bcluster[./]integrations[./]verl(\.py)?:", name_function(config)):
+        raise ConfigError(
+            "reward.custom_reward_function already returns the service's total, which verl_plus "
+            "would add a second time; name your own function there, or remove it"
+        )
+
+
+@cache
+def warn_if_counted_twice(function: str, source: str) -> None:
+    """Warn, once, if verl's function and one in the service have the same module and name."""
+
+    def shorten(call: str) -> str:
+        return re.split("[./]", call.removeprefix("call ").replace(".py:", ":"))[-1]
+
+    if function and shorten(function) == shorten(source):
+        logger.warning(
+            "verl runs %s, and the service has `%s`. If they are the same function, it counts "
+            "twice: remove it from the service's `rewards`.",
+            *(function, source),
+        )
+
+
+def _list_gdpo_keys(config: Any) -> list[str]:
+    is_gdpo = get_field(config, "algorithm.adv_estimator") == "gdpo"
+    return list(get_field(config, "algorithm.gdpo_reward_keys") or ()) if is_gdpo else []

@@ -1,0 +1,142 @@
+"""What verl keeps of its own reward. tests/trainers repeats the sums with verl's own managers."""
+
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+import torch
+from support.http import FakeScorer, made_score
+from support.rollouts import make_tokenizer
+
+from cluster.errors import ConfigError, ScoringFailed, TooLong
+from cluster.integrations import verl
+from cluster.integrations.verl_plus import add_service_reward
+from cluster.types import Component
+
+pytestmark = pytest.mark.usefixtures("url")
+SOURCE = "call /data/own.py:compute_score"
+TIMED_OUT = ScoringFailed("slow").made_of(
+    {"own": Component(None, SOURCE, "scoring_failed", "slow")}
+)
+
+
+@add_service_reward
+class Own:
+    reward = torch.tensor(0.5)  # as under DAPO's penalty
+
+    def __init__(self, config, tokenizer):
+        pass
+
+    async def run_single(self, data):
+        pred = data[0].non_tensor_batch["extra_info"].pop("answer")
+        return {"reward_score": self.reward, "reward_extra_info": {"score": 1, "pred": pred}}
+
+
+def build(cls, reward=(), **sections):
+    return cls({"reward": dict(reward), **sections}, make_tokenizer("qwen2_5"))
+
+
+async def score(manager, text="12"):
+    tokenizer, chat = make_tokenizer("qwen2_5"), [{"role": "user", "content": "Add."}]
+    seen = tokenizer.apply_chat_template(chat, tokenize=False, add_generation_prompt=True)
+    prompt, ids = (torch.tensor(tokenizer.encode(each)) for each in (seen, text))
+    row = {"raw_prompt": chat, "prompt_len": len(prompt), "response_len": len(ids)}
+    row["extra_info"] = {"answer": "12"}
+    item = SimpleNamespace(batch={"prompts": prompt, "responses": ids}, non_tensor_batch=row)
+    result = await manager.run_single([item])
+    return float(result["reward_score"]), result["reward_extra_info"]
+
+
+def by_function(value, **parts):
+    return replace(
+        made_score(value + 0.25), components={"own": Component(value, SOURCE, parts=parts)}
+    )
+
+
+@pytest.fixture
+def list_keys(scorer):
+    """Return a function that gives a manager's `reward_extra_info` for each of some results."""
+    scorer.score = partial(FakeScorer.score, scorer)
+    scorer.function_inputs = AsyncMock(return_value={SOURCE: ["@text"]})
+
+    async def run(manager, *results):
+        found = []
+        for result in results:
+            scorer.instead = [result]
+            found.append((await score(manager))[1])
+        return found
+
+    return run
+
+
+async def test_the_total_is_added_once_and_failed_replaces_only_that_share(reward):
+    settings = {"failed": -0.25, "fields": ["answer"], "components": ["correct"]}
+    manager = build(add_service_reward(Own), {"reward_kwargs": settings})
+    share, own = reward(("Add.", "12")), {"score": 1, "pred": "12"}
+    keys = own | {"reward_cluster": share, "reward_cluster/correct": 1}
+    assert await score(manager) == (pytest.approx(0.5 + share), keys)
+    assert await score(manager, "word " * 9000) == (0.25, dict.fromkeys(keys, -0.25) | own)
+    with pytest.raises(TooLong):
+        await score(build(Own), "word " * 9000)
+
+
+async def test_a_reward_for_each_token_is_rejected():
+    manager = build(Own)
+    manager.reward = torch.zeros(2)
+    with pytest.raises(ConfigError, match="not one number"):
+        await score(manager)
+
+
+async def test_no_reward_counts_twice_in_silence(list_keys, caplog):
+    with pytest.raises(ConfigError, match="twice"):
+        add_service_reward(verl.RewardManager)
+    with pytest.raises(ConfigError, match="a second time"):
+        build(Own, {"custom_reward_function": {"path": "pkg://cluster.integrations.verl"}})
+    for path, n_warnings in (("other.py", 0), ("own.py", 1)):
+        await list_keys(build(Own, {"custom_reward_function": {"path": path}}), by_function(1))
+        assert caplog.text.count("counts twice") == n_warnings
+
+
+@pytest.mark.parametrize(("cls", "key"), [(Own, "reward_cluster"), (verl.RewardManager, "score")])
+def test_settings_that_drop_a_reward_are_named_at_start(cls, key, caplog):
+    gdpo = {"adv_estimator": "gdpo", "gdpo_reward_keys": ["acc"]}
+    build(cls, algorithm=gdpo | {"gdpo_reward_keys": ["acc", key]})
+    assert not caplog.text
+    build(cls, algorithm=gdpo)
+    assert f"Add '{key}'" in caplog.text
+    build(cls, {"reward_model": {"enable": True}})
+    assert "never calls a reward manager" in caplog.text
+    build(cls, {"reward_kwargs": {"overlong_buffer_cfg": {"enable": True}}})
+    assert ("overlong_buffer_cfg" in caplog.text) == (cls is verl.RewardManager)
+
+
+async def test_a_functions_numbers_reach_verl_under_their_names(list_keys):
+    manager = build(verl.RewardManager, {"reward_kwargs": {"failed": -2}}, trainer={"use_v1": True})
+    results = by_function(-1, acc=0, style=3, reward=9), TIMED_OUT, by_function(1)
+    assert await list_keys(manager, *results) == [
+        {"score": -0.75, "acc": 0, "style": 3},
+        {"score": -2, "acc": 0, "style": None},
+        {"score": 1.25, "acc": 1, "style": None},
+    ]
+
+
+async def test_the_older_trainer_gets_equal_keys_also_if_the_first_sample_fails(list_keys, caplog):
+    algorithm = {"filter_groups": {"enable": True, "metric": "style"}}
+    sections = {"trainer": {"use_v1": False}, "algorithm": algorithm}
+    manager = build(verl.RewardManager, {"reward_kwargs": {"failed": -2}}, **sections)
+    results = TooLong("body"), TIMED_OUT, by_function(1, acc=1, style=3, size=4), made_score(5.0)
+    found = await list_keys(manager, *results)
+    assert [(each["acc"], each["style"], len(each)) for each in found] == [
+        *((0, 0, 3), (0, 0, 3), (1, 3, 3), (5, 0, 3))
+    ]
+    assert "the number 'size'" in caplog.text
+
+
+async def test_compute_score_passes_acc(list_keys, scorer):
+    scorer.instead = [by_function(-1, acc=0)]
+    assert await verl.compute_score("", "13", "12", {"prompt": "Add."}) == {
+        "score": -0.75,
+        "acc": 0,
+    }
