@@ -14,11 +14,14 @@ pass one sample or a list, and `Sample` in slime/utils/types.py.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import lru_cache, partial
 from itertools import pairwise
 from typing import Any, Literal
+
+import numpy as np
 
 from cluster.data.converter import Converter
 from cluster.data.fields import label_fields
@@ -30,8 +33,9 @@ from cluster.data.rollout import (
     warn_about_replies,
 )
 from cluster.data.text.generation import THINK
-from cluster.data.trainer_values import PROMPT, SAMPLE, TEXT
+from cluster.data.trainer_values import PROMPT, SAMPLE, TEXT, UNSENT
 from cluster.errors import ConfigError
+from cluster.integrations.driver_variables import adopt_driver_variables
 from cluster.integrations.function_inputs import Offer, offer_to
 from cluster.integrations.media import Media, attach_media, fetch_plan, select_media
 from cluster.integrations.policy_text import POLICY_VARIABLE, Sample, find_converter
@@ -44,7 +48,9 @@ SENT_ATTRIBUTES = (
     *("index", "group_index", "status", "response_length"),
     *("tokens", "loss_mask", "rollout_log_probs"),
 )
-"""What a function in the service can read of a sample, besides its texts, label and metadata."""
+"""What a function in the service can read of a sample, besides its plain attributes."""
+MAX_ATTRIBUTE_CHARS = 2**16
+"""A longer text is not a plain attribute, because it could make a request too large."""
 PROMPT_END_TOKENS = 64
 """How much of the prompt that the policy saw is decoded to find its prefill."""
 
@@ -79,6 +85,7 @@ def reward_func_of(
 
     async def reward_cluster(args: Any, samples: Any, **_: Any) -> Any:
         batch = samples if isinstance(samples, list) else [samples]
+        adopt_driver_variables()
         default = os.environ.get(POLICY_VARIABLE, getattr(args, "hf_checkpoint", None))
         name = default if policy is None else policy
         client = service or hook_service()
@@ -116,12 +123,27 @@ def reward_func_of(
 
 def _offer(sample: Any) -> Offer:
     label, metadata = unwrap_label(sample.label), sample.metadata
-    own = {name: getattr(sample, name) for name in SENT_ATTRIBUTES if hasattr(sample, name)}
-    if "status" in own:
-        own["status"] = getattr(own["status"], "value", own["status"])
     columns = metadata if isinstance(metadata, Mapping) else {}
     named = {"label": label, "metadata": metadata, TEXT: sample.response, PROMPT: sample.prompt}
-    return {"ground_truth": label, **columns, **named, SAMPLE: own}
+    return {"ground_truth": label, **columns, **named, SAMPLE: partial(_select_attributes, sample)}
+
+
+def _select_attributes(sample: Any) -> dict[str, Any]:
+    named = ("prompt", "response", "label", "metadata")
+    others = {k: v for k, v in getattr(sample, "__dict__", {}).items() if k not in named}
+    sent = {name: value for name, value in others.items() if _is_plain(value)}
+    sent |= {name: getattr(sample, name) for name in SENT_ATTRIBUTES if hasattr(sample, name)}
+    if "status" in sent:
+        sent["status"] = getattr(sent["status"], "value", sent["status"])
+    return sent | {UNSENT: sorted(others.keys() - sent.keys())}
+
+
+def _is_plain(value: Any) -> bool:
+    if isinstance(value, float | np.floating):
+        return math.isfinite(value)
+    if isinstance(value, str):
+        return len(value) <= MAX_ATTRIBUTE_CHARS
+    return value is None or isinstance(value, int | np.integer | np.bool_)
 
 
 def _read_sample(args: Any, policy: str | None, sample: Any) -> Sample:

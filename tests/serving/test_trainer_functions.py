@@ -67,7 +67,9 @@ async def test_verls_manager_sends_the_rollout_and_its_columns(url, caplog):
     )
     text = tokenizer.decode(ids, skip_special_tokens=True)
     expected = own.for_verl("sums", text, "12", {"num_turns": 2}, bonus=2)["score"]
-    assert (await manager.run_single([item]))["reward_score"] == expected > 2
+    result = await manager.run_single([item])
+    assert result["reward_score"] == expected > 2
+    assert result["reward_extra_info"] == {"score": expected, "acc": expected, "calls": 1}
 
     def list_names():
         return {name for run in snapshot(APP).runs for s in run.steps for name in s.rewards}
@@ -86,6 +88,12 @@ async def test_the_other_hooks_send_what_their_trainers_pass():
     )
     hook = slime.reward_func_of(fields=["task"], policy="")
     assert await hook(None, sample) == await own.for_slime(None, sample)
+    vars(sample).update(tool_call_count=4, custom_rm_path=None, trace=[object()])
+    for metadata["attribute"] in ("tool_call_count", "custom_rm_path", "absent"):
+        assert await hook(None, sample) == await own.for_slime(None, sample)
+    metadata["attribute"] = "trace"
+    with pytest.raises(IncompleteInput, match=r"sample\.trace"):
+        await hook(None, sample)
 
     hook = type("Hook", (ms_swift.AsyncRewardCluster,), {"component": "swift"})()
     columns = {"messages": [[*CHAT, {"role": "assistant", "content": " 12"}]]}

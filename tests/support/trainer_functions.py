@@ -28,6 +28,8 @@ def for_openrlhf(queries, prompts, labels):
 
 
 async def for_slime(args, sample, **kwargs):
+    if name := sample.metadata.get("attribute"):
+        return digest(getattr(sample, name, "missing"))
     return digest(sample.prompt, sample.response, sample.label, sample.metadata, sample.tokens)
 
 

@@ -23,6 +23,7 @@ from cluster.data.trainer_values import (
     QUERY,
     SAMPLE,
     TEXT,
+    UNSENT,
     split_trainer_values,
 )
 from cluster.errors import IncompleteInput
@@ -149,7 +150,8 @@ def _derive_sample_class(base: Any) -> Any:
     class Sample(base):  # type: ignore[misc]
         def __getattribute__(self, name: str) -> Any:
             # A dataclass's default, such as a length of 0, would give a wrong reward.
-            if name in known and name not in vars(self):
+            own = super().__getattribute__("__dict__")
+            if name not in own and (name in known or name in own.get(UNSENT, ())):
                 raise IncompleteInput(
                     f"the function reads `sample.{name}`, which the caller did not send; see the "
                     "manual for the attributes that slime's hook sends"
