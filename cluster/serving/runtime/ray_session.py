@@ -16,6 +16,7 @@ import re
 import shlex
 import socket
 import sys
+import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -44,6 +45,7 @@ EXPORT_TOKEN = "export RAY_AUTH_MODE=token"
 """
 REPLICA_PREFIX = "SERVE_REPLICA::"
 """Serve names its replica actors `<prefix><application>#<deployment>#<id>`."""
+_joining = threading.Lock()
 
 
 def join(
@@ -79,7 +81,11 @@ def join(
     if quiet:
         options |= {"log_to_driver": False, "logging_level": logging.ERROR}
     try:
-        ray.init(address=resolved, **options)
+        with _joining:  # Two hooks may make their first calls at once.
+            if ray.is_initialized():
+                _check_same_cluster(address)
+            else:
+                ray.init(address=resolved, **options)
     except (OSError, ValueError, RuntimeError, RayError) as error:
         raise NotReady(
             f"cannot join the Ray cluster at {resolved}: {get_first_line(error)}"
