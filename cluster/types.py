@@ -374,6 +374,7 @@ class Component(Stored):
         revision: The revision of the weights, if a model produced the value. HTTP responses have no
             such field and include the revision in `source`.
         settings: The numerics mode, tokenization and reward head of that model; see `Score.origin`.
+            For a function, the digest of its code.
     """
 
     value: float | None

@@ -114,6 +114,14 @@ class Components:
             inputs[source] = sorted({*inputs.get(source, ()), *pool.inputs})
         return inputs
 
+    def list_judge_failures(self) -> dict[str, str]:
+        """Return why each judge that retries its own requests does so, by its reward's name."""
+        return {
+            name: backend.last_failure
+            for name, backend in self._backends.items()
+            if self._n_calls[name] and isinstance(backend, Judge) and backend.last_failure
+        }
+
     def measure_progress(self) -> dict[str, tuple[float, bool]]:
         """Return the seconds since each component's last result, and whether it has work.
 

@@ -60,6 +60,11 @@ class Judge:
         self._is_external = backend is None
         self._backend = backend or ExternalBackend(config, self._renderer, count)
 
+    @property
+    def last_failure(self) -> str:
+        """Why the latest request to an external judge is being retried, or ""."""
+        return self._backend.last_failure if isinstance(self._backend, ExternalBackend) else ""
+
     async def score(
         self,
         responses: Sequence[Any],

@@ -218,10 +218,10 @@ class Rewards:
 
     async def progress(self) -> Stages:
         """Return when each reward last gave a result, and whether calls are waiting for it."""
-        stages = {}
+        stages, outages = {}, self._list_outages()
         for name, (idle_s, is_busy) in self._components.measure_progress().items():
             cause = f"samples are waiting for the reward {name!r}" if is_busy else ""
-            failure = self._budgets[name].last_failure
+            failure = outages.get(name)
             stages[name] = idle_s, describe_outage(name, failure) if failure else cause
         return stages
 
@@ -233,9 +233,15 @@ class Rewards:
             {name: pool.digest for name, pool in pools.items()},
             await asyncio.to_thread(list_edited, files),
             self._load_error,
-            {name: each.last_failure for name, each in self._budgets.items() if each.last_failure},
+            self._list_outages(),
         )
         return asdict(state)
+
+    def _list_outages(self) -> dict[str, str]:
+        retried = {
+            name: one.last_failure for name, one in self._budgets.items() if one.last_failure
+        }
+        return self._components.list_judge_failures() | retried
 
     async def function_inputs(self) -> dict[str, list[str]]:
         """Return which of a trainer's values each function needs, by its component's `source`."""

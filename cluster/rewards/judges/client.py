@@ -109,6 +109,8 @@ class JudgeClient:
         self._paused_until = self._last_success = self._no_retries_until = -math.inf
         self._outage: tuple[float, RewardError] | None = None
         """The last outage as (time, error). Requests queued up to that time get the error."""
+        self.last_failure = ""
+        """Why the latest attempt is being retried, or "" if the server has answered since."""
 
     @asynccontextmanager
     async def acquire_slot(self) -> AsyncIterator[None]:
@@ -146,7 +148,7 @@ class JudgeClient:
             except (aiohttp.ClientError, OSError) as error:
                 cause = type(error).__name__
             else:
-                status = _get_effective_status(status, body)
+                status, self.last_failure = _get_effective_status(status, body), ""
                 if status == 200:
                     return self._parse_completion(body, prompt)
                 if "max_tokens" in request and re.search(r"(?i)use\W+max_completion_tokens", body):
@@ -162,6 +164,7 @@ class JudgeClient:
                 resume_at = time.monotonic() + _parse_retry_after(headers)
                 self._paused_until = max(self._paused_until, resume_at)
                 cause = f"status {status}: {self._quote(body)}"
+            self.last_failure = f"{self.name} gave no completion ({cause.partition(':')[0]})"
             now, pause = time.monotonic(), backoff * random.uniform(0.5, 1.0)
             if now < self._no_retries_until or max(now + pause, self._paused_until) >= deadline:
                 raise self._give_up(cause, deadline)

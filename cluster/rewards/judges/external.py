@@ -46,6 +46,11 @@ class ExternalBackend:
         self._last_judged: Prompt | None = None
         self._label_tokens = LabelTokens(config, count)
 
+    @property
+    def last_failure(self) -> str:
+        """Why the latest request is being retried, or ""."""
+        return self._client.last_failure
+
     async def check(self) -> None:
         """Raise ConfigError if the server is up and writes a numeric label as several tokens."""
         if self._config.logprobs:
