@@ -58,8 +58,7 @@ def test_the_config_with_simulated_gpus_passes_the_check(tmp_path):
 
 
 def test_the_readmes_rewards_pass_the_check_and_style_cannot_outweigh_correctness(tmp_path):
-    (own := tmp_path / "own.py").write_text("def compute_score(solution_str, ground_truth): ...")
-    config = block("../../README.md", "applications:").replace("/data/my_reward.py", str(own))
+    config = block("../../README.md", "applications:")
     config += indent(block("../../README.md", "judge:"), " " * 8)
     (path := tmp_path / "config.yaml").write_text(config)
     run(f"reward-cluster serve {path} --check")

@@ -27,11 +27,7 @@ PPO = [
     f"{POLICY}.actor.ppo_mini_batch_size={BATCH_SIZE}",
     "trainer.critic_warmup=2",
 ]
-GRPO = [
-    "reward.reward_manager.source=importlib",
-    "reward.reward_manager.module.path=pkg://cluster.integrations.verl",
-    "reward.reward_manager.name=RewardManager",
-    "+reward.reward_kwargs.failed=-5.0",
+PLAIN_GRPO = [
     "algorithm.adv_estimator=grpo",
     f"data.train_batch_size={BATCH_SIZE // 4}",
     f"{POLICY}.actor.ppo_mini_batch_size={BATCH_SIZE // 4}",
@@ -40,6 +36,13 @@ GRPO = [
     f"{POLICY}.rollout.name=vllm",
     f"{POLICY}.rollout.tensor_model_parallel_size=1",
     "trainer.logger=[console]",
+]
+GRPO = [
+    "reward.reward_manager.source=importlib",
+    "reward.reward_manager.module.path=pkg://cluster.integrations.verl",
+    "reward.reward_manager.name=RewardManager",
+    "+reward.reward_kwargs.failed=-5.0",
+    *PLAIN_GRPO,
 ]
 VERL_IMPORTS = "verl.trainer.ppo.v1"
 VERL_ON_CPU = [
@@ -160,7 +163,8 @@ class Run:
         assert count(train) == dict.fromkeys(range(1, self.steps + 1), batch_size)
         assert count(validation) == dict.fromkeys(validated, n_validation)
         rows = [row for step in (*train.values(), *validation.values()) for row in step]
-        errors = [abs(row["score"] - score(row)) for row in rows]
+        # In verl's validation, a function's `score` hides the total, which is also in `reward`.
+        errors = [abs(row.get("reward", row["score"]) - score(row)) for row in rows]
         assert [row for row, error in zip(rows, errors, strict=True) if not error <= 1e-4] == []
         print(f"{self.folder.name}: {len(rows)} rewards agree within {max(errors):.1e}")
 

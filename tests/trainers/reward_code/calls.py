@@ -54,7 +54,7 @@ def call_openrlhf(
 
 
 def call_slime(
-    rollouts: Sequence[Rollout], tokenizer: Any, work: Path, **flags: str
+    rollouts: Sequence[Rollout], tokenizer: Any, work: Path, label: str | None = None, **flags: str
 ) -> list[float]:
     from slime.rollout import rm_hub
     from slime.utils.data import Dataset
@@ -63,7 +63,7 @@ def call_slime(
     file.write_text("".join(json.dumps({"text": each.prompt}) + "\n" for each in rollouts))
     samples = Dataset(str(file), tokenizer, None, None, apply_chat_template=True).samples
     for sample, rollout in zip(samples, rollouts, strict=True):
-        sample.response = tokenizer.decode(rollout.ids)
+        sample.response, sample.label = tokenizer.decode(rollout.ids), label
     args = SimpleNamespace(
         **{"custom_rm_path": None, "hf_checkpoint": tokenizer.name_or_path} | flags
     )

@@ -19,6 +19,7 @@ CASES = {
     ("verl", "tools"): tool_rollouts.run_verl_tools,
     ("openrlhf", "documented"): documented.run_openrlhf,
     ("openrlhf", "sampled"): sampled.run_openrlhf,
+    ("trl", "documented"): documented.run_trl,
     ("trl", "sampled"): sampled.run_trl,
     ("swift", "documented"): documented.run_ms_swift,
     ("llamafactory", "documented"): documented.run_llama_factory,

@@ -4,7 +4,8 @@ Only the policy's name and the service's host are replaced in a block. Fixed res
 the GPU generator.
 
 Each function yields a name, the rewards, and the configuration's `failed`. If that is not None, the
-last response is too long to be scored.
+last response is too long to be scored. A recipe that keeps the trainer's own reward yields what it
+adds to a run without the service.
 """
 
 import asyncio
@@ -18,6 +19,7 @@ import tomllib
 import typing
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -28,6 +30,7 @@ import ray
 import torch
 import typing_extensions
 import yaml
+from support import trainer_functions
 from trainers.reward_code import calls
 from transformers import modeling_utils  # noqa: F401  # before `stub` misleads it
 
@@ -35,7 +38,7 @@ PAGE = Path(__file__).resolve().parents[3] / "ops/docs/trainers.md"
 PROMPT = [{"role": "user", "content": "What is 7 + 5?"}]
 RESPONSES = ["7 + 5 = 12", "Bananas.", "It is 13, I think."]
 WITH_LONG = [*RESPONSES, "word " * 9000 + "end"]
-FAILED = -5.0
+FAILED, FAILED_SHARE = -5.0, -0.2
 Results = Iterator[tuple[str, list[float], float | None]]
 
 
@@ -71,10 +74,17 @@ def build_rollouts(policy: Any, texts: list[str]) -> list[calls.Rollout]:
     return [calls.Rollout(PROMPT, each) for each in ids]
 
 
+def subtract(totals: list[float], own: list[float]) -> list[float]:
+    assert len(set(own)) > 1
+    return [total - each for total, each in zip(totals, own, strict=True)]
+
+
 def run_verl(policy: Any) -> Results:
-    manager, function = (
-        [word for word in read_arguments(block) if "=" in word]
-        for block in read_blocks("verl", policy)
+    from verl.experimental.reward_loop.reward_manager.registry import REWARD_MANAGER
+
+    first, own_class, *others = read_blocks("verl", policy)
+    added, manager, function = (
+        [word for word in read_arguments(block) if "=" in word] for block in (first, *others)
     )
     turns = [each.ids for each in build_rollouts(policy, WITH_LONG)]
     common = ["data.max_response_length=16384", "reward.num_workers=1"]
@@ -85,32 +95,80 @@ def run_verl(policy: Any) -> Results:
             choice = [f"reward.reward_manager.name={each}"]
             cases[each] = [*function, *choice, f"reward.custom_reward_function.name={name}"]
     join_ray()  # The manager `remote` starts actors.
-    for case, overrides in cases.items():
+
+    def run(*overrides: str) -> list[float]:
         prompts, settings = [PROMPT] * len(turns), [*common, *overrides]
-        rewards = calls.run_verl(
-            prompts, turns, policy.name_or_path, Path(), settings, recipe=False
-        )
-        yield case, rewards, FAILED
+        return calls.run_verl(prompts, turns, policy.name_or_path, Path(), settings, recipe=False)
+
+    for case, overrides in cases.items():
+        yield case, run(*overrides), FAILED
+    usual = [
+        f"reward.custom_reward_function.path={trainer_functions.__file__}",
+        "reward.custom_reward_function.name=for_verl",
+        "+reward.reward_kwargs.max_resp_len=10000",
+        "+reward.reward_kwargs.overlong_buffer_cfg={enable:true,len:2000,penalty_factor:1,log:true}",
+        f"+reward.reward_kwargs.failed={FAILED_SHARE}",
+    ]
+    for name in REWARD_MANAGER:
+        script = [*usual, f"reward.reward_manager.name={name}"]
+        yield f"{name} plus", subtract(run(*script, *added), run(*script)), FAILED_SHARE
+    Path("own.py").write_text(own_class)
+    choice = ["source=importlib", "module.path=own.py", "name=MyManager"]
+    totals = run(*usual, *(f"reward.reward_manager.{each}" for each in choice))
+    yield "own class", subtract(totals, run(*usual)), FAILED_SHARE
+
+
+def run_trl(policy: Any) -> Results:
+    from datasets import Dataset
+    from trl import GRPOConfig, GRPOTrainer
+
+    def my_reward(completions: Any, **_: Any) -> list[float]:
+        return [float("12" in each[0]["content"]) for each in completions]
+
+    [source] = read_blocks("TRL", policy)
+    rows, config = [{"prompt": PROMPT}] * len(WITH_LONG), GRPOConfig(use_cpu=True, bf16=False)
+    names = {"GRPOTrainer": partial(GRPOTrainer, args=config), "my_reward": my_reward}
+    names |= {"policy": policy.name_or_path, "prompts": Dataset.from_list(rows)}
+    exec(source, names)
+    trainer, ids = names["trainer"], [each.ids for each in build_rollouts(policy, WITH_LONG)]
+    completions = [[{"role": "assistant", "content": text}] for text in WITH_LONG]
+    columns = trainer._calculate_rewards(rows, [PROMPT] * len(rows), completions, ids)
+    totals = (columns @ trainer.reward_weights).tolist()
+    yield "two functions", subtract(totals, my_reward(completions)), FAILED_SHARE
 
 
 def run_openrlhf(policy: Any) -> Results:
     [source] = read_blocks("OpenRLHF", policy)
     file = read_flags(source)["reward.remote_url"]
     Path(file).write_text(source)
-    rollouts = build_rollouts(policy, WITH_LONG)
-    yield file, calls.call_openrlhf(rollouts, policy, file, True, 16384), FAILED
+    own = "from support.trainer_functions import for_openrlhf as reward_func"
+    Path("my_reward.py").write_text(own)
+    Path("alone.py").write_text(f"{source}\nreward_func = service")
+    sys.path.append(str(Path.cwd()))
+
+    def run(file: str) -> list[float]:
+        return calls.call_openrlhf(build_rollouts(policy, WITH_LONG), policy, file, True, 16384)
+
+    yield file, subtract(run(file), run("my_reward.py")), FAILED_SHARE
+    yield "alone", run("alone.py"), FAILED_SHARE
 
 
 def run_slime(policy: Any) -> Results:
-    command, source = read_blocks("slime", policy)
+    source, command = read_blocks("slime", policy)
     rollouts = build_rollouts(policy, RESPONSES)
     yield "hook", calls.call_slime(rollouts, policy, Path(), **read_flags(command)), None
     remote = read_flags(read_row("slime"))
     yield "remote_rm", calls.call_slime(rollouts, policy, Path(), **remote), None
-    Path("own.py").write_text(source)
+    Path("reward.py").write_text(source)
     sys.path.append(str(Path.cwd()))
-    rollouts, flags = build_rollouts(policy, WITH_LONG), {"custom_rm_path": "own.reward_func"}
-    yield "own module", calls.call_slime(rollouts, policy, Path(), **flags), FAILED
+    run = partial(calls.call_slime, build_rollouts(policy, WITH_LONG), policy, Path(), label="5")
+    f1, added = {"rm_type": "f1", "reward_key": None}, read_flags(source)
+    yield "sum", subtract(run(**f1, **added), run(**f1)), FAILED_SHARE
+    dapo = {"rm_type": "dapo", "reward_key": "score"}
+    totals, own = run(**dapo, **added), run(**dapo)
+    shares = [a.pop("score") - b.pop("score") for a, b in zip(totals, own, strict=True)]
+    assert totals == own
+    yield "sum under a key", shares, FAILED_SHARE
 
 
 def run_ms_swift(policy: Any) -> Results:
@@ -123,10 +181,11 @@ def run_ms_swift(policy: Any) -> Results:
     flags = read_flags(command)
     Path(flags["external_plugins"]).write_text(source)
     import_external_file(flags["external_plugins"])
-    function = orms[flags["reward_funcs"]](args=None)
+    names = read_arguments(command.partition("--reward_funcs")[2])
+    functions = [orms[name](args=None) for name in names]
     samples = [GRPOSample([*PROMPT, {"role": "assistant", "content": t}]) for t in RESPONSES]
-    rewards = compute_rewards_per_func(samples, [function], [None], torch.device("cpu"))
-    yield "plugin", rewards[:, 0].tolist(), None
+    rewards = compute_rewards_per_func(samples, functions, [None] * 2, torch.device("cpu"))
+    yield "plugin", rewards[:, 1].tolist(), None
 
 
 def run_verifiers(policy: Any) -> Results:

@@ -44,7 +44,7 @@ def dump_completions(folder):
         )
         if metric in entry:
             rewards = table["RewardCluster"]
-            assert fmean(rewards) == pytest.approx(entry[metric], abs=1e-4)
+            assert fmean(rewards) + fmean(table["Format"]) == pytest.approx(entry[metric], abs=1e-4)
             questions = (re.search(r"(?s)user\n(.*?)<\|im_end\|>", p)[1] for p in table["prompt"])
             prompts = map(format_prompt, questions)
             dump(folder / kind, table["step"][0], prompts, table["completion"], rewards)

@@ -1,4 +1,4 @@
-"""The short job that CI runs: GRPO over HTTP, with a flaky reward, `failed` and sleep."""
+"""A short job with `RewardManager`: GRPO over HTTP, with a flaky reward, `failed` and sleep."""
 
 import os
 import re
