@@ -12,7 +12,7 @@ from support.serving import deployed, until
 from cluster import HttpClient, rewards_of
 from cluster.serving.status.status import snapshot
 
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.ray, pytest.mark.core]
 ROOT = Path(__file__).parents[2]
 PAGES = ("README.md", "ops/docs/rewards.md", "ops/docs/trainers.md")
 TOO_LONG = (400, {"error": {"message": "This model's maximum context length is 4096 tokens"}}, {})
@@ -51,7 +51,7 @@ def score(ray_cluster, configure, http_port, judge):
 def test_an_overlong_correct_answer_beats_every_wrong_one(score):
     quality, *others = list_examples("quality")
     assert others == [quality] * 3
-    thought = "<think>" + "Let me check. " * 3000 + "</think>"
+    thought = "<think>Hm.</think>" + "Let me check. " * 3000
     assert score(rf"{thought} \boxed{{12}}") == pytest.approx(1 - 0.2 + 0.02)
     assert score(r"<think>Hm.</think> \boxed{13}") <= 0.2 + 0.2
 
