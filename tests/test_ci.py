@@ -1,11 +1,13 @@
 """`.ci/run` runs every chosen stage and fails if one does. Stand-ins replace the stages."""
 
 import os
+import re
 import shutil
 import sys
 from pathlib import Path
 
 import pytest
+import yaml
 from support.serve_command import run
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -19,8 +21,12 @@ SCRIPTS = (
     "../.ci/install-tools",
     "../.venv/bin/python",
 )
-STAGES = ("setup", "lint", "types", "trainers", "gpu", "oldest", "avx2", "tests")
-PASSED = dict.fromkeys(STAGES, "passed")
+PASSED = dict.fromkeys(("setup", "lint", "types", "tests", "trainers", "core"), "passed")
+FULL = dict.fromkeys(
+    ("setup", "service", "verl", "engine", "training", "gpu", "oldest", "avx2"), "passed"
+)
+WORKFLOW = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
+ON_GITHUB = " ".join(WORKFLOW["jobs"]["check"]["strategy"]["matrix"]["stages"]).split()
 RELEASE = {f"release-{name}": "passed" for name in ("trainers", "previous", "upgrade", "newest")}
 
 
@@ -46,7 +52,8 @@ def run_ci(tmp_path):
     [
         (["oldest"], "nothing", {"setup": "passed", "oldest": "passed", "all": "passed"}),
         ([], "ops/test --lint", PASSED | {"lint": "FAILED", "all": "FAILED"}),
-        ([], "ops/emulated-gpu", PASSED | {"gpu": "FAILED", "all": "FAILED"}),
+        (["full"], "ops/emulated-gpu", FULL | {"gpu": "FAILED", "all": "FAILED"}),
+        (ON_GITHUB, "nothing", PASSED | FULL | {"all": "passed"}),
         (
             ["release"],
             "ops/test-previous",
@@ -61,7 +68,27 @@ def test_only_a_failed_setup_stops_other_stages(run_ci, tmp_path, stages, failin
     summary = (tmp_path / "out/ci/summary.txt").read_text().splitlines()
     assert dict(line.split()[:2] for line in summary) == expected
     assert process.returncode == ("FAILED" in expected.values())
-    assert ("[tests] ops/test --all" in process.stdout) == ("tests" in expected)
+    assert ("[tests] ops/test \n" in process.stdout) == ("tests" in expected)
+
+
+@pytest.mark.slow
+def test_every_test_runs_in_one_stage(run_ci, tmp_path):
+    shutil.copy(ROOT / "ops/test", tmp_path / "ops/test")
+    plain = f"PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {sys.executable} -m pytest -p xdist.plugin"
+    (runner := tmp_path / ".venv/bin/pytest").write_text(f'{plain} "$@" -n 0 -v')
+    runner.chmod(0o755)
+    kinds = ["quick", "core", "slow", "slow core", "slow smoke", "slow core smoke"]
+    source = "import pytest\n" + "".join(
+        "".join(f"@pytest.mark.{mark}\n" for mark in kind.split()) + f"def test_{i}(): pass\n"
+        for i, kind in enumerate(kinds)
+    )
+    files = ["engine/test_a.py", "rlhf/test_b.py", "new/test_c.py", "test_tutorial.py"]
+    for file in files:
+        (path := tmp_path / "tests" / file).parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(source)
+    output = run_ci(["tests", "core", "service", "engine", "training"]).stdout
+    passed = re.findall(r"(\S+::\S+) PASSED", output)
+    assert len(passed) == len(set(passed)) == len(files) * len(kinds)
 
 
 def test_an_unknown_stage_is_rejected(run_ci):

@@ -19,7 +19,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [lint types, trainers, gpu, oldest avx2, tests]
+        # The first is plain .ci/run, and the others are the stages of `full`.
+        stages: [merge, service, verl training, engine avx2, gpu oldest]
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:

@@ -90,6 +90,7 @@ def test_serve_prints_progress_and_writes_the_rest_to_a_file(service):
     assert "Loaded tiny in " in Path(path).read_text()
 
 
+@pytest.mark.core
 def test_a_local_service_listens_on_loopback_only_and_has_no_usage_collector(service):
     """Ray's dashboard process is the one that queries the cloud metadata endpoints."""
     hosts, programs = set(), set()
@@ -111,6 +112,7 @@ def test_a_ray_version_mismatch_names_the_versions_and_the_http_url(service, env
     assert re.search(f"NotReady.*{versions}.*REWARD_CLUSTER_URL={service.url}", output)
 
 
+@pytest.mark.core
 def test_the_script_of_the_readme_and_the_example_trainers_get_rewards(service, env, tmp_path):
     (readme := tmp_path / "readme.py").write_text(code_block("README.md", "= connect()"))
     trainers = [ROOT / f"ops/examples/{kind}_trainer.py" for kind in ("ppo", "async")]
@@ -122,6 +124,7 @@ def test_the_script_of_the_readme_and_the_example_trainers_get_rewards(service, 
 
 
 @pytest.mark.parametrize("page", ["README.md", "ops/docs/index.md", "ops/docs/clients.md"])
+@pytest.mark.core
 def test_a_documented_request_gets_the_documented_response(service, page):
     text = code_block(page, "curl -s localhost:8000/v1/score -H")
     [body] = shlex.split(re.search(r"curl -s .*? -d ('.*?')", text, re.S)[1])

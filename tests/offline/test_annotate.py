@@ -85,6 +85,7 @@ def test_rows_keep_their_order_and_match_the_engine(ray_cluster, annotate, small
 
 
 @pytest.mark.ray
+@pytest.mark.core
 def test_a_run_resumes_from_its_complete_shards_with_identical_output(
     local_workers, annotate, smallest_checkpoint
 ):
@@ -187,6 +188,7 @@ def test_strict_stops_at_the_first_invalid_row_and_cleans_up(local_workers, anno
 
 @pytest.mark.ray
 @pytest.mark.parametrize("n_deaths", [3, 4])
+@pytest.mark.core
 def test_a_block_outlasts_three_dead_workers_and_finished_rows_are_kept(
     ray_cluster, tmp_path, monkeypatch, n_deaths
 ):

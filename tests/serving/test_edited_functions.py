@@ -85,6 +85,7 @@ def service(ray_cluster, http_port, byte_tokenizer, tmp_path_factory):
         serve.delete(APP)
 
 
+@pytest.mark.core
 def test_only_serve_takes_an_edit(service, caplog):
     models, before = list_replicas("Replica"), service.list_rewards()
     assert "SyntaxError" in service.serve("(", status=2)

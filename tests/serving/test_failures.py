@@ -22,7 +22,7 @@ from cluster.serving.replica.backends import SleepBackend, fake_reward
 from cluster.serving.runtime import ray_session
 from cluster.serving.status.status import snapshot
 
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.ray, pytest.mark.core]
 ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
 APP = "failures"

@@ -157,6 +157,7 @@ def prompt_counts():
     return [sum(getattr(each, name) for each in stats) for name in ("hits", "misses")]
 
 
+@pytest.mark.core
 def test_idle_replicas_compute_each_prompt_once_with_identical_scores(client):
     prompts = [f"Tell me about the number {i}." for i in range(3)]
     chats = [(prompt, answer) for answer in ("Odd.", "Even.", "No.") for prompt in prompts]
@@ -175,6 +176,7 @@ def test_weights_that_cannot_be_loaded_leave_the_old_ones_serving(client):
     assert {model.load_error for model in snapshot(APP).models} == {None}
 
 
+@pytest.mark.core
 def test_a_rolling_update_drops_no_request_and_no_call_mixes_models(client, tmp_path):
     """The tokenizer and the cached results follow the weights, also in a rollback."""
     other = other_template(locate("tiny"), tmp_path / "other")

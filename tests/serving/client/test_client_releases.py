@@ -15,7 +15,7 @@ from cluster.errors import ConfigError, InvalidInput
 from cluster.serving import wire
 from cluster.serving.status.status import snapshot
 
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.ray, pytest.mark.core]
 
 ROOT = Path(__file__).parents[3]
 RELEASES = ["2a81930", "fffa6e9", "4734fb2", "6470f96e", "c4804704", "550a0b4a", "d25818aa"]

@@ -52,6 +52,7 @@ def run_serve(ray_cluster, http_port, tmp_path, monkeypatch):
 
 
 @pytest.mark.ray
+@pytest.mark.core
 def test_a_redeploy_keeps_keys_recording_and_weights_unless_it_replaces_them(
     run_serve, http_port, smallest_checkpoint, tmp_path, monkeypatch
 ):

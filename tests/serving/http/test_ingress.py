@@ -24,7 +24,7 @@ from cluster.serving.status.snapshots import throughput
 from cluster.serving.status.status import snapshot
 from cluster.serving.telemetry.metric_definitions import ALL, RETRIES
 
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.ray, pytest.mark.core]
 INGRESS = ("Ingress", "plain")
 
 
