@@ -21,7 +21,7 @@ from cluster.data.results import catch_invalid, valid_items, with_errors
 from cluster.data.sample import Sample
 from cluster.errors import ConfigError, RewardError
 from cluster.rewards.function_calls import prepare_response, score_groups, to_result
-from cluster.rewards.functions.sources import Sources
+from cluster.rewards.functions.sources import Sources, list_edited
 from cluster.rewards.groups import compare_lengths, form_groups
 from cluster.rewards.judge import Backend, Judge
 from cluster.rewards.judges.client import RecordUsage
@@ -86,15 +86,22 @@ class Components:
             self._sources[name] = describe_source(config)
             if not config.call:
                 self._backends[name] = self._create_backend(name, config)
+        self.functions: Mapping[str, WorkerPool] = {}
         self.use_functions(self.load_functions(code))
 
     def load_functions(self, code: Mapping[str, Sources] | None = None) -> dict[str, WorkerPool]:
-        """Start new processes for the functions, from `code` or from disk. Raises ConfigError."""
-        return {
-            name: self._start_workers(name, (code or {}).get(name))
-            for name in self._sources
-            if self._plan.rewards[name].call
-        }
+        """Return each function's processes for `code`, or else for the files on disk.
+
+        An unchanged function keeps its processes, and thus its state. Raises ConfigError.
+        """
+
+        def load(name: str) -> WorkerPool:
+            pool, sources = self.functions.get(name), (code or {}).get(name)
+            if pool and (pool.sources == sources if sources else not list_edited(pool.sources)):
+                return pool
+            return self._start_workers(name, sources)
+
+        return {name: load(name) for name in self._sources if self._plan.rewards[name].call}
 
     def use_functions(self, pools: Mapping[str, WorkerPool]) -> None:
         """Score later calls with `pools`. Earlier pools end once their calls have returned."""

@@ -22,10 +22,10 @@ import time, eager
     return {} + eager.X + lazy.read()
 """
 LAZY = """
-from importlib import import_module
 def read():
     from .deep.constant import X
-    return X + import_module("tools.graders." + "math").X
+    import tools.graders.math
+    return X + tools.graders.math.X
 """
 
 
@@ -108,10 +108,27 @@ def f(response):
     assert await score(start(tmp_path), "X = 1", "X = 2") == [1, 2]
 
 
+async def test_a_program_that_a_subprocess_writes_is_not_pinned(tmp_path):
+    code = """
+import importlib.util, pathlib, subprocess
+def f(response):
+    file = pathlib.Path(__file__).with_name("solution.py")
+    subprocess.run(["tee", file], input=response.encode())
+    spec = importlib.util.spec_from_file_location("solution", file)
+    spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
+    return module.X
+"""
+    write(tmp_path, {"reward.py": code, "solution.py": "X = 0"})
+    assert await score(start(tmp_path), "X = 1", "X = 2") == [1, 2]
+
+
 @pytest.mark.parametrize("prefix", ["", "async "])
 async def test_replaced_processes_end(tmp_path, prefix):
     write(tmp_path, {"reward.py": f"import os\n{prefix}def f(response): return os.getpid()"})
     [pid] = await score(components := start(tmp_path), "a")
+    components.use_functions(components.load_functions())
+    assert await score(components, "a") == [pid], "a function keeps its state until an edit"
+    write(tmp_path, {"reward.py": (tmp_path / "reward.py").read_text() + "  # edited"})
     components.use_functions(components.load_functions())
     assert await score(components, "a") != [pid]
     until(lambda: not psutil.pid_exists(int(pid)))

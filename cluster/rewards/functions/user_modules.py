@@ -16,7 +16,6 @@ MAX_SEARCHED_BYTES = 2 * 2**20
 _LIBRARY_ROOTS = (f"{Path(os.__file__).parent}/", f"{Path(__file__).parents[2]}/")
 _LIBRARY_FOLDER = re.compile(r"/((site|dist)-packages|(transformers|evaluate|datasets)_modules)/")
 """Installed packages, and the code that Hugging Face's libraries download."""
-_COMPUTED_IMPORT = re.compile(rb"\b(import_module|__import__|spec_from_file_location)\(")
 
 
 def is_user_file(path: str) -> bool:
@@ -60,16 +59,6 @@ def _list_candidates(folder: Path, source: bytes) -> Iterator[Path]:
             for parts in ([*package, alias.name] for alias in node.names):
                 base = folder.joinpath(*[".."] * (node.level - 1))
                 yield from _descend([base], parts) if node.level else _resolve(parts)
-    if _COMPUTED_IMPORT.search(source):  # Take its neighbours, and the subfolders that it names.
-        yield from sorted(folder.glob("*.py"))
-        texts = " ".join(
-            node.value
-            for node in nodes
-            if isinstance(node, ast.Constant) and isinstance(node.value, str)
-        )
-        for word in sorted(set(re.findall(r"\w+", texts))):
-            if os.path.isdir(folder / word):
-                yield from sorted((folder / word).glob("*.py"))
 
 
 def _resolve(parts: Sequence[str]) -> Iterator[Path]:
