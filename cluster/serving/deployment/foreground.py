@@ -49,7 +49,7 @@ from cluster.serving.deployment.terminal_log import hide_startup_lines, log_to_f
 from cluster.serving.deployment.upgrade import list_release_warnings
 from cluster.serving.http.proxy_errors import enable_proxy_errors
 from cluster.serving.runtime import ray_session
-from cluster.serving.runtime.ray_private import disable_auto_init, pause_routers, stop_routers
+from cluster.serving.runtime.ray_private import disable_auto_init
 from cluster.serving.runtime.registry import register_service
 from cluster.serving.runtime.versions import check_packages
 
@@ -123,7 +123,7 @@ def serve_until_signalled(
         wait_until_ready(schema)
         if not owns_ray:
             check_weights(schema, started + timeout_s)
-            check_functions(schema)
+            check_functions(schema, echo)
             for line in list_release_warnings(schema):
                 echo(line)
         for line in list_footprints(schema):
@@ -174,9 +174,7 @@ def _leave_ray() -> None:
     """Disconnect from Ray, hiding the traceback of Serve's interrupted long poll."""
     logging.getLogger("asyncio").addFilter(lambda line: "LongPollClient" not in line.getMessage())
     disable_auto_init()
-    stop_routers()
-    with pause_routers():
-        ray.shutdown()
+    ray_session.leave()
 
 
 @contextmanager

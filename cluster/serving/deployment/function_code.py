@@ -1,9 +1,9 @@
-"""Redeployed reward functions: each `serve` command loads their files again, and no model."""
+"""Redeployed reward functions: each `serve` command loads their edited files, and no model."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from ray.serve.schema import DeploymentSchema, ServeApplicationSchema, ServeDeploySchema
 
@@ -42,10 +42,15 @@ def with_deployment_time(schema: ServeDeploySchema) -> ServeDeploySchema:
     return schema
 
 
-def check_functions(schema: ServeDeploySchema) -> None:
+def check_functions(schema: ServeDeploySchema, echo: Callable[[str], None]) -> None:
     """Raise ConfigError if a running application has kept the earlier code of its functions."""
     for app in iter_function_apps(schema):
         state = RewardState.from_records(call_replicas(app.name, REWARDS, "reward_state"))
+        if not state.code:
+            echo(
+                f"WARNING: application {app.name!r} has not confirmed that it runs the current "
+                "code of its reward functions; `reward-cluster status` names outdated files."
+            )
         if state.load_error:
             raise ConfigError(
                 f"application {app.name!r} still runs the earlier code of its reward functions, "

@@ -9,6 +9,7 @@ dependencies.
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import platform
@@ -86,6 +87,8 @@ def join(
                 _check_same_cluster(address)
             else:
                 ray.init(address=resolved, **options)
+                if quiet:  # A trainer may still need Ray in its own exit handlers.
+                    atexit.register(_leave_at_exit)
     except (OSError, ValueError, RuntimeError, RayError) as error:
         raise NotReady(
             f"cannot join the Ray cluster at {resolved}: {get_first_line(error)}"
@@ -141,7 +144,15 @@ def _init_with_retry(**options: Any) -> Any:
 def leave() -> None:
     """Disconnect from Ray, and stop the cluster if this process started it."""
     ray_private.stop_routers()
-    ray.shutdown()
+    with ray_private.pause_routers():
+        ray.shutdown()
+
+
+def _leave_at_exit() -> None:
+    """Precede Ray's own handler, during which a Serve handle can end the process with status 1."""
+    if "ray.serve" in sys.modules:
+        ray_private.disable_auto_init()
+        leave()
 
 
 def require_app(app: str = APP) -> None:

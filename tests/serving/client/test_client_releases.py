@@ -35,7 +35,7 @@ calls = [
 print(json.dumps([[score.reward, score.revision, error.code] for score, error in calls]))
 """
 STATUS = """
-import sys, ray, cluster
+import os, sys, ray, cluster
 from click.testing import CliRunner
 from cluster.cli import main
 assert cluster.__file__.startswith(sys.argv[1])
@@ -45,6 +45,7 @@ for cluster.__version__ in (sys.argv[2], "another"):
     words = ["status", "--app", "plain", "--once", "--interval", "0.1"]
     done = CliRunner().invoke(main, words, catch_exceptions=False)
     assert "RUNNING" in done.output and "Replica" in done.output, done.output
+os._exit(0)  # In Ray's exit handler, the thread of Serve's handles can exit with status 1.
 """
 
 
