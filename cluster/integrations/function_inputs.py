@@ -67,7 +67,7 @@ class FunctionInputs:
             self._ask(0)
         n_asked, names = self._n_asked, self._names
         results = list(score(**_add_values(options, offers, names)))
-        if sources := self._find_doubtful(results):
+        if (sources := self._find_doubtful(results)) or self._may_hide_function(results):
             self._ask(n_asked, sources)
         needed = self._get_needed(sources)
         if needed is not None and needed <= names | {CONSIDERED}:
@@ -85,7 +85,7 @@ class FunctionInputs:
             await asyncio.to_thread(self._ask, 0)
         n_asked, names = self._n_asked, self._names
         results = await score(**_add_values(options, offers, names))
-        if sources := self._find_doubtful(results):
+        if (sources := self._find_doubtful(results)) or self._may_hide_function(results):
             await asyncio.to_thread(self._ask, n_asked, sources)
         needed = self._get_needed(sources)
         if needed is not None and needed <= names | {CONSIDERED}:
@@ -95,6 +95,11 @@ class FunctionInputs:
     def _get_needed(self, doubtful: Collection[str]) -> frozenset[str] | None:
         """Return the names to send, or None for all if the service did not say what it needs."""
         return None if doubtful and not self._has_answer else self._names
+
+    def _may_hide_function(self, results: Results) -> bool:
+        """Return whether a service that did not answer has now skipped some of its rewards."""
+        may_ask = not self._has_answer and self._n_asked == 1
+        return may_ask and any(isinstance(each, Score) and each.unrouted for each in results)
 
     def _find_doubtful(self, results: Results) -> set[str]:
         """Return the functions that may have started or changed since the service was asked."""

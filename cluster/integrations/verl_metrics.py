@@ -13,13 +13,10 @@ from functools import cache
 
 from cluster.data.trainer_values import ALL_COLUMNS, PROMPT, QUERY, TEXT
 from cluster.errors import RewardError
-from cluster.integrations.verl_settings import KEEP_VERLS_MANAGER
+from cluster.integrations.verl_settings import KEEP_VERLS_MANAGER, TOTAL_KEYS
 from cluster.types import Component, Score
 
 logger = logging.getLogger(__name__)
-
-RESERVED_KEYS = frozenset({"reward", "seq_reward", "seq_final_reward"})
-"""verl computes these itself. A function's number would be mixed into them."""
 
 
 class FunctionMetrics:
@@ -31,7 +28,7 @@ class FunctionMetrics:
     """
 
     def __init__(self, required: Collection[str] = (), are_fixed: bool = True) -> None:
-        self._required, self._are_fixed = frozenset(required) - RESERVED_KEYS, are_fixed
+        self._required, self._are_fixed = frozenset(required) - TOTAL_KEYS, are_fixed
         self._keys = dict.fromkeys(["acc", *sorted(self._required)])
 
     def add(
@@ -52,7 +49,7 @@ class FunctionMetrics:
         acc = 0.0 if has_failed else scores[0] if len(ran) == 1 else values["score"]
         numbers = {"acc": acc, **_merge_parts(ran)}
         for key in sorted(numbers.keys() - self._keys.keys() - values.keys()):
-            if self._are_fixed or key in RESERVED_KEYS:
+            if self._are_fixed or key in TOTAL_KEYS:
                 _warn_about_dropped(key)
             else:
                 self._keys[key] = None

@@ -79,6 +79,7 @@ class _Share(verl_manager.RewardManager):
     def _check_settings(self, config: Any) -> None:
         verl_settings.reject_own_hook(config)
         verl_settings.warn_if_ignored(config, [*map(_rename, ("score", *self._components))])
+        verl_settings.warn_about_filter(config)
         self._function = verl_settings.name_function(config)
 
     def _list_required_keys(self, config: Any) -> list[str]:

@@ -17,6 +17,8 @@ from cluster.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
+TOTAL_KEYS = frozenset({"reward", "seq_reward", "seq_final_reward"})
+"""The names under which verl itself stores the whole reward."""
 KEEP_VERLS_MANAGER = (
     "set reward.reward_manager.module.path=pkg://cluster.integrations.verl_plus with the name of "
     "verl's own manager, which adds the service's total to verl's reward"
@@ -33,8 +35,7 @@ def name_function(config: Any) -> str:
 
 def list_required_keys(config: Any) -> list[str]:
     """Return the keys of `reward_extra_info` that verl's algorithm reads."""
-    groups = get_field(config, "algorithm.filter_groups") or {}
-    metric = groups.get("metric") if groups.get("enable") else None
+    metric = _get_filter_metric(config)
     return [*_list_gdpo_keys(config), *([metric] if metric else [])]
 
 
@@ -58,6 +59,17 @@ def warn_if_ignored(config: Any, keys: Sequence[str]) -> None:
             "algorithm.gdpo_reward_keys (%s). Add %r to them, with a weight if you set "
             "gdpo_reward_weights.",
             *(", ".join(used), keys[0]),
+        )
+
+
+def warn_about_filter(config: Any) -> None:
+    """Warn if an added reward changes which groups verl drops."""
+    if (metric := _get_filter_metric(config)) in TOTAL_KEYS:
+        logger.warning(
+            "algorithm.filter_groups.metric=%s includes the service's reward, so verl will keep "
+            "groups whose answers are all right or all wrong. To drop them as before, set it to a "
+            "key of your own reward, such as acc.",
+            metric,
         )
 
 
@@ -100,6 +112,11 @@ def warn_if_counted_twice(function: str, source: str) -> None:
             "twice: remove it from the service's `rewards`.",
             *(function, source),
         )
+
+
+def _get_filter_metric(config: Any) -> str | None:
+    groups = get_field(config, "algorithm.filter_groups") or {}
+    return groups.get("metric") if groups.get("enable") else None
 
 
 def _list_gdpo_keys(config: Any) -> list[str]:

@@ -3,14 +3,15 @@
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import torch
 from support.http import FakeScorer, made_score
 from support.rollouts import make_tokenizer
 
-from cluster.errors import ConfigError, ScoringFailed, TooLong
+from cluster import HttpClient
+from cluster.errors import ConfigError, NotReady, ScoringFailed, TooLong
 from cluster.integrations import verl
 from cluster.integrations.verl_plus import add_service_reward
 from cluster.types import Component
@@ -110,6 +111,8 @@ def test_settings_that_drop_a_reward_are_named_at_start(cls, key, caplog):
     assert "never calls a reward manager" in caplog.text
     build(cls, {"reward_kwargs": {"overlong_buffer_cfg": {"enable": True}}})
     assert ("overlong_buffer_cfg" in caplog.text) == (cls is verl.RewardManager)
+    build(cls, algorithm={"filter_groups": {"enable": True, "metric": "reward"}})
+    assert ("all right or all wrong" in caplog.text) == (cls is Own)
 
 
 async def test_a_functions_numbers_reach_verl_under_their_names(list_keys):
@@ -132,6 +135,16 @@ async def test_the_older_trainer_gets_equal_keys_also_if_the_first_sample_fails(
         *((0, 0, 3), (0, 0, 3), (1, 3, 3), (5, 0, 3))
     ]
     assert "the number 'size'" in caplog.text
+
+
+async def test_acc_is_there_also_if_the_service_was_starting_when_asked(
+    list_keys, scorer, monkeypatch
+):
+    answers = Mock(side_effect=[NotReady("starting"), {SOURCE: ["@text"]}])
+    monkeypatch.setattr(HttpClient, "function_inputs", answers)
+    assert await list_keys(
+        build(verl.RewardManager), replace(made_score(5.0), unrouted=("own",))
+    ) == [{"score": 5, "acc": 5}]
 
 
 async def test_compute_score_passes_acc(list_keys, scorer):

@@ -64,6 +64,7 @@ def call_slime(
     samples = Dataset(str(file), tokenizer, None, None, apply_chat_template=True).samples
     for sample, rollout in zip(samples, rollouts, strict=True):
         sample.response, sample.label = tokenizer.decode(rollout.ids), label
+    samples[0].custom_rm_path = flags.get("custom_rm_path")  # as slime does in evaluation
     args = SimpleNamespace(
         **{"custom_rm_path": None, "hf_checkpoint": tokenizer.name_or_path} | flags
     )
