@@ -28,6 +28,7 @@ from cluster.types import Score
 
 logger = logging.getLogger(__name__)
 
+MAX_UNANSWERED = 3
 ASK_TIMEOUT_S = 30.0
 Offer = Mapping[str, Any]
 """A sample's values by name. A `partial` is called only if its value is needed."""
@@ -97,9 +98,11 @@ class FunctionInputs:
         return None if doubtful and not self._has_answer else self._names
 
     def _may_hide_function(self, results: Results) -> bool:
-        """Return whether a service that did not answer has now skipped some of its rewards."""
-        may_ask = not self._has_answer and self._n_asked == 1
-        return may_ask and any(isinstance(each, Score) and each.unrouted for each in results)
+        """Return whether a service that did not answer has now skipped a reward or a sample."""
+        may_ask = not self._has_answer and self._n_asked <= MAX_UNANSWERED
+        return may_ask and any(
+            each.unrouted if isinstance(each, Score) else not each.retryable for each in results
+        )
 
     def _find_doubtful(self, results: Results) -> set[str]:
         """Return the functions that may have started or changed since the service was asked."""

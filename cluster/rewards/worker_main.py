@@ -31,6 +31,7 @@ from cluster.errors import (
 from cluster.rewards.functions.binding import BoundFunction, bind_function
 from cluster.rewards.functions.outcomes import to_finite
 from cluster.rewards.functions.sources import PinnedImporter, Sources
+from cluster.rewards.functions.user_modules import is_user_file
 from cluster.rewards.result_pipe import send_result
 from cluster.rewards.rules import make_rule
 
@@ -103,7 +104,7 @@ def main(connection: Connection, parent: int) -> None:
     is_async = inspect.iscoroutinefunction(function)
     send((not is_async, inputs, importer.finish_loading()))
     if is_async:
-        _AsyncCalls(function, config.timeout_s, send).serve(connection)
+        _AsyncCalls(function, config.timeout_s, send, importer.begin_call).serve(connection)
         return
     while True:
         try:
@@ -111,6 +112,7 @@ def main(connection: Connection, parent: int) -> None:
         except EOFError:
             return
         for i, response in responses.items():
+            importer.begin_call()
             send((i, _call_function(function, response)))
 
 
@@ -129,7 +131,9 @@ class _AsyncCalls:
         function: Callable[[Response], Awaitable[Any]],
         timeout_s: float,
         send: Callable[[IndexedResult], None],
+        on_first_call: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_first_call = on_first_call
         self._function, self._timeout_s, self._send = function, timeout_s, send
         self._loop = asyncio.new_event_loop()
         self._loop.set_default_executor(ThreadPoolExecutor(MAX_BATCH))
@@ -154,6 +158,8 @@ class _AsyncCalls:
         self._loop.run_forever()
 
     def _apply(self, load_s: float, changes: Mapping[int, Response | None]) -> None:
+        if not self._tasks:
+            self._on_first_call()
         for i, response in changes.items():
             if response is not None:
                 self._tasks[i] = self._loop.create_task(self._call(i, response, load_s))
@@ -220,7 +226,8 @@ def _to_reward_error(error: BaseException) -> RewardError:
 
 def _describe_exception(error: BaseException) -> str:
     """Return the class, text and location of an exception on one line."""
-    frames = traceback.extract_tb(error.__traceback__)
+    stack = traceback.extract_tb(error.__traceback__)
+    frames = [each for each in stack if is_user_file(each.filename)] or stack
     where = f" ({frames[-1].filename}:{frames[-1].lineno})" if frames else ""
     return f"{type(error).__name__}: {error}"[:1000].replace("\n", " ") + where
 

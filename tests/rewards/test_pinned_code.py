@@ -1,5 +1,6 @@
 """All processes of a function run the code that the first one read."""
 
+import asyncio
 import os
 import py_compile
 
@@ -120,6 +121,26 @@ def f(response):
 """
     write(tmp_path, {"reward.py": code, "solution.py": "X = 0"})
     assert await score(start(tmp_path), "X = 1", "X = 2") == [1, 2]
+
+
+@pytest.mark.parametrize("prefix", ["", "async "])
+async def test_a_subprocess_unpins_only_what_changes_during_its_call(tmp_path, prefix):
+    code = f"""
+import importlib, pathlib, subprocess
+{prefix}def f(response):
+    file = pathlib.Path(__file__).with_name("solution.py")
+    subprocess.run(["tee", file], input=response.encode())
+    import solution
+    if importlib.reload(solution).X == 2:
+        from bonus import X
+        return X + solution.X
+    return solution.X
+"""
+    write(tmp_path, {"reward.py": code, "solution.py": "X = 0", "bonus.py": "X = 10"})
+    assert await score(components := start(tmp_path), "X = 1") == [1]
+    write(tmp_path, {"bonus.py": "X = 20"})
+    await asyncio.sleep(0.1)  # File times are coarse.
+    assert await score(components, "X = 2") == [12]
 
 
 @pytest.mark.parametrize("prefix", ["", "async "])

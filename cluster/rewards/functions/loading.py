@@ -39,6 +39,7 @@ def import_callable(call: str) -> Any:
             else "The module must be in the service's environment; check `runtime_env` and "
             "PYTHONPATH"
         )
+        remedy = "Correct that line" if isinstance(error, SyntaxError) else remedy
         raise ConfigError(
             f"the function {call!r} cannot be imported: {type(error).__name__}: {error}. {remedy}"
         ) from None

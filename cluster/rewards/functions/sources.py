@@ -7,10 +7,12 @@ misses an edit of the same size within one second.
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import spec_from_file_location
 from pathlib import Path
@@ -21,6 +23,9 @@ from cluster.rewards.functions.user_modules import add_lazy_imports, is_user_fil
 
 Sources = Mapping[str, bytes]
 """The contents of a function's files, by absolute path."""
+SPAWN_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.fork", "os.posix_spawn"})
+CLOCK_TICK_S = 0.02
+"""How far a file's time can lag behind the clock."""
 
 
 def digest_sources(sources: Sources) -> str:
@@ -61,6 +66,7 @@ class PinnedImporter:
         self._file = os.path.abspath(os.path.expanduser(self._module))
         self._generated: set[str] = set()
         self._started_at, self._has_warned = time.time(), False
+        self._spawned_at = math.inf
 
     def install(self) -> None:
         """Take over the imports of this process, for the rest of its life."""
@@ -87,6 +93,10 @@ class PinnedImporter:
         self.sources = {path: found[path] for path in found if path not in self._generated}
         return self.sources
 
+    def begin_call(self) -> None:
+        """Forget earlier child processes, so that an edit since is not taken for their output."""
+        self._spawned_at = math.inf
+
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: object = None
     ) -> ModuleSpec | None:
@@ -102,6 +112,9 @@ class PinnedImporter:
         return None
 
     def _read(self, path: str) -> bytes:
+        with suppress(OSError):  # A child process of this call may have written the file.
+            if self._spawned_at <= os.path.getctime(path) <= time.time():
+                self.sources.pop(path, None)
         if path in self.sources:
             return self.sources[path]
         source = Path(path).read_bytes()
@@ -120,6 +133,8 @@ class PinnedImporter:
 
     def _unpin_generated(self, event: str, args: tuple[Any, ...]) -> None:
         """Leave out the files that this process writes, such as a response's program."""
+        if event in SPAWN_EVENTS:
+            self._spawned_at = min(self._spawned_at, time.time() - CLOCK_TICK_S)
         if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR):
             file = str(args[0])
         elif event == "os.rename":

@@ -45,8 +45,9 @@ def with_deployment_time(schema: ServeDeploySchema) -> ServeDeploySchema:
 def check_functions(schema: ServeDeploySchema, echo: Callable[[str], None]) -> None:
     """Raise ConfigError if a running application has kept the earlier code of its functions."""
     for app in iter_function_apps(schema):
-        state = RewardState.from_records(call_replicas(app.name, REWARDS, "reward_state"))
-        if not state.code:
+        records = call_replicas(app.name, REWARDS, "reward_state")
+        state = RewardState.from_records(records)
+        if not (state.code and all(each and each.get("code") == state.code for each in records)):
             echo(
                 f"WARNING: application {app.name!r} has not confirmed that it runs the current "
                 "code of its reward functions; `reward-cluster status` names outdated files."
