@@ -11,7 +11,7 @@ from cluster.config import EngineConfig, HttpConfig
 from cluster.data.reward_log import get_reward_log
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import ScoringFailed
-from cluster.integrations import service
+from cluster.integrations import service, verl_metrics, verl_settings
 from cluster.serving.client import locate
 from cluster.serving.http.app import build_http_app
 from cluster.serving.replica.backends import fake_reward
@@ -66,5 +66,7 @@ def url(scorer, monkeypatch):
         monkeypatch.setenv("REWARD_CLUSTER_URL", f"http://{host}:{port}")
         service.hook_service.cache_clear()
         get_reward_log.cache_clear()
+        verl_metrics._warn_about_dropped.cache_clear()
+        verl_settings.warn_if_counted_twice.cache_clear()
         yield f"http://{host}:{port}"
     service.hook_service.cache_clear()

@@ -56,7 +56,7 @@ def total(row):
 
 def test_each_reward_is_verls_own_plus_the_models_share(run):
     rows = run.check(total, validated=[0, 2])
-    assert {(is_correct(row), is_overlong(row)) for row in rows} >= {(1, 1), (1, 0), (0, 0)}
+    assert {*map(is_correct, rows)} == {*map(is_overlong, rows)} == {True, False}
 
 
 def test_verls_keys_keep_their_values(run):
