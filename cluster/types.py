@@ -427,6 +427,7 @@ class Score(Stored):
         turn_rewards: The reward after each assistant turn, if the call set `per_turn`.
         encoder: The `ModelInfo.encoder` of the model that scored, or "" if it is not reported.
         head_settings: The `ModelInfo.head_settings` of the model that scored.
+        plan: For a composite reward, a hash of the service's `rewards` and `total` settings.
     """
 
     reward: float
@@ -448,6 +449,7 @@ class Score(Stored):
     turn_rewards: tuple[float, ...] = ()
     encoder: str = ""
     head_settings: str = ""
+    plan: str = field(default="", compare=False, repr=False)
 
     @property
     def origin(self) -> tuple[str, str, str]:

@@ -28,6 +28,7 @@ from cluster.integrations.call_merger import CallMerger
 from cluster.integrations.discovery import Discovery, is_app_served
 from cluster.integrations.function_inputs import FunctionInputs, ListOffers
 from cluster.integrations.loop_client import PerLoopClient, Results, get_default_adapter
+from cluster.integrations.origin_log import OriginLog
 from cluster.integrations.policy_text import (
     Sample,
     find_converter,
@@ -113,7 +114,7 @@ class HookService:
         self._policy = policy
         self.columns = RewardColumns()
         self._connecting = threading.Lock()
-        self._wait_log = WaitLog()
+        self._wait_log, self._origin_log = WaitLog(), OriginLog()
         self._discovery = Discovery(url, app, key)
         self._client: Client | None = None
         self.inputs = FunctionInputs(lambda: self._client)
@@ -151,6 +152,7 @@ class HookService:
             send = partial(score_samples, self._call, as_list(conversations), self.converter)
             results = self.inputs.score(send, offers, more) if offers else send(**more)
             self._wait_log.record(results)
+        self._origin_log.record(results)
         return results
 
     async def score_async(
@@ -166,6 +168,7 @@ class HookService:
                 self.inputs.score_async(send, offers, more) if offers else send(**more)
             )
             self._wait_log.record(results)
+        self._origin_log.record(results)
         return results
 
     def rewards(
@@ -227,12 +230,14 @@ class HookService:
             from cluster.serving.client.http_client import HttpClient
 
             client = HttpClient(url, key, patience_s=read_patience_s())
-            self._wait_log.set_service(f"at {client.url}", client)
+            self._origin_log.service = f"at {client.url}"
+            self._wait_log.set_service(self._origin_log.service, client)
             return client
         from cluster.serving.client.connect import RewardService
 
         service = RewardService(app, patience_s=read_patience_s())
-        self._wait_log.set_service(f"{app!r} on this Ray cluster", service)
+        self._origin_log.service = f"{app!r} on this Ray cluster"
+        self._wait_log.set_service(self._origin_log.service, service)
         return service
 
     def _connect_async(self) -> Callable[..., Awaitable[Results]]:

@@ -312,7 +312,7 @@ class RewardPlan:
                 "or limit their values with `clip`"
             )
             return error.made_of(used)
-        return replace(score, reward=total, components=used)
+        return replace(score, reward=total, components=used, plan=self.id)
 
     def _apply_substitute(self, name: str, component: Component) -> Component:
         if component.value is None and component_error(component).sample_fault:

@@ -222,6 +222,8 @@ class ScoreCall:
             return
         entries = body.get("results")
         results = parse_results(entries) if isinstance(entries, list) else []
+        if plan := body.get("reward_plan"):
+            results = [replace(r, plan=plan) if isinstance(r, Score) else r for r in results]
         if len(results) != len(indices):
             self._handle_rejection(response, error)
         elif self._resends_failed_items(results, body, response):
