@@ -9,6 +9,8 @@ from __future__ import annotations
 import io
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
@@ -29,6 +31,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "cluster.cli.gpu_check:gpu_check",
         "Test the engine on this machine's GPU and write a report.",
     ),
+    "run": ("cluster.cli.run:run", "Run a trainer with a reward service of its own."),
     "serve": ("cluster.cli.serve:serve", "Serve a reward model over HTTP and Ray."),
     "status": ("cluster.cli.running:status", "Show the status of a running service."),
     "sleep": ("cluster.cli.running:sleep", "Put a service to sleep to free its GPU memory."),
@@ -65,6 +68,8 @@ CLIENT_COMMANDS = frozenset(
 )
 """The commands that run with only the client installed, as long as they load no model."""
 SERVICE_PACKAGES = frozenset(("ray", "torch", "transformers"))
+ENVIRONMENT = "cluster.environment"
+"""The entry of click's `meta` with the variables that the program was started with."""
 
 
 class _FatalError(click.ClickException):
@@ -103,20 +108,27 @@ class LazyGroup(click.Group):
             formatter.write_dl([(name, text) for name, (_, text) in COMMANDS.items()])
 
     def invoke(self, ctx: click.Context) -> Any:
-        try:
+        with reported_errors():
             return super().invoke(ctx)
-        except RewardError as error:
-            code = f" [{error.code}]"  # A message that Serve relayed already ends with it.
-            raise _FatalError(str(error).removesuffix(code) + code) from error
-        except ImportError as error:
-            if not (is_client_only() or (error.name or "").partition(".")[0] in SERVICE_PACKAGES):
-                raise
-            raise _make_client_error(f"this command ({error})") from error
-        except OSError as error:  # For example, a full disk or a read-only directory.
-            raise _FatalError(
-                f"the command stopped on an operating system error: {error}. Files that were "
-                "already complete are intact; fix the cause and run the command again"
-            ) from error
+
+
+@contextmanager
+def reported_errors() -> Iterator[None]:
+    """Turn the errors that a user can mend into messages."""
+    try:
+        yield
+    except RewardError as error:
+        code = f" [{error.code}]"  # A message that Serve relayed already ends with it.
+        raise _FatalError(str(error).removesuffix(code) + code) from error
+    except ImportError as error:
+        if not (is_client_only() or (error.name or "").partition(".")[0] in SERVICE_PACKAGES):
+            raise
+        raise _make_client_error(f"this command ({error})") from error
+    except OSError as error:  # For example, a full disk or a read-only directory.
+        raise _FatalError(
+            f"the command stopped on an operating system error: {error}. Files that were "
+            "already complete are intact; fix the cause and run the command again"
+        ) from error
 
 
 @click.command(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
@@ -130,6 +142,7 @@ def main() -> None:
     from cluster.cli.messages import print_loading_progress
 
     click.get_current_context().with_resource(print_loading_progress())
+    click.get_current_context().meta[ENVIRONMENT] = dict(os.environ)
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Idle OpenMP threads must not spin.
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
         sys.stdout.reconfigure(encoding="utf-8")  # Output rows are UTF-8 in every locale.

@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -21,7 +22,7 @@ from cluster.cli.options import (
     engine_options_except,
 )
 from cluster.serving.names import APP
-from cluster.serving.running_service import open_service
+from cluster.serving.running_service import open_service, open_service_or_job
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -68,13 +69,19 @@ def service_options(command: F) -> F:
 def status(once: bool, as_json: bool, interval: float, **service: Any) -> None:
     """Show the runs, replicas, queue and throughput of a running service until interrupted.
 
+    It also finds the jobs of `reward-cluster run`. If there are several, it lists them.
+
     Exit status with --once: 0 if the application is running and all its components respond; 1 if
     not; 2 if there is neither a Ray cluster nor a service at the URL.
     """
     from cluster.serving.status.snapshots import throughput
     from cluster.serving.status.tables import render_status
 
-    read = open_service(**service).read_status
+    if service["app"] or service["url"]:
+        read = open_service(**service).read_status
+    else:
+        note = partial(echo, err=True)
+        read = open_service_or_job(service["address"], service["api_key"], note).read_status
     before = read()
     with _Screen(live=not (once or as_json)) as screen:
         while True:

@@ -13,39 +13,22 @@ from cluster.cli.config_flags import (
     NULL,
     SettingsCommand,
     ShortHelpCommand,
-    collect_settings,
-    setting_options,
 )
 from cluster.cli.dataset_check import check_dataset, dataset_field_option, dataset_option
 from cluster.cli.messages import echo, warn_default_model
 from cluster.cli.options import build_engine_config, engine_options
-from cluster.config import ClusterConfig, EngineConfig, split_revision
-from cluster.config.loader import config_fields, packaged
-
-ENGINE_FLAGS = {
-    f"engine.{field.key}": f"--{field.key.replace('_', '-')}"
-    for field in config_fields(EngineConfig)
-    if field.key not in ("model", "revision")
-}
-"""Aliases that let `serve` accept `--dtype` for `--engine.dtype`, as the other commands do."""
-
-
-COMMON_OPTIONS = (
-    *("revision", "host", "port", "address", "local", "check"),
-    *("api_keys", "num_replicas", "shared_gpus"),
-    *("engine__dtype", "engine__device", "engine__max_tokens"),
+from cluster.cli.service_options import (
+    COMMON_OPTIONS,
+    ServiceOptions,
+    model_options,
+    placement_options,
+    settings_options,
 )
 
 
 @click.command(cls=ShortHelpCommand, common=COMMON_OPTIONS)
-@click.argument("config", metavar="[MODEL|CONFIG]", required=False)
-@click.option(
-    "--model",
-    metavar="MODEL[@REVISION]",
-    help="Model to serve: a Hub name or a local folder. Overrides CONFIG's model and revision.",
-)
-@click.option("--revision", help="Hub commit, tag or branch of the model.")
-@click.option("--local", is_flag=True, help="Serve on this machine's CPU, without CONFIG.")
+@model_options
+@placement_options
 @click.option("--check", is_flag=True, help="Check the config and its rewards, then exit.")
 @dataset_option
 @dataset_field_option
@@ -64,18 +47,6 @@ COMMON_OPTIONS = (
     "ones replace them.",
 )
 @click.option(
-    "--num-replicas",
-    type=click.IntRange(min=1),
-    metavar="N",
-    show_default="as in CONFIG",
-    help="Fixed number of model replicas.",
-)
-@click.option(
-    "--shared-gpus",
-    metavar="GPU,...",
-    help="Run one replica on each of these GPUs of a trainer.",
-)
-@click.option(
     "--host",
     metavar="HOST",
     show_default="http_options.host in CONFIG, or 127.0.0.1",
@@ -88,20 +59,6 @@ COMMON_OPTIONS = (
     metavar="PORT",
     show_default="http_options.port in CONFIG, or 8000",
     help="HTTP port to listen on.",
-)
-@click.option(
-    "--address",
-    default=lambda: os.environ.get("RAY_ADDRESS", "local"),
-    show_default="$RAY_ADDRESS, or local",
-    help="Ray cluster to deploy to: `local` starts a new one that stops with this command, and "
-    "`auto` joins the one on this machine.",
-)
-@click.option(
-    "--timeout",
-    metavar="SECONDS",
-    default=1800.0,
-    show_default=True,
-    help="Time to wait for the service to start.",
 )
 @click.option(
     "--drain",
@@ -127,19 +84,13 @@ COMMON_OPTIONS = (
     help="Let other machines join a new Ray cluster and scrape its metrics. "
     "By default Ray listens on loopback only. The HTTP host is not affected.",
 )
-@setting_options(ClusterConfig, short=ENGINE_FLAGS)
+@settings_options
 def serve(
-    config: str | None,
-    model: str | None,
-    revision: str | None,
-    local: bool,
     check: bool,
     dataset: str | None,
     dataset_fields: tuple[str, ...],
     api_keys: tuple[str, ...],
     drop_keys: bool,
-    num_replicas: int | None,
-    shared_gpus: str | None,
     host: str | None,
     port: int | None,
     address: str,
@@ -153,7 +104,7 @@ def serve(
     """Serve a reward model over HTTP and Ray until interrupted.
 
     MODEL is a Hub name, optionally with @REVISION, or a folder. It is served on this machine, on
-    its GPUs if it has any. CONFIG is a Ray Serve YAML file.
+    its GPUs if it has any. CONFIG is a YAML file with `engine` and `rewards`, or Ray Serve's.
 
     The settings below override `args` in CONFIG (`reward-cluster config serve` prints a complete
     file). Replicas, GPUs and HTTP ports are set in Serve's sections of the file.
@@ -168,14 +119,7 @@ def serve(
 
     Exit status: 0 after a normal shutdown or a passed check; 2 if the service cannot start.
     """
-    file, model = _read_target(config, model)
-    if (local and file) or not (local or file or model):
-        raise click.UsageError(
-            "pass either CONFIG or --local, or only a model. CONFIG is a Ray Serve YAML file, and "
-            "--local serves on this machine's CPU"
-        )
-    if model and options["engine__model"]:
-        raise click.UsageError("--model and --engine.model are mutually exclusive; remove one")
+    service = ServiceOptions(**options)
     if (dataset is not None or dataset_fields) and not (check and dataset):
         raise click.UsageError("to check a dataset, pass both --check and --dataset IN")
     if non_blocking and address == "local":
@@ -189,11 +133,6 @@ def serve(
         )
     if allow_remote and address != "local":
         raise click.UsageError("--allow-remote applies only to a new Ray cluster; omit --address")
-    if shared_gpus is not None:
-        options["replica__shared_gpus"] = _parse_gpus(shared_gpus)
-    gpus = options["replica__shared_gpus"]
-    if gpus and local:
-        raise click.UsageError("--local serves on the CPU; omit it or --shared-gpus")
     if api_keys:
         from cluster.serving.http.api_keys import KEYS_VARIABLE
 
@@ -201,43 +140,19 @@ def serve(
             raise click.UsageError("--api-key takes one key, without commas; repeat it for several")
         os.environ[KEYS_VARIABLE] = ",".join(api_keys)
     if not check:
-        echo(f"Starting the service for {model or file or 'the built-in model'}.")
+        echo(f"Starting the service for {service}.")
     from cluster.serving.deployment.serve_config import (
-        LOCAL,
         find_admin_key_warnings,
-        find_revision_warnings,
         iter_reward_apps,
         list_hub_models,
-        load_config_file,
-        uses_default_model,
     )
 
-    on_gpu = not (file or local) and (bool(gpus) or _selects_gpu(options["engine__device"]))
-    path = file or (packaged("serve.yaml") if on_gpu else LOCAL)
-    checkpoint = {} if model is None else {"revision": None, **split_revision(model)}
-    if revision := revision or (model and options["engine__revision"]):
-        checkpoint["revision"] = revision
-    may_share = on_gpu or gpus or options["engine__max_memory_gib"]
-    if may_share and options["engine__gpu_memory_utilization"] is None:
-        options["engine__gpu_memory_utilization"] = NULL  # A trainer may share this machine's GPU.
-    if isinstance(folder := options["recording__folder"], str) and not folder.startswith("~"):
-        options["recording__folder"] = str(Path(folder).absolute())
-    runs_here = address in ("local", "auto")
-    schema = load_config_file(
-        path,
-        collect_settings(options),
-        files_here=runs_here or check,
-        checkpoint=checkpoint,
-        host=host,
-        num_replicas=num_replicas,
-    )
-    if uses_default_model(schema) or (local and not model and not options["engine__model"]):
-        warn_default_model()
+    schema = service.load(files_here=address in ("local", "auto") or check, host=host)
     if api_keys and any(each.http.keys_file for _, each in iter_reward_apps(schema)):
         raise click.UsageError("--api-key and http.keys_file are mutually exclusive; remove one")
     if port is not None:
         schema.http_options.port = port
-    for warning in (*find_revision_warnings(schema), *find_admin_key_warnings(schema)):
+    for warning in find_admin_key_warnings(schema):
         echo(f"WARNING: {warning}", err=True)
     if check:
         from cluster.cli.reward_check import check_rewards
@@ -253,9 +168,9 @@ def serve(
                 "`reward-cluster doctor MODEL` on a machine that will load it.",
                 err=True,
             )
-            if model or options["engine__model"]:
+            if service.names_model:
                 verdict = "the settings are correct, but the model was not checked"
-        echo(f"{path}: {verdict}; {access}")
+        echo(f"{service.path}: {verdict}; {access}")
         configs = (each for _, each in iter_reward_apps(schema))
         if dataset and not check_dataset(dataset, dataset_fields, configs):
             sys.exit(1)
@@ -265,37 +180,12 @@ def serve(
     is_off = {
         "keys": drop_keys,
         "recording": options["recording__folder"] is NULL,
-        "shared_gpus": gpus == [],
+        "shared_gpus": service.settings["replica__shared_gpus"] == [],
     }
     dropped = [name for name in is_off if is_off[name]]
     serve_until_signalled(
         schema, address, timeout, drain, echo, not non_blocking, metrics_port, allow_remote, dropped
     )
-
-
-def _read_target(target: str | None, model: str | None) -> tuple[Path | None, str | None]:
-    """Return the config file and the model, given the command's argument and --model."""
-    if target is None:
-        return None, model
-    if Path(target).exists() and not Path(target).is_dir():
-        return Path(target), model
-    if model or Path(target).suffix in (".yaml", ".yml", ".json"):
-        raise click.UsageError(f"the config file {target!r} does not exist")
-    return None, target
-
-
-def _parse_gpus(text: str) -> list[int | str]:
-    ids = [] if text == "none" else [each.strip() for each in text.split(",")]
-    return [int(each) if each.isdecimal() else each for each in ids]
-
-
-def _selects_gpu(device: str | None) -> bool:
-    """Return whether the value of --device resolves to a GPU on this machine."""
-    if device not in (None, "auto"):
-        return device != "cpu"
-    from cluster.engine.device import resolve_device
-
-    return resolve_device("auto").type == "cuda"
 
 
 @click.command(cls=SettingsCommand)

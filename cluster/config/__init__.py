@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, get_args
 
 from annotated_types import Ge, Interval
+from pydantic import BeforeValidator
 
 from cluster.config.judges import CriterionConfig as CriterionConfig
 from cluster.config.judges import JudgeConfig as JudgeConfig
@@ -332,6 +333,10 @@ class FakeGpuConfig(Stored):
     """The time that loading the model takes, in seconds."""
 
 
+ALL_GPUS = "all"
+_READ_ALL = BeforeValidator(lambda value: [value] if value == ALL_GPUS else value)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaConfig(Stored):
     """Settings of a replica's backend, hang detection and shared GPUs. The replica count and the
@@ -352,10 +357,11 @@ class ReplicaConfig(Stored):
     gpus_may_join: bool = False
     """Deploy even if no node has a GPU yet, because an autoscaler (KubeRay, Ray's own) will add
     one."""
-    shared_gpus: tuple[Annotated[int, Ge(0)] | Text, ...] = ()
+    shared_gpus: Annotated[tuple[Annotated[int, Ge(0)] | Text, ...], _READ_ALL] = ()
     """Run one replica on each of these GPUs of a trainer, without reserving them from Ray. They are
     indices or UUIDs, as in CUDA_VISIBLE_DEVICES. With `engine.tensor_parallel`, each replica takes
-    that many consecutive entries. See also `engine.max_memory_gib`."""
+    that many consecutive entries. `all` means every GPU of every node. See also
+    `engine.max_memory_gib`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,9 +3,11 @@
 Hooks run in processes that the user did not start. Unless the service is specified in code, it is
 discovered on the first call, in this order:
 
-1. The URL in `REWARD_CLUSTER_URL`.
-2. The application `REWARD_CLUSTER_APP` (default `reward`) in the process's Ray cluster.
-3. That application over HTTP on this machine. If none is named, any service on port 8000.
+1. The service of the process's job, under `reward-cluster run`.
+2. The URL in `REWARD_CLUSTER_URL`.
+3. The application `REWARD_CLUSTER_APP` (default `reward`) in the process's Ray cluster.
+4. That application over HTTP on this machine. If none is named, any service on port 8000, or
+   else the user's only one.
 """
 
 from __future__ import annotations
@@ -15,19 +17,17 @@ import os
 import time
 
 from cluster.errors import NotReady
-from cluster.integrations.driver_variables import adopt_driver_variables
 from cluster.serving.client import locate
 from cluster.serving.client.contract import PROBE_TIMEOUT_S
+from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.serving.client.locate import POLL_INTERVAL_S, URL_VARIABLE, find_local_url
 from cluster.serving.client.route_table import STARTUP_GRACE_S
-from cluster.serving.names import APP
+from cluster.serving.jobs.entry import get_own_job
+from cluster.serving.names import APP, APP_VARIABLE, KEY_VARIABLE
 from cluster.serving.runtime.connected_ray import get_connected_ray
 from cluster.serving.runtime.versions import has_supported_ray
 
 logger = logging.getLogger(__name__)
-
-APP_VARIABLE = "REWARD_CLUSTER_APP"
-KEY_VARIABLE = "REWARD_API_KEY"
 
 
 class Discovery:
@@ -44,6 +44,9 @@ class Discovery:
         """
         adopt_driver_variables()
         url, app, key = self._arguments
+        if not url and (job := get_own_job()) and (own := job.find_app(app)):
+            is_on_ray = not job.token_file and is_app_served(own)
+            return None if is_on_ray else job.get_url(own), own, os.environ.get(KEY_VARIABLE)
         name = app or os.environ.get(APP_VARIABLE) or None
         if not url and not app:
             url = os.environ.get(URL_VARIABLE)

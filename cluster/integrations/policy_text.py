@@ -15,7 +15,7 @@ from cluster.data.converter import Converter, Reading
 from cluster.data.results import catch_invalid
 from cluster.data.text.tools_as_text import write_tools_as_text
 from cluster.errors import InvalidInput, RewardError
-from cluster.integrations.driver_variables import adopt_driver_variables
+from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.types import Conversation, Score
 
 POLICY_VARIABLE = "REWARD_CLUSTER_POLICY"

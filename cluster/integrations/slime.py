@@ -35,13 +35,13 @@ from cluster.data.rollout import (
 from cluster.data.text.generation import THINK
 from cluster.data.trainer_values import PROMPT, SAMPLE, TEXT, UNSENT
 from cluster.errors import ConfigError
-from cluster.integrations.driver_variables import adopt_driver_variables
 from cluster.integrations.function_inputs import Offer, offer_to
 from cluster.integrations.media import Media, attach_media, fetch_plan, select_media
 from cluster.integrations.policy_text import POLICY_VARIABLE, Sample, find_converter
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
 from cluster.rewards.media import describe_unseen_media, log_unseen_media, may_need_media
+from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.serving.phase_mark import find_marked_phase, unwrap_label
 
 SENT_ATTRIBUTES = (

@@ -35,7 +35,6 @@ from cluster.data.results import Failed, catch_invalid
 from cluster.data.rollout import warn_about_replies
 from cluster.data.trainer_values import TEXT
 from cluster.errors import InvalidInput, RewardError
-from cluster.integrations.driver_variables import adopt_driver_variables
 from cluster.integrations.function_inputs import Offer
 from cluster.integrations.media import fetch_plan
 from cluster.integrations.progress import get_verl_progress
@@ -44,6 +43,7 @@ from cluster.integrations.service import HookService, build_call_options, hook_s
 from cluster.integrations.verl_manager import RewardManager as RewardManager
 from cluster.integrations.verl_metrics import FunctionMetrics
 from cluster.rewards.media import describe_unseen_media, list_placeholder_scores, log_unseen_media
+from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.serving.client.locate import URL_VARIABLE
 from cluster.serving.phase_mark import find_marked_phase
 from cluster.types import Conversation, Message, Score

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import ray
@@ -17,20 +18,25 @@ from ray import serve
 from ray.serve import Application
 from ray.serve.exceptions import RayServeException
 
-from cluster.config import ClusterConfig
-from cluster.config.loader import parse_config
+from cluster.config import ALL_GPUS, ClusterConfig
+from cluster.config.loader import merged, parse_config
 from cluster.credentials import VARIABLE
 from cluster.errors import ConfigError, NotReady, RewardError
 from cluster.rewards.plan import RewardPlan, list_judge_credentials, needs_model
 from cluster.rewards.validation import check_installed
 from cluster.serving.batching.batcher import Batcher
 from cluster.serving.batching.router_check import check_router
-from cluster.serving.config_checks import check_cluster_config, count_shared_replicas
+from cluster.serving.config_checks import (
+    check_cluster_config,
+    count_shared_replicas,
+    shares_all_gpus,
+)
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.ingress import Ingress
 from cluster.serving.model_free import Coordinator
 from cluster.serving.names import BATCHER, INGRESS, REPLICA, REWARDS
 from cluster.serving.replica.backends import BackendFactory, get_backend_factory
+from cluster.serving.replica.gpu_nodes import GpuNodes
 from cluster.serving.replica.replica import Replica
 from cluster.serving.replica.shared_gpus import SharedGpuFactory, SharedGpus
 from cluster.serving.reward_functions import Rewards
@@ -173,6 +179,8 @@ def assemble(
     batcher_options: Mapping[str, Any] | None = None,
     logging_config: Mapping[str, Any] | None = NO_ACCESS_LOG,
     rewards_options: Mapping[str, Any] | None = None,
+    ingress_options: Mapping[str, Any] | None = None,
+    runtime_env: Mapping[str, Any] | None = None,
 ) -> Application:
     """Build the application from Python, optionally with a custom backend or options.
 
@@ -183,6 +191,8 @@ def assemble(
         batcher_options: Serve options that override those of the Batcher deployment.
         logging_config: Serve's logging config for every deployment. None keeps the application's.
         rewards_options: Serve options that override those of the Rewards deployment.
+        ingress_options: Serve options that override those of the Ingress deployment.
+        runtime_env: The application's, which each deployment's own extends.
 
     Raises:
         ConfigError: The config is invalid, or needs packages or GPUs that are missing.
@@ -192,21 +202,23 @@ def assemble(
     check_cluster_config(config)
     check_installed(config)
     log_options = {"logging_config": logging_config} if logging_config else {}
+    make = partial(_make_deployment, runtime_env=runtime_env)
     options = {**_with_placement(BATCHER_OPTIONS), **log_options, **(batcher_options or {})}
     if needs_model(config):
-        replicas = _bind_replicas(config, make_backend, {**log_options, **(replica_options or {})})
-        batcher = _make_deployment(Batcher, BATCHER, options).bind(replicas, config)
+        overrides = {**log_options, **(replica_options or {})}
+        replicas = _bind_replicas(config, make_backend, overrides, runtime_env)
+        batcher = make(Batcher, BATCHER, options).bind(replicas, config)
     else:
-        batcher = _make_deployment(Coordinator, BATCHER, options).bind(config)
+        batcher = make(Coordinator, BATCHER, options).bind(config)
     options = {**_with_placement(make_ingress_options(config)), **log_options}
-    ingress = _make_deployment(Ingress, INGRESS, options)
+    ingress = make(Ingress, INGRESS, {**options, **(ingress_options or {})})
     plan = RewardPlan.from_config(config)
     if plan is None or not plan.function_names:
         return ingress.bind(batcher, config)
     # With a `user_config`, Serve calls `Rewards.reconfigure`, which checks the hosted judges.
     options = {**_with_placement(REWARDS_OPTIONS), **log_options, "user_config": {}}
     options.update(rewards_options or {})
-    rewards = _make_deployment(Rewards, REWARDS, options).bind(config)
+    rewards = make(Rewards, REWARDS, options).bind(config)
     return ingress.bind(batcher, config, rewards)
 
 
@@ -216,11 +228,20 @@ def _with_placement(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _bind_replicas(
-    config: ClusterConfig, make_backend: BackendFactory | None, overrides: Mapping[str, Any]
+    config: ClusterConfig,
+    make_backend: BackendFactory | None,
+    overrides: Mapping[str, Any],
+    runtime_env: Mapping[str, Any] | None,
 ) -> Application:
-    shared = SharedGpus.locate(config.replica) if config.replica.shared_gpus else None
+    shared, per_node, counts = None, count_shared_replicas(config), {}
+    if shares_all_gpus(config.replica):
+        nodes = GpuNodes.find(config)
+        shared, per_node = SharedGpus((ALL_GPUS,), nodes.selector), nodes.per_node
+        counts = {"num_replicas": nodes.n_replicas, "max_replicas_per_node": per_node}
+    elif config.replica.shared_gpus:
+        shared = SharedGpus.locate(config.replica)
     if shared and config.replica.backend == "engine":
-        make_backend = make_backend or SharedGpuFactory(count_shared_replicas(config))
+        make_backend = make_backend or SharedGpuFactory(per_node, is_per_node=bool(counts))
     factory = make_backend or get_backend_factory(config.replica.backend, config.replica.fake_gpu)
     engine = config.engine
     options = {
@@ -228,9 +249,10 @@ def _bind_replicas(
         "user_config": {"model": engine.model, "revision": engine.revision},
         "ray_actor_options": {"num_gpus": count_gpus_per_replica(config)},
         **(shared.to_options(engine.tensor_parallel) if shared else {}),
+        **counts,
         **overrides,
     }
-    return _make_deployment(Replica, REPLICA, options).bind(
+    return _make_deployment(Replica, REPLICA, options, runtime_env).bind(
         engine, factory, config.replica.stuck_after_s, shared
     )
 
@@ -259,7 +281,13 @@ def _read_key_digests(config: ClusterConfig) -> dict[str, Any]:
         return {}
 
 
-def _make_deployment(cls: type, name: str, options: Mapping[str, Any]) -> serve.Deployment:
+def _make_deployment(
+    cls: type, name: str, options: Mapping[str, Any], runtime_env: Mapping[str, Any] | None
+) -> serve.Deployment:
+    if runtime_env:
+        actor = options["ray_actor_options"]
+        actor = actor | {"runtime_env": merged(runtime_env, actor.get("runtime_env") or {})}
+        options = {**options, "ray_actor_options": actor}
     if ray.is_initialized() and is_loopback_address(ray.get_runtime_context().gcs_address):
         cls = with_loopback_server(cls)
     deployment: serve.Deployment = serve.deployment(name=name, **options)(cls)

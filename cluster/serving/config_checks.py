@@ -14,7 +14,7 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any
 
-from cluster.config import ClusterConfig, EngineConfig, find_conflicts
+from cluster.config import ALL_GPUS, ClusterConfig, EngineConfig, ReplicaConfig, find_conflicts
 from cluster.data.transforms import check as check_transforms
 from cluster.errors import ConfigError
 from cluster.rewards.validation import find_reward_problems as reward_problems
@@ -106,7 +106,8 @@ def find_model_conflict(args: Mapping[str, Any], weights: Mapping[str, Any]) -> 
 def find_gpu_problems(config: ClusterConfig, block: Mapping[str, Any]) -> Iterator[str]:
     """Yield each conflict between the Replica's `ray_actor_options` and the engine's device."""
     if config.replica.shared_gpus:
-        yield from find_shared_replica_problems(block, count_shared_replicas(config))
+        n_replicas = None if shares_all_gpus(config.replica) else count_shared_replicas(config)
+        yield from find_shared_replica_problems(block, n_replicas)
         return
     options, device = block.get("ray_actor_options"), config.engine.device
     if options is None and device.startswith("cuda"):
@@ -140,13 +141,18 @@ def find_gpu_problems(config: ClusterConfig, block: Mapping[str, Any]) -> Iterat
         )
 
 
+def shares_all_gpus(config: ReplicaConfig) -> bool:
+    """Return whether the replicas take all GPUs, whose number only the cluster knows."""
+    return tuple(config.shared_gpus) == (ALL_GPUS,)
+
+
 def group_gpus(ids: Sequence[int | str], size: int) -> list[tuple[str, ...]]:
     """Split `replica.shared_gpus` into the GPUs of each replica, which has `size` of them."""
     return [tuple(map(str, ids[i : i + size])) for i in range(0, len(ids), size)]
 
 
 def count_shared_replicas(config: ClusterConfig) -> int:
-    """Return the number of replicas that `replica.shared_gpus` calls for, or 0."""
+    """Return the number of replicas that `replica.shared_gpus` calls for: 1 for `all`, or 0."""
     return len(group_gpus(config.replica.shared_gpus, config.engine.tensor_parallel))
 
 
@@ -159,9 +165,15 @@ def find_regrouping_problem(old: ClusterConfig, new: ClusterConfig) -> str | Non
     before, after = (
         group_gpus(each.replica.shared_gpus, each.engine.tensor_parallel) for each in (old, new)
     )
-    if not before or not after or len(before) == len(after) == 1:
+    if not before or not after:
         return None
-    if _may_name_a_gpu_twice({gpu for group in (*before, *after) for gpu in group}):
+    if shares_all_gpus(old.replica) or shares_all_gpus(new.replica):
+        if (before, old.engine.tensor_parallel) == (after, new.engine.tensor_parallel):
+            return None
+        cause = "selects its shared GPUs in another way, so two replicas could take the same one"
+    elif len(before) == len(after) == 1:
+        return None
+    elif _may_name_a_gpu_twice({gpu for group in (*before, *after) for gpu in group}):
         cause = "names its shared GPUs in another way, so two replicas could take the same one"
     elif any(sum(not set(held).isdisjoint(each) for each in after) > 1 for held in before):
         cause = "has a replica on GPUs that the new config divides among several replicas"
@@ -176,20 +188,25 @@ def _may_name_a_gpu_twice(ids: Collection[str]) -> bool:
     return 0 < len(uuids) < len(ids) or any(a.startswith(b) for a, b in permutations(uuids, 2))
 
 
-def find_shared_replica_problems(block: Mapping[str, Any], n_replicas: int = 1) -> Iterator[str]:
-    """Yield each conflict between the Replica's block and `n_replicas` on shared GPUs."""
+def find_shared_replica_problems(
+    block: Mapping[str, Any], n_replicas: int | None = 1
+) -> Iterator[str]:
+    """Yield each conflict between the Replica's block and `n_replicas` on shared GPUs.
+
+    With None, the cluster decides that number.
+    """
     counts = [block.get("num_replicas")]
     if scaling := block.get("autoscaling_config"):
         counts += [scaling.get("min_replicas", 1), scaling.get("max_replicas", 1)]
-    if any(count not in (None, n_replicas) for count in counts):
+    if n_replicas and any(count not in (None, n_replicas) for count in counts):
         number = "one replica" if n_replicas == 1 else f"{n_replicas} replicas"
         yield (
             f"replica.shared_gpus runs exactly {number}; remove the Replica's num_replicas and "
             "autoscaling_config"
         )
-    if (block.get("max_replicas_per_node") or n_replicas) < n_replicas:
+    if n_replicas and (block.get("max_replicas_per_node") or n_replicas) < n_replicas:
         yield "the replicas of replica.shared_gpus run on one node; remove max_replicas_per_node"
-    if n_replicas > 1 and block.get("max_surge_percent"):
+    if n_replicas != 1 and block.get("max_surge_percent"):
         yield "replica.shared_gpus has no GPU for an extra replica; remove max_surge_percent"
     if (block.get("ray_actor_options") or {}).get("num_gpus"):
         yield (
@@ -243,10 +260,12 @@ def _find_shared_gpu_problems(config: ClusterConfig) -> Iterator[str]:
     engine, ids = config.engine, [str(each) for each in config.replica.shared_gpus]
     if not ids:
         return
-    if len(set(ids)) < len(ids) or not all(map(_GPU_ID.fullmatch, ids)):
+    if shares_all_gpus(config.replica):
+        pass
+    elif len(set(ids)) < len(ids) or not all(map(_GPU_ID.fullmatch, ids)):
         yield (
             f"replica.shared_gpus is {ids}; list each GPU once, by the index or UUID that "
-            "`nvidia-smi -L` prints"
+            "`nvidia-smi -L` prints, or write only `all`"
         )
     elif len(ids) % engine.tensor_parallel:
         yield (

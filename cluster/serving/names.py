@@ -8,6 +8,11 @@ from weakref import WeakValueDictionary
 
 APP = "reward"
 """Default name of the Serve application."""
+URL_VARIABLE = "REWARD_CLUSTER_URL"
+APP_VARIABLE = "REWARD_CLUSTER_APP"
+KEY_VARIABLE = "REWARD_API_KEY"
+JOB_PREFIX = "job/"
+"""The start of the GCS keys that list the jobs of `reward-cluster run`."""
 REPLICA = "Replica"
 BATCHER = "Batcher"
 INGRESS = "Ingress"

@@ -36,6 +36,7 @@ from cluster.serving.calls import CallOptions
 from cluster.serving.deadline import (
     decode_deadline,
 )
+from cluster.serving.jobs.workplace import enter_workplace
 from cluster.serving.parts import LINGER_S, iter_parts
 from cluster.serving.progress import Patience, Stages
 from cluster.serving.protocol import to_bytes
@@ -66,6 +67,7 @@ class Rewards:
     def __init__(self, config: ClusterConfig) -> None:
         """Set up the configured rewards. Raises ConfigError if one cannot run on this node."""
         record_release()
+        enter_workplace()
         plan = RewardPlan.from_config(config)
         assert plan is not None, "the Rewards deployment requires a `rewards` config"
         self._plan, self._policy = plan, config.engine.policy

@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from cluster.errors import NotReady, RewardError
 from cluster.installation import is_client_only
+from cluster.serving.jobs.entry import get_own_job, list_local_jobs, resolve_app
 from cluster.serving.names import APP
+from cluster.serving.runtime.connected_ray import get_connected_ray
 
 if TYPE_CHECKING:
     from cluster.serving.status.snapshots import Snapshot
@@ -42,7 +45,37 @@ def open_service(
     from cluster.serving.client.locate import find_service
 
     url = find_service(app, address, url)
-    return open_ray_service(app or APP) if url is None else _OverHttp(url, api_key)
+    if any(app in job.apps.values() for job in list_local_jobs() if job != get_own_job()):
+        api_key = None  # The job knows its user, and would reject the key of another service.
+    return open_ray_service(resolve_app(app or APP)) if url is None else _OverHttp(url, api_key)
+
+
+def open_service_or_job(
+    address: str | None, api_key: str | None, echo: Callable[[str], None]
+) -> RunningService:
+    """Return the default service, or else that of the only job. `echo` names the jobs.
+
+    Raises:
+        NotReady: There is neither, or there are several jobs and no default service.
+    """
+    from cluster.serving.client.locate import list_jobs
+
+    try:
+        service = open_service(None, address, None, api_key)
+        jobs = [] if get_own_job() else list_jobs()
+        if jobs and isinstance(service, _OnRay):
+            service.require_app()
+    except NotReady:
+        if not (jobs := list_jobs()) or (address and not get_connected_ray()):
+            raise
+        if len(jobs) > 1:
+            lines = "".join(f"\n  --app {job}" for job in jobs)
+            raise NotReady(f"{len(jobs)} jobs are running; select one:{lines}") from None
+        echo(f"Showing the job {jobs[0]}.")
+        return open_service(jobs[0].name, None, None, None)
+    for job in jobs:
+        echo(f"A job is running too: --app {job}")
+    return service
 
 
 def open_ray_service(app: str) -> RunningService:
@@ -83,7 +116,7 @@ class _OnRay(RunningService):
     def __str__(self) -> str:
         return f"application {self._app!r}"
 
-    def _require_app(self) -> None:
+    def require_app(self) -> None:
         from cluster.serving.runtime.ray_session import require_app
 
         require_app(self._app)
@@ -100,13 +133,13 @@ class _ThroughServe(_OnRay):
     def sleep(self, level: int, deadline_s: float | None) -> None:
         from cluster.serving.control.sleeping import fall_asleep
 
-        self._require_app()
+        self.require_app()
         asyncio.run(fall_asleep(self._app, level, _to_deadline(deadline_s)))
 
     def wake(self, deadline_s: float | None) -> None:
         from cluster.serving.control.sleeping import wake_up
 
-        self._require_app()
+        self.require_app()
         asyncio.run(wake_up(self._app, _to_deadline(deadline_s)))
 
 
@@ -149,7 +182,7 @@ class _ThroughActor(_OnRay):
         from cluster.serving.client.named_actors import find_actor
 
         if (actor := find_actor(self._app)) is None:
-            self._require_app()
+            self.require_app()
             raise NotReady(f"{self} is still starting; try again")
         return actor
 

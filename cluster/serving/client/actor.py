@@ -43,6 +43,7 @@ from cluster.serving.client.identity import make_ray_attempt
 from cluster.serving.client.named_actors import CONTROL_GROUP
 from cluster.serving.client.object_refs import resolve_refs
 from cluster.serving.deadline import Deadline
+from cluster.serving.jobs.workplace import enter_workplace
 from cluster.serving.names import APP
 from cluster.serving.parts import LINGER_S, iter_parts
 from cluster.serving.progress import Patience
@@ -83,6 +84,7 @@ class RewardClient:
         from cluster.engine.encoding.tokenizer import import_transformers_without_torch
 
         record_release()
+        enter_workplace()
         import_transformers_without_torch()
         self._app, self._job = app, job
         self._is_shut = False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import ssl
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -9,6 +10,9 @@ from urllib.request import getproxies, proxy_bypass
 
 from cluster.errors import ConfigError
 from cluster.proxies import is_this_machine
+from cluster.serving.client.driver_variables import adopt_driver_variables
+from cluster.serving.jobs.entry import get_own_job
+from cluster.serving.names import KEY_VARIABLE
 
 if TYPE_CHECKING:
     import httpx
@@ -26,6 +30,12 @@ else:
 
 DEFAULT_PORTS = {"http": 80, "https": 443}
 """The default port of each supported scheme."""
+
+
+class DefaultUrl(str):
+    """A URL that the caller has not chosen, so the service of its job takes precedence."""
+
+    __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +62,10 @@ class Address:
         Raises:
             ConfigError: The URL, the key or the proxy is invalid.
         """
+        if isinstance(text, DefaultUrl):
+            adopt_driver_variables(only_under_run=True)
+            if job := get_own_job():
+                text, key = job.get_url(job.name), os.environ.get(KEY_VARIABLE)
         url = _parse_url(text)
         return cls(str(url).rstrip("/"), _make_headers(key), _find_proxy(url))
 
@@ -109,4 +123,4 @@ def _find_proxy(url: httpx.URL) -> httpx.URL | None:
     return proxy
 
 
-__all__ = ["Address", "httpx"]
+__all__ = ["Address", "DefaultUrl", "httpx"]

@@ -23,7 +23,7 @@ except ModuleNotFoundError:
 
 from cluster.errors import ConfigError, DeadlineExceeded, NotReady, RewardError
 from cluster.serving.calls import CallOptions, ScoreResult
-from cluster.serving.client.address import Address
+from cluster.serving.client.address import Address, DefaultUrl
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient
 from cluster.serving.client.http_call import (
     CONNECT_TIMEOUT_S,
@@ -65,7 +65,7 @@ class AsyncHttpClient(AsyncClient):
 
     def __init__(
         self,
-        url: str = DEFAULT_URL,
+        url: str = DefaultUrl(DEFAULT_URL),
         key: str | None = None,
         *,
         patience_s: float | None = None,

@@ -30,12 +30,14 @@ from cluster.serving.client.actor_call import (
 )
 from cluster.serving.client.actor_progress import ActorProgress, NoResponse, ResponseTimer
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient, Client
+from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.serving.client.named_actors import (
     create_actor,
     find_actor,
     wait_until_replaced,
 )
 from cluster.serving.deadline import Deadline, cap_wait_s, check_deadline, decode_deadline
+from cluster.serving.jobs.entry import resolve_app
 from cluster.serving.names import APP, NAMESPACE
 from cluster.serving.retry import PROCESS_DIED, unwrap_ray_error
 from cluster.serving.runtime.ray_jobs import get_current_job_id
@@ -65,7 +67,7 @@ def connect(
     """Find or create the actor through which this Ray job scores conversations.
 
     All processes of the job get the same actor. A process that is not connected to Ray joins the
-    cluster that runs the service.
+    cluster that runs the service. Under `reward-cluster run`, that is the job's own service.
 
     Args:
         app: The name of the Serve application.
@@ -81,6 +83,7 @@ def connect(
     Raises:
         NotReady: No Ray cluster was found, or it does not serve `app`.
     """
+    app = _resolve(app)
     join(app=app)
     if not wait:
         require_app(app)
@@ -109,7 +112,7 @@ def disconnect(app: str = APP, *, name: str | None = None, per_node: bool = Fals
     Returns:
         False if there was no such actor.
     """
-    full_name = _make_actor_name(app, name, per_node)
+    full_name = _make_actor_name(_resolve(app), name, per_node)
     actor = find_actor(full_name)
     if actor is None:
         return False
@@ -128,6 +131,11 @@ def list_client_actors(app: str) -> list[ActorHandle[RewardClient]]:
         and (actor["name"] == app or actor["name"].startswith(prefixes))
     ]
     return [actor for actor in map(find_actor, names) if actor is not None]
+
+
+def _resolve(app: str) -> str:
+    adopt_driver_variables(only_under_run=True)
+    return resolve_app(app)
 
 
 def _make_actor_name(app: str, name: str | None, per_node: bool) -> str:
@@ -158,7 +166,7 @@ class RewardService(Client):
     ) -> None:
         check_deadline(patience_s)
         self._progress = ActorProgress(patience_s)
-        self._app = app if client is None else None
+        self._app = _resolve(app) if client is None else None
         self.client: Any = client if client is not None else connect(app)
 
     def ready(self) -> bool:

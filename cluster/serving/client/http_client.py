@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.errors import DeadlineExceeded, NotReady, RewardError
 from cluster.serving.calls import CallOptions, ScoreResult
-from cluster.serving.client.address import Address, httpx
+from cluster.serving.client.address import Address, DefaultUrl, httpx
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, Client
 from cluster.serving.client.http_call import (
     CONNECT_TIMEOUT_S,
@@ -48,6 +48,7 @@ class HttpClient(Client):
 
     Args:
         url: The service's address, including any route prefix. `host:port` is also accepted.
+            Under `reward-cluster run`, the default is the job's service, with its key.
         key: The API key, if the service requires one.
         patience_s: Seconds for which a call without a deadline waits for a model or reward that
             makes no progress, or for a service that does not respond. The default is 600, or the
@@ -61,7 +62,7 @@ class HttpClient(Client):
 
     def __init__(
         self,
-        url: str = DEFAULT_URL,
+        url: str = DefaultUrl(DEFAULT_URL),
         key: str | None = None,
         *,
         patience_s: float | None = None,

@@ -6,21 +6,26 @@ one has the port. This module works without Ray.
 
 from __future__ import annotations
 
+import json
 import logging
 import os
+import socket
 import time
+from urllib.parse import urlsplit
 
 from cluster.errors import NotReady
 from cluster.serving.client.contract import PROBE_TIMEOUT_S
 from cluster.serving.client.http_call import DEFAULT_URL as DEFAULT_URL
 from cluster.serving.client.http_response import HttpResponse
-from cluster.serving.names import APP
+from cluster.serving.jobs.entry import JobEntry, get_own_job, list_local_jobs
+from cluster.serving.names import APP, JOB_PREFIX
+from cluster.serving.names import URL_VARIABLE as URL_VARIABLE
+from cluster.serving.runtime.connected_ray import get_connected_ray
 from cluster.serving.runtime.registry import list_services
 from cluster.serving.runtime.versions import require_supported_ray
 
 logger = logging.getLogger(__name__)
 
-URL_VARIABLE = "REWARD_CLUSTER_URL"
 POLL_INTERVAL_S = 0.5
 
 
@@ -32,13 +37,19 @@ def find_service(
     Without `url` and `address`, the service is the first of: the application on a Ray cluster that
     this process can join; `REWARD_CLUSTER_URL`, unless `app` is given; the application over HTTP on
     this machine, unless `RAY_ADDRESS` names a cluster. If there is none, the process may have
-    joined a cluster without the application.
+    joined a cluster without the application. The service of this process's job, or of a job that
+    `app` names, precedes all of these.
 
     Raises:
         NotReady: There is neither a service nor a Ray cluster that can be joined.
     """
     if url is not None:
         return url
+    if address is None and (job := get_own_job()) and (own := job.find_app(app)):
+        return job.get_url(own)
+    for job in list_local_jobs() if address is None else ():
+        if app and app in job.apps.values():
+            return job.get_url(app)
     name, named_url = app or APP, None if app else os.environ.get(URL_VARIABLE)
     failure = None
     try:
@@ -67,19 +78,56 @@ def find_service(
     return found
 
 
+def list_jobs() -> list[JobEntry]:
+    """Return the user's jobs on this machine, and the jobs on this process's Ray cluster."""
+    jobs = list_local_jobs()
+    if get_connected_ray():
+        from cluster.serving.runtime.ray_private import get_gcs_value, list_gcs_keys
+
+        records = filter(None, map(get_gcs_value, list_gcs_keys(JOB_PREFIX)))
+        jobs += [JobEntry.from_record(json.loads(each)) for each in records]
+    return list({job.name: job for job in jobs}.values())
+
+
 def find_local_url(app: str | None, timeout_s: float) -> str | None:
     """Return the URL of the application `app` on this machine, or None.
 
-    With None for `app`, any reward service at the default URL counts. The function waits up to
-    `timeout_s` seconds while Serve has no application yet. The service need not be ready.
+    With None for `app`, any reward service at the default URL counts, or else the user's only one.
+    The function waits up to `timeout_s` seconds while Serve has no application yet. The service
+    need not be ready.
     """
-    own = [entry.http for entry in list_services() if app in entry.apps and entry.http]
-    if len(own) > 1 and DEFAULT_URL not in own:
+    own = [each.http for each in list_services() if each.http and app in (None, *each.apps)]
+    others = [url for url in own if urlsplit(url).port != urlsplit(DEFAULT_URL).port]
+    if app is None or not own or DEFAULT_URL in own:
+        found = _probe(DEFAULT_URL, app, timeout_s)
+        if found and others:
+            logger.warning(
+                "Using the service at %s, although you serve at %s. To choose one, set %s.",
+                *(found, ", ".join(others), URL_VARIABLE),
+            )
+        if found or app or not own or own != others or _is_reserved(DEFAULT_URL):
+            return found
+    if len(own) > 1:
         raise NotReady(
-            f"several services on this machine have an application {app!r}; set {URL_VARIABLE} to "
-            f"one of {', '.join(own)}"
+            f"several services on this machine have an application {app or APP!r}; set "
+            f"{URL_VARIABLE} to one of {', '.join(own)}"
         )
-    return _probe(own[0] if len(own) == 1 else DEFAULT_URL, app, timeout_s)
+    if (found := _probe(own[0], app, timeout_s)) and app is None:
+        logger.warning("No service is at %s, so using your only one, at %s.", DEFAULT_URL, found)
+    return found
+
+
+def _is_reserved(url: str) -> bool:
+    """Return whether a service that is starting has bound the URL's port, and will listen later."""
+    address = urlsplit(url).hostname, urlsplit(url).port
+    with socket.socket() as probe, socket.socket() as caller:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(address)
+        except OSError:
+            caller.settimeout(PROBE_TIMEOUT_S)
+            return caller.connect_ex(address) != 0
+    return False
 
 
 def _probe(url: str, app: str | None, timeout_s: float) -> str | None:

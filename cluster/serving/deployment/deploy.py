@@ -27,7 +27,7 @@ from cluster.config.loader import parse_config
 from cluster.engine.checkpoint import fingerprint_local_folders
 from cluster.errors import ConfigError, NotReady
 from cluster.rewards.plan import needs_model
-from cluster.serving.config_checks import count_shared_replicas
+from cluster.serving.config_checks import count_shared_replicas, shares_all_gpus
 from cluster.serving.deployment.hidden_credentials import with_hidden_credentials
 from cluster.serving.deployment.rollout import Rollout, check_rollout
 from cluster.serving.deployment.serve_config import APP_IMPORT_PATH, iter_reward_apps
@@ -37,7 +37,7 @@ from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.names import INGRESS, REPLICA
 from cluster.serving.replica.loaded import apply_weights_config
 from cluster.serving.runtime import ray_private, ray_session
-from cluster.serving.runtime.placement import HEAD_RESOURCE
+from cluster.serving.runtime.placement import HEAD_RESOURCE, list_nodes
 from cluster.serving.runtime.probes import call_all_replicas
 from cluster.serving.runtime.ray_private import get_http_host_and_port
 from cluster.serving.runtime.ray_session import fetch_serve_status, get_first_line
@@ -245,7 +245,7 @@ def wait_until_running(
     failures = {
         app.name: StartFailures(config)
         for app, config in iter_reward_apps(schema)
-        if count_shared_replicas(config) > 1
+        if count_shared_replicas(config) > 1 or shares_all_gpus(config.replica)
     }
     while True:
         statuses, rollout = _poll_applications(schema, failures)
@@ -286,7 +286,7 @@ def _poll_applications(
         if app and name in failures and (message := failures[name].observe(app)):
             raise ConfigError(
                 f"application {name!r} cannot start a replica on every shared GPU:\n"
-                f"{_extract_reason(message)}"
+                f"{_name_node(message)}{_extract_reason(message)}"
             )
         if app and app["status"] in FAILED_STATUSES:
             _raise_unless_recovering(app)
@@ -309,7 +309,7 @@ def _raise_unless_recovering(app: Mapping[str, Any]) -> None:
     failed = [each for each in app["deployments"].values() if each["status"] in FAILED_STATUSES]
     if not failed or any(each["status_trigger"] != "HEALTH_CHECK_FAILED" for each in failed):
         message = "\n".join(each["message"] for each in failed if each["message"])
-        reason = _extract_reason(message or app["message"])
+        reason = _name_node(message) + _extract_reason(message or app["message"])
         raise ConfigError(f"application {app['name']!r} cannot be served:\n{reason}")
 
 
@@ -361,6 +361,14 @@ def check_weights(schema: ServeDeploySchema, deadline: float = math.inf) -> None
                     f"application {app.name!r} still serves {info.model} at {info.revision}, "
                     f"because the new weights cannot be loaded: {info.load_error}"
                 )
+
+
+def _name_node(message: str) -> str:
+    """Return a prefix with the node of the traceback in `message`, if the cluster has several."""
+    if not (found := re.search(r"pid=\d+, ip=([^,)]+)", message)):
+        return ""
+    hosts = {node["NodeManagerAddress"]: node["NodeManagerHostname"] for node in list_nodes()}
+    return f"On {hosts.get(found[1], 'a lost node')} ({found[1]}): " if len(hosts) > 1 else ""
 
 
 def _extract_reason(message: str) -> str:

@@ -25,6 +25,7 @@ from cluster.serving.client.connect import list_client_actors
 from cluster.serving.deployment.deploy import call_replicas, deploy, get_user_config
 from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.names import BATCHER, DRAINING, INGRESS
+from cluster.serving.runs.reporter import REPORT_INTERVAL_S
 from cluster.serving.runtime.ray_private import list_app_details
 from cluster.serving.runtime.ray_session import guard_serve_call
 
@@ -84,6 +85,14 @@ def drain(schema: ServeDeploySchema, drain_s: float) -> PendingWork:
         with contextlib.suppress(RayError, RayServeException):  # Serve has been shut down
             serve.delete(name, _blocking=time.monotonic() < end)
     return remaining
+
+
+def flush_recordings(names: list[str]) -> None:
+    """Write out the recordings and histories of applications whose callers have finished."""
+    time.sleep(1.5 * REPORT_INTERVAL_S if names else 0)
+    for name in names:
+        with contextlib.suppress(KeyError):  # It has no Batcher yet.
+            call_replicas(name, BATCHER, "flush")
 
 
 def poll_pending_work(names: list[str]) -> PendingWork:

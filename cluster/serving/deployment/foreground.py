@@ -15,27 +15,23 @@ import time
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import ray
 from ray.serve.schema import ServeDeploySchema
 from ray.util.annotations import RayDeprecationWarning
 
-from cluster.serving.config_checks import LOOPBACK
+from cluster.serving.config_checks import LOOPBACK, shares_all_gpus
 from cluster.serving.deployment.deploy import (
     check_http_options,
-    check_resources,
-    check_runtime_envs,
     check_weights,
     deploy,
-    wait_until_ready,
-    wait_until_running,
     with_folder_fingerprints,
     with_key_digests,
 )
 from cluster.serving.deployment.drain import drain
 from cluster.serving.deployment.environment import use_own_environment
-from cluster.serving.deployment.footprints import list_footprints
 from cluster.serving.deployment.function_code import (
     VARIABLES_NOTE,
     check_functions,
@@ -43,11 +39,20 @@ from cluster.serving.deployment.function_code import (
     with_deployment_time,
 )
 from cluster.serving.deployment.kept_settings import keep_running_settings
-from cluster.serving.deployment.ports import check_metrics_port, reserve_http_port
+from cluster.serving.deployment.nodes import check_nodes
+from cluster.serving.deployment.paths import list_path_warnings
+from cluster.serving.deployment.ports import (
+    check_metrics_port,
+    check_proxy_ports,
+    reserve_http_port,
+)
+from cluster.serving.deployment.replacements import list_replacements
 from cluster.serving.deployment.serve_config import iter_reward_apps
+from cluster.serving.deployment.startup import describe_service, start_private_ray, start_service
 from cluster.serving.deployment.terminal_log import hide_startup_lines, log_to_file
 from cluster.serving.deployment.upgrade import list_release_warnings
 from cluster.serving.http.proxy_errors import enable_proxy_errors
+from cluster.serving.jobs.keeper import wait_for_serve_of_jobs
 from cluster.serving.runtime import ray_session
 from cluster.serving.runtime.ray_private import disable_auto_init
 from cluster.serving.runtime.registry import register_service
@@ -95,15 +100,17 @@ def serve_until_signalled(
             enable_proxy_errors()
             if metrics_port is not None:
                 check_metrics_port(metrics_port)
-            logs = ray_session.start(
+            logs = start_private_ray(
+                schema,
                 allow_remote=allow_remote or _expects_other_machines(schema, metrics_port),
-                logging_level=logging.WARNING,
                 _metrics_export_port=metrics_port,
             )
             echo(f"Started Ray. The service's log is {logs / LOG_FILE}")
             stack.enter_context(log_to_file(logs / LOG_FILE, echo))
         else:
-            _join(schema, address, echo)
+            _join(schema, address, timeout_s, echo)
+            if schema.proxy_location != "Disabled":
+                wait_for_serve_of_jobs()
             check_http_options(schema)
             for note in keep_running_settings(schema, dropped):
                 echo(note)
@@ -114,19 +121,15 @@ def serve_until_signalled(
             stack.enter_context(hide_startup_lines())
         stack.callback(_leave_ray)
         stack.enter_context(_interrupt_on_signals())
-        check_resources(schema)
         started = time.monotonic()
-        check_runtime_envs(schema, timeout_s)
-        deploy(schema, echo=echo)
-        for line in wait_until_running(schema, timeout_s, started):
-            echo(line)
-        wait_until_ready(schema)
+        submit = partial(deploy if owns_ray else _deploy_beside_others, echo=echo)
+        start_service(schema, submit, timeout_s, echo)
         if not owns_ray:
             check_weights(schema, started + timeout_s)
             check_functions(schema, echo)
-            for line in list_release_warnings(schema):
+            for line in (*list_path_warnings(schema), *list_release_warnings(schema)):
                 echo(line)
-        for line in list_footprints(schema):
+        for line in describe_service(schema):
             echo(line)
         ray_address = ray.get_runtime_context().gcs_address
         endpoint, stop_hint = _describe_endpoint(schema), _describe_how_to_stop(schema, owns_ray)
@@ -150,11 +153,25 @@ def serve_until_signalled(
                     echo(f"Stopped after {drain_s:g} s with work still in flight: {remaining}.")
 
 
-def _join(schema: ServeDeploySchema, address: str, echo: Callable[[str], None]) -> None:
+def _deploy_beside_others(schema: ServeDeploySchema, echo: Callable[[str], None]) -> None:
+    check_proxy_ports(schema)
+    for line in list_replacements(schema):
+        echo(line)
+    deploy(schema, echo=echo)
+
+
+def _join(
+    schema: ServeDeploySchema, address: str, timeout_s: float, echo: Callable[[str], None]
+) -> None:
     """Connect to an existing cluster, in the environment in which the service is to run."""
-    ray_session.join(address, runtime_env=_get_first_runtime_env(schema), to_deploy=True)
+    uses_all = any(shares_all_gpus(config.replica) for _, config in iter_reward_apps(schema))
+    joined_with = None if uses_all else _get_first_runtime_env(schema)
+    ray_session.join(address, runtime_env=joined_with, to_deploy=True)
     if use_own_environment(schema):
         echo(f"Ray's Python lacks the service's packages, so the service uses {sys.executable}.")
+    if uses_all:
+        check_nodes(schema, timeout_s)
+    if _get_first_runtime_env(schema) != joined_with:
         ray.shutdown()  # Serve's controller and proxies get the environment of the job.
         ray_session.join(address, runtime_env=_get_first_runtime_env(schema))
 

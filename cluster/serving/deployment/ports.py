@@ -1,14 +1,24 @@
-"""Port checks and reservations for a service that starts on this machine."""
+"""Port checks and reservations for a service that is about to start."""
 
 from __future__ import annotations
 
+import errno
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
+import ray
+from ray.exceptions import RayError
 from ray.serve.schema import ServeDeploySchema
 
 from cluster.errors import ConfigError
+from cluster.serving.runtime.placement import HEAD_RESOURCE, list_nodes, submit_to_node
+from cluster.serving.runtime.ray_private import find_serve_controller_id
+
+PROBE_TIMEOUT_S = 60.0
+PORT_REMEDY = (
+    "stop the program that uses this port, or choose another port with --port or http_options.port"
+)
 
 
 @contextmanager
@@ -29,11 +39,43 @@ def reserve_http_port(schema: ServeDeploySchema) -> Iterator[None]:
         held = bind_free_port(host, port)
     except OSError as error:
         raise ConfigError(
-            f"cannot listen on {host}:{port} ({error.strerror}); stop the program that uses this "
-            "port, or choose another port with --port or http_options.port"
+            f"cannot listen on {host}:{port} ({error.strerror}); {PORT_REMEDY}"
         ) from None
     with held:
         yield
+
+
+def check_proxy_ports(schema: ServeDeploySchema) -> None:
+    """Raise ConfigError if a new Serve on the connected cluster would share its HTTP port."""
+    if schema.proxy_location == "Disabled" or find_serve_controller_id() is not None:
+        return
+    host, port = schema.http_options.host, schema.http_options.port
+
+    def is_in_use() -> bool:  # Nested, so that it is pickled by value.
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        try:
+            with socket.socket(family) as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind((host, port))
+        except OSError as error:
+            return error.errno == errno.EADDRINUSE
+        return False
+
+    probes = {
+        submit_to_node(node["NodeID"], is_in_use): node["NodeManagerHostname"]
+        for node in list_nodes()
+        if schema.proxy_location == "EveryNode" or HEAD_RESOURCE in node["Resources"]
+    }
+    ready, late = ray.wait(list(probes), num_returns=len(probes), timeout=PROBE_TIMEOUT_S)
+    for ref in late:
+        ray.cancel(ref)
+    for ref in ready:
+        with suppress(RayError):  # The deployment reports what is wrong with the cluster.
+            if ray.get(ref):
+                raise ConfigError(
+                    f"cannot listen on {host}:{port} of {probes[ref]} (Address already in use); "
+                    f"{PORT_REMEDY}"
+                )
 
 
 def check_metrics_port(metrics_port: int) -> None:

@@ -32,7 +32,7 @@ from cluster.rewards.plan import RewardPlan, needs_model
 from cluster.serving import config_checks as check
 from cluster.serving.autoscaling import TokenPolicy
 from cluster.serving.http.api_keys import KeyRing, make_admin_key_warning
-from cluster.serving.names import BATCHER, DEPLOYMENTS, INGRESS, REPLICA, REWARDS
+from cluster.serving.names import APP, BATCHER, DEPLOYMENTS, INGRESS, REPLICA, REWARDS
 
 LOCAL = packaged("serve_local.yaml")
 """The config that serves the built-in model on a CPU."""
@@ -60,7 +60,7 @@ def load_config_file(
     """Load and validate a Serve config file.
 
     Args:
-        path: The YAML file.
+        path: The YAML file: Serve's config, or only the `args` of one application.
         args: Overrides for the `args` of the file's only reward-cluster application.
         files_here: Whether to reject model folders that do not exist on this machine.
         checkpoint: A `model`, a `revision` or both, which replace those in the file.
@@ -71,7 +71,7 @@ def load_config_file(
     Raises:
         ConfigError: The file is invalid. The message lists every problem.
     """
-    values = read_yaml(path)
+    values = _complete(read_yaml(path))
     schema = _validate_schema(ServeDeploySchema, values, path)
     if schema.logging_config is None:  # By default Serve prints every request on the console.
         schema.logging_config = LoggingConfig(enable_access_log=False)
@@ -104,6 +104,14 @@ def load_config_file(
     return schema
 
 
+def _complete(values: dict[str, Any]) -> dict[str, Any]:
+    """Return the Serve config for a file that has only an application's `args`."""
+    if "applications" in values or values.keys() <= ServeDeploySchema.model_fields.keys():
+        return values
+    app = {"name": APP, "route_prefix": "/", "import_path": APP_IMPORT_PATH, "args": values}
+    return read_yaml(LOCAL) | {"applications": [app]}
+
+
 def _move_model_to_user_config(app: ServeApplicationSchema, config: ClusterConfig) -> None:
     """Name the model outside `args`, so that deploying another one restarts nothing."""
     replica = next(block for block in app.deployments if block.name == REPLICA)
@@ -120,13 +128,18 @@ def set_num_replicas(schema: ServeDeploySchema, path: Path, n: int) -> None:
             f"--num-replicas has no effect, nor has --shared-gpus, because {path} has no model; "
             "omit it"
         )
-    block = _get_block(app, REPLICA) | {"name": REPLICA}
+    fix_replica_count(app, REPLICA, n)
+
+
+def fix_replica_count(app: ServeApplicationSchema, name: str, n: int, **options: Any) -> None:
+    """Give the deployment `name` exactly `n` replicas, and further `options` of its block."""
+    block = get_block(app, name) | options | {"name": name}
     if scaling := block.get("autoscaling_config"):
         bounds = dict.fromkeys(("min_replicas", "initial_replicas", "max_replicas"), n)
         block["autoscaling_config"] = scaling | bounds
     else:
         block["num_replicas"] = n
-    others = [each for each in app.deployments if each.name != REPLICA]
+    others = [each for each in app.deployments if each.name != name]
     app.deployments = [DeploymentSchema(**block), *others]
 
 
@@ -135,7 +148,7 @@ def list_hub_models(schema: ServeDeploySchema) -> list[str]:
     from cluster.engine.checkpoint import BUILT_IN_MODELS
 
     models = [
-        (_get_block(app, REPLICA).get("user_config") or {}).get("model") or config.engine.model
+        (get_block(app, REPLICA).get("user_config") or {}).get("model") or config.engine.model
         for app, config in iter_reward_apps(schema)
         if needs_model(config)
     ]
@@ -148,7 +161,7 @@ def _replace_checkpoint(app: ServeApplicationSchema, checkpoint: Mapping[str, An
     The Replica's `user_config` is changed if it already selects the model. That allows a rolling
     update, whereas changing `args` restarts the replicas.
     """
-    weights = _get_block(app, REPLICA).get("user_config") or {}
+    weights = get_block(app, REPLICA).get("user_config") or {}
     if weights.get("model") or weights.get("revision"):
         replica = next(block for block in app.deployments if block.name == REPLICA)
         replica.user_config = {**weights, **checkpoint}
@@ -162,7 +175,7 @@ def uses_default_model(schema: ServeDeploySchema) -> bool:
         config.replica.backend != "sleep"
         and needs_model(config)
         and "model" not in app.args.get("engine", {})
-        and not (_get_block(app, REPLICA).get("user_config") or {}).get("model")
+        and not (get_block(app, REPLICA).get("user_config") or {}).get("model")
         for app, config in iter_reward_apps(schema)
     )
 
@@ -170,7 +183,7 @@ def uses_default_model(schema: ServeDeploySchema) -> bool:
 def find_revision_warnings(schema: ServeDeploySchema) -> Iterator[str]:
     """Yield a warning if a Hub model other than FsfairX has the revision of the shipped config."""
     for app, _ in iter_reward_apps(schema):
-        weights = _get_block(app, REPLICA).get("user_config") or {}
+        weights = get_block(app, REPLICA).get("user_config") or {}
         model = weights.get("model") or SHIPPED_MODEL
         is_other = model != SHIPPED_MODEL and not Path(model).is_dir()
         if is_other and weights.get("revision") == SHIPPED_REVISION:
@@ -189,7 +202,7 @@ def find_admin_key_warnings(schema: ServeDeploySchema) -> Iterator[str]:
         if schema.proxy_location == "Disabled" or app.route_prefix is None:
             continue
         keys = KeyRing.from_user_config(
-            _get_block(app, INGRESS).get("user_config") or {}, config.http
+            get_block(app, INGRESS).get("user_config") or {}, config.http
         )
         if warning := make_admin_key_warning(config, keys):
             yield warning
@@ -241,7 +254,7 @@ def _find_app_problems(
     app: ServeApplicationSchema, schema: ServeDeploySchema, files_here: bool
 ) -> Iterator[str]:
     """Yield error messages for an application's `args` and its deployments' related settings."""
-    replica = _get_block(app, REPLICA)
+    replica = get_block(app, REPLICA)
     weights = replica.get("user_config") or {}
     try:
         parse_config(WeightsConfig, weights)
@@ -251,13 +264,13 @@ def _find_app_problems(
         config = parse_config(ClusterConfig, app.args)
         check.check_cluster_config(config)
         keys = KeyRing.from_user_config(
-            _get_block(app, INGRESS).get("user_config") or {}, config.http
+            get_block(app, INGRESS).get("user_config") or {}, config.http
         )
     except ConfigError as error:
         yield error.message
         return
     plan = RewardPlan.from_config(config)
-    if _get_block(app, REWARDS) and not (plan and plan.function_names):
+    if get_block(app, REWARDS) and not (plan and plan.function_names):
         yield (
             f"{app.name}: the {REWARDS} deployment exists only for a rule, call or judge in "
             "args.rewards; add one, or remove the deployment's block"
@@ -287,7 +300,7 @@ def _serves_judge(app: ServeApplicationSchema) -> bool:
     return isinstance(engine, Mapping) and engine.get("head") == "judge"
 
 
-def _get_block(app: ServeApplicationSchema, name: str) -> dict[str, Any]:
+def get_block(app: ServeApplicationSchema, name: str) -> dict[str, Any]:
     """Return the config block of the deployment `name`, or an empty dict."""
     blocks = (d for d in app.deployments if d.name == name)
     return next((d.model_dump(exclude_unset=True) for d in blocks), {})
@@ -301,7 +314,7 @@ def _find_policy_problems(app: ServeApplicationSchema) -> Iterator[str]:
         return
     given = policy.get("policy_kwargs") or {}
     yield from _find_policy_kwargs_problems(given, f"{where}.policy_kwargs")
-    reports = _get_block(app, BATCHER).get("autoscaling_config")
+    reports = get_block(app, BATCHER).get("autoscaling_config")
     if not reports:
         yield (
             f"{where}: the {BATCHER} deployment would send no load reports to this policy; give "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -32,8 +32,10 @@ def hide_startup_lines() -> Iterator[None]:
 
 
 @contextmanager
-def log_to_file(path: Path, echo: Callable[[str], None]) -> Iterator[None]:
-    """Write a local cluster's output to `path`, and echo only progress and problems."""
+def log_to_file(
+    path: Path, echo: Callable[[str], None], apps: Sequence[str] = ()
+) -> Iterator[None]:
+    """Write the output of Ray, or of `apps`, to `path`, and echo only progress and problems."""
 
     def divert(line: str) -> bool:
         if not file.closed:
@@ -45,7 +47,7 @@ def log_to_file(path: Path, echo: Callable[[str], None]) -> Iterator[None]:
     with ExitStack() as stack:
         file = stack.enter_context(path.open("a", encoding="utf-8", errors="backslashreplace"))
         stack.enter_context(_quiet_driver())
-        stack.enter_context(ray_private.filter_log_lines(divert))
+        stack.enter_context(ray_private.filter_log_lines(divert, apps))
         yield
 
 

@@ -37,6 +37,7 @@ from cluster.serving.http.polled_requests import Poll, PolledRequests
 from cluster.serving.http.rejected_samples import RejectedSamples
 from cluster.serving.http.row_scorer import RowScorer
 from cluster.serving.http.service import TokenizedChat, tokenize_conversations
+from cluster.serving.jobs.workplace import enter_workplace
 from cluster.serving.model_free import NO_MODEL_INFO
 from cluster.serving.names import DRAINING, INGRESS, REPLICA
 from cluster.serving.runtime.cached_call import CachedCall
@@ -248,6 +249,7 @@ class Ingress:
         Serve starts that deployment only because it is an argument here.
         """
         record_release()
+        enter_workplace()
         import_transformers_without_torch()
         self._metrics = metrics = ServingMetrics(RaySink())
         args = batcher.app_name, config.http.max_tokens_per_request, metrics
@@ -280,6 +282,18 @@ class Ingress:
             build_metrics_route(batcher.app_name, self._keys, config.http.open_to_network, head)
         )
         app.add_middleware(BodyInScope)
+        self._http_app = app
+
+    async def respond(self, scope: dict[str, Any], body: bytes) -> list[Any]:
+        """Return the ASGI messages that answer a request which a job's gateway has received."""
+        received, sent = asyncio.Queue[Any](), list[Any]()
+        received.put_nowait({"type": "http.request", "body": body, "more_body": False})
+
+        async def send(message: Any) -> None:
+            sent.append(message)
+
+        await self._http_app(scope, received.get, send)
+        return sent
 
     def reconfigure(self, user_config: Mapping[str, Any]) -> None:
         """Apply `user_config`: the API keys, and whether to reject new requests before a shutdown.

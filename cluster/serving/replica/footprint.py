@@ -42,6 +42,6 @@ def summarize(footprints: Sequence[Footprint]) -> Iterator[str]:
 
 def _name_gpus(replica: ReplicaGpus) -> Sequence[str]:
     if not replica.uuids:
-        return replica.gpus
-    pairs = zip(replica.gpus, replica.uuids, strict=True)
+        return replica.names
+    pairs = zip(replica.names, replica.uuids, strict=True)
     return [f"{gpu} ({uuid[:SHORT_UUID]})" for gpu, uuid in pairs]

@@ -23,6 +23,7 @@ from cluster.config import EngineConfig
 from cluster.errors import DeviceLost, EncoderChanged, InvalidInput, RewardError, TooLong
 from cluster.serving.control.published_weights import Base, Shapes
 from cluster.serving.control.sleeping import ReplicaSyncState
+from cluster.serving.jobs.workplace import enter_workplace
 from cluster.serving.protocol import BatchResult, Loading, ServedModel, from_bytes, to_bytes
 from cluster.serving.replica.backends import Backend, BackendFactory
 from cluster.serving.replica.coordinator import LoadTicket, ReplicaCoordinator
@@ -61,6 +62,7 @@ class Replica:
     ) -> None:
         """Set up without loading a model. Serve calls `reconfigure` next, which loads it."""
         record_release()
+        enter_workplace()
         self._stuck_after_s, self._shared_gpus = stuck_after_s, shared_gpus
         self._tensor_parallel = engine.tensor_parallel
         self._gpus: SelectedGpus | None = None
@@ -108,7 +110,7 @@ class Replica:
 
     async def count_shared_replicas(self) -> int:
         """Return the number of replicas that `replica.shared_gpus` calls for, or 0."""
-        return self._gpus.n_replicas if self._gpus else 0
+        return await asyncio.to_thread(self._gpus.count_replicas) if self._gpus else 0
 
     async def score(self, batch: EncodedBatch, hold: str | None = None) -> BatchResult:
         """Score `batch` after the batches admitted before it.

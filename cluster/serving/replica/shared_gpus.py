@@ -8,23 +8,33 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import socket
 import time
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
 import ray
 from ray import serve
+from ray.exceptions import RayError
 from ray.serve.exceptions import RayServeException
 
-from cluster.config import EngineConfig, ReplicaConfig
+from cluster.config import ALL_GPUS, EngineConfig, ReplicaConfig
 from cluster.errors import ConfigError, ModelRefused
 from cluster.serving.config_checks import find_shared_replica_problems, group_gpus
 from cluster.serving.names import REPLICA
 from cluster.serving.replica.backends import Backend, EngineFactory
 from cluster.serving.replica.footprint import Footprint
 from cluster.serving.replica.gpu_claim import claim_group
+from cluster.serving.replica.gpu_nodes import (
+    HIP_VISIBLE_DEVICES,
+    NODE_LABEL,
+    VISIBLE_DEVICES,
+    count_possible_replicas,
+    list_own_gpus,
+    list_visible_gpus,
+)
 from cluster.serving.replica.loaded import LoadedWeights
 from cluster.serving.runtime.app_record import AppRecord
 from cluster.serving.runtime.placement import NODE_ID_LABEL
@@ -34,16 +44,11 @@ from cluster.serving.status.snapshots import ReplicaGpus
 logger = logging.getLogger("ray.serve.reward_cluster")
 
 MEMORY_WAIT_S, MEMORY_POLL_S = 600, 5
-NODE_LABEL = "reward-cluster/shared-gpus"
-"""The label, with the value `true`, that selects the node in a cluster with several GPU nodes."""
-VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
-HIP_VISIBLE_DEVICES = "HIP_VISIBLE_DEVICES"
-"""On ROCm, this variable takes precedence."""
 
 
 @dataclass(frozen=True, slots=True)
 class SharedGpus:
-    """The GPUs' indices or UUIDs, and the label selector of their node."""
+    """The GPUs' indices or UUIDs, or only `all`, and the label selector of their nodes."""
 
     ids: tuple[str, ...]
     node: Mapping[str, str]
@@ -59,8 +64,8 @@ class SharedGpus:
         candidates = labelled or [node for node in nodes if node["Resources"].get("GPU")] or nodes
         if len(candidates) > 1:
             raise ConfigError(
-                f"replica.shared_gpus could mean the GPUs of {len(candidates)} nodes; start "
-                f"exactly one of them with `ray start --labels {NODE_LABEL}=true`"
+                f"replica.shared_gpus could mean the GPUs of {len(candidates)} nodes; set it to "
+                f"`all`, or start exactly one of them with `ray start --labels {NODE_LABEL}=true`"
             )
         return cls(ids, {NODE_ID_LABEL: candidates[0]["NodeID"]})
 
@@ -83,6 +88,8 @@ class SharedGpus:
             ConfigError: The Replica's block, which `serve run` does not check, conflicts with
                 sharing, the node's Ray may not use these GPUs, or none becomes free.
         """
+        if self.ids == (ALL_GPUS,):
+            return await self._select_among_all(app, tensor_parallel)
         groups = group_gpus(self.ids, tensor_parallel)
         if problems := await asyncio.to_thread(self._list_problems, app, len(groups)):
             raise ConfigError("\n".join(problems))
@@ -90,8 +97,30 @@ class SharedGpus:
         os.environ[VISIBLE_DEVICES] = os.environ[HIP_VISIBLE_DEVICES] = ",".join(group)
         return SelectedGpus(group, len(groups))
 
+    async def _select_among_all(self, app: str, size: int) -> SelectedGpus:
+        block = await asyncio.to_thread(get_deployment_block, app, REPLICA)
+        problems = list(find_shared_replica_problems(block, None))
+        if self.node and not block["ray_actor_options"].get("label_selector"):
+            problems.append("the Replica's ray_actor_options replace the GPU nodes; remove them")
+        if len(set(block.get("autoscaling_config", {}).values())) > 1:
+            problems.append("shared GPUs do not autoscale; remove the Replica's autoscaling_config")
+        if problems:
+            raise ConfigError("\n".join(problems))
+        ids = await asyncio.to_thread(list_own_gpus, size)
+        groups = [group for group in group_gpus(ids, size) if len(group) == size]
+        group = await claim_group(app, groups, ray.get_runtime_context().get_node_id())
+        os.environ[VISIBLE_DEVICES] = os.environ[HIP_VISIBLE_DEVICES] = ",".join(group)
+
+        def count() -> int:
+            nonlocal block
+            with suppress(RayError, RayServeException):  # Serve's controller may be restarting.
+                block = get_deployment_block(app, REPLICA)
+            return count_possible_replicas(block, self.node, size)
+
+        return SelectedGpus(group, block["max_replicas_per_node"] or len(groups), count)
+
     def _list_problems(self, app: str, n_replicas: int) -> list[str]:
-        block = get_deployment_block(app, REPLICA)
+        block = get_deployment_block(app, REPLICA) | {"max_replicas_per_node": None}
         problems = list(find_shared_replica_problems(block, n_replicas))
         is_placed = bool(block["ray_actor_options"].get("label_selector"))
         if not is_placed and sum(node["Alive"] for node in ray.nodes()) > 1:  # type: ignore[no-untyped-call]
@@ -107,6 +136,12 @@ class SharedGpus:
                 f"replica.shared_gpus is {self}, but Ray was started with {variable}="
                 f"{','.join(allowed)}; name GPUs from that list"
             )
+        if self.ids[0].isdigit() and not all(map(str.isdigit, list_visible_gpus())):
+            logger.warning(
+                "replica.shared_gpus counts the GPUs of the whole machine, but %s limits Ray to "
+                "some of them by UUID, so GPU %s may be another job's. Use `all`, or those UUIDs.",
+                *(variable, self),
+            )
         return problems
 
     def __str__(self) -> str:
@@ -117,13 +152,17 @@ class SelectedGpus:
     """The GPUs that this replica holds.
 
     Attributes:
-        n_replicas: The number of replicas that the application has when all are running.
+        n_replicas: The number of replicas on this node when all are running.
+        count_replicas: Returns that number for all living nodes. It may block.
     """
 
-    def __init__(self, ids: tuple[str, ...], n_replicas: int) -> None:
-        self.n_replicas = n_replicas
+    def __init__(
+        self, ids: tuple[str, ...], n_replicas: int, count: Callable[[], int] | None = None
+    ) -> None:
+        self.n_replicas, self.count_replicas = n_replicas, count or (lambda: n_replicas)
+        node = socket.gethostname() if count else ""
         self._where = ReplicaGpus(
-            serve.get_replica_context().replica_id.unique_id, os.getpid(), ids
+            serve.get_replica_context().replica_id.unique_id, os.getpid(), ids, node=node
         )
 
     def identify(self, loaded: LoadedWeights | None) -> ReplicaGpus:
@@ -160,10 +199,10 @@ class SharedGpuFactory(EngineFactory):
     Only adapters that do not fit make a default limit grow; see `fit`.
     """
 
-    _n_replicas = 1  # for a factory that an earlier release has pickled
+    _n_replicas, _is_per_node = 1, False  # for a factory that an earlier release has pickled
 
-    def __init__(self, n_replicas: int = 1) -> None:
-        self._n_replicas = n_replicas
+    def __init__(self, n_replicas: int = 1, is_per_node: bool = False) -> None:
+        self._n_replicas, self._is_per_node = n_replicas, is_per_node
         self._limit_gib: float | None = None
 
     def fetch(self, config: EngineConfig) -> EngineConfig:
@@ -181,7 +220,7 @@ class SharedGpuFactory(EngineFactory):
                 f"that `nvidia-smi -L` lists on the replica's node. Cause: {error.message}"
             ) from None
         config = super().fetch(replace(config, device="cuda"))
-        if self._limit_gib is None and (record := _find_limit_record()):
+        if self._limit_gib is None and (record := _find_limit_record(self._is_per_node)):
             self._limit_gib = record.get()
         limit = config.max_memory_gib or self._limit_gib or estimate_footprint_gib(config)
         config = replace(config, max_memory_gib=limit)
@@ -233,7 +272,9 @@ class SharedGpuFactory(EngineFactory):
         return loaded
 
     def _keep_limit(self, config: EngineConfig) -> None:
-        if self._limit_gib != config.max_memory_gib and (record := _find_limit_record()):
+        if self._limit_gib != config.max_memory_gib and (
+            record := _find_limit_record(self._is_per_node)
+        ):
             record.put(config.max_memory_gib)
         self._limit_gib = config.max_memory_gib
 
@@ -253,7 +294,7 @@ def _wait_for_memory(config: EngineConfig) -> None:
     return None
 
 
-def _find_limit_record() -> AppRecord | None:
+def _find_limit_record(is_per_node: bool) -> AppRecord | None:
     """Return where the limit outlives a replica, until `args` change. None outside Serve.
 
     Each GPU has its own record, so that the first load on a full GPU fails instead of waiting.
@@ -263,4 +304,5 @@ def _find_limit_record() -> AppRecord | None:
     except RayServeException:
         return None
     gpus = os.environ.get(VISIBLE_DEVICES)
+    gpus = f"{ray.get_runtime_context().get_node_id()}/{gpus}" if is_per_node else gpus
     return AppRecord(context.app_name, f"memory-limit/{context.code_version}/{gpus}")

@@ -12,6 +12,7 @@ from ray import serve
 
 from cluster import __version__
 from cluster.config import RecordingConfig
+from cluster.serving.jobs.workplace import enter_workplace
 from cluster.serving.names import BATCHER
 from cluster.serving.protocol import from_bytes
 from cluster.serving.runs import moments
@@ -41,6 +42,7 @@ class StatisticsHost:
         self, recording: RecordingConfig, metrics: RewardMetrics, store: Store | None = None
     ) -> None:
         record_release()
+        enter_workplace()
         self._metrics = metrics
         self._outcomes: Counter[tuple[str, str]] = Counter()
         self._runs = RunMonitor(recording, store or _GcsStore())
@@ -49,6 +51,10 @@ class StatisticsHost:
         """Save the latest steps. Serve calls this when it stops the process."""
         with suppress(AttributeError, RuntimeError):  # It never started, or Python is exiting.
             self._runs.flush()
+
+    async def flush(self) -> None:
+        """Save the latest steps, because the job has ended and this process may be killed."""
+        self._runs.flush()
 
     async def version(self) -> str:
         """Return the version of the package that this process runs, for `status`."""

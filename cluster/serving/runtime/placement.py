@@ -7,16 +7,32 @@ them, or else to the head node, which is never removed.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 SERVICE_NODES = {"reward-cluster/role": "service"}
 """The label of the nodes for the processes that need no GPU."""
 NODE_ID_LABEL = "ray.io/node-id"
 HEAD_RESOURCE = "node:__internal_head__"
 """The Ray resource that only the head node has."""
+Node = dict[str, Any]
+
+
+def list_nodes() -> list[Node]:
+    """Return the entries of `ray.nodes` that are alive."""
+    return [node for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
+
+
+def submit_to_node(
+    node: str, function: Callable[[], Any], runtime_env: Mapping[str, Any] | None = None
+) -> Any:
+    """Call `function` in a task on the node with this id, and return the `ObjectRef`."""
+    task: Any = ray.remote(num_cpus=0, max_retries=0, max_calls=1)(function)
+    place = NodeAffinitySchedulingStrategy(node, soft=False)  # It fails if the node is lost.
+    return task.options(scheduling_strategy=place, runtime_env=dict(runtime_env or {})).remote()
 
 
 def place_on_node(node: str) -> dict[str, Any]:

@@ -319,13 +319,20 @@ def preserve_log_filter() -> Iterator[None]:
 
 
 @contextmanager
-def filter_log_lines(keep: Callable[[str], bool]) -> Iterator[None]:
-    """Print only the worker log lines that `keep` accepts while the block runs."""
+def filter_log_lines(keep: Callable[[str], bool], apps: Sequence[str] = ()) -> Iterator[None]:
+    """Print only the worker log lines that `keep` accepts while the block runs.
+
+    With `apps`, it sees only the lines of those applications' replicas, and lines about them.
+    """
+
+    def is_relevant(batch: Any, line: str) -> bool:
+        return not apps or any(app in f"{batch.get('actor_name')} {line}" for app in apps)
 
     def filtered(handle: Callable[[Any], None]) -> Callable[[Any], None]:
         def run(batch: Any) -> None:
             if isinstance(batch, dict) and "lines" in batch:
-                lines = [line for line in batch["lines"] if keep(str(line))]
+                lines = [line for line in batch["lines"] if is_relevant(batch, line)]
+                lines = [line for line in lines if keep(str(line))]
                 batch = batch | {"lines": lines}
             handle(batch)
 
@@ -425,6 +432,7 @@ def get_deployment_block(app: str, deployment: str) -> dict[str, Any]:
     info = _get_deployment_info(app, deployment)
     config, scaling = info.deployment_config, info.deployment_config.autoscaling_config
     block = {"ray_actor_options": info.replica_config.ray_actor_options}
+    block["max_replicas_per_node"] = info.replica_config.max_replicas_per_node
     if scaling is None:
         return block | {"num_replicas": config.num_replicas}
     bounds = {"min_replicas": scaling.min_replicas, "max_replicas": scaling.max_replicas}

@@ -14,6 +14,7 @@ import logging
 import os
 import platform
 import re
+import secrets
 import shlex
 import socket
 import sys
@@ -27,9 +28,15 @@ import ray
 from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
 
 from cluster.errors import ConfigError, NotReady
+from cluster.serving.jobs.entry import JobEntry, get_own_job, list_local_jobs, resolve_app
 from cluster.serving.names import APP
 from cluster.serving.runtime import ray_private
-from cluster.serving.runtime.registry import list_services
+from cluster.serving.runtime.registry import (
+    get_registry_dir,
+    get_short_temp_dir,
+    list_services,
+    make_private_dir,
+)
 from cluster.serving.runtime.versions import is_supported, require_supported_ray
 
 CLUSTER_TIMEOUT_S = 5.0
@@ -46,6 +53,9 @@ EXPORT_TOKEN = "export RAY_AUTH_MODE=token"
 """
 REPLICA_PREFIX = "SERVE_REPLICA::"
 """Serve names its replica actors `<prefix><application>#<deployment>#<id>`."""
+MAX_TEMP_DIR_BYTES = 39
+"""With Ray's own 68 bytes, a socket's path then has the 107 that Linux allows."""
+TOKEN_FILE = "auth_token"
 _joining = threading.Lock()
 
 
@@ -56,6 +66,7 @@ def join(
     quiet: bool = False,
     runtime_env: Mapping[str, Any] | None = None,
     to_deploy: bool = False,
+    **options: Any,
 ) -> None:
     """Connect to the Ray cluster that runs a service, unless already connected.
 
@@ -65,12 +76,15 @@ def join(
         quiet: Hide worker output and Ray's log messages.
         runtime_env: Ray runtime environment for the actors that this process creates.
         to_deploy: Whether this process starts the service, which has other remedies than a caller.
+        **options: Further arguments for `ray.init`.
 
     Raises:
         NotReady: No cluster was found, or it cannot be joined.
     """
     local = next((entry.address for entry in list_services() if app in entry.apps), "")
     require_supported_ray(f"; use {_format_http_hint(local)}")
+    if app and address is None and (job := get_own_job()) and job.find_app(app):
+        address = _prepare_to_join(job)
     if ray.is_initialized():
         _check_same_cluster(address)
         return
@@ -78,7 +92,7 @@ def join(
     if not resolved.startswith("ray://"):
         use_auth_mode_of(resolved)
         check_versions(resolved, to_deploy)
-    options: dict[str, Any] = {"runtime_env": dict(runtime_env)} if runtime_env else {}
+    options |= {"runtime_env": dict(runtime_env)} if runtime_env else {}
     if quiet:
         options |= {"log_to_driver": False, "logging_level": logging.ERROR}
     try:
@@ -95,6 +109,45 @@ def join(
         ) from None
     if quiet:
         logging.getLogger("ray.serve").setLevel(logging.ERROR)
+
+
+def _prepare_to_join(job: JobEntry) -> str | None:
+    """Return the address of the Ray cluster of this process's job, or None if it has joined one."""
+    if not ray.is_initialized():
+        if job.token_file:
+            use_token_file(job.token_file)
+        return job.address
+    if job.token_file and ray.get_runtime_context().gcs_address != job.address:
+        raise NotReady(
+            "the job's service runs on a private Ray, but this process has joined another. For "
+            "futures, start the trainer's Ray with `ray start --head` and pass --address auto to "
+            "`reward-cluster run`. Hooks and `HttpClient()` work as they are"
+        )
+    return None
+
+
+def use_token_file(path: str) -> None:
+    """Make this process and its children read Ray's auth token from `path`."""
+    os.environ.pop("RAY_AUTH_TOKEN", None)
+    os.environ["RAY_AUTH_TOKEN_PATH"] = path
+    ray_private.find_auth_token()  # Ray caches the token.
+
+
+def _fit_to_batch_job() -> None:
+    """Prepare a new cluster for a long TMPDIR, a read-only HOME and only some of the cores."""
+    if len(os.fsencode(os.environ.get("TMPDIR", ""))) > MAX_TEMP_DIR_BYTES:
+        os.environ.setdefault("RAY_TMPDIR", str(get_short_temp_dir()))
+    if len(os.sched_getaffinity(0)) < (os.cpu_count() or 1):
+        for name in ("RAY_enable_worker_prestart", "RAY_prestart_worker_first_driver"):
+            os.environ.setdefault(name, "0")
+    if os.environ.get("RAY_AUTH_MODE") == "token" and ray_private.find_auth_token() is None:
+        with suppress(OSError):
+            (Path.home() / ".ray").mkdir(parents=True, exist_ok=True)
+        if not os.access(Path.home() / ".ray", os.W_OK) and make_private_dir(get_registry_dir()):
+            with suppress(FileExistsError), (get_registry_dir() / TOKEN_FILE).open("x") as file:
+                os.fchmod(file.fileno(), 0o600)
+                file.write(secrets.token_hex(32))
+            use_token_file(str(get_registry_dir() / TOKEN_FILE))
 
 
 def start(*, allow_remote: bool = False, **options: Any) -> Path:
@@ -116,6 +169,8 @@ def start(*, allow_remote: bool = False, **options: Any) -> Path:
     os.environ.setdefault("RAY_worker_niceness", "0")
     if "RAY_AUTH_MODE" not in os.environ:
         ray_private.set_auth_mode("token")
+    _fit_to_batch_job()
+    temp_dir = os.environ.get("RAY_TMPDIR", os.environ.get("TMPDIR", "/tmp"))
     try:
         with ray_private.patch_local_head(loopback=not allow_remote):
             context = _init_with_retry(address="local", include_dashboard=False, **options)
@@ -125,7 +180,7 @@ def start(*, allow_remote: bool = False, **options: Any) -> Path:
             raise
         raise NotReady(
             f"Ray failed to start on this machine: {get_first_line(error).rstrip('.')}. Its logs "
-            f"are in {os.environ.get('RAY_TMPDIR', '/tmp')}/ray/session_latest/logs; set "
+            f"are in {temp_dir}/ray/session_latest/logs; set "
             "RAY_TMPDIR to use another directory"
         ) from None
     return Path(context.address_info["session_dir"], "logs")
@@ -165,7 +220,7 @@ def require_app(app: str = APP) -> None:
     if context.worker.mode != ray.SCRIPT_MODE:
         return
     applications = list_applications()
-    if app not in applications:
+    if resolve_app(app) not in applications:
         served = ", ".join(applications) or "nothing"
         address = ray.get_runtime_context().gcs_address
         elsewhere = [entry for entry in list_services() if app in entry.apps]
@@ -300,6 +355,9 @@ def use_auth_mode_of(address: str) -> str:
         ray_private.set_auth_mode("disabled")
         if ray_private.is_authorized(address, CLUSTER_TIMEOUT_S):
             return "disabled"
+        spare = get_registry_dir() / TOKEN_FILE
+        if ray_private.find_auth_token() is None and list_services() and spare.exists():
+            use_token_file(str(spare))
         if ray_private.find_auth_token() is None:
             raise NotReady(
                 f"the Ray cluster at {address} requires a token, but this process has none. Copy "
@@ -326,10 +384,14 @@ def format_token_instructions(address: str) -> str:
         if ray_private.is_loopback_address(address)
         else "on another machine, copy ~/.ray/auth_token there too"
     )
+    token_file = os.environ.get("RAY_AUTH_TOKEN_PATH")
+    export = EXPORT_TOKEN + (
+        f" RAY_AUTH_TOKEN_PATH={shlex.quote(token_file)}" if token_file else ""
+    )
     return (
         f'connect() needs no setup. Before ray.init(address="{address}") or `ray start '
         f"--address={address}`, run:\n"
-        f"  {EXPORT_TOKEN}\n"
+        f"  {export}\n"
         f"  # {other_machines}"
     )
 
@@ -415,8 +477,16 @@ def _check_same_cluster(address: str | None) -> None:
         )
 
 
-def _find_local_cluster() -> str:
-    addresses = ray_private.find_local_addresses()
+def find_started_cluster() -> str:
+    """Return the address of this machine's cluster, which is never a service's private one."""
+    private = {entry.address for entry in list_services()}
+    private |= set(filter(ray_private.is_loopback_address, ray_private.find_local_addresses()))
+    return _find_local_cluster(private, "run `ray start --head` first, or omit --address")
+
+
+def _find_local_cluster(excluded: Collection[str] = (), remedy: str = START_SERVICE_HINT) -> str:
+    excluded = {*excluded, *(job.address for job in list_local_jobs() if job.token_file)}
+    addresses = [each for each in ray_private.find_local_addresses() if each not in excluded]
     if len(addresses) == 1:
         return addresses[0]
     if addresses:
@@ -424,7 +494,7 @@ def _find_local_cluster() -> str:
             "several Ray clusters run on this machine; set RAY_ADDRESS to one of "
             f"{', '.join(addresses)}"
         )
-    raise NotReady(f"no Ray cluster found on this machine; {START_SERVICE_HINT}")
+    raise NotReady(f"no Ray cluster found on this machine; {remedy}")
 
 
 def _check_port_open(address: str) -> None:

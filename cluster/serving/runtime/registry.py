@@ -15,10 +15,10 @@ import os
 import stat
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,44 +39,72 @@ def get_registry_dir() -> Path:
     return Path(tempfile.gettempdir()) / f"reward-cluster-{os.getuid()}"
 
 
-@contextmanager
-def register_service(address: str, apps: Sequence[str], http: str | None) -> Iterator[None]:
+def get_short_temp_dir() -> Path:
+    """Return a temporary directory whose path leaves room for Ray's sockets, if there is one."""
+    usable = (each for each in ("/tmp", "/var/tmp", "/dev/shm") if os.access(each, os.W_OK))
+    return Path(next(usable, None) or tempfile.gettempdir())
+
+
+def make_private_dir(folder: Path) -> bool:
+    """Create `folder` if it is missing, and return False if another user controls it."""
+    with contextlib.suppress(FileExistsError):
+        folder.mkdir(mode=0o700)
+    return _is_private(folder)
+
+
+def register_service(
+    address: str, apps: Sequence[str], http: str | None
+) -> AbstractContextManager[None]:
     """List a service in this user's registry directory for the duration of the `with` block.
 
     Clients on this machine read that directory to find the service's Ray address and URL.
     """
     entry = ServiceEntry(address, tuple(apps), http, os.getpid())
-    with contextlib.suppress(FileExistsError):
-        get_registry_dir().mkdir(mode=0o700)
-    if not _is_private(get_registry_dir()):  # Another user controls the directory.
+    return hold_record(get_registry_dir(), asdict(entry))
+
+
+def list_services() -> list[ServiceEntry]:
+    """Return the services that this user is running on this machine."""
+    entries = []
+    for each in list_records(get_registry_dir()):
+        with contextlib.suppress(TypeError, KeyError):
+            entries.append(
+                ServiceEntry(each["address"], tuple(each["apps"]), each["http"], each["pid"])
+            )
+    return entries
+
+
+@contextmanager
+def hold_record(folder: Path, record: dict[str, Any]) -> Iterator[None]:
+    """Make `list_records` return this process's `record` while the block runs."""
+    if not make_private_dir(folder):
         yield
         return
-    path = get_registry_dir() / f"{entry.pid}.json"
-    with path.open("w") as file:
+    path = folder / f"{os.getpid()}.json"
+    with (unlisted := path.with_suffix(".new")).open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        json.dump(asdict(entry), file)
+        json.dump(record, file)
         file.flush()
+        unlisted.replace(path)  # A reader would delete it before it is locked.
         try:
             yield
         finally:
             path.unlink(missing_ok=True)
 
 
-def list_services() -> list[ServiceEntry]:
-    """Return the services that this user is running on this machine."""
-    if not _is_private(get_registry_dir()):
+def list_records(folder: Path) -> list[dict[str, Any]]:
+    """Return the records that running processes hold in `folder`."""
+    if not _is_private(folder):
         return []
-    paths = sorted(path for path in get_registry_dir().glob("*.json") if path.stem.isdecimal())
-    return [entry for path in paths if (entry := _read(path))]
+    paths = sorted(path for path in folder.glob("*.json") if path.stem.isdecimal())
+    return [record for path in paths if (record := _read(path))]
 
 
-def _read(path: Path) -> ServiceEntry | None:
-    with contextlib.suppress(OSError, ValueError, TypeError, KeyError), path.open() as file:
-        if not _is_locked(file):
-            path.unlink(missing_ok=True)
-            return None
-        values = json.load(file)
-        return ServiceEntry(values["address"], tuple(values["apps"]), values["http"], values["pid"])
+def _read(path: Path) -> dict[str, Any] | None:
+    with contextlib.suppress(OSError, ValueError, TypeError), path.open() as file:
+        if _is_locked(file):
+            return dict(json.load(file))
+        path.unlink(missing_ok=True)
     return None
 
 

@@ -16,7 +16,7 @@ from cluster.serving.batching.load_tracker import QueueState
 from cluster.serving.runs.moments import RewardHealth
 from cluster.serving.runs.summary import AppUsage, RecordingStatus, RunSummary
 from cluster.serving.telemetry.metrics import Totals
-from cluster.types import ModelInfo, PromptCacheStats
+from cluster.types import ModelInfo, PromptCacheStats, Stored
 
 StepReports = Mapping[int, Mapping[str, RewardHealth]]
 
@@ -44,24 +44,31 @@ class Deployment:
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaGpus:
+class ReplicaGpus(Stored):
     """The GPUs of `replica.shared_gpus` that one replica holds.
 
     Attributes:
         replica: Serve's id of the replica.
         gpus: The indices or UUIDs, as the setting names them.
         uuids: The UUIDs of the devices that the replica has opened, or () if it has opened none.
+        node: With `all`, the name of the replica's machine.
     """
 
     replica: str
     pid: int
     gpus: tuple[str, ...]
     uuids: tuple[str, ...] = ()
+    node: str = ""
 
     @property
-    def sort_key(self) -> tuple[int, str]:
+    def sort_key(self) -> tuple[str, int, str]:
         """A key that orders indices by their value."""
-        return len(self.gpus[0]), self.gpus[0]
+        return self.node, len(self.gpus[0]), self.gpus[0]
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The GPUs, each with its node if that is known."""
+        return tuple(f"{self.node}:{gpu}" if self.node else gpu for gpu in self.gpus)
 
 
 @dataclass(frozen=True, slots=True)

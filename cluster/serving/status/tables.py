@@ -145,7 +145,7 @@ def _render_shared_gpus(now: Snapshot) -> Table:
     table = _make_table("shared GPU", "replica", "pid", "device opened")
     for each in now.shared_gpus:
         table.add_row(
-            ",".join(each.gpus), each.replica, str(each.pid), "\n".join(each.uuids) or "-"
+            ",".join(each.names), each.replica, str(each.pid), "\n".join(each.uuids) or "-"
         )
     return table
 

@@ -12,30 +12,36 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
+from cluster.serving.jobs.entry import RUN_VARIABLE
+from cluster.serving.names import APP_VARIABLE, KEY_VARIABLE, URL_VARIABLE
 from cluster.serving.runtime.connected_ray import get_connected_ray
 
 logger = logging.getLogger(__name__)
 
-SERVICE_VARIABLES = ("REWARD_CLUSTER_URL", "REWARD_CLUSTER_APP")
+SERVICE_VARIABLES = (URL_VARIABLE, APP_VARIABLE)
+JOB_VARIABLES = (*SERVICE_VARIABLES, KEY_VARIABLE, RUN_VARIABLE)
 VARIABLES = (
-    *SERVICE_VARIABLES,
-    *("REWARD_API_KEY", "REWARD_CLUSTER_ADAPTER", "REWARD_CLUSTER_POLICY", "REWARD_CLUSTER_JOB"),
+    *JOB_VARIABLES,
+    *("REWARD_CLUSTER_ADAPTER", "REWARD_CLUSTER_POLICY", "REWARD_CLUSTER_JOB"),
     *("REWARD_CLUSTER_PATIENCE_S", "REWARD_CLUSTER_MAX_FAILURE_RATE", "REWARD_CLUSTER_MASKED_TEXT"),
 )
 READ_TIMEOUT_S = 120.0
 """Seconds for Ray to start a worker on the driver's node."""
 
 
-def adopt_driver_variables() -> None:
-    """In a Ray worker, set each of `VARIABLES` that only the job's driver has."""
+def adopt_driver_variables(only_under_run: bool = False) -> None:
+    """In a Ray worker, set each of `VARIABLES` that only the job's driver has.
+
+    The variables that `reward-cluster run` has set replace the worker's.
+    """
     if ray := get_connected_ray():
         context = ray.get_runtime_context()
         if context.worker.mode == ray.WORKER_MODE:
-            _adopt(context.get_job_id())
+            _adopt(context.get_job_id(), only_under_run)
 
 
 @cache
-def _adopt(job: str) -> None:
+def _adopt(job: str, only_under_run: bool) -> None:
     try:
         found = _fetch_driver_variables(job)
     except Exception as error:  # The trainer may have any version of Ray.
@@ -44,6 +50,10 @@ def _adopt(job: str) -> None:
             "variables of the hooks, set them in the job's runtime_env.",
             *(error, SERVICE_VARIABLES[0]),
         )
+        return
+    if RUN_VARIABLE in found:
+        os.environ.update({name: found[name] for name in JOB_VARIABLES if name in found})
+    elif only_under_run:
         return
     own = {name: os.environ[name] for name in VARIABLES if name in os.environ}
     names_service = any(map(own.get, SERVICE_VARIABLES))
@@ -58,12 +68,15 @@ def _adopt(job: str) -> None:
             )
 
 
+@cache
 def _fetch_driver_variables(job: str) -> dict[str, str]:
     import ray
 
     from cluster.serving.runtime.ray_private import list_jobs
 
     driver, read = list_jobs()[job], _make_reader(VARIABLES)
+    if driver.ended:  # Another process may have its id.
+        return {}
     if driver.ip == ray.util.get_node_ip_address():  # type: ignore[no-untyped-call]
         return read(driver.pid)
     nodes: list[dict[str, Any]] = ray.nodes()  # type: ignore[no-untyped-call]

@@ -1,0 +1,139 @@
+"""Checks that each node of a service has its Python and its files, before anything is deployed."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import ray
+from ray.exceptions import GetTimeoutError, RayError
+from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
+
+from cluster.config import ClusterConfig
+from cluster.errors import ConfigError
+from cluster.rewards.plan import needs_model
+from cluster.serving.config_checks import shares_all_gpus
+from cluster.serving.deployment.environment import SERVICE_MODULES
+from cluster.serving.deployment.paths import compare_paths, list_paths, make_path_reader
+from cluster.serving.deployment.serve_config import iter_reward_apps
+from cluster.serving.names import REPLICA, REWARDS
+from cluster.serving.replica.gpu_nodes import GpuNodes, count_gpus
+from cluster.serving.replica.shared_gpus import SharedGpus
+from cluster.serving.runtime.placement import (
+    HEAD_RESOURCE,
+    SERVICE_NODES,
+    Node,
+    list_nodes,
+    submit_to_node,
+)
+
+
+def check_nodes(schema: ServeDeploySchema, timeout_s: float, folder: str = "") -> None:
+    """Raise a ConfigError that names each node that lacks something.
+
+    This process must have joined Ray without a `runtime_env`, whose Python may be what is missing.
+
+    Args:
+        schema: The config, with each application's final `runtime_env`.
+        timeout_s: Seconds to wait for the nodes.
+        folder: The service's working directory, or "" for Ray's.
+    """
+    deadline = time.monotonic() + timeout_s
+    for app, config in iter_reward_apps(schema):
+        if problems := list(_find_problems(app, config, folder, deadline)):
+            remedy = "Each node needs the service's environment and files at the same paths."
+            raise ConfigError("\n  ".join(["the service cannot start:", *problems, remedy]))
+
+
+def _find_problems(
+    app: ServeApplicationSchema, config: ClusterConfig, folder: str, deadline: float
+) -> Iterator[str]:
+    nodes = {node["NodeID"]: node for node in list_nodes()}
+    paths = {
+        # A module may be on a PYTHONPATH that the probe lacks, and its import reports its absence.
+        node: [each for each in needed if not each.endswith(":")]
+        for node, needed in _assign_paths(app, config, list(nodes.values())).items()
+    }
+    here = make_path_reader(list({p for each in paths.values() for p in each}), os.getcwd())()
+    python = next(iter(shlex.split(app.runtime_env.get("py_executable") or "")), "")
+    stages: list[tuple[dict[str, Any], Mapping[str, Callable[[], Any]]]] = [
+        ({}, dict.fromkeys(paths if python.startswith("/") else (), _make_python_probe(python))),
+        (app.runtime_env, {n: _make_probe(make_path_reader(paths[n], folder)) for n in paths}),
+    ]
+    failed = set[str]()
+    for runtime_env, probes in stages:
+        refs = {n: submit_to_node(n, probes[n], runtime_env) for n in probes.keys() - failed}
+        for node, ref in refs.items():
+            problem, there = _get_result(ref, deadline)
+            if problem:
+                failed.add(node)
+                yield (
+                    "{NodeManagerHostname} ({NodeManagerAddress}) ".format(**nodes[node]) + problem
+                )
+            elif there:
+                yield from compare_paths(here, there)
+
+
+def _assign_paths(
+    app: ServeApplicationSchema, config: ClusterConfig, nodes: list[Node]
+) -> dict[str, list[str]]:
+    """Return the paths that each node of the application needs, by the node's id."""
+    paths = list_paths(app, config)
+    heads = [node for node in nodes if HEAD_RESOURCE in node["Resources"]]
+    labelled = [node for node in nodes if SERVICE_NODES.items() <= node["Labels"].items()]
+    replicas = _list_replica_nodes(config, nodes) if needs_model(config) else []
+    assigned: dict[str, list[str]] = {node["NodeID"]: [] for node in heads}
+    assigned |= {node["NodeID"]: paths[REPLICA] for node in replicas}
+    # The Ingress and the client actors read the model's tokenizer.
+    return assigned | {n["NodeID"]: [*paths[REPLICA], *paths[REWARDS]] for n in labelled or heads}
+
+
+def _list_replica_nodes(config: ClusterConfig, nodes: list[Node]) -> list[Node]:
+    if shares_all_gpus(config.replica):
+        return GpuNodes.find(config).nodes
+    if config.replica.shared_gpus:
+        selector = SharedGpus.locate(config.replica).node
+        return [node for node in nodes if selector.items() <= node["Labels"].items()]
+    with_gpus = [node for node in nodes if count_gpus(node) and config.engine.device != "cpu"]
+    return with_gpus or [node for node in nodes if node["Resources"].get("CPU")]
+
+
+def _get_result(ref: Any, deadline: float) -> Any:
+    try:
+        return ray.get(ref, timeout=max(0.0, deadline - time.monotonic()))
+    except GetTimeoutError:
+        ray.cancel(ref)
+        return "has started no worker within --timeout; see its raylet.err", None
+    except RayError as error:
+        return "cannot start a worker: " + str(error).strip().rpartition("\n")[2].strip(), None
+
+
+def _make_python_probe(python: str) -> Callable[[], tuple[str, None]]:
+    def probe() -> tuple[str, None]:  # Nested, so that it is pickled by value.
+        import subprocess
+
+        if not os.access(python, os.X_OK):
+            return f"has no {python}", None
+        # Ray would retry a worker that lacks Ray forever.
+        code = "import importlib.util as u, sys; sys.exit(3 * (not u.find_spec('ray')))"
+        is_python = os.path.basename(python).startswith("python")
+        lacks_ray = is_python and subprocess.call([python, "-c", code]) == 3
+        return f"lacks ray in {python}" if lacks_ray else "", None
+
+    return probe
+
+
+def _make_probe(read: Callable[[], dict[str, Any]]) -> Callable[[], tuple[str, dict[str, Any]]]:
+    modules = SERVICE_MODULES
+
+    def probe() -> tuple[str, dict[str, Any]]:
+        import sys
+        from importlib.util import find_spec
+
+        missing = ", ".join(name for name in modules if not find_spec(name))
+        return missing and f"lacks {missing} in {sys.executable}", read()
+
+    return probe

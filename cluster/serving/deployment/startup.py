@@ -1,0 +1,78 @@
+"""The steps by which both `serve` and `run` start a service."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from ray.serve.schema import ServeDeploySchema
+
+from cluster.rewards.plan import needs_model
+from cluster.serving.config_checks import shares_all_gpus
+from cluster.serving.deployment.deploy import (
+    check_resources,
+    check_runtime_envs,
+    wait_until_ready,
+    wait_until_running,
+)
+from cluster.serving.deployment.footprints import list_footprints
+from cluster.serving.deployment.serve_config import fix_replica_count, get_block, iter_reward_apps
+from cluster.serving.names import BATCHER, REPLICA
+from cluster.serving.replica.gpu_nodes import GPUS_PER_BATCHER, GpuNodes, list_visible_gpus
+from cluster.serving.runtime import ray_session
+
+
+def start_private_ray(schema: ServeDeploySchema, **options: Any) -> Path:
+    """Start a Ray cluster for `schema`, and return its log folder. See `ray_session.start`."""
+    shares_all = any(shares_all_gpus(config.replica) for _, config in iter_reward_apps(schema))
+    if shares_all and (visible := list_visible_gpus()):
+        options["num_gpus"] = len(visible)  # Ray counts cards, and so too few MIG instances.
+    return ray_session.start(logging_level=logging.WARNING, **options)
+
+
+def start_service(
+    schema: ServeDeploySchema,
+    submit: Callable[[ServeDeploySchema], None],
+    timeout_s: float,
+    echo: Callable[[str], None],
+) -> None:
+    """Fit `schema` to the connected cluster, pass it to `submit`, and wait until it can score.
+
+    Raises:
+        ConfigError: The config cannot work.
+        NotReady: The timeout expired.
+    """
+    check_resources(schema)
+    for line in _spread_replicas(schema):
+        echo(line)
+    started = time.monotonic()
+    check_runtime_envs(schema, timeout_s)
+    submit(schema)
+    for line in wait_until_running(schema, timeout_s, started):
+        echo(line)
+    wait_until_ready(schema)
+
+
+def describe_service(schema: ServeDeploySchema) -> Iterator[str]:
+    """Yield what a user should know about a service that has started."""
+    yield from list_footprints(schema)
+
+
+def _spread_replicas(schema: ServeDeploySchema) -> Iterator[str]:
+    """Write the counts of `shared_gpus: all` into the config, so that they follow the nodes."""
+    for app, config in iter_reward_apps(schema):
+        if shares_all_gpus(config.replica) and needs_model(config):
+            nodes = GpuNodes.find(config)
+            fix_replica_count(app, REPLICA, nodes.n_replicas, max_replicas_per_node=nodes.per_node)
+            block, n_batchers = (
+                get_block(app, BATCHER),
+                math.ceil(nodes.n_replicas / GPUS_PER_BATCHER),
+            )
+            stated = (block.get("autoscaling_config") or {}).get("max_replicas")
+            if (stated or block.get("num_replicas") or 1) == 1 < n_batchers:
+                fix_replica_count(app, BATCHER, n_batchers)
+            yield from nodes.describe()

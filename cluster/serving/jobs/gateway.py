@@ -1,0 +1,133 @@
+"""A job's own HTTP port, which passes each request to the Ingress of the job's application.
+
+Serve's proxy will not do: a cluster has only one port, which is fixed when Serve starts. The
+gateway adds the job's key to the requests of its own user, because some trainers cannot send one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import socket
+import threading
+from collections.abc import Mapping
+from typing import Any
+
+import uvicorn
+from ray.exceptions import RayError
+from ray.serve.exceptions import RayServeException
+from starlette.requests import ClientDisconnect, Request
+from starlette.types import Message, Receive, Scope, Send
+
+from cluster.config import HttpConfig
+from cluster.errors import ConfigError, NotReady
+from cluster.serving.batching.app_handle import AppHandle
+from cluster.serving.config_checks import LOOPBACK
+from cluster.serving.http.errors import REQUEST_ID_HEADER, read_or_create_request_id
+from cluster.serving.http.proxy_errors import ProxyErrors
+from cluster.serving.jobs.entry import JobEntry
+from cluster.serving.jobs.peers import Peers
+from cluster.serving.names import INGRESS
+
+KEEP_ALIVE_S = 75
+FORWARDED = ("type", "http_version", "method", "scheme", "path", "raw_path", "query_string")
+
+
+def listen(host: str, port: int) -> tuple[socket.socket, str]:
+    """Return a listening socket and its URL. Port 0 is any free one. Raises ConfigError."""
+    try:
+        listener = socket.create_server((host, port))
+    except OSError as error:
+        raise ConfigError(
+            f"cannot listen on {host}:{port} ({error.strerror}); --host must be an IPv4 address of "
+            "this machine, and without --port, the job takes a free port"
+        ) from None
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    name = socket.gethostname() if host == "0.0.0.0" else host
+    return listener, f"http://{name}:{listener.getsockname()[1]}"
+
+
+class Gateway:
+    """An ASGI application. `configs` has the HTTP settings of each of the job's applications."""
+
+    def __init__(self, job: JobEntry, configs: Mapping[str, HttpConfig], key: str) -> None:
+        self._job, self._configs, self._credentials = job, configs, f"Bearer {key}".encode()
+        self._ingresses = {app: AppHandle(app, INGRESS) for app in configs}
+        self._peers = Peers()
+
+    def start(self, listener: socket.socket) -> None:
+        """Serve in a thread, until the process exits."""
+        config = uvicorn.Config(
+            ProxyErrors(self),
+            lifespan="off",
+            ws="none",
+            proxy_headers=False,  # A header must not name the peer.
+            timeout_keep_alive=KEEP_ALIVE_S,
+            log_config=None,
+            access_log=False,
+        )
+        threading.Thread(target=uvicorn.Server(config).run, args=([listener],), daemon=True).start()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request, first = Request(scope, receive), scope["path"][1:].partition("/")[0]
+        app, root = (first, f"/{first}") if first in self._configs else (self._job.name, "")
+        try:
+            messages = await self._forward(request, app, root)
+        except (ClientDisconnect, TimeoutError, NotReady, RayError, RayServeException):
+            return  # `ProxyErrors` responds with 503.
+        request_id = read_or_create_request_id(request.headers)
+        messages[0]["headers"].append((REQUEST_ID_HEADER.lower().encode(), request_id.encode()))
+        for message in messages:
+            await send(message)
+
+    async def _forward(self, request: Request, app: str, root: str) -> list[Message]:
+        config, headers = self._configs[app], request.headers.raw
+        given = dict(headers).get(b"authorization")
+        if given is None and await self._is_own_user(request):
+            headers = [*headers, (b"authorization", given := self._credentials)]
+        key = (given or b"").rpartition(b" ")[2]
+        may_score = config.open_to_network or hmac.compare_digest(
+            b"Bearer " + key, self._credentials
+        )
+        body = await _read_body(request, config) if may_score else b""
+        scope = {name: request[name] for name in FORWARDED}
+        async with self._ingresses[app].open_call() as handle:
+            ingress: Any = handle
+            call = ingress.respond.remote(scope | {"headers": headers, "root_path": root}, body)
+            response = asyncio.ensure_future(call)
+            gone = asyncio.create_task(_wait_for_disconnect(request.receive))
+            try:
+                await asyncio.wait((response, gone), return_when=asyncio.FIRST_COMPLETED)
+                if not response.done():
+                    call.cancel()
+                    raise ClientDisconnect
+                return list(response.result())
+            finally:
+                gone.cancel()
+                response.cancel()
+
+    async def _is_own_user(self, request: Request) -> bool:
+        """Return whether the user sent this request, rather than a website in their browser."""
+        host = request.headers.get("host", "").lower()
+        own_url = f"http://{host}"
+        if host.partition(":")[0] not in LOOPBACK and own_url != self._job.url.lower():
+            return False
+        if request.headers.get("origin", own_url) != own_url or request.client is None:
+            return False
+        return await self._peers.is_own_user(request.client, request["server"])
+
+
+async def _read_body(request: Request, config: HttpConfig) -> bytes:
+    """Return the body, or enough of it for the Ingress to find it too long."""
+    body = bytearray()
+    async with asyncio.timeout(config.body_timeout_s):
+        async for chunk in request.stream():
+            body += chunk
+            if len(body) > config.max_body_bytes:
+                break
+    return bytes(body)
+
+
+async def _wait_for_disconnect(receive: Receive) -> None:
+    while (await receive())["type"] != "http.disconnect":
+        pass

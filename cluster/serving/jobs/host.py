@@ -1,0 +1,173 @@
+"""The host of a job's service: the process that starts it, serves its port and removes it."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import secrets
+import shlex
+import socket
+import sys
+import time
+import warnings
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, chdir
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import ray
+from ray.serve.schema import ServeDeploySchema
+from ray.util.annotations import RayDeprecationWarning
+
+from cluster.errors import ConfigError
+from cluster.serving.client.identity import JOB_VARIABLE
+from cluster.serving.config_checks import LOOPBACK
+from cluster.serving.deployment.deploy import deploy
+from cluster.serving.deployment.drain import flush_recordings
+from cluster.serving.deployment.nodes import check_nodes
+from cluster.serving.deployment.serve_config import get_block, iter_reward_apps
+from cluster.serving.deployment.startup import describe_service, start_private_ray, start_service
+from cluster.serving.deployment.terminal_log import log_to_file
+from cluster.serving.jobs.applications import add_applications, make_private
+from cluster.serving.jobs.entry import RUN_VARIABLE, JobEntry, get_jobs_dir, register_job
+from cluster.serving.jobs.gateway import Gateway, listen
+from cluster.serving.jobs.keeper import admitted
+from cluster.serving.jobs.processes import Command
+from cluster.serving.jobs.workplace import store_workplace
+from cluster.serving.names import APP, APP_VARIABLE, DEPLOYMENTS, KEY_VARIABLE, URL_VARIABLE
+from cluster.serving.runtime import ray_private, ray_session
+from cluster.serving.runtime.registry import make_private_dir
+from cluster.serving.runtime.versions import check_packages
+
+SUBMITTED_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
+"""How `ray job submit` passes the job's `runtime_env` to `ray.init`."""
+PYTHON_KEYS = ("py_executable", "pip", "uv", "conda", "image_uri", "container")
+FILE_KEYS = ("working_dir", "py_modules")
+
+
+def serve_job(
+    schema: ServeDeploySchema,
+    command: Command,
+    address: str,
+    endpoint: tuple[str, int],
+    timeout_s: float,
+    echo: Callable[[str], None],
+) -> None:
+    """Start the service, run `command`, and write out the recording. The process must then exit.
+
+    Args:
+        schema: A validated Serve config.
+        command: The job's command.
+        address: The Ray cluster to join, or `local` to start a private one.
+        endpoint: The host and port for HTTP. Port 0 is any free one.
+        timeout_s: Seconds to wait for the service to start.
+        echo: Prints a progress message.
+
+    Raises:
+        RewardError: The service cannot start, so the command has not run.
+    """
+    check_packages()
+    warnings.filterwarnings("ignore", category=RayDeprecationWarning)
+    listener, url = listen(*endpoint)
+    key, deadline = secrets.token_urlsafe(32), time.monotonic() + timeout_s
+    apps = make_private(schema, key, may_be_open=endpoint[0] not in LOOPBACK)
+    name = apps[_choose_app(list(apps))]
+    # Serve outlives this job, and would pass the job's `runtime_env` on to other applications.
+    submitted = json.loads(os.environ.pop(SUBMITTED_VARIABLE, "{}")).get("runtime_env") or {}
+    os.environ.pop(RUN_VARIABLE, None)
+    token_file = _start_ray(schema, command.folder) if address == "local" else _join(address)
+    ray_address = ray.get_runtime_context().gcs_address
+    job = JobEntry(name, apps, url, ray_address, token_file, socket.gethostname(), command.pid)
+    log = (get_jobs_dir() if make_private_dir(get_jobs_dir()) else command.folder) / f"{name}.log"
+    where = "a private Ray" if token_file else f"the Ray cluster at {ray_address}"
+    echo(f"The service runs on {where}. Its log is {log}")
+    with ExitStack() as stack:
+        stack.enter_context(log_to_file(log, echo, () if token_file else list(apps.values())))
+        if token_file:
+            stack.enter_context(register_job(job))
+            start_service(schema, partial(deploy, upgrade=False), timeout_s, echo)
+            stack.callback(flush_recordings, list(apps.values()))
+        else:
+            python = _set_runtime_envs(schema, submitted)
+            check_nodes(schema, timeout_s, os.getcwd())
+            stack.enter_context(admitted(job, python, deadline))
+            stack.enter_context(register_job(job))
+            _store_workplaces(schema, submitted)
+            start_service(schema, add_applications, timeout_s, echo)
+        Gateway(job, {app.name: each.http for app, each in iter_reward_apps(schema)}, key).start(
+            listener
+        )
+        for line in describe_service(schema):
+            echo(line)
+        echo(f"Serving {name} for this job. The console is at {url}/ on {job.host}.")
+        command.run(_list_variables(job, key))
+
+
+def _choose_app(names: list[str]) -> str:
+    """Return the application that hooks call."""
+    for name in (os.environ.get(APP_VARIABLE, ""), APP):
+        if name in names:
+            return name
+    if len(names) > 1:
+        raise ConfigError(
+            f"the config has the applications {', '.join(names)}; name the one for the trainer "
+            f"{APP!r}, or set {APP_VARIABLE}"
+        )
+    return names[0]
+
+
+def _start_ray(schema: ServeDeploySchema, folder: Path) -> str:
+    """Start a Ray that leaves nothing in the user's folders, and return its token's file."""
+    (token_file := folder / "token").write_text(secrets.token_hex(32))
+    os.environ.pop("RAY_ADDRESS", None)
+    ray_session.use_token_file(str(token_file))
+    ray_private.set_auth_mode("token")
+    os.environ["RAY_TMPDIR"] = str(folder)
+    # Otherwise Ray's agents outlive a killed raylet by a minute.
+    os.environ["RAY_enable_pipe_based_agent_to_parent_health_check"] = "1"  # noqa: SIM112
+    start_private_ray(schema)
+    return str(token_file)
+
+
+def _join(address: str) -> str:
+    if address == "auto" and os.environ.get("RAY_ADDRESS", "auto") in ("", "auto"):
+        address = ray_session.find_started_cluster()
+    # Ray adds the working directory to the `sys.path` of Serve's processes, whichever job's.
+    with chdir("/"):
+        ray_session.join(address, to_deploy=True, logging_level=logging.WARNING)
+    return ""
+
+
+def _set_runtime_envs(schema: ServeDeploySchema, submitted: Mapping[str, Any]) -> dict[str, Any]:
+    """Give the applications this Python and the job's files. Return the first one's Python."""
+    is_built_by_ray = "runtime_resources" in Path(sys.prefix).parts
+    own = {"py_executable": shlex.quote(sys.executable)}
+    default = _select(submitted, PYTHON_KEYS) if is_built_by_ray else own
+    for app in schema.applications:
+        python = _select(app.runtime_env, PYTHON_KEYS) or default
+        app.runtime_env = _select(submitted, FILE_KEYS) | python | app.runtime_env
+    return _select(schema.applications[0].runtime_env, PYTHON_KEYS)
+
+
+def _store_workplaces(schema: ServeDeploySchema, submitted: Mapping[str, Any]) -> None:
+    for app in schema.applications:
+        actors = [get_block(app, name).get("ray_actor_options") or {} for name in DEPLOYMENTS]
+        environments = [app.runtime_env, *(each.get("runtime_env") or {} for each in actors)]
+        configured = [name for each in environments for name in each.get("env_vars") or ()]
+        has_own_folder = app.runtime_env.get("working_dir") != submitted.get("working_dir")
+        variables = store_workplace(app.name, "" if has_own_folder else os.getcwd(), configured)
+        app.runtime_env |= {"env_vars": variables | (app.runtime_env.get("env_vars") or {})}
+
+
+def _select(values: Mapping[str, Any], keys: tuple[str, ...]) -> dict[str, Any]:
+    return {key: values[key] for key in keys if values.get(key)}
+
+
+def _list_variables(job: JobEntry, key: str) -> dict[str, str]:
+    variables = {RUN_VARIABLE: job.to_json(), APP_VARIABLE: job.name}
+    variables |= {URL_VARIABLE: job.url, KEY_VARIABLE: key}
+    if JOB_VARIABLE not in os.environ and (slurm_job := os.environ.get("SLURM_JOB_ID")):
+        variables[JOB_VARIABLE] = f"slurm-{slurm_job}"  # A requeued job continues its history.
+    return variables

@@ -1,0 +1,71 @@
+"""Gives a job's service the job's folder and variables, on a Ray that someone else started.
+
+A `runtime_env` appears in process lists and logs. It therefore carries only the variables that a
+process needs at its start, and each process reads the others from Ray's GCS.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from functools import cache
+
+import ray
+
+from cluster.errors import NotReady
+from cluster.serving.runtime.ray_private import get_gcs_value, put_gcs_value
+
+RECORD_VARIABLE = "REWARD_CLUSTER_WORKPLACE"
+_OF_THE_NODE = re.compile(
+    r"(_?RAY|SLURMD?|SRUN|PMIX?|OMPI|PBS|TORCHELASTIC|MASTER|KUBERNETES|SSH)_.*"
+    r"|.*_VISIBLE_(DEVICES|CORES|CHIPS)|GPU_DEVICE_ORDINAL|CUDA_DEVICE_ORDER"
+    r"|((LOCAL|GROUP|ROLE|NODE)_)?(RANK|WORLD_SIZE)"
+    r"|HOME|HOSTNAME|TMP|TEMP|TMPDIR|XDG_RUNTIME_DIR|OLDPWD|SHLVL|_"
+    rf"|{RECORD_VARIABLE}"
+)
+_READ_AT_START = re.compile(
+    r"(LD_LIBRARY_|PYTHON)?PATH|XDG_CACHE_HOME|HF_HOME|(OMP|MKL|OPENBLAS)_NUM_THREADS"
+    r"|(HF|HUGGINGFACE|TRANSFORMERS)_(\w+_)?(CACHE|OFFLINE|ENDPOINT|TIMEOUT|PATH)"
+)
+
+
+def store_workplace(app: str, folder: str, configured: Collection[str]) -> dict[str, str]:
+    """Store this process's variables for `app`, and return its `runtime_env.env_vars`.
+
+    Args:
+        app: The job's application.
+        folder: The working directory of its processes, or "" to keep Ray's.
+        configured: The variables that the config sets, which take precedence.
+    """
+    own = {name: value for name, value in os.environ.items() if not _OF_THE_NODE.fullmatch(name)}
+    if paths := own.get("PYTHONPATH"):
+        own["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
+    early = {name: value for name, value in own.items() if _READ_AT_START.fullmatch(name)}
+    record = {"folder": folder, "variables": own, "kept": [*early, *configured]}
+    put_gcs_value(key := f"workplace/{app}", json.dumps(record).encode())
+    return early | {RECORD_VARIABLE: key}
+
+
+@cache
+def enter_workplace() -> None:
+    """In a process of a job's service, adopt the job's folder and variables."""
+    if not (key := os.environ.get(RECORD_VARIABLE)):
+        return
+    if (stored := get_gcs_value(key)) is None:
+        raise NotReady("the job of this service has ended")
+    record = json.loads(stored)
+    given: Mapping[str, str] = ray.get_runtime_context().runtime_env.get("env_vars", {})
+    kept = given.keys() & record["kept"]
+    # Serve passes on the variables of whichever application has started it.
+    for name in given.keys() - kept:
+        if not (_OF_THE_NODE.fullmatch(name) or name == "PYTHONPATH"):
+            os.environ.pop(name, None)
+    os.environ.update({k: v for k, v in record["variables"].items() if k not in kept})
+    with suppress(OSError):  # `check_nodes` has found that this node needs nothing from it.
+        os.chdir(record["folder"])
+    paths = record["variables"].get("PYTHONPATH", "").split(os.pathsep)
+    sys.path[:0] = [os.getcwd(), *filter(None, paths)]
