@@ -41,6 +41,7 @@ nav:
   - Guides:
       - Quick start: index.md
       - Trainers: trainers.md
+      - Clusters and Slurm: clusters.md
       - Clients: clients.md
       - Serve: serving.md
       - Scale and deploy: deployment.md

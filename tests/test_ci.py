@@ -12,6 +12,7 @@ from support.serve_command import run
 
 ROOT = Path(__file__).resolve().parents[1]
 SCRIPTS = (
+    "ops/test-slurm",
     "setup",
     "test",
     "test-oldest",
@@ -27,7 +28,9 @@ FULL = dict.fromkeys(
 )
 WORKFLOW = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
 ON_GITHUB = " ".join(WORKFLOW["jobs"]["check"]["strategy"]["matrix"]["stages"]).split()
-RELEASE = {f"release-{name}": "passed" for name in ("trainers", "previous", "upgrade", "newest")}
+RELEASE = {
+    f"release-{name}": "passed" for name in ("trainers", "previous", "upgrade", "slurm", "newest")
+}
 
 
 @pytest.fixture

@@ -1,0 +1,88 @@
+"""verl, with only the client installed, trains under `reward-cluster run`."""
+
+import os
+import shlex
+import sysconfig
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+from support import client_only
+from support.jobs import FUNCTION, MODEL, RUN, Job, script
+from support.serve_command import own_environment, ray_node, run
+from trainers import reference
+from trainers.runs import GRPO, Run
+from trainers.service import RAY, REPOSITORY, VARIABLES, Service, find_free_port
+
+
+@pytest.fixture(scope="module")
+def env(tmp_path_factory):
+    home = tmp_path_factory.mktemp("home")
+    (home / "reward-env").symlink_to(REPOSITORY / ".venv")
+    python = client_only.create(home / "trainer")
+    [packages] = home.glob("trainer/lib/python*/site-packages")
+    for folder in (
+        Path(sysconfig.get_path("purelib")),
+        *REPOSITORY.glob(".venv/lib/*/site-packages"),
+    ):
+        for part in folder.iterdir():
+            if "reward_cluster" not in part.name and part.name != "project.pth":
+                with suppress(FileExistsError):
+                    (packages / part.name).symlink_to(part)
+    env = own_environment(home) | VARIABLES | {"PATH": f"{python.parent}:{os.environ['PATH']}"}
+    env["PYTHONPATH"] = env["PYTHONPATH"].removesuffix(f":{REPOSITORY}")
+    env |= {"RAY_AUTH_MODE": "disabled", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+    assert "needs the whole" in run(["-Pm", "cluster", "serve"], env, program=[python]).stderr
+    with TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as scratch:
+        yield env | {"RAY_TMPDIR": scratch, "PATH": f"{env['PATH']}:{REPOSITORY}/.venv/bin"}
+
+
+class JobRun(Run):
+    """A run that a script of the guide launches."""
+
+    def __init__(self, folder, stack, heading, env):
+        super().__init__(Service(folder, stack), "verl")
+        self.heading, self.env = heading, env
+
+    def _start(self, words, steps, variables):
+        line = script(self.heading).replace("train.py", shlex.join(words[1:]))
+        job = Job(self.folder / "job", MODEL).launched(line, self.env)
+        self.steps, self.program = steps, self.service.stack.enter_context(job).program
+        return self
+
+
+def share(row):
+    return 0.02 * min(max(reference.score(row), -10), 10)
+
+
+def test_alone_on_a_machine(tmp_path, env):
+    own_ray = [
+        "ray_kwargs.ray_init.num_cpus=32",
+        "+ray_kwargs.ray_init.num_gpus=1",
+        "+ray_kwargs.ray_init.include_dashboard=false",
+    ]
+    with ExitStack() as stack:
+        verl = JobRun(tmp_path, stack, "One machine", env).start_verl(GRPO, *own_ray).finish()
+        verl.check(share, validated=[0, 2])
+        assert "Using the reward service at http://127.0.0.1:" in verl.program.log
+
+
+def test_submitted_beside_a_job_with_other_rewards(tmp_path, env):
+    port, dashboard = find_free_port(), find_free_port()
+    words = f"""start --block --head --port={port} --dashboard-port={dashboard} --num-cpus=32
+        --num-gpus=1 --object-store-memory={2**28} --min-worker-port=0 --max-worker-port=0
+        --dashboard-agent-listen-port={find_free_port()}""".split()
+    with ExitStack() as stack:
+        stack.enter_context(ray_node(words, env, tmp_path / "ray.log", ["python", *RAY[1:]]))
+        env = env | {"RAY_API_SERVER_ADDRESS": f"http://127.0.0.1:{dashboard}"}
+        line = f"ray job submit --working-dir . -- {RUN} rewards.yaml -- python train.py"
+        other = stack.enter_context(Job(tmp_path / "other", FUNCTION, 5).launched(line, env))
+        verl = JobRun(tmp_path, stack, "Ray jobs", env).start_verl(GRPO)
+        assert other.ask("on_each_node(hook)") == [5]
+        verl.program.wait_for("on this Ray cluster: quality")
+        assert other.ask("on_each_node(hook)") == [5]
+        verl.finish().check(share, validated=[0, 2])
+        assert other.ask("on_each_node(hook)") == [5]
+        other.tell("os._exit(0)")
+        assert other.program.wait() == 0
