@@ -7,7 +7,7 @@ discovered on the first call, in this order:
 2. The URL in `REWARD_CLUSTER_URL`.
 3. The application `REWARD_CLUSTER_APP` (default `reward`) in the process's Ray cluster.
 4. That application over HTTP on this machine. If none is named, any service on port 8000, or
-   else the user's only one.
+   after a wait the user's only one.
 """
 
 from __future__ import annotations
@@ -66,16 +66,27 @@ class Discovery:
         while not is_app_served(app or APP):
             if url := find_local_url(app, patience_s):
                 return url
+            others = [] if app else locate.list_other_urls()
             error = NotReady(
                 f"no reward service found: this process's Ray cluster has no application "
                 f"{app or APP!r}, and none {'of that name ' * bool(app)}responds at "
                 f"{locate.DEFAULT_URL}; start a service with `reward-cluster serve`, or set "
                 f"{URL_VARIABLE} (and {KEY_VARIABLE} if it requires a key)"
+                + (f". You serve at {', '.join(others)}" if others else "")
             )
             if self._wait_until is None:  # Set once, or each waiting thread would start over.
                 self._wait_until = time.monotonic() + STARTUP_GRACE_S
-                logger.warning("%s. Retrying for %g s.", error, STARTUP_GRACE_S)
+                if len(others) == 1:
+                    logger.warning(
+                        "Waiting %g s for a service at %s, and then using yours at %s. To use it "
+                        "at once, set %s.",
+                        *(STARTUP_GRACE_S, locate.DEFAULT_URL, others[0], URL_VARIABLE),
+                    )
+                else:
+                    logger.warning("%s. Retrying for %g s.", error, STARTUP_GRACE_S)
             if time.monotonic() >= self._wait_until:
+                if others and (url := locate.find_only_url()):
+                    return url
                 raise error
             time.sleep(POLL_INTERVAL_S)
         return None

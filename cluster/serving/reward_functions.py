@@ -67,7 +67,7 @@ class Rewards:
     def __init__(self, config: ClusterConfig) -> None:
         """Set up the configured rewards. Raises ConfigError if one cannot run on this node."""
         record_release()
-        enter_workplace()
+        enter_workplace(is_exact=True)
         plan = RewardPlan.from_config(config)
         assert plan is not None, "the Rewards deployment requires a `rewards` config"
         self._plan, self._policy = plan, config.engine.policy

@@ -5,7 +5,7 @@ import os
 import signal
 import traceback
 
-STARTED_WITH, SIGNALS = dict(os.environ), []
+STARTED_WITH, SIGNALS, PENDING = dict(os.environ), [], []
 
 
 def hook(response="Hello", **options):
@@ -20,6 +20,23 @@ def futures(responses=("Hello",)):
     from cluster import connect, rewards_of
 
     return rewards_of(ray.get(connect().score.remote([("Hi", each) for each in responses])))
+
+
+def submit(responses):
+    """Return once the first of the responses has its reward."""
+    import ray
+
+    from cluster import connect
+
+    client = connect()
+    PENDING[:] = [client.score.remote([("Hi", each)]) for each in responses]
+    ray.wait(PENDING)
+
+
+def collect():
+    import ray
+
+    return [results[0].reward for results in ray.get(PENDING)]
 
 
 def on_each_node(function, *args):

@@ -13,7 +13,7 @@ from functools import cache
 from typing import Any
 
 from cluster.serving.jobs.entry import RUN_VARIABLE
-from cluster.serving.names import APP_VARIABLE, KEY_VARIABLE, URL_VARIABLE
+from cluster.serving.names import APP_VARIABLE, JOB_PREFIX, KEY_VARIABLE, URL_VARIABLE
 from cluster.serving.runtime.connected_ray import get_connected_ray
 
 logger = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ def adopt_driver_variables(only_under_run: bool = False) -> None:
 @cache
 def _adopt(job: str, only_under_run: bool) -> None:
     try:
-        found = _fetch_driver_variables(job)
+        found = _fetch_driver_variables(job, only_under_run)
     except Exception as error:  # The trainer may have any version of Ray.
         logger.warning(
             "Cannot read the variables of the trainer's command (%r). If it has %s or other "
@@ -68,17 +68,18 @@ def _adopt(job: str, only_under_run: bool) -> None:
             )
 
 
-@cache
-def _fetch_driver_variables(job: str) -> dict[str, str]:
+def _fetch_driver_variables(job: str, only_under_run: bool) -> dict[str, str]:
     import ray
 
-    from cluster.serving.runtime.ray_private import list_jobs
+    from cluster.serving.runtime.ray_private import list_gcs_keys, list_jobs
 
     driver, read = list_jobs()[job], _make_reader(VARIABLES)
     if driver.ended:  # Another process may have its id.
         return {}
     if driver.ip == ray.util.get_node_ip_address():  # type: ignore[no-untyped-call]
         return read(driver.pid)
+    if only_under_run and not list_gcs_keys(JOB_PREFIX):
+        return {}  # Hundreds of workers would each start a task.
     nodes: list[dict[str, Any]] = ray.nodes()  # type: ignore[no-untyped-call]
     if not any(node["Alive"] and node["NodeManagerAddress"] == driver.ip for node in nodes):
         return {}

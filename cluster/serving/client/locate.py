@@ -92,29 +92,35 @@ def list_jobs() -> list[JobEntry]:
 def find_local_url(app: str | None, timeout_s: float) -> str | None:
     """Return the URL of the application `app` on this machine, or None.
 
-    With None for `app`, any reward service at the default URL counts, or else the user's only one.
-    The function waits up to `timeout_s` seconds while Serve has no application yet. The service
-    need not be ready.
+    With None for `app`, any reward service at the default URL counts. The function waits up to
+    `timeout_s` seconds while Serve has no application yet. The service need not be ready.
     """
-    own = [each.http for each in list_services() if each.http and app in (None, *each.apps)]
-    others = [url for url in own if urlsplit(url).port != urlsplit(DEFAULT_URL).port]
-    if app is None or not own or DEFAULT_URL in own:
-        found = _probe(DEFAULT_URL, app, timeout_s)
-        if found and others:
-            logger.warning(
-                "Using the service at %s, although you serve at %s. To choose one, set %s.",
-                *(found, ", ".join(others), URL_VARIABLE),
-            )
-        if found or app or not own or own != others or _is_reserved(DEFAULT_URL):
-            return found
-    if len(own) > 1:
+    own = [entry.http for entry in list_services() if app in entry.apps and entry.http]
+    if len(own) > 1 and DEFAULT_URL not in own:
         raise NotReady(
-            f"several services on this machine have an application {app or APP!r}; set "
-            f"{URL_VARIABLE} to one of {', '.join(own)}"
+            f"several services on this machine have an application {app!r}; set {URL_VARIABLE} to "
+            f"one of {', '.join(own)}"
         )
-    if (found := _probe(own[0], app, timeout_s)) and app is None:
-        logger.warning("No service is at %s, so using your only one, at %s.", DEFAULT_URL, found)
+    found = _probe(own[0] if len(own) == 1 else DEFAULT_URL, app, timeout_s)
+    if found and len(own) != 1 and (others := list_other_urls(app)):
+        logger.warning(
+            "Using the service at %s, although you serve at %s. To choose one, set %s.",
+            *(found, ", ".join(others), URL_VARIABLE),
+        )
     return found
+
+
+def list_other_urls(app: str | None = None) -> list[str]:
+    """Return the URLs of the user's services on this machine, except at the default port."""
+    own = [each.http for each in list_services() if each.http and app in (None, *each.apps)]
+    return [url for url in own if urlsplit(url).port != urlsplit(DEFAULT_URL).port]
+
+
+def find_only_url() -> str | None:
+    """Return the URL of the user's only service, unless another is starting at the default port."""
+    if len(urls := list_other_urls()) != 1 or _is_reserved(DEFAULT_URL):
+        return None
+    return _probe(urls[0], None, PROBE_TIMEOUT_S)
 
 
 def _is_reserved(url: str) -> bool:

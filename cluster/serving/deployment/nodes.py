@@ -53,8 +53,7 @@ def _find_problems(
 ) -> Iterator[str]:
     nodes = {node["NodeID"]: node for node in list_nodes()}
     paths = {
-        # A module may be on a PYTHONPATH that the probe lacks, and its import reports its absence.
-        node: [each for each in needed if not each.endswith(":")]
+        node: [file for each in needed for file in _list_files(each, folder)]
         for node, needed in _assign_paths(app, config, list(nodes.values())).items()
     }
     here = make_path_reader(list({p for each in paths.values() for p in each}), os.getcwd())()
@@ -75,6 +74,14 @@ def _find_problems(
                 )
             elif there:
                 yield from compare_paths(here, there)
+
+
+def _list_files(path: str, folder: str) -> list[str]:
+    """Replace a module by its files in `folder`. The probe lacks the service's `sys.path`."""
+    if not path.endswith(":"):
+        return [path]
+    stem = path[:-1].replace(".", "/")
+    return [f"{stem}.py", f"{stem}/__init__.py"] if folder else []
 
 
 def _assign_paths(

@@ -10,7 +10,8 @@ import asyncio
 import hmac
 import socket
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import uvicorn
@@ -55,8 +56,9 @@ class Gateway:
         self._ingresses = {app: AppHandle(app, INGRESS) for app in configs}
         self._peers = Peers()
 
-    def start(self, listener: socket.socket) -> None:
-        """Serve in a thread, until the process exits."""
+    @contextmanager
+    def serving(self, listener: socket.socket) -> Iterator[None]:
+        """Serve in a thread while the block runs. The port is then free for the next job."""
         config = uvicorn.Config(
             ProxyErrors(self),
             lifespan="off",
@@ -66,7 +68,12 @@ class Gateway:
             log_config=None,
             access_log=False,
         )
-        threading.Thread(target=uvicorn.Server(config).run, args=([listener],), daemon=True).start()
+        server = uvicorn.Server(config)
+        threading.Thread(target=server.run, args=([listener],), daemon=True).start()
+        try:
+            yield
+        finally:
+            server.should_exit = True
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request, first = Request(scope, receive), scope["path"][1:].partition("/")[0]

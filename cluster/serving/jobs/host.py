@@ -12,7 +12,7 @@ import sys
 import time
 import warnings
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, chdir
+from contextlib import ExitStack, chdir, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,7 @@ import ray
 from ray.serve.schema import ServeDeploySchema
 from ray.util.annotations import RayDeprecationWarning
 
-from cluster.errors import ConfigError
+from cluster.errors import ConfigError, NotReady
 from cluster.serving.client.identity import JOB_VARIABLE
 from cluster.serving.config_checks import LOOPBACK
 from cluster.serving.deployment.deploy import deploy
@@ -43,6 +43,8 @@ from cluster.serving.runtime.versions import check_packages
 
 SUBMITTED_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """How `ray job submit` passes the job's `runtime_env` to `ray.init`."""
+RAY_RESOURCES = "runtime_resources"
+"""The folder in which Ray builds a `runtime_env`."""
 PYTHON_KEYS = ("py_executable", "pip", "uv", "conda", "image_uri", "container")
 FILE_KEYS = ("working_dir", "py_modules")
 
@@ -77,7 +79,16 @@ def serve_job(
     # Serve outlives this job, and would pass the job's `runtime_env` on to other applications.
     submitted = json.loads(os.environ.pop(SUBMITTED_VARIABLE, "{}")).get("runtime_env") or {}
     os.environ.pop(RUN_VARIABLE, None)
-    token_file = _start_ray(schema, command.folder) if address == "local" else _join(address)
+    _check_recordings(schema)
+    if token_file := str(command.folder / "token") if address == "local" else "":
+        with suppress(NotReady):
+            echo(
+                f"WARNING: the service does not use the Ray at {ray_session.find_started_cluster()}"
+                ". If the trainer does, pass --address auto to reach its other nodes and connect()."
+            )
+        _start_ray(schema, Path(token_file))
+    else:
+        _join(address)
     ray_address = ray.get_runtime_context().gcs_address
     job = JobEntry(name, apps, url, ray_address, token_file, socket.gethostname(), command.pid)
     log = (get_jobs_dir() if make_private_dir(get_jobs_dir()) else command.folder) / f"{name}.log"
@@ -96,9 +107,8 @@ def serve_job(
             stack.enter_context(register_job(job))
             _store_workplaces(schema, submitted)
             start_service(schema, add_applications, timeout_s, echo)
-        Gateway(job, {app.name: each.http for app, each in iter_reward_apps(schema)}, key).start(
-            listener
-        )
+        configs = {app.name: each.http for app, each in iter_reward_apps(schema)}
+        stack.enter_context(Gateway(job, configs, key).serving(listener))
         for line in describe_service(schema):
             echo(line)
         echo(f"Serving {name} for this job. The console is at {url}/ on {job.host}.")
@@ -118,31 +128,38 @@ def _choose_app(names: list[str]) -> str:
     return names[0]
 
 
-def _start_ray(schema: ServeDeploySchema, folder: Path) -> str:
-    """Start a Ray that leaves nothing in the user's folders, and return its token's file."""
-    (token_file := folder / "token").write_text(secrets.token_hex(32))
+def _check_recordings(schema: ServeDeploySchema) -> None:
+    for _, config in iter_reward_apps(schema):
+        if RAY_RESOURCES in Path(config.recording.folder or "").parts:
+            raise ConfigError(
+                "recording.folder is inside the uploaded copy of the job's folder, which Ray "
+                "deletes; write an absolute path"
+            )
+
+
+def _start_ray(schema: ServeDeploySchema, token_file: Path) -> None:
+    """Start a Ray with a new token, whose files are all beside `token_file`."""
+    token_file.write_text(secrets.token_hex(32))
     os.environ.pop("RAY_ADDRESS", None)
     ray_session.use_token_file(str(token_file))
     ray_private.set_auth_mode("token")
-    os.environ["RAY_TMPDIR"] = str(folder)
+    os.environ["RAY_TMPDIR"] = str(token_file.parent)
     # Otherwise Ray's agents outlive a killed raylet by a minute.
     os.environ["RAY_enable_pipe_based_agent_to_parent_health_check"] = "1"  # noqa: SIM112
     start_private_ray(schema)
-    return str(token_file)
 
 
-def _join(address: str) -> str:
+def _join(address: str) -> None:
     if address == "auto" and os.environ.get("RAY_ADDRESS", "auto") in ("", "auto"):
         address = ray_session.find_started_cluster()
     # Ray adds the working directory to the `sys.path` of Serve's processes, whichever job's.
     with chdir("/"):
         ray_session.join(address, to_deploy=True, logging_level=logging.WARNING)
-    return ""
 
 
 def _set_runtime_envs(schema: ServeDeploySchema, submitted: Mapping[str, Any]) -> dict[str, Any]:
     """Give the applications this Python and the job's files. Return the first one's Python."""
-    is_built_by_ray = "runtime_resources" in Path(sys.prefix).parts
+    is_built_by_ray = RAY_RESOURCES in Path(sys.prefix).parts
     own = {"py_executable": shlex.quote(sys.executable)}
     default = _select(submitted, PYTHON_KEYS) if is_built_by_ray else own
     for app in schema.applications:
@@ -168,6 +185,7 @@ def _select(values: Mapping[str, Any], keys: tuple[str, ...]) -> dict[str, Any]:
 def _list_variables(job: JobEntry, key: str) -> dict[str, str]:
     variables = {RUN_VARIABLE: job.to_json(), APP_VARIABLE: job.name}
     variables |= {URL_VARIABLE: job.url, KEY_VARIABLE: key}
+    variables["SPT_NOENV"] = "1"  # `setproctitle` would erase the copy that Ray workers read.
     if JOB_VARIABLE not in os.environ and (slurm_job := os.environ.get("SLURM_JOB_ID")):
         variables[JOB_VARIABLE] = f"slurm-{slurm_job}"  # A requeued job continues its history.
     return variables

@@ -34,6 +34,8 @@ WARNING_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 END_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 """Slurm sends both kinds to every process of a job, whose trainer may still finish its step."""
 STOP_TIMEOUT_S, POLL_INTERVAL_S = 20.0, 0.1
+MAX_RAY_TMPDIR_BYTES = 27
+"""A longer path leaves no room for the job's folder and Ray's sockets."""
 FAILED = 2
 
 
@@ -95,7 +97,9 @@ def _watch(host: Callable[[Command], None], command: psutil.Process, pipe: int) 
     prctl(PR_SET_CHILD_SUBREAPER, 1)  # Ray's orphans become this process's children.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     _ignore(WARNING_SIGNALS)
-    folder = Path(tempfile.mkdtemp(prefix="rc-", dir=get_short_temp_dir()))
+    chosen = os.environ.get("RAY_TMPDIR", "")
+    is_usable = len(os.fsencode(chosen)) <= MAX_RAY_TMPDIR_BYTES and os.access(chosen, os.W_OK)
+    folder = Path(tempfile.mkdtemp(prefix="rc-", dir=chosen if is_usable else get_short_temp_dir()))
 
     def run_host() -> None:
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)

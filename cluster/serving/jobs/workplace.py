@@ -11,7 +11,6 @@ import os
 import re
 import sys
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from functools import cache
 
 import ray
@@ -51,21 +50,29 @@ def store_workplace(app: str, folder: str, configured: Collection[str]) -> dict[
 
 
 @cache
-def enter_workplace() -> None:
-    """In a process of a job's service, adopt the job's folder and variables."""
+def enter_workplace(is_exact: bool = False) -> None:
+    """In a process of a job's service, adopt the job's folder and variables.
+
+    Args:
+        is_exact: Also drop the variables of `ray start` that the job lacks. A reward function must
+            not see them, whereas a replica may need its node's settings for drivers and NCCL.
+    """
     if not (key := os.environ.get(RECORD_VARIABLE)):
         return
     if (stored := get_gcs_value(key)) is None:
         raise NotReady("the job of this service has ended")
     record = json.loads(stored)
-    given: Mapping[str, str] = ray.get_runtime_context().runtime_env.get("env_vars", {})
+    runtime_env = ray.get_runtime_context().runtime_env
+    given: Mapping[str, str] = runtime_env.get("env_vars", {})
     kept = given.keys() & record["kept"]
     # Serve passes on the variables of whichever application has started it.
-    for name in given.keys() - kept:
+    for name in set(os.environ if is_exact else given) - kept:
         if not (_OF_THE_NODE.fullmatch(name) or name == "PYTHONPATH"):
             os.environ.pop(name, None)
     os.environ.update({k: v for k, v in record["variables"].items() if k not in kept})
-    with suppress(OSError):  # `check_nodes` has found that this node needs nothing from it.
+    if os.path.isdir(record["folder"]):
         os.chdir(record["folder"])
+    elif not runtime_env.get("working_dir"):
+        os.chdir("/")  # The folder of `ray start` may have another experiment's files.
     paths = record["variables"].get("PYTHONPATH", "").split(os.pathsep)
     sys.path[:0] = [os.getcwd(), *filter(None, paths)]

@@ -44,6 +44,7 @@ from cluster.serving.status.snapshots import ReplicaGpus
 logger = logging.getLogger("ray.serve.reward_cluster")
 
 MEMORY_WAIT_S, MEMORY_POLL_S = 600, 5
+KEEP_DEVICES = "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +73,7 @@ class SharedGpus:
     def to_options(self, tensor_parallel: int) -> dict[str, Any]:
         """Return the Replica's Serve options."""
         # Older versions of Ray would clear the node's list of visible devices.
-        environment = {"env_vars": {"RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}}
+        environment = {"env_vars": {KEEP_DEVICES: "0"}}
         actor = {"num_cpus": 0, "label_selector": dict(self.node), "runtime_env": environment}
         if (n_replicas := len(self.ids) // tensor_parallel) > 1:
             return {"ray_actor_options": actor, "num_replicas": n_replicas}
@@ -100,8 +101,13 @@ class SharedGpus:
     async def _select_among_all(self, app: str, size: int) -> SelectedGpus:
         block = await asyncio.to_thread(get_deployment_block, app, REPLICA)
         problems = list(find_shared_replica_problems(block, None))
-        if self.node and not block["ray_actor_options"].get("label_selector"):
-            problems.append("the Replica's ray_actor_options replace the GPU nodes; remove them")
+        is_placed = not self.node or block["ray_actor_options"].get("label_selector")
+        is_blanked = os.environ.get(VISIBLE_DEVICES) == "" and KEEP_DEVICES not in os.environ
+        if is_blanked or not is_placed:
+            problems.append(
+                "the Replica's ray_actor_options replace those that select the nodes and keep "
+                f"their {VISIBLE_DEVICES}; remove them"
+            )
         if len(set(block.get("autoscaling_config", {}).values())) > 1:
             problems.append("shared GPUs do not autoscale; remove the Replica's autoscaling_config")
         if problems:

@@ -58,7 +58,7 @@ def test_each_job_gets_its_own_rewards(first, second):
     over_http = "cluster.HttpClient().score([('Hi', 'Hello')])[0].reward"
     for call in (
         "hook()",
-        "hook(service=cluster.integrations.service.HookService(app='reward'))",
+        "hook(score=cluster.integrations.service.HookService(app='reward').score)",
         over_http,
         "futures()[0]",
     ):
@@ -72,7 +72,7 @@ def test_the_command_keeps_its_process_variables_and_signals(first):
     assert first.ask("os.getpid()") == first.program.pid
     changed = dict(first.ask("STARTED_WITH").items() - first.variables.items())
     added = {f"REWARD_CLUSTER_{name}" for name in ("RUN", "APP", "URL", "JOB")} | {"REWARD_API_KEY"}
-    assert changed.keys() - {"_", "PWD", "OLDPWD", "SHLVL", "LC_CTYPE"} == added
+    assert changed.keys() - {"_", "PWD", "OLDPWD", "SHLVL", "LC_CTYPE", "SPT_NOENV"} == added
     os.killpg(first.program.pid, signal.SIGINT)  # as a terminal does
     for process in list_processes(first.folder):  # as Slurm does
         process.send_signal(signal.SIGUSR1)

@@ -1,9 +1,11 @@
 """Jobs on a Ray cluster of two nodes that someone else has started."""
 
 import json
+import os
+import signal
 import socket
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
@@ -29,6 +31,20 @@ from cluster.serving.deployment.local_cluster import free_port
 pytestmark = pytest.mark.ray
 RAY = [f"{sys.prefix}/bin/ray"]
 TRAIN = f"{RUN} rewards.yaml -- python train.py"
+GPUS = "CUDA_VISIBLE_DEVICES"
+# `ray start` refuses to add a node to a cluster on loopback.
+SECOND_NODE = """
+import signal, sys
+from ray._private.node import Node
+from ray._private.parameter import RayParams
+node = Node(RayParams(
+    gcs_address=sys.argv[1], temp_dir=sys.argv[2], node_ip_address="127.0.0.1", num_cpus=2,
+    num_gpus=1, object_store_memory=2**27, min_worker_port=0, max_worker_port=0,
+    dashboard_agent_listen_port=0,
+))
+print("Ray runtime started", flush=True)
+signal.pause()
+"""
 LEFTOVERS = """
 import ray, time
 from ray.experimental.internal_kv import _internal_kv_list
@@ -46,24 +62,22 @@ def cluster(tmp_path_factory):
     with ExitStack() as stack:
         scratch = stack.enter_context(TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True))
         env = install(home) | {"RAY_TMPDIR": scratch, "RAY_AUTH_MODE": "disabled"}
-        env |= {"RAY_worker_niceness": "0", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+        env |= {"RAY_worker_niceness": "0"}
         # The folder and the variables of `ray start` belong to another experiment.
         other = Job(home / "other", FUNCTION, 100).folder
 
-        def start_node(i, *flags):
-            words = f"""start --block --num-cpus=2 --num-gpus=1 --node-ip-address=127.0.0.{i + 1}
-                --object-store-memory={2**27} --min-worker-port=0 --max-worker-port=0
-                --dashboard-agent-listen-port={free_port()}""".split()
-            own = {"CUDA_VISIBLE_DEVICES": str(3 * i + 2), "REWARD_CLUSTER_APP": "reward"}
-            own["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = str(i)
-            return ray_node([*words, *flags], env | own, other / f"node-{i}.log", RAY)
-
-        stack.enter_context(
-            start_node(0, "--head", f"--port={port}", f"--dashboard-port={dashboard}")
-        )
-        worker = stack.enter_context(ExitStack())
-        worker.enter_context(start_node(1, f"--address=127.0.0.1:{port}"))
+        env |= {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # Ray listens on loopback only.
+        stale = env | {"REWARD_CLUSTER_APP": "reward", "BONUS": "1000"}
+        words = f"""start --block --head --port={port} --dashboard-port={dashboard} --num-cpus=2
+            --num-gpus=1 --object-store-memory={2**27} --min-worker-port=0 --max-worker-port=0
+            --dashboard-agent-listen-port={free_port()} --ray-client-server-port={free_port()}"""
+        stack.enter_context(ray_node(words.split(), stale | {GPUS: "2"}, other / "head.log", RAY))
         env["RAY_ADDRESS"] = f"127.0.0.1:{port}"
+        words = ["-c", SECOND_NODE, env["RAY_ADDRESS"], f"{scratch}/second"]
+        worker = stack.enter_context(ExitStack())
+        worker.enter_context(
+            ray_node(words, stale | {GPUS: "5"}, other / "second.log", [sys.executable])
+        )
         env["RAY_API_SERVER_ADDRESS"] = f"http://127.0.0.1:{dashboard}"
         yield SimpleNamespace(env=env, folder=Path(scratch), lose_worker=worker.close, other=other)
 
@@ -107,10 +121,14 @@ def test_a_job_uses_the_gpus_of_all_nodes_and_survives_the_loss_of_one(cluster, 
         assert job.ask(f"on_each_node(futures, {responses})") == [expected] * 2
         status = json.loads(run(["status", "--once", "--json"], cluster.env).stdout)
         assert [each["gpus"] for each in status["shared_gpus"]] == [["2"], ["5"]]
-        assert len(list(cluster.folder.glob("ray/session_2*/reward-cluster-locks/reward-*"))) == 2
+        assert len(list(cluster.folder.glob("*/session_2*/reward-cluster-locks/reward-*"))) == 2
+        later = [f"{each} Really." * 20 for each in responses]
+        os.kill(status["shared_gpus"][1]["pid"], signal.SIGSTOP)  # It keeps what it is sent.
+        assert job.ask(f"submit({later})") is None
         cluster.lose_worker()
-        later = [f"{each} Really." for each in responses]
-        assert job.ask(f"futures({later})") == pytest.approx(list(map(share, later)), abs=1e-4)
+        with suppress(ProcessLookupError):
+            os.kill(status["shared_gpus"][1]["pid"], signal.SIGKILL)
+        assert job.ask("collect()") == pytest.approx(list(map(share, later)), abs=1e-4)
         assert job.ask("cluster.RewardService().sleep()") is None
         job.tell("os._exit(0)")
         assert job.program.wait() == 0
