@@ -34,6 +34,7 @@ def render_commands() -> str:
 def _render_command(name: str, command: click.Command) -> str:
     arguments = [each for each in command.params if isinstance(each, click.Argument)]
     words = [each.metavar or (each.name or "").upper() for each in arguments]
+    words += [each for each in command.collect_usage_pieces(click.Context(command)) if "--" in each]
     lines = [f"## `{name}`", "", f"`{' '.join(['reward-cluster', name, *words])}`", ""]
     for paragraph in cleandoc(command.help or "").split("\n\n"):
         is_verbatim = paragraph.startswith("\b")

@@ -124,6 +124,13 @@ def test_a_trainer_without_a_hook_needs_only_the_url(second):
         assert "<html" in client.get(url.removesuffix("get_reward")).text
 
 
+def test_the_port_survives_a_killed_ingress(second):
+    assert second.ask("hook()") == 7
+    [ingress] = [each for each in list_processes(second.folder) if ":Ingress" in str(each.info)]
+    ingress.kill()
+    assert second.ask("hook()") == 7
+
+
 def test_status_finds_the_jobs(first, second, env):
     names = [job.getenv("REWARD_CLUSTER_APP") for job in (first, second)]
     env = env | {"RAY_ADDRESS": f"127.0.0.1:{free_port()}"}  # Other tests' clusters stay unseen.

@@ -140,7 +140,7 @@ def test_serve_says_what_it_replaces_and_leaves_a_job_alone(cluster, tmp_path):
     port = free_port()
 
     def serve(name, config):
-        line = f"reward-cluster serve rewards.yaml --non-blocking --port {port}"
+        line = f"reward-cluster serve rewards.yaml --non-blocking --host 127.0.0.1 --port {port}"
         user = Job(tmp_path / name, config)
         (user.folder / "my_reward.py").write_text("def f(response): return 0")
         with user.launched(line, cluster.env):
