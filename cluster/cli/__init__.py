@@ -20,48 +20,68 @@ from cluster import __version__
 from cluster.errors import RewardError
 from cluster.installation import INSTALL_SERVICE_HINT, is_client_only
 
-COMMANDS: dict[str, tuple[str, str]] = {
-    "demo": ("cluster.cli.serve:demo", "Start a local service and score a few chats."),
-    "doctor": ("cluster.cli.running:doctor", "Check a model, this machine or a running service."),
-    "verify": (
-        "cluster.cli.evaluate:verify",
-        "Compare a model's rewards with the Transformers pipeline.",
-    ),
-    "gpu-check": (
-        "cluster.cli.gpu_check:gpu_check",
-        "Test the engine on this machine's GPU and write a report.",
-    ),
-    "run": ("cluster.cli.run:run", "Run a trainer with a reward service of its own."),
-    "serve": ("cluster.cli.serve:serve", "Serve a reward model over HTTP and Ray."),
-    "status": ("cluster.cli.running:status", "Show the status of a running service."),
-    "sleep": ("cluster.cli.running:sleep", "Put a service to sleep to free its GPU memory."),
-    "wake": ("cluster.cli.running:wake", "Wake a sleeping service."),
-    "config": (
-        "cluster.cli.config:config",
-        "Print a config file with every setting and its default.",
-    ),
-    "score": ("cluster.cli.data:score", "Score the chats in a data file."),
-    "rescore": (
-        "cluster.cli.rescore:rescore",
-        "Get a second opinion on a recording or a scored file.",
-    ),
-    "annotate": (
-        "cluster.cli.data:annotate",
-        "Score a large dataset on several GPUs (resumable).",
-    ),
-    "select": (
-        "cluster.cli.data:select",
-        "Keep the best responses of annotated rows (best of n).",
-    ),
-    "pairs": ("cluster.cli.data:pairs", "Build preference pairs for DPO from annotated rows."),
-    "evaluate": ("cluster.cli.evaluate:evaluate", "Compare reward models on a benchmark."),
-    "train": ("cluster.cli.train:train", "Train a reward model on preference pairs."),
-    "ppo": ("cluster.cli.train:ppo", "Train a policy with PPO, GRPO or RLOO on Ray."),
-    "raft": ("cluster.cli.train:raft", "Train a policy with RAFT (best-of-n fine-tuning)."),
-    "dpo": ("cluster.cli.train:dpo", "Train a policy with iterative DPO."),
-    "bench": ("cluster.cli.bench:bench", "Benchmark the speed of the engine and the service."),
-    "chaos": ("cluster.cli.chaos:chaos", "Inject faults into a test service and check rewards."),
+COMMANDS_BY_TASK: dict[str, dict[str, tuple[str, str]]] = {
+    "Start a service": {
+        "run": ("cluster.cli.run:run", "Run a trainer with a reward service of its own."),
+        "serve": ("cluster.cli.serve:serve", "Start a reward service that several jobs can share."),
+        "demo": ("cluster.cli.serve:demo", "Start a local service and score a few chats."),
+        "config": (
+            "cluster.cli.config:config",
+            "Print a config file with every setting and its default.",
+        ),
+    },
+    "Manage a running service": {
+        "status": ("cluster.cli.running:status", "Show the status of a running service."),
+        "sleep": ("cluster.cli.running:sleep", "Put a service to sleep to free its GPU memory."),
+        "wake": ("cluster.cli.running:wake", "Wake a sleeping service."),
+    },
+    "Check a model or a machine": {
+        "doctor": (
+            "cluster.cli.running:doctor",
+            "Check a model, this machine or a running service.",
+        ),
+        "verify": (
+            "cluster.cli.evaluate:verify",
+            "Compare a model's rewards with the Transformers pipeline.",
+        ),
+        "gpu-check": (
+            "cluster.cli.gpu_check:gpu_check",
+            "Test the engine on this machine's GPU and write a report.",
+        ),
+    },
+    "Score and select data": {
+        "score": ("cluster.cli.data:score", "Score the chats in a data file."),
+        "rescore": (
+            "cluster.cli.rescore:rescore",
+            "Get a second opinion on a recording or a scored file.",
+        ),
+        "annotate": (
+            "cluster.cli.data:annotate",
+            "Score a large dataset on several GPUs (resumable).",
+        ),
+        "select": (
+            "cluster.cli.data:select",
+            "Keep the best responses of annotated rows (best of n).",
+        ),
+        "pairs": ("cluster.cli.data:pairs", "Build preference pairs for DPO from annotated rows."),
+        "evaluate": ("cluster.cli.evaluate:evaluate", "Compare reward models on a benchmark."),
+    },
+    "Train": {
+        "train": ("cluster.cli.train:train", "Train a reward model on preference pairs."),
+        "ppo": ("cluster.cli.train:ppo", "Train a policy with PPO, GRPO or RLOO on Ray."),
+        "raft": ("cluster.cli.train:raft", "Train a policy with RAFT (best-of-n fine-tuning)."),
+        "dpo": ("cluster.cli.train:dpo", "Train a policy with iterative DPO."),
+    },
+    "Measure speed and recovery": {
+        "bench": ("cluster.cli.bench:bench", "Benchmark the speed of the engine and the service."),
+        "chaos": (
+            "cluster.cli.chaos:chaos",
+            "Inject faults into a test service and check rewards.",
+        ),
+    },
 }
+"""The sections of `--help`, in order."""
+COMMANDS = {name: entry for group in COMMANDS_BY_TASK.values() for name, entry in group.items()}
 """Maps each subcommand to its `module:attribute` and its one-line help."""
 CLIENT_COMMANDS = frozenset(
     ("status", "doctor", "sleep", "wake", "config", "score", "rescore", "select", "pairs")
@@ -104,8 +124,10 @@ class LazyGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, text) in COMMANDS.items()])
+        width = max(map(len, COMMANDS))
+        for task, group in COMMANDS_BY_TASK.items():
+            with formatter.section(task):
+                formatter.write_dl([(name.ljust(width), text) for name, (_, text) in group.items()])
 
     def invoke(self, ctx: click.Context) -> Any:
         with reported_errors():

@@ -34,6 +34,8 @@ def test_help_explains_every_command_and_loads_neither_torch_nor_ray():
     assert all(
         text in pages and f"{name} [OPTIONS]" in pages for name, (_, text) in COMMANDS.items()
     )
+    first_section = pages.partition("Start a service:\n")[2].splitlines()
+    assert [line.split()[0] for line in first_section[:2]] == ["run", "serve"]
 
 
 @pytest.mark.parametrize(
