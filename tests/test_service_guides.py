@@ -58,11 +58,11 @@ def test_the_config_with_simulated_gpus_passes_the_check(tmp_path):
 
 
 def test_the_readmes_rewards_pass_the_check_and_style_cannot_outweigh_correctness(tmp_path):
-    config = block("../../README.md", "applications:")
-    config += indent(block("../../README.md", "judge:"), " " * 8)
+    config = block("../../README.md", "engine:")
+    config += indent(block("../../README.md", "judge:"), "  ")
     (path := tmp_path / "config.yaml").write_text(config)
     run(f"reward-cluster serve {path} --check")
-    rewards = yaml.safe_load(config)["applications"][0]["args"]["rewards"]
+    rewards = yaml.safe_load(config)["rewards"]
     quality, style = rewards["quality"], rewards["style"]
     low, high = quality["clip"]
     assert (high - low) * quality["weight"] + (10 - 1) * style["weight"] < 1
