@@ -47,9 +47,9 @@ def test_the_sessions_of_the_clients_and_of_the_hook_print_what_is_shown(tmp_pat
 @pytest.mark.parametrize("page", ["rewards.md", "judges.md"])
 def test_a_guides_first_config_gives_the_rewards_that_are_shown(page, tmp_path, hub_model):
     env, port, file = own_environment(tmp_path), free_port(), tmp_path / "config.yaml"
-    config = find_blocks(page, "yaml")[0].replace("8000", str(port))
+    config = find_blocks(page, "yaml")[0]
     if JUDGE in config:
         hub_model(JUDGE)
     file.write_text(config)
-    with started(["serve", str(file), "--drain=1"], env, tmp_path / "log"):
+    with started(["serve", str(file), f"--port={port}", "--drain=1"], env, tmp_path / "log"):
         check_session(page, port, env)

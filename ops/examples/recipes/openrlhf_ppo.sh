@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # PPO of an 8B policy and its critic, on 8 GPUs. Extra arguments override those below.
-# This folder has to be at the same path on every node.
+#   reward-cluster run MODEL --shared-gpus all -- bash openrlhf_ppo.sh
+# MODEL is the reward model. This folder has to be at the same path on every node.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 gpus=${GPUS:-8}

@@ -1,4 +1,5 @@
-# RLOO of an 8B policy with LoRA, on 8 GPUs: trl rloo --config trl_rloo.yaml
+# RLOO of an 8B policy with LoRA, on 8 GPUs. MODEL is the reward model.
+#   reward-cluster run MODEL --shared-gpus all -- trl rloo --config trl_rloo.yaml
 model_name_or_path: RLHFlow/LLaMA3-SFT-v2
 dataset_name: prompts  # a folder with train.jsonl, or a Hub dataset
 output_dir: out/trl-rloo

@@ -1,5 +1,6 @@
-# PPO of an 8B policy and its critic, on 8 GPUs.
-#   python -m verl.trainer.main_ppo --config-path /path/of/this/folder --config-name verl_ppo
+# PPO of an 8B policy and its critic, on 8 GPUs. MODEL is the reward model.
+#   reward-cluster run MODEL --shared-gpus all -- \
+#     python -m verl.trainer.main_ppo --config-path /path/of/this/folder --config-name verl_ppo
 defaults: [ppo_trainer, _self_]
 hydra:
   searchpath: ["pkg://verl.trainer.config"]
