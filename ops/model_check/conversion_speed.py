@@ -1,5 +1,20 @@
 """Compare the CPU time of encoding a policy's text with that of encoding the same messages."""
 
+# CPU time to encode a policy's text, relative to encoding the same chats as messages. A prompt is
+# parsed and checked once for all of its responses. `tiny` has the Llama-3 template, whose messages
+# are encoded without running Jinja.
+#
+#     python ops/model_check/conversion_speed.py MODEL HuggingFaceTB/SmolLM2-135M-Instruct hh.jsonl.gz
+#
+# reward model                `policy`  8 responses per prompt  1 response per prompt
+# --------------------------  --------  ----------------------  ---------------------
+# `tiny`                      set       1.14                    1.65
+# `tiny`                      unset     1.01                    1.28
+# SmolLM2 with a reward head  set       1.08                    1.22
+# SmolLM2 with a reward head  unset     0.99                    1.35
+#
+# (2026-12-26, AMD EPYC with AVX2, 1,024 conversations of HH-RLHF, median of 9 rounds.)
+
 import argparse
 import time
 from pathlib import Path

@@ -2,6 +2,15 @@
 
 Two applications differ only in `recording.folder`, and take turns. Then one job runs ten times
 as many steps as its history has entries, and the batcher's memory is read along the way.
+
+A step has 256 samples, and each application has one simulated replica as fast as four H200s. The
+ratios are the median and range of five rounds, on two cores of an Intel Xeon at 2.0 GHz.
+
+measure                                                              result
+-------------------------------------------------------------------  --------------------------
+throughput, relative to no recording                                 0.985 (0.958 to 1.031)
+CPU time of the client actor and the batcher, likewise               1.10 (0.99 to 1.25)
+the batcher's private memory after 300, 1,500 and 3,000 small steps  146.4, 161.2 and 162.1 MiB
 """
 
 from __future__ import annotations

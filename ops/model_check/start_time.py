@@ -1,5 +1,26 @@
 """Measure the CPU time of each phase of a replica's start, including that of child processes."""
 
+#     OMP_NUM_THREADS=1 python ops/model_check/start_time.py MODEL
+#
+# The table has the CPU seconds of one run each (2026-12-26, AMD EPYC with AVX-512, shared with
+# other work, so a phase varies by a second or two). The first model is SmolLM2-135M-Instruct with a
+# random head, in bfloat16. The second has random weights, three layers of width 2,048 and 128,256
+# tokens in its vocabulary. It ran with AVX2 only, and so in float32.
+#
+# phase                                           SmolLM2-135M  wide model, AVX2
+# ----------------------------------------------  ------------  ----------------
+# Imports of Ray Serve and this package           2.0           2.5
+# Imports of torch and Transformers, tokenizer    6.2           6.3
+# Weights                                         0.3           2.5
+# Comparison with Transformers                    0.6           2.3
+# Kernel checks, weight layout, batch invariance  1.2           21.8
+# Warm-up, prefix cache check                     0.2           2.2
+# Total                                           10.6          37.6
+#
+# Every replica runs the self-checks on its own device. They use a model's first layers, so their
+# time grows with its width. The download is not included, nor are the few seconds in which the
+# first replica on a machine compiles the CPU kernels. A shared `HF_HOME` avoids the former.
+
 import argparse
 import logging
 import os

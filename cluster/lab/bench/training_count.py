@@ -1,4 +1,24 @@
-"""Operation and memory counts of a training step on GPUs, computed without a GPU."""
+"""Operation and memory counts of a training step on GPUs, computed without a GPU.
+
+`reward-cluster bench training --count h100` runs the real training step on tensors that have shapes
+but no values, and counts its memory and operations. The model is sharded by FSDP2 over 8 GPUs
+(`--gpus`) and trained with that model card's settings. A step has 512 pairs, with prompts of 400
+tokens and responses of 300. The table shows one GPU's share, which is 89,600 tokens before prefix
+sharing (counted on 2026-12-25).
+
+trained                                              tokens     weights     peak      TFLOP  seconds
+                                                     computed   and         memory
+                                                                optimizer
+                                                                state
+---------------------------------------------------  ---------  ----------  --------  -----  -------
+all weights                                          64,000     11.3 GB     25.9 GB   3,395  5.4
+all weights, 6 pairs from each prompt's 4 responses  17,600     11.3 GB     22.2 GB   936    1.6
+LoRA of rank 16, `base_dtype: bfloat16`              64,000     1.9 GB      12.1 GB   2,763  5.7
+
+The memory figures count only tensors, and exclude the CUDA context, NCCL's buffers and
+fragmentation. The seconds are a lower bound, not a measurement: they come from the H100's data
+sheet and assume that all communication overlaps with computation.
+"""
 
 from __future__ import annotations
 
