@@ -2,6 +2,12 @@
 
 Each check runs a few "trial" conversations of random token ids with and without the optimization.
 It compares hidden states and not just rewards, whose rounding could hide a fault.
+
+- Packing, fused layers and attention must agree with a float32 computation, and compiled layers
+  with the uncompiled ones, within rounding.
+- The checks of batch invariance and of CUDA graphs are bitwise, and in `invariant` so is that of
+  the prefix cache.
+- Each row and column of a test FP8 matmul is compared with float32.
 """
 
 from cluster.engine.self_checks.attention_kernel import is_attention_accurate, trace_attention

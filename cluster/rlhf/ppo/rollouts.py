@@ -2,6 +2,9 @@
 
 A rollout depends only on the weights, prompts and seed of its call. If a worker dies, Ray restarts
 it and repeats the call with the same result. Each worker copies a step's weights once.
+
+The learner puts those weights into Ray's object store. The reference to each chunk of responses
+goes straight to `client.score.remote`, so a chunk is scored while the next one is generated.
 """
 
 from __future__ import annotations
