@@ -4,11 +4,9 @@ Each node runs in its own network namespace behind an isolated bridge, so it can
 powered off. Rollout workers on two nodes continuously request rewards from replicas with simulated
 GPUs on three other nodes, and compare each reward with its expected value.
 
-`bash ops/nodes-check` (as root, with `redis-server`) starts six Ray nodes on one machine, each in
-its own network namespace: a head with Redis, two nodes with six rollout workers, and three with
-simulated GPUs. It compares every reward with its expected value. All nodes shared 2 cores of an AMD
-EPYC (2026-12-21), which accounts for most of the latency. The first row includes each worker's
-first call.
+The head has Redis, and there are six rollout workers. In the run below, all nodes shared 2 cores of
+an AMD EPYC (2026-12-21), which accounts for most of the latency. The first row includes each
+worker's first call.
 
 Scenario                                  Seconds  Rewards  Lost or wrong  Median ms  Max ms
 ----------------------------------------  -------  -------  -------------  ---------  ------

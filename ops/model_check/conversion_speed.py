@@ -4,7 +4,8 @@
 # parsed and checked once for all of its responses. `tiny` has the Llama-3 template, whose messages
 # are encoded without running Jinja.
 #
-#     python ops/model_check/conversion_speed.py MODEL HuggingFaceTB/SmolLM2-135M-Instruct hh.jsonl.gz
+#     python ops/model_check/conversion_speed.py MODEL HuggingFaceTB/SmolLM2-135M-Instruct \
+#         hh-rlhf/harmless-base/test.jsonl.gz
 #
 # reward model                `policy`  8 responses per prompt  1 response per prompt
 # --------------------------  --------  ----------------------  ---------------------

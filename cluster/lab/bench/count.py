@@ -6,9 +6,8 @@ its bytes at the device's bandwidth. Kernels run one after another. Meanwhile, t
 most one per `Peaks.launch_s` seconds, and the slower side sets the total. The result is not a
 measurement, but a lower bound on the time, for comparing versions of the code.
 
-`reward-cluster bench engine --preset 8b --count h200` runs the engine's batch planner, prefix cache
-and fused forward pass for Llama-3-8B on meta tensors, and counts kernels, FLOPs and bytes. The
-table is for `invariant` numerics and a token budget of 16,384.
+The table is from `bench engine --preset 8b --count h200`: Llama-3-8B with `invariant` numerics and
+a token budget of 16,384.
 
 - Rows is the number of tokens that are computed, after prefix sharing and padding.
 - GB is the total memory traffic. Other GB is the traffic outside matmuls and attention, including

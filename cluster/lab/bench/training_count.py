@@ -2,9 +2,9 @@
 
 `reward-cluster bench training --count h100` runs the real training step on tensors that have shapes
 but no values, and counts its memory and operations. The model is sharded by FSDP2 over 8 GPUs
-(`--gpus`) and trained with that model card's settings. A step has 512 pairs, with prompts of 400
-tokens and responses of 300. The table shows one GPU's share, which is 89,600 tokens before prefix
-sharing (counted on 2026-12-25).
+(`--gpus`) and trained with the settings of FsfairX-LLaMA3-RM's model card. A step has 512 pairs,
+with prompts of 400 tokens and responses of 300. The table shows one GPU's share, which is 89,600
+tokens before prefix sharing (counted on 2026-12-25).
 
 trained                                              tokens     weights     peak      TFLOP  seconds
                                                      computed   and         memory

@@ -2,7 +2,7 @@
 
 `reward-cluster train --preset tiny --texts hh.jsonl.gz` prints the accuracy of `tiny` on held-out
 preference pairs: synthetic chats by the skill that they test, and real replies by the corrupted
-reply that they are compared with.
+reply that they are compared with. The file is HH-RLHF's `harmless-base/test.jsonl.gz`.
 
 synthetic chats                 accuracy      real reply compared with          accuracy
 ------------------------------  ------------  --------------------------------  ----------
