@@ -46,6 +46,20 @@ def test_a_placeholder_is_filled_and_a_second_run_changes_nothing(generator, pla
     assert generator["fill_page"](page) == page
 
 
+@pytest.mark.parametrize(
+    ("directive", "kept", "omitted"),
+    [
+        ("api: HttpClient without *", "class HttpClient(", "def "),
+        ("api: HttpClient without sleep", "def is_sleeping(", "def sleep("),
+        ("settings: dpo without reward trainer", "| `generation.url`", "| `trainer"),
+    ],
+)
+def test_a_block_omits_only_what_its_directive_names(generator, directive, kept, omitted):
+    block = generator["render_block"](directive)
+    assert kept in block
+    assert omitted not in block
+
+
 def test_check_names_a_stale_page_and_the_command_and_writes_nothing(generator, tmp_path):
     page = tmp_path / "page.md"
     page.write_text(f"<!-- example: {EXAMPLE} -->\n")

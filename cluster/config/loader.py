@@ -414,13 +414,13 @@ def commented_yaml(cls: type[Any], default: Any = None, indent: int = 0) -> str:
     return textwrap.indent("\n".join(lines), " " * indent) + "\n"
 
 
-def markdown_table(cls: type[Any], *, without: str | None = None) -> str:
-    """Format the keys of `cls` as a Markdown table, except for the section `without`."""
+def markdown_table(cls: type[Any], *, without: tuple[str, ...] = ()) -> str:
+    """Format the keys of `cls` as a Markdown table, except for the sections in `without`."""
     rows = [
         f"| `{field.key}` | {_format_cell(_format_default(field))} "
         f"| {_format_cell(_describe_field(field), code=False)} |"
         for field in config_fields(cls)
-        if field.path[0] != without
+        if field.path[0] not in without
     ]
     return "\n".join(["| key | default | meaning |", "| --- | --- | --- |", *rows]) + "\n"
 

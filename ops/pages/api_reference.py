@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import textwrap
+from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -41,7 +42,7 @@ def load_package() -> griffe.Module:
 
 
 def render_api(name: str, *hidden: str) -> str:
-    """Render the reference for `cluster.NAME`, omitting the members named in `hidden`.
+    """Render the reference for `cluster.NAME`, omitting the members that match a pattern in `hidden`.
 
     Raises:
         KeyError: If the package has no such name.
@@ -54,7 +55,11 @@ def render_api(name: str, *hidden: str) -> str:
     if item.is_class:
         if "__init__" in item.members and item["__init__"].lineno:  # A dataclass's has no line.
             parts.append(render_docstring(item["__init__"]))
-        members = [member for member in public_members(item) if member.name not in hidden]
+        members = [
+            member
+            for member in public_members(item)
+            if not any(fnmatchcase(member.name, pattern) for pattern in hidden)
+        ]
         parts.append(
             "\n".join(
                 render_entry(member.name, member.docstring.value)

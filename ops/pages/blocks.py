@@ -6,8 +6,8 @@ To add a block to a page, write one of these comments on a line of its own and r
 
     <!-- example: PATH -->                     a file of the repository, as a code block
     <!-- include: PATH -->                     a Markdown file of the repository
-    <!-- settings: NAME [without SECTION] -->  the keys of `reward-cluster config NAME`
-    <!-- api: NAME [without MEMBER ...] -->    the reference for `cluster.NAME`
+    <!-- settings: NAME [without KEY ...] -->  the keys of `reward-cluster config NAME`
+    <!-- api: NAME [without MEMBER ...] -->    the reference for `cluster.NAME`; `*` is every member
     <!-- metrics -->, <!-- alerts -->          the Prometheus metrics and alert rules
     <!-- commands -->                          the arguments and options of every command
     <!-- errors -->                            the error classes, with their codes and statuses
@@ -67,9 +67,9 @@ def render_include(path: str) -> str:
     return read(ROOT / path)
 
 
-def render_settings(name: str, without: str | None = None) -> str:
-    """Render the table of a config's keys, optionally without one section."""
-    return markdown_table(config_class(name), without=without)
+def render_settings(name: str, *hidden: str) -> str:
+    """Render the table of a config's keys, without the sections named in `hidden`."""
+    return markdown_table(config_class(name), without=hidden)
 
 
 def render_metrics() -> str:

@@ -25,10 +25,19 @@ def render_commands() -> str:
     sections = []
     for name in COMMANDS:
         command = main.get_command(click.Context(main), name)  # type: ignore[attr-defined]
-        subcommands = getattr(command, "commands", {})
-        sections += [_render_command(name, command)]
-        sections += [_render_command(f"{name} {sub}", each) for sub, each in subcommands.items()]
+        sections.append(_render_command(name, command))
+        if isinstance(command, click.Group):
+            sections.append(_render_subcommands(name, command))
     return "\n\n".join(sections)
+
+
+def _render_subcommands(name: str, group: click.Group) -> str:
+    rows = [
+        f"| `{name} {sub}` | {_escape(each.get_short_help_str(limit=200))} |"
+        for sub, each in group.commands.items()
+    ]
+    note = "Each lists its options with `--help`."
+    return "\n".join(["| command | purpose |", "|---|---|", *rows, "", note])
 
 
 def _render_command(name: str, command: click.Command) -> str:
