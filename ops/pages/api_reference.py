@@ -42,7 +42,7 @@ def load_package() -> griffe.Module:
 
 
 def render_api(name: str, *hidden: str) -> str:
-    """Render the reference for `cluster.NAME`, omitting the members that match a pattern in `hidden`.
+    """Render the reference for `cluster.NAME`, without members that match a pattern in `hidden`.
 
     Raises:
         KeyError: If the package has no such name.
