@@ -69,7 +69,12 @@ class Gateway:
             access_log=False,
         )
         server = uvicorn.Server(config)
-        threading.Thread(target=server.run, args=([listener],), daemon=True).start()
+
+        async def serve() -> None:
+            await server.serve([listener])
+            await asyncio.Event().wait()  # Serve's handles log errors once their loop has stopped.
+
+        threading.Thread(target=asyncio.run, args=(serve(),), daemon=True).start()
         try:
             yield
         finally:

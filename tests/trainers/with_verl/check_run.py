@@ -1,10 +1,10 @@
 """verl, with only the client installed, trains under `reward-cluster run`."""
 
 import os
+import re
 import shlex
 import sysconfig
-from contextlib import ExitStack, suppress
-from pathlib import Path
+from contextlib import ExitStack
 from tempfile import TemporaryDirectory
 
 import pytest
@@ -22,14 +22,12 @@ def env(tmp_path_factory):
     (home / "reward-env").symlink_to(REPOSITORY / ".venv")
     python = client_only.create(home / "trainer")
     [packages] = home.glob("trainer/lib/python*/site-packages")
-    for folder in (
-        Path(sysconfig.get_path("purelib")),
-        *REPOSITORY.glob(".venv/lib/*/site-packages"),
-    ):
-        for part in folder.iterdir():
-            if "reward_cluster" not in part.name and part.name != "project.pth":
-                with suppress(FileExistsError):
-                    (packages / part.name).symlink_to(part)
+    (others := home / "others").mkdir()
+    for part in REPOSITORY.glob(".venv/lib/*/site-packages/*"):
+        if not re.match("_?(.*reward_cluster|kernels|triton|trl)", part.name):
+            (others / part.name).symlink_to(part)
+    verl = sysconfig.get_path("purelib")
+    (packages / "verl.pth").write_text(f"import sys; sys.path.insert(0, {verl!r})\n{others}")
     env = own_environment(home) | VARIABLES | {"PATH": f"{python.parent}:{os.environ['PATH']}"}
     env["PYTHONPATH"] = env["PYTHONPATH"].removesuffix(f":{REPOSITORY}")
     env |= {"RAY_AUTH_MODE": "disabled", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
