@@ -8,12 +8,14 @@ from contextlib import ExitStack
 from tempfile import TemporaryDirectory
 
 import pytest
+import yaml
 from support import client_only
-from support.jobs import FUNCTION, MODEL, RUN, Job, script
+from support.jobs import FUNCTION, MODEL, RUN, TINY, Job, script
 from support.serve_command import own_environment, ray_node, run
 from trainers import reference
 from trainers.runs import GRPO, Run
 from trainers.service import RAY, REPOSITORY, VARIABLES, Service, find_free_port
+from trainers.with_verl.check_dapo import MAX_TOKENS, README, SCRIPT, total
 
 
 @pytest.fixture(scope="module")
@@ -37,15 +39,17 @@ def env(tmp_path_factory):
 
 
 class JobRun(Run):
-    """A run that a script of the guide launches."""
+    """A run that a script of the manual launches."""
 
-    def __init__(self, folder, stack, heading, env):
+    def __init__(self, folder, stack, line, env, config=MODEL):
         super().__init__(Service(folder, stack), "verl")
-        self.heading, self.env = heading, env
+        self.line, self.env, self.config = line, env, config
 
     def _start(self, words, steps, variables):
-        line = script(self.heading).replace("train.py", shlex.join(words[1:]))
-        job = Job(self.folder / "job", MODEL).launched(line, self.env)
+        line = self.line.replace("train.py", shlex.join(words[1:])).replace(
+            "...", shlex.join(words[3:])
+        )
+        job = Job(self.folder / "job", self.config).launched(line, self.env)
         self.steps, self.program = steps, self.service.stack.enter_context(job).program
         return self
 
@@ -54,15 +58,18 @@ def share(row):
     return 0.02 * min(max(reference.score(row), -10), 10)
 
 
-def test_alone_on_a_machine(tmp_path, env):
+def test_the_readmes_recipe_alone_on_a_machine(tmp_path, env):
     own_ray = [
         "ray_kwargs.ray_init.num_cpus=32",
         "+ray_kwargs.ray_init.num_gpus=1",
         "+ray_kwargs.ray_init.include_dashboard=false",
     ]
     with ExitStack() as stack:
-        verl = JobRun(tmp_path, stack, "One machine", env).start_verl(GRPO, *own_ray).finish()
-        verl.check(share, validated=[0, 2])
+        line = re.search(r"(?s)```sh\n(\S+ run .*?)```", README)[1]
+        config = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", README)[1])
+        config["engine"] = TINY | {"max_tokens": MAX_TOKENS}
+        verl = JobRun(tmp_path, stack, line, env, config).start_verl(SCRIPT, *own_ray).finish()
+        verl.check(total, validated=[0, 2])
         assert "Using the reward service at http://127.0.0.1:" in verl.program.log
 
 
@@ -76,7 +83,7 @@ def test_submitted_beside_a_job_with_other_rewards(tmp_path, env):
         env = env | {"RAY_API_SERVER_ADDRESS": f"http://127.0.0.1:{dashboard}"}
         line = f"ray job submit --working-dir . -- {RUN} rewards.yaml -- python train.py"
         other = stack.enter_context(Job(tmp_path / "other", FUNCTION, 5).launched(line, env))
-        verl = JobRun(tmp_path, stack, "Ray jobs", env).start_verl(GRPO)
+        verl = JobRun(tmp_path, stack, script("Ray jobs"), env).start_verl(GRPO)
         assert other.ask("on_each_node(hook)") == [5]
         verl.program.wait_for("on this Ray cluster: quality")
         assert other.ask("on_each_node(hook)") == [5]
