@@ -98,7 +98,8 @@ def _watch(host: Callable[[Command], None], command: psutil.Process, pipe: int) 
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     _ignore(WARNING_SIGNALS)
     chosen = os.environ.get("RAY_TMPDIR", "")
-    is_usable = len(os.fsencode(chosen)) <= MAX_RAY_TMPDIR_BYTES and os.access(chosen, os.W_OK)
+    is_short = os.path.isabs(chosen) and len(os.fsencode(chosen)) <= MAX_RAY_TMPDIR_BYTES
+    is_usable = is_short and os.access(chosen, os.W_OK)
     folder = Path(tempfile.mkdtemp(prefix="rc-", dir=chosen if is_usable else get_short_temp_dir()))
 
     def run_host() -> None:

@@ -30,6 +30,7 @@ _READ_AT_START = re.compile(
     r"(LD_LIBRARY_|PYTHON)?PATH|XDG_CACHE_HOME|HF_HOME|(OMP|MKL|OPENBLAS)_NUM_THREADS"
     r"|(HF|HUGGINGFACE|TRANSFORMERS)_(\w+_)?(CACHE|OFFLINE|ENDPOINT|TIMEOUT|PATH)"
 )
+_NETWORK = re.compile(r"(?i)(https?|all|no)_proxy|SSL_CERT_(FILE|DIR)|\w+_CA_BUNDLE")
 
 
 def store_workplace(app: str, folder: str, configured: Collection[str]) -> dict[str, str]:
@@ -67,7 +68,7 @@ def enter_workplace(is_exact: bool = False) -> None:
     kept = given.keys() & record["kept"]
     # Serve passes on the variables of whichever application has started it.
     for name in set(os.environ if is_exact else given) - kept:
-        if not (_OF_THE_NODE.fullmatch(name) or name == "PYTHONPATH"):
+        if not any(each.fullmatch(name) for each in (_OF_THE_NODE, _READ_AT_START, _NETWORK)):
             os.environ.pop(name, None)
     os.environ.update({k: v for k, v in record["variables"].items() if k not in kept})
     if os.path.isdir(record["folder"]):
