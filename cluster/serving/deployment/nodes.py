@@ -20,7 +20,7 @@ from cluster.serving.deployment.environment import SERVICE_MODULES
 from cluster.serving.deployment.paths import compare_paths, list_paths, make_path_reader
 from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.names import REPLICA, REWARDS
-from cluster.serving.replica.gpu_nodes import GpuNodes, count_gpus
+from cluster.serving.replica.gpu_nodes import GpuNodes
 from cluster.serving.replica.shared_gpus import SharedGpus
 from cluster.serving.runtime.placement import (
     HEAD_RESOURCE,
@@ -104,7 +104,7 @@ def _list_replica_nodes(config: ClusterConfig, nodes: list[Node]) -> list[Node]:
     if config.replica.shared_gpus:
         selector = SharedGpus.locate(config.replica).node
         return [node for node in nodes if selector.items() <= node["Labels"].items()]
-    with_gpus = [node for node in nodes if count_gpus(node) and config.engine.device != "cpu"]
+    with_gpus = [n for n in nodes if n["Resources"].get("GPU") and config.engine.device != "cpu"]
     return with_gpus or [node for node in nodes if node["Resources"].get("CPU")]
 
 

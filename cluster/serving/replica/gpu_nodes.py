@@ -14,11 +14,12 @@ from cluster.errors import ConfigError
 from cluster.serving.runtime.placement import HEAD_RESOURCE, NODE_ID_LABEL, Node, list_nodes
 
 NODE_LABEL = "reward-cluster/shared-gpus"
-"""The label, with the value `true`, that selects among the GPU nodes of a cluster."""
+"""With `true`, this label selects the node of a list of GPUs. With `false`, `all` skips a node."""
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 HIP_VISIBLE_DEVICES = "HIP_VISIBLE_DEVICES"
 """On ROCm, this variable takes precedence."""
 GPUS_PER_BATCHER = 25
+SKIP_HINT = f"To leave a node out, use `ray start --labels {NODE_LABEL}=false`."
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,18 +41,17 @@ class GpuNodes:
     def find(cls, config: ClusterConfig) -> GpuNodes:
         """Return the connected cluster's. Raises ConfigError if no node has enough GPUs."""
         alive, size = list_nodes(), config.engine.tensor_parallel
-        labelled = [node for node in alive if node["Labels"].get(NODE_LABEL) == "true"]
-        nodes = [node for node in labelled or alive if count_gpus(node) >= size]
+        nodes = [node for node in alive if count_gpus(node) >= size]
         if not nodes and (config.engine.device == "cpu" or config.replica.backend == "sleep"):
-            nodes = labelled or [node for node in alive if HEAD_RESOURCE in node["Resources"]]
+            nodes = [node for node in alive if HEAD_RESOURCE in node["Resources"]]
         if not nodes:
             raise ConfigError(
-                f"replica.shared_gpus is `all`, but no {'labelled ' * bool(labelled)}node of the "
-                f"Ray cluster has {size} GPU(s); check `ray status` and {VISIBLE_DEVICES}, or try "
-                "the service without a GPU with --device cpu"
+                f"replica.shared_gpus is `all`, but no node of the Ray cluster has {size} GPU(s) "
+                f"to share; check `ray status` and {VISIBLE_DEVICES}, or try the service without a "
+                "GPU with --device cpu"
             )
-        selector = {NODE_LABEL: "true"} if labelled else {}
-        if others := [node["NodeID"] for node in labelled or alive if node not in nodes]:
+        selector = {NODE_LABEL: "!false"}
+        if others := [node["NodeID"] for node in alive if node not in nodes]:
             selector[NODE_ID_LABEL] = f"!in({','.join(others)})"
         return cls(nodes, selector, size, max(1, min(map(count_gpus, nodes)) // size))
 
@@ -66,12 +66,15 @@ class GpuNodes:
         if (n_unused := sum(map(count_gpus, self.nodes)) - self.n_replicas * self.size) > 0:
             yield (
                 f"WARNING: {n_unused} GPU(s) get no replica, because each node gets as many as fit "
-                f"on the smallest. To select nodes, use `ray start --labels {NODE_LABEL}=true`."
+                f"on the smallest. {SKIP_HINT}"
             )
+        if len({node["Labels"].get(NODE_LABEL) for node in self.nodes}) > 1:
+            yield f"WARNING: `all` includes the nodes without {NODE_LABEL}=true. {SKIP_HINT}"
 
 
 def count_gpus(node: Node) -> int:
-    return int(node["Resources"].get("GPU", 0))
+    """Return how many GPUs `all` may use on a node."""
+    return 0 if node["Labels"].get(NODE_LABEL) == "false" else int(node["Resources"].get("GPU", 0))
 
 
 def list_visible_gpus() -> list[str]:
@@ -89,14 +92,11 @@ def list_own_gpus(minimum: int) -> list[str]:
     return list_visible_gpus()[:n_gpus] or list(map(str, range(n_gpus)))
 
 
-def count_possible_replicas(
-    block: Mapping[str, Any], selector: Mapping[str, str], size: int
-) -> int:
+def count_possible_replicas(block: Mapping[str, Any], size: int) -> int:
     """Return how many of the replicas in the Replica's `block` have a place on a living node."""
     wanted: int = block.get("num_replicas") or block["autoscaling_config"]["min_replicas"]
     places = (
         min(block["max_replicas_per_node"] or wanted, count_gpus(node) // size)
         for node in list_nodes()
-        if NODE_LABEL not in selector or node["Labels"].get(NODE_LABEL) == "true"
     )
     return max(1, min(wanted, int(sum(places))))

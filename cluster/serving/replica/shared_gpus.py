@@ -101,7 +101,9 @@ class SharedGpus:
     async def _select_among_all(self, app: str, size: int) -> SelectedGpus:
         block = await asyncio.to_thread(get_deployment_block, app, REPLICA)
         problems = list(find_shared_replica_problems(block, None))
-        is_placed = not self.node or block["ray_actor_options"].get("label_selector")
+        is_placed = NODE_ID_LABEL not in self.node or block["ray_actor_options"].get(
+            "label_selector"
+        )
         is_blanked = os.environ.get(VISIBLE_DEVICES) == "" and KEEP_DEVICES not in os.environ
         if is_blanked or not is_placed:
             problems.append(
@@ -121,7 +123,7 @@ class SharedGpus:
             nonlocal block
             with suppress(RayError, RayServeException):  # Serve's controller may be restarting.
                 block = get_deployment_block(app, REPLICA)
-            return count_possible_replicas(block, self.node, size)
+            return count_possible_replicas(block, size)
 
         return SelectedGpus(group, block["max_replicas_per_node"] or len(groups), count)
 

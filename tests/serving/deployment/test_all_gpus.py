@@ -12,7 +12,7 @@ from cluster.serving.deployment.startup import start_service
 def plan(tmp_path, monkeypatch, gpus, labelled=(), size=1):
     nodes = [
         {"NodeID": str(i), "NodeManagerHostname": f"n{i}", "Alive": True, "Resources": {"GPU": n}}
-        | {"Labels": {"reward-cluster/shared-gpus": "true"} if i in labelled else {}}
+        | {"Labels": {"reward-cluster/shared-gpus": labelled[i]} if i in labelled else {}}
         for i, n in enumerate(gpus)
     ]
     monkeypatch.setattr("ray.nodes", lambda: nodes)
@@ -29,7 +29,8 @@ def plan(tmp_path, monkeypatch, gpus, labelled=(), size=1):
         (([0, 8, 8],), {"Replica": 16}, "n1, n2"),
         (([8] * 8,), {"Replica": 64, "Batcher": 3}, "8 node(s)"),
         (([8, 2],), {"Replica": 4}, "6 GPU(s) get no replica"),
-        (([8, 2, 8], [0, 2]), {"Replica": 16}, "n0, n2"),
+        (([8, 2, 8], {1: "false"}), {"Replica": 16}, "n0, n2"),
+        (([8, 8], {0: "true"}), {"Replica": 16}, "includes the nodes without"),
         (([8, 8], [], 4), {"Replica": 4}, "2 replica(s) on each"),
     ],
 )
