@@ -1,8 +1,6 @@
 """Prefix affinity: which replica probably has which prefix in its prefix cache.
 
-Affinity is a preference and never causes a wait. Among equally loaded replicas, the one with the
-longest known prefix is chosen, and a replica's batch favors the prefixes that it has cached. After
-an eviction or a restart the estimate is wrong, which costs only an ordinary cache miss.
+After an eviction or a restart the estimate is wrong, which costs only an ordinary cache miss.
 """
 
 from __future__ import annotations
@@ -11,6 +9,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterable
 
 from cluster.serving.batching.prefixes import PrefixKey, compute_anchors
+from cluster.serving.batching.replica_pool import MAX_BATCHES_PER_REPLICA
 from cluster.types import Encoding
 
 PREFIXES_PER_REPLICA = 2048
@@ -21,23 +20,34 @@ class PrefixAffinity:
     """Remembers the token prefixes recently sent to each replica, which it has probably cached."""
 
     def __init__(self, enabled: bool = True) -> None:
-        self._enabled = enabled
+        self.enabled = enabled
+        self._batch_tokens: dict[str, list[int]] = {}  # newest first
         self._prefixes: OrderedDict[str, OrderedDict[PrefixKey, None]] = OrderedDict()
 
     def record(self, replica_id: str, encodings: Iterable[Encoding]) -> None:
         """Remember the prefixes of `encodings`, which the replica is about to score and cache."""
-        if not self._enabled:
+        if not self.enabled:
             return
         prefixes = self._prefixes.setdefault(replica_id, OrderedDict())
         self._prefixes.move_to_end(replica_id)
+        n_new = 0
         for encoding in encodings:
-            for key in compute_anchors(encoding):
+            anchors = compute_anchors(encoding)
+            n_known = next((length for key, length in anchors.items() if key in prefixes), 0)
+            n_new += encoding.n_tokens - n_known
+            for key in anchors:
                 prefixes[key] = None
                 prefixes.move_to_end(key)
+        earlier = self._batch_tokens.get(replica_id, [])
+        self._batch_tokens[replica_id] = [n_new, *earlier][:MAX_BATCHES_PER_REPLICA]
         while len(prefixes) > PREFIXES_PER_REPLICA:
             prefixes.popitem(last=False)
         while len(self._prefixes) > MAX_REPLICAS:
-            self._prefixes.popitem(last=False)
+            del self._batch_tokens[self._prefixes.popitem(last=False)[0]]
+
+    def count_recent_tokens(self, replica_id: str, n_batches: int) -> int:
+        """Estimate the uncached tokens in the last `n_batches` that were sent to the replica."""
+        return sum(self._batch_tokens.get(replica_id, ())[:n_batches])
 
     def get_prefixes(self, replica_id: str) -> Collection[PrefixKey]:
         """Return the hashes of the prefixes recently sent to the replica, oldest first."""

@@ -12,7 +12,7 @@ import io
 import math
 import pickle
 import time
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import Context
 from dataclasses import replace
@@ -30,6 +30,7 @@ from cluster.serving.batching.autoscaling_metrics import AutoscalingMonitor
 from cluster.serving.batching.dispatcher import Dispatcher
 from cluster.serving.batching.job_calls import JobCalls
 from cluster.serving.batching.load_tracker import LoadTracker, QueueState, make_autoscaling_stats
+from cluster.serving.batching.placement import Placement
 from cluster.serving.batching.replica_starter import ReplicaStarter
 from cluster.serving.batching.request_table import (
     PendingCall,
@@ -99,12 +100,12 @@ class Batcher(StatisticsHost):
         self._starter = ReplicaStarter(replicas, self._table.has_waiters, self._may_start_replica)
         self._dispatcher: Dispatcher = Dispatcher(
             replicas,
+            self._scheduler,
             self._form_batch,
             self._settle,
             config.scheduler.max_attempts,
             self._load_tracker,
             config.replica.stuck_after_s,
-            self._find_preferred_replicas,
             self._starter,
         )
         self._sleep_record = SleepRecord(replicas.app_name)
@@ -270,7 +271,7 @@ class Batcher(StatisticsHost):
         self._drop_unconfirmed_results()
         self._sink.repeat_gauges()
         now = time.monotonic()
-        if state.queued_items and pool.list_available() and not self._sleep_level:
+        if state.queued_items and 0 in pool.get_loads().values() and not self._sleep_level:
             self._stalled_since = max(self._stalled_since, self._dispatcher.last_progress_at)
         else:
             self._stalled_since = now
@@ -383,13 +384,8 @@ class Batcher(StatisticsHost):
         result = BatchResult.from_items(items)
         return result if self._plan is None else replace(result, plan=self._plan.id)
 
-    def _find_preferred_replicas(self) -> Collection[str]:
-        """Return the replicas that have probably cached the first queued sequence's prefix."""
-        first = self._scheduler.peek_first()
-        return () if first is None else self._affinity.find_replicas(first.encoding)
-
-    def _form_batch(self, replica_id: str | None) -> list[QueuedSequence]:
-        """Fail the expired sequences, then form the next batch for `replica_id`."""
+    def _form_batch(self, loads: Mapping[str, int]) -> tuple[str, list[QueuedSequence]] | None:
+        """Fail the expired sequences, then form the next batch and choose its replica."""
         now = time.monotonic()
         for sequence in self._scheduler.expire(now):
             self._settle(
@@ -399,14 +395,12 @@ class Batcher(StatisticsHost):
                     "deadline, or add replicas"
                 ),
             )
-        held = () if replica_id is None else self._affinity.get_prefixes(replica_id)
-        batch = self._scheduler.take(held)
+        rate = self._load_tracker.compute_rate.tokens_per_s
+        placed = Placement(self._scheduler, self._affinity, loads, now, rate).take()
         self._load_tracker.bursts.set_backlog(len(self._scheduler) > 0, now)
-        for sequence in batch:
+        for sequence in placed[1] if placed else ():
             sequence.sent_at = now
-        if replica_id is not None:
-            self._affinity.record(replica_id, [sequence.encoding for sequence in batch])
-        return batch
+        return placed
 
     def _settle(self, sequence: QueuedSequence, result: SequenceResult) -> None:
         now = time.monotonic()

@@ -1,4 +1,4 @@
-"""The dispatcher chooses a replica first and then forms a batch for it (late binding).
+"""The dispatcher forms a batch only once a replica has capacity for it (late binding).
 
 Each replica has at most two batches, one running and one waiting. All other sequences stay in the
 scheduler, where priorities, deadlines and cancellation still apply. No remote call is awaited
@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ray.serve.exceptions import DeploymentUnavailableError
@@ -34,6 +34,7 @@ from cluster.serving.batching.retries import (
     get_cause,
     make_final_error,
 )
+from cluster.serving.batching.scheduler import Scheduler
 from cluster.serving.protocol import (
     Asleep,
     BatchResult,
@@ -61,13 +62,13 @@ class Dispatcher:
 
     Args:
         replicas: The handle of the Replica deployment.
-        form_batch: Takes the next batch from the queue, given the replica's id or None.
+        queue: The sequences that have not been sent yet.
+        form_batch: Takes the next batch from `queue` and names its replica, given their loads.
         settle: Receives the final score or error of each sequence.
         max_attempts: The number of failures after which a batch is split.
         load_tracker: Records the tokens in flight and the throughput.
         stuck_after_s: The longest wait for a batch before a copy goes to another replica.
             `InFlightBatches` extends it for batches that are expected to be slow.
-        find_preferred: Returns the replicas to prefer for the next batch when loads are equal.
         starter: Starts the first replica if the application may have none.
 
     Attributes:
@@ -79,12 +80,12 @@ class Dispatcher:
     def __init__(
         self,
         replicas: DeploymentHandle[Any],
-        form_batch: Callable[[str | None], list[QueuedSequence]],
+        queue: Scheduler[QueuedSequence],
+        form_batch: Callable[[Mapping[str, int]], tuple[str, list[QueuedSequence]] | None],
         settle: Callable[[QueuedSequence, SequenceResult], None],
         max_attempts: int,
         load_tracker: LoadTracker,
         stuck_after_s: float,
-        find_preferred: Callable[[], Collection[str]] = tuple,
         starter: ReplicaStarter | None = None,
     ) -> None:
         self.last_sent_at = self.last_progress_at = time.monotonic()
@@ -92,7 +93,7 @@ class Dispatcher:
         self._hold = replicas.options(method_name="hold")
         self._served = replicas.options(method_name="served")
         self._form_batch = form_batch
-        self._find_preferred = find_preferred
+        self._queue = queue
         self._starter = starter
         self._settle = settle
         self._load_tracker = load_tracker
@@ -105,7 +106,7 @@ class Dispatcher:
         self._has_work = asyncio.Event()
         self._awake = asyncio.Event()
         self._awake.set()
-        self._capacity_freed = asyncio.Event()
+        self._changed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
 
     def notify_work(self) -> None:
@@ -113,6 +114,7 @@ class Dispatcher:
         if not self._has_work.is_set():
             self.last_progress_at = time.monotonic()
         self._has_work.set()
+        self._changed.set()
 
     def set_paused(self, asleep: bool) -> None:
         """Pause dispatching if the replicas are `asleep`, and resume it otherwise."""
@@ -128,12 +130,12 @@ class Dispatcher:
             while True:
                 await self._has_work.wait()
                 await self._awake.wait()
-                self._capacity_freed.clear()
-                replica_id = self.pool.choose(self._find_preferred())
+                self._changed.clear()
+                replica_id = self.pool.choose()
                 if replica_id is None:
                     await self._wait_for_first_replica()
-                elif unit := self._take_unit(replica_id):
-                    task = asyncio.create_task(self._dispatch(replica_id, unit))
+                elif placed := self._take_unit(replica_id):
+                    task = asyncio.create_task(self._dispatch(*placed))
                     self._tasks.add(task)
                     task.add_done_callback(self._tasks.discard)
                     await asyncio.sleep(0)  # let the task record the replica's new load
@@ -171,20 +173,21 @@ class Dispatcher:
     async def _wait_for_capacity(self) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CAPACITY_POLL_S):  # wait_for would swallow a cancellation
-                await self._capacity_freed.wait()
+                await self._changed.wait()
 
-    def _take_unit(self, replica_id: str) -> DispatchUnit | None:
-        """Return a replica's next batch, retries first, or None if it is full or has no work."""
-        if not self.pool.has_capacity(replica_id):
+    def _take_unit(self, least_loaded: str) -> tuple[str, DispatchUnit] | None:
+        """Return a replica and its next batch, retries first, or None if nothing is to go now."""
+        if not self.pool.has_capacity(least_loaded):
             return None
-        unit = self._retries.pop_for(replica_id)
-        if unit is None:
-            sequences = self._form_batch(replica_id)
-            if not sequences and not self._retries:
+        if unit := self._retries.pop_for(least_loaded):
+            return least_loaded, unit
+        if (placed := self._form_batch(self.pool.get_loads())) is None:
+            if not self._queue and not self._retries:
                 self._has_work.clear()
-            sequences = [sequence for sequence in sequences if not self._reject_if_poison(sequence)]
-            unit = DispatchUnit(sequences) if sequences else None
-        return unit
+            return None
+        replica_id, sequences = placed
+        sequences = [sequence for sequence in sequences if not self._reject_if_poison(sequence)]
+        return (replica_id, DispatchUnit(sequences)) if sequences else None
 
     def _reject_if_poison(self, sequence: QueuedSequence) -> bool:
         error = self._poison.get_error(sequence.key, time.monotonic())
@@ -212,7 +215,7 @@ class Dispatcher:
             self._in_flight.record_end(replica_id, unit, alone=is_suspect)
             self._load_tracker.record_finished(unique_tokens)
             self.last_progress_at = time.monotonic()
-            self._capacity_freed.set()
+            self._changed.set()
         if failure is not None and self._should_reroute(failure, replica_id):
             self.pool.suspend(replica_id)
             asyncio.get_running_loop().call_later(SUSPENSION_S, self.pool.resume, replica_id)
@@ -297,7 +300,6 @@ class Dispatcher:
         self._load_tracker.record_retry()
         self._retries.put(unit)
         self.notify_work()
-        self._capacity_freed.set()
 
     def _reject(
         self, unit: DispatchUnit, sequences: Sequence[QueuedSequence], error: RewardError
@@ -310,8 +312,9 @@ class Dispatcher:
     def _reject_all(self, message: str) -> None:
         """Fail every queued sequence with `NotReady`, which clients retry."""
         sequences = self._retries.clear()
-        while batch := self._form_batch(None):
+        while batch := self._queue.take():
             sequences += batch
+        self._load_tracker.bursts.set_backlog(False, time.monotonic())
         self._has_work.clear()
         for sequence in sequences:
             self._settle(sequence, NotReady(message))

@@ -14,6 +14,14 @@ from cluster.types import Encoding
 
 PrefixKey = int
 BLOCK_TOKENS = 64
+LONG_PROMPT_FRACTION = 1 / 16
+"""A prompt is long from this fraction of the token budget on."""
+
+
+def has_long_prompt(encoding: Encoding, token_budget: int) -> bool:
+    """Return whether the prompt is worth keeping its responses on one replica."""
+    shortest = max(BLOCK_TOKENS, LONG_PROMPT_FRACTION * token_budget)
+    return shortest <= encoding.prompt_len < encoding.n_tokens
 
 
 def find_shareable_blocks(encoding: Encoding) -> dict[PrefixKey, int]:

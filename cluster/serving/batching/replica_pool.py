@@ -14,7 +14,7 @@ import asyncio
 import random
 import time
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from ray.exceptions import ActorDiedError, RayError
@@ -58,17 +58,19 @@ class ReplicaPool:
         self._last_response_at: dict[str, float] = {}
         self._monitors: dict[str, asyncio.Task[None]] = {}
 
-    def choose(self, preferred: Collection[str] = ()) -> str | None:
-        """Return the id of the least loaded replica, or None if no replica is running.
-
-        Ties go to a replica in `preferred`, and otherwise to a random one.
-        """
+    def choose(self) -> str | None:
+        """Return the id of a least loaded replica, or None if no replica is running."""
         if not (running := self.list_running()):
             return None
         self._replicas = {each.replica_id.unique_id: each for each in running}
-        loads = {each: (self._get_load(each), each not in preferred) for each in self._replicas}
+        loads = {each: self._get_load(each) for each in self._replicas}
         least = min(loads.values())
         return random.choice([each for each, load in loads.items() if load == least])
+
+    def get_loads(self) -> dict[str, int]:
+        """Return the batches in flight on each known replica that responds and is not suspended."""
+        loads = ((each, self._get_load(each)) for each in self._replicas)
+        return {each: load for each, load in loads if load != UNAVAILABLE_LOAD}
 
     def list_running(self) -> list[PingableReplica]:
         """Return the replicas to which Serve routes calls."""

@@ -7,10 +7,13 @@ invariants is a property test:
 - A batch stays within the token budget, with shared prefixes counted once. If its first request
   alone exceeds the budget, requests that share most of their tokens with that request may still
   join, and add at most one budget's worth of tokens.
+- The responses to a long prompt leave together, and may add `GROUP_BUDGETS - 1` further budgets.
+  The engine divides such a batch into forward passes.
 - A batch holds requests for one adapter.
-- The first request in the queue is in the next batch. At least half of the budget is filled in
-  queue order; the rest may go to later requests that share a prefix with the batch or with the
-  replica's prefix cache. A request that does not fit keeps its place.
+- The first request in the queue is in the next batch, unless `placement` names another. Long
+  prompts aside, at least half of the budget is filled in queue order; the rest may go to later
+  requests that share a prefix with the batch or with the replica's prefix cache. A request that
+  does not fit keeps its place.
 - An empty queue admits any call. A queue with more than `max_queued_tokens` admits only calls that
   pass `wait=True` or whose priority puts them first, up to `WAITING_LIMIT_FACTOR` times that limit.
 
@@ -21,14 +24,20 @@ minus `priority * ageing_s`. All requests age alike, so a plain heap keeps their
 from __future__ import annotations
 
 import heapq
-from collections.abc import Collection, Container, Sequence
+import sys
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Generic, Protocol, TypeVar
 
 from cluster.config import SchedulerConfig
 from cluster.errors import MAX_RETRY_AFTER_S, Overloaded
-from cluster.serving.batching.prefixes import PrefixKey, compute_anchors, find_shareable_blocks
+from cluster.serving.batching.prefixes import (
+    PrefixKey,
+    compute_anchors,
+    find_shareable_blocks,
+    has_long_prompt,
+)
 from cluster.types import Encoding
 
 
@@ -53,13 +62,18 @@ puts it first in the queue. By default, the limit amounts to 1 GB of token ids.
 MAX_SKIPPED = 16
 """A batch is closed after skipping this many requests that do not fit. On long-tailed lengths (mean
 1.5k tokens, budget 16k), batches are then 99% full, against 92% without skipping."""
+MAX_PASSED = 256
+"""The most requests that one batch overtakes because another replica has their prompt."""
+GROUP_BUDGETS = 3
+"""The size, in token budgets, to which the responses to a long prompt may extend a batch. It bounds
+the wait of a higher priority, which cannot overtake a batch that has been sent."""
 MIN_SHARED_FRACTION = 0.25
 """A request may jump the queue to join a batch with which it shares a prefix. That prefix must
 cover the request's whole prompt, or at least this fraction of the request's tokens."""
 
 
 @dataclass(eq=False, slots=True)
-class _Entry(Generic[R]):
+class Entry(Generic[R]):
     """A waiting request.
 
     Attributes:
@@ -69,6 +83,7 @@ class _Entry(Generic[R]):
         anchors: Hashes of its prefixes, longest first, for finding requests to batch with it.
         groups: The hashes in `anchors` whose prefix is long enough that this request may jump the
             queue to join a batch with the same prefix.
+        prompt: The hash of its prompt, if that is long.
     """
 
     request: R
@@ -77,6 +92,7 @@ class _Entry(Generic[R]):
     blocks: dict[PrefixKey, int] = field(default_factory=dict)
     anchors: Sequence[PrefixKey] = ()
     groups: Sequence[PrefixKey] = ()
+    prompt: PrefixKey | None = None
     waiting: bool = True
 
     @property
@@ -87,7 +103,7 @@ class _Entry(Generic[R]):
         return self.own_tokens + sum(n for key, n in self.blocks.items() if key not in known)
 
 
-HeapItem = tuple[float, int, _Entry[R]]
+HeapItem = tuple[float, int, Entry[R]]
 
 
 @dataclass(eq=False, slots=True)
@@ -98,21 +114,27 @@ class _FormingBatch(Generic[R]):
         capacity: The tokens that remain in its budget.
         out_of_turn: How many of those tokens may still go to requests that are taken ahead of their
             turn because they share a prefix.
+        share: The size beyond which it must not exceed its budget.
+        excludes: Whether a request is to be left for another replica.
         oversized: Whether its first request alone exceeds the token budget.
     """
 
     capacity: int
     out_of_turn: int
+    share: int
+    excludes: Callable[[Entry[R]], bool]
     oversized: bool = False
+    n_tokens: int = 0
     requests: list[R] = field(default_factory=list)
     blocks: set[PrefixKey] = field(default_factory=set)
 
-    def accepts(self, entry: _Entry[R], cost: int) -> bool:
+    def accepts(self, entry: Entry[R], cost: int) -> bool:
         shares_most = 2 * cost < entry.request.encoding.n_tokens
         return cost <= self.capacity and (shares_most or not self.oversized)
 
-    def add(self, entry: _Entry[R], cost: int) -> None:
-        if cost > self.capacity:
+    def add(self, entry: Entry[R], cost: int) -> None:
+        self.n_tokens += cost
+        if cost > self.capacity and not self.requests:
             self.oversized = True
         else:
             self.capacity -= cost
@@ -125,18 +147,20 @@ class Scheduler(Generic[R]):
 
     Attributes:
         queued_tokens: The waiting tokens, with shared prefixes counted once.
+        max_group_tokens: `GROUP_BUDGETS` in tokens.
     """
 
     def __init__(
         self, config: SchedulerConfig, token_budget: int, share_prompts: bool = True
     ) -> None:
         self.queued_tokens = 0
+        self.max_group_tokens = GROUP_BUDGETS * token_budget
         self._config = config
         self._budget = token_budget
         self._share_prefixes = share_prompts
-        self._entries: dict[int, _Entry[R]] = {}
+        self._entries: dict[int, Entry[R]] = {}
         self._block_counts: dict[PrefixKey, int] = {}
-        self._groups: dict[PrefixKey, dict[int, _Entry[R]]] = {}
+        self._groups: dict[PrefixKey, dict[int, Entry[R]]] = {}
         self._queues: dict[str, list[HeapItem[R]]] = {}  # by adapter
         self._deadlines: list[HeapItem[R]] = []
         self._serial = count()
@@ -209,37 +233,82 @@ class Scheduler(Generic[R]):
         return expired
 
     def peek_first(self) -> R | None:
-        """Return the first request in the queue, which is certain to be in the next batch."""
+        """Return the first request in the queue."""
         front = self._peek()
         return None if front is None else front[2].request
 
-    def take(self, cached: Collection[PrefixKey] = ()) -> list[R]:
+    def iter_waiting(self) -> Iterator[Entry[R]]:
+        """Yield the waiting requests in queue order. The queue must not change meanwhile."""
+        self._peek()
+        frontier = sorted((queue[0], 0, queue) for queue in self._queues.values())
+        while frontier:
+            (_, _, entry), index, queue = heapq.heappop(frontier)
+            if entry.waiting:
+                yield entry
+            for child in range(2 * index + 1, min(2 * index + 3, len(queue))):
+                heapq.heappush(frontier, (queue[child], child, queue))
+
+    def take(
+        self,
+        cached: Collection[PrefixKey] = (),
+        first: Entry[R] | None = None,
+        excludes: Callable[[Entry[R]], bool] = lambda _: False,
+        share: int = sys.maxsize,
+    ) -> list[R]:
         """Remove and return the next batch, which is empty if nothing waits. Call `expire` first.
 
         Args:
             cached: Hashes of the prefixes that the replica has cached; see `compute_anchors`.
+            first: The request to begin with, instead of the first in the queue.
+            excludes: Whether a request is to be left for another replica.
+            share: The size up to which the responses to a long prompt may exceed the budget.
         """
-        batch: _FormingBatch[R] = _FormingBatch(self._budget, self._budget // 2)
+        if (first := first or next(self.iter_waiting(), None)) is None:
+            return []
+        batch = _FormingBatch(self._budget, self._budget // 2, share, excludes)
+        self._take_with_sharers(first, batch, cached)
         skipped: list[HeapItem[R]] = []
-        front = self._peek()
-        adapter = "" if front is None else front[2].adapter
-        while len(skipped) < MAX_SKIPPED and (front := self._peek(adapter)) is not None:
-            entry, is_first = front[2], not batch.requests
-            cost = entry.count_new_tokens(batch.blocks)
-            if not is_first and not batch.accepts(entry, cost):
-                skipped.append(heapq.heappop(self._queues[adapter]))
-                continue
-            self._remove(entry)
-            batch.add(entry, cost)
-            for key in (*entry.anchors, *(cached if is_first else ())):
-                if key in self._groups:
-                    self._take_group(self._groups[key], batch, adapter)
-        for item in skipped:
-            heapq.heappush(self._queues.setdefault(adapter, []), item)
+        passed: list[HeapItem[R]] = []
+        while batch.capacity >= 0 and len(skipped) < MAX_SKIPPED and len(passed) < MAX_PASSED:
+            if (front := self._peek(first.adapter)) is None:
+                break
+            entry, queue = front[2], self._queues[first.adapter]
+            if passed and entry.request.priority < passed[-1][2].request.priority:
+                break
+            if excludes(entry):
+                passed.append(heapq.heappop(queue))
+            elif batch.accepts(entry, entry.count_new_tokens(batch.blocks)):
+                self._take_with_sharers(entry, batch)
+            else:
+                skipped.append(heapq.heappop(queue))
+        for item in skipped + passed:
+            heapq.heappush(self._queues.setdefault(first.adapter, []), item)
         return batch.requests
 
+    def _take_with_sharers(
+        self, entry: Entry[R], batch: _FormingBatch[R], cached: Collection[PrefixKey] = ()
+    ) -> None:
+        self._remove(entry)
+        batch.add(entry, entry.count_new_tokens(batch.blocks))
+        if entry.prompt is not None:
+            self._take_responses(self._groups.get(entry.prompt, {}), batch)
+        for key in filter(self._groups.__contains__, (*entry.anchors, *cached)):
+            self._take_group(self._groups[key], batch, entry.adapter)
+
+    def _take_responses(self, group: dict[int, Entry[R]], batch: _FormingBatch[R]) -> None:
+        """Add the other responses to a long prompt, oldest first, even beyond the budget."""
+        while group:
+            entry = next(iter(group.values()))
+            cost = entry.count_new_tokens(batch.blocks)
+            extended = batch.capacity + self.max_group_tokens - self._budget
+            fits = batch.accepts(entry, cost) or cost <= min(extended, batch.share - batch.n_tokens)
+            if not fits or entry.request.priority < batch.requests[0].priority:
+                return
+            self._remove(entry)
+            batch.add(entry, cost)
+
     def _take_group(
-        self, group: dict[int, _Entry[R]], batch: _FormingBatch[R], adapter: str
+        self, group: dict[int, Entry[R]], batch: _FormingBatch[R], adapter: str
     ) -> None:
         """Add requests that share a prefix to the batch, oldest first, ahead of the queue order."""
         while group:
@@ -249,6 +318,7 @@ class Scheduler(Generic[R]):
                 entry.adapter != adapter
                 or cost > batch.out_of_turn
                 or not batch.accepts(entry, cost)
+                or batch.excludes(entry)
             ):
                 return
             batch.out_of_turn -= cost
@@ -263,19 +333,22 @@ class Scheduler(Generic[R]):
     def _compute_place(self, priority: int, entered: float) -> float:
         return entered - priority * self._config.ageing_s
 
-    def _build_entry(self, request: R) -> _Entry[R]:
+    def _build_entry(self, request: R) -> Entry[R]:
         encoding, serial = request.encoding, next(self._serial)
         if not self._share_prefixes:
-            return _Entry(request, serial, encoding.n_tokens)
+            return Entry(request, serial, encoding.n_tokens)
         blocks, lengths = find_shareable_blocks(encoding), compute_anchors(encoding)
         needed = min(
             encoding.prompt_len or encoding.n_tokens, MIN_SHARED_FRACTION * encoding.n_tokens
         )
         groups = [key for key, length in lengths.items() if length >= needed]
         own_tokens = encoding.n_tokens - sum(blocks.values())
-        return _Entry(request, serial, own_tokens, blocks, list(lengths), groups)
+        prompt = None
+        if has_long_prompt(encoding, self._budget):
+            prompt = next(key for key, length in lengths.items() if length == encoding.prompt_len)
+        return Entry(request, serial, own_tokens, blocks, list(lengths), groups, prompt)
 
-    def _insert(self, entry: _Entry[R], entered: float) -> None:
+    def _insert(self, entry: Entry[R], entered: float) -> None:
         request, serial, counts = entry.request, entry.serial, self._block_counts
         self.queued_tokens += entry.count_new_tokens(counts)
         self._entries[id(request)] = entry
@@ -288,7 +361,7 @@ class Scheduler(Generic[R]):
         if request.deadline is not None:
             heapq.heappush(self._deadlines, (request.deadline, serial, entry))
 
-    def _remove(self, entry: _Entry[R]) -> None:
+    def _remove(self, entry: Entry[R]) -> None:
         entry.waiting, counts = False, self._block_counts
         del self._entries[id(entry.request)]
         for key in entry.blocks:

@@ -97,8 +97,9 @@ class ServingMetrics:
 
     def record_batch_formed(self, tokens: int, unique: int, budget: int) -> None:
         """Record a new batch of `tokens` tokens, of which `unique` remain after prefix sharing."""
-        self.totals.fill += unique / budget
-        self._record(definitions.BATCH_FILL, unique / budget)
+        fill = min(1.0, unique / budget)
+        self.totals.fill += fill
+        self._record(definitions.BATCH_FILL, fill)
         self._record(definitions.SAVED_SHARE, 1 - unique / tokens)
         if tokens > unique:
             self.totals.saved_tokens += tokens - unique

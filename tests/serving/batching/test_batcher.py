@@ -7,6 +7,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -31,6 +32,7 @@ from cluster.types import EncodedBatch
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 LATE, FAILED = "deadline_exceeded", "scoring_failed"
+SERIALS = count(1000)
 
 
 class Service:
@@ -336,6 +338,65 @@ async def test_responses_go_to_the_replica_that_has_their_prompt_unless_it_is_bu
     assert sorted(service.targets[12:]) == ["a", "b", "c"]
     del service.takes_s[home]
     assert await respond(n_tokens=30) == [1]
+
+
+async def respond(service, *prompts, at=0, priority=0, deadline_s=None):
+    """Score a new response of 20 tokens to each of these prompts of 100 tokens."""
+    await sleep(at)
+    ids = [np.repeat([prompt, next(SERIALS)], [100, 20]).astype(np.int32) for prompt in prompts]
+    batch = EncodedBatch.from_encodings([Encoding(each, 100) for each in ids])
+    result = await service.batcher.score_batch(batch, priority, Deadline.after(deadline_s))
+    assert summarize(result) == list(prompts)
+
+
+def find_targets(service, prompt):
+    return {to for ids, to in zip(service.batches, service.targets, strict=True) if prompt in ids}
+
+
+async def test_a_backlog_of_long_prompts_leaves_in_whole_groups():
+    service = Service("abc", budget=128)
+    await respond(service, *[*range(12)] * 8)
+    assert service.batches == [[prompt] * 8 for prompt in range(12)]
+
+
+async def test_a_group_is_spread_over_replicas_that_would_idle():
+    service = Service("abc", budget=128)
+    await asyncio.wait_for(respond(service, 1, 1, 1), 11)
+    assert sorted(service.targets) == ["a", "b", "c"]
+
+
+async def test_a_group_exceeds_the_budget_within_bounds_and_not_for_a_lower_priority():
+    service = Service(budget=128)
+    await gather(respond(service, *[1] * 15), respond(service, 1, priority=1))
+    assert list(map(len, service.batches)) == [1, 14, 1]
+
+
+async def fill_home():
+    """Return a service in which prompt 1 has a full replica, and prompt 2 a half full one."""
+    service = Service("ab", budget=128)
+    service.filling = gather(respond(service, 1, 2), respond(service, 1, at=1))
+    await sleep(2)
+    return service
+
+
+async def test_a_late_response_waits_for_the_replica_with_its_prompt_and_holds_nothing_back():
+    service = await fill_home()
+    await gather(respond(service, 1), respond(service, 3, at=1))
+    assert service.batches[3:] == [[3], [1]]
+    assert len(find_targets(service, 1)) == 1
+
+
+@pytest.mark.parametrize("reason", ["priority", "deadline", "backlog", "frozen"])
+async def test_a_response_goes_to_another_replica_if_it_must_not_wait(reason):
+    service = await fill_home()
+    if reason == "frozen":
+        service.frozen = find_targets(service, 1)
+        await sleep(2)
+    options = {"priority": {"priority": 1}, "deadline": {"deadline_s": 60}}.get(reason, {})
+    responses = [1] * (40 if reason == "backlog" else 1)
+    await gather(respond(service, *responses, **options), respond(service, 3))
+    assert service.batches[3][0] == 1
+    assert service.targets[3] in find_targets(service, 2)
 
 
 # Replicas that fail. Real ones: test_failures.

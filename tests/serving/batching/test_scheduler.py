@@ -16,7 +16,7 @@ from cluster.engine.packing import pack
 from cluster.errors import MAX_RETRY_AFTER_S, Overloaded
 from cluster.serving.batching.affinity import PREFIXES_PER_REPLICA, PrefixAffinity
 from cluster.serving.batching.prefixes import BLOCK_TOKENS, compute_anchors, count_unique_tokens
-from cluster.serving.batching.scheduler import MAX_SKIPPED, Scheduler
+from cluster.serving.batching.scheduler import GROUP_BUDGETS, MAX_SKIPPED, Scheduler
 
 BUDGET, LIMIT, AGEING_S = 100, 300, 10.0
 
@@ -59,7 +59,7 @@ def place(r):
 requests = st.builds(
     request,
     prompt=st.integers(0, 2),
-    n_prompt=st.integers(0, 60),
+    n_prompt=st.integers(0, 60) | st.just(BLOCK_TOKENS),
     n_response=st.integers(1, 80),
     serial=st.integers(0, 10**6),
     priority=st.integers(-2, 2),
@@ -111,7 +111,8 @@ class SchedulerMachine(RuleBasedStateMachine):
         assert following is (batch[0] if batch else None)
         assert first is None or place(batch[0]) == place(first)
         oversized = unique_tokens(batch[:1]) if unique_tokens(batch[:1]) > BUDGET else 0
-        assert unique_tokens(batch) <= BUDGET + oversized
+        is_long = any(r.encoding.prompt_len >= BLOCK_TOKENS for r in batch)
+        assert unique_tokens(batch) <= BUDGET * (GROUP_BUDGETS if is_long else 1) + oversized
         assert len({r.encoding.adapter for r in batch}) <= 1
         assert not any(r.deadline is not None and r.deadline <= self.now for r in batch)
         assert bool(batch) == bool(self.waiting)
@@ -133,6 +134,7 @@ class SchedulerMachine(RuleBasedStateMachine):
     @invariant()
     def counters_match_the_queued_requests(self):
         assert len(self.scheduler) == len(self.waiting)
+        assert [e.request for e in self.scheduler.iter_waiting()] == sorted(self.waiting, key=place)
         encodings = [r.encoding for r in self.waiting]
         assert self.scheduler.queued_tokens == count_unique_tokens(encodings)
         prefixes = {
@@ -214,8 +216,8 @@ BATCHES = {
         [[0], [1], [2]],
     ),
     "responses to a prompt over the budget": (
-        [(1, 500, 40), (2, 0, 20), (1, 500, 40), (1, 500, 40), (1, 500, 40)],
-        [[0, 2, 3], [1], [4]],
+        [(1, 500, 40), (2, 0, 20), *[(1, 500, 40)] * 8],
+        [[0, *range(2, 9)], [1], [9]],
     ),
     "a request that does not fit is skipped and leads the next batch": (
         [(1, 0, 60), (2, 0, 50), (3, 0, 40), (4, 0, 30)],
