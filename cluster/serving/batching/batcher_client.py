@@ -12,7 +12,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from ray.serve.handle import DeploymentHandle
@@ -20,11 +20,12 @@ from ray.serve.handle import DeploymentHandle
 from cluster.errors import DeadlineExceeded, RewardError
 from cluster.rewards.plan import RewardPlan
 from cluster.serving.batching.app_handle import AppHandle
+from cluster.serving.batching.batcher_choice import list_batchers, split_by_batcher
 from cluster.serving.batching.router import ONLY
 from cluster.serving.batching.waits import waits
 from cluster.serving.deadline import await_by_deadline, encode_deadline, sleep_before_retry
-from cluster.serving.names import BATCHER, routers
-from cluster.serving.protocol import BatchResult, ServedModel, from_bytes, to_bytes
+from cluster.serving.names import BATCHER
+from cluster.serving.protocol import BatchResult, NotBegun, ServedModel, from_bytes, to_bytes
 from cluster.serving.retry import (
     IncompleteResponse,
     compute_backoff_s,
@@ -58,6 +59,7 @@ class SubmitOptions:
     job_name: str = ""
     wait: bool = True
     patience_s: float | None = None
+    batcher_id: str | None = None
 
 
 class BatcherClient:
@@ -106,12 +108,18 @@ class BatcherClient:
         results: asyncio.Queue[IndexedResult] = asyncio.Queue()
         wait = wait or self._wait
         options = SubmitOptions(priority, deadline, stream, job, job_name, wait, patience_s)
-        task = asyncio.create_task(self._emit_all(dict(encodings), options, results.put_nowait))
+        tasks = [
+            asyncio.create_task(
+                self._emit_all(part, replace(options, batcher_id=batcher_id), results.put_nowait)
+            )
+            for batcher_id, part in split_by_batcher(encodings, list_batchers(self.app)).items()
+        ]
         try:
             for _ in range(len(encodings)):
                 yield await results.get()
         finally:
-            task.cancel()
+            for task in tasks:
+                task.cancel()
 
     async def fetch_model_info(self, deadline: float | None) -> ModelInfo:
         """Return the model that a replica has loaded, waiting for one if necessary."""
@@ -139,8 +147,7 @@ class BatcherClient:
     async def _call_statistics_host(self, method: str, message: bytes) -> Any:
         """All processes choose the same batcher, so that one sees every step whole."""
         async with self._handle.open_call() as batcher:
-            router = routers.get((self.app, BATCHER))
-            ids = [each.unique_id for each in router.curr_replicas] if router else []
+            ids = list_batchers(self.app)
             only = {ONLY: min(ids)} if len(ids) > 1 else {}
             return await await_response(getattr(batcher, method).remote(message, **only))
 
@@ -195,6 +202,10 @@ class BatcherClient:
                 failure = unwrap_ray_error(error)
             if not pending:
                 return CALL_ENDED
+            if options.batcher_id:
+                options = replace(options, batcher_id=None)
+                if isinstance(failure, NotBegun):  # That batcher has just stopped.
+                    continue
             final = isinstance(failure, RewardError) and not options.wait
             if final or not is_retryable(failure, n_without_progress):
                 return to_reward_error(failure)
@@ -220,15 +231,16 @@ class BatcherClient:
         deadline, sent_deadline = options.deadline, encode_deadline(options.deadline)
         job = (options.job, options.job_name) if options.job_name else (options.job,)
         request = (batch, options.priority, sent_deadline, options.wait, *job)
+        only = {ONLY: options.batcher_id} if options.batcher_id else {}
         if not options.stream:
             sent = to_bytes(request) + str(options.patience_s or "").encode()
-            response = await await_by_deadline(_score_batch(batcher, sent), deadline)
+            response = await await_by_deadline(_score_batch(batcher, sent, **only), deadline)
             result: BatchResult = from_bytes(response)
             self._note(result)
             for i, item in zip(keys, result.to_scores(encodings), strict=True):
                 yield i, item
             return
-        parts: Any = batcher.options(stream=True).score_stream.remote(*request)
+        parts: Any = batcher.options(stream=True).score_stream.remote(*request, **only)
         try:
             while True:
                 index, part = await await_by_deadline(anext(parts), deadline)
@@ -288,8 +300,8 @@ class BatcherClient:
             timer.cancel()
 
 
-async def _score_batch(batcher: DeploymentHandle[Any], request: bytes) -> Any:
-    return await await_response(batcher.score_bytes.remote(request))
+async def _score_batch(batcher: DeploymentHandle[Any], request: bytes, **only: str) -> Any:
+    return await await_response(batcher.score_bytes.remote(request, **only))
 
 
 async def await_response(response: Any) -> Any:

@@ -3,6 +3,7 @@
 import asyncio
 import math
 import time
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,7 +14,9 @@ from ray.serve import exceptions as serve_errors
 from cluster import Encoding, Score
 from cluster.errors import MAX_RETRY_AFTER_S, NotFinite, NotReady, Overloaded
 from cluster.serving.batching import app_handle, batcher_client
-from cluster.serving.protocol import BatchResult, from_bytes, to_bytes
+from cluster.serving.batching.batcher_choice import split_by_batcher
+from cluster.serving.names import BATCHER, routers
+from cluster.serving.protocol import BatchResult, NotBegun, from_bytes, to_bytes
 from cluster.types import SCORING_VERSION
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -35,8 +38,10 @@ class Batcher:
 
     def __init__(self, *script):
         self.script, self.requests, self.score_bytes = list(script), [], self
+        self.targets = []
 
-    def remote(self, request):
+    def remote(self, request, only=None):
+        self.targets.append(only)
         self.caller = asyncio.current_task()
         self.requests.append([int(e.input_ids[0]) for e in from_bytes(request)[0].encodings()])
         now = self.script.pop(0) if len(self.script) > 1 else self.script[0]
@@ -51,12 +56,15 @@ class Batcher:
 
 @pytest.fixture
 def submit(monkeypatch):
-    async def submit(batcher, *ids, deadline=None, wait=True, message=""):
+    async def submit(batcher, *ids, deadline=None, wait=True, message="", prompt_len=0):
         """Return each item's score or error code."""
         monkeypatch.setattr(app_handle, "find_serve_controller_id", lambda: "the one")
         monkeypatch.setattr(serve, "get_deployment_handle", lambda *_, **__: batcher)
         encodings = {
-            i: Encoding(np.full(2, i, np.int32), n_bos=1, retemplated="chatml") for i in ids
+            i: Encoding(
+                np.full(prompt_len + 2, i, np.int32), prompt_len, n_bos=1, retemplated="chatml"
+            )
+            for i in ids
         }
         client, found = batcher_client.BatcherClient("app", wait=wait), {}
         async for i, item in client.iter_results(encodings, 0, deadline):
@@ -146,3 +154,23 @@ async def test_every_item_gets_a_result_if_the_submitting_task_is_cancelled(subm
     batcher = Batcher({2: FULL, 3: FULL}, None)
     asyncio.get_running_loop().call_later(10, lambda: batcher.caller.cancel())
     assert await submit(batcher, 1, 2, 3) == [score(1), "internal", "internal"]
+
+
+async def test_a_long_prompt_always_goes_to_one_batcher_unless_that_is_gone(submit, monkeypatch):
+    ids = [Mock(unique_id=name) for name in "abc"]
+    monkeypatch.setitem(routers, ("app", BATCHER), router := Mock(curr_replicas=ids))
+    whole, single, gone = Batcher({}), Batcher({}), Batcher(NotBegun(), {})
+    await submit(whole, *range(20), prompt_len=2000)
+    assert sorted(whole.targets) == ["a", "b", "c"]
+    router.curr_replicas.reverse()
+    for i in range(20):
+        await submit(single, i, prompt_len=2000)
+        assert i in whole.requests[whole.targets.index(single.targets[i])]
+    assert (await submit(gone, 7, prompt_len=2000))[0].reward == 7
+    await submit(gone, *range(20), prompt_len=200)
+    assert gone.targets == [single.targets[7], None, None]
+
+
+def test_the_turns_of_an_episode_go_to_one_batcher():
+    turns = {n: Encoding(np.arange(n, dtype=np.int32), n - 50) for n in range(500, 5000, 500)}
+    assert len(split_by_batcher(turns, "abc")) == 1
