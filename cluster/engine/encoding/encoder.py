@@ -206,6 +206,13 @@ class ChatEncoder:
             return PairEncoder(read_tokenizer(config), text_config, config)
         return cls._from_tokenizer(load_tokenizer(config), text_config, config)
 
+    def accelerate(self) -> bool:
+        """Tokenize chats with `fastokens` if it gives the same ids, and return whether it does.
+
+        Loading it takes seconds, which pays off in a process that feeds several replicas.
+        """
+        return self._template.accelerate()
+
     def require_same_encoding(self, adapter: EngineConfig, config: EngineConfig) -> None:
         """Raise ModelRefused if `adapter` would encode chats differently from its base model.
 
@@ -650,6 +657,9 @@ class PairEncoder(ChatEncoder):
         self.fingerprint = hash_encoder(tokenizer, settings, self.encode_all(FINGERPRINT_PROBES))
         if self._pairs.template is not None:
             self._pairs.template.at_fixed_date = False
+
+    def accelerate(self) -> bool:
+        return False
 
     def encode_all(
         self, conversations: Sequence[Conversation | Sample] | Sequence[JudgeInput]

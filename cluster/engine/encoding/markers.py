@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 from tokenizers import AddedToken, models, pre_tokenizers
 
+from cluster.engine.encoding.fast_bpe import FastBpe
 from cluster.errors import InvalidInput
 from cluster.types import TokenIds
 
@@ -169,6 +170,12 @@ class PiecewiseTokenizer:
         self._can_split_at_spaces = _can_split_at_spaces(self._backend)
         prefixed = self._backend.encode("a", add_special_tokens=False).tokens[0].startswith("▁")
         self.prefix_len = 1 if prefixed else 0
+        self._fast: FastBpe | None = None
+
+    def accelerate(self) -> bool:
+        """Use `fastokens` from now on if it gives the same ids, and return whether it does."""
+        self._fast = self._fast or FastBpe.load(self._backend)
+        return self._fast is not None
 
     def encode(
         self, texts: Sequence[str], transform: Callable[[str], str] = lambda piece: piece
@@ -225,7 +232,9 @@ class PiecewiseTokenizer:
         temporarily get a dummy token in front, so that the tokenizer does not treat them as the
         start of a text.
         """
-        order = [key for key in pieces if key[0]]
+        done = self._fast.encode(text for text, _ in pieces if text) if self._fast else {}
+        pieces.update({key: done[key[0]] for key in pieces if key[0] in done})
+        order = [key for key in pieces if key[0] and key[0] not in done]
         texts = [piece if first else _CONTEXT + piece for piece, first in order]
         encodings = self._backend.encode_batch_fast(texts, add_special_tokens=False)
         for key, encoding in zip(order, encodings, strict=True):

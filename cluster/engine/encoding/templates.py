@@ -123,6 +123,10 @@ class ChatTemplate:
         self._header_ids = self._find_header_ids()
         self._llama3 = self._build_llama3_fast_path()
 
+    def accelerate(self) -> bool:
+        """See `ChatEncoder.accelerate`."""
+        return self._piece_tokenizer is not None and self._piece_tokenizer.accelerate()
+
     def encode_all(
         self, chats: Sequence[Chat | ChatWithTools]
     ) -> list[TemplatedIds | InvalidInput]:

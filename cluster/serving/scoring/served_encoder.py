@@ -157,6 +157,7 @@ class ServedEncoder:
                 "replicas' tokenizer; use the same model files and the same versions of "
                 "transformers and tokenizers on all nodes"
             )
+        loaded.encoder.accelerate()
         return loaded
 
     def _on_refreshed(self, task: asyncio.Task[None]) -> None:

@@ -49,6 +49,9 @@ class Encoder:
     def __init__(self, fingerprint):
         self.fingerprint = fingerprint
 
+    def accelerate(self):
+        return False
+
     def encode_all(self, conversations):
         self.thread = threading.current_thread()
         return [
