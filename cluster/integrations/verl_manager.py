@@ -14,6 +14,8 @@ from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
+import numpy as np
+
 from cluster.data.converter import Converter, Reading
 from cluster.data.media import PLACEHOLDER
 from cluster.data.results import catch_invalid
@@ -166,7 +168,8 @@ class RewardManager:
         )
 
     def _decode(self, ids: Sequence[int]) -> str:
-        return str(self._tokenizer.decode(ids, clean_up_tokenization_spaces=False))
+        array = np.asarray(ids, np.int64)  # Transformers would check each element of a list.
+        return str(self._tokenizer.decode(array, clean_up_tokenization_spaces=False))
 
     def _select_fields(self, columns: Mapping[str, Any]) -> dict[str, Any]:
         return select_fields(expand_verl_row(columns), self._fields)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
+from itertools import islice
 
 from cluster.serving.batching.prefixes import PrefixKey, compute_anchors
 from cluster.serving.batching.replica_pool import MAX_BATCHES_PER_REPLICA
@@ -22,13 +23,13 @@ class PrefixAffinity:
     def __init__(self, enabled: bool = True) -> None:
         self.enabled = enabled
         self._batch_tokens: dict[str, list[int]] = {}  # newest first
-        self._prefixes: OrderedDict[str, OrderedDict[PrefixKey, None]] = OrderedDict()
+        self._prefixes: OrderedDict[str, dict[PrefixKey, None]] = OrderedDict()
 
     def record(self, replica_id: str, encodings: Iterable[Encoding]) -> None:
         """Remember the prefixes of `encodings`, which the replica is about to score and cache."""
         if not self.enabled:
             return
-        prefixes = self._prefixes.setdefault(replica_id, OrderedDict())
+        prefixes = self._prefixes.setdefault(replica_id, {})  # An OrderedDict is slow to iterate.
         self._prefixes.move_to_end(replica_id)
         n_new = 0
         for encoding in encodings:
@@ -36,12 +37,11 @@ class PrefixAffinity:
             n_known = next((length for key, length in anchors.items() if key in prefixes), 0)
             n_new += encoding.n_tokens - n_known
             for key in anchors:
-                prefixes[key] = None
-                prefixes.move_to_end(key)
+                prefixes[key] = prefixes.pop(key, None)
         earlier = self._batch_tokens.get(replica_id, [])
         self._batch_tokens[replica_id] = [n_new, *earlier][:MAX_BATCHES_PER_REPLICA]
-        while len(prefixes) > PREFIXES_PER_REPLICA:
-            prefixes.popitem(last=False)
+        for key in list(islice(prefixes, max(0, len(prefixes) - PREFIXES_PER_REPLICA))):
+            del prefixes[key]
         while len(self._prefixes) > MAX_REPLICAS:
             del self._batch_tokens[self._prefixes.popitem(last=False)[0]]
 

@@ -27,7 +27,7 @@ import heapq
 import sys
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import count, filterfalse
 from typing import Generic, Protocol, TypeVar
 
 from cluster.config import SchedulerConfig
@@ -100,7 +100,8 @@ class Entry(Generic[R]):
         return self.request.encoding.adapter
 
     def count_new_tokens(self, known: Container[PrefixKey]) -> int:
-        return self.own_tokens + sum(n for key, n in self.blocks.items() if key not in known)
+        new = filterfalse(known.__contains__, self.blocks)
+        return self.own_tokens + sum(map(self.blocks.__getitem__, new))
 
 
 HeapItem = tuple[float, int, Entry[R]]
