@@ -24,13 +24,14 @@ FOR_USERS = EXTRAS.keys() - {"dev", "docs"}
 SOURCES = [path.read_text() for path in (ROOT / "cluster").rglob("*.py")]
 UNSEEN = {
     "compressed-tensors",
+    "flash-attn-4",
     "tensorboard",
     "wandb",
     "jinja2",
     "opentelemetry-exporter-prometheus",
 }
 """Imported by accelerate for trackers, by transformers for chat templates and quantized
-checkpoints, and by Ray for metrics."""
+checkpoints, by torch for attention, and by Ray for metrics."""
 ELSEWHERE = {"vllm", "httpx2", "triton", "verl", "hydra"}
 """vllm is imported only by the interpreter that `bench engine --vllm PYTHON` names.
 httpx2 is used if a trainer's environment has it instead of httpx.

@@ -176,6 +176,8 @@ def _report_slow_attention(model: PackedRewardModel, max_tokens: int) -> None:
             "service in an environment of its own with torch 2.13 or later; leave a trainer's "
             "torch as it is"
         )
+    elif model.n_devices == 1 and (advice := flash_versions.advise_newer(model.device)):
+        model.record_fallback(advice)
 
 
 def _use_default_flash_attention(model: PackedRewardModel) -> bool:

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 import torch
 import yaml
-from support.emulated_gpu.full_size import GIB, only_free, save_sparse_checkpoint
+from support.emulated_gpu.full_size import GIB, list_fallbacks, only_free, save_sparse_checkpoint
 from support.scoring import group, load_engine, rewards, unrelated
 from support.serving import SHIPPED
 
@@ -36,7 +36,7 @@ def test_figure_loading_keeps_no_spare_memory_and_full_batches_fit(llama_8b):
     spare = (torch.cuda.memory_reserved() - torch.cuda.memory_allocated()) / GIB
     cache = engine.prompt_stats.max_bytes
     show(f"{spare:.2f} GiB reserved but unused after loading; {cache / GIB:.1f} GiB of cache")
-    assert (engine.info.execution_plan, engine.info.fallbacks) == (PLAN, ())
+    assert (engine.info.execution_plan, list_fallbacks(engine.info)) == (PLAN, [])
     assert spare <= 2
     before = count_failed_allocations()
     for chats in (FULL_BATCH, group(8, 300, 2000), unrelated(8192, 8192), group(400, 3900, 30)):
@@ -77,7 +77,7 @@ async def update(config, models, during_update=nullcontext):
             await replica.reconfigure({"model": model})
         await replica.score(EncodedBatch.from_encodings(FULL_BATCH))
         info = await replica.info()
-        assert (info.model, info.fallbacks) == (model, ()), info.load_error
+        assert (info.model, list_fallbacks(info)) == (model, []), info.load_error
         plans.append(info.execution_plan)
         caches.append((await replica.prompt_cache()).max_bytes / GIB)
     return plans, caches

@@ -39,6 +39,12 @@ def test_a_broken_flash_attention_package_falls_back_to_version_2(tmp_path, monk
     assert "varlen (FA4) failed its self-check" in info.fallbacks[0]
 
 
+@pytest.mark.cards("H100", "A100-40")
+def test_only_a_gpu_that_can_run_flash_attention_4_gets_the_advice_to_install_it(tmp_path):
+    info = load_engine(save_sparse_checkpoint(tmp_path, num_hidden_layers=2), device="cuda").info
+    assert sum("[flash]" in line for line in info.fallbacks) == ("H100" in info.hardware)
+
+
 @pytest.mark.cards("A100-40")
 def test_gemma_2_without_a_soft_capping_kernel_reports_eager_attention(tmp_path):
     model = save_sparse_checkpoint(tmp_path, "gemma2", num_hidden_layers=2)

@@ -6,6 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from support.checkpoints import changed, save_adapter
+from support.emulated_gpu.full_size import list_fallbacks
 from support.scoring import BF16_BOUND, alone, group, load_engine, rewards, unrelated
 from transformers import AutoModelForSequenceClassification
 
@@ -38,7 +39,7 @@ def test_cache_hits_cascades_and_pieces_change_no_reward(random_checkpoint, monk
     monkeypatch.setattr(varlen, "CASCADE_DEPTH", 64)
     monkeypatch.setattr(varlen, "MAX_GATHERED_KEYS", 100)
     engine = load_engine(random_checkpoint, **SETTINGS)
-    assert engine.info.fallbacks == ()
+    assert list_fallbacks(engine.info) == []
     misses = rewards(engine, CHATS)
     assert misses == expected(random_checkpoint)
     assert alone(engine, CHATS) == misses

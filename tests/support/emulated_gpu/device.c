@@ -139,9 +139,16 @@ cudaError_t cudaGetDriverEntryPoint(const char *name, void **function, unsigned 
   return cudaGetDriverEntryPointByVersion(name, function, CUDA_13, flags, status);
 }
 
+CUresult cuGetProcAddress_v2(const char *name, void **function, int version, cuuint64_t flags,
+                             CUdriverProcAddressQueryResult *status) {
+  if (status) *status = CU_GET_PROC_ADDRESS_SUCCESS;
+  return (CUresult)cudaGetDriverEntryPointByVersion(name, function, version, flags, NULL);
+}
+
 CUresult cuCtxGetCurrent(CUcontext *context) { *context = (CUcontext)&emulated_card; return 0; }
 CUresult cuCtxGetDevice(CUdevice *device) { return *device = 0; }
 CUresult cuDeviceGet(CUdevice *device, int index) { *device = index; return 0; }
+CUresult cuDeviceGetCount(int *count) { return (CUresult)cudaGetDeviceCount(count); }
 CUresult cuDriverGetVersion(int *version) { *version = CUDA_13; return 0; }
 CUresult cuGetErrorString(CUresult error, const char **text) { *text = "emulated error"; return 0; }
 

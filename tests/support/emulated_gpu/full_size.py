@@ -56,8 +56,9 @@ def save_sparse_checkpoint(folder, model_type="llama", **changes):
 
 
 def list_fallbacks(info):
-    """Return a model's fallbacks, without the one that every load reports on torch 2.11."""
-    return [line for line in info.fallbacks if "with torch 2.11" not in line]
+    """Return a model's fallbacks, without the advice to install newer packages."""
+    advice = "with torch 2.11", "FlashAttention 2 is slow"
+    return [line for line in info.fallbacks if not any(text in line for text in advice)]
 
 
 def read_counter(name):
