@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from importlib.metadata import version
-from pathlib import Path
 
 import torch
 
 from cluster.doctor.check import Check, run_check
+from cluster.engine.gpu_diagnosis import explain_unusable_gpu, read_driver_cuda
 from cluster.engine.invariance import has_bfloat16_instructions
 from cluster.engine.loading.memory import read_free_bytes
 from cluster.engine.progress import format_bytes
@@ -23,7 +23,6 @@ from cluster.serving.runtime.ray_session import (
 )
 from cluster.serving.runtime.versions import check_protobuf, describe_untested_ray
 
-NVIDIA_DRIVER = Path("/proc/driver/nvidia/version")
 DEFAULT_PORT = 8000
 """Default port of `reward-cluster serve`."""
 
@@ -46,18 +45,13 @@ def _describe_packages() -> str:
 
 
 def _check_device() -> Check:
-    if torch.cuda.is_available():
+    if (reason := explain_unusable_gpu()) is None:
         names = [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())]
         free = min(read_free_bytes(f"cuda:{i}") for i in range(len(names)))
         text = f"{len(names)} x {names[0]}, at least {format_bytes(free)} free on each"
         return Check("device", "ok", text)
-    if NVIDIA_DRIVER.exists():
-        return Check(
-            "device",
-            "problem",
-            f"an NVIDIA driver is installed, but torch {torch.__version__} finds no GPU: install a "
-            "torch build with CUDA, or check CUDA_VISIBLE_DEVICES",
-        )
+    if read_driver_cuda():
+        return Check("device", "problem", reason)
     support = "has" if has_bfloat16_instructions() else "lacks"
     text = (
         f"no GPU found, so only small models are practical; the CPU {support} bfloat16 instructions"

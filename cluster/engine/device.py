@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import torch
 
 from cluster.config import EngineConfig
+from cluster.engine import progress
 from cluster.engine.checkpoint.model_files import is_encoder
+from cluster.engine.gpu_diagnosis import explain_unusable_gpu, is_gpu_expected
 from cluster.engine.invariance import forbid_split_k, has_bfloat16_instructions
 from cluster.errors import ConfigError
 
@@ -23,17 +27,34 @@ def require_device(name: str) -> None:
         device = resolve_device(name)
     except RuntimeError:
         raise ConfigError(f"unknown device {name!r}; use auto, cpu, cuda or cuda:N") from None
-    if device.type != "cuda" or (device.index or 0) < torch.cuda.device_count():
+    if device.type != "cuda":
         return
-    if not torch.backends.cuda.is_built():  # type: ignore[no-untyped-call]
+    if reason := explain_unusable_gpu():
+        raise ConfigError(f"device is {name!r}, but {reason}, or set device to cpu")
+    if (device.index or 0) >= torch.cuda.device_count():
         raise ConfigError(
-            f"device is {name!r}, but torch {torch.__version__} was built without CUDA; install a "
-            "CUDA build of torch, or set device to cpu"
+            f"device is {name!r}, but torch finds {torch.cuda.device_count()} GPUs; check the "
+            "driver and CUDA_VISIBLE_DEVICES, or set device to cpu"
         )
-    raise ConfigError(
-        f"device is {name!r}, but torch finds {torch.cuda.device_count()} GPUs; check the driver "
-        "and CUDA_VISIBLE_DEVICES, or set device to cpu"
-    )
+
+
+def check_device(name: str) -> None:
+    """Like `require_device`, and warn if `auto` has to forgo a GPU. Call it before a download."""
+    require_device(name)
+    for fallback in list_device_fallbacks(name):
+        _warn_once(fallback)
+
+
+def list_device_fallbacks(name: str) -> tuple[str, ...]:
+    """Return one message if the device `auto` is the CPU although a GPU is expected."""
+    if name == "auto" and is_gpu_expected() and (reason := explain_unusable_gpu()):
+        return (f"The model runs on the CPU instead of the GPU, because {reason}",)
+    return ()
+
+
+@cache
+def _warn_once(message: str) -> None:
+    progress.log.warning("%s", message)
 
 
 def read_gpu_uuids(n_gpus: int) -> tuple[str, ...]:

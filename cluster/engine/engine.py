@@ -38,7 +38,7 @@ from cluster.engine.checkpoint import (
     resolve_load_dtype,
 )
 from cluster.engine.classifier import EncoderClassifier
-from cluster.engine.device import configure_cublas, require_device, resolve_device
+from cluster.engine.device import check_device, configure_cublas, resolve_device
 from cluster.engine.encoding.encoder import ChatEncoder, PairEncoder
 from cluster.engine.execution_plan import select_execution_plan
 from cluster.engine.footprint import make_limit_error, require_weights_fit
@@ -139,7 +139,7 @@ class Engine:
         """
         check_config(config)
         _reject_conflicts(config)
-        require_device(config.device)
+        check_device(config.device)
         device, started = resolve_device(config.device), time.monotonic()
         n_failed = count_failed_allocations(device)
         if (limit := MemoryLimit(config, device)).n_bytes:
@@ -372,9 +372,8 @@ class Engine:
         engine.warm_up()
         engine._enable_prefix_cache(base_cache)
         engine._activation_bytes = measure_activation_bytes(model, config, encoder.max_tokens)
-        engine.info = replace(
-            engine.info, execution_plan=str(execution_plan), fallbacks=tuple(model.fallbacks)
-        )
+        fallbacks = (*engine.info.fallbacks, *model.fallbacks)
+        engine.info = replace(engine.info, execution_plan=str(execution_plan), fallbacks=fallbacks)
         return engine
 
     def warm_up(self) -> None:

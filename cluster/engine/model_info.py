@@ -8,7 +8,7 @@ from cluster.config import EngineConfig
 from cluster.engine.attention import flash_versions, tiled
 from cluster.engine.checkpoint import compute_revision
 from cluster.engine.checkpoint.revisions import describe_head_settings
-from cluster.engine.device import compute_dtype
+from cluster.engine.device import compute_dtype, list_device_fallbacks
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.engine.model.merged_linear import NativeLinear
 from cluster.engine.model.model import PackedRewardModel
@@ -57,5 +57,6 @@ def describe_model(
         forward=model.forward_path,
         not_packed=model.not_packed,
         scoring_version=SCORING_VERSION,
+        fallbacks=list_device_fallbacks(config.device),
         head_settings=describe_head_settings(config),
     )

@@ -221,7 +221,9 @@ class EngineFactory:
         """Download the files without using the device, and return `config` pinned to commits."""
         _import_engine()
         from cluster.engine.checkpoint import fetch
+        from cluster.engine.device import check_device
 
+        check_device(config.device)
         return fetch(config)
 
     def __call__(self, config: EngineConfig) -> Backend:
@@ -242,8 +244,10 @@ class VllmFactory:
 
     def fetch(self, config: EngineConfig) -> EngineConfig:
         """Download and check the files, so that a rejected model never displaces the served one."""
+        from cluster.engine.device import check_device
         from cluster.engine.vllm.backend import prepare
 
+        check_device(config.device)
         return prepare(config)[0]
 
     def __call__(self, config: EngineConfig) -> Backend:
