@@ -61,10 +61,16 @@ def pad_rows(batch: Batch, sizes: Sequence[int], min_rows: int = 0) -> Batch:
     )
 
 
-def map_rows(function: Callable[..., Tensor], max_rows: int, *inputs: Tensor | None) -> Tensor:
+def map_rows(
+    function: Callable[..., Tensor],
+    max_rows: int,
+    *inputs: Tensor | None,
+    spare: Tensor | None = None,
+) -> Tensor:
     """Apply a row-wise `function` to at most `max_rows` rows at once, or to all if that is 0.
 
     Only the result is whole. The function gets views of `inputs`, and may update them in place.
+    The result may overwrite `spare`, an input that the caller no longer needs.
     """
     n_rows = next(len(x) for x in inputs if x is not None)
     if not 0 < max_rows < n_rows:
@@ -74,7 +80,11 @@ def map_rows(function: Callable[..., Tensor], max_rows: int, *inputs: Tensor | N
         rows = slice(start, start + max_rows)
         piece = function(*(None if x is None else x[rows] for x in inputs))
         if out is None:
-            out = piece.new_empty(n_rows, *piece.shape[1:])
+            shape = (n_rows, *piece.shape[1:])
+            if spare is not None and (spare.shape, spare.dtype) == (shape, piece.dtype):
+                out = spare.contiguous()
+            else:
+                out = piece.new_empty(shape)
         out[rows] = piece
         del piece
     assert out is not None

@@ -55,6 +55,16 @@ def test_figure_the_self_checks_fit_beside_fsfairx_within_16_gib(tmp_path):
     assert describe_max_tokens_saving(config) == ""
 
 
+def test_qwen3_8b_scores_groups_with_long_prompts_without_running_out_of_memory(tmp_path):
+    widths = {"hidden_size": 4096, "intermediate_size": 12_288, "num_attention_heads": 32}
+    engine = Engine.load(configure(tmp_path, QWEN3_06B | widths | {"num_hidden_layers": 36}, {}))
+    before = torch.cuda.memory_stats()
+    for seed, (n, length) in enumerate([(64, 200), (8, 1800), (16, 2040), (4, 8000), (1, 16_960)]):
+        rewards(engine, group(n, 24_000, length, seed))
+    for counter in ("num_ooms", "reserved_bytes.all.freed"):
+        assert torch.cuda.memory_stats()[counter] == before[counter]
+
+
 CASES = {
     "Llama-3.2-1B": (LLAMA_1B, {}),
     "Qwen3, small batches": (QWEN3_06B, SMALL | {"max_tokens": 24_000}),

@@ -38,6 +38,7 @@ def expected(checkpoint, adapter=None):
 def test_cache_hits_cascades_and_pieces_change_no_reward(random_checkpoint, monkeypatch):
     monkeypatch.setattr(varlen, "CASCADE_DEPTH", 64)
     monkeypatch.setattr(varlen, "MAX_GATHERED_KEYS", 100)
+    monkeypatch.setattr(varlen, "MERGE_STEP_ROWS", 24)
     engine = load_engine(random_checkpoint, **SETTINGS)
     assert list_fallbacks(engine.info) == []
     misses = rewards(engine, CHATS)

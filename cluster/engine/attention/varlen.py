@@ -50,6 +50,9 @@ MAX_GATHERED_KEYS = 2**16
 """The most keys that one kernel call gathers, unless a single sequence has more. With their values
 they take 256 MiB for Llama-3-8B."""
 
+MERGE_STEP_ROWS = 4096
+"""The rows that are merged at once, which bounds the memory of their float32 copies."""
+
 FA4_MIN_QUERIES = 129
 """If the longest sequence fits in one tile of 128 queries, FlashAttention 4 on Blackwell chooses
 between two kernels for head size 256 by the number of sequences, and they round differently."""
@@ -157,9 +160,13 @@ def _merge(
     """
     assert lse_TH is not None
     assert part_QH is not None
-    merged_QHD, own_QH = out_THD.index_select(0, rows_Q).float(), lse_TH.index_select(0, rows_Q)
-    merged_QHD.lerp_(part_QHD.float(), torch.sigmoid(part_QH - own_QH).unsqueeze(-1))
-    out_THD.index_copy_(0, rows_Q, merged_QHD.to(out_THD.dtype))
+    own_QH = lse_TH.index_select(0, rows_Q)
+    weight_QH1 = torch.sigmoid(part_QH - own_QH).unsqueeze(-1)
+    for start in range(0, len(rows_Q), MERGE_STEP_ROWS):
+        step = slice(start, start + MERGE_STEP_ROWS)
+        merged = out_THD.index_select(0, rows_Q[step]).float()
+        merged.lerp_(part_QHD[step].float(), weight_QH1[step])
+        out_THD.index_copy_(0, rows_Q[step], merged.to(out_THD.dtype))
     lse_TH.index_copy_(0, rows_Q, torch.logaddexp(own_QH, part_QH))
 
 

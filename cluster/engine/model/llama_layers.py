@@ -94,7 +94,8 @@ class LlamaLayers:
             del qkv
             if layer is layers[-1] and output_rows is not None:
                 attended, x_TD = (x.index_select(0, output_rows) for x in (attended, x_TD))
-            delta_TD = map_rows(partial(self._finish_layer, layer), max_rows, x_TD, attended)
+            finish = partial(self._finish_layer, layer)
+            delta_TD = map_rows(finish, max_rows, x_TD, attended, spare=attended)
             del attended
         return self._add_norm(x_TD, delta_TD, body.norm)
 
