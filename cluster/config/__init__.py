@@ -116,7 +116,8 @@ class EngineConfig(Stored):
     token_budget: Count = 16384
     """The maximum number of tokens per batch, with shared prefixes counted once. A conversation
     that exceeds this budget is still scored, in a batch that holds only conversations that share
-    its prefix. On a CPU, a batch runs in forward passes of at most 2,048 tokens."""
+    its prefix. A replica may get three batches of responses to a long prompt at once. On a CPU, a
+    batch runs in forward passes of at most 2,048 tokens."""
     min_shared_tokens: Count = 16
     """The shortest prefix, in tokens, that is shared within a batch or read from the cache."""
     prompt_cache_mib: Annotated[int, Ge(0)] | None = None
