@@ -12,7 +12,7 @@ from support.serve_command import run
 
 ROOT = Path(__file__).resolve().parents[1]
 SCRIPTS = (
-    "ops/test-slurm",
+    "test-slurm",
     "setup",
     "test",
     "test-oldest",

@@ -104,7 +104,7 @@ def serve(
     """Serve a reward model over HTTP and Ray until interrupted.
 
     MODEL is a Hub name, optionally with @REVISION, or a folder. It is served on this machine, on
-    its GPUs if it has any. CONFIG is a YAML file with `engine` and `rewards`, or Ray Serve's.
+    its GPUs if it has any. CONFIG is a YAML file of settings.
 
     The settings below override `args` in CONFIG (`reward-cluster config serve` prints a complete
     file). Replicas, GPUs and HTTP ports are set in Serve's sections of the file.

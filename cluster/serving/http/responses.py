@@ -147,6 +147,7 @@ def _render_entry(item: QueryItem, result: ScoreResult | TokenizedChat) -> dict[
         entry[name] = getattr(result, name)
     if entry.get("transformed_reward", 0) is None:
         del entry["transformed_reward"]
+    entry.pop("plan", None)  # The response has it once, as `reward_plan`.
     for name in OMITTED_IF_EMPTY:
         if not entry.get(name, True):
             del entry[name]

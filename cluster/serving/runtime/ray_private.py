@@ -525,6 +525,8 @@ def list_gcs_keys(prefix: str) -> list[str]:
     from ray.experimental import internal_kv
 
     untyped: Any = internal_kv
+    if not untyped._internal_kv_initialized():
+        return []
     return [key.decode() for key in untyped._internal_kv_list(prefix, namespace=KV_NAMESPACE)]
 
 
