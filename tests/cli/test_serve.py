@@ -85,6 +85,7 @@ def test_serve_prints_its_address_and_how_a_trainer_joins(service, env):
 def test_serve_prints_progress_and_writes_the_rest_to_a_file(service):
     assert service.log.startswith("Starting the service")
     assert "\nLoaded tiny in " in service.log
+    assert re.search(r"(?s)\n\w+: 1 replica on .*Plan: .*\nServing on", service.log)
     assert not re.search(r"\x1b|pid=|DeprecationWarning", service.log), service.log
     path = re.search(r"The service's log is (\S+)", service.log)[1]
     assert "Loaded tiny in " in Path(path).read_text()

@@ -24,6 +24,7 @@ from cluster.serving.deployment.serve_config import fix_replica_count, get_block
 from cluster.serving.names import BATCHER, REPLICA
 from cluster.serving.replica.gpu_nodes import GPUS_PER_BATCHER, GpuNodes, list_visible_gpus
 from cluster.serving.runtime import ray_session
+from cluster.serving.status.start_report import describe_replicas
 
 
 def start_private_ray(schema: ServeDeploySchema, **options: Any) -> Path:
@@ -59,6 +60,8 @@ def start_service(
 
 def describe_service(schema: ServeDeploySchema) -> Iterator[str]:
     """Yield what a user should know about a service that has started."""
+    for app, _ in iter_reward_apps(schema):
+        yield from describe_replicas(app.name)
     yield from list_footprints(schema)
 
 

@@ -224,8 +224,8 @@ class SharedGpuFactory(EngineFactory):
             require_device(f"cuda:{config.tensor_parallel - 1}")
         except ConfigError as error:
             raise ConfigError(
-                f"cannot use replica.shared_gpus ({os.environ.get(VISIBLE_DEVICES)}); name GPUs "
-                f"that `nvidia-smi -L` lists on the replica's node. Cause: {error.message}"
+                f"cannot use replica.shared_gpus ({os.environ.get(VISIBLE_DEVICES)}): "
+                f"{error.message}. `nvidia-smi -L` lists the GPUs of the replica's node"
             ) from None
         config = super().fetch(replace(config, device="cuda"))
         if self._limit_gib is None and (record := _find_limit_record(self._is_per_node)):

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 from pathlib import Path
@@ -64,6 +65,7 @@ def test_each_job_gets_its_own_rewards(first, second):
     ):
         assert first.ask(call) == pytest.approx(share(), abs=1e-4)
         assert second.ask(call) == 7
+    assert re.search("(?s)1 replica on .*Plan: .*The trainer has started", first.program.log)
     assert "service at http://127.0.0.1:8123: own (call my_reward:f)" in second.program.log
 
 
