@@ -47,7 +47,7 @@ class FastBpe:
     def __init__(self, reference: Any) -> None:
         # Each thread that tokenizes keeps a cache of 16 MiB, and one thread is fast enough.
         os.environ.setdefault("FASTOKENS_BPE_THREADS", "1")
-        self._thread = ThreadPoolExecutor(1, "fastokens")
+        self._thread, self._pid = ThreadPoolExecutor(1, "fastokens"), os.getpid()
         from fastokens import Tokenizer
 
         self._tokenizer = Tokenizer.from_json_str(reference.to_str())
@@ -80,6 +80,8 @@ class FastBpe:
 
     def encode(self, texts: Iterable[str]) -> dict[str, TokenIds]:
         """Return the ids of each text, except for those that are left to `tokenizers`."""
+        if os.getpid() != self._pid:  # A fork has no threads.
+            return {}
         plain = list(filter(self._is_plain, texts))
         if not plain or _is_on_event_loop():  # A loop must not queue behind other threads' texts.
             return self._encode(plain)

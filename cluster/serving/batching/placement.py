@@ -9,6 +9,7 @@ respond or is far behind, if its deadline is near, or if a lower priority would 
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter
 from collections.abc import Mapping
@@ -22,6 +23,8 @@ from cluster.serving.batching.scheduler import MAX_PASSED, Entry, R, Scheduler
 
 URGENT_BATCHES = 4
 """A deadline is near if a replica could not score this many of the largest batches before it."""
+URGENT_S = 120.0
+"""The same limit in seconds, until the throughput is known."""
 
 
 class Placement(Generic[R]):
@@ -44,6 +47,7 @@ class Placement(Generic[R]):
         self._now, self._tokens_per_s = now, tokens_per_s
         self._least_load = min(loads.values())
         self._homes: dict[PrefixKey | None, list[str]] = {None: []}
+        self._passed_priority = -math.inf
 
     def take(self) -> tuple[str, list[R]] | None:
         """Remove the next batch and return it with its replica, or None if nothing is to go now."""
@@ -52,16 +56,18 @@ class Placement(Generic[R]):
         first, replica = choice
 
         def belongs_elsewhere(entry: Entry[R]) -> bool:
+            if entry.request.priority < min(self._passed_priority, first.request.priority):
+                return True
             homes = self._find_homes(entry)
             is_foreign = bool(homes) and replica not in homes and entry.prompt != first.prompt
             return is_foreign and not self._is_urgent(entry)
 
-        may_grow = self._affinity.enabled and not self._is_urgent(first)
+        share = self._count_share(replica) if self._affinity.enabled else 0
         batch = self._scheduler.take(
             self._affinity.get_prefixes(replica),
             first,
             belongs_elsewhere,
-            self._count_share(replica) if may_grow else 0,
+            None if self._is_near(self._scheduler.find_next_deadline()) else share,
         )
         self._affinity.record(replica, [request.encoding for request in batch])
         return replica, batch
@@ -86,6 +92,7 @@ class Placement(Generic[R]):
                 return self._place_anywhere(entry)
             backlog[home] += encoding.n_tokens - encoding.prompt_len
             passed.append(entry)
+            self._passed_priority = max(self._passed_priority, entry.request.priority)
         if passed and (not self._least_load or len(passed) == MAX_PASSED):
             return self._place_anywhere(passed[0])
         return None
@@ -110,8 +117,11 @@ class Placement(Generic[R]):
         )
 
     def _is_urgent(self, entry: Entry[R]) -> bool:
-        deadline, margin = entry.request.deadline, URGENT_BATCHES * self._scheduler.max_group_tokens
-        return deadline is not None and (deadline - self._now) * self._tokens_per_s < margin
+        return self._is_near(entry.request.deadline)
+
+    def _is_near(self, deadline: float | None) -> bool:
+        rate, tokens = self._tokens_per_s, URGENT_BATCHES * self._scheduler.max_group_tokens
+        return deadline is not None and deadline - self._now < (tokens / rate if rate else URGENT_S)
 
     def _count_running(self, replica: str) -> int:
         return self._affinity.count_recent_tokens(replica, self._loads[replica])

@@ -122,7 +122,7 @@ class _FormingBatch(Generic[R]):
 
     capacity: int
     out_of_turn: int
-    share: int
+    share: int | None
     excludes: Callable[[Entry[R]], bool]
     oversized: bool = False
     n_tokens: int = 0
@@ -233,10 +233,11 @@ class Scheduler(Generic[R]):
             expired.append(entry.request)
         return expired
 
-    def peek_first(self) -> R | None:
-        """Return the first request in the queue."""
-        front = self._peek()
-        return None if front is None else front[2].request
+    def find_next_deadline(self) -> float | None:
+        """Return the earliest deadline with which a waiting request was queued."""
+        while self._deadlines and not self._deadlines[0][2].waiting:
+            heapq.heappop(self._deadlines)
+        return self._deadlines[0][0] if self._deadlines else None
 
     def iter_waiting(self) -> Iterator[Entry[R]]:
         """Yield the waiting requests in queue order. The queue must not change meanwhile."""
@@ -254,7 +255,7 @@ class Scheduler(Generic[R]):
         cached: Collection[PrefixKey] = (),
         first: Entry[R] | None = None,
         excludes: Callable[[Entry[R]], bool] = lambda _: False,
-        share: int = sys.maxsize,
+        share: int | None = sys.maxsize,
     ) -> list[R]:
         """Remove and return the next batch, which is empty if nothing waits. Call `expire` first.
 
@@ -262,7 +263,8 @@ class Scheduler(Generic[R]):
             cached: Hashes of the prefixes that the replica has cached; see `compute_anchors`.
             first: The request to begin with, instead of the first in the queue.
             excludes: Whether a request is to be left for another replica.
-            share: The size up to which the responses to a long prompt may exceed the budget.
+            share: The size up to which the responses to a long prompt may exceed the budget. With
+                None, they get no more room than other requests that share a prefix.
         """
         if (first := first or next(self.iter_waiting(), None)) is None:
             return []
@@ -298,7 +300,7 @@ class Scheduler(Generic[R]):
 
     def _take_responses(self, group: dict[int, Entry[R]], batch: _FormingBatch[R]) -> None:
         """Add the other responses to a long prompt, oldest first, even beyond the budget."""
-        while group:
+        while group and batch.share is not None:
             entry = next(iter(group.values()))
             cost = entry.count_new_tokens(batch.blocks)
             extended = batch.capacity + self.max_group_tokens - self._budget

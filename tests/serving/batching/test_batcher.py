@@ -371,6 +371,18 @@ async def test_a_group_exceeds_the_budget_within_bounds_and_not_for_a_lower_prio
     assert list(map(len, service.batches)) == [1, 14, 1]
 
 
+@pytest.mark.parametrize("is_measured", [False, True])
+@pytest.mark.parametrize(("deadline_s", "is_whole"), [(50, False), (3600, True)])
+async def test_a_group_does_not_grow_before_a_near_deadline(is_measured, deadline_s, is_whole):
+    service = Service(budget=128)
+    for _ in range(3 * is_measured):
+        await respond(service, 9)
+    await gather(
+        respond(service, 1), respond(service, 2, deadline_s=deadline_s), respond(service, *[1] * 7)
+    )
+    assert ([1] * 8 in service.batches) == is_whole
+
+
 async def fill_home():
     """Return a service in which prompt 1 has a full replica, and prompt 2 a half full one."""
     service = Service("ab", budget=128)
@@ -384,6 +396,18 @@ async def test_a_late_response_waits_for_the_replica_with_its_prompt_and_holds_n
     await gather(respond(service, 1), respond(service, 3, at=1))
     assert service.batches[3:] == [[3], [1]]
     assert len(find_targets(service, 1)) == 1
+
+
+async def test_a_cached_prompt_lets_no_lower_priority_pass_a_waiting_response():
+    service = await fill_home()
+    short = EncodedBatch.from_encodings([Encoding(np.full(2, 7, np.int32), 0)])
+
+    async def score_short():
+        await sleep(0)
+        await service.batcher.score_batch(short, 1, None)
+
+    await gather(respond(service, 1, priority=1), score_short(), respond(service, 2, 2))
+    assert service.batches[3] == [7]
 
 
 @pytest.mark.parametrize("reason", ["priority", "deadline", "backlog", "frozen"])

@@ -106,7 +106,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         if cached and (prompts := prompts_of(*self.waiting)):
             held = data.draw(st.lists(st.sampled_from(prompts), max_size=3))
         first = min(self.waiting, key=place, default=None)
-        following = self.scheduler.peek_first()
+        following = next((entry.request for entry in self.scheduler.iter_waiting()), None)
         batch = self.scheduler.take(held)
         assert following is (batch[0] if batch else None)
         assert first is None or place(batch[0]) == place(first)
