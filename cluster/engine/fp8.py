@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 
 from cluster.engine.kernels.eager import quantize_rows
+from cluster.engine.torch_private import require_private
 from cluster.errors import ModelRefused
 
 FP8 = torch.float8_e4m3fn
@@ -80,6 +81,7 @@ class Fp8Linear(nn.Module):
 
 def require_fp8_matmul(device: torch.device, dtype: torch.dtype) -> None:
     """Raise ModelRefused unless `device` has a correct FP8 matmul with outputs in `dtype`."""
+    require_private("_scaled_mm", "quantize to FP8")
     size, generator = 4 * ALIGNMENT, torch.Generator().manual_seed(0)
     both = torch.randn(2, size, size, generator=generator) * torch.linspace(1, 4, size)[:, None]
     x_RI, weight_OI = both.to(device, dtype)

@@ -11,6 +11,7 @@ from torch import Tensor, UntypedStorage, nn
 
 from cluster.engine.free_host_memory import read_free_host_bytes
 from cluster.engine.progress import format_bytes
+from cluster.engine.torch_private import require_private
 
 SPARE_HOST_SHARE = 0.06
 """The share of the host's memory to leave free. Ray starts to kill workers when 5% are left."""
@@ -141,7 +142,7 @@ def _pair_pieces(pieces: list[Tensor], storage: UntypedStorage) -> Iterator[tupl
 
 def _release_pinned_cache() -> None:
     if _is_cuda_initialized():
-        torch._C._host_emptyCache()
+        require_private("_C._host_emptyCache", "free pinned memory")()
 
 
 def _allocate_host(n_bytes: int) -> Tensor:

@@ -16,6 +16,7 @@ from cluster.config import EngineConfig
 from cluster.engine.host_memory import release_cuda_cache
 from cluster.engine.out_of_memory import run_if_it_fits
 from cluster.engine.progress import format_bytes
+from cluster.engine.torch_private import require_private
 from cluster.errors import ModelRefused
 
 MIB, GIB = 2**20, 2**30
@@ -62,7 +63,9 @@ class MemoryLimit:
                 f"{format_bytes(free)} of {format_bytes(total)} are free. Start the service "
                 "before the trainer, lower the trainer's gpu_memory_utilization, or lower the limit"
             )
-        torch._C._accelerator_setAllocatorSettings(ALLOCATOR_SETTINGS)
+        require_private("_C._accelerator_setAllocatorSettings", "limit GPU memory")(
+            ALLOCATOR_SETTINGS
+        )
         torch.cuda.set_per_process_memory_fraction(self.n_bytes / total, self._index)
 
     def read_available_bytes(self) -> int:

@@ -23,6 +23,7 @@ from cluster.engine.attention import AttentionFn, LayerAttention, blockwise
 from cluster.engine.attention.chains import find_chains
 from cluster.engine.native import has_features, load_library
 from cluster.engine.packing import Batch, pack
+from cluster.engine.torch_private import require_private
 from cluster.types import Encoding
 
 log = logging.getLogger(__name__)
@@ -142,7 +143,7 @@ def is_available(dtype: torch.dtype = torch.bfloat16) -> bool:
 
 def has_amx() -> bool:
     """Return whether AMX computes the bfloat16 products. It rounds differently from AVX512."""
-    return has_features(("amx-tile",)) and torch.cpu._init_amx()
+    return has_features(("amx-tile",)) and require_private("cpu._init_amx", "use AMX")()
 
 
 @functools.cache

@@ -15,6 +15,7 @@ from torch import nn
 
 from cluster.engine.fp8 import Fp8Linear
 from cluster.engine.native import has_features
+from cluster.engine.torch_private import onednn_supports
 from cluster.engine.weight_storage import UpcastLinear, replace_data
 
 Matmul = nn.Linear | Fp8Linear
@@ -27,7 +28,7 @@ def has_bfloat16_instructions() -> bool:
     """
     if platform.machine() in ("x86_64", "AMD64"):
         return has_features(("avx512bf16",)) or has_features(("amx-tile",))
-    return bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())
+    return onednn_supports("bf16")
 
 
 def transpose_weights(module: nn.Module) -> None:
@@ -52,8 +53,8 @@ def _has_optimized_matmul(dtype: torch.dtype) -> bool:
     Without one, torch's 16-bit fallback is about 40 times slower on a transposed weight.
     """
     if dtype is torch.bfloat16:
-        return bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())
-    return dtype is not torch.float16 or bool(torch.ops.mkldnn._is_mkldnn_fp16_supported())
+        return onednn_supports("bf16")
+    return dtype is not torch.float16 or onednn_supports("fp16")
 
 
 def list_linear_layers(module: nn.Module) -> list[Matmul]:

@@ -23,6 +23,7 @@ from transformers import AttentionInterface
 
 from cluster.engine.attention import IMPLEMENTATION, AttentionFn, LayerAttention
 from cluster.engine.kernels.gpu import find_missing_requirement
+from cluster.engine.torch_private import require_private
 
 Launch = Callable[[], None]
 HiddenFn = Callable[[Tensor, Tensor, AttentionFn], Tensor]
@@ -145,7 +146,9 @@ class CudaRecorder:
         except RuntimeError:
             # torch 2.11 leaves its allocator recording, which then asserts when memory runs out.
             with contextlib.suppress(RuntimeError):
-                torch._C._cuda_endAllocateToPool(torch.cuda.current_device(), self._pool)
+                require_private("_C._cuda_endAllocateToPool", "undo a capture")(
+                    torch.cuda.current_device(), self._pool
+                )
             raise
         launch: Launch = self._graph.replay
         return launch

@@ -16,6 +16,7 @@ from torch.nn.functional import linear
 from cluster.engine.fp8 import Fp8Linear
 from cluster.engine.kernels import Kernels
 from cluster.engine.kernels.cpu import NativeKernels
+from cluster.engine.torch_private import onednn_supports
 from cluster.engine.weight_storage import UpcastLinear, replace_data
 
 Matmul = nn.Linear | Fp8Linear
@@ -145,8 +146,8 @@ def _is_faster_transposed(layer: Matmul) -> bool:
         return False
     dtype = torch.float32 if isinstance(layer, UpcastLinear) else layer.weight.dtype
     if dtype is torch.bfloat16:
-        return bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())
-    return dtype is not torch.float16 or bool(torch.ops.mkldnn._is_mkldnn_fp16_supported())
+        return onednn_supports("bf16")
+    return dtype is not torch.float16 or onednn_supports("fp16")
 
 
 def _concatenate(parts: Sequence[Tensor], transposed: bool = False, move: bool = False) -> Tensor:
