@@ -6,7 +6,7 @@ from pathlib import Path
 from pkgutil import resolve_name
 
 ROOT = Path(__file__).resolve().parents[1]
-HAVE_SUBSTITUTES = ROOT / "cluster" / "serving" / "runtime" / "ray_private.py"
+HAVE_SUBSTITUTES = ("ray_private.py", "ray_patches.py")
 KNOWN = Path(__file__).with_name("ray_names.txt")
 """ops/environments.py checks these names against the Ray version of each environment."""
 
@@ -33,7 +33,9 @@ def used(tree):
 
 def test_every_name_that_is_used_is_known_to_be_in_the_oldest_ray():
     """Add a new name to ray_names.txt, then run `python ops/environments.py "OpenRLHF 0.11"`."""
-    sources = [path for path in (ROOT / "cluster").rglob("*.py") if path != HAVE_SUBSTITUTES]
+    sources = [
+        path for path in (ROOT / "cluster").rglob("*.py") if path.name not in HAVE_SUBSTITUTES
+    ]
     found = {name for path in sources for name in used(ast.parse(path.read_text()))}
     assert found - set(KNOWN.read_text().splitlines()) == set()
 

@@ -112,7 +112,9 @@ def train(config: Any) -> None:
         config, main_ppo.need_reference_policy(config), main_ppo.need_critic(config)
     )
     service = _find_service(config)
-    base: Any = main_ppo.TaskRunnerV1.__ray_actor_class__
+    from cluster.serving.runtime.ray_private import get_plain_class
+
+    base: Any = get_plain_class(main_ppo.TaskRunnerV1)
 
     class TaskRunner(base):  # type: ignore[misc]
         def run(self, config: Any) -> None:

@@ -41,11 +41,8 @@ from cluster.serving.replica.replica import Replica
 from cluster.serving.replica.shared_gpus import SharedGpuFactory, SharedGpus
 from cluster.serving.reward_functions import Rewards
 from cluster.serving.runtime.placement import SERVICE_NODES, place_deployment, requires_service_node
-from cluster.serving.runtime.ray_private import (
-    is_loopback_address,
-    list_app_details,
-    with_loopback_server,
-)
+from cluster.serving.runtime.ray_patches import is_loopback_address, with_loopback_server
+from cluster.serving.runtime.ray_private import list_app_details
 from cluster.serving.runtime.ray_session import guard_serve_call
 from cluster.serving.runtime.serve_run import stop_serve_run
 from cluster.serving.runtime.versions import check_packages

@@ -11,7 +11,7 @@ from cluster.rewards.plan import NO_MODEL_MESSAGE, RewardPlan
 from cluster.serving.batching.load_tracker import QueueState
 from cluster.serving.progress import Stages
 from cluster.serving.runs.host import StatisticsHost
-from cluster.serving.runtime.ray_private import use_single_event_loop
+from cluster.serving.runtime.ray_patches import use_single_event_loop
 from cluster.serving.telemetry.metrics import ServingMetrics, Totals
 from cluster.serving.telemetry.ray_metrics import RaySink
 from cluster.types import SCORING_VERSION, ModelInfo

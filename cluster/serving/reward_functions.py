@@ -45,7 +45,7 @@ from cluster.serving.retry import (
 )
 from cluster.serving.reward_state import RewardState, describe_outage
 from cluster.serving.runtime.code_record import CodeRecord
-from cluster.serving.runtime.ray_private import use_single_event_loop
+from cluster.serving.runtime.ray_patches import use_single_event_loop
 from cluster.serving.runtime.release import record_release
 from cluster.serving.scoring.app_scorers import AppScorers
 from cluster.serving.scoring.component_call import ComponentCall, RetryBudget

@@ -22,7 +22,7 @@ import ray
 
 from cluster.errors import ConfigError
 from cluster.serving.deployment.local_cluster import free_port
-from cluster.serving.runtime.ray_private import LOOPBACK_HOST, forget_controller
+from cluster.serving.runtime.ray_patches import LOOPBACK_HOST, forget_controller
 from cluster.serving.runtime.ray_session import leave
 
 RAY = (sys.executable, "-c", "from ray.scripts.scripts import main; main()")

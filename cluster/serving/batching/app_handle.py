@@ -18,12 +18,12 @@ from ray.serve.handle import DeploymentHandle
 
 from cluster.errors import NotReady
 from cluster.serving.names import BATCHER
-from cluster.serving.runtime.ray_private import (
-    find_serve_controller_id,
+from cluster.serving.runtime.ray_patches import (
     forget_controller,
     get_unchecked_handle,
     route_on_current_loop,
 )
+from cluster.serving.runtime.ray_private import find_serve_controller_id
 
 CONTROLLER_CHECK_INTERVAL_S = 1.0
 

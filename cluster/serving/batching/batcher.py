@@ -55,11 +55,8 @@ from cluster.serving.runs.summary import AppUsage
 from cluster.serving.runs.usage import UsageLog
 from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.probes import ModelProbe
-from cluster.serving.runtime.ray_private import (
-    has_autoscaling_stats_bug,
-    route_on_current_loop,
-    use_single_event_loop,
-)
+from cluster.serving.runtime.ray_patches import route_on_current_loop, use_single_event_loop
+from cluster.serving.runtime.ray_private import has_autoscaling_stats_bug
 from cluster.serving.telemetry.logs import hide_retry_tracebacks
 from cluster.serving.telemetry.metrics import ServingMetrics, Totals
 from cluster.serving.telemetry.ray_metrics import RaySink

@@ -16,6 +16,8 @@ from contextlib import aclosing
 from importlib import import_module
 from typing import Any
 
+import ray
+
 _CONTROL_METHODS = {
     *("ready", "model", "reward_plan", "sleep", "wake", "is_sleeping"),
     *("update_weights", "create_client"),
@@ -45,7 +47,7 @@ def make_facade(cls: type[Any], control_group: str) -> type[Any]:
     async def package_version(self: Any) -> str:
         return str(import_module("cluster").__version__)  # A restart may have changed it.
 
-    package_version.__ray_concurrency_group__ = control_group  # type: ignore[attr-defined]
+    ray.method(concurrency_group=control_group)(package_version)
     methods = {
         method_name: _make_forwarder(method_name, method)
         for method_name, method in inspect.getmembers(cls, inspect.isfunction)
@@ -71,7 +73,8 @@ def _make_control(name: str, forwarder: Callable[..., Any], group: str) -> Calla
         return await asyncio.wrap_future(running)
 
     call.__name__, call.__doc__ = name, forwarder.__doc__
-    vars(call).update(vars(forwarder), __ray_concurrency_group__=group)
+    vars(call).update(vars(forwarder))
+    ray.method(concurrency_group=group)(call)
     return call
 
 

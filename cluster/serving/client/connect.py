@@ -41,6 +41,7 @@ from cluster.serving.jobs.entry import resolve_app
 from cluster.serving.names import APP, NAMESPACE
 from cluster.serving.retry import PROCESS_DIED, unwrap_ray_error
 from cluster.serving.runtime.ray_jobs import get_current_job_id
+from cluster.serving.runtime.ray_private import get_actor_id
 from cluster.serving.runtime.ray_session import fetch_runtime_env, join, require_app
 from cluster.types import Conversation, ModelInfo
 
@@ -117,7 +118,7 @@ def disconnect(app: str = APP, *, name: str | None = None, per_node: bool = Fals
     if actor is None:
         return False
     ray.kill(actor, no_restart=True)
-    wait_until_replaced(full_name, actor._actor_id.hex(), ACTOR_EXIT_TIMEOUT_S)
+    wait_until_replaced(full_name, get_actor_id(actor), ACTOR_EXIT_TIMEOUT_S)
     return True
 
 

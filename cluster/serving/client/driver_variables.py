@@ -35,9 +35,10 @@ def adopt_driver_variables(only_under_run: bool = False) -> None:
     The variables that `reward-cluster run` has set replace the worker's.
     """
     if ray := get_connected_ray():
-        context = ray.get_runtime_context()
-        if context.worker.mode == ray.WORKER_MODE:
-            _adopt(context.get_job_id(), only_under_run)
+        from cluster.serving.runtime.ray_private import get_worker_mode
+
+        if get_worker_mode() == ray.WORKER_MODE:
+            _adopt(ray.get_runtime_context().get_job_id(), only_under_run)
 
 
 @cache

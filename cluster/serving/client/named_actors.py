@@ -13,6 +13,7 @@ import ray
 from cluster.serving.client.actor_facade import make_facade
 from cluster.serving.names import NAMESPACE
 from cluster.serving.runtime.placement import place_on_node, place_on_service_nodes
+from cluster.serving.runtime.ray_private import get_actor_id
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -91,6 +92,6 @@ def wait_until_replaced(name: str, actor_id: str, timeout_s: float) -> None:
     end = time.monotonic() + timeout_s
     while time.monotonic() < end:
         actor = find_actor(name)
-        if actor is None or actor._actor_id.hex() != actor_id:
+        if actor is None or get_actor_id(actor) != actor_id:
             return
         time.sleep(0.005)

@@ -32,7 +32,8 @@ from cluster.serving.retry import unwrap_ray_error
 from cluster.serving.runtime.app_record import AppRecord, find_app_created_at_ms
 from cluster.serving.runtime.placement import place_on_service_nodes
 from cluster.serving.runtime.probes import call_all_replicas
-from cluster.serving.runtime.ray_private import find_serve_controller_id, get_unchecked_handle
+from cluster.serving.runtime.ray_patches import get_unchecked_handle
+from cluster.serving.runtime.ray_private import find_serve_controller_id
 from cluster.types import ModelInfo, unquantized
 
 APP_POLL_S = 10.0

@@ -11,7 +11,7 @@ from cluster.serving.control.sleeping import ASLEEP_MESSAGE, is_asleep
 from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.names import BATCHER
 from cluster.serving.runtime.probes import call_all_replicas
-from cluster.serving.runtime.ray_private import get_unchecked_handle
+from cluster.serving.runtime.ray_patches import get_unchecked_handle
 from cluster.serving.runtime.scale_to_zero import (
     StandbyRecord,
     fetch_replica_overview,

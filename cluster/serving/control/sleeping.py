@@ -22,7 +22,7 @@ from cluster.serving.names import BATCHER, REPLICA
 from cluster.serving.protocol import ServedModel
 from cluster.serving.runtime.app_record import AppRecord
 from cluster.serving.runtime.probes import ModelProbe, call_all_replicas
-from cluster.serving.runtime.ray_private import get_unchecked_handle
+from cluster.serving.runtime.ray_patches import get_unchecked_handle
 from cluster.serving.runtime.scale_to_zero import (
     StandbyRecord,
     count_replicas,

@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import ray
-from ray import serve
 from ray.exceptions import RayError
 from ray.serve.exceptions import RayServeException
 from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
@@ -26,7 +25,7 @@ from cluster.serving.deployment.deploy import call_replicas, deploy, get_user_co
 from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.names import BATCHER, DRAINING, INGRESS
 from cluster.serving.runs.reporter import REPORT_INTERVAL_S
-from cluster.serving.runtime.ray_private import list_app_details
+from cluster.serving.runtime.ray_private import delete_app, list_app_details
 from cluster.serving.runtime.ray_session import guard_serve_call
 
 POLL_INTERVAL_S = 0.2
@@ -83,7 +82,7 @@ def drain(schema: ServeDeploySchema, drain_s: float) -> PendingWork:
         time.sleep(max(0.0, min(RESULT_FETCH_DELAY_S, end - time.monotonic())))
     for name in [app.name for app in schema.applications]:
         with contextlib.suppress(RayError, RayServeException):  # Serve has been shut down
-            serve.delete(name, _blocking=time.monotonic() < end)
+            delete_app(name, wait=time.monotonic() < end)
     return remaining
 
 

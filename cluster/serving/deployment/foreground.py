@@ -54,7 +54,8 @@ from cluster.serving.deployment.upgrade import list_release_warnings
 from cluster.serving.http.proxy_errors import enable_proxy_errors
 from cluster.serving.jobs.keeper import wait_for_serve_of_jobs
 from cluster.serving.runtime import ray_session
-from cluster.serving.runtime.ray_private import disable_auto_init
+from cluster.serving.runtime.ray_patches import disable_auto_init
+from cluster.serving.runtime.ray_private import make_metrics_options
 from cluster.serving.runtime.registry import register_service
 from cluster.serving.runtime.versions import check_packages
 
@@ -103,7 +104,7 @@ def serve_until_signalled(
             logs = start_private_ray(
                 schema,
                 allow_remote=allow_remote or _expects_other_machines(schema, metrics_port),
-                _metrics_export_port=metrics_port,
+                **make_metrics_options(metrics_port),
             )
             echo(f"Started Ray. The service's log is {logs / LOG_FILE}")
             stack.enter_context(log_to_file(logs / LOG_FILE, echo))

@@ -108,7 +108,7 @@ def list_path_warnings(schema: ServeDeploySchema) -> list[str]:
             replicas = deployments.get(name, {}).get("replicas", ()) if paths else ()
             for each in {r["node_id"]: r for r in replicas if r["state"] == "RUNNING"}.values():
                 if actor := ray_private.find_serve_actor(each["actor_name"]):
-                    asked[actor.__ray_call__.remote(make_path_reader(paths))] = here
+                    asked[ray_private.call_in_actor(actor, make_path_reader(paths))] = here
     ready, _ = ray.wait(list(asked), num_returns=len(asked) or 1, timeout=PROBE_TIMEOUT_S)
     for ref in ready:
         with suppress(RayError):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from cluster.serving.runtime import ray_private
+from cluster.serving.runtime import ray_patches
 
 STARTUP_LINES = re.compile(
     r"^INFO .* -- (Started <ray\.serve|Got updated endpoints|Proxy starting|Calling user-provided"
@@ -27,7 +27,7 @@ _SHOWN = re.compile(
 @contextmanager
 def hide_startup_lines() -> Iterator[None]:
     """Hide Serve's routine startup messages while the block runs."""
-    with _quiet_driver(), ray_private.filter_log_lines(lambda line: not STARTUP_LINES.search(line)):
+    with _quiet_driver(), ray_patches.filter_log_lines(lambda line: not STARTUP_LINES.search(line)):
         yield
 
 
@@ -47,7 +47,7 @@ def log_to_file(
     with ExitStack() as stack:
         file = stack.enter_context(path.open("a", encoding="utf-8", errors="backslashreplace"))
         stack.enter_context(_quiet_driver())
-        stack.enter_context(ray_private.filter_log_lines(divert, apps))
+        stack.enter_context(ray_patches.filter_log_lines(divert, apps))
         yield
 
 

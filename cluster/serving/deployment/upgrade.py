@@ -142,7 +142,7 @@ def _probe(actors: Iterable[tuple[str, Any]]) -> list[Process]:
     read, asked = make_release_reader(), {}
     for part, actor in actors:
         with suppress(PendingCallsLimitExceeded):
-            asked[actor.__ray_call__.remote(read)] = part, actor
+            asked[ray_private.call_in_actor(actor, read)] = part, actor
     ready, _ = ray.wait(list(asked), num_returns=len(asked) or 1, timeout=PROBE_TIMEOUT_S)
     processes = []
     for ref in ready:

@@ -48,11 +48,8 @@ from cluster.serving.runtime.probes import (
     call_all_replicas,
     call_until_answered,
 )
-from cluster.serving.runtime.ray_private import (
-    get_http_host_and_port,
-    route_on_current_loop,
-    use_single_event_loop,
-)
+from cluster.serving.runtime.ray_patches import route_on_current_loop, use_single_event_loop
+from cluster.serving.runtime.ray_private import get_http_host_and_port
 from cluster.serving.runtime.release import record_release
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher

@@ -37,7 +37,7 @@ from cluster.serving.jobs.keeper import admitted
 from cluster.serving.jobs.processes import Command
 from cluster.serving.jobs.workplace import store_workplace
 from cluster.serving.names import APP, APP_VARIABLE, DEPLOYMENTS, KEY_VARIABLE, URL_VARIABLE
-from cluster.serving.runtime import ray_private, ray_session
+from cluster.serving.runtime import ray_patches, ray_session
 from cluster.serving.runtime.registry import make_private_dir
 from cluster.serving.runtime.versions import check_packages
 
@@ -142,7 +142,7 @@ def _start_ray(schema: ServeDeploySchema, token_file: Path) -> None:
     token_file.write_text(secrets.token_hex(32))
     os.environ.pop("RAY_ADDRESS", None)
     ray_session.use_token_file(str(token_file))
-    ray_private.set_auth_mode("token")
+    ray_patches.set_auth_mode("token")
     os.environ["RAY_TMPDIR"] = str(token_file.parent)
     # Otherwise Ray's agents outlive a killed raylet by a minute.
     os.environ["RAY_enable_pipe_based_agent_to_parent_health_check"] = "1"  # noqa: SIM112

@@ -24,7 +24,7 @@ from cluster.serving.deployment.drain import flush_recordings
 from cluster.serving.jobs.entry import JobEntry
 from cluster.serving.names import JOB_PREFIX, NAMESPACE
 from cluster.serving.replica.gpu_claim import remove_locks
-from cluster.serving.runtime import ray_private
+from cluster.serving.runtime import ray_patches, ray_private
 from cluster.serving.runtime.placement import place_deployment
 from cluster.serving.runtime.ray_jobs import get_current_job_id, list_finished_jobs
 from cluster.serving.runtime.ray_session import get_first_line, guard_serve_call
@@ -52,7 +52,7 @@ class Keeper:
             ray_private.put_gcs_value(JOB_PREFIX + ray_job, entry.encode())
             self._stay_until = 0.0
             if ray_private.find_serve_controller_id() is None:
-                ray_private.forget_controller()
+                ray_patches.forget_controller()
                 serve.start(proxy_location="Disabled")  # Each job has a port of its own.
                 controller = ray_private.find_serve_controller_id() or ""
                 ray_private.put_gcs_value(OWN_SERVE_KEY, controller.encode())
@@ -91,7 +91,7 @@ def _remove(apps: Sequence[str]) -> None:
         running = [app for app in apps if app in ray_private.list_app_details()]
     flush_recordings(running)
     for app in running:
-        serve.delete(app, _blocking=False)
+        ray_private.delete_app(app, wait=False)
     while ray_private.list_app_details().keys() & running:
         time.sleep(POLL_INTERVAL_S / 5)
     for named in ray.util.list_named_actors(all_namespaces=True):

@@ -19,7 +19,7 @@ from cluster.serving.protocol import ServedModel
 from cluster.serving.replica.loaded import LoadedWeights
 from cluster.serving.runtime.app_record import AppRecord
 from cluster.serving.runtime.probes import call_all_replicas
-from cluster.serving.runtime.ray_private import get_unchecked_handle, route_on_current_loop
+from cluster.serving.runtime.ray_patches import get_unchecked_handle, route_on_current_loop
 from cluster.serving.runtime.scale_to_zero import StandbyRecord
 
 T = TypeVar("T")

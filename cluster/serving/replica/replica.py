@@ -34,7 +34,7 @@ from cluster.serving.replica.shared_gpus import SelectedGpus, SharedGpus
 from cluster.serving.replica.weights import WeightManager, WeightState
 from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.probes import find_full_disks
-from cluster.serving.runtime.ray_private import use_single_event_loop
+from cluster.serving.runtime.ray_patches import use_single_event_loop
 from cluster.serving.runtime.release import record_release
 from cluster.serving.status.snapshots import ReplicaGpus
 from cluster.serving.telemetry.logs import forward_engine_progress, hide_retry_tracebacks

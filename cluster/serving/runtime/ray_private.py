@@ -1,8 +1,7 @@
-"""Wrappers around Ray's private APIs. Only `batching/router.py` also uses those APIs.
+"""Calls of Ray's private APIs. `ray_patches.py` has the code that changes their behaviour.
 
 Ray changes them without notice, so each function imports what it needs when it is called, and has a
-fallback where a supported Ray version lacks the API. If a patch no longer fits, one that keeps
-ports or requests on this machine raises, and any other is skipped with a warning.
+fallback where a supported Ray version lacks the API.
 """
 
 from __future__ import annotations
@@ -10,77 +9,28 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
-import logging
 import os
 import sys
-import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from functools import cache, partial
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest.mock import MagicMock, patch
 
 import ray
 from ray.exceptions import RayError
 
-from cluster.errors import ConfigError
-from cluster.serving.runtime.versions import suggest_tested_ray
+from cluster.serving.runtime import ray_patches
 
 if TYPE_CHECKING:
-    from ray.serve.handle import DeploymentHandle
     from ray.serve.request_router import RequestRouter
     from ray.serve.schema import ServeDeploySchema
 
-logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
-API_CHANGED = (ImportError, AttributeError, TypeError)
-"""What the use of a private API raises after it was moved, renamed or given other arguments."""
 NO_CLUSTER = "00" * 28
 """A placeholder cluster id for Ray's GCS client. A client that is given an id does not contact the
 cluster until its first call."""
 KV_NAMESPACE = "reward-cluster"
 """Namespace of the values that the service stores in the GCS."""
-ROUTER_TIMEOUT_S = 5.0
-"""How long to wait for the thread that routes the calls of Serve's handles, in seconds."""
-
-LOOPBACK_HOST = "LOCALHOST"
-"""The host in the address of a Ray cluster that listens on loopback only. A process that joins Ray
-replaces `127.0.0.1` and `localhost` with the machine's network address, where such a cluster does
-not listen. Ray leaves this spelling unchanged, and host names are case-insensitive."""
-
-
-@contextmanager
-def _optional_patch(purpose: str) -> Iterator[None]:
-    """Skip the rest of the block, with a warning, if the private API that it uses has changed."""
-    try:
-        yield
-    except API_CHANGED as error:
-        _warn_skipped(purpose, str(error))
-
-
-@cache
-def _warn_skipped(purpose: str, cause: str) -> None:
-    logger.warning(
-        "Cannot %s with Ray %s (%s). Rewards are not affected.", purpose, ray.__version__, cause
-    )
-
-
-@contextmanager
-def _required_patch(purpose: str) -> Iterator[None]:
-    """Raise ConfigError if the private API that the block uses has changed."""
-    try:
-        yield
-    except API_CHANGED as error:
-        raise _make_patch_error(purpose, str(error)) from error
-
-
-def _make_patch_error(purpose: str, cause: str) -> ConfigError:
-    return ConfigError(
-        f"cannot {purpose} with Ray {ray.__version__} ({cause}). Start Ray yourself and pass "
-        f"--address, or {suggest_tested_ray()}"
-    )
 
 
 class Job(NamedTuple):
@@ -107,106 +57,10 @@ def list_jobs() -> dict[str, Job]:
 
 def get_session_dir() -> str | None:
     """Return Ray's log and socket directory on this node, or None outside a Ray node."""
-    from ray._private import worker
-
-    node: Any = worker.global_worker.node
-    return None if node is None else str(node.get_session_dir_path())
-
-
-@contextmanager
-def patch_local_head(loopback: bool) -> Iterator[None]:
-    """Make `ray.init` in this block start a head node that sends no outbound requests.
-
-    Even without a dashboard, Ray starts its API server to collect usage statistics. That process
-    queries the cloud metadata endpoints whether or not reporting is enabled, and no setting turns
-    it off, so it is not started.
-
-    Args:
-        loopback: Bind all of Ray's ports to the loopback interface.
-
-    Raises:
-        ConfigError: The patch does not fit this Ray version. The caller must shut Ray down.
-    """
-    purpose, is_applied = "start a cluster that stays private to this machine", False
-
-    def skip_api_server(head: Any, *args: Any, **options: Any) -> None:
-        nonlocal is_applied
-        head._webui_url = ""
-        # Rewrite the address now, before the raylet and the driver start and pass it on to clients.
-        if loopback:
-            with _required_patch(purpose):
-                head._gcs_address = f"{LOOPBACK_HOST}:{head._gcs_address.rpartition(':')[2]}"
-                head._init_gcs_client()
-        is_applied = True
-
-    with ExitStack() as stack:
-        with _required_patch(purpose):
-            from ray._private import node, ray_constants
-
-            stack.enter_context(patch.object(node.Node, "start_api_server", skip_api_server))
-            if loopback:
-                # This is Ray's single-machine mode, the default on macOS and Windows.
-                variable = ray_constants.ENABLE_RAY_CLUSTERS_ENV_VAR
-                if variable not in os.environ:
-                    os.environ[variable] = "0"
-                    stack.callback(os.environ.pop, variable)
-                stack.enter_context(patch.object(ray_constants, "ENABLE_RAY_CLUSTER", False))
-        was_running = ray.is_initialized()
-        yield
-    if not (is_applied or was_running) and ray.is_initialized():
-        raise _make_patch_error(purpose, "Node.start_api_server was not called")
-
-
-def is_loopback_address(address: str) -> bool:
-    """Return whether `address` belongs to a cluster that `patch_local_head` bound to loopback."""
-    return address.startswith(f"{LOOPBACK_HOST}:")
-
-
-def with_loopback_server(deployment: type) -> type:
-    """Return a subclass of `deployment` whose replicas bind Serve's gRPC server to loopback.
-
-    Serve starts this server in every replica, after the constructor, and always binds it to all
-    interfaces.
-    """
-
-    def create(cls: type, *args: Any, **kwargs: Any) -> Any:
-        with _required_patch("bind the gRPC servers of replicas to loopback"):
-            _bind_grpc_to_loopback()
-        return object.__new__(cls)
-
-    members = {"__new__": create, "__module__": deployment.__module__}
-    return type(deployment.__name__, (deployment,), members)
-
-
-def _bind_grpc_to_loopback() -> None:
-    from grpc.aio._server import Server
-
-    def on_loopback(add_port: Callable[..., int]) -> Callable[..., int]:
-        def add(server: Any, address: str, *credentials: Any) -> int:
-            is_public = address in ("[::]:0", "0.0.0.0:0")
-            return add_port(server, "127.0.0.1:0" if is_public else address, *credentials)
-
-        return add
-
-    for name in ("add_insecure_port", "add_secure_port"):
-        setattr(Server, name, on_loopback(getattr(Server, name)))
-
-
-def set_auth_mode(mode: str) -> None:
-    """Set Ray's auth mode, `token` or `disabled`, for this process and its children.
-
-    Unlike setting RAY_AUTH_MODE, this also works after Ray has been imported.
-    """
-    if os.environ.get("RAY_AUTH_MODE") == mode:
-        return
-    os.environ["RAY_AUTH_MODE"] = mode
-    from ray import _raylet
-
-    untyped: Any = _raylet
-    if hasattr(untyped, "Config"):
-        untyped.Config.initialize("")
-    if hasattr(untyped, "AuthenticationTokenLoader"):
-        untyped.AuthenticationTokenLoader.instance().reset_cache()
+    if not ray.is_initialized() or ray.util.client.ray.is_connected():  # type: ignore[no-untyped-call]
+        return None
+    context: Any = ray.get_runtime_context()
+    return f"{context.get_temp_dir()}/{context.get_session_name()}"
 
 
 def find_auth_token() -> str | None:
@@ -291,76 +145,16 @@ def wait_for_controller(timeout_s: float) -> None:
         controller = ray.get_actor(constants.SERVE_CONTROLLER_NAME, constants.SERVE_NAMESPACE)
     except ValueError:
         controller = None
-    with _optional_patch("reconnect to a new Serve instance"):
+    with ray_patches.optional_patch("reconnect to a new Serve instance"):
         # Serve tells its cached handle's cluster by the job id, which repeats on another cluster.
         cached = getattr(sys.modules.get("ray.serve.context"), "_global_client", None)
         if cached is not None and cached._controller._actor_id != getattr(
             controller, "_actor_id", 0
         ):
-            forget_controller()
+            ray_patches.forget_controller()
     if controller is None:
         return
     ray.get(controller.check_alive.remote(), timeout=timeout_s)
-
-
-@contextmanager
-def preserve_log_filter() -> Iterator[None]:
-    """Restore this process's filter for worker logs after the block.
-
-    Looking up Serve's controller makes the calling process print the logs of every job.
-    """
-    with ExitStack() as stack:
-        with _optional_patch("hide the logs of other jobs"):
-            from ray._private import worker
-
-            before = getattr(worker.global_worker, "_filter_logs_by_job", True)
-            stack.callback(setattr, worker.global_worker, "_filter_logs_by_job", before)
-        yield
-
-
-@contextmanager
-def filter_log_lines(keep: Callable[[str], bool], apps: Sequence[str] = ()) -> Iterator[None]:
-    """Print only the worker log lines that `keep` accepts while the block runs.
-
-    With `apps`, it sees only the lines of those applications' replicas, and lines about them.
-    """
-
-    def is_relevant(batch: Any, line: str) -> bool:
-        return not apps or any(app in f"{batch.get('actor_name')} {line}" for app in apps)
-
-    def filtered(handle: Callable[[Any], None]) -> Callable[[Any], None]:
-        def run(batch: Any) -> None:
-            if isinstance(batch, dict) and "lines" in batch:
-                lines = [line for line in batch["lines"] if is_relevant(batch, line)]
-                lines = [line for line in lines if keep(str(line))]
-                batch = batch | {"lines": lines}
-            handle(batch)
-
-        return run
-
-    def replace_handler(dispatcher: Any, name: str, handle: Callable[[Any], None]) -> None:
-        add, remove = dispatcher.add_handler, dispatcher.remove_handler
-        remove(name)
-        add(name, handle)
-
-    with ExitStack() as stack:
-        with _optional_patch("hide routine log lines"):
-            from ray._private import ray_logging
-
-            dispatcher: Any = getattr(ray_logging, "global_worker_stdstream_dispatcher", None)
-            for name, handle in list(getattr(dispatcher, "handlers", ())):
-                replace_handler(dispatcher, name, filtered(handle))
-                stack.callback(replace_handler, dispatcher, name, handle)
-        yield
-
-
-def forget_controller() -> None:
-    """Clear Serve's cached handle to a controller that has exited."""
-    with _optional_patch("reconnect to a new Serve instance"):
-        from ray.serve import context
-
-        untyped: Any = context
-        untyped._set_global_client(None)
 
 
 def get_http_host_and_port() -> tuple[str, int] | None:
@@ -502,7 +296,7 @@ def compare_with_target(
     ready, _ = ray.wait(list(refs.values()), num_returns=len(refs) or 1, timeout=timeout_s)
     matches: dict[str, bool | None] = dict.fromkeys(actors)
     for name in (name for name, ref in refs.items() if ref in ready):
-        with _optional_patch("read the config of a replica"), suppress(RayError):
+        with ray_patches.optional_patch("read the config of a replica"), suppress(RayError):
             version = ray.get(refs[name])
             matches[name] = (
                 version.code_version == info.version
@@ -562,83 +356,6 @@ def has_autoscaling_stats_bug() -> bool:
     except RayServeException:
         return False
     return config.autoscaling_config is None
-
-
-def use_single_event_loop(deployment: type[T]) -> type[T]:
-    """Make Serve run its own code and this deployment's code on the same event loop.
-
-    This saves two thread switches in each direction of a call. The deployment must not block the
-    loop for more than tens of milliseconds.
-
-    Serve reads the setting after it has loaded the class. Setting the environment variable instead
-    would require a `runtime_env`, with which Ray starts Python twice for every process.
-    """
-    with _optional_patch("run a deployment on Serve's event loop, which is faster,"):
-        from ray.serve._private import replica
-
-        untyped: Any = replica
-        if untyped.RAY_SERVE_RUN_USER_CODE_IN_SEPARATE_THREAD:
-            untyped.RAY_SERVE_RUN_USER_CODE_IN_SEPARATE_THREAD = False
-    return deployment
-
-
-def get_unchecked_handle(deployment: str, app: str) -> Any:
-    """Return a deployment handle without asking Serve's controller whether the deployment exists.
-
-    By default, `serve.get_deployment_handle` waits for the controller, which may be busy or
-    restarting.
-    """
-    from ray import serve
-
-    _resend_state_to_new_handles()
-    with _optional_patch("get a handle without waiting for Serve's controller"):
-        return serve.get_deployment_handle(deployment, app, _check_exists=False)
-    return serve.get_deployment_handle(deployment, app)  # type: ignore[unreachable]
-
-
-def route_on_current_loop(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
-    """Make `handle` route its calls on the caller's event loop instead of in a Serve thread.
-
-    This has no effect if the handle has already been used.
-    """
-    _resend_state_to_new_handles()
-    untyped: Any = handle
-    if getattr(untyped, "is_initialized", True) is False:
-        with _optional_patch("route calls on the caller's event loop, which is faster,"):
-            untyped._init(_run_router_in_separate_loop=False)
-    return handle
-
-
-@cache
-def _resend_state_to_new_handles() -> None:
-    """Make Serve send a deployment's config and replicas again when a process adds a handle to it.
-
-    A new handle polls for both by itself, until the process's shared poll delivers a change of
-    either. If that change comes first, the handle never gets the other, and its calls wait forever.
-    """
-    purpose = "make sure that a new handle gets its deployment's config"
-    with _optional_patch(purpose):
-        from ray.serve._private.router import SharedRouterLongPollClient
-
-        shared_poll: Any = SharedRouterLongPollClient
-        register = shared_poll._register
-
-        def register_and_resend(shared: Any, router: Any, *args: Any, **kwargs: Any) -> None:
-            register(shared, router, *args, **kwargs)
-            with _optional_patch(purpose):
-                seen = shared.long_poll_client.snapshot_ids
-                seen.update({key: -1 for key in seen if router.deployment_id in key})
-                own = router.long_poll_client
-                for key, listener in own.key_listeners.items():
-                    own.key_listeners[key] = partial(_notify_unless_stopped, own, listener)
-
-        shared_poll._register = register_and_resend
-
-
-def _notify_unless_stopped(poll: Any, listener: Callable[[Any], None], update: Any) -> None:
-    """Drop a stopped poll's late response, which would overwrite the shared poll's newer one."""
-    if poll.is_running:
-        listener(update)
 
 
 def get_default_request_router() -> type[RequestRouter]:
@@ -714,47 +431,42 @@ async def _call_each_replica_of_ray_2_55(handle: Any, args: Sequence[Any]) -> Se
     return await asyncio.wrap_future(sending)
 
 
-def stop_routers() -> None:
-    """Cancel the background tasks of every Serve handle that this process has used.
-
-    They outlive `ray.shutdown`. Those of an autoscaling deployment then log an error with each
-    report of its metrics, or start a new cluster. Serve itself only stops the handles in its cache.
-    """
-    if (router := sys.modules.get("ray.serve._private.router")) is None:
-        return
-
-    async def cancel_others() -> None:
-        for task in asyncio.all_tasks() - {asyncio.current_task()}:
-            task.cancel()
-
-    with _optional_patch("stop Serve's handles"), suppress(TimeoutError):
-        if (loop := router.SingletonThreadRouter._asyncio_loop) is not None:
-            asyncio.run_coroutine_threadsafe(cancel_others(), loop).result(ROUTER_TIMEOUT_S)
+def get_actor_id(actor: Any) -> str:
+    """Return the hex id of the actor behind a handle."""
+    return str(actor._actor_id.hex())
 
 
-@contextmanager
-def pause_routers() -> Iterator[None]:
-    """Block the thread of Serve's handles. If it calls Ray during a shutdown, the process exits."""
-    paused, resumed = threading.Event(), threading.Event()
-
-    def pause() -> None:
-        paused.set()
-        resumed.wait()
-
-    try:
-        with _optional_patch("pause Serve's handles"):
-            router = sys.modules.get("ray.serve._private.router")
-            if router and (loop := router.SingletonThreadRouter._asyncio_loop) is not None:
-                loop.call_soon_threadsafe(pause)
-                paused.wait(ROUTER_TIMEOUT_S)
-        yield
-    finally:
-        resumed.set()
+def call_in_actor(actor: Any, function: Callable[[Any], Any]) -> Any:
+    """Call `function` with the actor's instance in its process, and return the `ObjectRef`."""
+    return actor.__ray_call__.remote(function)
 
 
-def disable_auto_init() -> None:
-    """Keep a thread that outlives `ray.shutdown` from starting a new cluster by calling Ray."""
-    with _optional_patch("stop Ray from starting by itself"):
-        from ray._private import auto_init_hook
+def get_plain_class(actor_class: Any) -> Any:
+    """Return the class that `ray.remote` has wrapped."""
+    return actor_class.__ray_actor_class__
 
-        auto_init_hook.enable_auto_connect = False
+
+def get_worker_mode() -> int:
+    """Return `ray.SCRIPT_MODE` in a driver, and `ray.WORKER_MODE` in a task or an actor."""
+    context: Any = ray.get_runtime_context()
+    mode: int = context.worker.mode
+    return mode
+
+
+def delete_app(app: str, wait: bool) -> None:
+    """Delete a Serve application. The public arguments always wait for its replicas."""
+    from ray import serve
+
+    serve.delete(app, _blocking=wait)
+
+
+def make_metrics_options(port: int | None) -> dict[str, Any]:
+    """Return the arguments of `ray.init` that set the Prometheus port."""
+    return {"_metrics_export_port": port}
+
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any:
+        """Keep the patches' earlier paths, which the pickled classes of a running service name."""
+        return getattr(ray_patches, name)

@@ -30,7 +30,7 @@ from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
 from cluster.errors import ConfigError, NotReady
 from cluster.serving.jobs.entry import JobEntry, get_own_job, list_local_jobs, resolve_app
 from cluster.serving.names import APP
-from cluster.serving.runtime import ray_private
+from cluster.serving.runtime import ray_patches, ray_private
 from cluster.serving.runtime.registry import (
     get_registry_dir,
     get_short_temp_dir,
@@ -168,11 +168,11 @@ def start(*, allow_remote: bool = False, **options: Any) -> Path:
     """
     os.environ.setdefault("RAY_worker_niceness", "0")
     if "RAY_AUTH_MODE" not in os.environ:
-        ray_private.set_auth_mode("token")
+        ray_patches.set_auth_mode("token")
     _fit_to_batch_job()
     temp_dir = os.environ.get("RAY_TMPDIR", os.environ.get("TMPDIR", "/tmp"))
     try:
-        with ray_private.patch_local_head(loopback=not allow_remote):
+        with ray_patches.patch_local_head(loopback=not allow_remote):
             context = _init_with_retry(address="local", include_dashboard=False, **options)
     except Exception as error:  # Ray's startup errors have no common base class
         ray.shutdown()
@@ -198,15 +198,15 @@ def _init_with_retry(**options: Any) -> Any:
 
 def leave() -> None:
     """Disconnect from Ray, and stop the cluster if this process started it."""
-    ray_private.stop_routers()
-    with ray_private.pause_routers():
+    ray_patches.stop_routers()
+    with ray_patches.pause_routers():
         ray.shutdown()
 
 
 def _leave_at_exit() -> None:
     """Precede Ray's own handler, during which a Serve handle can end the process with status 1."""
     if "ray.serve" in sys.modules:
-        ray_private.disable_auto_init()
+        ray_patches.disable_auto_init()
         leave()
 
 
@@ -216,8 +216,7 @@ def require_app(app: str = APP) -> None:
     An application that is still starting counts. The check runs only in drivers, where a user sees
     the error.
     """
-    context: Any = ray.get_runtime_context()
-    if context.worker.mode != ray.SCRIPT_MODE:
+    if ray_private.get_worker_mode() != ray.SCRIPT_MODE:
         return
     applications = list_applications()
     if resolve_app(app) not in applications:
@@ -253,7 +252,7 @@ def fetch_runtime_env(app: str) -> dict[str, Any]:
         if actor["name"].startswith(f"{REPLICA_PREFIX}{app}#"):
             with suppress(ValueError):  # The replica has exited in the meantime.
                 replica = ray.get_actor(actor["name"], namespace=actor["namespace"])
-                refs.append(replica.__ray_call__.remote(_make_environment_reader()))
+                refs.append(ray_private.call_in_actor(replica, _make_environment_reader()))
     ready, _ = ray.wait(refs, timeout=CLUSTER_TIMEOUT_S) if refs else ([], [])
     with suppress(RayError):
         return ray.get(ready[0]) if ready else {}
@@ -278,7 +277,7 @@ def fetch_serve_status() -> Any:
         try:
             return serve.status()
         except ActorDiedError:  # The cached controller belongs to an earlier Serve instance.
-            ray_private.forget_controller()
+            ray_patches.forget_controller()
             return serve.status()
 
 
@@ -292,7 +291,7 @@ def guard_serve_call() -> Iterator[None]:
     from ray.serve.exceptions import RayServeException
 
     try:
-        with ray_private.preserve_log_filter():
+        with ray_patches.preserve_log_filter():
             ray_private.wait_for_controller(CONTROLLER_TIMEOUT_S)
             yield
     except GetTimeoutError:
@@ -340,7 +339,7 @@ def _respell_loopback(address: str) -> str:
     Ray would replace `127.0.0.1` or `localhost` with the machine's network address, where the
     service does not listen, but it leaves the upper-case spelling unchanged.
     """
-    respelled = re.sub(r"^(127\.0\.0\.1|localhost):", f"{ray_private.LOOPBACK_HOST}:", address)
+    respelled = re.sub(r"^(127\.0\.0\.1|localhost):", f"{ray_patches.LOOPBACK_HOST}:", address)
     return respelled if any(entry.address == respelled for entry in list_services()) else address
 
 
@@ -352,7 +351,7 @@ def use_auth_mode_of(address: str) -> str:
     """
     _check_port_open(address)
     try:
-        ray_private.set_auth_mode("disabled")
+        ray_patches.set_auth_mode("disabled")
         if ray_private.is_authorized(address, CLUSTER_TIMEOUT_S):
             return "disabled"
         spare = get_registry_dir() / TOKEN_FILE
@@ -364,7 +363,7 @@ def use_auth_mode_of(address: str) -> str:
                 "~/.ray/auth_token from the user who started the cluster, or set RAY_AUTH_TOKEN. "
                 f"Before `ray.init` or `ray start`, also run `{EXPORT_TOKEN}`"
             )
-        ray_private.set_auth_mode("token")
+        ray_patches.set_auth_mode("token")
         if ray_private.is_authorized(address, CLUSTER_TIMEOUT_S):
             return "token"
     except ConnectionError as error:
@@ -381,7 +380,7 @@ def format_token_instructions(address: str) -> str:
     """Return instructions for joining the token-protected cluster at `address`."""
     other_machines = (
         "Ray listens on loopback only; pass --allow-remote to let other machines join"
-        if ray_private.is_loopback_address(address)
+        if ray_patches.is_loopback_address(address)
         else "on another machine, copy ~/.ray/auth_token there too"
     )
     token_file = os.environ.get("RAY_AUTH_TOKEN_PATH")
@@ -480,7 +479,7 @@ def _check_same_cluster(address: str | None) -> None:
 def find_started_cluster() -> str:
     """Return the address of this machine's cluster, which is never a service's private one."""
     private = {entry.address for entry in list_services()}
-    private |= set(filter(ray_private.is_loopback_address, ray_private.find_local_addresses()))
+    private |= set(filter(ray_patches.is_loopback_address, ray_private.find_local_addresses()))
     return _find_local_cluster(private, "run `ray start --head` first, or omit --address")
 
 

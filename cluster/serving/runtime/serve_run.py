@@ -16,13 +16,12 @@ import time
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import psutil
 import ray
 from ray import serve
 
-from cluster.serving.runtime.ray_private import list_jobs
+from cluster.serving.runtime.ray_private import get_worker_mode, list_jobs
 
 logger = logging.getLogger("ray.serve.reward_cluster")
 
@@ -40,8 +39,7 @@ def stop_serve_run(reason: str) -> None:
     """
     if not ray.is_initialized():  # Getting the runtime context would start or join a cluster.
         return
-    context: Any = ray.get_runtime_context()
-    if context.worker.mode != ray.WORKER_MODE or _has_running_replica():
+    if get_worker_mode() != ray.WORKER_MODE or _has_running_replica():
         return
     commands = list(_find_serve_run_processes())
     if len(commands) > 1:  # It is unknown which one submitted this application.

@@ -14,7 +14,7 @@ from ray.serve.exceptions import RayServeException
 from cluster.config.judges import JudgeConfig
 from cluster.errors import ConfigError, RewardError
 from cluster.serving.names import REPLICA
-from cluster.serving.runtime.ray_private import get_unchecked_handle
+from cluster.serving.runtime.ray_patches import get_unchecked_handle
 from cluster.types import Encoding
 
 logger = logging.getLogger("ray.serve.reward_cluster")

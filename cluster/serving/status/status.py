@@ -34,7 +34,8 @@ from cluster.serving.runs.summary import AppUsage, RunsReport, RunSummary, pick_
 from cluster.serving.runs.usage import combine_usage
 from cluster.serving.runs.views import get_current_health
 from cluster.serving.runtime.probes import PROBE_TIMEOUT_S, call_all_replicas, find_full_disks
-from cluster.serving.runtime.ray_private import get_http_proxy, get_unchecked_handle
+from cluster.serving.runtime.ray_patches import get_unchecked_handle
+from cluster.serving.runtime.ray_private import get_http_proxy
 from cluster.serving.runtime.ray_session import fetch_serve_status
 from cluster.serving.runtime.scale_to_zero import StandbyRecord, is_on_standby
 from cluster.serving.status.snapshots import Deployment, ReplicaGpus, from_record

@@ -11,7 +11,7 @@ from support.processes import actors
 from support.serving import TEST_TIMEOUT_S
 
 from cluster.serving.runtime.probes import call_all_replicas
-from cluster.serving.runtime.ray_private import route_on_current_loop
+from cluster.serving.runtime.ray_patches import route_on_current_loop
 
 APP = "two-handles"
 

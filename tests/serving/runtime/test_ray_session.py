@@ -11,7 +11,7 @@ import pytest
 from ray._private import auto_init_hook
 
 from cluster.errors import NotReady
-from cluster.serving.runtime.ray_private import disable_auto_init
+from cluster.serving.runtime.ray_patches import disable_auto_init
 from cluster.serving.runtime.ray_session import find_address, join, require_app, start
 from cluster.serving.runtime.registry import get_registry_dir, list_services, register_service
 

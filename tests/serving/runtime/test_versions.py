@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from cluster.cli import main
 from cluster.errors import ConfigError
 from cluster.serving.control.sleeping import ReplicaSyncState
-from cluster.serving.runtime import ray_private, versions
+from cluster.serving.runtime import ray_patches, versions
 from cluster.serving.runtime.ray_session import start
 
 
@@ -62,8 +62,8 @@ def test_patches_for_speed_are_skipped_if_ray_has_changed(monkeypatch, caplog):
     monkeypatch.delattr("ray.serve._private.replica.RAY_SERVE_RUN_USER_CODE_IN_SEPARATE_THREAD")
     handle = SimpleNamespace(is_initialized=False, _init=lambda: None)
     monkeypatch.setattr("ray.serve.get_deployment_handle", lambda deployment, app: handle)
-    assert ray_private.use_single_event_loop(dict) is dict
-    assert ray_private.route_on_current_loop(ray_private.get_unchecked_handle("a", "b")) is handle
+    assert ray_patches.use_single_event_loop(dict) is dict
+    assert ray_patches.route_on_current_loop(ray_patches.get_unchecked_handle("a", "b")) is handle
     assert caplog.text.count("Rewards are not affected") == 3
 
 

@@ -1,0 +1,348 @@
+"""Changes to Ray's private state and behaviour. Only `batching/router.py` makes others.
+
+If a patch no longer fits, one that keeps ports or requests on this machine raises, and any other is
+skipped with a warning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, TypeVar
+from unittest.mock import patch
+
+import ray
+
+from cluster.errors import ConfigError
+from cluster.serving.runtime.versions import suggest_tested_ray
+
+if TYPE_CHECKING:
+    from ray.serve.handle import DeploymentHandle
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+API_CHANGED = (ImportError, AttributeError, TypeError)
+"""What the use of a private API raises after it was moved, renamed or given other arguments."""
+ROUTER_TIMEOUT_S = 5.0
+"""How long to wait for the thread that routes the calls of Serve's handles, in seconds."""
+LOOPBACK_HOST = "LOCALHOST"
+"""The host in the address of a Ray cluster that listens on loopback only. A process that joins Ray
+replaces `127.0.0.1` and `localhost` with the machine's network address, where such a cluster does
+not listen. Ray leaves this spelling unchanged, and host names are case-insensitive."""
+
+
+@contextmanager
+def optional_patch(purpose: str) -> Iterator[None]:
+    """Skip the rest of the block, with a warning, if the private API that it uses has changed."""
+    try:
+        yield
+    except API_CHANGED as error:
+        _warn_skipped(purpose, str(error))
+
+
+@cache
+def _warn_skipped(purpose: str, cause: str) -> None:
+    logger.warning(
+        "Cannot %s with Ray %s (%s). Rewards are not affected.", purpose, ray.__version__, cause
+    )
+
+
+@contextmanager
+def _required_patch(purpose: str) -> Iterator[None]:
+    """Raise ConfigError if the private API that the block uses has changed."""
+    try:
+        yield
+    except API_CHANGED as error:
+        raise _make_patch_error(purpose, str(error)) from error
+
+
+def _make_patch_error(purpose: str, cause: str) -> ConfigError:
+    return ConfigError(
+        f"cannot {purpose} with Ray {ray.__version__} ({cause}). Start Ray yourself and pass "
+        f"--address, or {suggest_tested_ray()}"
+    )
+
+
+@contextmanager
+def patch_local_head(loopback: bool) -> Iterator[None]:
+    """Make `ray.init` in this block start a head node that sends no outbound requests.
+
+    Even without a dashboard, Ray starts its API server to collect usage statistics. That process
+    queries the cloud metadata endpoints whether or not reporting is enabled, and no setting turns
+    it off, so it is not started.
+
+    Args:
+        loopback: Bind all of Ray's ports to the loopback interface.
+
+    Raises:
+        ConfigError: The patch does not fit this Ray version. The caller must shut Ray down.
+    """
+    purpose, is_applied = "start a cluster that stays private to this machine", False
+
+    def skip_api_server(head: Any, *args: Any, **options: Any) -> None:
+        nonlocal is_applied
+        head._webui_url = ""
+        # Rewrite the address now, before the raylet and the driver start and pass it on to clients.
+        if loopback:
+            with _required_patch(purpose):
+                head._gcs_address = f"{LOOPBACK_HOST}:{head._gcs_address.rpartition(':')[2]}"
+                head._init_gcs_client()
+        is_applied = True
+
+    with ExitStack() as stack:
+        with _required_patch(purpose):
+            from ray._private import node, ray_constants
+
+            stack.enter_context(patch.object(node.Node, "start_api_server", skip_api_server))
+            if loopback:
+                # This is Ray's single-machine mode, the default on macOS and Windows.
+                variable = ray_constants.ENABLE_RAY_CLUSTERS_ENV_VAR
+                if variable not in os.environ:
+                    os.environ[variable] = "0"
+                    stack.callback(os.environ.pop, variable)
+                stack.enter_context(patch.object(ray_constants, "ENABLE_RAY_CLUSTER", False))
+        was_running = ray.is_initialized()
+        yield
+    if not (is_applied or was_running) and ray.is_initialized():
+        raise _make_patch_error(purpose, "Node.start_api_server was not called")
+
+
+def is_loopback_address(address: str) -> bool:
+    """Return whether `address` belongs to a cluster that `patch_local_head` bound to loopback."""
+    return address.startswith(f"{LOOPBACK_HOST}:")
+
+
+def with_loopback_server(deployment: type) -> type:
+    """Return a subclass of `deployment` whose replicas bind Serve's gRPC server to loopback.
+
+    Serve starts this server in every replica, after the constructor, and always binds it to all
+    interfaces.
+    """
+
+    def create(cls: type, *args: Any, **kwargs: Any) -> Any:
+        with _required_patch("bind the gRPC servers of replicas to loopback"):
+            _bind_grpc_to_loopback()
+        return object.__new__(cls)
+
+    members = {"__new__": create, "__module__": deployment.__module__}
+    return type(deployment.__name__, (deployment,), members)
+
+
+def _bind_grpc_to_loopback() -> None:
+    from grpc.aio._server import Server
+
+    def on_loopback(add_port: Callable[..., int]) -> Callable[..., int]:
+        def add(server: Any, address: str, *credentials: Any) -> int:
+            is_public = address in ("[::]:0", "0.0.0.0:0")
+            return add_port(server, "127.0.0.1:0" if is_public else address, *credentials)
+
+        return add
+
+    for name in ("add_insecure_port", "add_secure_port"):
+        setattr(Server, name, on_loopback(getattr(Server, name)))
+
+
+def set_auth_mode(mode: str) -> None:
+    """Set Ray's auth mode, `token` or `disabled`, for this process and its children.
+
+    Unlike setting RAY_AUTH_MODE, this also works after Ray has been imported.
+    """
+    if os.environ.get("RAY_AUTH_MODE") == mode:
+        return
+    os.environ["RAY_AUTH_MODE"] = mode
+    from ray import _raylet
+
+    untyped: Any = _raylet
+    if hasattr(untyped, "Config"):
+        untyped.Config.initialize("")
+    if hasattr(untyped, "AuthenticationTokenLoader"):
+        untyped.AuthenticationTokenLoader.instance().reset_cache()
+
+
+@contextmanager
+def preserve_log_filter() -> Iterator[None]:
+    """Restore this process's filter for worker logs after the block.
+
+    Looking up Serve's controller makes the calling process print the logs of every job.
+    """
+    with ExitStack() as stack:
+        with optional_patch("hide the logs of other jobs"):
+            from ray._private import worker
+
+            before = getattr(worker.global_worker, "_filter_logs_by_job", True)
+            stack.callback(setattr, worker.global_worker, "_filter_logs_by_job", before)
+        yield
+
+
+@contextmanager
+def filter_log_lines(keep: Callable[[str], bool], apps: Sequence[str] = ()) -> Iterator[None]:
+    """Print only the worker log lines that `keep` accepts while the block runs.
+
+    With `apps`, it sees only the lines of those applications' replicas, and lines about them.
+    """
+
+    def is_relevant(batch: Any, line: str) -> bool:
+        return not apps or any(app in f"{batch.get('actor_name')} {line}" for app in apps)
+
+    def filtered(handle: Callable[[Any], None]) -> Callable[[Any], None]:
+        def run(batch: Any) -> None:
+            if isinstance(batch, dict) and "lines" in batch:
+                lines = [line for line in batch["lines"] if is_relevant(batch, line)]
+                lines = [line for line in lines if keep(str(line))]
+                batch = batch | {"lines": lines}
+            handle(batch)
+
+        return run
+
+    def replace_handler(dispatcher: Any, name: str, handle: Callable[[Any], None]) -> None:
+        add, remove = dispatcher.add_handler, dispatcher.remove_handler
+        remove(name)
+        add(name, handle)
+
+    with ExitStack() as stack:
+        with optional_patch("hide routine log lines"):
+            from ray._private import ray_logging
+
+            dispatcher: Any = getattr(ray_logging, "global_worker_stdstream_dispatcher", None)
+            for name, handle in list(getattr(dispatcher, "handlers", ())):
+                replace_handler(dispatcher, name, filtered(handle))
+                stack.callback(replace_handler, dispatcher, name, handle)
+        yield
+
+
+def forget_controller() -> None:
+    """Clear Serve's cached handle to a controller that has exited."""
+    with optional_patch("reconnect to a new Serve instance"):
+        from ray.serve import context
+
+        untyped: Any = context
+        untyped._set_global_client(None)
+
+
+def use_single_event_loop(deployment: type[T]) -> type[T]:
+    """Make Serve run its own code and this deployment's code on the same event loop.
+
+    This saves two thread switches in each direction of a call. The deployment must not block the
+    loop for more than tens of milliseconds.
+
+    Serve reads the setting after it has loaded the class. Setting the environment variable instead
+    would require a `runtime_env`, with which Ray starts Python twice for every process.
+    """
+    with optional_patch("run a deployment on Serve's event loop, which is faster,"):
+        from ray.serve._private import replica
+
+        untyped: Any = replica
+        if untyped.RAY_SERVE_RUN_USER_CODE_IN_SEPARATE_THREAD:
+            untyped.RAY_SERVE_RUN_USER_CODE_IN_SEPARATE_THREAD = False
+    return deployment
+
+
+def get_unchecked_handle(deployment: str, app: str) -> Any:
+    """Return a deployment handle without asking Serve's controller whether the deployment exists.
+
+    By default, `serve.get_deployment_handle` waits for the controller, which may be busy or
+    restarting.
+    """
+    from ray import serve
+
+    _resend_state_to_new_handles()
+    with optional_patch("get a handle without waiting for Serve's controller"):
+        return serve.get_deployment_handle(deployment, app, _check_exists=False)
+    return serve.get_deployment_handle(deployment, app)  # type: ignore[unreachable]
+
+
+def route_on_current_loop(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
+    """Make `handle` route its calls on the caller's event loop instead of in a Serve thread.
+
+    This has no effect if the handle has already been used.
+    """
+    _resend_state_to_new_handles()
+    untyped: Any = handle
+    if getattr(untyped, "is_initialized", True) is False:
+        with optional_patch("route calls on the caller's event loop, which is faster,"):
+            untyped._init(_run_router_in_separate_loop=False)
+    return handle
+
+
+@cache
+def _resend_state_to_new_handles() -> None:
+    """Make Serve send a deployment's config and replicas again when a process adds a handle to it.
+
+    A new handle polls for both by itself, until the process's shared poll delivers a change of
+    either. If that change comes first, the handle never gets the other, and its calls wait forever.
+    """
+    purpose = "make sure that a new handle gets its deployment's config"
+    with optional_patch(purpose):
+        from ray.serve._private.router import SharedRouterLongPollClient
+
+        shared_poll: Any = SharedRouterLongPollClient
+        register = shared_poll._register
+
+        def register_and_resend(shared: Any, router: Any, *args: Any, **kwargs: Any) -> None:
+            register(shared, router, *args, **kwargs)
+            with optional_patch(purpose):
+                seen = shared.long_poll_client.snapshot_ids
+                seen.update({key: -1 for key in seen if router.deployment_id in key})
+                own = router.long_poll_client
+                for key, listener in own.key_listeners.items():
+                    own.key_listeners[key] = partial(_notify_unless_stopped, own, listener)
+
+        shared_poll._register = register_and_resend
+
+
+def _notify_unless_stopped(poll: Any, listener: Callable[[Any], None], update: Any) -> None:
+    """Drop a stopped poll's late response, which would overwrite the shared poll's newer one."""
+    if poll.is_running:
+        listener(update)
+
+
+def stop_routers() -> None:
+    """Cancel the background tasks of every Serve handle that this process has used.
+
+    They outlive `ray.shutdown`. Those of an autoscaling deployment then log an error with each
+    report of its metrics, or start a new cluster. Serve itself only stops the handles in its cache.
+    """
+    if (router := sys.modules.get("ray.serve._private.router")) is None:
+        return
+
+    async def cancel_others() -> None:
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+
+    with optional_patch("stop Serve's handles"), suppress(TimeoutError):
+        if (loop := router.SingletonThreadRouter._asyncio_loop) is not None:
+            asyncio.run_coroutine_threadsafe(cancel_others(), loop).result(ROUTER_TIMEOUT_S)
+
+
+@contextmanager
+def pause_routers() -> Iterator[None]:
+    """Block the thread of Serve's handles. If it calls Ray during a shutdown, the process exits."""
+    paused, resumed = threading.Event(), threading.Event()
+
+    def pause() -> None:
+        paused.set()
+        resumed.wait()
+
+    try:
+        with optional_patch("pause Serve's handles"):
+            router = sys.modules.get("ray.serve._private.router")
+            if router and (loop := router.SingletonThreadRouter._asyncio_loop) is not None:
+                loop.call_soon_threadsafe(pause)
+                paused.wait(ROUTER_TIMEOUT_S)
+        yield
+    finally:
+        resumed.set()
+
+
+def disable_auto_init() -> None:
+    """Keep a thread that outlives `ray.shutdown` from starting a new cluster by calling Ray."""
+    with optional_patch("stop Ray from starting by itself"):
+        from ray._private import auto_init_hook
+
+        auto_init_hook.enable_auto_connect = False
