@@ -372,7 +372,7 @@ async def test_a_group_exceeds_the_budget_within_bounds_and_not_for_a_lower_prio
 
 
 @pytest.mark.parametrize("is_measured", [False, True])
-@pytest.mark.parametrize(("deadline_s", "is_whole"), [(50, False), (3600, True)])
+@pytest.mark.parametrize(("deadline_s", "is_whole"), [(11, False), (3600, True)])
 async def test_a_group_does_not_grow_before_a_near_deadline(is_measured, deadline_s, is_whole):
     service = Service(budget=128)
     for _ in range(3 * is_measured):

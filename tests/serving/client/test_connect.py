@@ -212,3 +212,8 @@ def test_the_services_client_actor_is_replaced_when_its_packages_are_outdated(pl
 
     until(is_replaced)
     assert is_scored(RewardService(client=ray.get_actor(APP, NAMESPACE)))
+
+
+def test_the_client_actor_tokenizes_with_fastokens(client):
+    assert is_scored(RewardService(client=client))
+    assert ray.get(client.__ray_call__.remote(lambda _: "fastokens" in __import__("sys").modules))
