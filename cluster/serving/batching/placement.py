@@ -9,11 +9,12 @@ respond or is far behind, if its deadline is near, or if a lower priority would 
 
 from __future__ import annotations
 
-import math
 import random
 from collections import Counter
 from collections.abc import Mapping
+from functools import cache
 from itertools import islice
+from math import inf
 from typing import Generic
 
 from cluster.serving.batching.affinity import PrefixAffinity
@@ -47,7 +48,6 @@ class Placement(Generic[R]):
         self._now, self._tokens_per_s = now, tokens_per_s
         self._least_load = min(loads.values())
         self._homes: dict[PrefixKey | None, list[str]] = {None: []}
-        self._passed_priority = -math.inf
 
     def take(self) -> tuple[str, list[R]] | None:
         """Remove the next batch and return it with its replica, or None if nothing is to go now."""
@@ -55,12 +55,21 @@ class Placement(Generic[R]):
             return None
         first, replica = choice
 
-        def belongs_elsewhere(entry: Entry[R]) -> bool:
-            if entry.request.priority < min(self._passed_priority, first.request.priority):
-                return True
+        def waits_for_home(entry: Entry[R]) -> bool:
             homes = self._find_homes(entry)
             is_foreign = bool(homes) and replica not in homes and entry.prompt != first.prompt
             return is_foreign and not self._is_urgent(entry)
+
+        @cache
+        def floor() -> float:
+            """Return the highest priority that this batch leaves waiting."""
+            front = islice(self._scheduler.iter_waiting(), MAX_PASSED)
+            return max((e.request.priority for e in front if waits_for_home(e)), default=-inf)
+
+        def belongs_elsewhere(entry: Entry[R]) -> bool:
+            priority = entry.request.priority
+            is_outranked = priority < first.request.priority and priority < floor()
+            return is_outranked or waits_for_home(entry)
 
         share = self._count_share(replica) if self._affinity.enabled else 0
         batch = self._scheduler.take(
@@ -92,7 +101,6 @@ class Placement(Generic[R]):
                 return self._place_anywhere(entry)
             backlog[home] += encoding.n_tokens - encoding.prompt_len
             passed.append(entry)
-            self._passed_priority = max(self._passed_priority, entry.request.priority)
         if passed and (not self._least_load or len(passed) == MAX_PASSED):
             return self._place_anywhere(passed[0])
         return None

@@ -66,10 +66,13 @@ def enter_workplace(is_exact: bool = False) -> None:
     runtime_env = ray.get_runtime_context().runtime_env
     given: Mapping[str, str] = runtime_env.get("env_vars", {})
     kept = given.keys() & record["kept"]
-    # Serve passes on the variables of whichever application has started it.
-    for name in set(os.environ if is_exact else given) - kept:
-        if not any(each.fullmatch(name) for each in (_OF_THE_NODE, _READ_AT_START, _NETWORK)):
-            os.environ.pop(name, None)
+    stated = {name.lower() for name in (*record["variables"], *kept)}  # A proxy has two spellings.
+    for name in os.environ.keys() - kept - {"PYTHONPATH"}:
+        is_needed = not is_exact or _READ_AT_START.fullmatch(name) or _NETWORK.fullmatch(name)
+        # Serve passes on the variables of whichever application has started it.
+        is_stale = name in given or name.lower() in stated or not is_needed
+        if is_stale and name not in record["variables"] and not _OF_THE_NODE.fullmatch(name):
+            del os.environ[name]
     os.environ.update({k: v for k, v in record["variables"].items() if k not in kept})
     if os.path.isdir(record["folder"]):
         os.chdir(record["folder"])

@@ -43,12 +43,13 @@ class GpuNodes:
         alive, size = list_nodes(), config.engine.tensor_parallel
         nodes = [node for node in alive if count_gpus(node) >= size]
         if not nodes and (config.engine.device == "cpu" or config.replica.backend == "sleep"):
-            nodes = [node for node in alive if HEAD_RESOURCE in node["Resources"]]
+            heads = [node for node in alive if HEAD_RESOURCE in node["Resources"]]
+            nodes = [node for node in heads if node["Labels"].get(NODE_LABEL) != "false"]
         if not nodes:
             raise ConfigError(
                 f"replica.shared_gpus is `all`, but no node of the Ray cluster has {size} GPU(s) "
-                f"to share; check `ray status` and {VISIBLE_DEVICES}, or try the service without a "
-                "GPU with --device cpu"
+                f"to share; check `ray status`, {VISIBLE_DEVICES} and the label {NODE_LABEL}, or "
+                "try the service without a GPU with --device cpu"
             )
         selector = {NODE_LABEL: "!false"}
         if others := [node["NodeID"] for node in alive if node not in nodes]:

@@ -398,7 +398,8 @@ async def test_a_late_response_waits_for_the_replica_with_its_prompt_and_holds_n
     assert len(find_targets(service, 1)) == 1
 
 
-async def test_a_cached_prompt_lets_no_lower_priority_pass_a_waiting_response():
+@pytest.mark.parametrize("order", [1, -1])
+async def test_a_cached_prompt_lets_no_lower_priority_pass_a_waiting_response(order):
     service = await fill_home()
     short = EncodedBatch.from_encodings([Encoding(np.full(2, 7, np.int32), 0)])
 
@@ -406,7 +407,7 @@ async def test_a_cached_prompt_lets_no_lower_priority_pass_a_waiting_response():
         await sleep(0)
         await service.batcher.score_batch(short, 1, None)
 
-    await gather(respond(service, 1, priority=1), score_short(), respond(service, 2, 2))
+    await gather(*[respond(service, 1, priority=1), score_short()][::order], respond(service, 2, 2))
     assert service.batches[3] == [7]
 
 
