@@ -33,6 +33,13 @@ def score():
 ray.init()
 print("result:", ray.get(score.remote()))
 """
+PATIENT_DOCTOR = f"""
+from cluster.cli import main
+from cluster.doctor import service
+
+service.START_TIMEOUT_S = service.SCORE_TIMEOUT_S = {TEST_TIMEOUT_S / 3}  # for a busy machine
+main(["doctor", "reward"])
+"""
 
 
 class Trainer:
@@ -66,7 +73,9 @@ class Trainer:
             self.command(line, **variables)
             status = json.loads(self.command("status --once --json --interval=0.1", **variables))
             assert status["queue"]["asleep"] == level
-        assert "got the reward" in self.command("doctor reward", **variables)
+        doctor = self.run("-c", PATIENT_DOCTOR, **variables)
+        assert doctor.returncode == 0, doctor.stdout + doctor.stderr
+        assert "got the reward" in doctor.stdout
 
     def check_scoring(self, service):
         (self.folder / "in.jsonl").write_text(json.dumps(ROW))
