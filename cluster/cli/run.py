@@ -65,7 +65,8 @@ def run(
     """Run COMMAND with a reward service of its own, which ends with it.
 
     MODEL is a Hub name, optionally with @REVISION, or a folder. CONFIG is a YAML file with `engine`
-    and `rewards`. The hooks in COMMAND find this service and no other.
+    and `rewards`. The hooks in COMMAND find this service and no other. For example:
+    reward-cluster run rewards.yaml -- python train.py
 
     The service has this command's folder and variables, a port of its own and a new API key. It
     ignores the port, routes and keys in CONFIG. COMMAND gets REWARD_CLUSTER_URL and REWARD_API_KEY.

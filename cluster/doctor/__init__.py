@@ -98,6 +98,6 @@ def suggest_next_step(target: str, failed: bool) -> str:
         "url": f"call HttpClient({target!r}).score(chats), or set REWARD_CLUSTER_URL={target} in a "
         "trainer",
         "app": f"call connect({target!r}), or set REWARD_CLUSTER_APP={target} in a trainer",
-        "config": f"reward-cluster serve {quote(target)}",
+        "config": f"reward-cluster serve {quote(target)} --check, which also loads the functions",
         "model": f"reward-cluster verify --model {quote(target)}",
     }[classify_target(target)]

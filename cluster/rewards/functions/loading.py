@@ -28,6 +28,7 @@ def _is_dotted_name(text: str) -> bool:
 def import_callable(call: str) -> Any:
     """Return the function, class or callable object that `call` names. Raises ConfigError."""
     source, _, name = call.rpartition(":")
+    module = None
     try:
         module = _import(source)
         found = attrgetter(name)(module)
@@ -40,6 +41,7 @@ def import_callable(call: str) -> Any:
             "PYTHONPATH"
         )
         remedy = "Correct that line" if isinstance(error, SyntaxError) else remedy
+        remedy = "Check the name after the colon" if module else remedy
         raise ConfigError(
             f"the function {call!r} cannot be imported: {type(error).__name__}: {error}. {remedy}"
         ) from None

@@ -98,7 +98,8 @@ def _describe_needs(deployment: Mapping[str, Any]) -> str:
                 "deployment's ray_actor_options)"
             )
         return "a GPU"
-    if (labels := options.get("label_selector")) and not options.get("fallback_strategy"):
+    labels = {k: v for k, v in (options.get("label_selector") or {}).items() if v[:1] != "!"}
+    if labels and not options.get("fallback_strategy"):
         return "a node with " + " and ".join(f"{key}={value}" for key, value in labels.items())
     return "a worker"
 
