@@ -137,9 +137,9 @@ def _fit_to_batch_job() -> None:
     """Prepare a new cluster for a long TMPDIR, a read-only HOME and only some of the cores."""
     if len(os.fsencode(os.environ.get("TMPDIR", ""))) > MAX_TEMP_DIR_BYTES:
         os.environ.setdefault("RAY_TMPDIR", str(get_short_temp_dir()))
-    if len(os.sched_getaffinity(0)) < (os.cpu_count() or 1):
-        for name in ("RAY_enable_worker_prestart", "RAY_prestart_worker_first_driver"):
-            os.environ.setdefault(name, "0")
+    # Ray would start a worker for each core of the machine, and wait forever if one takes a minute.
+    for name in ("RAY_enable_worker_prestart", "RAY_prestart_worker_first_driver"):
+        os.environ.setdefault(name, "0")
     if os.environ.get("RAY_AUTH_MODE") == "token" and ray_private.find_auth_token() is None:
         with suppress(OSError):
             (Path.home() / ".ray").mkdir(parents=True, exist_ok=True)
