@@ -29,7 +29,8 @@ FULL = dict.fromkeys(
 WORKFLOW = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
 ON_GITHUB = " ".join(WORKFLOW["jobs"]["check"]["strategy"]["matrix"]["stages"]).split()
 RELEASE = {
-    f"release-{name}": "passed" for name in ("trainers", "previous", "upgrade", "slurm", "newest")
+    f"release-{name}": "passed"
+    for name in ("trainers", "previous", "upgrade", "slurm", "newest", "gpu", "flash")
 }
 
 

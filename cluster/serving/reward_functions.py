@@ -36,7 +36,6 @@ from cluster.serving.calls import CallOptions
 from cluster.serving.deadline import (
     decode_deadline,
 )
-from cluster.serving.jobs.workplace import enter_workplace
 from cluster.serving.parts import LINGER_S, iter_parts
 from cluster.serving.progress import Patience, Stages
 from cluster.serving.protocol import to_bytes
@@ -45,6 +44,7 @@ from cluster.serving.retry import (
 )
 from cluster.serving.reward_state import RewardState, describe_outage
 from cluster.serving.runtime.code_record import CodeRecord
+from cluster.serving.runtime.job_workplace import enter_workplace
 from cluster.serving.runtime.ray_patches import use_single_event_loop
 from cluster.serving.runtime.release import record_release
 from cluster.serving.scoring.app_scorers import AppScorers

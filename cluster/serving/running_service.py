@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.errors import NotReady, RewardError
 from cluster.installation import is_client_only
-from cluster.serving.jobs.entry import get_own_job, list_local_jobs, resolve_app
 from cluster.serving.names import APP
 from cluster.serving.runtime.connected_ray import get_connected_ray
+from cluster.serving.runtime.job_entry import get_own_job, list_local_jobs, resolve_app
 
 if TYPE_CHECKING:
     from cluster.serving.status.snapshots import Snapshot

@@ -43,10 +43,10 @@ from cluster.serving.client.identity import make_ray_attempt
 from cluster.serving.client.named_actors import CONTROL_GROUP
 from cluster.serving.client.object_refs import resolve_refs
 from cluster.serving.deadline import Deadline
-from cluster.serving.jobs.workplace import enter_workplace
 from cluster.serving.names import APP
 from cluster.serving.parts import LINGER_S, iter_parts
 from cluster.serving.progress import Patience
+from cluster.serving.runtime.job_workplace import enter_workplace
 from cluster.serving.runtime.ray_jobs import exit_with_job
 from cluster.serving.runtime.release import record_release
 from cluster.serving.scoring.call import ScoringCall

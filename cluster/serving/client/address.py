@@ -11,8 +11,8 @@ from urllib.request import getproxies, proxy_bypass
 from cluster.errors import ConfigError
 from cluster.proxies import is_this_machine
 from cluster.serving.client.driver_variables import adopt_driver_variables
-from cluster.serving.jobs.entry import get_own_job
 from cluster.serving.names import KEY_VARIABLE
+from cluster.serving.runtime.job_entry import get_own_job
 
 if TYPE_CHECKING:
     import httpx

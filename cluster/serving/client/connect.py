@@ -37,9 +37,9 @@ from cluster.serving.client.named_actors import (
     wait_until_replaced,
 )
 from cluster.serving.deadline import Deadline, cap_wait_s, check_deadline, decode_deadline
-from cluster.serving.jobs.entry import resolve_app
 from cluster.serving.names import APP, NAMESPACE
 from cluster.serving.retry import PROCESS_DIED, unwrap_ray_error
+from cluster.serving.runtime.job_entry import resolve_app
 from cluster.serving.runtime.ray_jobs import get_current_job_id
 from cluster.serving.runtime.ray_private import get_actor_id
 from cluster.serving.runtime.ray_session import fetch_runtime_env, join, require_app

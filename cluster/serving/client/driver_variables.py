@@ -12,9 +12,9 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
-from cluster.serving.jobs.entry import RUN_VARIABLE
 from cluster.serving.names import APP_VARIABLE, JOB_PREFIX, KEY_VARIABLE, URL_VARIABLE
 from cluster.serving.runtime.connected_ray import get_connected_ray
+from cluster.serving.runtime.job_entry import RUN_VARIABLE
 
 logger = logging.getLogger(__name__)
 

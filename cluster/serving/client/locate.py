@@ -17,10 +17,10 @@ from cluster.errors import NotReady
 from cluster.serving.client.contract import PROBE_TIMEOUT_S
 from cluster.serving.client.http_call import DEFAULT_URL as DEFAULT_URL
 from cluster.serving.client.http_response import HttpResponse
-from cluster.serving.jobs.entry import JobEntry, get_own_job, list_local_jobs
 from cluster.serving.names import APP, JOB_PREFIX
 from cluster.serving.names import URL_VARIABLE as URL_VARIABLE
 from cluster.serving.runtime.connected_ray import get_connected_ray
+from cluster.serving.runtime.job_entry import JobEntry, get_own_job, list_local_jobs
 from cluster.serving.runtime.registry import list_services
 from cluster.serving.runtime.versions import require_supported_ray
 

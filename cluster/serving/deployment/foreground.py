@@ -52,11 +52,11 @@ from cluster.serving.deployment.startup import describe_service, start_private_r
 from cluster.serving.deployment.terminal_log import hide_startup_lines, log_to_file
 from cluster.serving.deployment.upgrade import list_release_warnings
 from cluster.serving.http.proxy_errors import enable_proxy_errors
-from cluster.serving.jobs.keeper import wait_for_serve_of_jobs
 from cluster.serving.runtime import ray_session
 from cluster.serving.runtime.ray_patches import disable_auto_init
 from cluster.serving.runtime.ray_private import make_metrics_options
 from cluster.serving.runtime.registry import register_service
+from cluster.serving.runtime.serve_of_jobs import wait_for_serve_of_jobs
 from cluster.serving.runtime.versions import check_packages
 
 LOG_FILE = "reward-cluster.log"

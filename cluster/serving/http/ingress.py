@@ -37,11 +37,11 @@ from cluster.serving.http.polled_requests import Poll, PolledRequests
 from cluster.serving.http.rejected_samples import RejectedSamples
 from cluster.serving.http.row_scorer import RowScorer
 from cluster.serving.http.service import TokenizedChat, tokenize_conversations
-from cluster.serving.jobs.workplace import enter_workplace
 from cluster.serving.model_free import NO_MODEL_INFO
 from cluster.serving.names import DRAINING, INGRESS, REPLICA
 from cluster.serving.runtime.cached_call import CachedCall
 from cluster.serving.runtime.head_monitor import HeadMonitor
+from cluster.serving.runtime.job_workplace import enter_workplace
 from cluster.serving.runtime.probes import (
     PROBE_CACHE_TTL_S,
     ModelProbe,

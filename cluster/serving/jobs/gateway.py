@@ -26,9 +26,9 @@ from cluster.serving.batching.app_handle import AppHandle
 from cluster.serving.config_checks import LOOPBACK
 from cluster.serving.http.errors import REQUEST_ID_HEADER, read_or_create_request_id
 from cluster.serving.http.proxy_errors import ProxyErrors
-from cluster.serving.jobs.entry import JobEntry
 from cluster.serving.jobs.peers import Peers
 from cluster.serving.names import INGRESS
+from cluster.serving.runtime.job_entry import JobEntry
 
 KEEP_ALIVE_S = 75
 FORWARDED = ("type", "http_version", "method", "scheme", "path", "raw_path", "query_string")

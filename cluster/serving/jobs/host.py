@@ -31,13 +31,13 @@ from cluster.serving.deployment.serve_config import get_block, iter_reward_apps
 from cluster.serving.deployment.startup import describe_service, start_private_ray, start_service
 from cluster.serving.deployment.terminal_log import log_to_file
 from cluster.serving.jobs.applications import add_applications, make_private
-from cluster.serving.jobs.entry import RUN_VARIABLE, JobEntry, get_jobs_dir, register_job
 from cluster.serving.jobs.gateway import Gateway, listen
 from cluster.serving.jobs.keeper import admitted
 from cluster.serving.jobs.processes import Command
-from cluster.serving.jobs.workplace import store_workplace
 from cluster.serving.names import APP, APP_VARIABLE, DEPLOYMENTS, KEY_VARIABLE, URL_VARIABLE
 from cluster.serving.runtime import ray_patches, ray_session
+from cluster.serving.runtime.job_entry import RUN_VARIABLE, JobEntry, get_jobs_dir, register_job
+from cluster.serving.runtime.job_workplace import store_workplace
 from cluster.serving.runtime.registry import make_private_dir
 from cluster.serving.runtime.versions import check_packages
 

@@ -21,19 +21,19 @@ from ray.exceptions import RayActorError, RayError
 from cluster.errors import NotReady
 from cluster.serving.client.named_actors import find_actor
 from cluster.serving.deployment.drain import flush_recordings
-from cluster.serving.jobs.entry import JobEntry
 from cluster.serving.names import JOB_PREFIX, NAMESPACE
 from cluster.serving.replica.gpu_claim import remove_locks
 from cluster.serving.runtime import ray_patches, ray_private
+from cluster.serving.runtime.job_entry import JobEntry
 from cluster.serving.runtime.placement import place_deployment
 from cluster.serving.runtime.ray_jobs import get_current_job_id, list_finished_jobs
 from cluster.serving.runtime.ray_session import get_first_line, guard_serve_call
+from cluster.serving.runtime.serve_of_jobs import LEAVE_TIMEOUT_S, OWN_SERVE_KEY, is_serve_of_jobs
 
 logger = logging.getLogger(__name__)
 
 KEEPER = "job:keeper"
-OWN_SERVE_KEY = "serve-of-jobs"
-POLL_INTERVAL_S, FIRST_JOB_TIMEOUT_S, LEAVE_TIMEOUT_S = 1.0, 10.0, 30.0
+POLL_INTERVAL_S, FIRST_JOB_TIMEOUT_S = 1.0, 10.0
 MAX_DEATHS = 5
 
 
@@ -108,25 +108,6 @@ def _stop_own_serve() -> None:
         serve.shutdown()  # type: ignore[no-untyped-call]
     if not is_serve_of_jobs():
         ray_private.delete_gcs_value(OWN_SERVE_KEY)
-
-
-def is_serve_of_jobs() -> bool:
-    """Return whether the running Serve was started for a job, and so has no HTTP proxy."""
-    own = ray_private.get_gcs_value(OWN_SERVE_KEY)
-    return own is not None and own.decode() == ray_private.find_serve_controller_id()
-
-
-def wait_for_serve_of_jobs() -> None:
-    """Give a job that has just ended time to stop its Serve, or raise NotReady."""
-    end = time.monotonic() + LEAVE_TIMEOUT_S
-    while is_serve_of_jobs():
-        if time.monotonic() > end:
-            raise NotReady(
-                "`reward-cluster run` has started Serve on this Ray cluster without an HTTP port, "
-                "and Serve cannot add one. Deploy before the first job or after the last, or pass "
-                "--address local"
-            )
-        time.sleep(POLL_INTERVAL_S)
 
 
 @contextmanager

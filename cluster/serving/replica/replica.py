@@ -23,7 +23,6 @@ from cluster.config import EngineConfig
 from cluster.errors import DeviceLost, EncoderChanged, InvalidInput, RewardError, TooLong
 from cluster.serving.control.published_weights import Base, Shapes
 from cluster.serving.control.sleeping import ReplicaSyncState
-from cluster.serving.jobs.workplace import enter_workplace
 from cluster.serving.protocol import BatchResult, Loading, ServedModel, from_bytes, to_bytes
 from cluster.serving.replica.backends import Backend, BackendFactory
 from cluster.serving.replica.coordinator import LoadTicket, ReplicaCoordinator
@@ -33,6 +32,7 @@ from cluster.serving.replica.lock import DeviceWorker
 from cluster.serving.replica.shared_gpus import SelectedGpus, SharedGpus
 from cluster.serving.replica.weights import WeightManager, WeightState
 from cluster.serving.runtime.cached_call import CachedCall
+from cluster.serving.runtime.job_workplace import enter_workplace
 from cluster.serving.runtime.probes import find_full_disks
 from cluster.serving.runtime.ray_patches import use_single_event_loop
 from cluster.serving.runtime.release import record_release

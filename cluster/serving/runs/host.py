@@ -12,7 +12,6 @@ from ray import serve
 
 from cluster import __version__
 from cluster.config import RecordingConfig
-from cluster.serving.jobs.workplace import enter_workplace
 from cluster.serving.names import BATCHER
 from cluster.serving.protocol import from_bytes
 from cluster.serving.runs import moments
@@ -24,6 +23,7 @@ from cluster.serving.runs.persistence import Store
 from cluster.serving.runs.summary import RunsReport
 from cluster.serving.runs.views import get_current_health, list_recent_steps
 from cluster.serving.runtime.app_record import AppRecord
+from cluster.serving.runtime.job_workplace import enter_workplace
 from cluster.serving.runtime.release import record_release
 
 

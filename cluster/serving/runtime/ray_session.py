@@ -28,9 +28,9 @@ import ray
 from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
 
 from cluster.errors import ConfigError, NotReady
-from cluster.serving.jobs.entry import JobEntry, get_own_job, list_local_jobs, resolve_app
 from cluster.serving.names import APP
 from cluster.serving.runtime import ray_patches, ray_private
+from cluster.serving.runtime.job_entry import JobEntry, get_own_job, list_local_jobs, resolve_app
 from cluster.serving.runtime.registry import (
     get_registry_dir,
     get_short_temp_dir,
