@@ -309,23 +309,13 @@ def table_line(cells: Sequence[str]) -> str:
     return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
 
 
-def merge_rows(rows: list[str]) -> list[str]:
-    """Merge the rows that differ only in the model, so that the exceptions stand out."""
-    names: dict[str, list[str]] = {}
-    for line in rows:
-        name, _, result = line.removeprefix("| ").partition(" | ")
-        names.setdefault(result, []).append(name)
-    return [f"| {', '.join(group)} | {result}" for result, group in names.items()]
-
-
 def table(title: str, group: dict[str, Variant]) -> str:
     """Measure a group of variants and return its section of the page."""
     lines = [f"### {title}", "", table_line(TITLES), table_line(["---"] * len(TITLES))]
-    rows = []
     for name in group:
         print(name, file=sys.stderr)
-        rows.append(row(name))
-    return "\n".join([*lines, *merge_rows(rows), ""])
+        lines.append(row(name))
+    return "\n".join([*lines, ""])
 
 
 def matrix() -> str:
