@@ -65,7 +65,8 @@ def test_a_redeploy_keeps_keys_recording_and_weights_unless_it_replaces_them(
     monkeypatch.setenv("REWARD_CLUSTER_KEYS", "first,second")
     output = run_serve(tiny, f"--recording.folder={tmp_path}/samples", "--recording.max-mib=5000")
     first_version = ray_private.get_deployment_target(APP, "Replica").version
-    assert f"{APP} RUNNING\nServing on http://{HOST}:{http_port}, 2 keys" in output
+    assert f"{APP} RUNNING\n{APP}: 1 replica on cpu" in output
+    assert f"\nServing on http://{HOST}:{http_port}, 2 keys" in output
     assert "WARNING: No admin key is configured" in output
     until(lambda: statuses("first", "third") == [200, 401])
     broken = shutil.copytree(smallest_checkpoint, tmp_path / "broken")
