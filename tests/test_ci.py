@@ -95,6 +95,13 @@ def test_every_test_runs_in_one_stage(run_ci, tmp_path):
     assert len(passed) == len(set(passed)) == len(files) * len(kinds)
 
 
+@pytest.mark.slow
+def test_the_log_ends_with_the_failures(run_ci, tmp_path):
+    (tmp_path / "ops/test-oldest").write_text("echo FAILED tests/a.py::test_b; seq 500; exit 1")
+    end = run_ci(["oldest", "avx2"]).stdout.rpartition("[avx2]")[2]
+    assert "\n500\nFAILED tests/a.py::test_b\n" in end
+
+
 def test_an_unknown_stage_is_rejected(run_ci):
     process = run_ci(["lint", "test"])
     assert (process.returncode, process.stdout) == (2, "")
