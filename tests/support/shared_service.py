@@ -57,6 +57,7 @@ def ray_cluster(http_port):
     from ray.cluster_utils import Cluster
 
     from cluster.serving.http.proxy_errors import enable_proxy_errors
+    from cluster.serving.runtime.ray_patches import reserve_agent_ports
     from cluster.serving.runtime.ray_session import leave
 
     enable_proxy_errors()
@@ -70,13 +71,12 @@ def ray_cluster(http_port):
     }
     with pytest.MonkeyPatch.context() as patch:  # its processes import functions of `support`
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
-        try:
-            cluster = Cluster(initialize_head=True, head_node_args=head)
-        except Exception:  # Ray's startup timeout of 30 s can expire on an overloaded machine.
+        with reserve_agent_ports():
             cluster = Cluster(initialize_head=True, head_node_args=head)
     ray.init(address=cluster.address, log_to_driver=False, logging_level=logging.ERROR)
     serve.start(proxy_location="HeadOnly", http_options={"host": "127.0.0.1", "port": http_port})
-    yield cluster
+    with reserve_agent_ports():  # for the nodes that tests add
+        yield cluster
     leave()
     cluster.shutdown()
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import socket
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
@@ -35,6 +37,12 @@ LOOPBACK_HOST = "LOCALHOST"
 """The host in the address of a Ray cluster that listens on loopback only. A process that joins Ray
 replaces `127.0.0.1` and `localhost` with the machine's network address, where such a cluster does
 not listen. Ray leaves this spelling unchanged, and host names are case-insensitive."""
+AGENT_PORTS = (
+    "metrics_agent_port",
+    "metrics_export_port",
+    "dashboard_agent_listen_port",
+    "runtime_env_agent_port",
+)
 
 
 @contextmanager
@@ -111,6 +119,46 @@ def patch_local_head(loopback: bool) -> Iterator[None]:
         yield
     if not (is_applied or was_running) and ray.is_initialized():
         raise _make_patch_error(purpose, "Node.start_api_server was not called")
+
+
+@contextmanager
+def reserve_agent_ports() -> Iterator[None]:
+    """Give the agents of each node that starts in this block their ports in advance.
+
+    Otherwise the raylet aborts unless they report their ports within a fixed 15 s, which imports
+    can exceed on a busy machine or a network file system (ray-project/ray#65983).
+    """
+    purpose = "start a node without waiting for its agents"
+
+    def reserve_and_start(node: Any, *args: Any, **options: Any) -> Any:
+        with optional_patch(purpose):
+            from ray import _raylet
+
+            for name in AGENT_PORTS:
+                if not getattr(node._ray_params, name):
+                    # The agent can bind a port that is held like this, but Linux hands it to no
+                    # program that asks for a free one.
+                    holder = socket.socket()
+                    weakref.finalize(node, holder.close)
+                    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                    holder.bind(("", 0))
+                    setattr(node._ray_params, name, holder.getsockname()[1])
+            untyped: Any = _raylet
+            untyped.persist_port(  # The raylet reads this port only from the agent's file.
+                node.get_session_dir_path(),
+                node.node_id,
+                untyped.DASHBOARD_AGENT_LISTEN_PORT_NAME,
+                node._ray_params.dashboard_agent_listen_port,
+            )
+        return start_raylet(node, *args, **options)
+
+    with ExitStack() as stack:
+        with optional_patch(purpose):
+            from ray._private.node import Node
+
+            start_raylet = Node.start_raylet
+            stack.enter_context(patch.object(Node, "start_raylet", reserve_and_start))
+        yield
 
 
 def is_loopback_address(address: str) -> bool:

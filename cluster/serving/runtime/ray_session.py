@@ -43,6 +43,8 @@ CLUSTER_TIMEOUT_S = 5.0
 """Timeout for a response from a Ray cluster, in seconds."""
 CONTROLLER_TIMEOUT_S = 30.0
 """Timeout for Serve's controller, which may be starting on a busy machine, in seconds."""
+AGENT_TIMEOUT_S = 300
+"""How long a new cluster's first `runtime_env` may wait for Ray's agent to start, in seconds."""
 START_SERVICE_HINT = (
     "start a service with `reward-cluster serve`, or set RAY_ADDRESS to the cluster that runs one"
 )
@@ -167,12 +169,13 @@ def start(*, allow_remote: bool = False, **options: Any) -> Path:
         ConfigError: This Ray version cannot be kept private to this machine.
     """
     os.environ.setdefault("RAY_worker_niceness", "0")
+    os.environ.setdefault("RAY_agent_register_timeout_ms", str(AGENT_TIMEOUT_S * 1000))
     if "RAY_AUTH_MODE" not in os.environ:
         ray_patches.set_auth_mode("token")
     _fit_to_batch_job()
     temp_dir = os.environ.get("RAY_TMPDIR", os.environ.get("TMPDIR", "/tmp"))
     try:
-        with ray_patches.patch_local_head(loopback=not allow_remote):
+        with ray_patches.patch_local_head(not allow_remote), ray_patches.reserve_agent_ports():
             context = _init_with_retry(address="local", include_dashboard=False, **options)
     except Exception as error:  # Ray's startup errors have no common base class
         ray.shutdown()

@@ -9,6 +9,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 from ray._private import auto_init_hook
+from support.serve_command import own_environment, python
 
 from cluster.errors import NotReady
 from cluster.serving.runtime.ray_patches import disable_auto_init
@@ -96,6 +97,34 @@ def test_ray_is_started_again_after_a_startup_timeout(monkeypatch):
     with patch("ray.init", side_effect=attempts) as init:
         assert start(num_cpus=1) == Path("s", "logs")
     assert init.call_count == 2
+
+
+HELD_AGENTS = """
+import pathlib, sys, time
+if any(word.endswith(("/agent.py", "/agent/main.py")) for word in sys.orig_argv):
+    while not pathlib.Path.home().joinpath("started").exists():
+        time.sleep(0.1)
+"""
+START_BEFORE_AGENTS = """
+import os, pathlib, httpx, ray
+from support.serving import until
+from cluster.serving.runtime.ray_session import start
+start(num_cpus=1)
+pathlib.Path.home().joinpath("started").touch()
+task = ray.remote(runtime_env={"env_vars": {"A": "set by an agent"}})(lambda: os.environ["A"])
+print(ray.get(task.remote()))
+client = httpx.Client(transport=httpx.HTTPTransport(retries=10), trust_env=False, timeout=120)
+url = f"http://127.0.0.1:{ray.nodes()[0]['MetricsExportPort']}"
+until(lambda: "ray_object_store_memory" in client.get(url).text)
+"""
+
+
+@pytest.mark.ray
+def test_ray_starts_however_slow_its_agents_are(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(HELD_AGENTS)
+    paths = {"PYTHONPATH": f"{tmp_path}{os.pathsep}{Path(__file__).parents[2]}"}
+    env = own_environment(tmp_path) | paths | {"RAY_raylet_start_wait_time_s": "30"}
+    assert "set by an agent" in python("-c", START_BEFORE_AGENTS, env=env)
 
 
 def test_a_late_call_to_ray_can_be_kept_from_starting_a_cluster(monkeypatch):
