@@ -126,16 +126,19 @@ def reserve_agent_ports() -> Iterator[None]:
     """Give the agents of each node that starts in this block their ports in advance.
 
     Otherwise the raylet aborts unless they report their ports within a fixed 15 s, which imports
-    can exceed on a busy machine or a network file system (ray-project/ray#65983).
+    can exceed on a busy machine or a network file system (ray-project/ray#65983). A process that
+    starts over 30 s before the agents exports no metrics.
     """
     purpose = "start a node without waiting for its agents"
 
     def reserve_and_start(node: Any, *args: Any, **options: Any) -> Any:
         with optional_patch(purpose):
             from ray import _raylet
+            from ray._private.ray_constants import DEFAULT_DASHBOARD_AGENT_LISTEN_PORT
 
+            unset = (None, 0, DEFAULT_DASHBOARD_AGENT_LISTEN_PORT)  # The trainer's Ray needs that.
             for name in AGENT_PORTS:
-                if not getattr(node._ray_params, name):
+                if getattr(node._ray_params, name) in unset:
                     # The agent can bind a port that is held like this, but Linux hands it to no
                     # program that asks for a free one.
                     holder = socket.socket()

@@ -43,8 +43,8 @@ CLUSTER_TIMEOUT_S = 5.0
 """Timeout for a response from a Ray cluster, in seconds."""
 CONTROLLER_TIMEOUT_S = 30.0
 """Timeout for Serve's controller, which may be starting on a busy machine, in seconds."""
-AGENT_TIMEOUT_S = 300
-"""How long a new cluster's first `runtime_env` may wait for Ray's agent to start, in seconds."""
+IMPORT_TIMEOUT_S = 300
+"""How long the agents and workers of a new cluster may take to start, in seconds."""
 START_SERVICE_HINT = (
     "start a service with `reward-cluster serve`, or set RAY_ADDRESS to the cluster that runs one"
 )
@@ -136,10 +136,12 @@ def use_token_file(path: str) -> None:
 
 
 def _fit_to_batch_job() -> None:
-    """Prepare a new cluster for a long TMPDIR, a read-only HOME and only some of the cores."""
+    """Prepare a new cluster for a long TMPDIR, a read-only HOME, few cores and slow imports."""
+    os.environ.setdefault("RAY_agent_register_timeout_ms", str(IMPORT_TIMEOUT_S * 1000))
+    os.environ.setdefault("RAY_worker_register_timeout_seconds", str(IMPORT_TIMEOUT_S))
     if len(os.fsencode(os.environ.get("TMPDIR", ""))) > MAX_TEMP_DIR_BYTES:
         os.environ.setdefault("RAY_TMPDIR", str(get_short_temp_dir()))
-    # Ray would start a worker for each core of the machine, and wait forever if one takes a minute.
+    # Ray would start a worker for each core of the machine, and wait forever if one times out.
     for name in ("RAY_enable_worker_prestart", "RAY_prestart_worker_first_driver"):
         os.environ.setdefault(name, "0")
     if os.environ.get("RAY_AUTH_MODE") == "token" and ray_private.find_auth_token() is None:
@@ -169,7 +171,6 @@ def start(*, allow_remote: bool = False, **options: Any) -> Path:
         ConfigError: This Ray version cannot be kept private to this machine.
     """
     os.environ.setdefault("RAY_worker_niceness", "0")
-    os.environ.setdefault("RAY_agent_register_timeout_ms", str(AGENT_TIMEOUT_S * 1000))
     if "RAY_AUTH_MODE" not in os.environ:
         ray_patches.set_auth_mode("token")
     _fit_to_batch_job()

@@ -107,23 +107,23 @@ if any(word.endswith(("/agent.py", "/agent/main.py")) for word in sys.orig_argv)
 """
 START_BEFORE_AGENTS = """
 import os, pathlib, httpx, ray
-from support.serving import until
 from cluster.serving.runtime.ray_session import start
 start(num_cpus=1)
 pathlib.Path.home().joinpath("started").touch()
 task = ray.remote(runtime_env={"env_vars": {"A": "set by an agent"}})(lambda: os.environ["A"])
 print(ray.get(task.remote()))
 client = httpx.Client(transport=httpx.HTTPTransport(retries=10), trust_env=False, timeout=120)
-url = f"http://127.0.0.1:{ray.nodes()[0]['MetricsExportPort']}"
-until(lambda: "ray_object_store_memory" in client.get(url).text)
+[node] = ray.nodes()
+client.get(f"http://127.0.0.1:{node['MetricsExportPort']}").raise_for_status()
+assert node["DashboardAgentListenPort"] != 52365, "`ray job submit` needs it for the trainer's Ray"
 """
 
 
 @pytest.mark.ray
 def test_ray_starts_however_slow_its_agents_are(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(HELD_AGENTS)
-    paths = {"PYTHONPATH": f"{tmp_path}{os.pathsep}{Path(__file__).parents[2]}"}
-    env = own_environment(tmp_path) | paths | {"RAY_raylet_start_wait_time_s": "30"}
+    env = own_environment(tmp_path) | {"PYTHONPATH": str(tmp_path)}
+    del env["RAY_raylet_start_wait_time_s"], env["RAY_agent_register_timeout_ms"]
     assert "set by an agent" in python("-c", START_BEFORE_AGENTS, env=env)
 
 
