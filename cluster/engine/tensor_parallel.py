@@ -54,6 +54,7 @@ from cluster.engine.self_checks import (
     measure_relative_error,
 )
 from cluster.engine.sharding import plan_shards, shard_module
+from cluster.engine.torch_private import require_private
 from cluster.engine.weight_storage import copy_mapped_weights
 from cluster.errors import ConfigError, DeviceLost, ModelRefused, RewardError
 
@@ -266,6 +267,8 @@ def _load_unsharded(config: EngineConfig) -> Any:
 def _join_group(settings: RankSettings, module: Any) -> tuple[Any, PackedRewardModel]:
     """Join the process group, and return the group and this rank's shard of `module`."""
     device, n_ranks = settings.device, settings.config.tensor_parallel
+    purpose = "use tensor_parallel"
+    require_private("distributed.ProcessGroupGloo._allgather_base", purpose)
     store = distributed.FileStore(str(Path(settings.folder) / "store"), n_ranks)
     if device.type == "cuda":
         torch.cuda.set_device(device)
@@ -273,7 +276,7 @@ def _join_group(settings: RankSettings, module: Any) -> tuple[Any, PackedRewardM
         options._timeout = COLLECTIVE_TIMEOUT
         group = distributed.ProcessGroupNCCL(store, settings.rank, n_ranks, options)
     else:
-        options = distributed.ProcessGroupGloo._Options()
+        options = require_private("distributed.ProcessGroupGloo._Options", purpose)()
         options._timeout = COLLECTIVE_TIMEOUT
         options._devices = [distributed.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
         group = distributed.ProcessGroupGloo(store, settings.rank, n_ranks, options)

@@ -23,7 +23,7 @@ from transformers import AttentionInterface
 
 from cluster.engine.attention import IMPLEMENTATION, AttentionFn, LayerAttention
 from cluster.engine.kernels.gpu import find_missing_requirement
-from cluster.engine.torch_private import require_private
+from cluster.engine.torch_private import has_cpp_compiler, require_private
 
 Launch = Callable[[], None]
 HiddenFn = Callable[[Tensor, Tensor, AttentionFn], Tensor]
@@ -156,16 +156,7 @@ class CudaRecorder:
 
 def has_compiler(device: torch.device) -> bool:
     """Return whether `torch.compile` has a compiler: C++ for a CPU, or Triton and C for a GPU."""
-    from torch._inductor.cpp_builder import get_cpp_compiler
-    from torch._inductor.exc import InvalidCxxCompiler
-
-    if device.type != "cpu":
-        return find_missing_requirement() is None
-    try:
-        get_cpp_compiler()
-    except InvalidCxxCompiler:
-        return False
-    return True
+    return has_cpp_compiler() if device.type == "cpu" else find_missing_requirement() is None
 
 
 def compile_layers(module: Any, backend: Any = "inductor") -> None:

@@ -45,7 +45,8 @@ class Worker:
         gc.collect()
         if device != "cpu":
             # cuBLAS's small workspace would keep a whole block of the freed weights reserved.
-            torch._C._cuda_clearCublasWorkspaces()
+            if hasattr(torch._C, "_cuda_clearCublasWorkspaces"):
+                torch._C._cuda_clearCublasWorkspaces()
             torch.cuda.empty_cache()
         return [float(state @ torch.tensor(head)) for state in states]
 
