@@ -1,6 +1,6 @@
 """GRPO with TRL's unmodified trainer, which calls the reward service once per step.
 
-Install the `train` extra, start `reward-cluster serve --local`, and pass a model folder or Hub id.
+It needs the `train` extra. Usage: reward-cluster run tiny -- python trl_grpo.py POLICY
 """
 
 import sys

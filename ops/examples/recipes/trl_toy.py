@@ -1,6 +1,6 @@
 """Toy runs of the TRL recipes on a CPU, each compared with a control that gets random rewards.
 
-Usage, while `reward-cluster serve --local` runs: python trl_toy.py FOLDER [SEED ...]
+Usage: reward-cluster run tiny -- python trl_toy.py FOLDER [SEED ...]
 
 TRL's scripts train with the recipe files and the flags in TOY. The tiny policy (`start`), the
 prompts and the adapters are written to FOLDER. The table shows mean rewards on held-out prompts.

@@ -1,6 +1,6 @@
 """Trains SmolLM2-135M-Instruct with TRL's GRPO against the service of rewards.yaml, on a CPU.
 
-Usage: REWARD_CLUSTER_JOB=grpo python train.py [STEPS]
+Usage: REWARD_CLUSTER_JOB=grpo reward-cluster run rewards.yaml -- python train.py [STEPS]
 """
 
 import sys
