@@ -1,6 +1,6 @@
 """Asyncio trainer: scores groups concurrently, then streams individual results.
 
-Start a service first (`reward-cluster serve --local`), then run this file.
+Usage: reward-cluster run tiny -- python async_trainer.py
 """
 
 import asyncio

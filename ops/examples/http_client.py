@@ -1,8 +1,7 @@
 """Rewards over HTTP, without Ray: `python http_client.py [URL]`.
 
-Start a service first (`reward-cluster serve --local`). If it requires a key, put the key into the
-environment variable REWARD_API_KEY. For other languages, a running service documents its requests
-at `/openapi.json`.
+Put `reward-cluster run tiny --` before the command, or give a shared service's URL, with its key in
+REWARD_API_KEY. For other languages, a running service documents its requests at `/openapi.json`.
 """
 
 import os
@@ -10,7 +9,7 @@ import sys
 
 from cluster import Conversation, HttpClient, Score, rewards_of
 
-URL = sys.argv[1] if len(sys.argv) > 1 else "http://127.0.0.1:8000"
+URL = sys.argv[1] if sys.argv[1:] else os.environ.get("REWARD_CLUSTER_URL", "http://127.0.0.1:8000")
 CHATS: list[Conversation] = [
     ("What is 7 + 5?", "7 + 5 = 12"),
     ("What is 7 + 5?", "Bananas."),

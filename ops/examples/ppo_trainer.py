@@ -1,6 +1,6 @@
 """PPO-style trainer: rewards are futures that arrive while the policy generates.
 
-Start a service first (`reward-cluster serve --local`), then run this file.
+Usage: reward-cluster run tiny -- python ppo_trainer.py
 """
 
 from statistics import mean

@@ -1,5 +1,5 @@
 # A composite reward that length can exploit, with recording. From this folder:
-#   reward-cluster run rewards.yaml --recording.folder samples -- python train.py
+#   REWARD_CLUSTER_JOB=grpo reward-cluster run rewards.yaml --recording.folder samples -- python train.py
 http_options: {host: 127.0.0.1, port: 8000}
 applications:
   - name: reward

@@ -1,6 +1,6 @@
 """Trains SmolLM2-135M-Instruct with TRL's GRPO against the service of rewards.yaml, on a CPU.
 
-Usage: REWARD_CLUSTER_JOB=grpo reward-cluster run rewards.yaml -- python train.py [STEPS]
+That file has the command. An argument sets the number of steps.
 """
 
 import sys
