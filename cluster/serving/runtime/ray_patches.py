@@ -43,6 +43,8 @@ AGENT_PORTS = (
     "dashboard_agent_listen_port",
     "runtime_env_agent_port",
 )
+FIXED_PORTS = (44217, 44227, 52365)
+"""Default ports of Ray's autoscaler, dashboard and agent, which Linux also offers as free ones."""
 
 
 @contextmanager
@@ -139,13 +141,7 @@ def reserve_agent_ports() -> Iterator[None]:
             unset = (None, 0, DEFAULT_DASHBOARD_AGENT_LISTEN_PORT)  # The trainer's Ray needs that.
             for name in AGENT_PORTS:
                 if getattr(node._ray_params, name) in unset:
-                    # The agent can bind a port that is held like this, but Linux hands it to no
-                    # program that asks for a free one.
-                    holder = socket.socket()
-                    weakref.finalize(node, holder.close)
-                    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                    holder.bind(("", 0))
-                    setattr(node._ray_params, name, holder.getsockname()[1])
+                    setattr(node._ray_params, name, _reserve_port(node))
             untyped: Any = _raylet
             untyped.persist_port(  # The raylet reads this port only from the agent's file.
                 node.get_session_dir_path(),
@@ -162,6 +158,17 @@ def reserve_agent_ports() -> Iterator[None]:
             start_raylet = Node.start_raylet
             stack.enter_context(patch.object(Node, "start_raylet", reserve_and_start))
         yield
+
+
+def _reserve_port(owner: object) -> int:
+    """Return a port that a server can bind, but that Linux hands to nobody while `owner` lives."""
+    while True:
+        holder = socket.socket()
+        weakref.finalize(owner, holder.close)
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("", 0))
+        if (port := int(holder.getsockname()[1])) not in FIXED_PORTS:
+            return port
 
 
 def is_loopback_address(address: str) -> bool:
