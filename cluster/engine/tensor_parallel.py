@@ -268,7 +268,7 @@ def _join_group(settings: RankSettings, module: Any) -> tuple[Any, PackedRewardM
     """Join the process group, and return the group and this rank's shard of `module`."""
     device, n_ranks = settings.device, settings.config.tensor_parallel
     purpose = "use tensor_parallel"
-    require_private("distributed.ProcessGroupGloo._allgather_base", purpose)
+    require_private("_C._distributed_c10d.Backend._allgather_base", purpose)
     store = distributed.FileStore(str(Path(settings.folder) / "store"), n_ranks)
     if device.type == "cuda":
         torch.cuda.set_device(device)
