@@ -43,7 +43,8 @@ AGENT_PORTS = (
     "dashboard_agent_listen_port",
     "runtime_env_agent_port",
 )
-FIXED_PORTS = (44217, 44227, 52365)
+AGENT_HTTP_PORT = 52365
+FIXED_PORTS = (44217, 44227, AGENT_HTTP_PORT)
 """Default ports of Ray's autoscaler, dashboard and agent, which Linux also offers as free ones."""
 
 
@@ -136,9 +137,8 @@ def reserve_agent_ports() -> Iterator[None]:
     def reserve_and_start(node: Any, *args: Any, **options: Any) -> Any:
         with optional_patch(purpose):
             from ray import _raylet
-            from ray._private.ray_constants import DEFAULT_DASHBOARD_AGENT_LISTEN_PORT
 
-            unset = (None, 0, DEFAULT_DASHBOARD_AGENT_LISTEN_PORT)  # The trainer's Ray needs that.
+            unset = (None, 0, AGENT_HTTP_PORT)  # The default is left to the trainer's Ray.
             for name in AGENT_PORTS:
                 if getattr(node._ray_params, name) in unset:
                     setattr(node._ray_params, name, _reserve_port(node))

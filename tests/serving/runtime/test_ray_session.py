@@ -106,7 +106,8 @@ if any(word.endswith(("/agent.py", "/agent/main.py")) for word in sys.orig_argv)
         time.sleep(0.1)
 """
 START_BEFORE_AGENTS = """
-import os, pathlib, httpx, ray
+import os, pathlib, time, httpx, ray
+from ray.util.metrics import Gauge
 from cluster.serving.runtime.ray_session import start
 start(num_cpus=1)
 pathlib.Path.home().joinpath("started").touch()
@@ -114,7 +115,14 @@ task = ray.remote(runtime_env={"env_vars": {"A": "set by an agent"}})(lambda: os
 print(ray.get(task.remote()))
 client = httpx.Client(transport=httpx.HTTPTransport(retries=10), trust_env=False, timeout=120)
 [node] = ray.nodes()
-client.get(f"http://127.0.0.1:{node['MetricsExportPort']}").raise_for_status()
+client.get(url := f"http://127.0.0.1:{node['MetricsExportPort']}").raise_for_status()
+@ray.remote(runtime_env={"env_vars": {"A": "a process that starts after the agents"}})
+def report():
+    gauge = Gauge("late_worker")
+    while "ray_late_worker" not in httpx.get(url, trust_env=False, timeout=120).text:
+        gauge.set(1)
+        time.sleep(0.5)
+ray.get(report.remote(), timeout=300)
 assert node["DashboardAgentListenPort"] != 52365, "`ray job submit` needs it for the trainer's Ray"
 """
 
