@@ -8,11 +8,14 @@ from pathlib import Path
 from unittest.mock import Mock, patch
 
 import pytest
-from ray._private import auto_init_hook
+from ray._private import auto_init_hook, ray_constants
+from ray._private.node import Node
+from ray.autoscaler._private.constants import AUTOSCALER_METRIC_PORT
+from ray.dashboard.consts import DASHBOARD_METRIC_PORT
 from support.serve_command import own_environment, python
 
 from cluster.errors import NotReady
-from cluster.serving.runtime.ray_patches import disable_auto_init
+from cluster.serving.runtime.ray_patches import AGENT_PORTS, disable_auto_init, reserve_agent_ports
 from cluster.serving.runtime.ray_session import find_address, join, require_app, start
 from cluster.serving.runtime.registry import get_registry_dir, list_services, register_service
 
@@ -133,6 +136,22 @@ def test_ray_starts_however_slow_its_agents_are(tmp_path):
     env = own_environment(tmp_path) | {"PYTHONPATH": str(tmp_path)}
     del env["RAY_raylet_start_wait_time_s"], env["RAY_agent_register_timeout_ms"]
     assert "set by an agent" in python("-c", START_BEFORE_AGENTS, env=env)
+
+
+def test_no_agent_gets_a_port_that_ray_binds_by_default(tmp_path):
+    agent_port = ray_constants.DEFAULT_DASHBOARD_AGENT_LISTEN_PORT
+    free = [40001, 40002, 40003, 40004]
+    offered = [AUTOSCALER_METRIC_PORT, DASHBOARD_METRIC_PORT, agent_port, *free]
+    node = Mock(node_id="a" * 56, _ray_params=Mock(**dict.fromkeys(AGENT_PORTS)))
+    node.get_session_dir_path.return_value = str(tmp_path)
+    with (
+        patch("cluster.serving.runtime.ray_patches.socket") as sockets,
+        patch.object(Node, "start_raylet"),
+        reserve_agent_ports(),
+    ):
+        sockets.socket().getsockname.side_effect = [("", port) for port in offered]
+        Node.start_raylet(node)
+    assert [getattr(node._ray_params, name) for name in AGENT_PORTS] == free
 
 
 def test_a_late_call_to_ray_can_be_kept_from_starting_a_cluster(monkeypatch):
