@@ -100,6 +100,14 @@ class Service:
             if job["unit"] == "step"
         }
 
+    def read_recording(self):
+        """Return the files of the finished steps. That of a run's last step is still rewritten."""
+        return {
+            file: file.read_bytes()
+            for folder in self.recording.glob("*/")
+            for file in sorted(folder.glob("step-*.jsonl"))[:-1]
+        }
+
     def list_versions(self, client_site):
         """Return the version in `status` over Ray, over HTTP, and with only the client."""
         status = "status", "--once", "--interval=0.1"
@@ -157,7 +165,7 @@ def test_deploying_again_runs_the_new_release_and_loses_nothing(service, tmp_pat
     log = tmp_path / "trainer.log"
     with started([service.url, KEY], env, log, says="CALL", program=TRAINER) as trainer:
         wait_for_calls(trainer, 16)
-        until(lambda: list(service.recording.rglob("step-*.jsonl")))
+        until(service.read_recording)
         assert service.list_versions(tmp_path / "client") == [OLD] * 3
         old_pids = service.list_pids()
         assert len(old_pids) == 6
@@ -172,7 +180,7 @@ def test_deploying_again_runs_the_new_release_and_loses_nothing(service, tmp_pat
 
         install(tmp_path / "other", NEW)
         history = service.count_samples()
-        recorded = {file: file.read_bytes() for file in service.recording.rglob("step-*.jsonl")}
+        recorded = service.read_recording()
         output = service.deploy()
         assert f"to replace {OLD} with the installed {NEW}" in output
         assert "this command is" not in output
@@ -200,5 +208,4 @@ def test_deploying_again_runs_the_new_release_and_loses_nothing(service, tmp_pat
     print("calls:", Counter(route for route, _ in calls), "steps:", Counter(samples.values()))
     assert len({key[:2] for key in history}) == 2
     assert history.items() < samples.items()
-    assert all(file.read_bytes().startswith(content) for file, content in recorded.items())
-    assert set(service.recording.rglob("step-*.jsonl")) > recorded.keys()
+    assert recorded.items() < service.read_recording().items()
