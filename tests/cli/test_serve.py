@@ -171,6 +171,20 @@ def test_shutdown_waits_for_an_unresponsive_batcher_and_names_it(service):
     assert "still in flight: no response from Batcher" in service.log
 
 
+def test_a_second_terminal_learns_where_an_error_is_and_how_to_stop(lone_env, tmp_path):
+    flags = [f"--port={free_port()}", "--engine.device=cpu"]
+    again = [*flags, "--address=auto", "--non-blocking"]
+    with started(["serve", "tiny", *flags], lone_env, tmp_path / "log") as service:
+        output = run(["serve", "tiny", *again], lone_env).stdout
+        pid = int(re.search(r"stop it with .*`kill (\d+)`", output)[1])
+        assert run(["serve", "no/such-model", *again], lone_env).returncode != 0
+        service.wait_for("its traceback are in")
+        path = re.search(r"Cannot load .*\n.* traceback are in (\S+)", service.log)[1]
+        assert "no/such-model" in Path(path).read_text().partition("Traceback")[2]
+        psutil.Process(pid).terminate()
+        assert service.wait(TEST_TIMEOUT_S) == 0
+
+
 def test_a_failure_to_start_ray_is_reported_in_one_line(env, tmp_path):
     (file := tmp_path / "file").touch()
     output = run_for_error(

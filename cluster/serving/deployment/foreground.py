@@ -55,7 +55,7 @@ from cluster.serving.http.proxy_errors import enable_proxy_errors
 from cluster.serving.runtime import ray_session
 from cluster.serving.runtime.ray_patches import disable_auto_init
 from cluster.serving.runtime.ray_private import make_metrics_options
-from cluster.serving.runtime.registry import register_service
+from cluster.serving.runtime.registry import list_services, register_service
 from cluster.serving.runtime.serve_of_jobs import wait_for_serve_of_jobs
 from cluster.serving.runtime.versions import check_packages
 
@@ -133,8 +133,8 @@ def serve_until_signalled(
         for line in describe_service(schema):
             echo(line)
         ray_address = ray.get_runtime_context().gcs_address
-        endpoint, stop_hint = _describe_endpoint(schema), _describe_how_to_stop(schema, owns_ray)
-        echo(f"Serving {endpoint}, {access}, Ray at {ray_address}. {stop_hint}")
+        stop_hint = "Press Ctrl-C to stop." if owns_ray else _describe_how_to_stop(ray_address)
+        echo(f"Serving {_describe_endpoint(schema)}, {access}, Ray at {ray_address}. {stop_hint}")
         if not blocking:
             return
         if not owns_ray:
@@ -243,7 +243,8 @@ def _describe_endpoint(schema: ServeDeploySchema) -> str:
     return "through actor handles only, without HTTP" if url is None else f"on {url}"
 
 
-def _describe_how_to_stop(schema: ServeDeploySchema, owns_ray: bool) -> str:
-    if owns_ray:
-        return "Press Ctrl-C to stop."
-    return "The service keeps running after this command exits; stop it with `serve shutdown`."
+def _describe_how_to_stop(ray_address: str) -> str:
+    # `serve shutdown` needs Ray's dashboard, which a cluster that we have started lacks.
+    pid = next((each.pid for each in list_services() if each.address == ray_address), None)
+    how = f"Ctrl-C where it was started, or `kill {pid}`" if pid else "`serve shutdown`"
+    return f"The service keeps running after this command exits; stop it with {how}."

@@ -36,12 +36,18 @@ def log_to_file(
     path: Path, echo: Callable[[str], None], apps: Sequence[str] = ()
 ) -> Iterator[None]:
     """Write the output of Ray, or of `apps`, to `path`, and echo only progress and problems."""
+    was_shown = False
 
     def divert(line: str) -> bool:
+        nonlocal was_shown
         if not file.closed:
             print(line, file=file, flush=True)
-        if (shown := _SHOWN.match(line)) and not STARTUP_LINES.search(line):
+        shown = None if STARTUP_LINES.search(line) else _SHOWN.match(line)
+        if shown:
             echo(shown[1] or f"{shown[2]}: {shown[3]}")
+        elif was_shown and "Traceback (most recent call last)" in line:
+            echo(f"The error and its traceback are in {path}")
+        was_shown = bool(shown)
         return False
 
     with ExitStack() as stack:
