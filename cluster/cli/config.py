@@ -44,6 +44,8 @@ def config(name: str, example: bool) -> None:
       shared     an example service on a trainer's GPU
       vllm       an example service whose replicas run vLLM
       fsdp       example `accelerate launch` settings for 8 GPUs
+
+    The file for `serve` runs `tiny` on one CPU. For GPUs, start from `config serve --example`.
     """
     from cluster.config.loader import commented_yaml, packaged
 

@@ -1,11 +1,6 @@
 # A composite reward that length can exploit, with recording. From this folder:
 #   REWARD_CLUSTER_JOB=grpo reward-cluster run rewards.yaml --recording.folder samples -- python train.py
-http_options: {host: 127.0.0.1, port: 8000}
-applications:
-  - name: reward
-    import_path: cluster.serving.app:build
-    args:
-      engine: {model: tiny, device: cpu}
-      rewards:
-        quality: {model: true, weight: 0.05}
-        thorough: {call: "thorough:count_distinct_words", weight: 0.1}
+engine: {model: tiny, device: cpu}
+rewards:
+  quality: {model: true, weight: 0.05}
+  thorough: {call: "thorough:count_distinct_words", weight: 0.1}
