@@ -100,6 +100,9 @@ class Service:
             if job["unit"] == "step"
         }
 
+    def list_recorded_files(self):
+        return set(self.recording.rglob("step-*.jsonl"))
+
     def read_recording(self):
         """Return the files of the finished steps. That of a run's last step is still rewritten."""
         return {
@@ -180,13 +183,15 @@ def test_deploying_again_runs_the_new_release_and_loses_nothing(service, tmp_pat
 
         install(tmp_path / "other", NEW)
         history = service.count_samples()
-        recorded = service.read_recording()
+        recorded, files = service.read_recording(), service.list_recorded_files()
         output = service.deploy()
         assert f"to replace {OLD} with the installed {NEW}" in output
         assert "this command is" not in output
         assert re.search(f"helper modules of {OLD} .*HTTP proxy.* `serve shutdown`", output)
         wait_for_calls(trainer, 16)
         until(lambda: service.list_pids().isdisjoint(old_pids))
+        files |= service.list_recorded_files()
+        until(lambda: service.list_recorded_files() > files)
         assert service.list_versions(tmp_path / "client") == [NEW] * 3
         assert service.get("/openapi.json").json()["info"]["version"] == NEW
         assert service.get("/v1/status").json()["autoscaling"]["reason"] == NEW_POLICY_REASON
