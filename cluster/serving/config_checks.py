@@ -18,6 +18,7 @@ from cluster.config import ALL_GPUS, ClusterConfig, EngineConfig, ReplicaConfig,
 from cluster.data.transforms import check as check_transforms
 from cluster.errors import ConfigError
 from cluster.rewards.validation import find_reward_problems as reward_problems
+from cluster.serving.names import STOP_COMMAND
 
 LOOPBACK = frozenset({"127.0.0.1", "::1", "localhost"})
 _DEVICE = re.compile(r"auto|cpu|cuda(:\d+)?")
@@ -179,7 +180,7 @@ def find_regrouping_problem(old: ClusterConfig, new: ClusterConfig) -> str | Non
         cause = "has a replica on GPUs that the new config divides among several replicas"
     else:
         return None
-    return f"the running service {cause}; run `serve shutdown` first"
+    return f"the running service {cause}; first stop it with {STOP_COMMAND}"
 
 
 def _may_name_a_gpu_twice(ids: Collection[str]) -> bool:

@@ -19,6 +19,7 @@ INGRESS = "Ingress"
 REWARDS = "Rewards"
 """The deployment for rules, functions and judges. It exists only if some are configured."""
 DEPLOYMENTS = (REPLICA, BATCHER, INGRESS, REWARDS)
+STOP_COMMAND = "`serve shutdown` (or Ctrl-C, if `reward-cluster serve` started Ray)"
 DRAINING = "draining"
 """Key in the Ingress's `user_config` that makes it reject new requests."""
 NAMESPACE = "reward-cluster"

@@ -34,7 +34,7 @@ from cluster.serving.deployment.serve_config import APP_IMPORT_PATH, iter_reward
 from cluster.serving.deployment.start_failures import StartFailures
 from cluster.serving.deployment.upgrade import prepare_upgrade
 from cluster.serving.http.api_keys import KeyRing
-from cluster.serving.names import INGRESS, REPLICA
+from cluster.serving.names import INGRESS, REPLICA, STOP_COMMAND
 from cluster.serving.replica.loaded import apply_weights_config
 from cluster.serving.runtime import ray_private, ray_session
 from cluster.serving.runtime.placement import HEAD_RESOURCE, list_nodes
@@ -399,7 +399,7 @@ def check_http_options(schema: ServeDeploySchema) -> None:
         raise ConfigError(
             f"Serve already listens on {host}:{port} in this Ray cluster and would ignore "
             f"http_options {requested.host}:{requested.port}; set http_options to the address "
-            "that Serve already uses, or run `serve shutdown` first"
+            f"that Serve already uses, or first stop it with {STOP_COMMAND}"
         )
 
 

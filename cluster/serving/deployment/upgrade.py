@@ -19,6 +19,7 @@ from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
 import cluster
 from cluster.serving.client.connect import list_client_actors
 from cluster.serving.deployment.serve_config import APP_IMPORT_PATH
+from cluster.serving.names import STOP_COMMAND
 from cluster.serving.runtime import ray_private
 from cluster.serving.runtime.ray_session import guard_serve_call
 from cluster.serving.runtime.release import compute_digest, make_release_reader
@@ -114,7 +115,7 @@ def list_release_warnings(schema: ServeDeploySchema) -> Iterator[str]:
     ):
         yield (
             f"Serve's own processes keep the helper modules of {kept}, which a deployment cannot "
-            "replace. Rewards do not depend on them. To replace them, run `serve shutdown` between "
+            f"replace. Rewards do not depend on them. To replace them, use {STOP_COMMAND} between "
             "training runs, and deploy again with all keys and flags."
         )
 

@@ -18,6 +18,7 @@ import ray
 
 from cluster.engine.process_locks import try_lock_until_exit
 from cluster.errors import ConfigError
+from cluster.serving.names import STOP_COMMAND
 from cluster.serving.runtime.job_workplace import RECORD_VARIABLE
 from cluster.serving.runtime.placement import list_nodes, submit_to_node
 from cluster.serving.runtime.ray_private import get_gcs_value, get_session_dir, put_gcs_value
@@ -53,7 +54,7 @@ async def claim_group(
         await asyncio.to_thread(put_gcs_value, key, os.fsencode(folder))
     problem = (
         f"other replicas of application {app!r} still hold replica.shared_gpus. If the running "
-        "service groups its GPUs differently, run `serve shutdown` and deploy again; otherwise "
+        f"service groups its GPUs differently, use {STOP_COMMAND} and deploy again; otherwise "
         f"end the process that hangs, which `fuser -v {folder}/*` lists"
     )
     for poll in range(1, WAIT_S * POLLS_PER_S):

@@ -186,7 +186,7 @@ def test_shared_replicas_run_while_a_trainer_holds_the_whole_node(
     assert [each["gpus"] for each in reported] == [["0"], ["1"]]
     assert "pass --shared-gpus 0,1 again" in run_serve({}, *flags, base=SHIPPED, status=2)
     printed = run_serve({}, *flags, "--shared-gpus=GPU-5ebe9f43", base=SHIPPED, status=2)
-    assert "run `serve shutdown` first" in printed
+    assert "stop it with `serve shutdown`" in printed
 
 
 @pytest.mark.ray
