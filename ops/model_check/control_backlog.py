@@ -3,6 +3,10 @@
 Workers submit the futures to a sleeping service with one simulated GPU, which is then woken.
 """
 
+# With about 50,000 futures pending, control calls took 0.5 to 2.1 s. Right after the burst they
+# took 5 to 12 s, because `RewardService` first waits for the job's actor and then bypasses it.
+# This is one run on 2 shared cores of an Intel Xeon at 2.0 GHz (2026-12-28).
+
 import argparse
 import time
 from collections.abc import Callable
