@@ -20,13 +20,12 @@ TIMEOUT_S = 1100
 TRAINER_PYTHON = os.environ.get("TRAINER_PYTHON", sys.executable)
 SLEEPING = "cluster.integrations.verl_sleep"
 POLICY = "actor_rollout_ref"
-PPO = [
-    f"--config-path={RECIPES}",
-    "--config-name=verl_ppo",
+PPO_SIZES = [
     f"data.train_batch_size={BATCH_SIZE}",
     f"{POLICY}.actor.ppo_mini_batch_size={BATCH_SIZE}",
     "trainer.critic_warmup=2",
 ]
+PPO = [f"--config-path={RECIPES}", "--config-name=verl_ppo", *PPO_SIZES]
 PLAIN_GRPO = [
     "algorithm.adv_estimator=grpo",
     f"data.train_batch_size={BATCH_SIZE // 4}",
@@ -91,7 +90,7 @@ class Run:
         """Start the PPO recipe. It evaluates after every second step, which is not dumped."""
         # No flag turns these switches off again.
         recipe = re.sub(OPENRLHF_NEEDS_CUDA, "", (RECIPES / "openrlhf_ppo.sh").read_text())
-        (self.folder / "recipe.sh").write_text(recipe)
+        (self.folder / "openrlhf_ppo.sh").write_text(recipe)
         shutil.copy(RECIPES / "openrlhf_reward.py", self.folder)
         sizes = f"""
             --actor.model_name_or_path {self.folder}/policy --actor.adam.lr 1e-2
@@ -102,7 +101,7 @@ class Run:
             --ds.attn_implementation sdpa
         """.split()
         variables["GPUS"] = str(self.n_gpus)
-        return self._start(["bash", "recipe.sh", *sizes, *flags], steps, variables)
+        return self._start(["bash", "openrlhf_ppo.sh", *sizes, *flags], steps, variables)
 
     def start_over_http(self, *arguments, steps):
         """Start Python with a trainer that needs neither Ray nor shims. The job has our name."""

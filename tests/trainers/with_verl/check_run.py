@@ -1,41 +1,30 @@
 """verl, with only the client installed, trains under `reward-cluster run`."""
 
-import os
 import re
 import shlex
-import sysconfig
 from contextlib import ExitStack
-from tempfile import TemporaryDirectory
 
 import pytest
 import yaml
-from support import client_only
 from support.jobs import FUNCTION, MODEL, RUN, TINY, Job, script
-from support.serve_command import own_environment, ray_node, run
+from support.serve_command import ray_node
 from trainers import reference
-from trainers.runs import GRPO, Run
-from trainers.service import RAY, REPOSITORY, VARIABLES, Service, find_free_port
+from trainers.runs import GRPO, PPO_SIZES, Run
+from trainers.service import RAY, Service, find_free_port
+from trainers.under_run import RecipeRun, installed
 from trainers.with_verl.check_dapo import MAX_TOKENS, README, SCRIPT, total
+
+OWN_RAY = [
+    "ray_kwargs.ray_init.num_cpus=32",
+    "+ray_kwargs.ray_init.num_gpus=1",
+    "+ray_kwargs.ray_init.include_dashboard=false",
+]
 
 
 @pytest.fixture(scope="module")
 def env(tmp_path_factory):
-    home = tmp_path_factory.mktemp("home")
-    (home / "reward-env").symlink_to(REPOSITORY / ".venv")
-    python = client_only.create(home / "trainer")
-    [packages] = home.glob("trainer/lib/python*/site-packages")
-    (others := home / "others").mkdir()
-    for part in REPOSITORY.glob(".venv/lib/*/site-packages/*"):
-        if not re.match("_?(.*reward_cluster|kernels|triton|trl)", part.name):
-            (others / part.name).symlink_to(part)
-    verl = sysconfig.get_path("purelib")
-    (packages / "verl.pth").write_text(f"import sys; sys.path.insert(0, {verl!r})\n{others}")
-    env = own_environment(home) | VARIABLES | {"PATH": f"{python.parent}:{os.environ['PATH']}"}
-    env["PYTHONPATH"] = env["PYTHONPATH"].removesuffix(f":{REPOSITORY}")
-    env |= {"RAY_AUTH_MODE": "disabled", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
-    assert "needs the whole" in run(["-Pm", "cluster", "serve"], env, program=[python]).stderr
-    with TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as scratch:
-        yield env | {"RAY_TMPDIR": scratch, "PATH": f"{env['PATH']}:{REPOSITORY}/.venv/bin"}
+    with installed(tmp_path_factory.mktemp("home")) as variables:
+        yield variables
 
 
 class JobRun(Run):
@@ -59,18 +48,19 @@ def share(row):
 
 
 def test_the_readmes_recipe_alone_on_a_machine(tmp_path, env):
-    own_ray = [
-        "ray_kwargs.ray_init.num_cpus=32",
-        "+ray_kwargs.ray_init.num_gpus=1",
-        "+ray_kwargs.ray_init.include_dashboard=false",
-    ]
     with ExitStack() as stack:
         line = re.search(r"(?s)```sh\n(\S+ run .*?)```", README)[1]
         config = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", README)[1])
         config["engine"] = TINY | {"max_tokens": MAX_TOKENS}
-        verl = JobRun(tmp_path, stack, line, env, config).start_verl(SCRIPT, *own_ray).finish()
+        verl = JobRun(tmp_path, stack, line, env, config).start_verl(SCRIPT, *OWN_RAY).finish()
         verl.check(total, validated=[0, 2])
         assert "Using the reward service at http://127.0.0.1:" in verl.program.log
+
+
+def test_the_manuals_ppo_recipe(tmp_path, env):
+    with ExitStack() as stack:
+        verl = RecipeRun(tmp_path, stack, "verl", env)
+        verl.start_verl(PPO_SIZES, *OWN_RAY).finish().check(validated=[0, 2])
 
 
 def test_submitted_beside_a_job_with_other_rewards(tmp_path, env):
