@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from tempfile import TemporaryDirectory
 
 from support import client_only
-from support.serve_command import own_environment, run
+from support.serve_command import Program, own_environment, run
 from trainers.runs import RECIPES, Run
-from trainers.service import REPOSITORY, VARIABLES, Service
+from trainers.service import REPOSITORY, VARIABLES, Service, kill_with_children
 
 GUIDE = (REPOSITORY / "ops/docs/trainers.md").read_text()
 TINY = "tiny --engine.device cpu --engine.dtype float32 --engine.token-budget 2048"
@@ -47,11 +47,13 @@ class RecipeRun(Run):
         block = re.search(r"(?s)## Recipes\n.*?```sh\n(.*?)```", GUIDE)[1]
         [function] = re.findall(r"(?m)^with_rewards\(\).*", block)
         [line] = re.findall(rf"(?m)^with_rewards .*{self.trainer}.*", block)
-        # OpenRLHF runs a copy of its recipe, without the flags that need CUDA.
+        # The manual's line replaces the program in `words`. OpenRLHF runs a copy of its recipe,
+        # without the flags that need CUDA.
         recipes, flags = (RECIPES, words[3:]) if self.trainer == "verl" else (".", words[2:])
         function = re.sub(r"sfairXC/\S+", TINY, function)
         script = f"R={recipes}\n{function}\n{line} {shlex.join(flags)}"
         variables.pop("RAY_FORK_IMPORTS", None)
         self.steps, log = steps, self.folder / "trainer.log"
-        self.program = self.service.spawn(["bash", "-c", script], log, **self.env | variables)
+        self.program = Program(["bash", "-c", script], self.env | variables, log)
+        self.service.stack.callback(kill_with_children, self.program)
         return self
