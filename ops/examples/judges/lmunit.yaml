@@ -1,5 +1,5 @@
 # LMUnit grades a response by a question, which is the row's field `unit_test`.
-#   serve run ops/examples/judges/lmunit.yaml
+#   reward-cluster serve ops/examples/judges/lmunit.yaml
 
 http_options: {host: 127.0.0.1, port: 8000, request_timeout_s: 330}
 applications:

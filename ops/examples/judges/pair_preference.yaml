@@ -1,6 +1,6 @@
 # RLHFlow's pair-preference model. A response's reward is its win rate within its group. To compare
 # with a baseline from the row instead, replace `compare` with `against: FIELD`.
-#   serve run ops/examples/judges/pair_preference.yaml
+#   reward-cluster serve ops/examples/judges/pair_preference.yaml
 
 http_options: {host: 127.0.0.1, port: 8000, request_timeout_s: 330}
 applications:

@@ -1,5 +1,5 @@
 # POLAR scores how close a response is to the row's field `reference`.
-#   serve run ops/examples/judges/polar.yaml
+#   reward-cluster serve ops/examples/judges/polar.yaml
 
 http_options: {host: 127.0.0.1, port: 8000, request_timeout_s: 330}
 applications:

@@ -1,6 +1,6 @@
 # A reward model and a hosted judge, on one GPU each. Each row has its criteria in the field
 # `rubrics`, and each call sends whole groups.
-#   serve run ops/examples/judges/rubric.yaml
+#   reward-cluster serve ops/examples/judges/rubric.yaml
 
 http_options: {host: 127.0.0.1, port: 8000, request_timeout_s: 330}
 logging_config: {enable_access_log: false}
