@@ -18,7 +18,10 @@ from cluster.serving.status.status import snapshot
 pytestmark = [pytest.mark.ray, pytest.mark.core]
 
 ROOT = Path(__file__).parents[3]
-RELEASES = ["2a81930", "fffa6e9", "4734fb2", "6470f96e", "c4804704", "550a0b4a", "d25818aa"]
+RELEASES = [
+    *("2a81930", "fffa6e9", "4734fb2", "6470f96e"),
+    *("c4804704", "550a0b4a", "d25818aa", "ad60e429"),
+]
 CHAT = ("Hi", "Yes")
 TRAINER = """
 import asyncio, json, sys, ray, cluster
