@@ -20,7 +20,7 @@ from ray import serve
 from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
 from ray.serve.config import gRPCOptions
 from ray.serve.exceptions import RayServeException
-from ray.serve.schema import ApplicationStatus, DeploymentSchema, ProxyStatus, ServeDeploySchema
+from ray.serve.schema import ApplicationStatus, ProxyStatus, ServeDeploySchema
 
 from cluster.config import WeightsConfig
 from cluster.config.loader import parse_config
@@ -30,7 +30,12 @@ from cluster.rewards.plan import needs_model
 from cluster.serving.config_checks import count_shared_replicas, shares_all_gpus
 from cluster.serving.deployment.hidden_credentials import with_hidden_credentials
 from cluster.serving.deployment.rollout import Rollout, check_rollout
-from cluster.serving.deployment.serve_config import APP_IMPORT_PATH, iter_reward_apps
+from cluster.serving.deployment.serve_config import (
+    APP_IMPORT_PATH,
+    get_user_config,
+    iter_reward_apps,
+    update_block,
+)
 from cluster.serving.deployment.start_failures import StartFailures
 from cluster.serving.deployment.upgrade import prepare_upgrade
 from cluster.serving.http.api_keys import KeyRing
@@ -144,12 +149,8 @@ def with_key_digests(schema: ServeDeploySchema) -> tuple[ServeDeploySchema, str]
     """
     schema, summaries = schema.model_copy(deep=True), []
     for app, config in iter_reward_apps(schema):
-        block = next((d for d in app.deployments if d.name == INGRESS), None)
-        if block is None:
-            block = DeploymentSchema(name=INGRESS)
-            app.deployments.append(block)
-        keys = KeyRing.from_user_config(get_user_config(block), config.http)
-        block.user_config = keys.to_user_config()
+        keys = KeyRing.from_user_config(get_user_config(app, INGRESS), config.http)
+        update_block(app, INGRESS, user_config=keys.to_user_config())
         summaries.append(str(keys))
     return schema, ", ".join(dict.fromkeys(summaries))
 
@@ -164,22 +165,14 @@ def with_folder_fingerprints(schema: ServeDeploySchema) -> ServeDeploySchema:
     for app, config in iter_reward_apps(schema):
         if not needs_model(config):
             continue
-        block = next((d for d in app.deployments if d.name == REPLICA), None)
-        given = get_user_config(block) if block else {}
+        given = get_user_config(app, REPLICA)
         weights = parse_config(WeightsConfig, given)
         fingerprint = fingerprint_local_folders(apply_weights_config(config.engine, weights))
         if not fingerprint or weights.content:
             continue
-        if block is None:
-            block = DeploymentSchema(name=REPLICA)
-            app.deployments.append(block)
         named = given or {"model": config.engine.model, "revision": config.engine.revision}
-        block.user_config = named | {"content": fingerprint}
+        update_block(app, REPLICA, user_config=named | {"content": fingerprint})
     return schema
-
-
-def get_user_config(block: DeploymentSchema) -> dict[str, Any]:
-    return block.model_dump(exclude_unset=True).get("user_config") or {}
 
 
 def deploy(

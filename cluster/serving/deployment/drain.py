@@ -21,8 +21,8 @@ from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
 
 from cluster.errors import NotReady
 from cluster.serving.client.connect import list_client_actors
-from cluster.serving.deployment.deploy import call_replicas, deploy, get_user_config
-from cluster.serving.deployment.serve_config import iter_reward_apps
+from cluster.serving.deployment.deploy import call_replicas, deploy
+from cluster.serving.deployment.serve_config import get_user_config, iter_reward_apps, update_block
 from cluster.serving.names import BATCHER, DRAINING, INGRESS
 from cluster.serving.runs.reporter import REPORT_INTERVAL_S
 from cluster.serving.runtime.ray_private import delete_app, list_app_details
@@ -143,7 +143,5 @@ def _with_draining_flag(schema: ServeDeploySchema) -> ServeDeploySchema:
     """Return a config whose Ingress rejects new requests; see `Ingress.reconfigure`."""
     schema = schema.model_copy(deep=True)
     for app, _ in iter_reward_apps(schema):
-        for block in app.deployments:
-            if block.name == INGRESS:
-                block.user_config = get_user_config(block) | {DRAINING: True}
+        update_block(app, INGRESS, user_config=get_user_config(app, INGRESS) | {DRAINING: True})
     return schema

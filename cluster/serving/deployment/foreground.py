@@ -47,6 +47,7 @@ from cluster.serving.deployment.ports import (
     reserve_http_port,
 )
 from cluster.serving.deployment.replacements import list_replacements
+from cluster.serving.deployment.running_keys import check_keys
 from cluster.serving.deployment.serve_config import iter_reward_apps
 from cluster.serving.deployment.startup import describe_service, start_private_ray, start_service
 from cluster.serving.deployment.terminal_log import hide_startup_lines, log_to_file
@@ -91,7 +92,7 @@ def serve_until_signalled(
         NotReady: Ray is unavailable, or the timeout expired.
     """
     check_packages()
-    schema, access = with_key_digests(with_folder_fingerprints(schema))
+    schema, _ = with_key_digests(with_folder_fingerprints(schema))
     with contextlib.ExitStack() as stack:
         stack.enter_context(warnings.catch_warnings())
         warnings.filterwarnings("ignore", category=RayDeprecationWarning)  # These concern our code.
@@ -115,7 +116,6 @@ def serve_until_signalled(
             check_http_options(schema)
             for note in keep_running_settings(schema, dropped):
                 echo(note)
-            _, access = with_key_digests(schema)
             schema = with_deployment_time(schema)
             if any(iter_function_apps(schema)):
                 echo(VARIABLES_NOTE)
@@ -125,6 +125,7 @@ def serve_until_signalled(
         started = time.monotonic()
         submit = partial(deploy if owns_ray else _deploy_beside_others, echo=echo)
         start_service(schema, submit, timeout_s, echo)
+        access = check_keys(schema)
         if not owns_ray:
             check_weights(schema, started + timeout_s)
             check_functions(schema, echo)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 
-from ray.serve.schema import DeploymentSchema, ServeApplicationSchema, ServeDeploySchema
+from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
 
 from cluster.errors import ConfigError
-from cluster.serving.deployment.deploy import call_replicas, get_user_config
-from cluster.serving.deployment.serve_config import iter_reward_apps
+from cluster.serving.deployment.deploy import call_replicas
+from cluster.serving.deployment.serve_config import get_user_config, iter_reward_apps, update_block
 from cluster.serving.names import REWARDS
 from cluster.serving.reward_state import RewardState
 from cluster.serving.runtime.code_record import DEPLOYED_AT
@@ -34,11 +34,8 @@ def with_deployment_time(schema: ServeDeploySchema) -> ServeDeploySchema:
     """
     schema = schema.model_copy(deep=True)
     for app in iter_function_apps(schema):
-        block = next((d for d in app.deployments if d.name == REWARDS), None)
-        if block is None:
-            block = DeploymentSchema(name=REWARDS)
-            app.deployments = [*app.deployments, block]
-        block.user_config = get_user_config(block) | {DEPLOYED_AT: str(time.time())}
+        values = get_user_config(app, REWARDS) | {DEPLOYED_AT: str(time.time())}
+        update_block(app, REWARDS, user_config=values)
     return schema
 
 

@@ -6,10 +6,10 @@ import hashlib
 from collections.abc import Mapping
 from typing import Any
 
-from ray.serve.schema import DeploymentSchema, ServeDeploySchema
+from ray.serve.schema import ServeDeploySchema
 
 from cluster.credentials import VARIABLE, is_key_text, map_credentials
-from cluster.serving.deployment.serve_config import APP_IMPORT_PATH
+from cluster.serving.deployment.serve_config import APP_IMPORT_PATH, get_user_config, update_block
 from cluster.serving.names import REWARDS
 from cluster.serving.reward_functions import HIDDEN_PREFIX
 
@@ -27,12 +27,7 @@ def with_hidden_credentials(schema: ServeDeploySchema) -> ServeDeploySchema:
         if not variables:
             continue
         app.args = {**app.args, "rewards": rewards}
-        block = next((d for d in app.deployments if d.name == REWARDS), None)
-        if block is None:
-            block = DeploymentSchema(name=REWARDS)
-            app.deployments = [*app.deployments, block]
-        given = block.model_dump(exclude_unset=True).get("user_config") or {}
-        block.user_config = given | variables
+        update_block(app, REWARDS, user_config=get_user_config(app, REWARDS) | variables)
     return schema
 
 

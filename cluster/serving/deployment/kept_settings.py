@@ -16,8 +16,8 @@ from cluster.config.loader import merged
 from cluster.errors import ConfigError
 from cluster.rewards.plan import needs_model
 from cluster.serving.config_checks import find_regrouping_problem
-from cluster.serving.deployment.deploy import get_user_config
-from cluster.serving.deployment.serve_config import iter_reward_apps
+from cluster.serving.deployment.running_keys import fetch_target_digests
+from cluster.serving.deployment.serve_config import get_user_config, iter_reward_apps, update_block
 from cluster.serving.http.api_keys import ADMIN_KEY_DIGESTS_SETTING, KEY_DIGESTS_SETTING
 from cluster.serving.names import INGRESS
 from cluster.serving.runtime import ray_private
@@ -54,19 +54,10 @@ def keep_running_settings(schema: ServeDeploySchema, dropped: Collection[str]) -
         if name == app.name and (problem := find_regrouping_problem(old, config)):
             raise ConfigError(problem)
         if "keys" not in dropped:
-            notes += _keep_keys(app, old, _fetch_digests(name))
+            notes += _keep_keys(app, old, fetch_target_digests(name))
         if "recording" not in dropped:
             notes += _keep_recording(app, config, old)
     return notes
-
-
-def _fetch_digests(app: str) -> dict[str, Any]:
-    """Return the key digests in the `user_config` of an application's Ingress."""
-    with guard_serve_call():
-        target = ray_private.get_deployment_target(app, INGRESS)
-    values = (target.user_config if target else None) or {}
-    settings = KEY_DIGESTS_SETTING, ADMIN_KEY_DIGESTS_SETTING
-    return {setting: values[setting] for setting in settings if setting in values}
 
 
 def _find_replaced(app: ServeApplicationSchema, running: Mapping[str, Any]) -> str:
@@ -80,15 +71,15 @@ def _find_replaced(app: ServeApplicationSchema, running: Mapping[str, Any]) -> s
 def _keep_keys(
     app: ServeApplicationSchema, old: ClusterConfig, digests: Mapping[str, Any]
 ) -> Iterator[str]:
-    block = next(each for each in app.deployments if each.name == INGRESS)
+    values = get_user_config(app, INGRESS)
     for kind, setting, file in (
         ("API", KEY_DIGESTS_SETTING, old.http.keys_file),
         ("admin", ADMIN_KEY_DIGESTS_SETTING, old.http.admin_keys_file),
     ):
-        if get_user_config(block)[setting]:
+        if values[setting]:
             continue
         if digests.get(setting):
-            block.user_config = get_user_config(block) | {setting: digests[setting]}
+            values[setting] = digests[setting]
             yield f"Keeping the running service's {kind} keys; --drop-keys removes them."
         elif file and setting not in digests:
             raise ConfigError(
@@ -96,8 +87,9 @@ def _keep_keys(
                 "config has none; set them again, or pass --drop-keys"
             )
         elif setting not in digests:  # The Ingress reads its node's variable, and goes on doing so.
-            block.user_config = {k: v for k, v in get_user_config(block).items() if k != setting}
+            del values[setting]
             yield f"Keeping any {kind} keys in the environment of the service's node."
+    update_block(app, INGRESS, user_config=values)
 
 
 def _keep_recording(

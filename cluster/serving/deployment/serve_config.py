@@ -114,8 +114,8 @@ def _complete(values: dict[str, Any]) -> dict[str, Any]:
 
 def _move_model_to_user_config(app: ServeApplicationSchema, config: ClusterConfig) -> None:
     """Name the model outside `args`, so that deploying another one restarts nothing."""
-    replica = next(block for block in app.deployments if block.name == REPLICA)
-    replica.user_config = {"model": config.engine.model, "revision": config.engine.revision}
+    weights = {"model": config.engine.model, "revision": config.engine.revision}
+    update_block(app, REPLICA, user_config=weights)
     engine = {k: v for k, v in app.args["engine"].items() if k not in ("model", "revision")}
     app.args = {**app.args, "engine": engine}
 
@@ -133,14 +133,11 @@ def set_num_replicas(schema: ServeDeploySchema, path: Path, n: int) -> None:
 
 def fix_replica_count(app: ServeApplicationSchema, name: str, n: int, **options: Any) -> None:
     """Give the deployment `name` exactly `n` replicas, and further `options` of its block."""
-    block = get_block(app, name) | options | {"name": name}
-    if scaling := block.get("autoscaling_config"):
+    if scaling := get_block(app, name).get("autoscaling_config"):
         bounds = dict.fromkeys(("min_replicas", "initial_replicas", "max_replicas"), n)
-        block["autoscaling_config"] = scaling | bounds
+        update_block(app, name, autoscaling_config=scaling | bounds, **options)
     else:
-        block["num_replicas"] = n
-    others = [each for each in app.deployments if each.name != name]
-    app.deployments = [DeploymentSchema(**block), *others]
+        update_block(app, name, num_replicas=n, **options)
 
 
 def list_hub_models(schema: ServeDeploySchema) -> list[str]:
@@ -148,7 +145,7 @@ def list_hub_models(schema: ServeDeploySchema) -> list[str]:
     from cluster.engine.checkpoint import BUILT_IN_MODELS
 
     models = [
-        (get_block(app, REPLICA).get("user_config") or {}).get("model") or config.engine.model
+        get_user_config(app, REPLICA).get("model") or config.engine.model
         for app, config in iter_reward_apps(schema)
         if needs_model(config)
     ]
@@ -161,10 +158,9 @@ def _replace_checkpoint(app: ServeApplicationSchema, checkpoint: Mapping[str, An
     The Replica's `user_config` is changed if it already selects the model. That allows a rolling
     update, whereas changing `args` restarts the replicas.
     """
-    weights = get_block(app, REPLICA).get("user_config") or {}
+    weights = get_user_config(app, REPLICA)
     if weights.get("model") or weights.get("revision"):
-        replica = next(block for block in app.deployments if block.name == REPLICA)
-        replica.user_config = {**weights, **checkpoint}
+        update_block(app, REPLICA, user_config={**weights, **checkpoint})
     if not weights.get("model") or "model" in (app.args.get("engine") or {}):
         app.args = merged(app.args, {"engine": checkpoint})
 
@@ -175,7 +171,7 @@ def uses_default_model(schema: ServeDeploySchema) -> bool:
         config.replica.backend != "sleep"
         and needs_model(config)
         and "model" not in app.args.get("engine", {})
-        and not (get_block(app, REPLICA).get("user_config") or {}).get("model")
+        and not get_user_config(app, REPLICA).get("model")
         for app, config in iter_reward_apps(schema)
     )
 
@@ -183,7 +179,7 @@ def uses_default_model(schema: ServeDeploySchema) -> bool:
 def find_revision_warnings(schema: ServeDeploySchema) -> Iterator[str]:
     """Yield a warning if a Hub model other than FsfairX has the revision of the shipped config."""
     for app, _ in iter_reward_apps(schema):
-        weights = get_block(app, REPLICA).get("user_config") or {}
+        weights = get_user_config(app, REPLICA)
         model = weights.get("model") or SHIPPED_MODEL
         is_other = model != SHIPPED_MODEL and not Path(model).is_dir()
         if is_other and weights.get("revision") == SHIPPED_REVISION:
@@ -201,9 +197,7 @@ def find_admin_key_warnings(schema: ServeDeploySchema) -> Iterator[str]:
     for app, config in iter_reward_apps(schema):
         if schema.proxy_location == "Disabled" or app.route_prefix is None:
             continue
-        keys = KeyRing.from_user_config(
-            get_block(app, INGRESS).get("user_config") or {}, config.http
-        )
+        keys = KeyRing.from_user_config(get_user_config(app, INGRESS), config.http)
         if warning := make_admin_key_warning(config, keys):
             yield warning
 
@@ -263,9 +257,7 @@ def _find_app_problems(
     try:
         config = parse_config(ClusterConfig, app.args)
         check.check_cluster_config(config)
-        keys = KeyRing.from_user_config(
-            get_block(app, INGRESS).get("user_config") or {}, config.http
-        )
+        keys = KeyRing.from_user_config(get_user_config(app, INGRESS), config.http)
     except ConfigError as error:
         yield error.message
         return
@@ -304,6 +296,19 @@ def get_block(app: ServeApplicationSchema, name: str) -> dict[str, Any]:
     """Return the config block of the deployment `name`, or an empty dict."""
     blocks = (d for d in app.deployments if d.name == name)
     return next((d.model_dump(exclude_unset=True) for d in blocks), {})
+
+
+def get_user_config(app: ServeApplicationSchema, name: str) -> dict[str, Any]:
+    """Return the `user_config` of the deployment `name`, or an empty dict."""
+    return get_block(app, name).get("user_config") or {}
+
+
+def update_block(app: ServeApplicationSchema, name: str, **options: Any) -> None:
+    """Set `options` in the config block of the deployment `name`, which is added if missing."""
+    values = get_block(app, name) | options | {"name": name}
+    blocks = {block.name: block for block in app.deployments}
+    blocks[name] = DeploymentSchema(**values)
+    app.deployments = list(blocks.values())  # Serve ignores a field that was never assigned.
 
 
 def _find_policy_problems(app: ServeApplicationSchema) -> Iterator[str]:

@@ -325,6 +325,10 @@ class Ingress:
         """Return whether a replica is serving and its tokenizer is loaded in this process."""
         return await self._scorer.ready()
 
+    async def key_digests(self) -> dict[str, list[str]]:
+        """Return the digests of the keys that this process accepts."""
+        return self._keys.to_user_config()
+
     async def errors(self) -> Counter[str]:
         """Return this process's error counts by code. Batchers count their errors separately."""
         return self._metrics.totals.errors

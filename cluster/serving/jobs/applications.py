@@ -8,12 +8,17 @@ from collections.abc import Mapping
 from typing import Any
 
 from ray import serve
-from ray.serve.schema import DeploymentSchema, ServeApplicationSchema, ServeDeploySchema
+from ray.serve.schema import ServeApplicationSchema, ServeDeploySchema
 
 from cluster.config.loader import merged
 from cluster.errors import ConfigError
 from cluster.serving.app import NO_ACCESS_LOG, assemble
-from cluster.serving.deployment.serve_config import APP_IMPORT_PATH, get_block, iter_reward_apps
+from cluster.serving.deployment.serve_config import (
+    APP_IMPORT_PATH,
+    get_block,
+    iter_reward_apps,
+    update_block,
+)
 from cluster.serving.http.api_keys import KeyDigest, KeyRing
 from cluster.serving.names import BATCHER, DEPLOYMENTS, INGRESS, REPLICA, REWARDS
 
@@ -55,9 +60,7 @@ def make_private(schema: ServeDeploySchema, key: str, may_be_open: bool) -> dict
                 judge = {"judge": {"app": names[reward.judge.app]}}
                 app.args = merged(app.args, {"rewards": {name: judge}})
         digests = KeyRing([] if is_open else keys, keys).to_user_config()
-        ingress = get_block(app, INGRESS) | {"name": INGRESS, "user_config": digests}
-        others = [block for block in app.deployments if block.name != INGRESS]
-        app.deployments = [*others, DeploymentSchema(**ingress)]
+        update_block(app, INGRESS, user_config=digests)
     return names
 
 

@@ -113,6 +113,20 @@ def test_a_redeploy_keeps_keys_recording_and_weights_unless_it_replaces_them(
 
 
 @pytest.mark.ray
+def test_the_command_fails_if_the_service_has_other_keys(run_serve, monkeypatch):
+    def deploy_without_blocks(schema, submit=ray_private.deploy):
+        schema.applications[0].deployments = []
+        submit(schema)
+
+    monkeypatch.setattr(ray_private, "deploy", deploy_without_blocks)
+    monkeypatch.setattr("cluster.serving.deployment.running_keys.SETTLE_TIMEOUT_S", 0)
+    monkeypatch.setenv("REWARD_CLUSTER_KEYS", "first")
+    output = run_serve({"args.replica.backend": "sleep"}, status=2)
+    assert "has not taken this command's API keys, and runs with its own (open, no keys)" in output
+    assert "Serving on" not in output
+
+
+@pytest.mark.ray
 def test_replicas_scale_with_the_queued_tokens_and_no_call_is_lost(run_serve, byte_tokenizer):
     reports = {"min_replicas": 1, "metrics_interval_s": 0.5, "look_back_period_s": 2.0}
     quick = {"max_replicas": 2, "upscale_delay_s": 0.5, "downscale_delay_s": 2.0}
