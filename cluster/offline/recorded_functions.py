@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from cluster.data.serialized import deserialize
 from cluster.data.trainer_values import add_trainer_values
-from cluster.errors import IncompleteInput, RewardError
+from cluster.errors import RewardError
 from cluster.offline.plurals import format_count
 from cluster.offline.rescoring import is_unchanged
 from cluster.types import Score
@@ -53,6 +53,7 @@ class RecordedFunctions:
     def __init__(self, fetch_inputs: Callable[[], Mapping[str, Collection[str]]]) -> None:
         self._get_inputs = cache(fetch_inputs)
         self._n_different: Counter[str] = Counter()
+        self._derived: set[str] = set()
 
     def build_fields(self, recorded: Recorded) -> Mapping[str, Any]:
         """Return the fields to send with a response."""
@@ -60,8 +61,8 @@ class RecordedFunctions:
             return add_trainer_values(recorded.fields, recorded.values)
         return recorded.fields
 
-    def check(self, recorded: Recorded, result: Score | RewardError) -> Score | RewardError:
-        """Return `result`, or an error if derived inputs have changed a function's reward."""
+    def compare(self, recorded: Recorded, result: Score | RewardError) -> None:
+        """Count the functions whose reward in `result` differs from the recorded one."""
         for name, now in result.components.items() if isinstance(result, Score) else ():
             then = recorded.components.get(name)
             if not (isinstance(then, Mapping) and now.source.startswith("call ")):
@@ -70,20 +71,22 @@ class RecordedFunctions:
             if then.get("source") != now.source or value is None or is_unchanged(value, now.value):
                 continue
             if recorded.values is None and self._get_inputs().get(now.source):
-                return IncompleteInput(
-                    f"the reward {name!r} cannot be repeated: it gave {value} and now gives "
-                    f"{now.value}, and the row lacks the `trainer_values` that its function got, "
-                    "because they were too large or an earlier release recorded it. Record the run "
-                    "again, or rescore with a service that lacks this function"
-                )
+                self._derived.add(name)
             self._n_different[name] += 1
-        return result
 
     def describe_differences(self) -> list[str]:
-        """Return a line for each function that gave other rewards for its recorded inputs."""
-        return [
-            f"The function of the reward {name!r} gave {format_count(n, 'response')} another "
-            "reward than in the recording: its code, settings or group have changed, or it is not "
-            "deterministic."
-            for name, n in self._n_different.items()
-        ]
+        """Return a line for each function that gave other rewards than in the recording."""
+        lines = []
+        for name, n in self._n_different.items():
+            lines.append(
+                f"The function of the reward {name!r} gave {format_count(n, 'response')} another "
+                "reward than in the recording: its code, settings or group have changed, or it is "
+                "not deterministic."
+            )
+            if name in self._derived:
+                lines.append(
+                    f"WARNING: the inputs of {name!r} may differ too. They were derived from the "
+                    "conversation where a row lacks `trainer_values`, because those were too large "
+                    "or an earlier release recorded it."
+                )
+        return lines

@@ -139,8 +139,10 @@ def rescore_file(
             results = iter(call_queries(queries, partial(scorer.score, **options)))
             for row, each in window:
                 if isinstance(each, _Parsed):
-                    checked = list(map(functions.check, each.recorded, next(results)))
-                    value = _add_opinion(opinion, row, each, checked)
+                    scores = list(next(results))
+                    for recorded, score in zip(each.recorded, scores, strict=False):
+                        functions.compare(recorded, score)
+                    value = _add_opinion(opinion, row, each, scores)
                 elif isinstance(row, Row) and has_recorded_ids(row.value):
                     value = _add_errors(opinion, row, [])
                     opinion.n_skipped += 1

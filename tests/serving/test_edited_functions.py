@@ -138,7 +138,7 @@ def test_a_run_does_not_mix_versions(service, tmp_path):
     assert annotate_file(*arguments, app=APP).n_rows == 1
 
 
-def test_rescore_repeats_a_function_or_says_why_not(service, tmp_path):
+def test_rescore_repeats_a_function_and_warns_about_derived_inputs(service, tmp_path):
     def rescore(row):
         (source := tmp_path / "in.jsonl").write_text(json.dumps(row))
         opinion = rescore_file(str(source), out := tmp_path / "out.jsonl", url=service.url)
@@ -158,5 +158,6 @@ def test_rescore_repeats_a_function_or_says_why_not(service, tmp_path):
     assert "'own' gave 1 response another reward" in rescore(row)[1]
     del row["trainer_values"]
     found, report = rescore(row)
-    assert found == [rewards[0], None]
-    assert "'own' cannot be repeated" in report
+    assert found[0] == rewards[0]
+    assert found[1] not in (None, rewards[1])
+    assert "WARNING: the inputs of 'own' may differ too" in report
