@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import re
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import lru_cache, partial
 from itertools import pairwise
@@ -51,6 +52,9 @@ SENT_ATTRIBUTES = (
 """What a function in the service can read of a sample, besides its plain attributes."""
 MAX_ATTRIBUTE_CHARS = 2**16
 """A longer text is not a plain attribute, because it could make a request too large."""
+MAX_ATTRIBUTE_BITS = 14_000
+"""Python refuses to write much larger integers as text."""
+SURROGATE = re.compile(r"[\ud800-\udfff]")
 PROMPT_END_TOKENS = 64
 """How much of the prompt that the policy saw is decoded to find its prefill."""
 
@@ -142,8 +146,10 @@ def _is_plain(value: Any) -> bool:
     if isinstance(value, float | np.floating):
         return math.isfinite(value)
     if isinstance(value, str):
-        return len(value) <= MAX_ATTRIBUTE_CHARS
-    return value is None or isinstance(value, int | np.integer | np.bool_)
+        return len(value) <= MAX_ATTRIBUTE_CHARS and not SURROGATE.search(value)
+    if isinstance(value, int):
+        return value.bit_length() <= MAX_ATTRIBUTE_BITS
+    return value is None or isinstance(value, np.integer | np.bool_)
 
 
 def _read_sample(args: Any, policy: str | None, sample: Any) -> Sample:

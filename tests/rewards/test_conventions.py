@@ -232,6 +232,14 @@ def test_text_is_not_made_up_from_messages(score, turns):
     assert score(code, chat, {"@trainer": {"@text": "abc"}}) == 3
 
 
+def test_an_attribute_that_slime_could_not_send_is_absent_with_one_warning(score, capsys):
+    code = "def f(args, sample): return len(getattr(sample, 'trace', 'ab'))"
+    fields = {"@trainer": {"@sample": {"@unsent": ["trace", "unused"]}}}
+    assert [score(code, ("Q", text), fields) for text in "ab"] == [2, 2]
+    [warning] = capsys.readouterr().err.splitlines()
+    assert "finds no `sample.trace`" in warning
+
+
 def test_slimes_own_class_has_no_made_up_attributes(score, monkeypatch):
     @dataclass
     class Sample:

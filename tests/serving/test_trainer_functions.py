@@ -89,11 +89,12 @@ async def test_the_other_hooks_send_what_their_trainers_pass():
     hook = slime.reward_func_of(fields=["task"], policy="")
     assert await hook(None, sample) == await own.for_slime(None, sample)
     vars(sample).update(tool_call_count=4, custom_rm_path=None, trace=[object()])
+    vars(sample).update(output="cut \ud83d", power=10**5000)
     for metadata["attribute"] in ("tool_call_count", "custom_rm_path", "absent"):
         assert await hook(None, sample) == await own.for_slime(None, sample)
-    metadata["attribute"] = "trace"
-    with pytest.raises(IncompleteInput, match=r"sample\.trace"):
-        await hook(None, sample)
+    missing = await hook(None, sample)
+    for metadata["attribute"] in ("trace", "output", "power"):
+        assert await hook(None, sample) == missing
 
     hook = type("Hook", (ms_swift.AsyncRewardCluster,), {"component": "swift"})()
     columns = {"messages": [[*CHAT, {"role": "assistant", "content": " 12"}]]}

@@ -151,11 +151,23 @@ def _derive_sample_class(base: Any) -> Any:
         def __getattribute__(self, name: str) -> Any:
             # A dataclass's default, such as a length of 0, would give a wrong reward.
             own = super().__getattribute__("__dict__")
-            if name not in own and (name in known or name in own.get(UNSENT, ())):
+            if name not in own and name in known:
                 raise IncompleteInput(
                     f"the function reads `sample.{name}`, which the caller did not send; see the "
                     "manual for the attributes that slime's hook sends"
                 )
+            if name not in own and name in own.get(UNSENT, ()):
+                _warn_about_unsent(name)
             return super().__getattribute__(name)
 
     return Sample
+
+
+@cache
+def _warn_about_unsent(name: str) -> None:
+    print(
+        f"WARNING: a reward function finds no `sample.{name}`, because slime's hook cannot send "
+        "its value; if the reward depends on it, store it in `sample.metadata`",
+        file=sys.stderr,
+        flush=True,
+    )

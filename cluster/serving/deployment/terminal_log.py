@@ -22,6 +22,8 @@ _SHOWN = re.compile(
     r"(?!Failed to get queue)(.*)"
 )
 """The loading progress of a replica, and the warnings and errors of the service's own processes."""
+FUNCTION_WARNING = "WARNING: a reward function "
+"""How the process of a reward function begins a warning. It has no logger of Serve."""
 
 
 @contextmanager
@@ -45,6 +47,8 @@ def log_to_file(
         shown = None if STARTUP_LINES.search(line) else _SHOWN.match(line)
         if shown:
             echo(shown[1] or f"{shown[2]}: {shown[3]}")
+        elif line.startswith(FUNCTION_WARNING):
+            echo(line)
         elif was_shown and "Traceback (most recent call last)" in line:
             echo(f"The error and its traceback are in {path}")
         was_shown = bool(shown)
