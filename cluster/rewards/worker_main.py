@@ -13,6 +13,7 @@ import threading
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import Connection
@@ -29,6 +30,7 @@ from cluster.errors import (
     escape_controls,
 )
 from cluster.rewards.functions.binding import BoundFunction, bind_function
+from cluster.rewards.functions.children import SignalShield
 from cluster.rewards.functions.outcomes import to_finite
 from cluster.rewards.functions.sources import PinnedImporter, Sources
 from cluster.rewards.functions.user_modules import is_user_file
@@ -87,7 +89,9 @@ def main(connection: Connection, parent: int) -> None:
     config: WorkerConfig = connection.recv()
     send = partial(send_result, connection.fileno())
     importer = PinnedImporter(config.call, config.sources)
+    shield = SignalShield()
     if config.rule is None:
+        shield.install()
         importer.install()
     try:
         function, inputs = (
@@ -102,18 +106,21 @@ def main(connection: Connection, parent: int) -> None:
         limit = config.memory_mib * 2**20
         resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     is_async = inspect.iscoroutinefunction(function)
+    shield.finish_loading()
     send((not is_async, inputs, importer.finish_loading()))
     if is_async:
-        _AsyncCalls(function, config.timeout_s, send, importer.begin_call).serve(connection)
+        _AsyncCalls(function, config.timeout_s, send, importer.calling).serve(connection)
         return
+    calling = importer.calling if config.rule is None else nullcontext
     while True:
         try:
             _, responses = connection.recv()
         except EOFError:
             return
         for i, response in responses.items():
-            importer.begin_call()
-            send((i, _call_function(function, response)))
+            with calling():
+                result = _call_function(function, response)
+            send((i, result))
 
 
 def _call_function(function: Callable[[Response], Any], response: Response) -> float | RewardError:
@@ -131,9 +138,9 @@ class _AsyncCalls:
         function: Callable[[Response], Awaitable[Any]],
         timeout_s: float,
         send: Callable[[IndexedResult], None],
-        on_first_call: Callable[[], None] = lambda: None,
+        calling: Callable[[], AbstractContextManager[None]],
     ) -> None:
-        self._on_first_call = on_first_call
+        self._calling = calling
         self._function, self._timeout_s, self._send = function, timeout_s, send
         self._loop = asyncio.new_event_loop()
         self._loop.set_default_executor(ThreadPoolExecutor(MAX_BATCH))
@@ -158,8 +165,6 @@ class _AsyncCalls:
         self._loop.run_forever()
 
     def _apply(self, load_s: float, changes: Mapping[int, Response | None]) -> None:
-        if not self._tasks:
-            self._on_first_call()
         for i, response in changes.items():
             if response is not None:
                 self._tasks[i] = self._loop.create_task(self._call(i, response, load_s))
@@ -171,7 +176,8 @@ class _AsyncCalls:
         task = self._tasks[i]
         result: float | RewardError
         try:
-            result = to_finite(await self._function(response))
+            with self._calling():
+                result = to_finite(await self._function(response))
         except BaseException as error:
             if self._tasks.get(i) is not task:
                 return

@@ -161,3 +161,57 @@ async def test_call_names_a_static_method(tmp_path):
     assert await score(start(tmp_path, "A.f"), "a") == [3]
     with pytest.raises(ConfigError, match="needs an instance of A"):
         start(tmp_path, "A.g")
+
+
+@pytest.mark.parametrize("prefix", ["", "async "])
+async def test_a_reload_keeps_the_deployed_text_and_says_so(tmp_path, prefix, capfd):
+    code = f"""
+import importlib, pathlib, time, curriculum
+{prefix}def f(response):
+    (marker := pathlib.Path(response)).touch()
+    while marker.exists():
+        time.sleep(0.01)
+    importlib.reload(curriculum)
+    return importlib.reload(curriculum).X
+"""
+    write(tmp_path, {"reward.py": code, "curriculum.py": "X = 1"})
+    marker = tmp_path / "marker"
+    call = asyncio.create_task(score(start(tmp_path), str(marker)))
+    await asyncio.to_thread(until, marker.exists)
+    write(tmp_path, {"curriculum.py": "X = 2"})
+    marker.unlink()
+    assert await call == [1]
+    assert capfd.readouterr().err.count("curriculum.py, which has changed on disk") == 1
+
+
+async def test_a_module_that_an_import_generates_stays_out_of_the_digest(tmp_path):
+    code = """
+import os, pathlib, sys, tempfile
+with tempfile.TemporaryDirectory() as folder:
+    pathlib.Path(folder, "generated.py").write_text(f"X = {os.getpid()}")
+    sys.path.append(folder)
+    import generated
+def f(response): return generated.X
+"""
+    write(tmp_path, {"reward.py": code})
+    [first], [second] = [await compute(start(tmp_path), "a") for _ in range(2)]
+    assert first.value != second.value
+    assert first.settings == second.settings
+
+
+async def test_a_child_may_disable_parts_of_python_as_graders_do(tmp_path):
+    code = """
+import os
+def f(response):
+    if not (pid := os.fork()):
+        try:
+            os.chdir(os.path.dirname(__file__))
+            os.getcwd = None
+            open("solution.py", "w").close()
+            os._exit(7)
+        finally:
+            os._exit(1)
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+"""
+    write(tmp_path, {"reward.py": code})
+    assert await score(start(tmp_path), "a") == [7]

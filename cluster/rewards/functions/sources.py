@@ -7,25 +7,22 @@ misses an edit of the same size within one second.
 from __future__ import annotations
 
 import hashlib
-import math
 import os
 import sys
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import CodeType
 from typing import Any
 
+from cluster.rewards.functions.own_writes import OwnWrites
 from cluster.rewards.functions.user_modules import add_lazy_imports, is_user_file
 
 Sources = Mapping[str, bytes]
 """The contents of a function's files, by absolute path."""
-SPAWN_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.fork", "os.posix_spawn"})
-CLOCK_TICK_S = 0.02
-"""How far a file's time can lag behind the clock."""
 
 
 def digest_sources(sources: Sources) -> str:
@@ -65,8 +62,11 @@ class PinnedImporter:
         self._module = call.rpartition(":")[0]
         self._file = os.path.abspath(os.path.expanduser(self._module))
         self._generated: set[str] = set()
-        self._started_at, self._has_warned = time.time(), False
-        self._spawned_at = math.inf
+        self._started_at = time.time()
+        self._is_loaded = False
+        self._has_warned = False
+        self._edited: set[str] = set()
+        self._calls = [OwnWrites()]  # Loading counts as the first call.
 
     def install(self) -> None:
         """Take over the imports of this process, for the rest of its life."""
@@ -82,20 +82,28 @@ class PinnedImporter:
         loader_class: Any = SourceFileLoader
         loader_class.get_code = get_code
         sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
-        sys.addaudithook(self._unpin_generated)
 
     def finish_loading(self) -> Sources | None:
         """Stop pinning files. Return them, unless they came from an earlier process."""
+        loading = self._calls.pop()
+        self._is_loaded = True
         if not self._is_collecting:
             return None
         self._is_collecting = False
         found = add_lazy_imports(self.sources)
+        self._generated.update(filter(loading.includes, found.keys() - {self._file}))
         self.sources = {path: found[path] for path in found if path not in self._generated}
         return self.sources
 
-    def begin_call(self) -> None:
-        """Forget earlier child processes, so that an edit since is not taken for their output."""
-        self._spawned_at = math.inf
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        """Let the function import the files that it writes in this block."""
+        call = OwnWrites()
+        self._calls.append(call)
+        try:
+            yield
+        finally:
+            self._calls.remove(call)
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: object = None
@@ -112,36 +120,45 @@ class PinnedImporter:
         return None
 
     def _read(self, path: str) -> bytes:
-        with suppress(OSError):  # A child process of this call may have written the file.
-            if self._spawned_at <= os.path.getctime(path) <= time.time():
-                self.sources.pop(path, None)
-        if path in self.sources:
+        if path in self.sources and self._keeps_pin(path):
             return self.sources[path]
         source = Path(path).read_bytes()
         if self._is_collecting:
             self.sources[path] = source
+            if self._is_generated(path):  # It may be deleted before the loading ends.
+                self._generated.add(path)
         elif not self._has_warned and os.path.getmtime(path) < self._started_at:
             self._has_warned = True
-            print(
-                f"WARNING: {self._module} imports {path}, which was not found when the service "
-                "started, so an edit of it may reach only some processes; import it at the top of "
-                "the function's file",
-                file=sys.stderr,
-                flush=True,
+            self._warn(
+                path,
+                "was not found when the service started, so an edit of it may reach only some "
+                "processes; import it at the top of the function's file",
             )
         return source
 
-    def _unpin_generated(self, event: str, args: tuple[Any, ...]) -> None:
-        """Leave out the files that this process writes, such as a response's program."""
-        if event in SPAWN_EVENTS:
-            self._spawned_at = min(self._spawned_at, time.time() - CLOCK_TICK_S)
-        if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR):
-            file = str(args[0])
-        elif event == "os.rename":
-            file = str(args[1])
-        else:
-            return
-        if file.endswith(".py"):
-            self.sources.pop(path := os.path.abspath(file), None)
-            if self._is_collecting:
-                self._generated.add(path)
+    def _keeps_pin(self, path: str) -> bool:
+        """Unpin a file that the function has written, and report any other change of it."""
+        if not list_edited({path: self.sources[path]}):
+            return True
+        # A later process loads the deployed code, even if an edit arrives while it starts.
+        may_unpin = self._is_collecting or self._is_loaded
+        if may_unpin and self._is_generated(path):
+            self.sources.pop(path, None)
+            self._warn(path, "it seems to have written, so this process now reads it from disk")
+            return False
+        if path not in self._edited:
+            self._edited.add(path)
+            self._warn(
+                path,
+                "has changed on disk. It gets the deployed text, even from `importlib.reload`; "
+                "deploy again, or keep values that change in a data file",
+            )
+        return True
+
+    def _is_generated(self, path: str) -> bool:
+        oldest_call = next(iter(self._calls), None)
+        return path != self._file and oldest_call is not None and oldest_call.includes(path)
+
+    def _warn(self, path: str, text: str) -> None:
+        line = f"WARNING: a reward function in {self._module} imports {path}, which {text}"
+        print(line, file=sys.stderr, flush=True)
