@@ -84,8 +84,12 @@ def load_config_file(
         _replace_checkpoint(_get_only_app(schema, path), checkpoint)
     problems = list(_find_unknown_keys_recursively(schema, values, ""))
     if not num_replicas and args and (args.get("replica") or {}).get("shared_gpus"):
-        config = parse_config(ClusterConfig, _get_only_app(schema, path).args)
-        num_replicas = check.count_shared_replicas(config)
+        app = _get_only_app(schema, path)
+        config = parse_config(ClusterConfig, app.args)
+        if needs_model(config):
+            num_replicas = check.count_shared_replicas(config)
+        else:  # One job script may serve configs with and without a model.
+            app.args = merged(app.args, {"replica": {"shared_gpus": []}})
     if num_replicas:
         set_num_replicas(schema, path, num_replicas)
     problems += _find_problems(schema, files_here)
@@ -124,10 +128,7 @@ def set_num_replicas(schema: ServeDeploySchema, path: Path, n: int) -> None:
     """Fix the number of model replicas. Raises ConfigError if the config at `path` has no model."""
     app = _get_only_app(schema, path)
     if not needs_model(parse_config(ClusterConfig, app.args)):
-        raise ConfigError(
-            f"--num-replicas has no effect, nor has --shared-gpus, because {path} has no model; "
-            "omit it"
-        )
+        raise ConfigError(f"--num-replicas has no effect, because {path} has no model; omit it")
     fix_replica_count(app, REPLICA, n)
 
 
