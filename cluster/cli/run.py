@@ -88,7 +88,7 @@ def run(
 
                 # A model on the command line is served on one replica, unless flags ask for more.
                 schema = service.load(files_here=True, host="127.0.0.1", may_autoscale=False)
-                serve_job(schema, command, address or "local", (host, port or 0), timeout, _report)
+                serve_job(schema, command, address or "local", (host, port or 0), timeout)
         except click.ClickException as error:
             error.show()
             sys.exit(FAILED)

@@ -117,7 +117,8 @@ def serve(
     On SIGTERM or Ctrl-C, in-flight requests finish first. Trainers and `status` on this machine
     find the service automatically.
 
-    Exit status: 0 after a normal shutdown or a passed check; 2 if the service cannot start.
+    Exit status: 0 after a normal shutdown or a passed check; 2 if the service cannot start, or
+    its Ray dies.
     """
     service = ServiceOptions(**options)
     if (dataset is not None or dataset_fields) and not (check and dataset):

@@ -187,7 +187,7 @@ def annotate_file(
         ConfigError: If another process is writing `out`, its shards come from other data, settings
             or weights, or the config is invalid.
         InvalidInput: If the source cannot be read.
-        NotReady: If the service does not respond.
+        NotReady: If the service does not respond, or the Ray that this process started dies.
     """
     check(transforms)
     check_writable(out)
@@ -339,6 +339,7 @@ def _ray_session(address: str, engines: int | None, app: str | None) -> Iterator
     import ray
 
     from cluster.serving.runtime.ray_session import join_service, leave
+    from cluster.serving.runtime.ray_watch import raising_on_death
 
     starts_ray = not ray.is_initialized()
     if app is not None:
@@ -346,9 +347,10 @@ def _ray_session(address: str, engines: int | None, app: str | None) -> Iterator
     elif starts_ray:
         _start_ray(address, engines or 1)
     try:
-        resources: Any = ray.cluster_resources  # Ray does not annotate it.
-        n_gpus = int(resources().get("GPU", 0))
-        yield engines or max(1, n_gpus), 1.0 if n_gpus else 0.0
+        with raising_on_death():
+            resources: Any = ray.cluster_resources  # Ray does not annotate it.
+            n_gpus = int(resources().get("GPU", 0))
+            yield engines or max(1, n_gpus), 1.0 if n_gpus else 0.0
     finally:
         if starts_ray:
             leave()

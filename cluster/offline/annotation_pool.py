@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -117,6 +118,8 @@ def annotate(source: str, pool: PoolConfig, skip: int = 0) -> Generator[Annotate
     import ray
     from ray.exceptions import RayTaskError
 
+    from cluster.serving.runtime.ray_watch import find_death
+
     make: Any = ray.remote(_Worker).options(num_gpus=pool.gpus, num_cpus=0 if pool.app else 1)
     if pool.sends_groups and pool.groups:
         blocks, n_repeated = _split_between_groups(source, pool.groups, skip)
@@ -129,8 +132,8 @@ def annotate(source: str, pool: PoolConfig, skip: int = 0) -> Generator[Annotate
     except RayTaskError as error:
         raise _unwrap_error(error) from None
     finally:
-        # If Ray has already shut down, `ray.kill` would start a new instance.
-        if ray.is_initialized():
+        # `ray.kill` would start a new instance after a shutdown, and wait for a dead one.
+        if ray.is_initialized() and not find_death():
             for worker in workers:
                 ray.kill(worker)
 
@@ -175,6 +178,8 @@ def _score_blocks(
     import ray
     from ray.exceptions import OutOfMemoryError, RayActorError
 
+    from cluster.serving.runtime.ray_watch import EXIT_DELAY_S, raise_if_dead
+
     in_flight: deque[tuple[Any, int, Any, list[RowText]]] = deque()
 
     def collect() -> list[Annotated]:
@@ -189,6 +194,8 @@ def _score_blocks(
                 if n_retries == MAX_BLOCK_RETRIES:
                     raise _make_death_error(block, error) from None
             if workers[slot] is worker:
+                time.sleep(EXIT_DELAY_S)
+                raise_if_dead()
                 ray.kill(worker)
                 workers[slot] = create_worker()
             worker = workers[slot]
@@ -202,6 +209,7 @@ def _score_blocks(
         busy = ray.wait(list(slots), num_returns=len(slots), timeout=0)[1] if slots else []
         loads = Counter(slots[ref] for ref in busy)
         slot = min(range(len(workers)), key=loads.__getitem__)
+        raise_if_dead()  # Sending a large block to a dead raylet would end this process.
         in_flight.append((workers[slot].annotate.remote(block), slot, workers[slot], block))
     while in_flight:
         yield collect()

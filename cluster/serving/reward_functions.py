@@ -46,6 +46,7 @@ from cluster.serving.reward_state import RewardState, describe_outage
 from cluster.serving.runtime.code_record import CodeRecord
 from cluster.serving.runtime.job_workplace import enter_workplace
 from cluster.serving.runtime.ray_patches import use_single_event_loop
+from cluster.serving.runtime.ray_variables import drop_ray_defaults
 from cluster.serving.runtime.release import record_release
 from cluster.serving.scoring.app_scorers import AppScorers
 from cluster.serving.scoring.component_call import ComponentCall, RetryBudget
@@ -67,6 +68,7 @@ class Rewards:
     def __init__(self, config: ClusterConfig) -> None:
         """Set up the configured rewards. Raises ConfigError if one cannot run on this node."""
         record_release()
+        drop_ray_defaults()
         enter_workplace(is_exact=True)
         plan = RewardPlan.from_config(config)
         assert plan is not None, "the Rewards deployment requires a `rewards` config"

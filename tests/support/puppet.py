@@ -52,7 +52,7 @@ def on_each_node(function, *args):
 def main(folder):
     import cluster
 
-    for number in (signal.SIGUSR1, signal.SIGINT):
+    for number in (signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda number, _: SIGNALS.append(number))
     with open(os.open(f"{folder}/orders", os.O_RDWR)) as orders:
         print("The trainer has started.", flush=True)

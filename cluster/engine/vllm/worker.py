@@ -10,9 +10,11 @@ from __future__ import annotations
 import gc
 import math
 import os
+import signal
 import sys
 import threading
 import traceback
+from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -167,8 +169,17 @@ def _exit_with_parent() -> None:
     os._exit(1)
 
 
+def _keep_signal_mask() -> None:
+    """Keep a job's SIGTERM blocked. The helper that `spawn` starts for the ranks unblocks it."""
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    if signal.SIGTERM in blocked:
+        resource_tracker.ensure_running()
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+
+
 def main(connection: Connection) -> None:
     """Answer requests until one fails. vLLM's state is unknown after a failure."""
+    _keep_signal_mask()
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     worker = Worker()
     while True:

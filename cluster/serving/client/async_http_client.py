@@ -44,6 +44,7 @@ from cluster.serving.client.http_call import (
 )
 from cluster.serving.client.http_response import HttpResponse, parse_control_response, parse_model
 from cluster.serving.client.route_table import find_route_table_url, make_unrouted_error
+from cluster.serving.runtime.job_entry import raise_if_job_ended
 from cluster.types import Conversation, ModelInfo
 
 if TYPE_CHECKING:
@@ -178,6 +179,7 @@ class AsyncHttpClient(AsyncClient):
         except (aiohttp.ClientError, TimeoutError) as error:
             if not isinstance(error, aiohttp.ClientError) and route in TIMEOUT_MESSAGES:
                 raise DeadlineExceeded(TIMEOUT_MESSAGES[route]) from None
+            raise_if_job_ended(self.url, error)
             raise NotReady(
                 f"cannot reach the reward service at {self.url}: "
                 f"{str(error) or type(error).__name__}; check the URL and that the service is "

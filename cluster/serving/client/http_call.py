@@ -55,6 +55,7 @@ from cluster.serving.client.route_table import (
 )
 from cluster.serving.deadline import GRACE_S, check_deadline
 from cluster.serving.progress import DEFAULT_PATIENCE_S, MAX_CHECK_INTERVAL_S, StallTimer
+from cluster.serving.runtime.job_entry import raise_if_job_ended
 from cluster.types import Conversation, Score
 
 logger = logging.getLogger(__name__)
@@ -260,8 +261,9 @@ class ScoreCall:
         a large body before reading it.
 
         Raises:
-            NotReady: The retry timeout has expired.
+            NotReady: The retry timeout has expired, or the job's own service has ended.
         """
+        raise_if_job_ended(self._url, error)
         if (overdue_s := self._clock() - self._silent_at) >= 0:
             self._expects_poll = False
             self._timer.extend(overdue_s)  # An async client's event loop may have been blocked.

@@ -34,6 +34,7 @@ from cluster.serving.client.http_call import (
 )
 from cluster.serving.client.http_response import HttpResponse, parse_control_response, parse_model
 from cluster.serving.client.route_table import find_route_table_url, make_unrouted_error
+from cluster.serving.runtime.job_entry import raise_if_job_ended
 from cluster.types import Conversation, ModelInfo
 
 if TYPE_CHECKING:
@@ -159,6 +160,7 @@ class HttpClient(Client):
         except httpx.HTTPError as error:
             if isinstance(error, httpx.ReadTimeout) and route in TIMEOUT_MESSAGES:
                 raise DeadlineExceeded(TIMEOUT_MESSAGES[route]) from None
+            raise_if_job_ended(self.url, error)
             raise NotReady(
                 f"cannot reach the reward service at {self.url}: "
                 f"{str(error) or type(error).__name__}; check the URL and that the service is "

@@ -39,6 +39,7 @@ from cluster.serving.deployment.function_code import (
     with_deployment_time,
 )
 from cluster.serving.deployment.kept_settings import keep_running_settings
+from cluster.serving.deployment.log_limit import limiting_logs
 from cluster.serving.deployment.nodes import check_nodes
 from cluster.serving.deployment.paths import list_path_warnings
 from cluster.serving.deployment.ports import (
@@ -53,7 +54,7 @@ from cluster.serving.deployment.startup import describe_service, start_private_r
 from cluster.serving.deployment.terminal_log import hide_startup_lines, log_to_file
 from cluster.serving.deployment.upgrade import list_release_warnings
 from cluster.serving.http.proxy_errors import enable_proxy_errors
-from cluster.serving.runtime import ray_session
+from cluster.serving.runtime import ray_session, ray_watch
 from cluster.serving.runtime.ray_patches import disable_auto_init
 from cluster.serving.runtime.ray_private import make_metrics_options
 from cluster.serving.runtime.registry import list_services, register_service
@@ -89,7 +90,7 @@ def serve_until_signalled(
 
     Raises:
         ConfigError: The config cannot work.
-        NotReady: Ray is unavailable, or the timeout expired.
+        NotReady: Ray is unavailable or has died, or the timeout expired.
     """
     check_packages()
     schema, _ = with_key_digests(with_folder_fingerprints(schema))
@@ -109,6 +110,7 @@ def serve_until_signalled(
             )
             echo(f"Started Ray. The service's log is {logs / LOG_FILE}")
             stack.enter_context(log_to_file(logs / LOG_FILE, echo))
+            stack.enter_context(limiting_logs(logs))
         else:
             _join(schema, address, timeout_s, echo)
             if schema.proxy_location != "Disabled":
@@ -121,6 +123,8 @@ def serve_until_signalled(
                 echo(VARIABLES_NOTE)
             stack.enter_context(hide_startup_lines())
         stack.callback(_leave_ray)
+        if owns_ray:
+            stack.enter_context(ray_watch.raising_on_death())
         stack.enter_context(_interrupt_on_signals())
         started = time.monotonic()
         submit = partial(deploy if owns_ray else _deploy_beside_others, echo=echo)
@@ -148,6 +152,7 @@ def serve_until_signalled(
         with contextlib.suppress(KeyboardInterrupt):
             _wait_for_signal()
         if owns_ray:
+            ray_watch.raise_if_dead()
             limit = f"up to {drain_s:g} s"
             echo(f"Finishing accepted requests ({limit}); press Ctrl-C again to stop now.")
             with contextlib.suppress(KeyboardInterrupt):

@@ -24,6 +24,7 @@ from cluster.serving.http.proxy_errors import enable_proxy_errors
 from cluster.serving.names import APP
 from cluster.serving.replica.backends import BackendFactory
 from cluster.serving.runtime.ray_session import leave, start
+from cluster.serving.runtime.ray_watch import raising_on_death
 from cluster.serving.runtime.versions import check_packages
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ def local_ray(
     enable_proxy_errors()
     start(log_to_driver=verbose, logging_level=level, **options)
     try:
-        with _set_serve_log_level(level):
+        with _set_serve_log_level(level), raising_on_death():
             if http_port is None:
                 serve.start(proxy_location="Disabled")
             else:

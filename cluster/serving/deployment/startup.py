@@ -23,13 +23,17 @@ from cluster.serving.deployment.footprints import list_footprints
 from cluster.serving.deployment.serve_config import fix_replica_count, get_block, iter_reward_apps
 from cluster.serving.names import BATCHER, REPLICA
 from cluster.serving.replica.gpu_nodes import GPUS_PER_BATCHER, GpuNodes, list_visible_gpus
-from cluster.serving.runtime import ray_session
+from cluster.serving.runtime import ray_private, ray_session
 from cluster.serving.status.start_report import describe_replicas
 
 
-def start_private_ray(schema: ServeDeploySchema, **options: Any) -> Path:
+def start_private_ray(schema: ServeDeploySchema, is_for_job: bool = False, **options: Any) -> Path:
     """Start a Ray cluster for `schema`, and return its log folder. See `ray_session.start`."""
-    shares_all = any(shares_all_gpus(config.replica) for _, config in iter_reward_apps(schema))
+    replicas = [config.replica for _, config in iter_reward_apps(schema)]
+    if is_for_job or any(replica.shared_gpus for replica in replicas):
+        # Ray would measure the trainer's memory too, but could kill only the service.
+        options |= ray_private.make_guest_options()
+    shares_all = any(map(shares_all_gpus, replicas))
     if shares_all and (visible := list_visible_gpus()):
         options["num_gpus"] = len(visible)  # Ray counts cards, and so too few MIG instances.
     return ray_session.start(logging_level=logging.WARNING, **options)

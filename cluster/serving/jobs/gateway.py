@@ -117,6 +117,7 @@ class Gateway:
             finally:
                 gone.cancel()
                 response.cancel()
+                response.add_done_callback(_discard_error)
 
     async def _is_own_user(self, request: Request) -> bool:
         """Return whether the user sent this request, rather than a website in their browser."""
@@ -138,6 +139,12 @@ async def _read_body(request: Request, config: HttpConfig) -> bytes:
             if len(body) > config.max_body_bytes:
                 break
     return bytes(body)
+
+
+def _discard_error(response: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the error with which Serve ends a cancelled call."""
+    if not response.cancelled():
+        response.exception()
 
 
 async def _wait_for_disconnect(receive: Receive) -> None:

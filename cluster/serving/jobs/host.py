@@ -7,6 +7,7 @@ import logging
 import os
 import secrets
 import shlex
+import signal
 import socket
 import sys
 import time
@@ -26,18 +27,26 @@ from cluster.serving.client.identity import JOB_VARIABLE
 from cluster.serving.config_checks import LOOPBACK
 from cluster.serving.deployment.deploy import deploy
 from cluster.serving.deployment.drain import flush_recordings
+from cluster.serving.deployment.log_limit import limiting_logs
 from cluster.serving.deployment.nodes import check_nodes
 from cluster.serving.deployment.serve_config import get_block, iter_reward_apps
 from cluster.serving.deployment.startup import describe_service, start_private_ray, start_service
 from cluster.serving.deployment.terminal_log import log_to_file
 from cluster.serving.jobs.applications import add_applications, make_private
 from cluster.serving.jobs.gateway import Gateway, listen
+from cluster.serving.jobs.host_output import diverting_output
 from cluster.serving.jobs.keeper import admitted
 from cluster.serving.jobs.processes import Command
 from cluster.serving.names import APP, APP_VARIABLE, DEPLOYMENTS, KEY_VARIABLE, URL_VARIABLE
-from cluster.serving.runtime import ray_patches, ray_session
-from cluster.serving.runtime.job_entry import RUN_VARIABLE, JobEntry, get_jobs_dir, register_job
+from cluster.serving.runtime import ray_patches, ray_session, ray_watch
+from cluster.serving.runtime.job_entry import (
+    RUN_VARIABLE,
+    JobEntry,
+    get_log_file,
+    register_job,
+)
 from cluster.serving.runtime.job_workplace import store_workplace
+from cluster.serving.runtime.ray_variables import set_ray_default
 from cluster.serving.runtime.registry import make_private_dir
 from cluster.serving.runtime.versions import check_packages
 
@@ -55,7 +64,6 @@ def serve_job(
     address: str,
     endpoint: tuple[str, int],
     timeout_s: float,
-    echo: Callable[[str], None],
 ) -> None:
     """Start the service, run `command`, and write out the recording. The process must then exit.
 
@@ -65,7 +73,6 @@ def serve_job(
         address: The Ray cluster to join, or `local` to start a private one.
         endpoint: The host and port for HTTP. Port 0 is any free one.
         timeout_s: Seconds to wait for the service to start.
-        echo: Prints a progress message.
 
     Raises:
         RewardError: The service cannot start, so the command has not run.
@@ -80,21 +87,23 @@ def serve_job(
     submitted = json.loads(os.environ.pop(SUBMITTED_VARIABLE, "{}")).get("runtime_env") or {}
     os.environ.pop(RUN_VARIABLE, None)
     _check_recordings(schema)
-    if token_file := str(command.folder / "token") if address == "local" else "":
-        with suppress(NotReady):
-            echo(
-                f"WARNING: the service does not use the Ray at {ray_session.find_started_cluster()}"
-                ". If the trainer does, pass --address auto to reach its other nodes and connect()."
-            )
-        _start_ray(schema, Path(token_file))
-    else:
-        _join(address)
-    ray_address = ray.get_runtime_context().gcs_address
-    job = JobEntry(name, apps, url, ray_address, token_file, socket.gethostname(), command.pid)
-    log = (get_jobs_dir() if make_private_dir(get_jobs_dir()) else command.folder) / f"{name}.log"
-    where = "a private Ray" if token_file else f"the Ray cluster at {ray_address}"
-    echo(f"The service runs on {where}. Its log is {log}")
-    with ExitStack() as stack:
+    token_file = str(command.folder / "token") if address == "local" else ""
+    log = get_log_file(name)
+    if not make_private_dir(log.parent):
+        log = command.folder / log.name
+    with diverting_output(log) as echo, ExitStack() as stack:
+        if token_file:
+            _warn_about_other_ray(echo)
+            ray_logs = _start_ray(schema, Path(token_file))
+            stack.enter_context(ray_watch.watching(partial(command.abandon, echo=echo)))
+            stack.enter_context(limiting_logs(log, ray_logs))
+        else:
+            _join(address)
+            stack.enter_context(limiting_logs(log))
+        ray_address = ray.get_runtime_context().gcs_address
+        job = JobEntry(name, apps, url, ray_address, token_file, socket.gethostname(), command.pid)
+        where = "a private Ray" if token_file else f"the Ray cluster at {ray_address}"
+        echo(f"The service runs on {where}. Its log is {log}")
         stack.enter_context(log_to_file(log, echo, () if token_file else list(apps.values())))
         if token_file:
             stack.enter_context(register_job(job))
@@ -137,16 +146,27 @@ def _check_recordings(schema: ServeDeploySchema) -> None:
             )
 
 
-def _start_ray(schema: ServeDeploySchema, token_file: Path) -> None:
-    """Start a Ray with a new token, whose files are all beside `token_file`."""
+def _warn_about_other_ray(echo: Callable[[str], None]) -> None:
+    with suppress(NotReady):
+        echo(
+            f"WARNING: the service does not use the Ray at {ray_session.find_started_cluster()}"
+            ". If the trainer does, pass --address auto to reach its other nodes and connect()."
+        )
+
+
+def _start_ray(schema: ServeDeploySchema, token_file: Path) -> Path:
+    """Start a Ray with a new token and all files beside `token_file`. Return its log folder."""
     token_file.write_text(secrets.token_hex(32))
     os.environ.pop("RAY_ADDRESS", None)
     ray_session.use_token_file(str(token_file))
     ray_patches.set_auth_mode("token")
     os.environ["RAY_TMPDIR"] = str(token_file.parent)
     # Otherwise Ray's agents outlive a killed raylet by a minute.
-    os.environ["RAY_enable_pipe_based_agent_to_parent_health_check"] = "1"  # noqa: SIM112
-    start_private_ray(schema)
+    set_ray_default("RAY_enable_pipe_based_agent_to_parent_health_check", "1")
+    # Ray's processes inherit the mask, so a preempted trainer can finish its step. The watcher
+    # ends them with SIGKILL.
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    return start_private_ray(schema, is_for_job=True)
 
 
 def _join(address: str) -> None:

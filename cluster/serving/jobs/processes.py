@@ -25,6 +25,7 @@ from typing import NoReturn
 
 import psutil
 
+from cluster.serving.runtime.job_entry import FAILURE_FILE
 from cluster.serving.runtime.registry import get_short_temp_dir
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
@@ -60,6 +61,13 @@ class Command:
             print(json.dumps(variables), file=pipe)
         while not stops:
             time.sleep(POLL_INTERVAL_S)
+
+    def abandon(self, error: Exception, echo: Callable[[str], None]) -> NoReturn:
+        """End the host from any thread, and leave `error` for the command's next call."""
+        with suppress(OSError):
+            (self.folder / FAILURE_FILE).write_text(str(error))
+        echo(f"ERROR: the job's reward service has ended: {error}.")
+        os._exit(FAILED)
 
 
 def exec_beside(
@@ -116,12 +124,23 @@ def _watch(host: Callable[[Command], None], command: psutil.Process, pipe: int) 
             time.sleep(POLL_INTERVAL_S)
             status = _reap().get(pid)
     finally:
-        _kill_descendants()
+        # Decide now, because a command that has lost its service soon ends too.
         has_failed = end is None and _is_alive(command)
-        if not (has_failed and any(folder.iterdir())):  # An error may refer to Ray's logs.
+        has_failed = has_failed or (folder / FAILURE_FILE).exists()
+        keeps_logs = has_failed and any(folder.glob("*"))
+        if has_failed and status != FAILED:
+            _report_death(pid, status, folder if keeps_logs else None)
+        _kill_descendants()
+        if not keeps_logs:
             shutil.rmtree(folder, ignore_errors=True)
-    if has_failed and status != FAILED:
-        print(f"ERROR: the job's reward service has died with status {status}.", file=sys.stderr)
+
+
+def _report_death(pid: int, status: int | None, folder: Path | None) -> None:
+    line = f"ERROR: the job's reward service has died with status {status} (process {pid})."
+    if folder:
+        line += f" Ray's logs are in {folder}/ray/session_latest/logs"
+    with suppress(OSError):
+        print(line, file=sys.stderr)
 
 
 def _fork(function: Callable[[], None]) -> int:

@@ -5,18 +5,20 @@ from __future__ import annotations
 import json
 import os
 import socket
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from cluster.errors import ConfigError
+from cluster.errors import ConfigError, NotReady
 from cluster.proxies import is_this_machine
 from cluster.serving.names import APP
 from cluster.serving.runtime import registry
 
 RUN_VARIABLE = "REWARD_CLUSTER_RUN"
+FAILURE_FILE = "failure"
+"""Says why a private Ray has died. It is in the job's folder, beside the token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +66,16 @@ class JobEntry:
             )
         return self.url if app == self.name else f"{self.url}/{app}"
 
+    def describe_end(self) -> str:
+        """Say why the service no longer listens, as far as this machine knows."""
+        if self.token_file:
+            with suppress(OSError):
+                return Path(self.token_file).with_name(FAILURE_FILE).read_text()
+        return (
+            f"the process that hosted it on {self.host} has exited; its log is "
+            f"{get_log_file(self.name)}. Start the job again"
+        )
+
     def __str__(self) -> str:
         return f"{self.name} at {self.url} (process {self.pid} on {self.host})"
 
@@ -80,6 +92,16 @@ def get_own_job() -> JobEntry | None:
         ) from None
 
 
+def raise_if_job_ended(url: str, error: BaseException) -> None:
+    """Raise NotReady if `error` is a refused connection to the job's port, which never reopens."""
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, ConnectionRefusedError):
+        cause = cause.__cause__ or cause.__context__
+    job = get_own_job() if cause else None
+    if job and urlsplit(url).netloc.lower() == urlsplit(job.url).netloc.lower():
+        raise NotReady(f"the job's reward service has ended: {job.describe_end()}") from None
+
+
 def resolve_app(app: str) -> str:
     """Return the name that `app` has on Ray, which differs for the applications of a job."""
     job = get_own_job()
@@ -89,6 +111,11 @@ def resolve_app(app: str) -> str:
 def get_jobs_dir() -> Path:
     """Return the folder of the user's jobs. It ignores TMPDIR, which a scheduler sets per job."""
     return registry.get_short_temp_dir() / f"reward-cluster-jobs-{os.getuid()}"
+
+
+def get_log_file(name: str) -> Path:
+    """Return the log of a job's service, which outlives the job."""
+    return get_jobs_dir() / f"{name}.log"
 
 
 def register_job(job: JobEntry) -> AbstractContextManager[None]:

@@ -118,6 +118,10 @@ def patch_local_head(loopback: bool) -> Iterator[None]:
                     os.environ[variable] = "0"
                     stack.callback(os.environ.pop, variable)
                 stack.enter_context(patch.object(ray_constants, "ENABLE_RAY_CLUSTER", False))
+        if loopback:
+            # No node can join, and the autoscaler's status would fill the log.
+            with optional_patch("leave out the autoscaler"):
+                stack.enter_context(patch.object(node.Node, "start_monitor", lambda _: None))
         was_running = ray.is_initialized()
         yield
     if not (is_applied or was_running) and ray.is_initialized():

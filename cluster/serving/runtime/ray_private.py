@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from operator import attrgetter
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest.mock import MagicMock, patch
 
@@ -61,6 +62,23 @@ def get_session_dir() -> str | None:
         return None
     context: Any = ray.get_runtime_context()
     return f"{context.get_temp_dir()}/{context.get_session_name()}"
+
+
+def list_dead_processes() -> list[tuple[str, int, Path]]:
+    """Return the name, exit status and log of each dead GCS or raylet that this process started."""
+    dead = []
+    with ray_patches.optional_patch("notice the death of a cluster"):
+        from ray._private import worker
+
+        node: Any = worker._global_node
+        if node is None:
+            return []
+        for name in ("gcs_server", "raylet"):
+            for info in node.all_processes.get(name, ()):
+                status = info.process.poll()
+                if status is not None:
+                    dead.append((name, status, Path(node.get_logs_dir_path(), f"{name}.out")))
+    return dead if ray.is_initialized() else []  # `ray.shutdown` disconnects before it ends them.
 
 
 def find_auth_token() -> str | None:
@@ -463,6 +481,11 @@ def delete_app(app: str, wait: bool) -> None:
 def make_metrics_options(port: int | None) -> dict[str, Any]:
     """Return the arguments of `ray.init` that set the Prometheus port."""
     return {"_metrics_export_port": port}
+
+
+def make_guest_options() -> dict[str, Any]:
+    """Return the arguments of `ray.init` with which Ray kills no worker to free memory."""
+    return {"_system_config": {"memory_monitor_refresh_ms": 0}}
 
 
 if not TYPE_CHECKING:

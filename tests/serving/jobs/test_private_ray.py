@@ -78,8 +78,10 @@ def test_the_command_keeps_its_process_variables_and_signals(first):
     os.killpg(first.program.pid, signal.SIGINT)  # as a terminal does
     for process in list_processes(first.folder):  # as Slurm does
         process.send_signal(signal.SIGUSR1)
+        process.send_signal(signal.SIGTERM)
     assert first.ask("hook('Bye')") == pytest.approx(share("Bye"), abs=1e-4)
-    assert sorted(first.ask("SIGNALS")) == [signal.SIGINT, signal.SIGUSR1]
+    assert sorted(first.ask("SIGNALS")) == [signal.SIGINT, signal.SIGUSR1, signal.SIGTERM]
+    assert first.ask("list(signal.pthread_sigmask(signal.SIG_BLOCK, ()))") == []
 
 
 @pytest.mark.core
