@@ -30,7 +30,7 @@ def kill_ray(row):
 def main():
     try:
         annotate(on_row=kill_ray)
-    except cluster.NotReady as error:
+    except cluster.errors.NotReady as error:
         print("Caught:", error)
     annotate(on_resume=lambda n: print("Resumed."))
 
