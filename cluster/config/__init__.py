@@ -162,6 +162,10 @@ class EngineConfig(Stored):
     context. All of it is taken at load, and the prefix cache gets what a full batch leaves. With
     `replica.shared_gpus`, the default is what the model needs; otherwise there is no limit. This
     setting is ignored on a CPU."""
+    answer_only: bool = False
+    """Rate only the final answer: remove the reasoning, such as a `<think>` block, from each
+    assistant turn. A response that ends in its reasoning fails, so `if_failed` applies. Rules and
+    functions still get the reasoning, and token ids are scored as they are."""
 
 
 def find_conflicts(config: EngineConfig) -> Iterator[str]:
@@ -170,6 +174,8 @@ def find_conflicts(config: EngineConfig) -> Iterator[str]:
         config.head or config.adapters
     ):
         yield "label and activation cannot be combined with head or adapters: remove one of them"
+    if config.answer_only and config.retemplate == "never":
+        yield "answer_only needs messages, which `retemplate: never` does not read: remove one"
     unsupported_by_both = [
         (
             "numerics: reference",

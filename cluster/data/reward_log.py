@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from functools import cache
 
-from cluster.errors import RewardError
+from cluster.errors import RewardError, TooLong
 from cluster.types import Score
 
 logger = logging.getLogger(__name__)
@@ -57,6 +57,8 @@ class RewardLog:
             if cause not in uses and len(uses) >= MAX_CAUSES:
                 cause = ""
             uses[cause] = n = uses[cause] + 1
+        if code == TooLong.code:
+            message += ". If long reasoning is the cause, set `engine.answer_only: true`"
         if n == 1:
             logger.warning("A sample got the substitute %s. Cause (%s): %s", setting, code, message)
         elif str(n).rstrip("0") == "1":

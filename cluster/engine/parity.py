@@ -277,6 +277,7 @@ def verify(config: EngineConfig) -> VerifyReport:
     """
     bos = "tokenizer" if config.bos in ("one", "none") else config.bos
     config = replace(config, bos=bos, head_dtype="model", truncate="error", adapters={})
+    config = replace(config, answer_only=False)  # The reference gets whole chats.
     config = resolve_load_dtype(pin(config))
     # Training may have recorded one of these policies in config.json.
     if resolve_bos_policy(config) in ("one", "none"):

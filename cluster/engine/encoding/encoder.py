@@ -120,6 +120,7 @@ class ChatEncoder:
         skips_padding: bool = True,
         policy: str | None = None,
         has_chosen_template: bool = False,
+        answer_only: bool = False,
     ) -> None:
         """Inspect the tokenizer and its chat template.
 
@@ -138,6 +139,7 @@ class ChatEncoder:
                 it, because the model pools the last non-padding token.
             policy: The policy whose text is to be read, as in the `engine.policy` setting.
             has_chosen_template: Whether `engine.chat_template` has replaced the tokenizer's.
+            answer_only: Whether to remove the reasoning, as in the `engine.answer_only` setting.
 
         Raises:
             ModelRefused: Chats cannot be encoded with this tokenizer.
@@ -171,7 +173,7 @@ class ChatEncoder:
             self._template = ChatTemplate(tokenizer, step_endings, self._bos_plan.removal)
         is_chosen = has_chosen_template or bool(head and head.template)
         self._inputs = Inputs(
-            tokenizer, self._template.build_completeness(is_chosen), retemplate, policy
+            tokenizer, self._template.build_completeness(is_chosen), retemplate, policy, answer_only
         )
         self._bos_id: int | None = tokenizer.bos_token_id
         self._prefix = np.array(self._bos_plan.prefix, np.int32)
@@ -275,6 +277,7 @@ class ChatEncoder:
             input_format.skips_padding,
             config.policy,
             bool(config.chat_template),
+            config.answer_only,
         )
 
     @property
@@ -426,7 +429,7 @@ class ChatEncoder:
     def _render_judge_input(self, judge_input: JudgeInput) -> str:
         if isinstance(judge_input.content, str):
             return self._bos_plan.missing_bos + self._template.render_judge_input(judge_input)
-        messages: Any = self._inputs.prepare(Sample.of(judge_input.content), Reader(None))[0]
+        messages: Any = self._inputs.prepare_for_judge(judge_input.content)
         return self._template.render_judge_input(replace(judge_input, content=messages))
 
     def _cut_prefixes(
@@ -451,7 +454,8 @@ class ChatEncoder:
         if self._truncate != "error":
             return self._inputs.prepare(sample, reader)
         check = partial(reject_oversized_text, max_tokens=self.max_tokens)
-        if text := sample.body if sample.form == "text" else sample.text_prompt:
+        text = sample.body if sample.form == "text" else sample.text_prompt
+        if text and not self._inputs.answer_only:  # Reasoning does not count.
             check(text)  # before it is parsed
         return self._inputs.prepare(sample, reader, check)
 
@@ -634,7 +638,9 @@ class PairEncoder(ChatEncoder):
         )
         template = self._pairs.template
         completeness = template.build_completeness(bool(config.chat_template)) if template else None
-        self._inputs = Inputs(tokenizer, completeness, config.retemplate, config.policy)
+        self._inputs = Inputs(
+            tokenizer, completeness, config.retemplate, config.policy, config.answer_only
+        )
         self.fingerprint = ""
         first, second = self.encode_all([("x", "Yes"), ("x", "12")])
         if isinstance(first, RewardError):

@@ -7,6 +7,7 @@ from typing import Any
 
 from cluster.data.conversation import Checked, Reader
 from cluster.data.converter import SET_POLICY, Converter, Reading
+from cluster.data.final_answer import remove_reasoning
 from cluster.data.media import has_media
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
@@ -26,6 +27,7 @@ class Inputs:
         completeness: The adapter for its chat template, or None if it has no template.
         retemplate: The `engine.retemplate` setting.
         policy: The `engine.policy` setting.
+        answer_only: The `engine.answer_only` setting.
 
     Attributes:
         converter: Reads this model's samples. It is None with `retemplate: never`.
@@ -38,7 +40,9 @@ class Inputs:
         completeness: Completeness | None,
         retemplate: Retemplate,
         policy: str | None,
+        answer_only: bool = False,
     ) -> None:
+        self.answer_only = answer_only
         self._completeness = completeness
         self.converter: Converter | None = None
         self.settings: dict[str, str] = {}
@@ -47,9 +51,15 @@ class Inputs:
             own = build_own_parser(tokenizer) if completeness else None
             self.converter = Converter(parser, own)
             self.settings = {"policy": parser.describe()} if parser else {}
+        if answer_only:
+            self.settings["rates"] = "answer"
 
     def is_complete(self, chat: Chat | ChatWithTools) -> bool:
         """Return whether the template renders all of a validated chat without a conversion."""
+        if self.answer_only:
+            reading = Reading(chat if isinstance(chat, ChatWithTools) else list(chat))
+            if catch_invalid(remove_reasoning, Sample.of(chat), reading) is not reading:
+                return False
         return not self._completeness or catch_invalid(self._completeness.adapt, chat) == chat
 
     def read_chat(self, sample: Sample) -> Checked:
@@ -69,8 +79,17 @@ class Inputs:
             InvalidInput: The sample cannot be read, or the model's template cannot render it.
         """
         reading = self._read(sample, reader)
+        if self.answer_only:
+            reading = remove_reasoning(sample, reading)
         if check:
             check(reading.verbatim or reading.chat)
+        return self._adapt(reading)
+
+    def prepare_for_judge(self, messages: Any) -> Checked:
+        """Return a hosted judge's messages. The judge's own settings decide about reasoning."""
+        return self._adapt(self._read(Sample.of(messages), Reader(None)))[0]
+
+    def _adapt(self, reading: Reading) -> tuple[Checked, str]:
         if reading.verbatim or not reading.messages:
             return reading.verbatim or reading.chat, reading.template
         chat: Any = self._fit_tools(reading)
