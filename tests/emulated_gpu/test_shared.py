@@ -20,6 +20,8 @@ from cluster.engine.footprint import estimate_footprint_gib
 from cluster.engine.memory_limit import describe_footprint
 from cluster.errors import ModelRefused
 from cluster.lab.gpu_check.shared_gpu import check_limit
+from cluster.serving.control.sleeping import Sleep
+from cluster.serving.replica.coordinator import ReplicaCoordinator
 from cluster.serving.replica.replica import Replica
 from cluster.serving.replica.shared_gpus import SharedGpuFactory
 from cluster.types import EncodedBatch
@@ -201,3 +203,38 @@ async def test_an_explicit_limit_does_not_grow_for_an_adapter(long_context):
     await replica.reconfigure(long_context)
     assert "Raise engine.max_memory_gib" in (await replica.info()).load_error
     assert get_variable("peak_bytes").value <= limit * GIB
+
+
+def test_figure_a_model_holds_nothing_between_100_turns(llama_8b):
+    context = used_gib()
+    limit = estimate_footprint_gib(EngineConfig(model=llama_8b, **FSFAIRX))
+    engine = load_engine(llama_8b, max_memory_gib=limit, **FSFAIRX)
+    held = []
+    for turn in range(100):
+        rewards(engine, unrelated(500 + turn, 1000))
+        engine.sleep()
+        held.append(used_gib() - context)
+        engine.wake()
+    print(f"\nasleep: at most {max(held):.3f} GiB beyond the context of {context:.2f}")
+    assert max(held) <= 0.1
+
+
+async def test_a_replica_that_restarts_asleep_takes_nothing_and_reports_a_full_gpu(
+    tmp_path, monkeypatch
+):
+    model = save_sparse_checkpoint(tmp_path, **QWEN3_06B | {"num_hidden_layers": 2})
+    monkeypatch.setattr(ReplicaCoordinator, "read_sleep", requested := Mock(return_value=Sleep(1)))
+    earlier_limit = Mock(get=lambda: 4.0)
+    monkeypatch.setattr(
+        f"{SharedGpuFactory.__module__}._find_limit_record", lambda _: earlier_limit
+    )
+    replica = Replica(EngineConfig(**FSFAIRX), SharedGpuFactory(), 600)
+    await replica.reconfigure({"model": model})
+    assert torch.cuda.memory_reserved() == 0
+    requested.return_value = Sleep()
+    leave_free(2)
+    assert (
+        "hold 4 GiB of its GPU (max_memory_gib), but only 2.0" in (await replica.follow()).problem
+    )
+    leave_free(4)
+    assert (await replica.follow()).level == 0

@@ -245,6 +245,15 @@ class SharedGpuFactory(EngineFactory):
         self._keep_limit(config)
         return backend
 
+    def require_room(self, config: EngineConfig) -> None:
+        """Raise ModelRefused, with the sizes, if a load would have to wait for GPU memory."""
+        if config.device == "cpu":
+            return
+        from cluster.engine.device import resolve_device
+        from cluster.engine.memory_limit import MemoryLimit
+
+        MemoryLimit(config, resolve_device(config.device)).enforce()
+
     def fit(
         self, config: EngineConfig, load: Callable[[EngineConfig], LoadedWeights]
     ) -> LoadedWeights:

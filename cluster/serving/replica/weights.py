@@ -460,6 +460,8 @@ class WeightManager:
             except DeviceLost as error:
                 logger.warning("The offloaded weights are lost and will be reloaded: %s", error)
                 self.loaded = None
+        if self.loaded is None:
+            await self._require_room()
         if (target := self._load_on_wake) is not None:
             try:
                 if not await self._is_loaded(target):
@@ -479,6 +481,13 @@ class WeightManager:
             await self._load(self._last_good)
         else:
             await self._adopt_update(await self._device.run(self._apply_published, self.loaded))
+
+    async def _require_room(self) -> None:
+        """Fail a wake-up at once on a full shared GPU. Its caller would not learn of a wait."""
+        require_room = getattr(self._make_backend, "require_room", None)
+        target = self._last_good or self._load_on_wake
+        if require_room and target:
+            await self._device.run(require_room, target.engine)
 
     def _finish_transition(self) -> None:
         """Set the state after a load, weight update or wake-up.
