@@ -60,6 +60,7 @@ nav:
       - HTTP API: reference/http.md
       - Scoring calls: reference/calls.md
       - Hooks: reference/hooks.md
+      - verl: reference/verl.md
       - Error codes and faults: reference/errors.md
       - Metrics and alerts: reference/metrics.md
       - Examples: reference/examples.md

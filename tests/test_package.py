@@ -32,10 +32,10 @@ UNSEEN = {
 }
 """Imported by accelerate for trackers, by transformers for chat templates and quantized
 checkpoints, by torch for attention, and by Ray for metrics."""
-ELSEWHERE = {"vllm", "httpx2", "triton", "verl", "hydra"}
+ELSEWHERE = {"vllm", "httpx2", "triton", "verl", "hydra", "transfer_queue", "tensordict"}
 """vllm is imported only by the interpreter that `bench engine --vllm PYTHON` names.
 httpx2 is used if a trainer's environment has it instead of httpx.
-verl and hydra are imported only by `verl_sleep` and `verl_plus`, which verl runs.
+verl and the packages after it are imported only by the modules that verl runs.
 triton is installed by GPU builds of torch."""
 
 

@@ -101,6 +101,8 @@ def describe_footprint(gib: float, device: torch.device) -> str:
     """Describe a footprint of `gib` on the GPU `device`, and what it leaves to a trainer."""
     total = torch.cuda.get_device_properties(device).total_memory
     return (
-        f"{gib:g} GiB of {total / GIB:.1f}. Take the trainer's gpu_memory_utilization that works "
-        f"without the service, and lower it by {math.ceil(100 * gib * GIB / total) / 100:.2f}"
+        f"{gib:g} GiB of {total / GIB:.1f} while it is awake. Under verl_turns, it sleeps except "
+        "while it scores, so keep verl's memory settings. With any other trainer, take the "
+        "gpu_memory_utilization that works without the service, and lower it by "
+        f"{math.ceil(100 * gib * GIB / total) / 100:.2f}"
     )

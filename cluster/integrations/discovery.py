@@ -16,7 +16,7 @@ import logging
 import os
 import time
 
-from cluster.errors import NotReady
+from cluster.errors import ConfigError, NotReady
 from cluster.serving.client import locate
 from cluster.serving.client.contract import PROBE_TIMEOUT_S
 from cluster.serving.client.driver_variables import adopt_driver_variables
@@ -28,6 +28,18 @@ from cluster.serving.runtime.job_entry import get_own_job
 from cluster.serving.runtime.versions import has_supported_ray
 
 logger = logging.getLogger(__name__)
+
+TURNS_VARIABLE = "REWARD_CLUSTER_ASLEEP"
+"""Identifies the service that sleeps whenever this worker of `verl_turns` runs."""
+
+
+def identify_service(url: str | None, app: str | None) -> str:
+    """Return the URL or the application that a hook's arguments select, without a search."""
+    if url:
+        return url
+    if (job := get_own_job()) and job.find_app(app):
+        return job.url
+    return app or os.environ.get(URL_VARIABLE) or os.environ.get(APP_VARIABLE) or APP
 
 
 class Discovery:
@@ -44,6 +56,12 @@ class Discovery:
         """
         adopt_driver_variables()
         url, app, key = self._arguments
+        if (asleep := os.environ.get(TURNS_VARIABLE)) and asleep == identify_service(url, app):
+            raise ConfigError(
+                "a reward function, manager or agent loop calls the service during generation, "
+                "when verl_turns keeps it asleep; remove that call, because verl_turns adds the "
+                "service's total itself, or run verl.trainer.main_ppo"
+            )
         if not url and (job := get_own_job()) and (own := job.find_app(app)):
             is_on_ray = not job.token_file and is_app_served(own)
             return None if is_on_ray else job.get_url(own), own, os.environ.get(KEY_VARIABLE)

@@ -25,7 +25,7 @@ from cluster.data.verl_row import expand_verl_row
 from cluster.errors import InvalidInput
 from cluster.integrations import verl_settings
 from cluster.integrations.call_merger import MAX_ITEMS
-from cluster.integrations.function_inputs import Offer
+from cluster.integrations.function_inputs import Offer, Results
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import select_fields
 from cluster.integrations.service import build_call_options, hook_service
@@ -101,15 +101,34 @@ class RewardManager:
         results = await self._service.score_async(
             [chat], offers=lambda: [self._offer(item)], **build_call_options(None, rows, *progress)
         )
-        if may_need_media(results[0]) and _has_image_from_tool(chat):
-            log_unseen_media(
-                "a tool returned an image, which verl does not pass to a reward manager, so models "
-                "and judges rate the episode without it"
-            )
+        _warn_about_tool_images([chat], results)
+        return self._build_outputs(results)[0]
+
+    def _prepare_call(self, items: Sequence[Any], **options: Any) -> Callable[[], Results]:
+        """Read many rollouts, and return the function that scores them in one blocking call."""
+        chats = [catch_invalid(self._read_rollout, item) for item in items]
+        if self._fields:
+            options["fields"] = [self._select_fields(item.non_tensor_batch) for item in items]
+
+        def list_offers() -> list[Offer]:
+            return [self._offer(item) for item in items]
+
+        def call() -> Results:
+            results = self._service.score(chats, offers=list_offers, **options)
+            _warn_about_tool_images(chats, results)
+            return results
+
+        return call
+
+    def _build_outputs(self, results: Results) -> list[dict[str, Any]]:
+        """Return what `run_single` returns for each result."""
         columns = self._service.columns.select_each(results, self._failed, self._components)
-        values = {name or "score": value for name, [value] in columns.items()}
-        values = self._metrics.add(values, results[0], self._service.inputs.by_source)
-        return {"reward_score": values["score"], "reward_extra_info": values}
+        outputs = []
+        for i, result in enumerate(results):
+            values = {name or "score": column[i] for name, column in columns.items()}
+            values = self._metrics.add(values, result, self._service.inputs.by_source)
+            outputs.append({"reward_score": values["score"], "reward_extra_info": values})
+        return outputs
 
     @classmethod
     def assemble_rm_scores(cls, data: Any, scores: Sequence[float]) -> Any:
@@ -185,6 +204,15 @@ class RewardManager:
         text = partial(self._tokenizer.decode, ids, skip_special_tokens=True)
         own = {TEXT: text, PROMPT: columns.get("raw_prompt"), "completion_ids": ids}
         return {"label": row["ground_truth"], **row, **own}
+
+
+def _warn_about_tool_images(chats: Sequence[Reading | InvalidInput], results: Results) -> None:
+    for chat, result in zip(chats, results, strict=True):
+        if may_need_media(result) and _has_image_from_tool(chat):
+            log_unseen_media(
+                "a tool returned an image, which verl does not pass to a reward manager, so models "
+                "and judges rate the episode without it"
+            )
 
 
 def _has_image_from_tool(chat: Reading | InvalidInput) -> bool:

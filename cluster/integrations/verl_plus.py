@@ -22,6 +22,7 @@ import numpy as np
 
 from cluster.errors import ConfigError
 from cluster.integrations import verl_manager, verl_settings
+from cluster.integrations.function_inputs import Results
 
 SHARE_KEY = "reward_cluster"
 
@@ -68,29 +69,34 @@ class AddsServiceReward:
                 f"{type(self).__name__} returned a reward_score that is not one number, so the "
                 "service's total cannot be added; call RewardManager from its run_single instead"
             )
-        values = {_rename(key): value for key, value in added["reward_extra_info"].items()}
-        info = values | dict(own.get("reward_extra_info") or {})
+        info = added["reward_extra_info"] | dict(own.get("reward_extra_info") or {})
         return {**own, "reward_score": reward + added["reward_score"], "reward_extra_info": info}
 
 
 class _Share(verl_manager.RewardManager):
-    """The service's part of the reward."""
+    """The service's part of the reward, under keys of its own."""
+
+    def __init__(self, config: Any, tokenizer: Any) -> None:
+        super().__init__(config, tokenizer)
+        self._function = verl_settings.name_function(config)
 
     def _check_settings(self, config: Any) -> None:
         verl_settings.reject_own_hook(config)
         verl_settings.warn_if_ignored(config, [*map(_rename, ("score", *self._components))])
         verl_settings.warn_about_filter(config)
-        self._function = verl_settings.name_function(config)
 
     def _list_required_keys(self, config: Any) -> list[str]:
         keys, prefix = verl_settings.list_required_keys(config), _rename("")
         return [key.removeprefix(prefix) for key in keys if key.startswith(prefix)]
 
-    async def run_single(self, data: Any) -> dict[str, Any]:
-        result = await super().run_single(data)
+    def _build_outputs(self, results: Results) -> list[dict[str, Any]]:
+        outputs = super()._build_outputs(results)
+        for output in outputs:
+            values = output["reward_extra_info"]
+            output["reward_extra_info"] = {_rename(key): value for key, value in values.items()}
         for source in self._service.inputs.by_source:
             verl_settings.warn_if_counted_twice(self._function, source)
-        return result
+        return outputs
 
 
 def _rename(key: str) -> str:

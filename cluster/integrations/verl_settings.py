@@ -19,9 +19,10 @@ logger = logging.getLogger(__name__)
 
 TOTAL_KEYS = frozenset({"reward", "seq_reward", "seq_final_reward"})
 """The names under which verl itself stores the whole reward."""
+WHOLE_REWARD = "reward.reward_manager.name=RewardManager"
 KEEP_VERLS_MANAGER = (
-    "set reward.reward_manager.module.path=pkg://cluster.integrations.verl_plus with the name of "
-    "verl's own manager, which adds the service's total to verl's reward"
+    "name verl's own manager, and add the service's total to its reward with verl_turns or with "
+    "reward.reward_manager.module.path=pkg://cluster.integrations.verl_plus"
 )
 
 
@@ -35,8 +36,8 @@ def name_function(config: Any) -> str:
 
 def list_required_keys(config: Any) -> list[str]:
     """Return the keys of `reward_extra_info` that verl's algorithm reads."""
-    metric = _get_filter_metric(config)
-    return [*_list_gdpo_keys(config), *([metric] if metric else [])]
+    metric = get_filter_metric(config)
+    return [*list_gdpo_keys(config), *([metric] if metric else [])]
 
 
 def stacks_keys(config: Any) -> bool:
@@ -51,9 +52,12 @@ def warn_if_ignored(config: Any, keys: Sequence[str]) -> None:
         logger.warning(
             "verl will ignore the service's reward: with reward.reward_model.enable and no "
             "custom_reward_function, it never calls a reward manager. Set "
-            "reward.reward_model.enable=false, and serve that model in the service."
+            "reward.reward_model.enable=false, and serve that model in the service. If it is the "
+            "whole reward, also set %s and "
+            "reward.reward_manager.module.path=pkg://cluster.integrations.verl.",
+            WHOLE_REWARD,
         )
-    if (used := _list_gdpo_keys(config)) and set(used).isdisjoint(keys):
+    if (used := list_gdpo_keys(config)) and set(used).isdisjoint(keys):
         logger.warning(
             "verl will ignore the service's total: the estimator gdpo trains only on "
             "algorithm.gdpo_reward_keys (%s). Add %r to them, with a weight if you set "
@@ -64,7 +68,7 @@ def warn_if_ignored(config: Any, keys: Sequence[str]) -> None:
 
 def warn_about_filter(config: Any) -> None:
     """Warn if an added reward changes which groups verl drops."""
-    if (metric := _get_filter_metric(config)) in TOTAL_KEYS:
+    if (metric := get_filter_metric(config)) in TOTAL_KEYS:
         logger.warning(
             "algorithm.filter_groups.metric=%s includes the service's reward, so verl will keep "
             "groups whose answers are all right or all wrong. To drop them as before, set it to a "
@@ -90,9 +94,19 @@ def warn_about_replaced(config: Any) -> None:
         )
 
 
+def is_own_module(path: str) -> bool:
+    """Return whether a path in verl's config names `cluster.integrations.verl`."""
+    return bool(re.search(r"\bcluster[./]integrations[./]verl(\.py)?$", path))
+
+
+def names_own_hook(config: Any) -> bool:
+    """Return whether verl's custom function is the one that calls the service."""
+    return is_own_module(name_function(config).rpartition(":")[0])
+
+
 def reject_own_hook(config: Any) -> None:
     """Raise `ConfigError` if verl's custom function is the one that calls the service."""
-    if re.search(r"\bcluster[./]integrations[./]verl(\.py)?:", name_function(config)):
+    if names_own_hook(config):
         raise ConfigError(
             "reward.custom_reward_function already returns the service's total, which verl_plus "
             "would add a second time; name your own function there, or remove it"
@@ -114,11 +128,11 @@ def warn_if_counted_twice(function: str, source: str) -> None:
         )
 
 
-def _get_filter_metric(config: Any) -> str | None:
+def get_filter_metric(config: Any) -> str | None:
     groups = get_field(config, "algorithm.filter_groups") or {}
     return groups.get("metric") if groups.get("enable") else None
 
 
-def _list_gdpo_keys(config: Any) -> list[str]:
+def list_gdpo_keys(config: Any) -> list[str]:
     is_gdpo = get_field(config, "algorithm.adv_estimator") == "gdpo"
     return list(get_field(config, "algorithm.gdpo_reward_keys") or ()) if is_gdpo else []

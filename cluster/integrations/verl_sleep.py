@@ -12,20 +12,14 @@ of `PPOTrainerSync` in verl/trainer/ppo/v1/trainer_sync.py.
 
 from __future__ import annotations
 
-import logging
-import time
 from contextlib import suppress
-from typing import Any, Literal
+from typing import Any
 
-from cluster.errors import ConfigError, RewardError
-from cluster.integrations.service import HookService, read_patience_s
+from cluster.errors import ConfigError
+from cluster.integrations import verl_launch
+from cluster.integrations.service import HookService
 from cluster.integrations.verl_manager import RewardManager
 from cluster.integrations.verl_plus import AddsServiceReward
-
-logger = logging.getLogger(__name__)
-
-RETRY_INTERVAL_S = 5.0
-EXIT_TIMEOUT_S = 30.0
 
 
 def check_config(config: Any) -> None:
@@ -62,25 +56,6 @@ def _find_service(config: Any) -> HookService:
     return HookService(*(settings.get(name) for name in ("url", "app", "key")))
 
 
-def _request(
-    service: HookService, action: Literal["sleep", "wake"], timeout_s: float | None = None
-) -> None:
-    """Put the service to sleep or wake it, and wait through an outage as a scoring call does."""
-    if timeout_s is None:
-        timeout_s = read_patience_s()
-    deadline = time.monotonic() + timeout_s
-    while True:
-        try:
-            with service.open_client() as client:
-                getattr(client, action)(deadline_s=timeout_s)
-            return
-        except RewardError as error:
-            if not error.retryable or time.monotonic() >= deadline:
-                raise
-            logger.warning("The reward service cannot %s yet: %s. Retrying.", action, error)
-            time.sleep(RETRY_INTERVAL_S)
-
-
 def _register_trainer(service: HookService) -> None:
     from verl.trainer.ppo.v1.trainer_base import TRAINER_REGISTRY
     from verl.trainer.ppo.v1.trainer_sync import PPOTrainerSync
@@ -90,12 +65,12 @@ def _register_trainer(service: HookService) -> None:
         def on_sample_end(self) -> None:
             super().on_sample_end()
             with marked_timer("reward_sleep", self.timing_raw):
-                _request(service, "sleep")
+                verl_launch.request(service, "sleep")
 
         def on_step_end(self) -> None:
             super().on_step_end()
             with marked_timer("reward_wake", self.timing_raw):
-                _request(service, "wake")
+                verl_launch.request(service, "wake")
 
     # verl treats any other name as asynchronous, and `register_trainer` rejects a taken one.
     TRAINER_REGISTRY["sync"] = SleepingTrainer
@@ -103,37 +78,21 @@ def _register_trainer(service: HookService) -> None:
 
 def train(config: Any) -> None:
     """Train like `verl.trainer.main_ppo`, with the service asleep during each update."""
-    import ray
-    from verl.trainer import main_ppo
-
     check_config(config)
-    main_ppo.auto_set_device(config)
-    main_ppo.validate_config(
-        config, main_ppo.need_reference_policy(config), main_ppo.need_critic(config)
-    )
+    verl_launch.prepare_config(config)
     service = _find_service(config)
-    from cluster.serving.runtime.ray_private import get_plain_class
 
-    base: Any = get_plain_class(main_ppo.TaskRunnerV1)
-
-    class TaskRunner(base):  # type: ignore[misc]
-        def run(self, config: Any) -> None:
-            # A job that was killed may have left it asleep, and vLLM has to see its footprint.
-            _request(service, "wake")
-            _register_trainer(service)
-            super().run(config)
+    def prepare() -> None:
+        # A job that was killed may have left it asleep, and vLLM has to see its footprint.
+        verl_launch.request(service, "wake")
+        _register_trainer(service)
 
     try:
-        main_ppo.run_ppo(config, task_runner_class=ray.remote(TaskRunner))
+        verl_launch.run_trainer(config, prepare)
     except BaseException:
-        try:
-            _request(service, "wake", EXIT_TIMEOUT_S)
-        except RewardError as error:
-            logger.warning("The service may be asleep: %s. Run `reward-cluster wake`.", error)
+        verl_launch.wake_at_exit(service)
         raise
 
 
 if __name__ == "__main__":
-    import hydra
-
-    hydra.main("pkg://verl.trainer.config", "ppo_trainer", version_base=None)(train)()
+    verl_launch.run_command(train)

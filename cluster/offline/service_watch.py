@@ -17,6 +17,7 @@ from cluster.errors import ConfigError, DeadlineExceeded, InvalidInput, NotReady
 from cluster.serving.client.http_response import MissingRoute
 from cluster.serving.client.route_table import STARTUP_GRACE_S, UnknownPrefix
 from cluster.serving.reward_state import request_reward_state
+from cluster.serving.runtime.job_entry import JobEnded
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
@@ -160,6 +161,6 @@ class ServiceWatch:
                 timeout_s = self._timeout_s
                 if isinstance(error.__cause__, UnknownPrefix) and not retry_404:
                     timeout_s = min(timeout_s, STARTUP_GRACE_S)
-                if time.monotonic() - start >= timeout_s:
+                if time.monotonic() - start >= timeout_s or isinstance(error.__cause__, JobEnded):
                     raise
             time.sleep(RETRY_INTERVAL_S)

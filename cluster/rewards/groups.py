@@ -13,8 +13,8 @@ from cluster.rewards.rules import select_part
 _REMEDY = (
     "send all responses to a prompt in one `score` call, with `groups` (over HTTP, a `group` in "
     "each item; in TRL and ms-swift, the hook's `group_size`; in slime, --group-rm). A trainer "
-    "that sends single samples, such as OpenRLHF or verl, cannot use this reward; compare with a "
-    "baseline instead (judge.against)"
+    "that sends single samples, such as OpenRLHF, or verl without verl_turns, cannot use this "
+    "reward; compare with a baseline instead (judge.against)"
 )
 
 

@@ -5,13 +5,15 @@ bfloat16 arithmetic and gradient checkpointing. The spare memory is for what it 
 the CUDA contexts of the trainer and of vLLM, and a layer of the offloaded reference policy.
 """
 
+import gc
 from pathlib import Path
 
 import pytest
 import torch
 import transformers
 import yaml
-from support.emulated_gpu.full_size import GIB, LLAMA_8B, save_sparse_checkpoint
+from support.emulated_gpu.full_size import GIB, LLAMA_8B, get_variable, save_sparse_checkpoint
+from support.scoring import load_engine, rewards, unrelated
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
@@ -26,6 +28,9 @@ N_RANKS = RECIPE["trainer"]["n_gpus_per_node"]
 CHAT_TOKENS = RECIPE["data"]["max_prompt_length"] + RECIPE["data"]["max_response_length"]
 VERL_CRITIC_TOKENS = 32_768
 SPARE_GIB = 10
+QWEN3_8B = LLAMA_8B | {"vocab_size": 151_936, "intermediate_size": 12_288, "num_hidden_layers": 36}
+CONTEXTS_GIB = 3
+"""An estimate for the CUDA contexts of verl's processes, and for NCCL."""
 
 
 @pytest.fixture
@@ -38,9 +43,9 @@ def mesh():
 class Learner:
     """One rank's shard of the actor or the critic, with its optimizer."""
 
-    def __init__(self, architecture, mesh, settings, fsdp_key):
+    def __init__(self, architecture, mesh, settings, fsdp_key, shapes=LLAMA_8B):
         with torch.device("meta"):
-            self.model = architecture(transformers.LlamaConfig(**LLAMA_8B, use_cache=False))
+            self.model = architecture(architecture.config_class(**shapes, use_cache=False))
         self.model.gradient_checkpointing_enable({"use_reentrant": False})
         precision = MixedPrecisionPolicy(torch.bfloat16, torch.float32)
         for part in (*self.model.model.layers, self.model):
@@ -83,3 +88,35 @@ def test_figure_the_verl_recipe_leaves_10_gib_beside_an_8b_reward_model(mesh, tm
     )
     assert left - peak >= SPARE_GIB
     assert left - kept - vllm >= SPARE_GIB
+
+
+@pytest.mark.usefixtures("_unlimited")
+def test_figure_verls_qwen3_example_fits_only_by_taking_turns(mesh, llama_8b):
+    """Each side runs while the driver counts what the other was measured to hold."""
+    total = torch.cuda.mem_get_info()[1]
+    others, vllm = get_variable("foreign_bytes"), int(0.8 * total)
+    others.value = CONTEXTS_GIB * GIB
+    settings = {"ppo_max_token_len_per_gpu": 24_576}
+    actor = Learner(transformers.Qwen3ForCausalLM, mesh, settings, "fsdp_config", QWEN3_8B)
+    kept = []
+    for _ in range(3):
+        actor.update()
+        torch.cuda.empty_cache()
+        kept.append(torch.cuda.memory_reserved())
+    del actor
+    gc.collect()
+    torch.cuda.empty_cache()
+
+    config = {"device": "cuda", "max_tokens": 8192}
+    limit = estimate_footprint_gib(EngineConfig(model=llama_8b, **config))
+    engine = load_engine(llama_8b, max_memory_gib=limit, **config)
+    engine.sleep()
+    for n_bytes in kept:
+        others.value = CONTEXTS_GIB * GIB + n_bytes
+        engine.wake()
+        rewards(engine, unrelated(*[1000] * 16))
+        assert torch.cuda.mem_get_info()[0] < vllm
+        engine.sleep()
+        spare = torch.cuda.mem_get_info()[0] - vllm
+        assert spare > 0
+    print(f"\nQwen3-8B keeps {kept[-1] / GIB:.1f} GiB; generation leaves {spare / GIB:.1f}")

@@ -19,6 +19,7 @@ BATCH_SIZE = 16
 TIMEOUT_S = 1100
 TRAINER_PYTHON = os.environ.get("TRAINER_PYTHON", sys.executable)
 SLEEPING = "cluster.integrations.verl_sleep"
+TURNS = "cluster.integrations.verl_turns"
 POLICY = "actor_rollout_ref"
 PPO_SIZES = [
     f"data.train_batch_size={BATCH_SIZE}",

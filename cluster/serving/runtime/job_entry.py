@@ -21,6 +21,10 @@ FAILURE_FILE = "failure"
 """Says why a private Ray has died. It is in the job's folder, beside the token."""
 
 
+class JobEnded(Exception):
+    """The cause of a `NotReady` that no retry can mend."""
+
+
 @dataclass(frozen=True, slots=True)
 class JobEntry:
     """The service of a job. It contains no secret.
@@ -99,7 +103,7 @@ def raise_if_job_ended(url: str, error: BaseException) -> None:
         cause = cause.__cause__ or cause.__context__
     job = get_own_job() if cause else None
     if job and urlsplit(url).netloc.lower() == urlsplit(job.url).netloc.lower():
-        raise NotReady(f"the job's reward service has ended: {job.describe_end()}") from None
+        raise NotReady(f"the job's reward service has ended: {job.describe_end()}") from JobEnded()
 
 
 def resolve_app(app: str) -> str:

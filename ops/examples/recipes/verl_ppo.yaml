@@ -1,6 +1,6 @@
 # PPO of an 8B policy and its critic, on 8 GPUs. MODEL is the reward model.
-#   reward-cluster run MODEL --shared-gpus all -- \
-#     python -m verl.trainer.main_ppo --config-path /path/of/this/folder --config-name verl_ppo
+#   reward-cluster run MODEL --answer-only --shared-gpus all -- \
+#     python -m cluster.integrations.verl_turns --config-path /this/folder --config-name verl_ppo
 defaults: [ppo_trainer, _self_]
 hydra:
   searchpath: ["pkg://verl.trainer.config"]
@@ -36,7 +36,7 @@ actor_rollout_ref:
     ppo_mini_batch_size: 128
     use_dynamic_bsz: true
     ppo_max_token_len_per_gpu: 16384
-    # Adam's states wait in host memory, so that the service fits beside vLLM during generation.
+    # Adam's states wait in host memory, so that a resident model also fits, under main_ppo.
     fsdp_config: {optimizer_offload: true}
   rollout:
     name: vllm

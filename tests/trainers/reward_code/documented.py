@@ -82,14 +82,16 @@ def subtract(totals: list[float], own: list[float]) -> list[float]:
 def run_verl(policy: Any) -> Results:
     from verl.experimental.reward_loop.reward_manager.registry import REWARD_MANAGER
 
-    first, own_class, *others = read_blocks("verl", policy)
+    _, first = read_blocks("verl", policy)  # check_turns.py trains with the first block.
+    details = (PAGE.parent / "reference/verl.md").read_text()
+    own_class, *others, _ = re.findall(r"(?s)```\w+\n(.*?)```", details)
     added, manager, function = (
         [word for word in read_arguments(block) if "=" in word] for block in (first, *others)
     )
     turns = [each.ids for each in build_rollouts(policy, WITH_LONG)]
     common = ["data.max_response_length=16384", "reward.num_workers=1"]
     cases = {"RewardManager": manager}
-    rows = re.findall(r"(?m)^\| (`[\w`, ]+`) \| `(compute_score\w*)`", PAGE.read_text())
+    rows = re.findall(r"(?m)^\| (`[\w`, ]+`) \| `(compute_score\w*)`", details)
     for names, name in rows:
         for each in re.findall(r"`(\w+)`", names):
             choice = [f"reward.reward_manager.name={each}"]

@@ -1,4 +1,4 @@
-"""The job that CI runs: a DAPO script with the README's config and overrides, and with sleep."""
+"""The jobs that CI runs: a DAPO script with the README's config, in both ways of the guide."""
 
 import re
 from pathlib import Path
@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 import yaml
 from trainers import reference
-from trainers.runs import PLAIN_GRPO, SLEEPING, Run
+from trainers.runs import PLAIN_GRPO, SLEEPING, TURNS, Run
 from trainers.service import REPOSITORY, serving
+from trainers.under_run import GUIDE
 
 README = (REPOSITORY / "README.md").read_text()
 MAX_TOKENS = 38
@@ -21,20 +22,26 @@ SCRIPT = [
 
 
 @pytest.fixture(scope="module")
-def run(tmp_path_factory):
-    added = re.findall(r"(?m)^ +(\+?reward\.\S+=\S+)", README)
-    assert len(added) == 2
+def service(tmp_path_factory):
     rewards = yaml.safe_load(re.search(r"quality: \{.*", README)[0])
     changes = {"args.rewards": rewards, "args.engine.max_tokens": MAX_TOKENS}
     with serving(tmp_path_factory.mktemp("dapo"), changes) as service:
-        run = Run(service, "dapo")
-        run.pause_at("update-1", 1)
-        run.start_verl(SCRIPT, *added, module=SLEEPING)
-        run.asleep = []
-        for gate in ("update-1", 1):
-            with run.paused(gate):
-                run.asleep.append(service.get("/is_sleeping")["is_sleeping"])
-        return run.finish()
+        yield service
+
+
+@pytest.fixture(scope="module", params=[TURNS, SLEEPING])
+def run(service, request):
+    added = re.findall(r"(?m)^ +(\+?reward\.\S+=\S+)", GUIDE)
+    assert len(added) == 2
+    run = Run(service, request.param.rpartition(".")[2])
+    run.takes_turns = request.param == TURNS
+    run.pause_at("update-1", 1)
+    run.start_verl(SCRIPT, *([] if run.takes_turns else added), module=request.param)
+    run.asleep = []
+    for gate in ("update-1", 1):
+        with run.paused(gate):
+            run.asleep.append(service.get("/is_sleeping")["is_sleeping"])
+    return run.finish()
 
 
 def is_correct(row):
@@ -68,8 +75,11 @@ def test_verls_keys_keep_their_values(run):
 
 
 def test_the_log_names_the_substitute_and_its_cause(run):
-    assert re.search("`if_failed: -10` of the reward 'quality'.*truncate", run.program.log)
+    assert re.search(
+        "`if_failed: -10` of the reward 'quality'.*truncate.*answer_only", run.program.log
+    )
 
 
-def test_the_service_sleeps_only_during_updates_and_takes_no_gpu(run):
-    assert (run.asleep, run.free_gpus) == ([True, False], 0)
+def test_the_service_sleeps_in_its_phases_and_takes_no_gpu(run, service):
+    assert (run.asleep, run.free_gpus) == ([True, run.takes_turns], 0)
+    assert not service.get("/is_sleeping")["is_sleeping"]

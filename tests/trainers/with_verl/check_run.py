@@ -1,18 +1,15 @@
 """verl, with only the client installed, trains under `reward-cluster run`."""
 
-import re
 import shlex
 from contextlib import ExitStack
 
 import pytest
-import yaml
-from support.jobs import FUNCTION, MODEL, RUN, TINY, Job, script
+from support.jobs import FUNCTION, MODEL, RUN, Job, script
 from support.serve_command import ray_node
 from trainers import reference
 from trainers.runs import GRPO, PPO_SIZES, Run
 from trainers.service import RAY, Service, find_free_port
 from trainers.under_run import RecipeRun, installed
-from trainers.with_verl.check_dapo import MAX_TOKENS, README, SCRIPT, total
 
 OWN_RAY = [
     "ray_kwargs.ray_init.num_cpus=32",
@@ -30,31 +27,22 @@ def env(tmp_path_factory):
 class JobRun(Run):
     """A run that a script of the manual launches."""
 
-    def __init__(self, folder, stack, line, env, config=MODEL):
-        super().__init__(Service(folder, stack), "verl")
+    def __init__(self, folder, stack, line, env, config=MODEL, **policy):
+        super().__init__(Service(folder, stack), "verl", **policy)
         self.line, self.env, self.config = line, env, config
 
     def _start(self, words, steps, variables):
         line = self.line.replace("train.py", shlex.join(words[1:])).replace(
             "...", shlex.join(words[3:])
         )
-        job = Job(self.folder / "job", self.config).launched(line, self.env)
+        n_earlier = len(list(self.folder.glob("job-?")))
+        job = Job(self.folder / f"job-{n_earlier}", self.config).launched(line, self.env)
         self.steps, self.program = steps, self.service.stack.enter_context(job).program
         return self
 
 
 def share(row):
     return 0.02 * min(max(reference.score(row), -10), 10)
-
-
-def test_the_readmes_recipe_alone_on_a_machine(tmp_path, env):
-    with ExitStack() as stack:
-        line = re.search(r"(?s)```sh\n(\S+ run .*?)```", README)[1]
-        config = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", README)[1])
-        config["engine"] = TINY | {"max_tokens": MAX_TOKENS}
-        verl = JobRun(tmp_path, stack, line, env, config).start_verl(SCRIPT, *OWN_RAY).finish()
-        verl.check(total, validated=[0, 2])
-        assert "Using the reward service at http://127.0.0.1:" in verl.program.log
 
 
 def test_the_manuals_ppo_recipe(tmp_path, env):

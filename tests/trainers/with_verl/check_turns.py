@@ -1,0 +1,141 @@
+"""verl, with only the client, trains with the README's command. check_dapo.py compares the keys."""
+
+import gzip
+import json
+import re
+from collections import defaultdict
+from contextlib import ExitStack
+from importlib.metadata import distribution
+from statistics import fmean
+
+import httpx
+import pytest
+import yaml
+from support.jobs import TINY, list_processes
+from support.judge_server import judge_server, said
+from trainers import toy
+from trainers.runs import PLAIN_GRPO, POLICY, PPO_SIZES
+from trainers.service import REPOSITORY, kill_with_children
+from trainers.under_run import installed
+from trainers.with_verl import check_tools_on_kuberay as tools
+from trainers.with_verl.check_dapo import MAX_TOKENS, README, SCRIPT, is_correct, share, total
+from trainers.with_verl.check_run import OWN_RAY, JobRun
+
+LINE = re.search(r"(?s)```sh\n(\S+ run .*?)```", README)[1]
+WHOLE = re.search(r"reward\.reward_manager\.name=\w+", README)[0]
+CONFIG = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", README)[1])
+CONFIG["engine"] |= TINY | {"max_tokens": MAX_TOKENS}
+HH_RLHF = REPOSITORY.parent / "shared/data/hh-rlhf/harmless-base-test.jsonl.gz"
+
+
+@pytest.fixture
+def create_run(tmp_path):
+    (home := tmp_path / "home").mkdir()
+    with installed(home) as env, ExitStack() as stack:
+        yield lambda config, **policy: JobRun(tmp_path, stack, LINE, env, config, **policy)
+
+
+def is_asleep(run):
+    url = re.search(r"console is at (http://[\d.:]+)", run.program.log)[1]
+    return httpx.get(f"{url}/is_sleeping", trust_env=False, timeout=120).json()["is_sleeping"]
+
+
+def check_metrics(run, step):
+    line = re.search(rf"step:{step} - .*", run.program.log)[0]
+    metrics = dict(re.findall(r"(\S+):(\S+)", line))
+    expected = fmean(map(share, run.read_samples()[step]))
+    assert float(metrics["reward_cluster/mean"]) == pytest.approx(expected, abs=1e-4)
+    assert "reward_cluster/quality/failed" in metrics
+    assert metrics.keys() >= {f"timing_s/reward_{name}" for name in ("wake", "score", "sleep")}
+
+
+def edit_prompts(run, edit):
+    for file in (run.folder / "prompts").iterdir():
+        rows = map(json.loads, file.read_text().splitlines())
+        file.write_text("".join(f"{json.dumps(edit(row))}\n" for row in rows))
+
+
+@pytest.mark.skipif(not HH_RLHF.exists(), reason="../shared/data has no HH-RLHF")
+def test_ppo_on_chats_with_the_model_as_the_whole_reward(create_run):
+    chats = (
+        json.loads(line)["chosen"] for line in gzip.decompress(HH_RLHF.read_bytes()).splitlines()
+    )
+    firsts = (chat.split("\n\n")[1].removeprefix("Human: ").strip() for chat in chats)
+    questions = (text for text in firsts if text.isascii() and 0 < len(text) < 100)
+    run = create_run({"engine": TINY | {"answer_only": True}})
+    source = {"data_source": "Dahoas/full-hh-rlhf"}
+    edit_prompts(run, lambda _: source | {"prompt": [{"role": "user", "content": next(questions)}]})
+    script = [*PLAIN_GRPO, *PPO_SIZES, "algorithm.adv_estimator=gae", f"{POLICY}.rollout.n=1"]
+    script.append(f"critic.model.path={run.folder}/policy")
+    run.pause_at("start", 1)
+    run.start_verl(script, *OWN_RAY, "data.max_prompt_length=128", WHOLE)
+    with run.paused("start"):
+        assert is_asleep(run)
+    with run.paused(1):
+        processes = list_processes(run.program.out.parent)
+        [replica] = [each for each in processes if ":Replica" in str(each.info)]
+        replica.kill()
+    run.finish().check(validated=[0, 2])
+
+
+def test_dapo_with_its_filter_is_killed_and_resumes(create_run):
+    run = create_run(CONFIG)
+    script = [*OWN_RAY, "++algorithm.filter_groups={enable:true,metric:acc}", "trainer.save_freq=2"]
+    run.pause_at("update-3")
+    run.start_verl(SCRIPT, *script, steps=4)
+    with run.paused("update-3"):
+        assert is_asleep(run)
+        kill_with_children(run.program)
+    run.start_verl(SCRIPT, *script, steps=4).finish().check(total, validated=[0, 2, 4])
+    assert "step:1 " not in run.program.log
+    check_metrics(run, 4)
+    for rows in run.read_samples().values():
+        outcomes = {(row["input"], is_correct(row)) for row in rows}
+        assert len(outcomes) == 2 * 4, "each group has a right and a wrong answer"
+
+
+def test_gdpo_with_the_older_trainer(create_run):
+    run = create_run(CONFIG)
+    gdpo = ["algorithm.adv_estimator=gdpo", "+algorithm.gdpo_reward_keys=[acc,reward_cluster]"]
+    padded = [
+        f"{POLICY}.rollout.agent.num_workers=2",
+        f"data.val_batch_size={toy.N_VALIDATION - 1}",
+    ]
+    run.start_verl(SCRIPT, *OWN_RAY, *gdpo, *padded, "trainer.use_v1=false").finish()
+    # In this trainer's dump of a step, the function's `score` hides the total.
+    rows = run.check(lambda row: total(row) if "reward" in row else row["score"], validated=[0, 2])
+    assert [row["reward_cluster"] for row in rows] == pytest.approx([*map(share, rows)], abs=1e-4)
+    mean = re.findall(r"critic/score/mean:(\S+)", run.program.log)[-1]
+    assert float(mean) == pytest.approx(fmean(map(total, run.read_samples()[2])), abs=1e-4)
+    check_metrics(run, 2)
+
+
+def test_an_agent_loop_with_tools_an_image_a_column_and_a_pairwise_judge(create_run, tmp_path):
+    (tmp_path / "own.py").write_text("def bonus(completions, hints, **_): return hints[0][1:]")
+    loop = {"name": "two", "_target_": "trainers.with_verl.agent_loop.TwoOutputs"}
+    (tmp_path / "loops.yaml").write_text(yaml.safe_dump([loop]))
+    script = [
+        f"{POLICY}.rollout.agent.agent_loop_config_path={tmp_path}/loops.yaml",
+        f"{POLICY}.rollout.agent.default_agent_loop=two",
+        "trainer.test_freq=-1",
+        "trainer.val_before_train=false",
+    ]
+    template = distribution("trl").locate_file("trl/chat_templates/qwen2_5.jinja").read_text()
+    with judge_server() as judge:
+        judge.replies = [said("Better: 1")]
+        pairwise = {"url": judge.url, "model": "judge", "compare": "ring"}
+        rewards = {
+            "quality": {"model": True, "media": "ignore"},
+            "bonus": {"call": f"{tmp_path}/own.py:bonus"},
+            "rank": {"judge": pairwise, "media": "send"},
+        }
+        config = {"engine": TINY, "rewards": rewards, "total": {"group_size": 4}}
+        run = create_run(config, words=tools.CALLS, template=template)
+        edit_prompts(run, lambda row: row | {"hints": [0, 3]})
+        run.start_verl(PLAIN_GRPO, *OWN_RAY, *tools.TOOL_LOOP, *script, WHOLE).finish()
+    episodes = defaultdict(list)
+    for row in (row for rows in run.read_samples().values() for row in rows):
+        episodes[row["uid"][:-2]].append(row)
+    rows = run.check(lambda row: tools.score(episodes[row["uid"][:-2]][1]) + 3.5, batch_size=32)
+    assert any("<tool_response>" in row["output"] for row in rows)
+    assert sum("data:image/" in str(request) for request in judge.asked) >= 32
