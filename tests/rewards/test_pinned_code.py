@@ -166,7 +166,8 @@ async def test_call_names_a_static_method(tmp_path):
 @pytest.mark.parametrize("prefix", ["", "async "])
 async def test_a_reload_keeps_the_deployed_text_and_says_so(tmp_path, prefix, capfd):
     code = f"""
-import importlib, pathlib, time, curriculum
+import importlib, pathlib, subprocess, time, curriculum
+helper = subprocess.Popen("cat", stdin=subprocess.PIPE)
 {prefix}def f(response):
     (marker := pathlib.Path(response)).touch()
     while marker.exists():
@@ -215,3 +216,14 @@ def f(response):
 """
     write(tmp_path, {"reward.py": code})
     assert await score(start(tmp_path), "a") == [7]
+
+
+async def test_a_written_program_may_have_a_computed_path(tmp_path):
+    code = """
+import importlib, pathlib, solution as module
+def f(response):
+    pathlib.Path(module.__file__).write_text(response)
+    return importlib.reload(module).X
+"""
+    write(tmp_path, {"reward.py": code, "solution.py": "X = 0"})
+    assert await score(start(tmp_path), "X = 1", "X = 2") == [1, 2]

@@ -16,17 +16,24 @@ JOB_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 class ChildUse:
-    """Tells whether this process has had a child at any time since this object was created."""
+    """Tells whether this process has started or reaped a child since this object was created."""
 
     def __init__(self) -> None:
-        self._usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+        self._before = self._read()
 
-    def has_occurred(self) -> bool:
-        try:
-            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        except ChildProcessError:
-            return resource.getrusage(resource.RUSAGE_CHILDREN) != self._usage
-        return True
+    def has_changed(self) -> bool:
+        return self._read() != self._before
+
+    def _read(self) -> object:
+        return _has_children(), resource.getrusage(resource.RUSAGE_CHILDREN)
+
+
+def _has_children() -> bool:
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
 
 
 class SignalShield:
@@ -44,7 +51,8 @@ class SignalShield:
                 signal.signal(number, self._handle)
         # A function could catch a KeyboardInterrupt and return a reward, so SIGINT ends the
         # process. Python's own record of its handler stays, which `interrupt_main` needs.
-        ctypes.CDLL(None).signal(signal.SIGINT, None)
+        if signal.SIGINT in blocked:
+            ctypes.CDLL(None).signal(signal.SIGINT, None)
         os.register_at_fork(
             before=self._block, after_in_parent=self._unblock, after_in_child=self._reset
         )
@@ -57,7 +65,7 @@ class SignalShield:
     def _handle(self, number: int, frame: object) -> None:
         # The signal has ended the children too, which the function would take for failed tests.
         # A new process scores its responses again.
-        if self._children.has_occurred():
+        if _has_children() or self._children.has_changed():
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _block(self) -> None:
@@ -71,4 +79,6 @@ class SignalShield:
         for number in JOB_SIGNALS:
             if signal.getsignal(number) == self._handle:
                 signal.signal(number, signal.SIG_DFL)
+        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            signal.signal(signal.SIGINT, signal.default_int_handler)  # This undoes `install`.
         self._unblock()

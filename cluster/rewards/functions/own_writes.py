@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import os
-import re
 import tempfile
 import time
-from collections.abc import Iterable
-from pathlib import Path
 
 from cluster.rewards.functions.children import ChildUse
 
@@ -23,36 +20,50 @@ class OwnWrites:
     def __init__(self) -> None:
         self._started_at = time.monotonic()
         self._pid = os.getpid()
+        self._n_bytes = _count_written_bytes()
         self._children = ChildUse()
 
-    def includes(self, path: str, sources: Iterable[bytes]) -> bool:
-        """Return whether the file has changed, and a child or the code in `sources` may be why."""
-        if not self.has_changed(path):
-            return False
-        return os.getpid() != self._pid or self._children.has_occurred() or _is_named(path, sources)
+    def discount(self, n_bytes: int) -> None:
+        """Leave out bytes that were not written by the function."""
+        if self._n_bytes is not None:
+            self._n_bytes += n_bytes
 
-    def has_changed(self, path: str) -> bool:
-        """Return whether anyone has changed the file."""
+    def includes(self, path: str) -> bool:
+        """Return whether the file has changed since then, and this process can be the cause."""
         try:
-            changed_at = os.path.getctime(path)
+            status = os.stat(path)
         except OSError:
             return False
+        return self._has_changed(path, status.st_ctime) and self._may_have_written(status.st_size)
+
+    def _has_changed(self, path: str, changed_at: float) -> bool:
         if time.time() - changed_at > self._elapsed_s + MAX_CLOCK_SKEW_S:
             return False
         age_s = _read_file_clock(os.path.dirname(path)) - changed_at
         tick_s = 1.0 if changed_at.is_integer() else CLOCK_TICK_S
         return age_s <= self._elapsed_s + tick_s
 
+    def _may_have_written(self, size: int) -> bool:
+        if os.getpid() != self._pid or self._children.has_changed():
+            return True
+        n_bytes = _count_written_bytes()
+        if n_bytes is None or self._n_bytes is None:
+            return True
+        return n_bytes - self._n_bytes >= size
+
     @property
     def _elapsed_s(self) -> float:
         return time.monotonic() - self._started_at
 
 
-def _is_named(path: str, sources: Iterable[bytes]) -> bool:
-    """Return whether code has the file's name in quotes, or asks its module for the path."""
-    stem = re.escape(os.fsencode(Path(path).stem))
-    name = re.compile(rb"""["'/]%b(\.py)?["']|\b%b\.__file__""" % (stem, stem))
-    return any(map(name.search, sources))
+def _count_written_bytes() -> int | None:
+    """Return how much this process has written, or None if the kernel does not count it."""
+    try:
+        with open("/proc/self/io", "rb", buffering=0) as file:
+            _, n_read, _, n_written, *_ = file.read(256).split()
+    except (OSError, ValueError):
+        return None
+    return int(n_written) if int(n_read) else None
 
 
 def _read_file_clock(folder: str) -> float:

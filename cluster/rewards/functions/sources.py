@@ -91,7 +91,7 @@ class PinnedImporter:
             return None
         self._is_collecting = False
         found = add_lazy_imports(self.sources)
-        self._generated.update(filter(loading.has_changed, found.keys() - {self._file}))
+        self._generated.update(filter(loading.includes, found.keys() - {self._file}))
         self.sources = {path: found[path] for path in found if path not in self._generated}
         return self.sources
 
@@ -157,12 +157,10 @@ class PinnedImporter:
 
     def _is_generated(self, path: str) -> bool:
         oldest_call = next(iter(self._calls), None)
-        if oldest_call is None or path == self._file:
-            return False
-        if self._is_collecting:  # A library may generate modules too, as torch does.
-            return oldest_call.has_changed(path)
-        return oldest_call.includes(path, list(self.sources.values()))
+        return path != self._file and oldest_call is not None and oldest_call.includes(path)
 
     def _warn(self, path: str, text: str) -> None:
         line = f"WARNING: a reward function in {self._module} imports {path}, which {text}"
         print(line, file=sys.stderr, flush=True)
+        for call in self._calls:
+            call.discount(len(os.fsencode(line)) + 1)
