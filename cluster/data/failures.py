@@ -39,6 +39,13 @@ MIN_SAMPLES = 32
 
 A shorter run of failures may come from the responses to a single hard prompt.
 """
+UNFINISHED_REASONING = "the response ends in its reasoning"
+"""Begins the error of `answer_only`. Hard prompts cause it in whole groups, without any fault."""
+
+
+def may_show_fault(message: str) -> bool:
+    """Return whether a sample's failure with this message counts for the circuit breaker."""
+    return UNFINISHED_REASONING not in message
 
 
 class CircuitBreaker:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster.data.converter import SET_POLICY
+from cluster.data.failures import UNFINISHED_REASONING
 from cluster.data.response import move_prefill, split_reasoning
 from cluster.data.sample import Reading, Sample
 from cluster.errors import IncompleteInput, InvalidInput
@@ -27,7 +28,7 @@ def remove_reasoning(sample: Sample, reading: Reading) -> Reading:
     *earlier, last = reading._replace(chat=move_prefill(sample, reading)).messages
     if _lacks_answer(last):
         raise InvalidInput(
-            "the response ends in its reasoning, so `answer_only` leaves nothing to rate; allow "
+            f"{UNFINISHED_REASONING}, so `answer_only` leaves nothing to rate; allow "
             "longer responses, or give such samples a reward with `if_failed` or `failed`"
         ).blame_sample()
     messages = [_keep_answer(message) for message in (*earlier, last)]

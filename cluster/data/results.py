@@ -11,6 +11,7 @@ from cluster.data.failures import (
     find_wider_fault,
     find_working_functions,
     is_sample_fault,
+    may_show_fault,
 )
 from cluster.data.reward_log import get_reward_log
 from cluster.errors import ConfigError, InvalidInput, NotApplicable, RewardError, error_of
@@ -126,9 +127,10 @@ def select_rewards(
         elif failed == "raise" or not is_sample_fault(error):
             raise error.at(index)
     if failed != "raise":
-        reason = (breaker or CircuitBreaker()).record([index in errors for index in outcomes])
-        if reason and errors:
-            index, error = next(iter(errors.items()))
+        counted = {i: error for i, error in errors.items() if may_show_fault(error.message)}
+        reason = (breaker or CircuitBreaker()).record([index in counted for index in outcomes])
+        if reason and counted:
+            index, error = next(iter(counted.items()))
             raise error_of(error.code, f"{error.message} ({reason})", False).at(index)
     if setting is not None:
         setting += f" for the reward {component!r}" if component else ""

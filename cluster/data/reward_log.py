@@ -58,7 +58,9 @@ class RewardLog:
                 cause = ""
             uses[cause] = n = uses[cause] + 1
         if code == TooLong.code:
-            message += ". If long reasoning is the cause, set `engine.answer_only: true`"
+            message += (
+                ". A model's limit includes the reasoning, unless `engine.answer_only` is set"
+            )
         if n == 1:
             logger.warning("A sample got the substitute %s. Cause (%s): %s", setting, code, message)
         elif str(n).rstrip("0") == "1":

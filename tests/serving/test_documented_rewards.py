@@ -40,7 +40,12 @@ def score(ray_cluster, configure, http_port, judge):
     rewards = {name: list_examples(name)[0] for name in ("quality", "style", "correct", "format")}
     rewards["style"]["judge"]["url"] = judge.url
     with (
-        deployed(configure(rewards=rewards), "examples", {}, route_prefix="/examples"),
+        deployed(
+            configure(rewards=rewards, engine={"answer_only": True}),
+            "examples",
+            {},
+            route_prefix="/examples",
+        ),
         HttpClient(f"http://127.0.0.1:{http_port}/examples") as client,
     ):
         yield lambda text: rewards_of(
@@ -54,6 +59,12 @@ def test_an_overlong_correct_answer_beats_every_wrong_one(score):
     thought = "<think>Hm.</think>" + "Let me check. " * 3000
     assert score(rf"{thought} \boxed{{12}}") == pytest.approx(1 - 0.2 + 0.02)
     assert score(r"<think>Hm.</think> \boxed{13}") <= 0.2 + 0.2
+
+
+def test_any_number_of_responses_may_end_in_their_reasoning(score, http_port):
+    with HttpClient(f"http://127.0.0.1:{http_port}/examples") as client:
+        results = client.score([("7 + 5?", "<think>Hm")] * 200, rewards=["quality"])
+    assert rewards_of(results) == [-0.2] * 200
 
 
 def test_status_names_the_judge_while_it_is_down(score, judge, monkeypatch):

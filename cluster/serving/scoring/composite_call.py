@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any
 
 from cluster.config.judges import OWN_APP
-from cluster.data.failures import CircuitBreaker, component_error
+from cluster.data.failures import CircuitBreaker, component_error, may_show_fault
 from cluster.data.media import to_text_sample
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
@@ -240,6 +240,7 @@ class CompositeCall:
                 for row in rows
                 if name in row and (not row[name].code or component_error(row[name]).sample_fault)
             ]
+            counted = [row for row in counted if may_show_fault(row[name].message)]
             reason = get_breaker(name).record([bool(row[name].code) for row in counted])
             for row in counted:
                 if reason and row[name].code:

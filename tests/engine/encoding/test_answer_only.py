@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 from trainers import reference
 
-from cluster import ChatWithTools, EngineConfig
+from cluster import ChatWithTools, EngineConfig, rewards_of
 from cluster.cli import main
 from cluster.data.response import parse_response
 from cluster.data.sample import Sample
@@ -53,7 +53,7 @@ def test_every_form_gives_the_answers_ids_or_fails_inside_its_reasoning(encoder,
     finished = Sample.of(FORMS[form](f"{thought}</think>\n\n12"))
     answer, cut = encoder.encode_all([finished, FORMS[form](thought)])
     assert answer.input_ids.tolist() == template(reply("12"))
-    assert cut.sample_fault
+    assert rewards_of([cut] * 200, failed=-1.0) == [-1] * 200
     assert "ends in its reasoning" in cut.message
     for_rules = parse_response(finished, converter=encoder.converter)
     assert for_rules.reasoning == thought.strip()
