@@ -14,14 +14,13 @@ from typing import Any, Literal
 
 from cluster.errors import InvalidInput, RewardError
 from cluster.integrations.service import HookService, read_patience_s
+from cluster.serving.names import CANNOT_WAKE
 from cluster.serving.runtime.job_entry import JobEnded
 
 logger = logging.getLogger(__name__)
 
 RETRY_INTERVAL_S = 5.0
 EXIT_TIMEOUT_S = 30.0
-CANNOT_WAKE = "a replica cannot wake up"
-"""Part of the service's error for a replica that has tried to wake, as opposed to an outage."""
 
 
 def request(

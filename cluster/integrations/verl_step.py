@@ -18,6 +18,7 @@ from cluster.integrations.service import HookService, hook_service
 from cluster.integrations.verl_manager import RewardManager
 from cluster.integrations.verl_plus import SHARE_KEY, _Share
 from cluster.serving.client.driver_variables import adopt_driver_variables
+from cluster.serving.names import CANNOT_WAKE
 from cluster.serving.runtime.job_entry import get_own_job
 from cluster.types import Phase, Score
 
@@ -86,7 +87,7 @@ class SharedService:
                 with suppress(InvalidInput):
                     verl_launch.request(app, "wake", max_failed_wakes=MAX_FAILED_WAKES)
         except NotReady as error:
-            if verl_launch.CANNOT_WAKE not in error.message:
+            if CANNOT_WAKE not in error.message:
                 raise
             raise NotReady(
                 f"{error.message}. Under verl_turns, the model must fit beside what verl keeps "

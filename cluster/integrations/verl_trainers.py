@@ -33,7 +33,10 @@ _OVERRIDDEN = [
 _OVERRIDDEN_IN_OLDER = [
     "verl.trainer.main_ppo_v0:RayPPOTrainer.init_workers",
     "verl.trainer.ppo.ray_trainer:compute_data_metrics",
+    "verl.trainer.ppo.ray_trainer:pad_dataproto_to_divisor",
 ]
+_PADDING = "reward_cluster_padding"
+"""The key in a batch's `meta_info` for the number of copied rows at its end."""
 
 
 def check_verl(config: Any) -> None:
@@ -107,6 +110,7 @@ def _install_older_trainer(make_scorer: MakeScorer) -> None:
     measured: dict[str, float] = {}
     init_workers = main_ppo_v0.RayPPOTrainer.init_workers
     compute_data_metrics = ray_trainer.compute_data_metrics
+    pad = ray_trainer.pad_dataproto_to_divisor
 
     def init_with_turns(trainer: Any) -> None:
         init_workers(trainer)
@@ -120,9 +124,15 @@ def _install_older_trainer(make_scorer: MakeScorer) -> None:
         measured.clear()
         return metrics
 
+    def pad_and_count(*args: Any, **kwargs: Any) -> tuple[Any, int]:
+        padded, n_copies = pad(*args, **kwargs)
+        padded.meta_info[_PADDING] = n_copies
+        return padded, n_copies
+
     # This trainer has no registry and no hooks.
     main_ppo_v0.RayPPOTrainer.init_workers = init_with_turns
     ray_trainer.compute_data_metrics = compute_metrics
+    ray_trainer.pad_dataproto_to_divisor = pad_and_count
 
 
 class _TurnAfterGeneration:
@@ -137,18 +147,17 @@ class _TurnAfterGeneration:
         self._has_just_slept = False
 
     def generate(self, prompts: Any) -> Any:
+        n_rows = len(prompts) - prompts.meta_info.pop(_PADDING, 0)
         outputs = self.rollout.generate_sequences(prompts)
         self.engines.sleep_replicas()
         step = self._trainer.global_steps
         if prompts.meta_info.get("validate"):
-            n = self._trainer.config.actor_rollout_ref.rollout.val_kwargs.n
-            n_rows = n * len(set(prompts.non_tensor_batch["uid"]))  # The others are padding.
             score = partial(self._scorer.take_turn, step=step, phase="eval")
-            verl_batches.score_in_place(prompts, outputs, min(n_rows, len(outputs)), score)
+            verl_batches.score_in_place(prompts, outputs, n_rows, score)
             self.engines.update_weights(step)
         else:
             score = partial(self._scorer.take_turn, step=step, phase="train")
-            self._measured |= verl_batches.score_in_place(prompts, outputs, len(outputs), score)
+            self._measured |= verl_batches.score_in_place(prompts, outputs, n_rows, score)
             self._has_just_slept = True
         return outputs
 

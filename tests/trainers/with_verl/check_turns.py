@@ -96,6 +96,7 @@ def test_dapo_with_its_filter_is_killed_and_resumes(create_run):
 
 def test_gdpo_with_the_older_trainer(create_run):
     run = create_run(CONFIG)
+    edit_prompts(run, lambda row: row | {"uid": "the same for all"})
     gdpo = ["algorithm.adv_estimator=gdpo", "+algorithm.gdpo_reward_keys=[acc,reward_cluster]"]
     padded = [
         f"{POLICY}.rollout.agent.num_workers=2",
