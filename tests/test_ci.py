@@ -30,7 +30,7 @@ WORKFLOW = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
 ON_GITHUB = " ".join(WORKFLOW["jobs"]["check"]["strategy"]["matrix"]["stages"]).split()
 RELEASE = {
     f"release-{name}": "passed"
-    for name in ("trainers", "previous", "upgrade", "slurm", "newest", "gpu", "flash")
+    for name in ("trainers", "previous", "upgrade", "futures", "slurm", "newest", "gpu", "flash")
 }
 
 

@@ -21,6 +21,7 @@ from cluster.serving.client import locate
 from cluster.serving.client.contract import PROBE_TIMEOUT_S
 from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.serving.client.locate import POLL_INTERVAL_S, URL_VARIABLE, find_local_url
+from cluster.serving.client.locate import is_app_served as is_app_served
 from cluster.serving.client.route_table import STARTUP_GRACE_S
 from cluster.serving.names import APP, APP_VARIABLE, KEY_VARIABLE
 from cluster.serving.runtime.connected_ray import get_connected_ray
@@ -35,11 +36,20 @@ TURNS_VARIABLE = "REWARD_CLUSTER_ASLEEP"
 
 def identify_service(url: str | None, app: str | None) -> str:
     """Return the URL or the application that a hook's arguments select, without a search."""
-    if url:
-        return url
-    if (job := get_own_job()) and job.find_app(app):
-        return job.url
-    return app or os.environ.get(URL_VARIABLE) or os.environ.get(APP_VARIABLE) or APP
+    job = get_own_job()
+    if not url and job and job.find_app(app):
+        return job.name
+    if not (url or app):
+        url = os.environ.get(URL_VARIABLE)
+    if not url:
+        return app or os.environ.get(APP_VARIABLE) or APP
+    if job and _normalize(url).startswith(_normalize(job.url)):
+        return job.name
+    return _normalize(url)
+
+
+def _normalize(url: str) -> str:
+    return url.removeprefix("http://").replace("localhost:", "127.0.0.1:").rstrip("/") + "/"
 
 
 class Discovery:
@@ -108,17 +118,3 @@ class Discovery:
                 raise error
             time.sleep(POLL_INTERVAL_S)
         return None
-
-
-def is_app_served(app: str) -> bool:
-    """Return whether this process is connected to a Ray cluster that serves `app`.
-
-    Ray is not imported unless the process has already imported it.
-    """
-    if not get_connected_ray() or not has_supported_ray():
-        return False
-    from cluster.serving.client.named_actors import find_actor
-    from cluster.serving.runtime.ray_session import list_applications
-
-    # The service creates this actor.
-    return find_actor(app) is not None or app in list_applications()

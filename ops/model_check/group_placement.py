@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import random
 import time
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
@@ -108,7 +109,16 @@ def make_step(n_groups: int, n_prompt: int, n_response: int) -> list[Encoding]:
     ]
 
 
-async def simulate(gpus: list[Gpu], n_batchers: int, step: list[Encoding], load: float) -> str:
+async def simulate(
+    gpus: list[Gpu],
+    n_batchers: int,
+    step: list[Encoding],
+    load: float,
+    parts: Sequence[list[int]] = (),
+    max_calls: int = 0,
+) -> str:
+    """Send a step singly at `load`, or as `parts` with `max_calls` in flight, or in one call."""
+    slots = asyncio.Semaphore(max_calls or len(step))
     random.seed(0)
     replicas: Any = Deployment(REPLICA, gpus)
     batchers = Deployment(BATCHER, [Batcher(replicas, ClusterConfig()) for _ in range(n_batchers)])
@@ -117,8 +127,9 @@ async def simulate(gpus: list[Gpu], n_batchers: int, step: list[Encoding], load:
 
     async def send(chats: list[Encoding], at: float) -> None:
         await asyncio.sleep(at)
-        async for _, score in client.iter_results(dict(enumerate(chats)), 0, None):
-            assert isinstance(score, Score), score
+        async with slots:
+            async for _, score in client.iter_results(dict(enumerate(chats)), 0, None):
+                assert isinstance(score, Score), score
 
     lengths = np.array([chat.n_tokens - chat.prompt_len for chat in step])
     distinct = lengths.sum() + sum(chat.prompt_len for chat in step[::GROUP_SIZE])
@@ -127,6 +138,9 @@ async def simulate(gpus: list[Gpu], n_batchers: int, step: list[Encoding], load:
         calls = [[chat] for chat in step]
         times = (lengths - lengths.min()) / np.ptp(lengths)
         times *= distinct / (load * len(gpus) * TOKENS_PER_S)
+    elif parts:
+        calls = [[step[i] for i in part] for part in parts]
+        times = np.zeros(len(calls))
     await asyncio.gather(*map(send, calls, times))
     wait_s = time.monotonic() - start - times.max()
     return f"{sum(gpu.n_computed for gpu in gpus) / distinct:.2f}, {wait_s:.2f} s"

@@ -1,10 +1,12 @@
-"""A training step for `profile_step.py`: LLMBar's sentences, shuffled, in Llama 3's vocabulary."""
+"""A training step for the benchmarks: LLMBar's sentences, shuffled, in Llama 3's vocabulary."""
 
 import base64
 import json
 import random
 import re
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,6 +15,8 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 from transformers.convert_slow_tokenizer import TikTokenConverter
 
 import cluster
+from cluster.config import ClusterConfig, EngineConfig, ReplicaConfig, SchedulerConfig
+from cluster.serving.deployment.local_cluster import free_port, local_service
 from cluster.types import TokenIds
 
 GROUP_SIZE, PROMPT_TOKENS = 8, 256
@@ -61,6 +65,20 @@ def save_model(vocabulary: Path, folder: Path) -> Any:
     config["vocab_size"] = backend.get_vocab_size()
     (folder / "config.json").write_text(json.dumps(config))
     return AutoTokenizer.from_pretrained(folder)
+
+
+@contextmanager
+def simulated_service(folder: Path) -> Iterator[str]:
+    """Serve `save_model`'s folder on 8 simulated GPUs without a result cache. Yield the URL."""
+    config = ClusterConfig(
+        engine=EngineConfig(model=str(folder), device="cpu"),
+        replica=ReplicaConfig(backend="sleep"),
+        scheduler=SchedulerConfig(dedupe_s=0),
+    )
+    replicas = {"num_replicas": 8, "ray_actor_options": {"num_cpus": 0}}
+    port = free_port()
+    with local_service(config, replica_options=replicas, http_port=port):
+        yield f"http://127.0.0.1:{port}"
 
 
 def read_sentences(llmbar: Path) -> list[str]:

@@ -116,8 +116,9 @@ def test_a_ray_version_mismatch_names_the_versions_and_the_http_url(service, env
 @pytest.mark.core
 def test_the_script_of_the_readme_and_the_example_trainers_get_rewards(service, env, tmp_path):
     (readme := tmp_path / "readme.py").write_text(code_block("README.md", "= connect()"))
-    trainers = [ROOT / f"ops/examples/{kind}_trainer.py" for kind in ("ppo", "async")]
-    text = python("-c", RUN_SCRIPTS, readme, *trainers, env=env)
+    text = python("-c", RUN_SCRIPTS, readme, ROOT / "ops/examples/async_trainer.py", env=env)
+    # This one starts a Ray of its own, and finds the service on its machine.
+    text += python(ROOT / "ops/examples/ppo_trainer.py", env=env | {"RAY_ADDRESS": "local"})
     better, worse = map(float, re.findall(f"^{NUMBER}$", text, re.M))
     assert better > worse
     lines = [rf"advantage \+{NUMBER}", rf"\[{NUMBER}, {NUMBER}, {NUMBER}\]", f"stream: .* {NUMBER}"]

@@ -107,7 +107,7 @@ def test_an_outage_is_waited_for_but_a_full_gpu_is_not(control, reward):
 
 def test_a_hook_in_a_worker_fails_instead_of_waiting_for_the_sleeping_service(url, monkeypatch):
     monkeypatch.setenv(TURNS_VARIABLE, identify_service(None, None))
-    for service in (HookService(), HookService(url)):
+    for service in (HookService(), HookService(url.replace("127.0.0.1", "localhost") + "/")):
         with pytest.raises(ConfigError, match="keeps it asleep"):
             service.score([("Add.", "12")])
     monkeypatch.setenv(TURNS_VARIABLE, identify_service(None, "another"))

@@ -8,9 +8,9 @@ import uvicorn
 
 
 @contextmanager
-def listening(app, **options):
+def listening(app, port=0, **options):
     """Serve an ASGI app and yield its host and port. `options` go to uvicorn."""
-    with socket.create_server(("127.0.0.1", 0)) as bound:
+    with socket.create_server(("127.0.0.1", port)) as bound:
         config = uvicorn.Config(app, log_config=None, lifespan="off", loop="asyncio", **options)
         server = uvicorn.Server(config)
         thread = threading.Thread(target=server.run, kwargs={"sockets": [bound]})

@@ -153,6 +153,25 @@ def client(plain_app):
         yield actor
 
 
+@pytest.fixture(params=["Ray", "HTTP"], scope="module")
+def where(request, plain_app, http_port):
+    """Return the arguments of `connect` for each of the two ways to `plain_app`."""
+    return {"app": plain_app} if request.param == "Ray" else {"url": f"127.0.0.1:{http_port}"}
+
+
+@pytest.fixture(scope="module")
+def either_client(where):
+    """Yield a ready client actor of each kind."""
+    from support.serving import get
+
+    from cluster import connect, disconnect
+
+    actor = connect(**where, name="either")
+    get(actor.ready.remote())
+    yield actor
+    disconnect(**where, name="either")
+
+
 @pytest.fixture
 def lone_env(tmp_path):
     """Yield a user's environment with a separate Ray folder, isolated from other clusters."""

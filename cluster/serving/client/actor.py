@@ -7,19 +7,19 @@ If the actor restarts, Ray reruns its pending calls, so the caller sees only a d
 `score_stream` are not rerun, because their results would arrive in a different order. Instead,
 `RewardService.stream` resubmits the conversations that have no result yet.
 
-Importing this module needs only Ray and numpy. The scoring code is imported in the actor's process.
+Importing this module needs only Ray and numpy. The actor's process imports a backend:
+`ray_backend.py` for a service on its Ray cluster, and `http_backend.py` for any other.
 """
 
 from __future__ import annotations
 
-import gc
 import inspect
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import asdict, replace
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -41,23 +41,19 @@ from cluster.serving.calls import (
 from cluster.serving.client.caller_warning import ResultsWithWarning
 from cluster.serving.client.identity import make_ray_attempt
 from cluster.serving.client.named_actors import CONTROL_GROUP
-from cluster.serving.client.object_refs import resolve_refs
 from cluster.serving.deadline import Deadline
 from cluster.serving.names import APP
 from cluster.serving.parts import LINGER_S, iter_parts
 from cluster.serving.progress import Patience
-from cluster.serving.runtime.job_workplace import enter_workplace
 from cluster.serving.runtime.ray_jobs import exit_with_job
-from cluster.serving.runtime.release import record_release
-from cluster.serving.scoring.call import ScoringCall
 from cluster.types import Chat, Conversation, ModelInfo, Phase, Score
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan, RewardSelection
-    from cluster.serving.batching.batcher_client import BatcherClient
-    from cluster.serving.scoring.composite import CompositeScorer
+    from cluster.serving.client.http_backend import HttpBackend
+    from cluster.serving.client.ray_backend import RayBackend
 
-Ref = ray.ObjectRef[Any]
+    Ref = ray.ObjectRef[Any]  # Older versions of Ray cannot evaluate this.
 
 
 class RewardClient:
@@ -81,12 +77,9 @@ class RewardClient:
     """
 
     def __init__(self, app: str = APP, job: str = "", ends_with_job: bool = False) -> None:
-        from cluster.engine.encoding.tokenizer import import_transformers_without_torch
-
-        record_release()
-        enter_workplace()
-        import_transformers_without_torch()
-        self._app, self._job = app, job
+        self._app = app
+        self._job = job
+        self._backend = self._create_backend()
         self._is_shut = False
         self._n_calls = 0
         self._process_id = secrets.token_hex(8)
@@ -139,17 +132,18 @@ class RewardClient:
             groups=groups,
             phase=phase,
         )
-        call = _make_call(conversations, options, caller)
+        options = _add_caller(options, n, caller)
+        items: Sequence[Any] = [None] * n
         with self._track_call():
             if self._is_shut:
                 results: list[ScoreResult] = [_make_shutdown_error(i) for i in range(n)]
             else:
-                results = await self._scorer.score(call)
+                items, results = await self._backend.score(conversations, options)
         if strict:
             raise_first_error(results)
         # If nothing was scored, text may be unread, and the errors say more than its groups do.
         if uses_groups(options.transforms) and (
-            warning := check_grouping(call.items, options.groups, bool(valid_items(results)))
+            warning := check_grouping(items, options.groups, bool(valid_items(results)))
         ):
             return ResultsWithWarning(results, warning)
         return results
@@ -229,7 +223,8 @@ class RewardClient:
             adapter=adapter,
             per_turn=per_turn,
         )
-        async with aclosing(self._iter_parts(_make_call(conversations, options, caller))) as parts:
+        options = _add_caller(options, n, caller)
+        async with aclosing(self._iter_parts(conversations, options)) as parts:
             async for part in parts:
                 for indexed in part:
                     yield indexed
@@ -273,37 +268,28 @@ class RewardClient:
         Raises:
             DeadlineExceeded: The service was not ready in time.
         """
-        wait_until = self._to_deadline(deadline_s, deadline)
-        plan = await self._batcher.fetch_reward_plan(wait_until)
-        if plan is None or plan.has_model:
-            await self._scorer.encoder.get(wait_until)
-        return (await self._batcher.fetch_model_info(wait_until)).revision
+        model = await self._backend.wait_until_ready(self._to_deadline(deadline_s, deadline))
+        return model.revision
 
     async def model(self, deadline_s: float | None = None) -> ModelInfo:
         """Return a description of the served model. Raises DeadlineExceeded."""
-        return await self._batcher.fetch_model_info(self._to_deadline(deadline_s))
+        return await self._backend.fetch_model(self._to_deadline(deadline_s))
 
     async def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
         """Return which reward components the service combines and how; see `Client.reward_plan`."""
-        return await self._batcher.fetch_reward_plan(self._to_deadline(deadline_s))
+        return await self._backend.fetch_plan(self._to_deadline(deadline_s))
 
     async def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
         """Put the service to sleep, which frees its GPU memory. See `RewardService.sleep`."""
-        from cluster.serving.control.sleeping import fall_asleep
-
-        await fall_asleep(self._app, level, self._to_deadline(deadline_s))
+        await self._backend.sleep(level, self._to_deadline(deadline_s))
 
     async def wake(self, deadline_s: float | None = None) -> None:
         """Wake a sleeping service. See `RewardService.wake`."""
-        from cluster.serving.control.sleeping import wake_up
-
-        await wake_up(self._app, self._to_deadline(deadline_s))
+        await self._backend.wake(self._to_deadline(deadline_s))
 
     async def is_sleeping(self) -> bool:
         """Return whether the service is asleep or falling asleep."""
-        from cluster.serving.control.sleeping import is_asleep
-
-        return await is_asleep(self._app)
+        return await self._backend.is_sleeping()
 
     async def update_weights(
         self,
@@ -317,12 +303,7 @@ class RewardClient:
         `tensors` is a `state_dict`, or a list of `ObjectRef`s that each hold some of the tensors,
         which is what `RewardService` passes.
         """
-        from cluster.serving.control.published_weights import publish
-        from cluster.serving.control.weight_chunks import pack_into_chunks
-
-        if isinstance(tensors, Mapping):
-            tensors = [ray.put(chunk) for chunk in pack_into_chunks(tensors)]
-        await publish(self._app, tensors, version, partial, self._to_deadline(deadline_s))
+        await self._backend.update_weights(tensors, version, partial, self._to_deadline(deadline_s))
 
     async def handle(self, request: Mapping[str, Any]) -> wire.Record:
         """Run the method that `request` names, and return its result or error as a plain dict.
@@ -359,23 +340,22 @@ class RewardClient:
             _, arguments = self._read_request(request, {"score_merged": "score"})
             conversations, caller = arguments.pop("conversations"), arguments.pop("caller", None)
             options = replace(CallOptions.create(len(conversations), **arguments), is_merged=True)
-            call = _make_call(conversations, options, caller)
-            async with aclosing(self._iter_parts(call, LINGER_S)) as parts:
+            options = _add_caller(options, len(conversations), caller)
+            async with aclosing(self._iter_parts(conversations, options, LINGER_S)) as parts:
                 async for part in parts:
                     yield wire.make_response([(i, wire.result_to_record(r)) for i, r in part])
         except RewardError as error:
             yield wire.make_response(error)
 
     async def _iter_parts(
-        self, call: ScoringCall, linger_s: float = 0.0
+        self, conversations: Sequence[Any], options: CallOptions, linger_s: float = 0.0
     ) -> AsyncGenerator[list[tuple[int, ScoreResult]], None]:
         with self._track_call():
             if self._is_shut:
-                yield [(i, _make_shutdown_error(i)) for i in range(len(call.items))]
+                yield [(i, _make_shutdown_error(i)) for i in range(len(conversations))]
                 return
-            async with aclosing(
-                iter_parts(partial(self._scorer.score_each, call), linger_s)
-            ) as parts:
+            score_each = partial(self._backend.score_each, conversations, options)
+            async with aclosing(iter_parts(score_each, linger_s)) as parts:
                 async for part in parts:
                     yield [indexed for results in part for indexed in results.items()]
 
@@ -386,10 +366,7 @@ class RewardClient:
         return self._n_calls
 
     async def _read_status(self, timeout_s: float) -> wire.Record:
-        from cluster.serving.status.snapshots import as_record_for_any_release
-        from cluster.serving.status.status import read_status
-
-        return as_record_for_any_release(await read_status(self._app, timeout_s))
+        return await self._backend.fetch_status(timeout_s)
 
     async def _read_progress(self) -> wire.Record:
         from cluster.serving.batching.waits import waits
@@ -401,18 +378,10 @@ class RewardClient:
         return {"idle_s": 0.0, "cause": "it does not respond", "process": self._process_id}
 
     async def _read_function_inputs(self, deadline_s: float | None = None) -> wire.Record:
-        from cluster.serving.scoring.function_inputs import fetch_function_inputs
-
-        deadline = self._to_deadline(deadline_s)
-        plan = await self._batcher.fetch_reward_plan(deadline)
-        return await fetch_function_inputs(self._app, plan, deadline)
+        return await self._backend.fetch_function_inputs(self._to_deadline(deadline_s))
 
     async def _read_reward_state(self, deadline_s: float | None = None) -> wire.Record:
-        from cluster.serving.scoring.function_inputs import fetch_reward_state
-
-        deadline = self._to_deadline(deadline_s)
-        plan = await self._batcher.fetch_reward_plan(deadline)
-        return await fetch_reward_state(self._app, plan, deadline)
+        return await self._backend.fetch_reward_state(self._to_deadline(deadline_s))
 
     def _read_request(
         self, request: Mapping[str, Any], methods: Mapping[str, str]
@@ -435,24 +404,13 @@ class RewardClient:
             arguments["conversations"] = wire.conversations_from_record(arguments["conversations"])
         return name, arguments
 
+    def _create_backend(self) -> RayBackend | HttpBackend:
+        from cluster.serving.client.ray_backend import RayBackend
+
+        return RayBackend(self._app)
+
     def _prepare(self) -> None:
-        """Load the scoring code at startup, which saves the first call about a second."""
-        assert self._scorer
-
-    @cached_property
-    def _batcher(self) -> BatcherClient:
-        from cluster.serving.batching.batcher_client import BatcherClient
-
-        return BatcherClient(self._app)
-
-    @cached_property
-    def _scorer(self) -> CompositeScorer:
-        from cluster.serving.batching.batcher_client import BatcherClient
-        from cluster.serving.scoring.component_fetcher import ComponentFetcher
-        from cluster.serving.scoring.composite import CompositeScorer
-
-        gc.freeze()  # otherwise large calls make the collector rescan all imported modules
-        return CompositeScorer(self._batcher, ComponentFetcher(self._app, BatcherClient))
+        self._backend.prepare()
 
     @contextmanager
     def _track_call(self) -> Iterator[None]:
@@ -495,11 +453,12 @@ _WIRE_METHODS = {
 """Maps the method name in a request of `handle` to the `RewardClient` method that runs it."""
 
 
-def _make_call(conversations: Sequence[Any], options: CallOptions, caller: Any) -> ScoringCall:
+def _add_caller(options: CallOptions, n: int, caller: Any) -> CallOptions:
     """Add what a caller says about itself. Unknown keys may come from a later release."""
     if not isinstance(caller := {} if caller is None else caller, Mapping):
         raise InvalidInput('`caller` must be a mapping, such as {"job_name": "my-run"}')
-    n, first, patience_s = len(conversations), *map(caller.get, ("first_sample_id", "patience_s"))
+    first = caller.get("first_sample_id")
+    patience_s = caller.get("patience_s")
     if patience_s is not None and not (isinstance(patience_s, int | float) and patience_s > 0):
         raise InvalidInput("`patience_s` in `caller` must be a number of seconds above 0")
     options = replace(
@@ -512,7 +471,7 @@ def _make_call(conversations: Sequence[Any], options: CallOptions, caller: Any) 
     )
     if "sample_offsets" in caller:  # A stream is resumed with the samples that have no result.
         options = replace(options, sample_ids=[first + i for i in caller["sample_offsets"]])
-    return ScoringCall(n, resolve_refs(conversations, options.patience.seconds), options)
+    return options
 
 
 def _make_shutdown_error(index: int) -> NotReady:

@@ -80,6 +80,7 @@ class AsyncHttpClient(AsyncClient):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._in_flight: set[asyncio.Transport] = set()
         self._closed = False
+        self._on_outage: Callable[[str], None] | None = None
 
     async def ready(self) -> bool:
         try:
@@ -130,7 +131,7 @@ class AsyncHttpClient(AsyncClient):
             return
 
     async def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
-        call = ScoreCall(self.url, items, options, self._retry_timeout_s)
+        call = self._create_call(items, options)
         while (body := call.build_next_body()) is not None:
             await self._send_score_request(call, body)
         return call.collect_results()
@@ -138,13 +139,19 @@ class AsyncHttpClient(AsyncClient):
     async def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
-        call = ScoreCall(self.url, items, options, self._retry_timeout_s, STREAM_REQUEST_ITEMS)
+        call = self._create_call(items, options, STREAM_REQUEST_ITEMS)
         while (body := call.build_next_body()) is not None:
             await self._send_score_request(call, body)
             for result in call.pop_results():
                 yield result
         for result in call.pop_results():
             yield result
+
+    def _create_call(
+        self, items: list[Conversation], options: CallOptions, max_items: int | None = None
+    ) -> ScoreCall:
+        patience_s = options.patience.seconds or self._retry_timeout_s
+        return ScoreCall(self.url, items, options, patience_s, max_items, on_outage=self._on_outage)
 
     async def _send_score_request(self, call: ScoreCall, body: bytes) -> None:
         data = body if len(body) < STREAMED_BODY_BYTES else io.BytesIO(body)

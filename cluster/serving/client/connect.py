@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections.abc import AsyncGenerator, Generator, Iterable, Iterator, Mapping
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -30,19 +32,22 @@ from cluster.serving.client.actor_call import (
 )
 from cluster.serving.client.actor_progress import ActorProgress, NoResponse, ResponseTimer
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient, Client
-from cluster.serving.client.driver_variables import adopt_driver_variables
+from cluster.serving.client.http_actor import Endpoint, connect_over_http
 from cluster.serving.client.named_actors import (
     create_actor,
     find_actor,
+    make_actor_name,
     wait_until_replaced,
 )
+from cluster.serving.client.service_choice import DEFAULT_APP, choose_service
 from cluster.serving.deadline import Deadline, cap_wait_s, check_deadline, decode_deadline
-from cluster.serving.names import APP, NAMESPACE
+from cluster.serving.names import NAMESPACE, URL_VARIABLE
 from cluster.serving.retry import PROCESS_DIED, unwrap_ray_error
 from cluster.serving.runtime.job_entry import resolve_app
 from cluster.serving.runtime.ray_jobs import get_current_job_id
 from cluster.serving.runtime.ray_private import get_actor_id
-from cluster.serving.runtime.ray_session import fetch_runtime_env, join, require_app
+from cluster.serving.runtime.ray_session import fetch_runtime_env, require_app
+from cluster.serving.runtime.versions import require_supported_ray
 from cluster.types import Conversation, ModelInfo
 
 if TYPE_CHECKING:
@@ -51,6 +56,8 @@ if TYPE_CHECKING:
     from cluster.data.transforms import Transforms
     from cluster.rewards.plan import RewardPlan
 
+logger = logging.getLogger(__name__)
+
 CREATE_TIMEOUT_S = 30.0
 """Seconds to wait for the service to create a client actor, before this process creates it."""
 ACTOR_EXIT_TIMEOUT_S = 5.0
@@ -58,17 +65,20 @@ ACTOR_EXIT_TIMEOUT_S = 5.0
 
 
 def connect(
-    app: str = APP,
+    app: str = DEFAULT_APP,
     *,
     name: str | None = None,
     per_node: bool = False,
     detached: bool = False,
     wait: bool = False,
+    url: str | None = None,
+    key: str | None = None,
 ) -> ActorHandle[RewardClient]:
     """Find or create the actor through which this Ray job scores conversations.
 
     All processes of the job get the same actor. A process that is not connected to Ray joins the
-    cluster that runs the service. Under `reward-cluster run`, that is the job's own service.
+    cluster that runs the service. If the service is not on the caller's cluster, it is found as the
+    hooks find it, and the actor calls it over HTTP. Under `reward-cluster run`, it is the job's.
 
     Args:
         app: The name of the Serve application.
@@ -76,21 +86,38 @@ def connect(
         per_node: Use one actor per node, so that a single actor is not a bottleneck.
         detached: Keep the actor until `disconnect`. By default it exits a few seconds after the job
             that created it.
-        wait: Do not raise if the application is not deployed yet. Calls then wait for it.
+        wait: Do not raise if the application is not deployed yet. Calls then wait for it: on this
+            cluster, or at `url`.
+        url: The address of the service, which is then always called over HTTP.
+        key: The API key for HTTP. The default is `REWARD_API_KEY`.
 
     Returns:
         A handle to a `RewardClient`.
 
     Raises:
-        NotReady: No Ray cluster was found, or it does not serve `app`.
+        NotReady: No Ray cluster was found, or no service.
+        Unauthorized: The service rejected the API key.
     """
-    app = _resolve(app)
-    join(app=app)
-    if not wait:
-        require_app(app)
-    full_name = _make_actor_name(app, name, per_node)
+    chosen = choose_service(app, url, key, name, wait)
+    return _connect_to(chosen, name, per_node, detached, wait)
+
+
+def _connect_to(
+    chosen: str | Endpoint, name: str | None, per_node: bool, detached: bool, wait: bool
+) -> ActorHandle[RewardClient]:
+    full_name = _name_actor(chosen, name, per_node)
     job = "" if name is not None and detached else get_current_job_id()
     node = ray.get_runtime_context().get_node_id() if per_node else ""
+    if isinstance(chosen, Endpoint):
+        actor: ActorHandle[RewardClient] = connect_over_http(
+            chosen, full_name, job, node, ends_with_job=not detached, wait=wait
+        )
+        return actor
+    app = chosen
+    require_supported_ray(f"; pass `url`, or set {URL_VARIABLE}")
+    if not wait:
+        require_app(app)
+    _log_app(app)
     service: Any = find_actor(app)
     if service is not None:
         # The service creates the actor in its environment, since the caller's may lack packages.
@@ -105,7 +132,14 @@ def connect(
     return create_actor(RewardClient, *args, node=node, environment=environment)
 
 
-def disconnect(app: str = APP, *, name: str | None = None, per_node: bool = False) -> bool:
+def disconnect(
+    app: str = DEFAULT_APP,
+    *,
+    name: str | None = None,
+    per_node: bool = False,
+    url: str | None = None,
+    key: str | None = None,
+) -> bool:
     """Stop the client actor that `connect` returns for the same arguments.
 
     Its pending calls fail with `ActorDiedError`. The next `connect` creates a new actor.
@@ -113,7 +147,10 @@ def disconnect(app: str = APP, *, name: str | None = None, per_node: bool = Fals
     Returns:
         False if there was no such actor.
     """
-    full_name = _make_actor_name(_resolve(app), name, per_node)
+    chosen = (
+        choose_service(app, url, key, name, False) if ray.is_initialized() else resolve_app(app)
+    )
+    full_name = _name_actor(chosen, name, per_node)
     actor = find_actor(full_name)
     if actor is None:
         return False
@@ -134,14 +171,14 @@ def list_client_actors(app: str) -> list[ActorHandle[RewardClient]]:
     return [actor for actor in map(find_actor, names) if actor is not None]
 
 
-def _resolve(app: str) -> str:
-    adopt_driver_variables(only_under_run=True)
-    return resolve_app(app)
+def _name_actor(service: str | Endpoint, name: str | None, per_node: bool) -> str:
+    prefix = service.name if isinstance(service, Endpoint) else service
+    return make_actor_name(prefix, name, per_node)
 
 
-def _make_actor_name(app: str, name: str | None, per_node: bool) -> str:
-    base = f"{app}/{name}" if name is not None else f"{app}@{get_current_job_id()}"
-    return f"{base}@{ray.get_runtime_context().get_node_id()}" if per_node else base
+@cache
+def _log_app(app: str) -> None:
+    logger.info("Using the reward service %r on this Ray cluster for futures.", app)
 
 
 class RewardService(Client):
@@ -160,15 +197,15 @@ class RewardService(Client):
 
     def __init__(
         self,
-        app: str = APP,
+        app: str = DEFAULT_APP,
         *,
         client: ActorHandle[RewardClient] | None = None,
         patience_s: float | None = None,
     ) -> None:
         check_deadline(patience_s)
         self._progress = ActorProgress(patience_s)
-        self._app = _resolve(app) if client is None else None
-        self.client: Any = client if client is not None else connect(app)
+        self._app = choose_service(app, None, None, None, False) if client is None else None
+        self.client: Any = client if client is not None else self._connect()
 
     def ready(self) -> bool:
         try:
@@ -274,11 +311,17 @@ class RewardService(Client):
                 "and create a new client with the handle that it returns"
             ) from error
         if isinstance(error, ActorDiedError) and error.actor_id:
-            name = _make_actor_name(self._app, None, False)
+            name = _name_actor(self._app, None, False)
             wait_until_replaced(
                 name, error.actor_id, cap_wait_s(decode_deadline(deadline), ACTOR_EXIT_TIMEOUT_S)
             )
-        self.client = connect(self._app)
+        self.client = self._connect(is_repeated=True)
+
+    def _connect(self, is_repeated: bool = False) -> Any:
+        """Connect to the service that was chosen first. A new search could find another."""
+        assert self._app is not None
+        wait = is_repeated and isinstance(self._app, Endpoint)
+        return _connect_to(self._app, None, False, False, wait)
 
     def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
         arguments = make_score_arguments(items, options, self._progress.patience_s)
@@ -382,7 +425,7 @@ class AsyncRewardService(AsyncClient):
 
     def __init__(
         self,
-        app: str = APP,
+        app: str = DEFAULT_APP,
         *,
         client: ActorHandle[RewardClient] | None = None,
         patience_s: float | None = None,

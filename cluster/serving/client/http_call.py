@@ -103,6 +103,10 @@ _GROUP_TOO_LARGE = (
 )
 
 
+class OutOfPatience(Exception):
+    """The cause of the `NotReady` with which a call stops retrying."""
+
+
 class ScoreCall:
     """Tracks the HTTP requests, retries and results of one scoring call. Does no I/O.
 
@@ -118,6 +122,7 @@ class ScoreCall:
         retry_timeout_s: The client's `patience_s`.
         max_items: The maximum number of conversations per request.
         clock: The source of `time.monotonic` values.
+        on_outage: Gets the reason of each retry, except for backpressure. The call then logs none.
 
     Raises:
         InvalidInput: A transform is invalid.
@@ -136,7 +141,9 @@ class ScoreCall:
         retry_timeout_s: float | None,
         max_items: int | None = None,
         clock: Callable[[], float] = time.monotonic,
+        on_outage: Callable[[str], None] | None = None,
     ) -> None:
+        self._on_outage = on_outage
         self._transforms = parse_transforms(options.transforms or ())
         self._service_transforms: list[Any] = []
         self._url, self._clock = url, clock
@@ -149,7 +156,7 @@ class ScoreCall:
             i: item for i, item in enumerate(items) if isinstance(item, RewardError)
         }
         self._invalid = set(self._results)
-        self._requests = RequestQueue(items, options.groups, max_items)
+        self._requests = RequestQueue(items, options.groups, max_items, options.sample_ids)
         self._finished: list[tuple[Request, dict[str, object]]] = []
         self._rescore_until: float | None = None
         self._deadline = options.deadline
@@ -184,7 +191,7 @@ class ScoreCall:
             **JSON_HEADERS,
             **phase,
             **self._polling.build_headers(self._timer.interval_s),
-            identity.ATTEMPT_HEADER: identity.find_attempt(),
+            identity.ATTEMPT_HEADER: self._options.attempt or identity.find_attempt(),
             identity.SAMPLE_ID_HEADER: str(self._requests.get_first_sample_id()),
         }
 
@@ -195,6 +202,8 @@ class ScoreCall:
         It ends a little after the call's deadline, so that the service can report the expiry first.
         """
         seconds = self._retry_timeout_s
+        if seconds == math.inf:  # A silent connection must still be given up.
+            seconds = DEFAULT_TIMEOUT_S
         if self._deadline is not None:
             seconds = self._deadline - self._clock() + GRACE_S
         if self._polling.is_on and (self._has_polled or self._expects_poll):
@@ -250,7 +259,7 @@ class ScoreCall:
         if self._unrouted_s >= STARTUP_GRACE_S:
             raise error
         self._schedule_retry(str(error))
-        if not self._unrouted_s:
+        if not (self._unrouted_s or self._on_outage):
             logger.warning("%s. Retrying for up to %g s.", error, STARTUP_GRACE_S)
         self._unrouted_s += self.pause_s
 
@@ -397,13 +406,15 @@ class ScoreCall:
 
     def _schedule_retry(self, reason: str, response: HttpResponse | None = None) -> None:
         """Set `pause_s`, or raise NotReady if the retry timeout would expire during the pause."""
+        if self._on_outage and (response is None or response.status != 429):
+            self._on_outage(reason)
         pause_s = DEFAULT_RETRY_AFTER_S if response is None else response.parse_retry_after()
         if self._deadline is not None:
             pause_s = min(pause_s, max(0.0, self._deadline - self._clock()))
             if not pause_s:
                 self._polling.token = ""
         elif pause_s > self._timer.left_s:
-            raise self._give_up(reason)
+            raise self._give_up(reason) from OutOfPatience()
         self.pause_s = pause_s
 
     def _give_up(self, reason: str) -> NotReady:

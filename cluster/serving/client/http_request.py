@@ -96,7 +96,7 @@ def make_body(items: Iterable[bytes], options: CallOptions, deadline_s: float | 
         option_fields["step"] = options.step
     if options.per_turn:
         option_fields["per_turn"] = True
-    if job := os.environ.get(JOB_VARIABLE):
+    if job := options.job_name or os.environ.get(JOB_VARIABLE):
         option_fields["job"] = job
     if deadline_s is not None:
         option_fields["deadline_s"] = deadline_s

@@ -22,7 +22,7 @@ from cluster.serving.names import URL_VARIABLE as URL_VARIABLE
 from cluster.serving.runtime.connected_ray import get_connected_ray
 from cluster.serving.runtime.job_entry import JobEntry, get_own_job, list_local_jobs
 from cluster.serving.runtime.registry import list_services
-from cluster.serving.runtime.versions import require_supported_ray
+from cluster.serving.runtime.versions import has_supported_ray, require_supported_ray
 
 logger = logging.getLogger(__name__)
 
@@ -76,6 +76,20 @@ def find_service(
         hint = "" if address else f". For a service elsewhere, set {URL_VARIABLE} or pass its URL"
         raise NotReady(failure.message + hint)
     return found
+
+
+def is_app_served(app: str) -> bool:
+    """Return whether this process is connected to a Ray cluster that serves `app`.
+
+    Ray is not imported unless the process has already imported it.
+    """
+    if not get_connected_ray() or not has_supported_ray():
+        return False
+    from cluster.serving.client.named_actors import find_actor
+    from cluster.serving.runtime.ray_session import list_applications
+
+    # The service creates this actor.
+    return find_actor(app) is not None or app in list_applications()
 
 
 def list_jobs() -> list[JobEntry]:

@@ -13,6 +13,7 @@ import ray
 from cluster.serving.client.actor_facade import make_facade
 from cluster.serving.names import NAMESPACE
 from cluster.serving.runtime.placement import place_on_node, place_on_service_nodes
+from cluster.serving.runtime.ray_jobs import get_current_job_id
 from cluster.serving.runtime.ray_private import get_actor_id
 
 if TYPE_CHECKING:
@@ -27,12 +28,19 @@ MAX_PENDING_CALLS = 5000
 pending call takes about 55 KiB of the actor's memory, nearly all of it in Ray."""
 
 
+def make_actor_name(service: str, name: str | None, per_node: bool) -> str:
+    """Return the name of the client actor that `connect` gives this process."""
+    base = f"{service}/{name}" if name is not None else f"{service}@{get_current_job_id()}"
+    return f"{base}@{ray.get_runtime_context().get_node_id()}" if per_node else base
+
+
 def create_actor(
     cls: type[Any],
     name: str,
     *args: Any,
     node: str = "",
     environment: Mapping[str, Any] | None = None,
+    placement: Mapping[str, Any] | None = None,
 ) -> ActorHandle[Any]:
     """Find or create a named actor. Ray restarts it and reruns its calls after a failure.
 
@@ -42,9 +50,12 @@ def create_actor(
         *args: The arguments of the constructor.
         node: The id of the preferred node, or "" for one of the service's nodes.
         environment: The actor's `runtime_env`. The default is that of this process.
+        placement: The options that select its node, in place of `node`.
     """
     options: dict[str, Any] = {"runtime_env": dict(environment)} if environment else {}
-    options |= place_on_node(node) if node else place_on_service_nodes()
+    if placement is None:
+        placement = place_on_node(node) if node else place_on_service_nodes()
+    options |= placement
     actor = _make_actor_class(cast(Any, cls)).options(
         name=name,
         namespace=NAMESPACE,

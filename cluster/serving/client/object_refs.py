@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 import numpy as np
@@ -14,15 +15,16 @@ from cluster.errors import DeadlineExceeded, InvalidInput
 
 
 async def resolve_refs(
-    conversations: Sequence[Any], patience_s: float | None = None
+    conversations: Sequence[Any],
+    patience_s: float | None,
+    watch: Callable[[float | None], AbstractAsyncContextManager[None]],
 ) -> AsyncIterator[dict[int, Any]]:
     """Yield the conversations as they become available, in dicts keyed by their list position.
 
     Plain values come first, and each `ObjectRef` follows once it is fetched. If the task behind an
-    `ObjectRef` failed, an InvalidInput takes the place of that conversation.
+    `ObjectRef` failed, an InvalidInput takes the place of that conversation. `watch` raises
+    DeadlineExceeded once the patience has run out.
     """
-    from cluster.serving.batching.waits import waits  # A trainer's process may lack Serve.
-
     plain_values = {i: c for i, c in enumerate(conversations) if not isinstance(c, ray.ObjectRef)}
     if plain_values:
         yield plain_values
@@ -33,7 +35,7 @@ async def resolve_refs(
     }
     try:
         while pending:
-            async with waits.watch((), patience_s):
+            async with watch(patience_s):
                 done, _ = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             yield {pending.pop(task): task.result() for task in done}
     except DeadlineExceeded:

@@ -27,6 +27,7 @@ class RequestQueue:
         items: Each conversation as JSON, or the error that says why it cannot be sent.
         groups: One group id per conversation, or empty.
         max_items: The number of conversations at which a request is full.
+        sample_ids: The ids that the caller has reserved for these samples, or empty.
 
     Attributes:
         ungrouped: The members of groups that were too large for a request. They are sent without
@@ -38,6 +39,7 @@ class RequestQueue:
         items: Sequence[bytes | RewardError],
         groups: Sequence[GroupId | None] = (),
         max_items: int | None = None,
+        sample_ids: Sequence[int] = (),
     ) -> None:
         self._ids = dict(enumerate(groups))
         self._items = {
@@ -47,7 +49,9 @@ class RequestQueue:
         }
         self._stack = _pack(self._items, groups, max_items)[::-1]
         order = (i for request in reversed(self._stack) for group in request for i in group)
-        self._sample_ids = {i: id_ for id_, i in enumerate(order, make_first_sample_id())}
+        is_range = sample_ids and max(sample_ids) - min(sample_ids) < len(sample_ids)
+        first_id = min(sample_ids) if is_range else make_first_sample_id()
+        self._sample_ids = {i: id_ for id_, i in enumerate(order, first_id)}
         self.ungrouped: set[int] = set()
 
     def __bool__(self) -> bool:

@@ -150,7 +150,7 @@ def _warn_about_other_ray(echo: Callable[[str], None]) -> None:
     with suppress(NotReady):
         echo(
             f"WARNING: the service does not use the Ray at {ray_session.find_started_cluster()}"
-            ". If the trainer does, pass --address auto to reach its other nodes and connect()."
+            ". If the trainer does, pass --address auto to use its other nodes."
         )
 
 

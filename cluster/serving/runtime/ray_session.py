@@ -122,9 +122,9 @@ def _prepare_to_join(job: JobEntry) -> str | None:
         return job.address
     if job.token_file and ray.get_runtime_context().gcs_address != job.address:
         raise NotReady(
-            "the job's service runs on a private Ray, but this process has joined another. For "
-            "futures, start the trainer's Ray with `ray start --head` and pass --address auto to "
-            "`reward-cluster run`. Hooks and `HttpClient()` work as they are"
+            "the job's service runs on a private Ray, but this process has joined another. To "
+            "share one, start it with `ray start --head` and pass --address auto to "
+            "`reward-cluster run`. Hooks, `connect()` and `HttpClient()` work as they are"
         )
     return None
 

@@ -1,4 +1,4 @@
-"""Direct calls to the client actor, against a service with fake GPUs."""
+"""Direct calls to the client actor, on Ray and over HTTP, against a service with fake GPUs."""
 
 import os
 import time
@@ -31,6 +31,11 @@ def pending_ref(ray_cluster):
     ref = ray.remote(resources={"no such resource": 1})(lambda: None).remote()
     yield ref
     ray.cancel(ref)
+
+
+@pytest.fixture
+def client(either_client):
+    return either_client
 
 
 def test_serve_runs_each_deployment_on_its_main_event_loop(plain_app):

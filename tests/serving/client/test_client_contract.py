@@ -64,9 +64,12 @@ def open_client(name, url, **ray_options):
         service.close()
 
 
-@pytest.fixture(params=EXTRA_METHODS)
+@pytest.fixture(params=[*EXTRA_METHODS, "RewardService over HTTP", "AsyncRewardService over HTTP"])
 def service(request, client, http_port):
-    with open_client(request.param, f"127.0.0.1:{http_port}", client=client) as opened:
+    url = f"127.0.0.1:{http_port}"
+    name, _, over_http = request.param.partition(" ")
+    actor = cluster.connect(url=url) if over_http else client
+    with open_client(name, url, client=actor) as opened:
         yield opened
 
 

@@ -14,6 +14,7 @@ from support.serving import TEST_TIMEOUT_S, expected, get, sequences, until
 
 from cluster import AsyncRewardService, RewardService, Score, connect, disconnect
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
+from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.runtime.registry import register_service
 
 pytestmark = pytest.mark.ray
@@ -26,12 +27,13 @@ def is_scored(service):
     return isinstance(score, Score)
 
 
-def test_connect_returns_one_actor_per_name_or_per_node(client):
+def test_connect_returns_one_actor_per_name_or_per_node(client, where, either_client):
     assert connect(APP, name=APP) == ray.get_actor(f"{APP}/{APP}", NAMESPACE) == client
-    per_node = connect(APP, name=APP, per_node=True)
-    assert connect(APP, name=APP, per_node=True) == per_node != client
+    assert connect(**where, name="either") == either_client
+    per_node = connect(**where, name="either", per_node=True)
+    assert connect(**where, name="either", per_node=True) == per_node != either_client
     assert is_scored(RewardService(client=per_node))
-    assert disconnect(APP, name=APP, per_node=True)
+    assert disconnect(**where, name="either", per_node=True)
 
 
 async def test_threads_and_tasks_share_one_service(client, encoder):
@@ -56,7 +58,8 @@ def test_strict_raises_the_first_error_without_rays_wrapper(client, gate):
     assert [type(one) for one in late] == [DeadlineExceeded] * 2
 
 
-def test_a_stream_survives_the_death_of_its_client_actor(client, encoder, gate):
+def test_a_stream_survives_the_death_of_its_client_actor(either_client, encoder, gate):
+    client = either_client
     ids = sequences(400, np.random.default_rng(2))
     with gate.shut():
         gate.admit_one()
@@ -146,8 +149,9 @@ def test_connect_suggests_http_for_a_service_on_another_ray_cluster(
     ray_cluster, monkeypatch, tmp_path
 ):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # where services are announced
-    suggests_http = pytest.raises(NotReady, match="REWARD_CLUSTER_URL=http://there")
-    with register_service("there:1", ["elsewhere"], "http://there"), suggests_http:
+    url = f"http://127.0.0.1:{free_port()}"  # It does not respond.
+    suggests_http = pytest.raises(NotReady, match=f"REWARD_CLUSTER_URL={url}")
+    with register_service("there:1", ["elsewhere"], url), suggests_http:
         connect("elsewhere")
 
 
@@ -159,19 +163,24 @@ def run_job(ray_cluster, plain_app, monkeypatch):
     return lambda script: python("-c", script).splitlines()
 
 
-def test_a_client_actor_exits_with_its_job_unless_it_is_detached(run_job):
-    [job_id] = run_job("""
+def test_a_client_actor_exits_with_its_job_unless_it_is_detached(run_job, where):
+    [job_id] = run_job(f"""
 import ray, cluster
 ray.init(log_to_driver=False, namespace="another")
-for client in (cluster.connect("plain"), cluster.connect("plain", name="kept", detached=True)):
+for client in (cluster.connect(**{where}), cluster.connect(**{where}, name="kept", detached=True)):
     ray.get(client.score.remote(["a"], strict=True))
 assert ray._private.worker.global_worker._filter_logs_by_job, "other jobs' logs would show"
 print(ray.get_runtime_context().get_job_id())
 """)
-    bound = {"name": f"{APP}@{job_id}", "namespace": NAMESPACE}
-    until(lambda: bound not in ray.util.list_named_actors(all_namespaces=True))
-    assert is_scored(RewardService(client=ray.get_actor(f"{APP}/kept", NAMESPACE)))
-    assert disconnect(APP, name="kept")
+
+    def list_names(ending):
+        actors = ray.util.list_named_actors(all_namespaces=True)
+        return [each["name"] for each in actors if each["name"].endswith(ending)]
+
+    until(lambda: not list_names(f"@{job_id}"))
+    [kept] = list_names("/kept")
+    assert is_scored(RewardService(client=ray.get_actor(kept, NAMESPACE)))
+    assert disconnect(**where, name="kept")
 
 
 def test_a_trainer_needs_only_plain_ray_and_this_package(run_job, encoder):

@@ -115,6 +115,16 @@ def test_cancelled_and_broken_requests_print_nothing(job):
 
 
 @pytest.mark.core
+def test_a_trainer_with_a_ray_of_its_own_gets_futures(job):
+    job.ask("os.environ.pop('RAY_memory_usage_threshold')")
+    job.ask("__import__('cluster.serving.runtime.ray_session', fromlist=['']).start().name")
+    assert job.ask("on_each_node(futures, ['6', '7'])") == [[6, 7]]
+    assert job.ask("futures(['8'])") == [8]
+    job.ask("__import__('ray').shutdown()")
+    assert job.program.log.count("for futures, over HTTP") == 1
+
+
+@pytest.mark.core
 def test_the_logs_are_limited_together(job):
     ray_logs = find_ray_folder(job) / "ray/session_latest/logs"
     logs = [find_log(job.program.log), ray_logs / "raylet.out"]

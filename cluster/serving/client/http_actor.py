@@ -1,0 +1,140 @@
+"""Creates the client actor for a service that is not on the caller's Ray cluster.
+
+This module and the actor need only the client distribution, and Ray 2.43 or later.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+from urllib.parse import urlsplit
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from cluster.errors import NotReady, RewardError, Unauthorized
+from cluster.proxies import is_this_machine
+from cluster.serving.client.actor import RewardClient
+from cluster.serving.client.named_actors import create_actor, find_actor
+from cluster.serving.names import KEY_VARIABLE
+from cluster.serving.retry import unwrap_ray_error
+from cluster.serving.runtime.job_entry import RUN_VARIABLE
+from cluster.serving.runtime.placement import list_nodes, place_on_node, submit_to_node
+from cluster.serving.runtime.ray_jobs import get_current_job_id
+from cluster.serving.runtime.ray_private import get_worker_mode, list_jobs
+from cluster.serving.runtime.versions import has_supported_ray
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+_IS_STARTING = re.compile(r" returned (429|50[234])\b")
+_handles: dict[str, Any] = {}
+"""In older versions of Ray, a call is lost if its handle is dropped before the call is sent."""
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """A service's URL and API key. A loopback address means the machine of the job's driver."""
+
+    url: str
+    key: str | None = field(repr=False)
+
+    @classmethod
+    def parse(cls, url: str, key: str | None) -> Endpoint:
+        """Raises ConfigError. The default key is that in the environment."""
+        from cluster.serving.client.address import Address
+
+        key = key or os.environ.get(KEY_VARIABLE)
+        return cls(Address.parse(url, key).url, key)
+
+    @property
+    def name(self) -> str:
+        """Takes the application's place in an actor's name. Each key gets its own actors."""
+        return "http-" + hashlib.sha256(repr((self.url, self.key)).encode()).hexdigest()[:10]
+
+    def check(self) -> None:
+        """Raise if no service is there or the key is wrong. One that is starting passes."""
+        from cluster.serving.client.address import httpx
+        from cluster.serving.client.http_client import HttpClient
+
+        try:
+            with HttpClient(self.url, self.key) as client:
+                client.model()
+        except Unauthorized as error:
+            raise Unauthorized(f"{error.message}. Pass `key`, or set {KEY_VARIABLE}") from None
+        except RewardError as error:
+            is_slow = isinstance(error.__cause__, httpx.ReadTimeout)
+            if not (is_slow or _IS_STARTING.search(error.message)):
+                raise NotReady(error.message) from None
+
+
+class HttpRewardClient(RewardClient):
+    """A `RewardClient` that calls its service over HTTP."""
+
+    def __init__(self, endpoint: Endpoint, run: str, job: str, ends_with_job: bool) -> None:
+        os.environ[RUN_VARIABLE] = run  # Calls then fail at once if the job's service has ended.
+        self._endpoint = endpoint
+        super().__init__(endpoint.name, job, ends_with_job)
+
+    def _create_backend(self) -> Any:
+        from cluster.serving.client.http_backend import HttpBackend
+
+        return HttpBackend(self._endpoint.url, self._endpoint.key)
+
+
+def connect_over_http(
+    endpoint: Endpoint, name: str, job: str, node: str, *, ends_with_job: bool, wait: bool
+) -> Any:
+    """Find or create the actor `name`. Only a new one needs the service to be reachable.
+
+    `node` is the id of the preferred node, or "" for the driver's.
+    """
+    actor = find_actor(name)
+    if actor is None:
+        is_loopback = is_this_machine(urlsplit(endpoint.url).hostname or "")
+        if is_loopback and not wait:
+            call_beside_driver(endpoint.check)
+        elif not wait:
+            endpoint.check()
+        run = os.environ.get(RUN_VARIABLE, "")
+        arguments = endpoint, run, job, ends_with_job
+        placement = _place(node, is_loopback)
+        actor = create_actor(HttpRewardClient, name, *arguments, placement=placement)
+        logger.warning("Using the reward service at %s for futures, over HTTP.", endpoint.url)
+    _handles[name] = actor
+    return actor
+
+
+def call_beside_driver(function: Callable[[], T]) -> T:
+    """Call `function` on the node of this job's driver."""
+    node = _find_driver_node()
+    if node == ray.get_runtime_context().get_node_id():
+        return function()
+    try:
+        result: T = ray.get(submit_to_node(node, lambda: function()))
+    except RewardError as error:
+        raise unwrap_ray_error(error) from None
+    return result
+
+
+def _find_driver_node() -> str:
+    here: str = ray.get_runtime_context().get_node_id()
+    if get_worker_mode() != ray.WORKER_MODE:
+        return here
+    address = list_jobs()[get_current_job_id()].ip
+    nodes = [node["NodeID"] for node in list_nodes() if node["NodeManagerAddress"] == address]
+    return nodes[0] if nodes and here not in nodes else here
+
+
+def _place(node: str, is_loopback: bool) -> dict[str, Any]:
+    if is_loopback or not node:
+        node = _find_driver_node()
+    if has_supported_ray() and not is_loopback:
+        # "DEFAULT" keeps the actor out of the caller's placement group.
+        return place_on_node(node) | {"scheduling_strategy": "DEFAULT"}
+    return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=not is_loopback)}

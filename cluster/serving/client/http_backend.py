@@ -1,0 +1,260 @@
+"""How a client actor reaches a service elsewhere. It has the methods of `RayBackend`.
+
+`AsyncHttpClient` retries a scoring call and applies its deadline and patience.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import WeakValueDictionary
+
+from cluster.data.transforms import add_transformed_rewards, parse_transforms
+from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, RewardError
+from cluster.serving import wire
+from cluster.serving.calls import CallOptions, EmitPart, ScoreResult, make_deadline_error
+from cluster.serving.client import http_call
+from cluster.serving.client.async_http_client import AsyncHttpClient
+from cluster.serving.client.coalescer import Coalescer, Indexed
+from cluster.serving.client.http_response import DEFAULT_RETRY_AFTER_S, MissingRoute, list_versions
+from cluster.serving.client.object_refs import resolve_refs
+from cluster.serving.deadline import sleep_before_retry
+from cluster.serving.parts import open_task_group
+from cluster.serving.runtime.job_entry import JobEnded
+from cluster.serving.scoring.call_groups import GroupArrivals
+from cluster.types import ModelInfo, Score
+
+if TYPE_CHECKING:
+    from cluster.rewards.plan import RewardPlan
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+MAX_MERGED_CALLS = 64
+MAX_MERGE_WAIT_S = 1.0
+
+
+class HttpBackend:
+    """Calls the service at `url`. Like a call on Ray, one without a limit waits for it."""
+
+    def __init__(self, url: str, key: str | None) -> None:
+        self._client = AsyncHttpClient(url, key, patience_s=math.inf)
+        self._client._on_outage = self._log_outage
+        self._coalescers: WeakValueDictionary[str, Coalescer] = WeakValueDictionary()
+        self._is_down = False
+
+    def prepare(self) -> None:
+        """Do nothing, because the service tokenizes."""
+
+    async def score(
+        self, conversations: Sequence[Any], options: CallOptions
+    ) -> tuple[Sequence[Any], list[ScoreResult]]:
+        plain = replace(options, transforms=())
+        parts: list[Mapping[int, ScoreResult]] = []
+
+        async def send(chats: Mapping[int, Any]) -> None:
+            parts.append(await self._score_part(chats, plain))
+
+        chats, errors = await _send_on_arrival(conversations, options, send)
+        if len(parts) > 1 and not _have_one_version(parts):
+            parts = [await self._score_part(chats, plain)]
+        by_index = {i: result for part in (*parts, errors) for i, result in part.items()}
+        items = [chats.get(i, errors.get(i)) for i in range(len(conversations))]
+        results = [by_index[i] for i in range(len(conversations))]
+        steps = parse_transforms(options.transforms)
+        return items, add_transformed_rewards(items, results, steps, options.groups)
+
+    async def score_each(
+        self, conversations: Sequence[Any], options: CallOptions, emit: EmitPart
+    ) -> None:
+        async def send(chats: Mapping[int, Any]) -> None:
+            indices = list(chats)
+            stream = self._stream(list(chats.values()), options.select(indices))
+            async with aclosing(stream):
+                async for position, result in stream:
+                    emit({indices[position]: self._accept(result, indices[position])})
+
+        _, errors = await _send_on_arrival(conversations, options, send)
+        if errors:
+            emit(errors)
+
+    async def _score_part(
+        self, chats: Mapping[int, Any], options: CallOptions
+    ) -> dict[int, ScoreResult]:
+        items = list(chats.values())
+        options = options.select(list(chats))
+        try:
+            if len(items) == 1 and options.deadline is None and not options.groups:
+                results = await self._score_merged(items[0], options)
+            else:
+                results = await self._client._score(items, options)
+        except NotReady as error:
+            results = [_to_stall(error)] * len(items)
+        return {i: self._accept(result, i) for i, result in zip(chats, results, strict=True)}
+
+    async def _score_merged(self, chat: Any, options: CallOptions) -> list[ScoreResult]:
+        """Share a request with the other calls of one sample that have the same options."""
+        shared = replace(options, fields=(), sample_ids=())
+        key = repr((shared, bool(options.fields)))
+
+        def send(samples: Sequence[tuple[Any, Sequence[Any]]]) -> Indexed:
+            fields = [row for _, rows in samples for row in rows]
+            return self._stream([chat for chat, _ in samples], replace(shared, fields=fields))
+
+        coalescer = self._coalescers.get(key)
+        if coalescer is None:
+            coalescer = Coalescer(
+                send, max_items=MAX_MERGED_CALLS, max_wait_s=MAX_MERGE_WAIT_S, split_on=Exception
+            )
+            self._coalescers[key] = coalescer
+        return await coalescer.score([(chat, options.fields)])
+
+    async def _stream(self, items: list[Any], options: CallOptions) -> Indexed:
+        missing = set(range(len(items)))
+        # In a merged request, a slow sample does not hold back the others.
+        stream = self._client._stream(items, replace(options, is_merged=True))
+        try:
+            async with aclosing(stream):
+                async for i, result in stream:
+                    missing.remove(i)
+                    yield i, result
+        except NotReady as error:
+            stall = _to_stall(error)
+            for i in missing:
+                yield i, stall
+
+    def _accept(self, result: ScoreResult, index: int) -> ScoreResult:
+        """Return a result of the HTTP client as the actor returns it."""
+        if not isinstance(result, Score):
+            return result.at(index)
+        if self._is_down:
+            self._is_down = False
+            logger.warning("Rewards arrive again from the reward service at %s.", self._client.url)
+        if result.transformed_reward is None:
+            return result
+        return replace(result, transformed_reward=None)  # `http.transforms` are not for futures.
+
+    def _log_outage(self, reason: str) -> None:
+        if not self._is_down:
+            self._is_down = True
+            logger.warning("Waiting for the reward service at %s: %s", self._client.url, reason)
+
+    async def wait_until_ready(self, deadline: float | None) -> ModelInfo:
+        return await self.fetch_model(deadline)
+
+    async def fetch_model(self, deadline: float | None) -> ModelInfo:
+        return await self._wait_for(self._client.model, deadline)
+
+    async def fetch_plan(self, deadline: float | None) -> RewardPlan | None:
+        request = partial(self._client.reward_plan, _to_timeout_s(deadline))
+        return await self._wait_for(request, deadline)
+
+    async def sleep(self, level: int, deadline: float | None) -> None:
+        await self._client.sleep(level, _to_timeout_s(deadline))
+
+    async def wake(self, deadline: float | None) -> None:
+        await self._client.wake(_to_timeout_s(deadline))
+
+    async def is_sleeping(self) -> bool:
+        return await self._client.is_sleeping()
+
+    async def update_weights(self, *_: Any) -> None:
+        raise InvalidInput(
+            "update_weights needs the service on this Ray cluster, because the weights travel "
+            f"through its object store, but the service is at {self._client.url}; run `ray start`, "
+            "and pass --address auto to `reward-cluster run` or `serve`"
+        )
+
+    async def fetch_status(self, timeout_s: float) -> wire.Record:
+        return await self._get(http_call.STATUS_ROUTE, None)
+
+    async def fetch_function_inputs(self, deadline: float | None) -> wire.Record:
+        body = await self._get(http_call.FUNCTION_INPUTS_ROUTE, deadline)
+        return body.get("inputs") or {}
+
+    async def fetch_reward_state(self, deadline: float | None) -> wire.Record:
+        return await self._get(http_call.REWARD_STATE_ROUTE, deadline)
+
+    async def _get(self, route: tuple[str, str], deadline: float | None) -> wire.Record:
+        try:
+            return dict(await self._client._send_control_request(route, _to_timeout_s(deadline)))
+        except NotReady as error:
+            if isinstance(error.__cause__, MissingRoute):  # as the actor of an older release says
+                raise InvalidInput(error.message) from None
+            raise
+
+    async def _wait_for(self, request: Callable[[], Awaitable[T]], deadline: float | None) -> T:
+        """Repeat a request that the HTTP client tries once, whereas the actor's method waits."""
+        while True:
+            try:
+                return await request()
+            except NotReady as error:
+                if isinstance(error.__cause__, JobEnded | MissingRoute):
+                    raise
+                self._log_outage(error.message)
+                if not await sleep_before_retry(DEFAULT_RETRY_AFTER_S, deadline):
+                    raise DeadlineExceeded(f"the deadline has passed: {error.message}") from None
+
+
+async def _send_on_arrival(
+    conversations: Sequence[Any], options: CallOptions, send: Callable[[Mapping[int, Any]], Any]
+) -> tuple[dict[int, Any], dict[int, RewardError]]:
+    """Await `send` for the conversations as their references resolve, with each group whole.
+
+    Returns:
+        The conversations that were sent, and an error for each of the others, by index.
+    """
+    groups = GroupArrivals(options.groups)
+    arrivals = resolve_refs(conversations, options.patience.seconds, _limit_wait)
+    sent: dict[int, Any] = {}
+    late = make_deadline_error(0)
+    left_s = None if options.deadline is None else options.deadline - time.monotonic()
+    async with open_task_group() as tasks:
+        with suppress(DeadlineExceeded):
+            async with _limit_wait(left_s):
+                async for arrived in arrivals:
+                    first = next(iter(arrived.values()))
+                    if isinstance(first, DeadlineExceeded):
+                        late = first
+                        continue
+                    ready = {i: chat for group in groups.add(arrived) for i, chat in group.items()}
+                    if ready:
+                        sent |= ready
+                        tasks.create_task(send(ready))
+    return sent, {i: late.at(i) for i in range(len(conversations)) if i not in sent}
+
+
+@asynccontextmanager
+async def _limit_wait(seconds: float | None) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(seconds):
+            yield
+    except TimeoutError:
+        raise make_deadline_error(0) from None
+
+
+def _have_one_version(parts: Sequence[Mapping[int, ScoreResult]]) -> bool:
+    scores = [each for part in parts for each in part.values() if isinstance(each, Score)]
+    latest = list_versions({}, scores).items()
+    has_one_plan = len({each.plan for each in scores}) <= 1
+    return has_one_plan and all(list_versions({}, [each]).items() <= latest for each in scores)
+
+
+def _to_stall(error: NotReady) -> DeadlineExceeded:
+    """Return the result of an item whose patience has run out, or raise any other error."""
+    if not isinstance(error.__cause__, http_call.OutOfPatience):
+        raise error
+    return DeadlineExceeded(error.message)
+
+
+def _to_timeout_s(deadline: float | None) -> float:
+    if deadline is None:
+        return http_call.DEFAULT_TIMEOUT_S
+    return max(deadline - time.monotonic(), http_call.MIN_TIMEOUT_S)

@@ -1,0 +1,92 @@
+"""What only the client actor over HTTP has: addresses, keys and outages. See also test_actor.py."""
+
+import os
+import signal
+from contextlib import contextmanager
+from pathlib import Path
+
+import numpy as np
+import pytest
+import ray
+from support.http import FakeScorer
+from support.http_server import listening
+from support.jobs import find_leaks
+from support.serving import expected, get, until
+
+from cluster import RewardService, connect, disconnect, rewards_of
+from cluster.config import HttpConfig
+from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, Unauthorized
+from cluster.serving.deployment.local_cluster import free_port
+from cluster.serving.http.api_keys import KeyRing
+from cluster.serving.http.app import build_http_app
+from cluster.serving.runtime.ray_private import get_session_dir
+
+pytestmark = [pytest.mark.ray, pytest.mark.core]
+KEY = "a-key-that-must-not-leak"
+
+
+class Remote:
+    """A service with a key that is on no Ray cluster."""
+
+    def __init__(self, encoder):
+        self.scorer, self.port = FakeScorer(encoder), free_port()
+        self.url = f"http://127.0.0.1:{self.port}"
+
+    @contextmanager
+    def running(self):
+        keys = KeyRing.from_keys([KEY.encode()])
+        with listening(build_http_app(self.scorer, HttpConfig(), keys=keys), self.port):
+            yield
+
+
+@pytest.fixture
+def remote(ray_cluster, encoder, monkeypatch):
+    remote = Remote(encoder)
+    monkeypatch.setenv("REWARD_CLUSTER_URL", remote.url)
+    monkeypatch.setenv("REWARD_API_KEY", KEY)
+    yield remote
+    disconnect()
+
+
+def test_the_variables_apply_only_without_an_application_on_this_ray(remote, plain_app, caplog):
+    with remote.running():
+        assert connect() == connect(url=remote.url, key=KEY) == RewardService().client
+        assert connect(plain_app) != connect()
+        with pytest.raises(NotReady, match="no application 'missing'"):
+            connect("missing")
+        with pytest.raises(InvalidInput, match="needs the service on this Ray cluster"):
+            RewardService().update_weights({"score.weight": np.ones(2)}, "v2")
+    assert caplog.text.count(f"Using the reward service at {remote.url}") == 1
+
+
+def test_a_wrong_address_or_key_fails_at_once(remote):
+    with pytest.raises(NotReady, match=f"cannot reach the reward service at {remote.url}"):
+        connect()
+    with remote.running():
+        with pytest.raises(Unauthorized, match="REWARD_API_KEY"):
+            connect(key="wrong")
+        with pytest.raises(NotReady, match="has no /v1/model"):
+            connect(url=f"{remote.url}/other")
+
+
+def test_futures_survive_an_outage_and_the_actors_death(remote, encoder):
+    def find_pid():
+        return get(connect().__ray_call__.remote(lambda _: os.getpid()))
+
+    logs = Path(get_session_dir(), "logs")
+    with remote.running():
+        first = find_pid()
+    calls = [[f"text {n}"] * (1 + n % 2) for n in range(200)]
+    futures = [connect().score.remote(call) for call in calls]
+    [stalled] = get(connect().score.remote(["a"], caller={"patience_s": 0.5}))
+    assert isinstance(stalled, DeadlineExceeded)
+    os.kill(first, signal.SIGKILL)
+    [log] = logs.glob(f"worker-*-{find_pid()}.err")
+    until(lambda: "Waiting for" in log.read_text())
+    ready = connect().ready.remote()
+    with remote.running():
+        assert [*map(rewards_of, get(futures))] == [expected(encoder, call) for call in calls]
+        assert get(ready) == "r1"
+    assert [log.read_text().count(text) for text in ("Waiting for", "arrive again")] == [1, 1]
+    assert find_leaks(KEY, logs) == []
+    assert KEY not in str(ray._private.state.actors())
