@@ -55,6 +55,10 @@ COMMANDS_BY_TASK: dict[str, dict[str, tuple[str, str]]] = {
             "cluster.cli.rescore:rescore",
             "Get a second opinion on a recording or a scored file.",
         ),
+        "report": (
+            "cluster.cli.report:report",
+            "Summarize a recorded run, and write an HTML page.",
+        ),
         "annotate": (
             "cluster.cli.data:annotate",
             "Score a large dataset on several GPUs (resumable).",
@@ -84,7 +88,7 @@ COMMANDS_BY_TASK: dict[str, dict[str, tuple[str, str]]] = {
 COMMANDS = {name: entry for group in COMMANDS_BY_TASK.values() for name, entry in group.items()}
 """Maps each subcommand to its `module:attribute` and its one-line help."""
 CLIENT_COMMANDS = frozenset(
-    ("status", "doctor", "sleep", "wake", "config", "score", "rescore", "select", "pairs")
+    ("status", "doctor", "sleep", "wake", "config", "score", "rescore", "report", "select", "pairs")
 )
 """The commands that run with only the client installed, as long as they load no model."""
 SERVICE_PACKAGES = frozenset(("ray", "torch", "transformers"))

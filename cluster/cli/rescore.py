@@ -69,7 +69,8 @@ def rescore(
 
     OUT has every row of IN with `other_rewards` beside `rewards`, and opens in the console's
     Explore page. The command prints and plots, for each step, both mean rewards and how many pairs
-    of responses to one prompt the two rewards put in the same order. Ties are not counted.
+    of responses to one prompt the two rewards put in the same order. Ties are not counted. It
+    then prints what the new reward would teach if it were added, and the range of each model.
 
     Exit status: 0 if every row was rescored; 1 if some failed (they have `other_errors`); 2 for
     invalid usage, model or config (nothing is written).
@@ -106,7 +107,7 @@ def rescore(
             on_row=lambda: progress.add_rows(1),
             on_tokens=progress.add_tokens,
         )
-    for line in opinion.lines():
+    for line in [*opinion.lines(), *opinion.effects]:
         echo(line, err=out == STDIO)
     plot = plot or (None if out == STDIO or not can_plot else out.with_name(f"{out.name}.png"))
     if plot is not None:

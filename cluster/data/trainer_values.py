@@ -7,10 +7,14 @@ Names that start with `@` are the ones below. Any other name is a column.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
+from cluster.data.fields import to_builtin
 from cluster.data.sample import Sample
+from cluster.errors import InvalidInput
 
 TRAINER_FIELD = "@trainer"
 TEXT = "@text"
@@ -30,7 +34,11 @@ FROM_TRAINER = "@from_trainer"
 """Marks the messages of a training step. An older hook may have parsed them and lost some text."""
 CONSIDERED = "@considered"
 """The names that a hook looked for. It may have other values, which it did not know to send."""
+REWARD = "@reward"
+"""The trainer's own reward, to which it adds the service's total. Only the statistics read it."""
 ALL_COLUMNS = "*"
+
+TrainerRewards = Sequence[float | None] | None
 
 
 def split_trainer_values(fields: Mapping[str, Any]) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
@@ -57,3 +65,36 @@ def add_trainer_values(fields: Mapping[str, Any], values: Mapping[str, Any]) -> 
         return fields
     own, known = split_trainer_values(fields)
     return {**own, TRAINER_FIELD: {**values, **known}}
+
+
+def add_trainer_rewards(
+    fields: Sequence[Mapping[str, Any]], rewards: TrainerRewards, n: int
+) -> Sequence[Mapping[str, Any]]:
+    """Return the fields of `n` samples with their trainer's rewards. Raises InvalidInput."""
+    if rewards is None:
+        return fields
+    values = to_builtin(rewards)
+    if not isinstance(values, list | tuple) or len(values) != n:
+        raise InvalidInput(
+            f"`trainer_rewards` must be a list with a number or None for each of {n} conversations"
+        )
+    rows = list(fields) or [{}] * n
+    for i, value in enumerate(values):
+        if not isinstance(value, int | float | None):
+            raise InvalidInput(f"trainer_rewards[{i}] must be a number or None, not {value!r:.40}")
+        if (reward := _to_finite(value)) is not None:
+            rows[i] = add_trainer_values(rows[i], {REWARD: reward})
+    return rows
+
+
+def get_trainer_reward(fields: Mapping[str, Any]) -> float | None:
+    """Return the trainer's own reward for a sample, if the call stated it."""
+    _, values = split_trainer_values(fields)
+    return _to_finite(values.get(REWARD))
+
+
+def _to_finite(value: Any) -> float | None:
+    with suppress(OverflowError):
+        if isinstance(value, int | float) and math.isfinite(value):
+            return float(value)
+    return None

@@ -26,7 +26,7 @@ from cluster.data.fields import label_fields
 from cluster.data.media import ExpandedPair
 from cluster.data.results import catch_invalid
 from cluster.data.text.query import split_query
-from cluster.data.trainer_values import PROMPT, QUERY, get_pair_values
+from cluster.data.trainer_values import PROMPT, QUERY, add_trainer_rewards, get_pair_values
 from cluster.errors import IncompleteInput
 from cluster.integrations.function_inputs import Offer, offer_to
 from cluster.integrations.media import fetch_plan, list_routed
@@ -38,6 +38,7 @@ from cluster.integrations.service import (
     hook_service,
 )
 from cluster.rewards.media import NO_PIXELS, describe_unseen_media, log_unseen_media, may_need_media
+from cluster.serving.calls import Fields
 from cluster.serving.phase_mark import find_marked_phase, unwrap_label
 from cluster.types import Conversation
 
@@ -50,6 +51,8 @@ def reward_func(
     queries: Sequence[str], prompts: Sequence[str], labels: Sequence[Any], **kwargs: Any
 ) -> dict[str, Any]:
     """Score N OpenRLHF queries, each a prompt followed by its response, with the reward service.
+
+    If you add the result to rewards of your own, pass those as `trainer_rewards` for the history.
 
     Returns:
         A dict with `extra_logs`, and the rewards as a float32 tensor [N] under `rewards` and
@@ -85,7 +88,12 @@ def reward_func_of(
     columns = RewardColumns()
 
     def reward_cluster(
-        queries: Sequence[str], prompts: Sequence[str], labels: Sequence[Any], **_: Any
+        queries: Sequence[str],
+        prompts: Sequence[str],
+        labels: Sequence[Any],
+        *,
+        trainer_rewards: Any = None,
+        **_: Any,
     ) -> dict[str, Any]:
         import torch
 
@@ -96,7 +104,10 @@ def reward_func_of(
         rows = [label_fields(each) if label is None else {label: each} for each in labels]
         # A scorer in this process, such as OfflineScorer, has no rules and takes no fields.
         is_service = service is None or isinstance(service, HookService)
-        fields = rows if (is_service or label is not None) and any(rows) else None
+        fields: Fields = rows if (is_service or label is not None) and any(rows) else None
+        if is_service and trainer_rewards is not None:
+            own = torch.as_tensor(trainer_rewards).flatten().tolist()  # It may be one number.
+            fields = add_trainer_rewards(fields or (), own, len(chats))
         options = build_call_options(None, fields, phase=phase if is_service else None)
         client = service or hook_service()
         score = client.score

@@ -23,6 +23,7 @@ from cluster.data.conversation import as_list
 from cluster.data.converter import Converter
 from cluster.data.failures import CircuitBreaker
 from cluster.data.results import Failed, rewards_of, select_rewards
+from cluster.data.trainer_values import add_trainer_rewards
 from cluster.errors import ConfigError, RewardError
 from cluster.integrations.call_merger import CallMerger
 from cluster.integrations.discovery import Discovery, is_app_served
@@ -43,7 +44,7 @@ from cluster.integrations.samples import (
     to_messages,
 )
 from cluster.integrations.wait_log import WaitLog
-from cluster.serving.calls import Fields
+from cluster.serving.calls import Fields, check_fields
 from cluster.serving.client.coalescer import Coalescer as Coalescer
 from cluster.serving.client.contract import Client
 from cluster.serving.progress import DEFAULT_PATIENCE_S, PATIENCE_VARIABLE
@@ -139,7 +140,8 @@ class HookService:
             offers: Returns what the trainer would pass to its own reward function for each sample.
             **more: `fields` (extra data for each sample, such as a reference answer), `rewards`
                 (the names of the reward components to compute), `step` (the training step),
-                `phase` and `groups` (each sample's group id); see `RewardClient`.
+                `phase`, `groups` (each sample's group id) and `trainer_rewards`; see
+                `RewardClient`.
 
         Raises:
             NotReady: No service was found, or it did not respond within the client's retry timeout.
@@ -149,7 +151,9 @@ class HookService:
                 if self._call is None:
                     find_converter(self._policy)
                     self._call = self._create_client()
-            send = partial(score_samples, self._call, as_list(conversations), self.converter)
+            samples = as_list(conversations)
+            more = _move_trainer_rewards(more, len(samples))
+            send = partial(score_samples, self._call, samples, self.converter)
             results = self.inputs.score(send, offers, more) if offers else send(**more)
             self._wait_log.record(results)
         self._origin_log.record(results)
@@ -163,7 +167,9 @@ class HookService:
             call = self._async_call
             if call is None:
                 call = await asyncio.to_thread(self._connect_async)
-            send = partial(score_samples_async, call, as_list(conversations), self.converter)
+            samples = as_list(conversations)
+            more = _move_trainer_rewards(more, len(samples))
+            send = partial(score_samples_async, call, samples, self.converter)
             results = await (
                 self.inputs.score_async(send, offers, more) if offers else send(**more)
             )
@@ -262,6 +268,14 @@ class HookService:
             service = AsyncRewardService(app, patience_s=read_patience_s())
             merger = CallMerger(lambda: nullcontext(service))
         return partial(merger.score, adapter=get_default_adapter())
+
+
+def _move_trainer_rewards(options: dict[str, Any], n: int) -> dict[str, Any]:
+    """Put `trainer_rewards` into `fields`, which follow their samples when calls are merged."""
+    moved = dict(options)
+    if (rewards := moved.pop("trainer_rewards", None)) is not None:
+        moved["fields"] = add_trainer_rewards(check_fields(moved.get("fields"), n), rewards, n)
+    return moved
 
 
 def read_patience_s() -> float:

@@ -34,7 +34,7 @@ from cluster.data.rollout import (
     warn_about_replies,
 )
 from cluster.data.text.generation import THINK
-from cluster.data.trainer_values import PROMPT, SAMPLE, TEXT, UNSENT
+from cluster.data.trainer_values import PROMPT, SAMPLE, TEXT, UNSENT, add_trainer_rewards
 from cluster.errors import ConfigError
 from cluster.integrations.function_inputs import Offer, offer_to
 from cluster.integrations.media import Media, attach_media, fetch_plan, select_media
@@ -59,13 +59,15 @@ PROMPT_END_TOKENS = 64
 """How much of the prompt that the policy saw is decoded to find its prefill."""
 
 
-async def reward_func(args: Any, samples: Any, **_: Any) -> Any:
+async def reward_func(args: Any, samples: Any, *, trainer_rewards: Any = None, **_: Any) -> Any:
     """Return the reward of one slime sample, or a list of rewards for a list of samples.
+
+    If you add the result to rewards of your own, pass their list as `trainer_rewards`.
 
     Raises:
         RewardError: A sample cannot be scored.
     """
-    return await reward_func_of()(args, samples)
+    return await reward_func_of()(args, samples, trainer_rewards=trainer_rewards)
 
 
 def reward_func_of(
@@ -87,7 +89,9 @@ def reward_func_of(
             reads the text.
     """
 
-    async def reward_cluster(args: Any, samples: Any, **_: Any) -> Any:
+    async def reward_cluster(
+        args: Any, samples: Any, *, trainer_rewards: Any = None, **_: Any
+    ) -> Any:
         batch = samples if isinstance(samples, list) else [samples]
         adopt_driver_variables()
         default = os.environ.get(POLICY_VARIABLE, getattr(args, "hf_checkpoint", None))
@@ -110,7 +114,8 @@ def reward_func_of(
         ]
         phase = find_marked_phase(each.metadata for each in batch)
         phase = phase or find_marked_phase(each.label for each in batch)
-        options = build_call_options(None, rows if any(rows) else None, phase=phase)
+        sent = add_trainer_rewards(rows, trainer_rewards, len(batch))
+        options = build_call_options(None, sent if any(sent) else None, phase=phase)
         options |= offer_to(client.score_async, lambda: [*map(_offer, batch)])
         if batch is samples and getattr(args, "group_rm", False):
             options["groups"] = [0] * len(batch)

@@ -11,12 +11,14 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from cluster.data.fields import get_field
+from cluster.data.trainer_values import REWARD, add_trainer_values
 from cluster.errors import ConfigError, InvalidInput, NotReady, RewardError
 from cluster.integrations import verl_launch
 from cluster.integrations.media import fetch_plan
 from cluster.integrations.service import HookService, hook_service
 from cluster.integrations.verl_manager import RewardManager
 from cluster.integrations.verl_plus import SHARE_KEY, _Share
+from cluster.rewards.effect import REST, TOTAL, TRAINER, EffectRows
 from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.serving.names import CANNOT_WAKE
 from cluster.serving.runtime.job_entry import get_own_job
@@ -25,6 +27,7 @@ from cluster.types import Phase, Score
 CALL_SAMPLES = 128
 """A step is sent in calls of whole groups, so that the model works while the rest is decoded."""
 MAX_CALLS = 16
+FIGURES = ("influence", "centred_influence", "agreement", "clipped")
 MAX_FAILED_WAKES = 6
 """The rollout engine has freed what it will, so a lack of memory does not pass."""
 
@@ -139,9 +142,31 @@ class StepScorer:
         outputs = self._manager._build_outputs(results)
         totals = [each["reward_score"] for each in outputs]
         metrics |= _average(totals, results)
+        metrics |= self._measure_effects(rollouts, results)
         if not self._is_whole:
             totals = [each.reward + total for each, total in zip(rollouts, totals, strict=True)]
         return StepRewards(totals, [each["reward_extra_info"] for each in outputs], metrics)
+
+    def _measure_effects(
+        self, rollouts: Sequence[Rollout], results: Sequence[Score | RewardError]
+    ) -> dict[str, float]:
+        plan = fetch_plan(self._manager._service)
+        rows = EffectRows()
+        for rollout, result in zip(rollouts, results, strict=True):
+            if not isinstance(result, Score):
+                continue
+            fields: Mapping[str, Any] = {}
+            if plan and plan.total.route:
+                fields = self._manager._select_fields(rollout.non_tensor_batch)
+            if not self._is_whole:
+                fields = add_trainer_values(fields, {REWARD: float(rollout.reward)})
+            rows.add(hash(rollout.group), result, fields, plan)
+        metrics: dict[str, float] = {}
+        for name, figures in rows.measure().items():
+            if name not in (TRAINER, REST):  # Some loggers reject `@`, and the others imply these.
+                prefix = SHARE_KEY if name == TOTAL else f"{SHARE_KEY}/{name}"
+                metrics |= {f"{prefix}/{key}": figures[key] for key in FIGURES if key in figures}
+        return metrics
 
     def _score(
         self, rollouts: Sequence[Rollout], step: int, phase: Phase
@@ -153,7 +178,10 @@ class StepScorer:
             for indices in split_into_calls([each.group for each in rollouts]):
                 part = [rollouts[i] for i in indices]
                 groups = [each.group for each in part]
-                call = self._manager._prepare_call(part, step=step, phase=phase, groups=groups)
+                own = None if self._is_whole else [each.reward for each in part]
+                call = self._manager._prepare_call(
+                    part, step=step, phase=phase, groups=groups, trainer_rewards=own
+                )
                 calls.append((indices, pool.submit(call)))
             for indices, future in calls:
                 for i, result in zip(indices, future.result(), strict=True):

@@ -34,10 +34,12 @@ from cluster.offline.scorers import (
     DEFAULT_TIMEOUT_S,
     fetch_function_inputs,
     find_scorer,
+    get_service_settings,
     has_group_rewards,
     identify_scorer,
     keep_late_rows,
 )
+from cluster.rewards.plan import RewardPlan
 from cluster.types import Conversation, ModelInfo, Score, Stored
 
 MAX_LISTED_ERRORS = 20
@@ -165,7 +167,7 @@ def score_file(
         report.n_tokens += n_tokens
         on_tokens(n_tokens)
 
-    score, identity, info, has_groups, _ = open_scorer(
+    score, identity, info, has_groups, *_ = open_scorer(
         config, app, url, api_key, patience_s, adapter, count, keeps_late_rows=True
     )
     report = ScoreReport(
@@ -192,6 +194,7 @@ class FileScorer(NamedTuple):
     info: ModelInfo | None
     has_groups: bool = False
     fetch_inputs: Callable[[], Mapping[str, list[str]]] = dict
+    plan: RewardPlan | None = None
 
 
 def check_backend(
@@ -223,7 +226,9 @@ def open_scorer(
     service = find_scorer(app, url, api_key, patience_s, adapter)
     score, identity = _use_service(service, on_tokens, keeps_late_rows)
     fetch_inputs = partial(fetch_function_inputs, service)
-    return FileScorer(score, identity, None, has_group_rewards(service), fetch_inputs)
+    settings = get_service_settings(service)
+    plan = settings.plan if settings else None
+    return FileScorer(score, identity, None, has_group_rewards(service), fetch_inputs, plan)
 
 
 def _load_model(

@@ -35,6 +35,7 @@ from cluster.errors import InvalidInput, RewardError, escape_controls
 from cluster.offline.agreement import AgreementTable, StepKey
 from cluster.offline.logged_rewards import check_sums, find_log_without_total, read_logged_part
 from cluster.offline.plurals import format_count
+from cluster.offline.proposal import Proposal
 from cluster.offline.recorded_functions import Recorded, RecordedFunctions, read_recorded
 from cluster.offline.score_file import MAX_LISTED_ERRORS, check_backend, open_scorer
 from cluster.offline.scorers import DEFAULT_TIMEOUT_S
@@ -68,6 +69,7 @@ class SecondOpinion:
         bad: One line per failure.
         n_skipped: The recorded rows of token ids.
         notes: One line per function that did not repeat its recorded rewards.
+        effects: Lines about what the second reward would teach.
     """
 
     other: str
@@ -78,6 +80,7 @@ class SecondOpinion:
     bad: list[str] = field(default_factory=list)
     n_skipped: int = 0
     notes: list[str] = field(default_factory=list)
+    effects: list[str] = field(default_factory=list)
 
     def lines(self) -> list[str]:
         """Return the first failures, the table and the totals as lines of text."""
@@ -126,6 +129,7 @@ def rescore_file(
     scorer = open_scorer(config, app, url, api_key, patience_s, adapter, on_tokens)
     opinion = SecondOpinion(scorer.identity.model or app or url or "")
     functions = RecordedFunctions(scorer.fetch_inputs)
+    proposal = Proposal(scorer.plan, by)
     with row_writer(out) as sink:
         for window in _split_into_windows(rows if by else check_sums(rows), parse):
             parsed = [each for _, each in window if isinstance(each, _Parsed)]
@@ -143,6 +147,9 @@ def rescore_file(
                     for recorded, score in zip(each.recorded, scores, strict=False):
                         functions.compare(recorded, score)
                     value = _add_opinion(opinion, row, each, scores)
+                    group = value.get(GROUP_COLUMN, opinion.n_rows)
+                    own_fields = [one.fields for one in each.recorded]
+                    proposal.add(each.value, group, each.rewards, own_fields, scores)
                 elif isinstance(row, Row) and has_recorded_ids(row.value):
                     value = _add_errors(opinion, row, [])
                     opinion.n_skipped += 1
@@ -152,6 +159,7 @@ def rescore_file(
                 opinion.n_rows += 1
                 on_row()
     opinion.notes = functions.describe_differences()
+    opinion.effects = proposal.lines()
     return opinion
 
 

@@ -325,9 +325,10 @@ class RewardPlan:
             if gate is not None and value < gate:
                 return self.total.gated
         parts = (
-            weights[name] * _clip(value, self.rewards[name].clip) for name, value in values.items()
+            weights[name] * clip_value(value, self.rewards[name].clip)
+            for name, value in values.items()
         )
-        return _clip(math.fsum(parts), self.total.clip)
+        return clip_value(math.fsum(parts), self.total.clip)
 
     # These are the names of earlier releases.
     of = from_config
@@ -364,7 +365,7 @@ def _make_removed_component(name: str) -> Component:
     return make_failed_component(name, error)
 
 
-def _clip(value: float, bounds: tuple[float, float] | None) -> float:
+def clip_value(value: float, bounds: tuple[float, float] | None) -> float:
     return value if bounds is None else min(max(value, bounds[0]), bounds[1])
 
 

@@ -14,6 +14,7 @@ from numbers import Integral
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cluster.data.group_ids import GroupId, Groups, check_groups
+from cluster.data.trainer_values import TrainerRewards, add_trainer_rewards
 from cluster.errors import DeadlineExceeded, InvalidInput, RewardError, TooLong
 from cluster.serving.deadline import Deadline as Deadline
 from cluster.serving.deadline import (
@@ -134,6 +135,7 @@ class CallOptions:
         per_turn: bool = False,
         groups: Groups = None,
         phase: Phase | None = None,
+        trainer_rewards: TrainerRewards = None,
     ) -> CallOptions:
         """Validate a caller's arguments and build the options.
 
@@ -149,12 +151,13 @@ class CallOptions:
             decode_deadline(deadline),
             None if deadline_s is None else time.monotonic() + deadline_s,
         ]
+        rows = check_fields(fields, n_conversations)
         return cls(
             priority=int(priority),
             deadline=min((float(end) for end in ends if end is not None), default=None),
             job=job,
             transforms=transforms,
-            fields=check_fields(fields, n_conversations),
+            fields=add_trainer_rewards(rows, trainer_rewards, n_conversations),
             rewards=rewards,
             adapter=check_adapter(adapter),
             step=check_step(step),

@@ -121,3 +121,25 @@ def test_a_file_without_rewards_or_a_missing_model_is_an_error(tmp_path):
     assert (done.exit_code, rows, "`reward` is missing" in done.stderr) == (2, [], True)
     done = CliRunner().invoke(main, ["rescore", str(source), str(tmp_path / "out.jsonl")])
     assert (done.exit_code, "--model, --url or --app" in done.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("more", "flags", "agreement"),
+    [
+        ({}, (), "100.0%"),
+        ({"reward_cluster": 0.1}, (), None),
+        ({"reward_cluster": 0.1}, ("--by", "acc"), " 0.0%"),
+    ],
+)
+def test_a_logs_reward_is_the_trainers_unless_it_may_include_ours(
+    tiny, tmp_path, more, flags, agreement
+):
+    values = [each.reward for each in tiny.score([("Q", "A"), ("Q", "B")])]
+    rows = [
+        {"input": "Q", "output": text, "step": 1, "score": value, "acc": -value, **more}
+        for text, value in zip("AB", values, strict=True)
+    ]
+    (tmp_path / "log.jsonl").write_text("".join(map(to_json_line, rows)))
+    done, _ = rescore(tmp_path / "log.jsonl", tmp_path / "out.jsonl", *flags)
+    assert (f"{agreement} of 1 pairs" if agreement else "with --by") in done.stdout
+    assert f"tiny gave values from {min(values):.3g} to {max(values):.3g}" in done.stdout

@@ -49,10 +49,12 @@ class Watched:
         while not any(job.ended_at == self.now for job in decode(self.store.get()).jobs):
             await asyncio.sleep(0.01)
 
-    async def call(self, conversations, results, took_s=1.0, after_s=0.0, **options):
+    async def call(self, conversations, results, took_s=1.0, after_s=0.0, plan=None, **options):
         self.now += after_s + took_s
         samples = [each if isinstance(each, Sample) else Sample.of(each) for each in conversations]
-        call = FinishedCall(CallOptions(**options), samples, results, -took_s, -took_s, 0.0)
+        call = FinishedCall(
+            CallOptions(**options), samples, results, -took_s, -took_s, 0.0, plan=plan
+        )
         repeated = await self.monitor.claim(list_sample_ids([call]))
         steps = measure_calls(skip_repeated([call], repeated), self.monitor.is_recording)
         await self.monitor.add(pickle.loads(pickle.dumps(steps)), 0.0)

@@ -43,9 +43,9 @@ export function rounded(value) {
   return Math.abs(value) >= 100 ? number(value) : value.toLocaleString("en", { maximumSignificantDigits: 3 });
 }
 
-/** Format a share of 1 as a percentage. @param {number} share */
-export function percent(share) {
-  return Number.isFinite(share) ? `${number(100 * share)}%` : "–";
+/** Format a share of 1 as a percentage. @param {number} share @param {number} [digits] */
+export function percent(share, digits = 0) {
+  return Number.isFinite(share) ? `${number(100 * share, digits)}%` : "–";
 }
 
 /** Format a duration in the unit that suits it. @param {number} seconds */

@@ -18,7 +18,7 @@ const PREVIEW_CHARACTERS = 600;
  * @param {Table} table
  * @param {number[]} indices
  * @param {Column[]} columns the reward, and the one to compare it with, if any
- * @param {Compare} compare
+ * @param {Compare|null} compare null on a page without a service
  */
 export function groupList(table, indices, columns, compare) {
   const [first, second] = columns.map((column) => column.values);
@@ -77,7 +77,7 @@ function disagreement(table, row, a, b) {
   return alike + opposite ? opposite / (alike + opposite) : -1;
 }
 
-/** @param {Table} table @param {number} index @param {Column[]} columns @param {Compare} compare */
+/** @param {Table} table @param {number} index @param {Column[]} columns @param {Compare|null} compare */
 function groupCard(table, index, columns, compare) {
   const row = table.rows[index];
   const items = table.items(index);
@@ -95,7 +95,7 @@ function groupCard(table, index, columns, compare) {
       pairs && pairs.opposite > 0 && el("span", { class: "badge warn" }, `${number(pairs.opposite)} of ${count(pairs.alike + pairs.opposite, "pair")} in opposite order`),
       row.reward_truncated === true && el("span", { class: "badge warn" }, "truncated for scoring"),
       row.group_size > items.length && el("span", { class: "hint" }, `${number(items.length)} of ${number(row.group_size)} responses`),
-      compareButton(row, compare)),
+      compare && compareButton(row, compare)),
     row.prompt !== undefined && el("div", { class: "asked" }, ...turns(row.prompt, "user")),
     ...errors.filter(({ response }) => !(response in responses)).map(errorLine),
     el("ol", {}, ...ranked.map((item) => {
@@ -105,7 +105,7 @@ function groupCard(table, index, columns, compare) {
           el("dt", {}, name), el("dd", {}, number(values[item], 3))))),
         el("div", { class: "answer" }, ...turns(responses[at], "assistant"),
           ...errors.filter(({ response }) => response === at).map(errorLine),
-          ...components([row.reward_components].flat()[at], table.length[item], responses[at])));
+          ...components([row.reward_components].flat()[at], table.length[item], responses[at], row.trainer_rewards?.[at])));
     })),
     context.length > 0 && el("details", {}, el("summary", {}, `Show ${context.map(([name]) => name).join(", ")}`),
       longText(JSON.stringify(Object.fromEntries(context), null, 2))));
@@ -130,12 +130,13 @@ function errorLine({ text }) {
   return el("p", { class: "message" }, text);
 }
 
-/** @param {any} given a response's entry of `reward_components` @param {number} length @param {any} response */
-function components(given, length, response) {
+/** @param {any} given a response's entry of `reward_components` @param {number} length @param {any} response @param {number} own the trainer's reward */
+function components(given, length, response, own) {
   const entries = Object.entries(given ?? {});
   return [
     ...entries.filter(([, each]) => each?.code).map(([name, each]) => errorLine({ text: `${name}: ${each.message ?? each.code}` })),
     el("p", { class: "components" },
+      Number.isFinite(own) && el("span", {}, "trainer's own ", el("strong", {}, number(own, 3))),
       ...entries.map(([name, each]) => el("span", { title: each?.source }, `${name} `, el("strong", {}, number(each?.value, 3)))),
       el("span", {}, typeof response?.[0] === "number" ? count(response.length, "token") : count(length, "character"))),
   ];

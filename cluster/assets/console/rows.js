@@ -58,6 +58,13 @@ async function readArray(file) {
   return table.finish();
 }
 
+/** @param {any[]} rows */
+export function tableOf(rows) {
+  const table = new TableBuilder();
+  rows.forEach((row) => table.addRow(row));
+  return table.finish();
+}
+
 /** Yield to the event loop so that the page stays responsive. */
 function pause() {
   return new Promise((resolve) => setTimeout(resolve));

@@ -2,19 +2,19 @@
 
 import { curveCards } from "./curves.js";
 import { count, dataTable, duration, el, number, percent, rounded, shortRevision, stepName } from "./dom.js";
+import { effectPlots, effectTable, labelOf, SUM, TOTAL, TRAINER } from "./effects.js";
 
 /**
  * @typedef {{job: string, unit: string, steps: any[], remarks: string[], attempt?: string, may_include_evaluation?: boolean,
- *   isEvaluation?: boolean}} Run an entry of `runs` or `evaluations` in /v1/status
+ *   effects?: Record<string, any>, isEvaluation?: boolean}} Run an entry of `runs` or `evaluations` in /v1/status
  */
 /** @typedef {{recording: string, first: number, last: number}} Samples the query of /v1/samples */
 
-const TOTAL = "reward";
 /** The correlation between two rewards below which they count as conflicting. */
 const CONFLICT = -0.2;
 
-/** Build the view of a run. @param {(samples: Samples) => void} openSamples */
-export function runView(openSamples) {
+/** Build the view of a run. @param {(samples: Samples) => void} openSamples @param {(run: Run) => void} [onDraw] */
+export function runView(openSamples, onDraw) {
   const title = el("h2");
   const summary = el("p", { class: "hint" });
   const jobs = el("select", { onchange: () => choose(jobs.value) });
@@ -27,7 +27,8 @@ export function runView(openSamples) {
   const help = el("p", { class: "hint help" });
   const changes = el("p", { class: "hint changes" });
   const cards = curveCards({ hover: (index) => showPosition(index ?? selectedIndex()), pick });
-  const details = el("div");
+  const effects = el("div", { class: "effects" });
+  const details = el("div", { class: "step" });
   const evaluationCards = curveCards({ pick: (index, event) => {
     const entry = evaluationOf(run, runs)?.steps[index];
     evaluationCards.select(index);
@@ -35,7 +36,7 @@ export function runView(openSamples) {
   } });
   const evaluation = el("div", { class: "evaluation" }, evaluationCards.element);
   const element = el("section", { class: "run", hidden: true },
-    el("div", { class: "heading" }, el("div", {}, title, summary), jobsLabel), remarks,
+    el("div", { class: "heading" }, el("div", {}, title, summary), jobsLabel), remarks, effects,
     el("div", { class: "stepper" }, position, slider, button), help, changes, cards.element, evaluation, details);
   /** @type {Run[]} */
   let runs = [];
@@ -85,6 +86,9 @@ export function runView(openSamples) {
     summary.textContent = summarize(run);
     const warnings = [...run.remarks, ...(recording?.error ? [`Samples are not being recorded: ${recording.error}`] : [])];
     remarks.replaceChildren(...warnings.map((text) => el("p", {}, text)));
+    const scrolled = effects.firstElementChild?.scrollLeft ?? 0;
+    effects.replaceChildren(...effectTable(run));
+    effects.firstElementChild?.scrollTo(scrolled, 0);
     slider.max = run.steps.length - 1;
     slider.setAttribute("aria-label", run.unit === "burst" ? "Burst" : "Step");
     const marks = modelChanges(run);
@@ -94,6 +98,7 @@ export function runView(openSamples) {
     evaluation.hidden = !evaluated;
     evaluationCards.show(evaluated ? evaluationPlots(evaluated) : [], null);
     showStep();
+    onDraw?.(run);
   }
 
   function selectedIndex() {
@@ -170,10 +175,10 @@ function evaluationOf(run, runs) {
 
 /** @param {Run} run @param {Run[]} runs */
 function jobName(run, runs) {
-  const name = run.job || "Unnamed callers";
+  const name = run.job || (run.attempt ? `Job ${run.attempt}` : "Unnamed callers");
   const namesakes = runs.filter((other) => other.job === run.job);
   const details = [
-    namesakes.some((other) => other.attempt !== run.attempt) && run.attempt,
+    run.job && namesakes.some((other) => other.attempt !== run.attempt) && run.attempt,
     namesakes.some((other) => other.unit !== run.unit) && `${run.unit}s`,
     run.isEvaluation && "evaluation",
   ].filter(Boolean);
@@ -194,10 +199,11 @@ function summarize({ unit, steps, may_include_evaluation }) {
   return parts.join(" · ");
 }
 
-/** Return the names in each entry's `key`, the total first. @param {any[]} steps @param {...string} keys */
+/** Return the names in each entry's `key`, the totals first. @param {any[]} steps @param {...string} keys */
 function namesIn(steps, ...keys) {
   const names = new Set(steps.flatMap((entry) => keys.flatMap((key) => Object.keys(entry[key]))));
-  return [...names].sort((a, b) => Number(b === TOTAL) - Number(a === TOTAL));
+  const rank = (/** @type {string} */ name) => [TOTAL, TRAINER, SUM].indexOf(name);
+  return [...names].sort((a, b) => rank(b) - rank(a));
 }
 
 /** @param {Run} run @returns {import("./curves.js").Plot[]} */
@@ -205,14 +211,15 @@ function plotsOf({ unit, steps }) {
   const column = (/** @type {(entry: any) => number|null|undefined} */ value) => steps.map((entry) => value(entry) ?? NaN);
   const single = (/** @type {(entry: any) => number} */ value) => [{ label: "", color: 0, values: column(value) }];
   const names = namesIn(steps, "rewards", "n_failed_by_reward");
+  const titles = new Map([[SUM, "Total reward"], [TRAINER, "Trainer's own reward"], [TOTAL, names.length > 1 ? "Service's total" : "Service's reward"]]);
   const rewards = namesIn(steps, "rewards").map((name, i) => ({
-    title: name === TOTAL ? (names.length > 1 ? "Total reward" : "Reward") : name,
+    title: titles.get(name) ?? name,
     curves: [{ label: "", color: names.indexOf(name), values: column((entry) => entry.rewards[name]?.mean), spread: column((entry) => entry.rewards[name]?.std) }],
     note: i ? "" : `Mean and standard deviation by ${unit}.`,
     wide: !i,
   }));
   const flat = namesIn(steps, "flat_groups").map((name) => (
-    { label: names.length > 1 ? name : "", color: Math.max(0, names.indexOf(name)), values: column((entry) => entry.flat_groups[name]) }));
+    { label: names.length > 1 ? labelOf(name) : "", color: Math.max(0, names.indexOf(name)), values: column((entry) => entry.flat_groups[name]) }));
   const failing = names.filter((name) => name !== TOTAL && steps.some((entry) => entry.n_failed_by_reward[name])).map((name) => (
     { label: name, color: names.indexOf(name), values: column((entry) => (entry.n_failed_by_reward[name] ?? 0) / entry.n_steps) }));
   const waited = sum(steps, (entry) => entry.waited_s * entry.n_steps);
@@ -223,6 +230,7 @@ function plotsOf({ unit, steps }) {
     ...rewards.slice(0, 1),
     { title: "Response length", curves: single((entry) => entry.length), top: 0, note: "Mean, in characters." },
     ...rewards.slice(1),
+    ...effectPlots(steps, (name) => Math.max(0, names.indexOf(name))),
     ...(flat.length ? [{ title: "Groups without variance", curves: flat, format: percent, top: 1, note: "All responses to the prompt got the same reward." }] : []),
     { title: `Failures per ${unit}`, top: 1,
       curves: [{ label: failing.length ? "samples" : "", color: 0, values: column((entry) => entry.n_failed / entry.n_steps) }, ...failing],
@@ -252,11 +260,12 @@ function modelChanges({ unit, steps }) {
 /** @param {string} unit @param {any} entry @param {any} recording */
 function recordingHelp(unit, entry, recording) {
   if (entry.recording) {
-    const size = recording ? ` Recorded in ${recording.folder}: ${number(recording.mib, 1)} of ${number(recording.max_mib)} MiB.` : "";
+    const size = recording?.folder ? ` Recorded in ${recording.folder}: ${number(recording.mib, 1)} of ${number(recording.max_mib)} MiB.` : "";
     return [`Choose a ${unit} on a curve or with the slider to read its samples.${size}`];
   }
+  if (recording?.isReport) return [`This page has samples of other ${unit}s only.`];
   if (recording) return [`No samples are recorded for this ${unit}.`];
-  return [`To read a ${unit}'s samples, start the service with `, el("code", {}, "reward-cluster serve --recording-folder FOLDER"),
+  return [`To read a ${unit}'s samples, start the service with `, el("code", {}, "--recording.folder FOLDER"),
     ", or set ", el("code", {}, "recording.folder"), " in its config."];
 }
 
@@ -265,8 +274,8 @@ function stepTable(unit, entry) {
   const heads = ["Reward", "Mean", "Std. dev.", "Saturated", "No variance", "Failed", "Length correlation", "Repetition correlation", "Conflicts with", "Model"];
   const rows = namesIn([entry], "rewards", "n_failed_by_reward").map((name) => {
     const stats = entry.rewards[name] ?? {};
-    const against = Object.entries(stats.agrees ?? {}).filter(([, r]) => r < CONFLICT).map(([other]) => other);
-    return [name, rounded(stats.mean), rounded(stats.std), percent(stats.saturated), percent(entry.flat_groups[name]),
+    const against = Object.entries(stats.agrees ?? {}).filter(([, r]) => r < CONFLICT).map(([other]) => labelOf(other));
+    return [labelOf(name), rounded(stats.mean), rounded(stats.std), percent(stats.saturated), percent(entry.flat_groups[name]),
       number(entry.n_failed_by_reward[name] ?? (name === TOTAL ? entry.n_failed : 0)), number(stats.by_length, 2), number(stats.by_repetition, 2),
       against.join(", ") || "–", shortRevision(entry.models[name] ?? "–")];
   });

@@ -198,6 +198,10 @@ class Batcher(StatisticsHost):
         queued = self._scheduler.queued_tokens
         return self._usage.report(n_replicas, totals.items, totals.tokens, queued)
 
+    def _has_scored(self) -> bool:
+        # A call for the model's raw reward is in no history.
+        return super()._has_scored() or self._metrics.totals.items > 0
+
     async def model_info(self) -> ModelInfo:
         """Return the model that a replica has loaded. Raises NotReady if none responds."""
         return await self._probe.fetch_info()

@@ -27,6 +27,7 @@ import ray
 from cluster.data.conversation import NOT_A_LIST_MESSAGE, as_list
 from cluster.data.group_ids import Groups, check_grouping
 from cluster.data.results import valid_items
+from cluster.data.trainer_values import TrainerRewards
 from cluster.data.transforms import Transforms, parse_transforms, uses_groups
 from cluster.errors import InvalidInput, NotReady, RewardError
 from cluster.serving import wire
@@ -104,6 +105,7 @@ class RewardClient:
         groups: Groups = None,
         phase: Phase | None = None,
         caller: Mapping[str, Any] | None = None,
+        trainer_rewards: TrainerRewards = None,
     ) -> list[ScoreResult]:
         """Score conversations. All scores of one call come from the same revision of the model.
 
@@ -131,6 +133,7 @@ class RewardClient:
             per_turn=per_turn,
             groups=groups,
             phase=phase,
+            trainer_rewards=trainer_rewards,
         )
         options = _add_caller(options, n, caller)
         items: Sequence[Any] = [None] * n
@@ -165,6 +168,7 @@ class RewardClient:
         per_turn: bool = False,
         phase: Phase | None = None,
         caller: Mapping[str, Any] | None = None,
+        trainer_rewards: TrainerRewards = None,
     ) -> list[ScoreResult]:
         """Score several responses to one prompt. The model processes the shared prompt only once.
 
@@ -190,6 +194,7 @@ class RewardClient:
             per_turn=per_turn,
             groups=[0] * len(responses),
             phase=phase,
+            trainer_rewards=trainer_rewards,
             caller=caller,
         )
 

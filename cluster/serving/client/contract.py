@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Self
 
 from cluster.data.conversation import as_list
 from cluster.data.group_ids import Groups, check_grouping
+from cluster.data.trainer_values import TrainerRewards
 from cluster.data.transforms import Transforms, uses_groups
 from cluster.serving.calls import CallOptions, Fields, ScoreResult, raise_first_error
 from cluster.serving.client.media import AsyncClientMedia, ClientMedia
@@ -49,6 +50,7 @@ class Client(ABC):
         per_turn: bool = False,
         groups: Groups = None,
         phase: Phase | None = None,
+        trainer_rewards: TrainerRewards = None,
     ) -> list[ScoreResult]:
         """Score conversations. The call is retried while the service is overloaded or recovering.
 
@@ -75,6 +77,8 @@ class Client(ABC):
                 ids form a group. By default, those that differ only in their last message do, so
                 multi-turn episodes, unreadable texts and token ids need ids.
             phase: `train` or `eval`. Evaluation has a curve of its own in the job's history.
+            trainer_rewards: The trainer's own reward or None for each conversation, if it adds the
+                service's to that. They are shown and recorded, and change no result.
 
         Returns:
             A `Score` or a `RewardError` for each conversation, in order.
@@ -98,6 +102,7 @@ class Client(ABC):
             per_turn=per_turn,
             groups=groups,
             phase=phase,
+            trainer_rewards=trainer_rewards,
         )
         items = self._media.prepare(self.reward_plan, items, options)
         _check_grouping(items, options)
@@ -237,6 +242,7 @@ class AsyncClient(ABC):
         per_turn: bool = False,
         groups: Groups = None,
         phase: Phase | None = None,
+        trainer_rewards: TrainerRewards = None,
     ) -> list[ScoreResult]:
         """Score conversations. See `Client.score`."""
         items = as_list(conversations)
@@ -252,6 +258,7 @@ class AsyncClient(ABC):
             per_turn=per_turn,
             groups=groups,
             phase=phase,
+            trainer_rewards=trainer_rewards,
         )
         items = await self._media.prepare(self.reward_plan, items, options)
         _check_grouping(items, options)

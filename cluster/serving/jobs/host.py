@@ -26,7 +26,6 @@ from cluster.errors import ConfigError, NotReady
 from cluster.serving.client.identity import JOB_VARIABLE
 from cluster.serving.config_checks import LOOPBACK
 from cluster.serving.deployment.deploy import deploy
-from cluster.serving.deployment.drain import flush_recordings
 from cluster.serving.deployment.log_limit import limiting_logs
 from cluster.serving.deployment.nodes import check_nodes
 from cluster.serving.deployment.serve_config import get_block, iter_reward_apps
@@ -37,6 +36,7 @@ from cluster.serving.jobs.gateway import Gateway, listen
 from cluster.serving.jobs.host_output import diverting_output
 from cluster.serving.jobs.keeper import admitted
 from cluster.serving.jobs.processes import Command
+from cluster.serving.jobs.reward_warnings import RewardWarnings
 from cluster.serving.names import APP, APP_VARIABLE, DEPLOYMENTS, KEY_VARIABLE, URL_VARIABLE
 from cluster.serving.runtime import ray_patches, ray_session, ray_watch
 from cluster.serving.runtime.job_entry import (
@@ -108,7 +108,6 @@ def serve_job(
         if token_file:
             stack.enter_context(register_job(job))
             start_service(schema, partial(deploy, upgrade=False), timeout_s, echo)
-            stack.callback(flush_recordings, list(apps.values()))
         else:
             python = _set_runtime_envs(schema, submitted)
             check_nodes(schema, timeout_s, os.getcwd())
@@ -116,6 +115,7 @@ def serve_job(
             stack.enter_context(register_job(job))
             _store_workplaces(schema, submitted)
             start_service(schema, add_applications, timeout_s, echo)
+        stack.enter_context(RewardWarnings(list(apps.values()), echo).watching())
         configs = {app.name: each.http for app, each in iter_reward_apps(schema)}
         stack.enter_context(Gateway(job, configs, key).serving(listener))
         for line in describe_service(schema):
@@ -207,5 +207,5 @@ def _list_variables(job: JobEntry, key: str) -> dict[str, str]:
     variables |= {URL_VARIABLE: job.url, KEY_VARIABLE: key}
     variables["SPT_NOENV"] = "1"  # `setproctitle` would erase the copy that Ray workers read.
     if JOB_VARIABLE not in os.environ and (slurm_job := os.environ.get("SLURM_JOB_ID")):
-        variables[JOB_VARIABLE] = f"slurm-{slurm_job}"  # A requeued job continues its history.
+        variables[JOB_VARIABLE] = f"slurm-{slurm_job}"  # A requeued job keeps its id.
     return variables

@@ -12,6 +12,7 @@ from functools import cached_property, reduce
 from itertools import pairwise
 from operator import add
 
+from cluster.rewards.effect import Sums, Table, add_sums, compute_effects, count_rows, sum_groups
 from cluster.serving.runs.groups import StepGroups
 from cluster.serving.runs.measure import Interval, StepReport, merge_intervals
 from cluster.serving.runs.moments import LENGTH, Moments, report
@@ -23,6 +24,8 @@ N_UNMERGED = 300
 """The number of latest steps that are never merged."""
 MAX_OPEN_STEPS = 4
 MAX_INTERVALS = 64
+MAX_TERM_ROWS = 2**16
+"""The responses of a step beyond which further reports count toward no influence or agreement."""
 OPEN_S = 300.0
 """Seconds after its last report for which a step expects further members of its groups."""
 
@@ -45,6 +48,7 @@ class Entry:
     n_groups: Counter[str] = field(default_factory=Counter)
     n_flat_groups: Counter[str] = field(default_factory=Counter)
     models: Mapping[str, str] = field(default_factory=dict)
+    effect: Sums | None = None
 
     def __add__(self, later: Entry) -> Entry:
         mine, theirs = self.moments, later.moments
@@ -65,6 +69,7 @@ class Entry:
             self.n_groups + later.n_groups,
             self.n_flat_groups + later.n_flat_groups,
             {**self.models, **later.models},
+            add_sums([self.effect, later.effect]),
         )
 
     @cached_property
@@ -85,6 +90,7 @@ class Entry:
             {name: self.n_flat_groups[name] / n for name, n in self.n_groups.items()},
             dict(self.n_failed_by_reward),
             self.models,
+            effects=compute_effects(self.effect or {}),
         )
 
 
@@ -108,6 +114,13 @@ class OpenStep:
     unwritten_since: float | None = None
     entry: Entry | None = None
     file_suffix: str = field(default_factory=lambda: os.urandom(4).hex())
+    terms: list[Table] = field(default_factory=list)
+    n_term_rows: int = 0
+
+    def add_terms(self, table: Table) -> None:
+        if count_rows(table) and self.n_term_rows < MAX_TERM_ROWS:
+            self.terms.append(table)
+            self.n_term_rows += count_rows(table)
 
     def add_busy(self, intervals: list[Interval]) -> None:
         """Add times at which a call was in flight. Overlaps count once."""
@@ -124,7 +137,13 @@ class OpenStep:
             # A long call that is reported late overlaps intervals that were already summed.
             waited_s = min(waited_s, self.busy[-1][1] - self.busy_since)
             empty = Entry(self.number, self.number, self.recording, math.inf, -math.inf)
-            self.entry = replace(empty, waited_s=waited_s, n_groups=compared, n_flat_groups=flat)
+            self.entry = replace(
+                empty,
+                waited_s=waited_s,
+                n_groups=compared,
+                n_flat_groups=flat,
+                effect=sum_groups(self.terms),
+            )
         return self.entry
 
 
@@ -163,12 +182,14 @@ class Run:
                 moments=step.moments,
                 n_failed_by_reward=step.n_failed_by_reward,
                 models=step.models,
+                effect=step.effect,
             )
         )
         current = self.open_steps.pop(number, None) or OpenStep(number, self.recording)
         self.open_steps[number] = current
         current.add_busy(busy)
         current.groups.merge(step.groups)
+        current.add_terms(step.terms)
         current.entry = None
         current.reported_at, current.unwritten_since = now, current.unwritten_since or now
         return self.close(1 if step.step is None else MAX_OPEN_STEPS)  # Bursts are never late.

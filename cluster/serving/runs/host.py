@@ -94,6 +94,13 @@ class StatisticsHost:
         """Return the history of each recent job."""
         return await self._runs.report()
 
+    async def warnings(self) -> tuple[bool, dict[tuple[str, str], str]]:
+        """Return whether anything has been scored, and the warnings for a job's log."""
+        return self._has_scored(), await self._runs.find_warnings()
+
+    def _has_scored(self) -> bool:
+        return self._runs.has_scored
+
     async def samples(self, recording: str, first: int, last: int) -> bytes:
         """Return the recorded rows of the steps `first` to `last`, as JSON lines."""
         return await self._runs.read_samples(recording, first, last)

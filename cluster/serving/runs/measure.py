@@ -19,11 +19,15 @@ from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, Sample
 from cluster.data.trainer_values import (
     CONSIDERED,
+    REWARD,
     TRAINER_FIELD,
     get_pair_values,
+    get_trainer_reward,
     split_trainer_values,
 )
 from cluster.errors import Cancelled, InvalidInput, RewardError
+from cluster.rewards.effect import SUM, TOTAL, TRAINER, EffectRows, Sums, Table
+from cluster.rewards.plan import RewardPlan
 from cluster.rewards.rules import measure_distinct_ngrams
 from cluster.serving.calls import CallOptions, Position, ScoreResult
 from cluster.serving.runs.groups import Group, StepGroups
@@ -44,6 +48,7 @@ class FinishedCall(NamedTuple):
     Attributes:
         busy_since: Since when the process has always had a call of this job and step in flight.
         skipped: The indices of the samples that an earlier try of the call has reported.
+        plan: The reward plan that computed the totals.
     """
 
     options: CallOptions
@@ -53,6 +58,7 @@ class FinishedCall(NamedTuple):
     started_at: float
     ended_at: float
     skipped: frozenset[int] = frozenset()
+    plan: RewardPlan | None = None
 
     def list_counted(self) -> list[int]:
         """Return the indices of the results that are new, and that the client will not retry."""
@@ -71,7 +77,8 @@ class Member(NamedTuple):
         chat: The messages that were scored, or None if the model scored the text itself or the
             sample could not be read.
         sent: Otherwise, the caller's conversation.
-        fields: The caller's fields, and under `TRAINER_FIELD` what its functions got.
+        fields: The caller's fields, what its functions got under `TRAINER_FIELD`, and the trainer's
+            own reward under `REWARD`.
     """
 
     chat: Any
@@ -90,6 +97,8 @@ class StepReport(Stored):
         step: The training step, or None if the calls named none.
         busy: The times at which a call was in flight, on the sender's `time.monotonic` clock.
         last_call_at: The start of the newest call.
+        terms: What each reward added to each total.
+        effect: The sums for which groups need not be complete.
     """
 
     job: str
@@ -105,6 +114,8 @@ class StepReport(Stored):
     is_named: bool = True
     attempt: str = ""
     phase: Phase | None = None
+    terms: Table = field(default_factory=dict)
+    effect: Sums = field(default_factory=dict)
 
     @property
     def started_at(self) -> float:
@@ -161,10 +172,11 @@ def _measure_step(
     rows: list[dict[str, float]] = []
     texts: list[tuple[dict[str, float], str]] = []
     members: dict[tuple[bytes, str], list[_Scored]] = defaultdict(list)
+    effect = EffectRows()
     for call in calls:
         options = call.options
         # A total over a subset of the rewards is not comparable with the service's total.
-        total = options.adapter or ("reward" if options.rewards is None else "")
+        total = options.adapter or (TOTAL if options.rewards is None else "")
         selection = total or ",".join(options.rewards or ())
         keys: dict[Any, bytes] = defaultdict(lambda: os.urandom(8))  # Ids hold within one call.
         for i in call.list_counted():
@@ -172,6 +184,10 @@ def _measure_step(
             values = _count_result(report, result, total)
             if not isinstance(sample, Sample):
                 continue
+            sent = options.fields[i] if options.fields else {}
+            own = get_trainer_reward(sent)
+            if own is not None and total and isinstance(result, Score):
+                values |= {TRAINER: own, SUM: own + result.reward}
             reading = get_reading(sample, reader)
             rows.append(row := dict(values) if isinstance(result, Score) else {})
             if (text := _get_response_text(sample, reading)) is not None:
@@ -184,8 +200,11 @@ def _measure_step(
                 key = hash_prompt(messages, selection)
             else:
                 key = keys[(i,) if group_id is None else group_id]
-            sent = options.fields[i] if options.fields else {}
+            if total and isinstance(result, Score):
+                effect.add(int.from_bytes(key[:8], signed=True), result, sent, call.plan)
             fields = _select_fields(sample, sent, result) if keep_text else {}
+            if keep_text and own is not None:
+                fields = {**fields, REWARD: own}
             members[key, selection].append(
                 _Scored(values, _make_member(sample, reading, fields, result))
             )
@@ -199,6 +218,8 @@ def _measure_step(
     for (key, selection), scored in members.items():
         groups.merge({key: _make_group(selection, scored, keep_text)})
     report.groups = groups.groups
+    report.terms = effect.to_table()
+    report.effect = effect.counts
     return report
 
 
@@ -235,6 +256,7 @@ def _select_fields(
 ) -> Mapping[str, Any]:
     """Return the fields to record, with the values that `rescore` needs to repeat a function."""
     own, values = split_trainer_values(sent)
+    values = {name: value for name, value in values.items() if name != REWARD}
     has_function = any(one.source.startswith("call ") for one in result.components.values())
     if not (values or has_function) or values.get(CONSIDERED) == []:
         return own

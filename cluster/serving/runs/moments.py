@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from cluster._moved import pickled_as
+from cluster.rewards.effect import SUM, TRAINER
 
 LENGTH, REPETITION = "@length", "@repetition"
 """The names under which two measures of a response are tracked alongside its rewards.
@@ -233,19 +234,24 @@ def report(moments: Moments) -> dict[str, RewardHealth]:
 
 
 def find_length_warnings(steps: Mapping[int, Moments]) -> list[str]:
-    """Return a warning for each reward whose increase is mostly explained by longer responses.
+    """Return a warning for each reward whose increase is mostly explained by longer responses."""
+    return sorted(explain_rises(steps).values())
+
+
+def explain_rises(steps: Mapping[int, Moments]) -> dict[str, str]:
+    """Return those warnings by the name of the service's reward.
 
     The reward gained per extra character is estimated within each training step, where the policy
     does not change. Multiplying it by the growth in mean length across steps gives the part of the
     increase that length explains.
     """
-    warnings = []
+    warnings = {}
     if len(steps) < MIN_TREND_STEPS:
-        return []
+        return {}
     numbers, third = list(steps), len(steps) // 3
     before = _sum(steps[n] for n in numbers[:third])
     after = _sum(steps[n] for n in numbers[-third:])
-    for name in set(before.names) & set(after.names) - {LENGTH, REPETITION}:
+    for name in sorted(set(before.names) & set(after.names) - {LENGTH, REPETITION, TRAINER, SUM}):
         with_reward = [m for m in steps.values() if name in m.names and m.n(name)]
         if not (before.n(name, LENGTH) and after.n(name, LENGTH)):
             continue
@@ -259,12 +265,12 @@ def find_length_warnings(steps: Mapping[int, Moments]) -> list[str]:
             covariance / length_variance * growth / rise if length_variance and rise else 0.0
         )
         if rise > 3 * noise and growth > 0 and explained > 0.5:
-            warnings.append(
+            warnings[name] = (
                 f"{name} rose by {rise:.3g}, and longer responses explain {min(1, explained):.0%} "
                 f"of it: they grew from {short:,.0f} to {long:,.0f} "
                 "characters. Consider adding a length rule."
             )
-    return sorted(warnings)
+    return warnings
 
 
 def _sum(moments: Iterable[Moments]) -> Moments:

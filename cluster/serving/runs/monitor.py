@@ -9,20 +9,20 @@ import asyncio
 import math
 import time
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from cluster.config import RecordingConfig
-from cluster.serving.runs.history import Entry, OpenStep, Run, summarize_steps
+from cluster.serving.runs.curves import summarize_jobs
+from cluster.serving.runs.history import Entry, OpenStep, Run
 from cluster.serving.runs.job import Job
 from cluster.serving.runs.measure import StepReport
-from cluster.serving.runs.moments import find_length_warnings
 from cluster.serving.runs.persistence import SAVE_INTERVAL_S, Persistence, Store
 from cluster.serving.runs.recording import Recording
-from cluster.serving.runs.summary import RunsReport, RunSummary
+from cluster.serving.runs.remarks import find_firm_warnings
+from cluster.serving.runs.summary import RunsReport
 from cluster.serving.runs.tracker import JobTracker
 from cluster.serving.runtime.cached_call import CachedCall
-from cluster.types import Phase
 
 WRITE_AFTER_S = 1.5
 """A step is written once it has had no report for this long, or the next step has begun."""
@@ -30,7 +30,11 @@ MAX_UNWRITTEN_S = 30.0
 
 
 class RunMonitor:
-    """Collects the reports about steps. Everything runs on one event loop."""
+    """Collects the reports about steps. Everything runs on one event loop.
+
+    Attributes:
+        has_scored: Whether a report to this process had a sample that did not fail.
+    """
 
     def __init__(self, config: RecordingConfig, store: Store) -> None:
         self._recording = Recording(config) if config.folder else None
@@ -38,6 +42,9 @@ class RunMonitor:
         self._saved = Persistence(self._tracker, store, config.folder)
         self._has_reports = False
         self._reported_at = -math.inf
+        self.has_scored = False
+        self._unchecked: set[tuple[str, str, str]] = set()
+        self._warnings: dict[tuple[str, str], str] = {}
         self._load = CachedCall(self._load_jobs, 0.0)
 
     @property
@@ -61,8 +68,21 @@ class RunMonitor:
         if steps:
             await self._take_over()
         for step in steps:
-            self._saved.mark_changed(self._tracker.add(step.shift(now - sent_at), now))
+            job = self._tracker.add(step.shift(now - sent_at), now)
+            self._saved.mark_changed(job)
+            self._unchecked.add(job.key)
+            self.has_scored |= step.n_samples > step.n_failed
+        self._unchecked.intersection_update(self._tracker.jobs)
         self.poll()
+
+    async def find_warnings(self) -> dict[tuple[str, str], str]:
+        """Return the warnings so far by their cause, for the jobs that reported to this process."""
+        jobs = [job.copy_closed() for job in self.jobs if job.key in self._unchecked]
+        self._unchecked.clear()
+        for job in jobs:
+            found = await asyncio.to_thread(find_firm_warnings, job.list_entries("train"))
+            self._warnings = found | self._warnings
+        return self._warnings
 
     def poll(self) -> None:
         """Record the steps that are due, and save the histories. Call this every second."""
@@ -108,18 +128,9 @@ class RunMonitor:
             numbers = recorded.get(entry.recording, [])
             return bisect_left(numbers, entry.first) < bisect_left(numbers, entry.last + 1)
 
-        def summarize(phase: Phase) -> Iterator[RunSummary]:
-            for job in jobs:
-                for name, entries in reversed(list(job.list_curves(phase))):
-                    if steps := summarize_steps(entries, has_samples):
-                        moments = {entry.first: entry.moments for entry in entries if entry.moments}
-                        remarks = tuple(find_length_warnings(moments))
-                        yield RunSummary(
-                            name, job.unit, steps, remarks, job.attempt, not job.knows_phase
-                        )
-
         status = self._recording.get_status() if self._recording else None
-        runs, evaluations = tuple(summarize("train")), tuple(summarize("eval"))
+        runs = tuple(summarize_jobs(jobs, "train", has_samples))
+        evaluations = tuple(summarize_jobs(jobs, "eval", has_samples))
         return RunsReport(runs, status, not self._has_reports, evaluations)
 
     def _list_runs(self) -> list[Run]:

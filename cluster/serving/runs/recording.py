@@ -35,7 +35,7 @@ BLOCK_BYTES = 4096
 MAX_STEP_BYTES = 16 * MIB
 MAX_PENDING_BYTES = 64 * MIB
 RECORDING_ID = re.compile(r"\d{8}-\d{6}-[A-Za-z0-9_-]{1,40}-[0-9a-f]{8}")
-_FILE_NAME = re.compile(r"(?:step|burst)-(\d+)-[0-9a-f]{8}\.jsonl")
+STEP_FILE = re.compile(r"(?:step|burst)-(\d+)-[0-9a-f]{8}\.jsonl")
 
 
 class SelectedGroup(NamedTuple):
@@ -148,7 +148,7 @@ class Recording:
     def _scan(self) -> None:
         files: dict[str, dict[str, _File]] = {}
         for path in self._folder.glob("*/*.jsonl"):
-            match = _FILE_NAME.fullmatch(path.name)
+            match = STEP_FILE.fullmatch(path.name)
             if match and RECORDING_ID.fullmatch(path.parent.name) and _is_original(path):
                 with suppress(OSError):
                     file = _File(int(match[1]), _round_up(path.stat().st_size))

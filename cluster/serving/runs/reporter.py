@@ -12,6 +12,7 @@ from contextvars import Context
 
 from cluster.data.sample import Sample
 from cluster.errors import RewardError
+from cluster.rewards.plan import RewardPlan
 from cluster.serving.calls import CallOptions, Position, ScoreResult
 from cluster.serving.runs.measure import FinishedCall, measure_calls
 from cluster.serving.runs.messages import StatsReport
@@ -42,14 +43,17 @@ class RewardStatsReporter:
         send: Delivers a report.
         claim: Takes sample ids. Returns those that any process has claimed before, and whether the
             service records samples. A report has only sums, so retries must be known beforehand.
+        get_plan: Returns the current reward plan.
     """
 
     def __init__(
         self,
         send: Callable[[StatsReport], Awaitable[object]],
         claim: Callable[[list[int]], Awaitable[tuple[set[int], bool]]] = _claim_nothing,
+        get_plan: Callable[[], RewardPlan | None] = lambda: None,
     ) -> None:
         self._send, self._claim = send, claim
+        self._get_plan = get_plan
         self._calls: deque[FinishedCall] = deque()
         self._n_samples = 0
         self._outcomes: Counter[tuple[str, str]] = Counter()
@@ -84,7 +88,7 @@ class RewardStatsReporter:
             dropped = self._calls.popleft()
             self._n_samples -= len(dropped.results)
             self._outcomes += _count_outcomes([dropped])
-        self._calls.append(call)
+        self._calls.append(call._replace(plan=self._get_plan()))
         self._n_samples += len(call.results)
         if self._reporter is None or self._reporter.done():
             # In the request's context, Serve would cancel the task together with the request.

@@ -13,7 +13,7 @@ from cluster.data.files.row_reports import make_report
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
 from cluster.data.text.frames import ANY_GENERATION
-from cluster.data.trainer_values import TRAINER_FIELD, split_trainer_values
+from cluster.data.trainer_values import REWARD, TRAINER_FIELD
 from cluster.errors import InvalidInput, RewardError
 from cluster.serving.runs.measure import Member
 from cluster.types import Score
@@ -91,9 +91,16 @@ def _describe_results(members: Sequence[Member], line: int) -> Row:
             for i, each in enumerate(results)
             if isinstance(each, RewardError)
         ],
-        "fields": [to_builtin(split_trainer_values(member.fields)[0]) for member in members],
+        "fields": [_describe_fields(member) for member in members],
     }
     row |= {name: values for name, values in details.items() if any(values)}
     if any(TRAINER_FIELD in member.fields for member in members):
         row["trainer_values"] = [to_builtin(each.fields.get(TRAINER_FIELD)) for each in members]
+    if any(REWARD in member.fields for member in members):
+        row["trainer_rewards"] = [member.fields.get(REWARD) for member in members]
     return row
+
+
+def _describe_fields(member: Member) -> Any:
+    fields = member.fields
+    return to_builtin({key: fields[key] for key in fields if key not in (TRAINER_FIELD, REWARD)})

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from cluster.serving.runs.moments import RewardHealth
 from cluster.types import Stored
 
 
 @dataclass(frozen=True, slots=True)
-class StepSummary:
+class StepSummary(Stored):
     """One step or burst of a job, or several old ones that were merged.
 
     Attributes:
@@ -21,12 +21,14 @@ class StepSummary:
         n_failed: The samples that got an error which their client would not retry.
         length: The mean length of a response in characters, or None for token ids.
         waited_s: The mean time per step for which the job had a call in flight.
-        rewards: The statistics of each component, and of the total under `reward`.
+        rewards: The statistics of each component, and of the total under `reward`. If the calls
+            state it, `@trainer` is the trainer's own reward, and `@sum` is that plus the total.
         flat_groups: For each reward, the share of groups whose responses all got one value.
         n_failed_by_reward: The failures of each component, with those that `if_failed` replaced.
         models: The model and revision that last computed each reward.
         model_changed: Whether one of them differs from the steps before.
         recording: The id under which `/v1/samples` has samples of these steps, or "".
+        effects: The influence, agreement and clipped share of each reward.
     """
 
     first: int
@@ -44,6 +46,7 @@ class StepSummary:
     models: Mapping[str, str]
     model_changed: bool = False
     recording: str = ""
+    effects: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +56,10 @@ class RunSummary(Stored):
     Attributes:
         job: Its name or Ray job id, or "" for callers with neither.
         unit: `step` for the calls that name a training step, and `burst` for the others.
-        remarks: Warnings that a reward is rising because responses are getting longer.
+        remarks: Warnings about its rewards, such as that longer responses explain a rise.
         attempt: Tells apart the jobs that have no name. It is "" for the others.
         may_include_evaluation: Whether no call has said if it is training or evaluation.
+        effects: Those of all its steps together.
     """
 
     job: str
@@ -64,6 +68,7 @@ class RunSummary(Stored):
     remarks: tuple[str, ...] = ()
     attempt: str = ""
     may_include_evaluation: bool = True
+    effects: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,6 +42,10 @@ def combine_usage(parts: Sequence[AppUsage]) -> AppUsage:
     used = np.zeros(len(oldest.times))
     for part in parts:
         used += np.interp(oldest.times, part.times, part.gpu_s_used) if part.times else 0.0
+    # A forward pass is counted when it ends. Move what exceeds the held GPUs to the time before.
+    for i in reversed(range(1, len(used))):
+        held = oldest.gpu_s_held[i] - oldest.gpu_s_held[i - 1]
+        used[i - 1] = max(used[i - 1], used[i] - held)
     return replace(
         oldest,
         items=sum(part.items for part in parts),

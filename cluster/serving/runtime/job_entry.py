@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import socket
+import time
 from contextlib import AbstractContextManager, suppress
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
@@ -131,3 +132,12 @@ def list_local_jobs() -> list[JobEntry]:
     """Return the running jobs that this user has started on this machine, with this HOME."""
     records = registry.list_records(get_jobs_dir())
     return [JobEntry.from_record(r) for r in records if r.get("home") == os.environ.get("HOME")]
+
+
+def wait_for_ending_jobs(timeout_s: float = 10.0) -> None:
+    """Wait for the local services whose command has ended, because they record their last step."""
+    end = time.monotonic() + timeout_s
+    while time.monotonic() < end:
+        if all(Path(f"/proc/{job.pid}").exists() for job in list_local_jobs()):
+            return
+        time.sleep(0.1)

@@ -68,7 +68,9 @@ class CompositeScorer:
         self._batcher, self._fetcher = batcher, fetcher
         self._plan: RewardPlan | None = None
         self._plan_expires = 0.0
-        self._stats_reporter = RewardStatsReporter(batcher.send_stats, batcher.claim_samples)
+        self._stats_reporter = RewardStatsReporter(
+            batcher.send_stats, batcher.claim_samples, lambda: self._plan
+        )
         self._get_breaker = lru_cache(MAX_BREAKERS)(_make_breaker)
 
     @property

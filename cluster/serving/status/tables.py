@@ -9,6 +9,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from cluster.rewards.effect import LABELS
+from cluster.rewards.effect_table import format_effects
 from cluster.serving.autoscaling.decision import label_job
 from cluster.serving.autoscaling.summary import AutoscalingSummary
 from cluster.serving.names import REPLICA
@@ -50,7 +52,9 @@ def render_status(now: Snapshot, rates: Throughput | None) -> RenderableType:
     unrecorded = [recording.error] if recording and recording.error else []
     warnings = (*now.reward_warnings, *now.full_disks, *load_failures, *unrecorded)
     problems = (Text(line, "yellow") for line in warnings)
-    notes = [Text(line) for line in (*_describe_execution(now), *now.remarks)]
+    notes = [
+        Text(line) for line in (*_describe_effects(now), *_describe_execution(now), *now.remarks)
+    ]
     if recording:
         size = f"{recording.mib:,.1f} of {recording.max_mib:,.0f} MiB"
         notes.append(Text(f"recording to {recording.folder} ({size})"))
@@ -63,8 +67,7 @@ def _render_run(run: RunSummary, is_evaluation: bool = False) -> Table:
     name = "reward" if "reward" in latest else next(iter(latest), "reward")
     table = _make_table(run.unit, name, "length", "flat groups", "failed", "waited")
     subject = "evaluation" if is_evaluation else f"{run.unit}s"
-    attempt = f" ({run.attempt})" if run.attempt and not run.job else ""
-    table.title = Text(f"{subject} of {label_job(run.job)}{attempt}")
+    table.title = Text(f"{subject} of {label_job(run.job or run.attempt)}")
     shown = {round(i * (len(steps) - 1) / (N_SHOWN_STEPS - 1)) for i in range(N_SHOWN_STEPS)}
     for step in (steps[i] for i in sorted(shown)):
         reward, flat = step.rewards.get(name), step.flat_groups.get(name)
@@ -87,6 +90,14 @@ def _render_run(run: RunSummary, is_evaluation: bool = False) -> Table:
         caption.append("may include evaluation")
     table.caption = Text("; ".join(caption))
     return table
+
+
+def _describe_effects(now: Snapshot) -> list[str]:
+    lines = []
+    for run in now.runs[:N_SHOWN_RUNS]:
+        if table := format_effects(run.effects):
+            lines += [f"what the rewards of {label_job(run.job or run.attempt)} teach:", *table, ""]
+    return lines
 
 
 def _label_steps(step: StepSummary) -> str:
@@ -232,7 +243,7 @@ def _render_rewards(label: str, steps: StepReports) -> Table:
             "-" if r is None else f"{r:+.2f}" for r in (health.by_length, health.by_repetition)
         ]
         table.add_row(
-            name,
+            LABELS.get(name, name),
             f"{health.mean:.3f}",
             f"{health.std:.3f}",
             f"{health.saturated:.0%}",

@@ -125,7 +125,7 @@ def test_evaluation_has_its_own_curve_or_a_note(page, service):
     service.rows = [row(5, phase="eval", responses=[[7, 8], [7, 9], [6]])]
     service.visit(runs=[run()], evaluations=[run(steps=[entry(0), entry(5, recording="e")])])
     assert "may be included" not in page.text_content(".run .heading")
-    assert values(page)["Total reward in evaluation"] == "Step 5, 8 samples: 0.5 ± 0.25"
+    assert values(page)["Service's total in evaluation"] == "Step 5, 8 samples: 0.5 ± 0.25"
     assert page.locator(".jobs option").all_text_contents() == ["grpo", "grpo (evaluation)"]
     plot, position = point(page, 0.9, ".evaluation")
     plot.click(position=position)
@@ -140,7 +140,7 @@ def test_the_console_opens_on_the_whole_run(page, service):
     assert "9 steps · 72 samples" in page.text_content(".run .heading")
     assert texts(page, ".remarks p") == ["Longer responses get higher rewards."]
     assert values(page) == {
-        "Total reward": "0.9 ± 0.25",
+        "Service's total": "0.9 ± 0.25",
         "Response length": "109",
         "judge": "-1 ± 0.25",
         "Groups without variance": "reward 50%",
@@ -164,7 +164,7 @@ def test_bursts_are_called_bursts_and_the_remedy_for_no_recording_is_named(page,
     assert "Unnamed callers" in text
     assert "Burst 1: 8 samples" in text
     assert not re.search(r"Step|per step|NaN|undefined|null", text)
-    assert "reward-cluster serve --recording-folder FOLDER" in text
+    assert "--recording.folder FOLDER" in text
     assert page.get_by_role("button", name="Open samples").is_disabled()
 
 

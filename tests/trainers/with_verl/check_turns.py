@@ -9,8 +9,11 @@ from importlib.metadata import distribution
 from statistics import fmean
 
 import httpx
+import numpy as np
 import pytest
 import yaml
+from click.testing import CliRunner
+from support.effects import define
 from support.jobs import TINY, list_processes
 from support.judge_server import judge_server, said
 from trainers import toy
@@ -21,10 +24,13 @@ from trainers.with_verl import check_tools_on_kuberay as tools
 from trainers.with_verl.check_dapo import MAX_TOKENS, README, SCRIPT, is_correct, share, total
 from trainers.with_verl.check_run import OWN_RAY, JobRun
 
+from cluster.cli import main
+
 LINE = re.search(r"(?s)```sh\n(\S+ run .*?)```", README)[1]
 WHOLE = re.search(r"reward\.reward_manager\.name=\w+", README)[0]
 CONFIG = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", README)[1])
 CONFIG["engine"] |= TINY | {"max_tokens": MAX_TOKENS}
+NAME = {"REWARD_CLUSTER_JOB": "turns"}
 HH_RLHF = REPOSITORY.parent / "shared/data/hh-rlhf/harmless-base-test.jsonl.gz"
 
 
@@ -32,7 +38,7 @@ HH_RLHF = REPOSITORY.parent / "shared/data/hh-rlhf/harmless-base-test.jsonl.gz"
 def create_run(tmp_path):
     (home := tmp_path / "home").mkdir()
     with installed(home) as env, ExitStack() as stack:
-        yield lambda config, **policy: JobRun(tmp_path, stack, LINE, env, config, **policy)
+        yield lambda config, **policy: JobRun(tmp_path, stack, LINE, env | NAME, config, **policy)
 
 
 def is_asleep(run):
@@ -47,6 +53,25 @@ def check_metrics(run, step):
     assert float(metrics["reward_cluster/mean"]) == pytest.approx(expected, abs=1e-4)
     assert "reward_cluster/quality/failed" in metrics
     assert metrics.keys() >= {f"timing_s/reward_{name}" for name in ("wake", "score", "sleep")}
+
+
+def check_report(run, folder):
+    """Compare the report and verl's metrics with figures from verl's dump of its samples."""
+    assert CliRunner().invoke(main, ["report", str(folder)]).exit_code == 0
+    data = re.search(r'id="report">(.*?)</script>', (folder / "report.html").read_text())[1]
+    steps = json.loads(data)["runs"][0]["steps"]
+    assert [step["first"] for step in steps] == [1, 2, 3, 4]
+    for step in steps:
+        rows = sorted(run.read_samples()[step["first"]], key=lambda row: row["input"])
+        added = np.reshape([share(row) for row in rows], (4, -1))
+        trained = np.reshape([row["score"] for row in rows], (4, -1))
+        expected = define(added, trained, (trained - added).round(3))
+        assert step["rewards"]["@sum"]["mean"] == pytest.approx(trained.mean(), abs=1e-4)
+        figures = step["effects"]["quality"]
+        assert {key: figures[key] for key in expected} == pytest.approx(expected, abs=1e-3)
+    for key in ("influence", "centred_influence", "agreement", "clipped"):
+        logged = re.findall(rf"reward_cluster/quality/{key}:(\S+)", run.program.log)
+        assert any(float(each) == pytest.approx(figures[key], abs=1e-6) for each in logged)
 
 
 def edit_prompts(run, edit):
@@ -78,8 +103,9 @@ def test_ppo_on_chats_with_the_model_as_the_whole_reward(create_run):
     run.finish().check(validated=[0, 2])
 
 
-def test_dapo_with_its_filter_is_killed_and_resumes(create_run):
-    run = create_run(CONFIG)
+def test_dapo_with_its_filter_is_killed_and_resumes(create_run, tmp_path):
+    recording = {"recording": {"folder": str(tmp_path / "recorded")}}
+    run = create_run(CONFIG | recording)
     script = [*OWN_RAY, "++algorithm.filter_groups={enable:true,metric:acc}", "trainer.save_freq=2"]
     run.pause_at("update-3")
     run.start_verl(SCRIPT, *script, steps=4)
@@ -89,6 +115,7 @@ def test_dapo_with_its_filter_is_killed_and_resumes(create_run):
     run.start_verl(SCRIPT, *script, steps=4).finish().check(total, validated=[0, 2, 4])
     assert "step:1 " not in run.program.log
     check_metrics(run, 4)
+    check_report(run, tmp_path / "recorded")
     for rows in run.read_samples().values():
         outcomes = {(row["input"], is_correct(row)) for row in rows}
         assert len(outcomes) == 2 * 4, "each group has a right and a wrong answer"

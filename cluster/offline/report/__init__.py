@@ -1,0 +1,1 @@
+"""`reward-cluster report`: a summary and an HTML page from the folder of a recording."""

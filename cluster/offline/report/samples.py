@@ -1,0 +1,157 @@
+"""Reads a bounded part of a recording's samples, and shortens them for a page."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from cluster.serving.runs.recording import MAX_STEP_BYTES, RECORDING_ID, STEP_FILE
+
+MAX_FILES = 120
+MAX_CHARS = 3000
+MAX_ITEMS = 12
+MAX_DEPTH = 8
+SHOWN_REASONS = ("best", "worst", "failed")
+
+Row = dict[str, Any]
+
+
+class StepFile(NamedTuple):
+    number: int
+    recording: str
+    name: str
+
+    @property
+    def unit(self) -> str:
+        return self.name.partition("-")[0]
+
+
+def choose_files(folder: Path, problems: list[str]) -> list[StepFile]:
+    """Return evenly spaced steps of the latest runs. Any start of the list covers them evenly."""
+    recordings = sorted(filter(RECORDING_ID.fullmatch, os.listdir(folder)), reverse=True)
+    ranked = []
+    for recording in recordings[:MAX_FILES]:
+        try:
+            names = os.listdir(folder / recording)
+        except OSError as error:
+            problems.append(f"Cannot list {recording}: {error.strerror}.")
+            continue
+        matches = filter(None, map(STEP_FILE.fullmatch, names))
+        files = sorted(StepFile(int(match[1]), recording, match[0]) for match in matches)
+        for rank, i in enumerate(islice(_bisect_range(len(files)), MAX_FILES)):
+            ranked.append((rank, files[i]))
+    ranked.sort(key=lambda pair: pair[0])
+    return [file for _, file in ranked[:MAX_FILES]]
+
+
+def _bisect_range(n: int) -> Iterator[int]:
+    """Yield each index below `n`: the last, the first, the middle, the quarters and so on."""
+    yield from range(n)[-1:]
+    yield from range(n - 1)[:1]
+    gaps = [(0, n - 1)]
+    for low, high in gaps:
+        if high - low > 1:
+            middle = (low + high) // 2
+            yield middle
+            gaps += [(low, middle), (middle, high)]
+
+
+def read_rows(folder: Path, file: StepFile, problems: list[str]) -> list[Row]:
+    """Return the intact rows of a file, and add a line to `problems` if it has others."""
+    name = f"{file.recording}/{file.name}"
+    try:
+        with (folder / name).open("rb") as stream:
+            lines = stream.read(2 * MAX_STEP_BYTES).splitlines()
+    except FileNotFoundError:  # A running service has deleted it to stay within its limit.
+        return []
+    except OSError as error:
+        problems.append(f"Cannot read {name}: {error.strerror}.")
+        return []
+    parsed = [_parse_row(line) for line in lines if line.strip()]
+    rows = [row | {"run": file.recording, file.unit: file.number} for row in parsed if row]
+    if not rows or len(rows) < len(parsed):
+        problems.append(f"{name} is damaged, and only its {len(rows)} intact rows were read.")
+    return rows
+
+
+def _parse_row(line: bytes) -> Row | None:
+    try:
+        row: Row = json.loads(line)
+        row["rewards"] = [_to_reward(value) for value in row["rewards"]]
+        n = len(row["rewards"])
+        components = row.get("reward_components") or [None] * n
+        row["reward_components"] = [_check_components(each or {}) for each in components]
+        row["reward_errors"] = [dict(error) for error in row.get("reward_errors", ())]
+        row["kept"] = list(row["kept"])
+        columns = (row["responses"], components, row.get("trainer_rewards", components))
+    except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
+        return None
+    is_whole = n > 0 and all(isinstance(each, list) and len(each) == n for each in columns)
+    return row if is_whole else None
+
+
+def _check_components(components: Mapping[str, Any]) -> Row:
+    return {name: one | {"value": _to_reward(one["value"])} for name, one in components.items()}
+
+
+def _to_reward(value: Any) -> float | None:
+    return float(value) if value is not None and math.isfinite(value) else None
+
+
+def pick_examples(rows: Sequence[Row]) -> list[Row]:
+    """Return a step's best, worst and first failed group, shortened. Files list those first."""
+    indices: set[int] = set()
+    for reason in SHOWN_REASONS:
+        matching = [i for i, row in enumerate(rows) if reason in row["kept"]]
+        indices.update(matching[:1])
+    return [_shorten_group(rows[i]) for i in sorted(indices)]
+
+
+def _shorten_group(row: Row) -> Row:
+    """Keep the best and the worst response, and one that failed."""
+    rewards = row["rewards"]
+    scored = [i for i, reward in enumerate(rewards) if reward is not None]
+    scored.sort(key=rewards.__getitem__)
+    failed = [
+        i
+        for i, components in enumerate(row["reward_components"])
+        if rewards[i] is None or any(one["value"] is None for one in components.values())
+    ]
+    kept = sorted({*scored[:1], *scored[-1:], *failed[:1]})
+    shared = ("run", "step", "burst", "kept", "prompt", "reward_truncated", "group_size")
+    group = {key: row[key] for key in shared if key in row}
+    for key in ("responses", "rewards", "trainer_rewards", "reward_components"):
+        if key in row:
+            group[key] = [row[key][i] for i in kept]
+    renamed = {f"responses[{old}]": f"responses[{new}]" for new, old in enumerate(kept)}
+    group["reward_errors"] = [
+        error | {"item": renamed[item]}
+        for error in row["reward_errors"]
+        if (item := str(error.get("item"))) in renamed
+    ]
+    return {key: _shorten(value, MAX_DEPTH) for key, value in group.items()}
+
+
+def _shorten(value: Any, depth: int) -> Any:
+    """Remove the middle of long texts and lists, because the answer is at the end."""
+    if not depth:
+        return "[…]"
+    if isinstance(value, str) and len(value) > MAX_CHARS:
+        half = MAX_CHARS // 2
+        return f"{value[:half]} [… {len(value) - MAX_CHARS:,} characters …] {value[-half:]}"
+    if isinstance(value, dict):
+        return {key: _shorten(item, depth - 1) for key, item in value.items()}
+    if not isinstance(value, list):
+        return value
+    if len(value) > MAX_ITEMS:
+        half = MAX_ITEMS // 2
+        gap: Any = f"[… {len(value) - MAX_ITEMS:,} more …]"
+        if isinstance(value[0], dict) and "role" in value[0]:
+            gap = {"role": "…", "content": gap}
+        value = [*value[:half], gap, *value[-half:]]
+    return [_shorten(item, depth - 1) for item in value]

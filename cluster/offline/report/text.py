@@ -1,0 +1,51 @@
+"""The short summary of a report, for the terminal."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from cluster.offline.plurals import format_count
+from cluster.offline.report.content import Report
+from cluster.rewards.effect import TOTAL, TRAINER
+from cluster.rewards.effect_table import format_effects
+from cluster.serving.runs.summary import RunSummary
+
+MAX_RUNS = 3
+MAX_PROBLEMS = 5
+
+
+def summarize_report(report: Report) -> list[str]:
+    """Return lines about the latest runs, and about what could not be read."""
+    runs = (report.runs or report.evaluations)[:MAX_RUNS]
+    lines = []
+    for run in runs:
+        lines += [*_describe_run(run), ""]
+    if n_others := len(report.runs) + len(report.evaluations) - len(runs):
+        lines.append(f"The page has {format_count(n_others, 'more curve')}.")
+    lines += [f"WARNING: {problem}" for problem in report.problems[:MAX_PROBLEMS]]
+    if len(report.problems) > MAX_PROBLEMS:
+        lines.append(f"The page lists all {len(report.problems)} problems with the folder.")
+    return lines
+
+
+def _describe_run(run: RunSummary) -> list[str]:
+    steps = run.steps
+    name = run.job or run.attempt or "without a name"
+    samples = format_count(sum(step.n_samples for step in steps), "sample")
+    n_failed = sum(step.n_failed for step in steps)
+    span = f"{run.unit}s {steps[0].first} to {steps[-1].last}"
+    if steps[0].first == steps[-1].last:
+        span = f"{run.unit} {steps[0].first}"
+    lines = [f"Job {name}: {span}, {samples}, {n_failed:,} failed"]
+    for key, label in ((TRAINER, "The trainer's own reward"), (TOTAL, "The service's total")):
+        means = [step.rewards[key].mean for step in steps if key in step.rewards]
+        if len(means) > 1:
+            lines.append(f"{label} went from {means[0]:.3g} to {means[-1]:.3g}.")
+    models = dict.fromkeys(pair for step in steps for pair in step.models.items())
+    lines += [f"{reward} came from {model}." for reward, model in models]
+    failures: Counter[str] = Counter()
+    for step in steps:
+        failures.update(step.n_failed_by_reward)
+    lines += [f"{reward} failed on {format_count(n, 'sample')}." for reward, n in failures.items()]
+    lines += format_effects(run.effects)
+    return lines + [f"WARNING: {remark}" for remark in run.remarks]

@@ -1,0 +1,35 @@
+"""Summarizes the histories of jobs, for `status`, the console and `report`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import reduce
+from operator import add
+
+from cluster.rewards.effect import add_sums, compute_effects
+from cluster.serving.runs.history import Entry, summarize_steps
+from cluster.serving.runs.job import Job
+from cluster.serving.runs.remarks import list_remarks
+from cluster.serving.runs.summary import RunSummary
+from cluster.types import Phase
+
+
+def summarize_jobs(
+    jobs: Sequence[Job], phase: Phase, has_samples: Callable[[Entry], bool], n_merged: int = 1
+) -> Iterator[RunSummary]:
+    """Yield each job's curve and those that it replaced, with `n_merged` entries in each point."""
+    for job in jobs:
+        for name, entries in reversed(list(job.list_curves(phase))):
+            if not entries:
+                continue
+            starts = range(0, len(entries), n_merged)
+            points = [reduce(add, entries[start : start + n_merged]) for start in starts]
+            yield RunSummary(
+                name,
+                job.unit,
+                summarize_steps(points, has_samples),
+                list_remarks(entries),
+                job.attempt,
+                may_include_evaluation=not job.knows_phase,
+                effects=compute_effects(add_sums(entry.effect for entry in entries)),
+            )

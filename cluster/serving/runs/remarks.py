@@ -1,0 +1,107 @@
+"""The warnings about a job's rewards, by their cause.
+
+A job's log is checked again after every step and cannot take a warning back. It therefore gets only
+trends that stand out from the variation between steps, which have different prompts.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from cluster.rewards.effect import TOTAL, TRAINER, add_sums, compute_effects
+from cluster.serving.runs.history import Entry
+from cluster.serving.runs.moments import explain_rises
+
+MAX_CLIPPED = 0.25
+MIN_CLIPPED_VALUES = 256
+MIN_STEPS = 10
+MIN_RECENT_STEPS = 40
+MIN_STANDARD_ERRORS = 4.5
+MIN_DEVIATIONS = 0.1
+"""A trend must change a reward by this fraction of its standard deviation within a step."""
+
+
+def list_remarks(entries: Sequence[Entry]) -> tuple[str, ...]:
+    """Return the warnings to show beside a curve."""
+    found = _find_long(entries) | _find_clipped(entries) | _find_opposed(entries)
+    return tuple(found.values())
+
+
+def find_firm_warnings(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
+    """Return the warnings for a job's log, by their kind and the name of the reward."""
+    found = _find_clipped(entries) | _find_opposed(entries)
+    for (kind, name), text in _find_long(entries).items():
+        if _measure_trend(entries, name) > 0:
+            found[kind, ""] = found.get((kind, ""), text)  # The total rises with its component.
+    return found
+
+
+def _find_long(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
+    moments = {entry.first: entry.moments for entry in entries if entry.moments}
+    return {("length", name): text for name, text in explain_rises(moments).items()}
+
+
+def _find_clipped(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
+    models = {name for entry in entries for name in entry.models}
+    found: dict[tuple[str, str], str] = {}
+    for window in _iter_windows(entries):
+        effects = compute_effects(add_sums(entry.effect for entry in window))
+        for name in sorted(models & effects.keys()):
+            n_values = effects[name].get("n_values", 0)
+            if n_values >= MIN_CLIPPED_VALUES and effects[name]["clipped"] > MAX_CLIPPED:
+                text = _describe_clipped(name, effects[name]["clipped"], n_values)
+                found.setdefault(("clip", name), text)
+    return found
+
+
+def _describe_clipped(name: str, share: float, n_values: float) -> str:
+    return (
+        f"{share:.0%} of the last {n_values:,.0f} values of {name} were clipped, so the model no "
+        f"longer ranks those responses. Widen rewards.{name}.clip to this model's range, which "
+        "`reward-cluster rescore` prints, and lower its weight to match."
+    )
+
+
+def _find_opposed(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
+    for window in _iter_windows(entries):
+        fall = -_measure_trend(window, TRAINER)
+        if fall > 0 and (rise := _measure_trend(window, TOTAL)) > 0:
+            text = (
+                f"The service's total rose by {rise:.3g} while the trainer's own reward fell by "
+                f"{fall:.3g}, from step {window[0].first} to {window[-1].last}. The policy may be "
+                "exploiting the service's reward: read the best samples, and replace or remove the "
+                "component that agrees least with the trainer's reward."
+            )
+            return {("opposed", TOTAL): text}
+    return {}
+
+
+def _iter_windows(entries: Sequence[Entry]) -> Iterator[Sequence[Entry]]:
+    """Yield the whole curve, its last half, its last quarter and so on, for a late change."""
+    yield entries
+    while len(entries) >= 2 * MIN_RECENT_STEPS:
+        entries = entries[len(entries) // 2 :]
+        yield entries
+
+
+@np.errstate(all="ignore")
+def _measure_trend(entries: Sequence[Entry], name: str) -> float:
+    """Return the change along a line through a reward's means, or 0 if it may be noise."""
+    steps = [entry.summary for entry in entries if name in entry.summary.rewards]
+    if len(steps) < MIN_STEPS:
+        return 0.0
+    x = np.array([(step.first + step.last) / 2 for step in steps])
+    y = np.array([step.rewards[name].mean for step in steps])
+    x -= x.mean()
+    y -= y.mean()
+    slope = float(x @ y / (x @ x))
+    residuals = y - slope * x
+    standard_error = math.sqrt(residuals @ residuals / (len(steps) - 2) / (x @ x))
+    change = slope * float(x[-1] - x[0])
+    deviation = np.mean([step.rewards[name].std for step in steps])
+    is_clear = abs(slope) > MIN_STANDARD_ERRORS * standard_error
+    is_large = abs(change) > MIN_DEVIATIONS * deviation
+    return change if is_clear and is_large else 0.0

@@ -1,0 +1,80 @@
+"""Which runs get a warning in their job's log."""
+
+import numpy as np
+import pytest
+from support.effects import QUALITY, make_plan, send
+from support.runs import Watched
+
+from cluster.serving.jobs import reward_warnings
+from cluster.serving.runs.history import Entry
+from cluster.serving.runs.moments import Moments
+from cluster.serving.runs.remarks import find_firm_warnings, list_remarks
+
+
+def simulate(seed, accuracy, quality, length, n_groups=16):
+    """Return 500 steps of means that move through the given points. Prompts differ in all three."""
+    rng = np.random.default_rng(seed)
+    entries = []
+    for step in range(500):
+        now = [np.interp(step, np.linspace(0, 499, len(p)), p) for p in (accuracy, quality, length)]
+        prompts = rng.normal(size=(3, n_groups)).repeat(4, axis=1)
+        own = rng.random(4 * n_groups) < now[0] + 0.2 * prompts[0]
+        lengths = rng.normal(now[2] + 100 * prompts[1], 50)
+        total = rng.normal(now[1] + prompts[2] + lengths / 100)
+        moments = Moments.from_columns({"@length": lengths, "@trainer": own, "reward": total})
+        entries.append(Entry(step, step, "", step, step, moments=moments))
+    return entries
+
+
+def list_causes(entries, every=100):
+    ends = [10, 12, 15, 20, 30, 50, *range(every, 501, every)]
+    return {kind for end in ends for kind, _ in find_firm_warnings(entries[:end])}
+
+
+def test_few_healthy_runs_get_a_warning():
+    kinds = [([0.3, 0.7], [0, 2]), ([0.5], [0, 2]), ([0.5], [0]), ([0.2, 0.7, 0.7], [0, 1])]
+    runs = (simulate(seed, *kinds[seed % 4], length=[500]) for seed in range(100))
+    assert sum(bool(list_causes(entries)) for entries in runs) <= 5
+
+
+@pytest.mark.parametrize(
+    ("accuracy", "quality", "length", "cause", "words"),
+    [
+        ([0.5], [0], [500, 700], "length", "longer responses explain"),
+        ([0.6, 0.5], [0, 2], [500], "opposed", "the trainer's own reward fell"),
+        ([0.1, 0.5, 0.7, 0.8, 0.6], [0, 4], [500], "opposed", "to 499. The policy may be"),
+    ],
+)
+def test_an_exploited_reward_gets_its_warning(accuracy, quality, length, cause, words):
+    entries = simulate(0, accuracy, quality, length)
+    assert list_causes(entries) == {cause}
+    [remark] = list_remarks(entries)
+    assert words in remark
+
+
+@pytest.mark.parametrize(("n_clipped", "causes"), [(75, []), (76, [("clip", "quality")])])
+async def test_a_model_is_named_if_over_a_quarter_is_clipped(monkeypatch, n_clipped, causes):
+    job = Watched(monkeypatch)
+    plan = make_plan(quality=QUALITY, rule={"rule": {"regex": {"pattern": "x"}}, "clip": [0, 0.5]})
+    values = np.where(np.arange(300) < n_clipped, 23, 1).reshape(-1, 2)
+    await send(job, plan, 0, values, quality=values, rule=values)
+    assert list(await job.monitor.find_warnings()) == causes
+
+
+def test_each_cause_is_printed_once_and_silence_is_not_taken_for_disuse(monkeypatch):
+    lines = []
+    watch = reward_warnings.RewardWarnings(["app"], lines.append)
+
+    def check(*answers, **options):
+        lines.clear()
+        monkeypatch.setattr(reward_warnings, "call_replicas", lambda *_: answers)
+        watch.check(**options)
+        return "\n".join(lines)
+
+    assert check((False, {})) == ""
+    monkeypatch.setattr(reward_warnings, "UNUSED_AFTER_S", 0)
+    assert check() == check((False, {}), None) == ""
+    assert "has scored nothing in" in check((False, {}))
+    assert check((False, {})) == ""
+    assert check((True, {("clip", "a"): "30%"})) == "WARNING: 30%"
+    assert check((False, {("clip", "a"): "40%"}), has_ended=True) == ""  # a new batcher
