@@ -13,8 +13,8 @@ from cluster.data.files.trainer_logs import parse_number
 from cluster.data.serialized import deserialize
 from cluster.data.trainer_values import add_trainer_rewards
 from cluster.errors import RewardError, escape_controls
-from cluster.rewards.effect import TRAINER, EffectRows
-from cluster.rewards.effect_table import format_effects
+from cluster.rewards.effect import EffectRows
+from cluster.rewards.effect_table import format_effects, has_trainer_reward
 from cluster.rewards.plan import RewardPlan
 from cluster.types import Score
 
@@ -64,7 +64,7 @@ class Proposal:
         effects = self._rows.measure()
         lines = format_effects(effects)
         if lines:
-            lines.insert(0, self._write_heading(has_own=TRAINER in effects))
+            lines.insert(0, self._write_heading(has_trainer_reward(effects)))
         if self._has_share:
             lines.append(
                 f"The log has the column {SHARE_COLUMN}, so its reward may include the service's. "

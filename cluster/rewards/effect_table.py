@@ -13,7 +13,7 @@ _HEADS = ("reward", "influence (GRPO)", "only centred", "agreement", "clipped", 
 def format_effects(effects: Effects) -> list[str]:
     """Return a line for the trainer's own reward, each component and the service's total."""
     components = [name for name in effects if name not in (TRAINER, REST, TOTAL)]
-    if not components and TRAINER not in effects:
+    if not components and not has_trainer_reward(effects):
         return []  # A lone reward has all the influence.
     names = [name for name in (TRAINER, *components, REST, TOTAL) if name in effects]
     rows = [_HEADS, *(_format_cells(name, effects[name]) for name in names)]
@@ -23,6 +23,10 @@ def format_effects(effects: Effects) -> list[str]:
         padded = [cell.rjust(width) for cell, width in zip(cells, widths[1:], strict=True)]
         lines.append("  ".join([label.ljust(widths[0]), *padded]))
     return lines
+
+
+def has_trainer_reward(effects: Effects) -> bool:
+    return "n_pairs" in effects.get(TOTAL, {})
 
 
 def _format_cells(name: str, figures: Mapping[str, float]) -> tuple[str, str, str, str, str, str]:

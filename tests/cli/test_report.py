@@ -1,5 +1,6 @@
 """`reward-cluster report` on folders that are whole, in use, resumed, damaged or large."""
 
+import asyncio
 import json
 import re
 import subprocess
@@ -26,9 +27,9 @@ async def train(job, steps, **options):
 
 
 @pytest.fixture
-async def job(monkeypatch, tmp_path):
+def job(monkeypatch, tmp_path):
     job = Watched(monkeypatch, tmp_path / "samples")
-    await train(job, range(1, 5))
+    asyncio.run(train(job, range(1, 5)))
     return job
 
 
@@ -62,7 +63,7 @@ async def test_a_resumed_job_has_one_curve(job, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "damage", [b"", b"\0" * 99, b'{"job": "gr', b"[1]", b'{"rewards": ["x"]}', b"[" * 9999]
+    "damage", [b"", b"\0" * 9, b'{"job": "gr', b"[1]", b'{"rewards": ["x"]}', b"[" * 9999]
 )
 def test_a_damaged_file_costs_only_its_samples(job, damage):
     [file] = job.folder.glob("*/step-0000002-*")

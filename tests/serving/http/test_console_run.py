@@ -148,7 +148,7 @@ def test_the_console_opens_on_the_whole_run(page, service):
         "Waiting time per step": "2.5 s",
     }
     assert "in flight for 22.5 s, 25% of the run" in page.text_content(".run")
-    assert texts(page, ".run tbody tr:first-child > *") == [
+    assert texts(page, ".run .step tbody tr:first-child > *") == [
         *("reward", "0.9", "0.25", "0%", "50%", "2", "0.50", "–", "judge", "–")
     ]
     plot, position = point(page, 0.02)
