@@ -46,7 +46,7 @@ async def test_the_report_has_the_consoles_figures_and_changes_no_file(job):
     assert "Job grpo: steps 1 to 4, 24 samples, 0 failed" in output
     assert "quality came from m@r1" in output
     assert re.search(r"quality .* 100.0% of 8 pairs +20.0% +4\n", output)
-    assert data["runs"][0]["effects"] == (await job.settle()).runs[0].effects
+    assert data["runs"][0]["effects"] == (await job.monitor.report()).runs[0].effects
     assert {row["step"] for row in data["samples"]} == {1, 2, 3, 4}
     assert all(sorted(row["rewards"]) == [-0.2, 0.2] for row in data["samples"])
     assert before == {path: path.read_bytes() for path in before}
@@ -89,9 +89,10 @@ def test_without_a_history_the_curves_come_from_the_samples(job, is_missing):
     assert ("is damaged" in output) != is_missing
 
 
-async def test_a_long_run_of_long_texts_is_thinned_evenly(job, monkeypatch):
+async def test_a_long_run_of_long_texts_is_thinned_evenly(monkeypatch, tmp_path):
+    job = Watched(monkeypatch, tmp_path)
     monkeypatch.setattr(content, "MAX_CURVE_BYTES", 30_000)
-    await train(job, range(5, 201), text="😀" * 4000)
+    await train(job, range(1, 201), text="😀" * 4000)
     _, data = report(job.folder)
     assert (job.folder / "report.html").stat().st_size < 5.5e6
     steps = data["runs"][0]["steps"]

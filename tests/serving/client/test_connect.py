@@ -58,9 +58,10 @@ def test_strict_raises_the_first_error_without_rays_wrapper(client, gate):
     assert [type(one) for one in late] == [DeadlineExceeded] * 2
 
 
-def test_a_stream_survives_the_death_of_its_client_actor(either_client, encoder, gate):
+def test_a_stream_survives_the_death_of_its_client_actor(where, either_client, encoder, gate):
     client = either_client
-    ids = sequences(400, np.random.default_rng(2))
+    seed = 12 if "url" in where else 2  # Cached rewards would not reach the gate.
+    ids = sequences(400, np.random.default_rng(seed))
     with gate.shut():
         gate.admit_one()
         stream = RewardService(client=client).stream(ids)
