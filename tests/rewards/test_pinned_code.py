@@ -185,6 +185,20 @@ helper = subprocess.Popen("cat", stdin=subprocess.PIPE)
     assert capfd.readouterr().err.count("curriculum.py, which has changed on disk") == 1
 
 
+async def test_a_helper_that_outlives_the_calls_may_write_a_module(tmp_path):
+    code = """
+import importlib, pathlib, subprocess, solution
+script = 'while read x; do echo "X = $x  # longer than the request" > "$0"; echo; done'
+helper = subprocess.Popen(["sh", "-c", script, solution.__file__], stdin=-1, stdout=-1, bufsize=0)
+def f(response):
+    helper.stdin.write(response.encode() + b"\\n")
+    helper.stdout.readline()
+    return importlib.reload(solution).X
+"""
+    write(tmp_path, {"reward.py": code, "solution.py": "X = 0"})
+    assert await score(start(tmp_path), "1", "22") == [1, 22]
+
+
 async def test_a_module_that_an_import_generates_stays_out_of_the_digest(tmp_path):
     code = """
 import os, pathlib, sys, tempfile

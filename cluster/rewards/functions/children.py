@@ -25,10 +25,10 @@ class ChildUse:
         return self._read() != self._before
 
     def _read(self) -> object:
-        return _has_children(), resource.getrusage(resource.RUSAGE_CHILDREN)
+        return has_children(), resource.getrusage(resource.RUSAGE_CHILDREN)
 
 
-def _has_children() -> bool:
+def has_children() -> bool:
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
@@ -65,7 +65,7 @@ class SignalShield:
     def _handle(self, number: int, frame: object) -> None:
         # The signal has ended the children too, which the function would take for failed tests.
         # A new process scores its responses again.
-        if _has_children() or self._children.has_changed():
+        if has_children() or self._children.has_changed():
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _block(self) -> None:

@@ -6,7 +6,7 @@ import os
 import tempfile
 import time
 
-from cluster.rewards.functions.children import ChildUse
+from cluster.rewards.functions.children import ChildUse, has_children
 
 CLOCK_TICK_S = 0.02
 """How far a file's time can lag behind the clock, unless it is stored in whole seconds."""
@@ -49,7 +49,9 @@ class OwnWrites:
         n_bytes = _count_written_bytes()
         if n_bytes is None or self._n_bytes is None:
             return True
-        return n_bytes - self._n_bytes >= size
+        n_written = n_bytes - self._n_bytes
+        may_have_asked_child = n_written > 0 and has_children()
+        return n_written >= size or may_have_asked_child
 
     @property
     def _elapsed_s(self) -> float:
