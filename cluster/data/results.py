@@ -128,7 +128,8 @@ def select_rewards(
             raise error.at(index)
     if failed != "raise":
         counted = {i: error for i, error in errors.items() if may_show_fault(error.message)}
-        reason = (breaker or CircuitBreaker()).record([index in counted for index in outcomes])
+        failures = [i in counted for i in outcomes if i in counted or i not in errors]
+        reason = (breaker or CircuitBreaker()).record(failures)
         if reason and counted:
             index, error = next(iter(counted.items()))
             raise error_of(error.code, f"{error.message} ({reason})", False).at(index)
