@@ -24,7 +24,7 @@ def report(folder: Path, out: Path | None) -> None:
     The page has the console's curves and warnings, and some of the best and worst samples. Neither
     it nor this command needs a service or a network. The job may still be running.
 
-    Exit status: 0 if the page was written, even without damaged files; 2 otherwise.
+    Exit status: 0 if the page was written, even if some files are damaged; 2 otherwise.
     """
     from cluster.data.files.jsonl import atomic_file
     from cluster.offline.report.content import read_report

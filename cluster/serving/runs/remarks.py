@@ -20,7 +20,7 @@ MIN_CLIPPED_VALUES = 256
 MIN_STEPS = 10
 MIN_RECENT_STEPS = 40
 MIN_STANDARD_ERRORS = 4.5
-MIN_DEVIATIONS = 0.1
+MIN_DEVIATIONS = 0.2
 """A trend must change a reward by this fraction of its standard deviation within a step."""
 
 
@@ -32,7 +32,12 @@ def list_remarks(entries: Sequence[Entry]) -> tuple[str, ...]:
 
 def find_firm_warnings(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
     """Return the warnings for a job's log, by their kind and the name of the reward."""
-    found = _find_clipped(entries) | _find_opposed(entries)
+    found = _find_opposed(entries)
+    latest = entries[-1].summary.effects if entries else {}
+    for (kind, name), text in _find_clipped(entries).items():
+        # A resumed job may have widened its `clip`.
+        if latest.get(name, {}).get("clipped", 0) > MAX_CLIPPED / 2:
+            found[kind, name] = text
     for (kind, name), text in _find_long(entries).items():
         if _measure_trend(entries, name) > 0:
             found[kind, ""] = found.get((kind, ""), text)  # The total rises with its component.
@@ -100,6 +105,10 @@ def _measure_trend(entries: Sequence[Entry], name: str) -> float:
     slope = float(x @ y / (x @ x))
     residuals = y - slope * x
     standard_error = math.sqrt(residuals @ residuals / (len(steps) - 2) / (x @ x))
+    # A policy wanders, so neighbouring steps are not independent evidence.
+    correlation = float(np.nan_to_num(residuals[1:] @ residuals[:-1] / (residuals @ residuals)))
+    correlation = max(correlation, 0.0)
+    standard_error *= math.sqrt((1 + correlation) / (1 - correlation))
     change = slope * float(x[-1] - x[0])
     deviation = np.mean([step.rewards[name].std for step in steps])
     is_clear = abs(slope) > MIN_STANDARD_ERRORS * standard_error

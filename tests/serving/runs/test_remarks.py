@@ -15,10 +15,12 @@ def simulate(seed, accuracy, quality, length, n_groups=16):
     """Return 500 steps of means that move through the given points. Prompts differ in all three."""
     rng = np.random.default_rng(seed)
     entries = []
+    wander = 0.0
     for step in range(500):
+        wander = 0.98 * wander + rng.normal(0, 0.003)
         now = [np.interp(step, np.linspace(0, 499, len(p)), p) for p in (accuracy, quality, length)]
         prompts = rng.normal(size=(3, n_groups)).repeat(4, axis=1)
-        own = rng.random(4 * n_groups) < now[0] + 0.2 * prompts[0]
+        own = rng.random(4 * n_groups) < now[0] + wander + 0.2 * prompts[0]
         lengths = rng.normal(now[2] + 100 * prompts[1], 50)
         total = rng.normal(now[1] + prompts[2] + lengths / 100)
         moments = Moments.from_columns({"@length": lengths, "@trainer": own, "reward": total})
@@ -41,7 +43,7 @@ def test_healthy_runs_get_no_warning():
     ("accuracy", "quality", "length", "cause", "words"),
     [
         ([0.5], [0], [500, 700], "length", "longer responses explain"),
-        ([0.6, 0.5], [0, 2], [500], "opposed", "the trainer's own reward fell"),
+        ([0.6, 0.45], [0, 2], [500], "opposed", "the trainer's own reward fell"),
         ([0.1, 0.5, 0.7, 0.8, 0.6], [0, 4], [500], "opposed", "to 499. The policy may be"),
     ],
 )
@@ -59,6 +61,14 @@ async def test_a_model_is_named_if_over_a_quarter_is_clipped(monkeypatch, n_clip
     values = np.where(np.arange(300) < n_clipped, 23, 1).reshape(-1, 2)
     await send(job, plan, 0, values, quality=values, rule=values)
     assert list(await job.monitor.find_warnings()) == causes
+
+
+async def test_a_job_that_has_widened_its_clip_is_not_warned(monkeypatch):
+    job = Watched(monkeypatch)
+    values = [[20, 21]] * 200
+    for step, clip in enumerate(([-10, 10], [-50, 50])):
+        await send(job, make_plan(quality=QUALITY | {"clip": clip}), step, values, quality=values)
+    assert await job.monitor.find_warnings() == {}
 
 
 def test_each_cause_is_printed_once_and_silence_is_not_taken_for_disuse(monkeypatch):
