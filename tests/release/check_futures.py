@@ -24,7 +24,7 @@ import time, ray, cluster
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 def score():
-    client = cluster.connect(per_node=True)
+    client = cluster.connect(per_node=True, wait=True)
     node = client.__ray_call__.remote(lambda _: ray.get_runtime_context().get_node_id())
     [(_, streamed)] = cluster.RewardService().stream([("Hi", "Hello")])
     [scored] = ray.get(client.score.remote([ray.put(("Hi", "Hello"))], deadline_s=300))

@@ -63,7 +63,7 @@ class Address:
             ConfigError: The URL, the key or the proxy is invalid.
         """
         if isinstance(text, DefaultUrl):
-            adopt_driver_variables(only_under_run=True)
+            adopt_driver_variables(only_under_run=True, is_quick=True)
             if job := get_own_job():
                 text, key = job.get_url(job.name), os.environ.get(KEY_VARIABLE)
         url = _parse_url(text)

@@ -25,26 +25,29 @@ VARIABLES = (
     *("REWARD_CLUSTER_ADAPTER", "REWARD_CLUSTER_POLICY", "REWARD_CLUSTER_JOB"),
     *("REWARD_CLUSTER_PATIENCE_S", "REWARD_CLUSTER_MAX_FAILURE_RATE", "REWARD_CLUSTER_MASKED_TEXT"),
 )
+PLAIN_JOB_PREFIX = "plain-job/"
+"""Marks in the GCS a Ray job that is known not to be under `reward-cluster run`."""
 READ_TIMEOUT_S = 120.0
 """Seconds for Ray to start a worker on the driver's node."""
 
 
-def adopt_driver_variables(only_under_run: bool = False) -> None:
+def adopt_driver_variables(only_under_run: bool = False, *, is_quick: bool = False) -> None:
     """In a Ray worker, set each of `VARIABLES` that only the job's driver has.
 
-    The variables that `reward-cluster run` has set replace the worker's.
+    The variables that `reward-cluster run` has set replace the worker's. With `is_quick`, another
+    node is asked only if this Ray cluster has the service of a job.
     """
     if ray := get_connected_ray():
         from cluster.serving.runtime.ray_private import get_worker_mode
 
         if get_worker_mode() == ray.WORKER_MODE:
-            _adopt(ray.get_runtime_context().get_job_id(), only_under_run)
+            _adopt(ray.get_runtime_context().get_job_id(), only_under_run, is_quick)
 
 
 @cache
-def _adopt(job: str, only_under_run: bool) -> None:
+def _adopt(job: str, only_under_run: bool, is_quick: bool) -> None:
     try:
-        found = _fetch_driver_variables(job, only_under_run)
+        found = _fetch_driver_variables(job, only_under_run, is_quick)
     except Exception as error:  # The trainer may have any version of Ray.
         logger.warning(
             "Cannot read the variables of the trainer's command (%r). If it has %s or other "
@@ -69,26 +72,36 @@ def _adopt(job: str, only_under_run: bool) -> None:
             )
 
 
-def _fetch_driver_variables(job: str, only_under_run: bool) -> dict[str, str]:
+def _fetch_driver_variables(job: str, only_under_run: bool, is_quick: bool) -> dict[str, str]:
     import ray
 
-    from cluster.serving.runtime.ray_private import list_gcs_keys, list_jobs
+    from cluster.serving.runtime.ray_private import (
+        get_gcs_value,
+        list_gcs_keys,
+        list_jobs,
+        put_gcs_value,
+    )
 
     driver, read = list_jobs()[job], _make_reader(VARIABLES)
     if driver.ended:  # Another process may have its id.
         return {}
     if driver.ip == ray.util.get_node_ip_address():  # type: ignore[no-untyped-call]
         return read(driver.pid)
-    if only_under_run and not list_gcs_keys(JOB_PREFIX):
+    if is_quick and not list_gcs_keys(JOB_PREFIX):
+        return {}
+    if only_under_run and get_gcs_value(PLAIN_JOB_PREFIX + job):
         return {}  # Hundreds of workers would each start a task.
     nodes: list[dict[str, Any]] = ray.nodes()  # type: ignore[no-untyped-call]
     if not any(node["Alive"] and node["NodeManagerAddress"] == driver.ip for node in nodes):
         return {}
-    task: Any = ray.remote(num_cpus=0, resources={f"node:{driver.ip}": 0.001})(read)
+    share = 0.05 if only_under_run else 0.001  # It limits the processes that start at once.
+    task: Any = ray.remote(num_cpus=0, resources={f"node:{driver.ip}": share})(read)
     options = {"scheduling_strategy": "DEFAULT"}  # not in the trainer's placement group
     found: dict[str, str] = ray.get(
         task.options(**options).remote(driver.pid), timeout=READ_TIMEOUT_S
     )
+    if RUN_VARIABLE not in found:
+        put_gcs_value(PLAIN_JOB_PREFIX + job, b"1")
     return found
 
 

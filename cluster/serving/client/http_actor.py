@@ -61,6 +61,7 @@ class Endpoint:
         """Raise if no service is there or the key is wrong. One that is starting passes."""
         from cluster.serving.client.address import httpx
         from cluster.serving.client.http_client import HttpClient
+        from cluster.serving.client.route_table import STARTING
 
         try:
             with HttpClient(self.url, self.key) as client:
@@ -69,7 +70,7 @@ class Endpoint:
             raise Unauthorized(f"{error.message}. Pass `key`, or set {KEY_VARIABLE}") from None
         except RewardError as error:
             is_slow = isinstance(error.__cause__, httpx.ReadTimeout)
-            if not (is_slow or _IS_STARTING.search(error.message)):
+            if not (is_slow or _IS_STARTING.search(error.message) or STARTING in error.message):
                 raise NotReady(error.message) from None
 
 

@@ -39,6 +39,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 MAX_MERGED_CALLS = 64
 MAX_MERGE_WAIT_S = 1.0
+MAX_STREAM_REQUESTS = 32
 
 
 class HttpBackend:
@@ -74,10 +75,18 @@ class HttpBackend:
     async def score_each(
         self, conversations: Sequence[Any], options: CallOptions, emit: EmitPart
     ) -> None:
+        slots = asyncio.Semaphore(MAX_STREAM_REQUESTS)
+
         async def send(chats: Mapping[int, Any]) -> None:
             indices = list(chats)
-            stream = self._stream(list(chats.values()), options.select(indices))
-            async with aclosing(stream):
+            size = len(indices) if options.groups else http_call.STREAM_REQUEST_ITEMS
+            async with open_task_group() as tasks:
+                for start in range(0, len(indices), size):
+                    tasks.create_task(send_part(chats, indices[start : start + size]))
+
+        async def send_part(chats: Mapping[int, Any], indices: list[int]) -> None:
+            stream = self._stream([chats[i] for i in indices], options.select(indices))
+            async with slots, aclosing(stream):
                 async for position, result in stream:
                     emit({indices[position]: self._accept(result, indices[position])})
 
@@ -194,7 +203,10 @@ class HttpBackend:
         """Repeat a request that the HTTP client tries once, whereas the actor's method waits."""
         while True:
             try:
-                return await request()
+                async with asyncio.timeout(None if deadline is None else _to_timeout_s(deadline)):
+                    return await request()
+            except TimeoutError:
+                raise DeadlineExceeded(f"{self._client.url} did not respond in time") from None
             except NotReady as error:
                 if isinstance(error.__cause__, JobEnded | MissingRoute):
                     raise

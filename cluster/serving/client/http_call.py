@@ -28,6 +28,7 @@ from cluster.errors import (
     RevisionChanged,
     RewardError,
     TooLong,
+    TooSlow,
     Unauthorized,
 )
 from cluster.serving import wire
@@ -94,6 +95,9 @@ STREAM_REQUEST_ITEMS = 128
 """The maximum conversations per request in `stream`. Smaller requests return results sooner."""
 GATEWAY_STATUSES = (408, 429, 502, 503, 504)
 """The statuses with which a reverse proxy reports a temporary failure, in a body of its own."""
+MAX_LOST_REQUESTS = 30
+"""Thousands of futures can delay a request's body in Serve's proxy. Without `proxy_errors.py`, as
+under `serve run`, that proxy also reports the death of an Ingress as a plain 500."""
 _CHANGED_MESSAGE = (
     "the model's weights or the reward config changed during the call; retry the call"
 )
@@ -122,7 +126,8 @@ class ScoreCall:
         retry_timeout_s: The client's `patience_s`.
         max_items: The maximum number of conversations per request.
         clock: The source of `time.monotonic` values.
-        on_outage: Gets the reason of each retry, except for backpressure. The call then logs none.
+        on_outage: Gets the reason of each retry, except for backpressure. The call then logs none,
+            and takes the address to be right.
 
     Raises:
         InvalidInput: A transform is invalid.
@@ -144,6 +149,7 @@ class ScoreCall:
         on_outage: Callable[[str], None] | None = None,
     ) -> None:
         self._on_outage = on_outage
+        self._n_lost = 0
         self._transforms = parse_transforms(options.transforms or ())
         self._service_transforms: list[Any] = []
         self._url, self._clock = url, clock
@@ -256,7 +262,7 @@ class ScoreCall:
             self._schedule_retry(STARTING)
             return
         error = make_unrouted_error(self._url, SCORE_PATH, response, table)
-        if self._unrouted_s >= STARTUP_GRACE_S:
+        if self._unrouted_s >= STARTUP_GRACE_S and not self._on_outage:
             raise error
         self._schedule_retry(str(error))
         if not (self._unrouted_s or self._on_outage):
@@ -336,6 +342,11 @@ class ScoreCall:
         if response.status == 404:
             raise make_missing_path_error(self._url, SCORE_PATH, record)
         error = wire.error_from_record(record) if "code" in record else None
+        was_lost = isinstance(error, TooSlow) or (error is None and response.status == 500)
+        if was_lost and self._on_outage and self._n_lost < MAX_LOST_REQUESTS:
+            self._n_lost += 1
+            self._schedule_retry(str(error or "Serve's proxy returned 500"), response)
+            return
         if error is None or type(error) is RewardError:  # No error of the service has this code.
             if response.status in GATEWAY_STATUSES:
                 self._schedule_retry(f"a gateway returned {response.status}", response)

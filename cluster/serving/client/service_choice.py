@@ -6,6 +6,7 @@ variables. Under `reward-cluster run`, only the job's own service is found.
 
 from __future__ import annotations
 
+import logging
 import os
 from functools import partial
 
@@ -22,6 +23,8 @@ from cluster.serving.names import APP, APP_VARIABLE, URL_VARIABLE
 from cluster.serving.runtime.job_entry import JobEntry, get_own_job, resolve_app
 from cluster.serving.runtime.ray_session import join
 from cluster.serving.runtime.versions import has_supported_ray
+
+logger = logging.getLogger(__name__)
 
 INIT_HINT = "call `ray.init()` before `connect()`, which then reaches the service over HTTP"
 _local_urls: dict[tuple[str, str | None], str] = {}
@@ -57,7 +60,16 @@ def choose_service(
             raise NotReady(f"{error.message}. For a service elsewhere, {INIT_HINT}") from None
     if job := get_own_job():
         return _choose_for_job(job, on_ray)
-    if (wait and has_supported_ray()) or _has_actor(on_ray, name) or is_app_served(on_ray):
+    if _has_actor(on_ray, name):
+        return on_ray
+    if (wait and has_supported_ray()) or is_app_served(on_ray):
+        if isinstance(app, DefaultApp) and os.environ.get(URL_VARIABLE):
+            logger.warning(
+                "Using the application %r of this Ray cluster for futures. To use %s instead, pass "
+                "it as `url`.",
+                on_ray,
+                URL_VARIABLE,
+            )
         return on_ray
     return _search_elsewhere(app, key) or on_ray
 
@@ -77,8 +89,6 @@ def _has_actor(app: str, name: str | None) -> bool:
 
 def _search_elsewhere(app: str, key: str | None) -> str | Endpoint | None:
     adopt_driver_variables()
-    if job := get_own_job():  # A worker on another node may have learned of it only now.
-        return _choose_for_job(job, str(resolve_app(app)))
     named: str | None = app
     if isinstance(app, DefaultApp):
         if url := os.environ.get(URL_VARIABLE):

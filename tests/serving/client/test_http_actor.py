@@ -1,5 +1,6 @@
 """What only the client actor over HTTP has: addresses, keys and outages. See also test_actor.py."""
 
+import asyncio
 import os
 import signal
 from contextlib import contextmanager
@@ -8,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import ray
+from starlette.responses import Response
 from support.http import FakeScorer
 from support.http_server import listening
 from support.jobs import find_leaks
@@ -16,6 +18,7 @@ from support.serving import expected, get, until
 from cluster import RewardService, connect, disconnect, rewards_of
 from cluster.config import HttpConfig
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, Unauthorized
+from cluster.serving.client import http_call
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.app import build_http_app
@@ -33,9 +36,9 @@ class Remote:
         self.url = f"http://127.0.0.1:{self.port}"
 
     @contextmanager
-    def running(self):
+    def running(self, wrap=lambda app: app):
         keys = KeyRing.from_keys([KEY.encode()])
-        with listening(build_http_app(self.scorer, HttpConfig(), keys=keys), self.port):
+        with listening(wrap(build_http_app(self.scorer, HttpConfig(), keys=keys)), self.port):
             yield
 
 
@@ -90,3 +93,38 @@ def test_futures_survive_an_outage_and_the_actors_death(remote, encoder):
     assert [log.read_text().count(text) for text in ("Waiting for", "arrive again")] == [1, 1]
     assert find_leaks(KEY, logs) == []
     assert KEY not in str(ray._private.state.actors())
+
+
+def test_futures_outlast_the_errors_of_serves_own_proxy(remote, encoder):
+    unrouted = Response("Path '/v1/score' not found. Ping /-/routes", 404)
+    delayed = Response('{"error": {"code": "too_slow", "message": "too slow"}}', 408)
+    replies = [Response("Internal Server Error", 500), unrouted, delayed]
+
+    def behind_proxy(app):
+        async def proxy(scope, *streams):
+            target = replies.pop() if replies and scope["path"] == "/v1/score" else app
+            await target(scope, *streams)
+
+        return proxy
+
+    with remote.running(behind_proxy):
+        get(connect().__ray_call__.remote(lambda _: setattr(http_call, "STARTUP_GRACE_S", 0)))
+        assert rewards_of(get(connect().score.remote(["a"]))) == expected(encoder, ["a"])
+    assert replies == []
+
+
+def test_a_slow_sample_does_not_hold_back_the_rest_of_a_stream(remote):
+    score = remote.scorer.score
+    arrived = []
+
+    async def hold_first(samples, options):
+        while samples[0].conversation == "0" and not arrived:
+            await asyncio.sleep(0.01)
+        return await score(samples, options)
+
+    remote.scorer.score = hold_first
+    with remote.running():
+        stream = RewardService().stream([str(n) for n in range(300)], deadline_s=120)
+        arrived.append(next(stream))
+        assert arrived[0][0] > 0
+        assert len(rewards_of([result for _, result in [*arrived, *stream]])) == 300
