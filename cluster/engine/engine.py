@@ -140,7 +140,8 @@ class Engine:
         check_config(config)
         _reject_conflicts(config)
         check_device(config.device)
-        device, started = resolve_device(config.device), time.monotonic()
+        device = resolve_device(config.device)
+        started = time.monotonic()
         n_failed = count_failed_allocations(device)
         if (limit := MemoryLimit(config, device)).n_bytes:
             engine = cls._load_within(limit, config)
@@ -158,7 +159,8 @@ class Engine:
         """Load the model, and prove that the limit changes neither its plan nor what it accepts."""
         require_weights_fit(config)
         limit.enforce()
-        device, shortage = resolve_device(config.device), "its load-time checks"
+        device = resolve_device(config.device)
+        shortage = "its load-time checks"
         n_failed = count_failed_allocations(device)
         try:
             engine = cls._load(config)
@@ -174,7 +176,8 @@ class Engine:
 
     def _fill(self, limit: MemoryLimit) -> str:
         """Take all of `limit`, with a cache that a full batch allows. Return what does not fit."""
-        model, cache = next(iter(self.adapters.values()), self).model, self.prefix_cache
+        model = next(iter(self.adapters.values()), self).model
+        cache = self.prefix_cache
         self.size_prefix_cache()
         self._limit, longest = limit, self.encoder.max_tokens
         limit.hold()
@@ -226,7 +229,8 @@ class Engine:
     def size_prefix_cache(self) -> None:
         """On a GPU, empty the prefix cache and size it for the memory that is free now."""
         self.release_prefix_cache()
-        cache, device = self.prefix_cache, self.model.device
+        cache = self.prefix_cache
+        device = self.model.device
         if self._limit is not None:  # The size was tested at load.
             self._hold_memory()
         elif device.type == "cuda" and cache.max_bytes:
@@ -251,7 +255,8 @@ class Engine:
             return self._with_adapters(config, self.config.max_memory_gib)
         gib = max(config.max_memory_gib or 0, self.config.max_memory_gib or 0)
         limit = MemoryLimit(replace(config, max_memory_gib=gib), self.model.device)
-        is_raised, size = limit.n_bytes > old.n_bytes, self.prefix_cache.max_bytes
+        is_raised = limit.n_bytes > old.n_bytes
+        size = self.prefix_cache.max_bytes
         try:
             if is_raised:
                 limit.enforce()
@@ -397,7 +402,8 @@ class Engine:
             )
 
     def _enable_prefix_cache(self, base_cache: PrefixCache | None) -> None:
-        layout, model = self.prefix_cache.layout, self.model
+        layout = self.prefix_cache.layout
+        model = self.model
         n_bytes = (
             resolve_prefix_cache_bytes(self.config, model.device) if model.shares_prefixes else 0
         )
@@ -441,11 +447,10 @@ class Engine:
             version: The name of the new weights, which scores report as their `revision` from now
                 on.
         """
-        weights, dtype = self.model.module.state_dict(), getattr(torch, self.config.dtype)
-        layers, version = (
-            find_fp8_layers(self.model.module),
-            append_quantization(self.config, version),
-        )
+        weights = self.model.module.state_dict()
+        dtype = getattr(torch, self.config.dtype)
+        layers = find_fp8_layers(self.model.module)
+        version = append_quantization(self.config, version)
         self.prefix_cache.clear()
         self._host_memory = None
         models = [each.model for each in (self, *self.adapters.values())]

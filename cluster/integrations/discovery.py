@@ -97,7 +97,7 @@ class Discovery:
             others = [] if app else locate.list_other_urls()
             error = NotReady(
                 f"no reward service found: this process's Ray cluster has no application "
-                f"{app or APP!r}, and none {'of that name ' * bool(app)}responds at "
+                f"{app or APP!r}, and none {'of that name ' if app else ''}responds at "
                 f"{locate.DEFAULT_URL}; start a service with `reward-cluster serve`, or set "
                 f"{URL_VARIABLE} (and {KEY_VARIABLE} if it requires a key)"
                 + (f". You serve at {', '.join(others)}" if others else "")

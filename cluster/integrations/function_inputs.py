@@ -66,7 +66,8 @@ class FunctionInputs:
         """Return `score(**options)`, with the needed part of each offer in its `fields`."""
         if not self._n_asked:
             self._ask(0)
-        n_asked, names = self._n_asked, self._names
+        n_asked = self._n_asked
+        names = self._names
         results = list(score(**_add_values(options, offers, names)))
         if (sources := self._find_doubtful(results)) or self._may_hide_function(results):
             self._ask(n_asked, sources)
@@ -84,7 +85,8 @@ class FunctionInputs:
         """Score like `score`, asynchronously."""
         if not self._n_asked:
             await asyncio.to_thread(self._ask, 0)
-        n_asked, names = self._n_asked, self._names
+        n_asked = self._n_asked
+        names = self._names
         results = await score(**_add_values(options, offers, names))
         if (sources := self._find_doubtful(results)) or self._may_hide_function(results):
             await asyncio.to_thread(self._ask, n_asked, sources)

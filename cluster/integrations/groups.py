@@ -62,7 +62,8 @@ def score_groups(
         return _score(score, members, group_size, options)
     slices = _gather(dist, members)
     start = sum(map(len, slices[: dist.get_rank()]))
-    end, batch = start + len(members), list(chain(*slices))
+    end = start + len(members)
+    batch = list(chain(*slices))
     _check_groups(batch, group_size)
     # Each process scores the groups that begin in its slice.
     owned = batch[start + -start % group_size : end + -end % group_size]
@@ -157,5 +158,6 @@ def _score(
     if members[0].fields is not None:
         options = options | {"fields": [member.fields for member in members]}
     groups = [i // size for i in range(len(members))]
-    chats, offers = [each.conversation for each in members], [each.offer for each in members]
+    chats = [each.conversation for each in members]
+    offers = [each.offer for each in members]
     return score_with_offers(score, chats, lambda: offers, groups=groups, **options)

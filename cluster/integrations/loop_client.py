@@ -23,7 +23,9 @@ class PerLoopClient:
     """
 
     def __init__(self, url: str, key: str | None, patience_s: float | None = None) -> None:
-        self._url, self._key, self._patience_s = url, key, patience_s
+        self._url = url
+        self._key = key
+        self._patience_s = patience_s
         self._clients: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
         self._n_calls: Counter[asyncio.AbstractEventLoop] = Counter()
 

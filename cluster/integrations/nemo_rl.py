@@ -153,11 +153,13 @@ def _convert_log(log: Sequence[Mapping[str, Any]], converter: Converter) -> Conv
     tools: Sequence[Mapping[str, Any]] = ()
     prefill = ""  # the start of the response that the prompt contains, such as `<think>`
     for message in messages:
-        role, content = message["role"], message["content"]
+        role = message["role"]
+        content = message["content"]
         is_text = isinstance(content, str)
         if role == "user" and is_text and (parsed := converter.read_prompt(content)):
             turns += parsed[0].messages
-            tools, prefill = tools or parsed[0].tools, parsed[1]
+            tools = tools or parsed[0].tools
+            prefill = parsed[1]
             continue
         if role == "assistant" and is_text and prefill:
             message["content"], prefill = continue_turn(prefill, content), ""

@@ -100,7 +100,8 @@ def reward_func_of(
         pairs = zip(queries, prompts, strict=True)
         chats = [catch_invalid(parse or split_query, query, prompt) for query, prompt in pairs]
         labels = [] if labels is None else labels  # It may be an array.
-        phase, labels = find_marked_phase(labels), [unwrap_label(each) for each in labels]
+        phase = find_marked_phase(labels)
+        labels = [unwrap_label(each) for each in labels]
         rows = [label_fields(each) if label is None else {label: each} for each in labels]
         # A scorer in this process, such as OfflineScorer, has no rules and takes no fields.
         is_service = service is None or isinstance(service, HookService)

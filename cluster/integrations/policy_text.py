@@ -128,7 +128,8 @@ class _Call:
                 self.results[i] = result.at(i) if isinstance(result, RewardError) else result
 
     def _request(self, chats: dict[int, Any]) -> Iterator[tuple[list[Any], dict[str, Any]]]:
-        options, self._sent = dict(self._options), list(chats)
+        options = dict(self._options)
+        self._sent = list(chats)
         for name in ("fields", "groups"):
             if options.get(name) is not None and len(chats) < len(self._samples):
                 options[name] = [options[name][i] for i in chats]

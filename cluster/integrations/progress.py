@@ -29,7 +29,9 @@ def get_trainer_progress(columns: Mapping[str, Any]) -> Progress:
     if isinstance(is_training, bool):
         phase = "train" if is_training else "eval"
     step = getattr(columns.get("trainer_state"), "global_step", None)
-    return Progress(step + (phase != "eval") if isinstance(step, int) else None, phase)
+    if not isinstance(step, int):
+        return Progress(None, phase)
+    return Progress(_number_step(step, phase), phase)
 
 
 def get_verl_progress(
@@ -43,13 +45,18 @@ def get_verl_progress(
     Its newer trainer passes the step in `columns`. `rollout_info` has the last step whose weights
     the policy had. In a synchronous trainer, the two are equal only in validation.
     """
-    step, weights = _get_global_steps(columns), _get_global_steps(rollout_info)
+    step = _get_global_steps(columns)
+    weights = _get_global_steps(rollout_info)
     phase = find_marked_phase([extra_info])
     if is_synchronous and step is not None and weights is not None:
         phase = phase or ("eval" if step == weights else "train")
     if step is None and weights is not None:
-        step = weights + (phase != "eval")
+        step = _number_step(weights, phase)
     return Progress(step, phase)
+
+
+def _number_step(n_finished: int, phase: Phase | None) -> int:
+    return n_finished if phase == "eval" else n_finished + 1
 
 
 def _get_global_steps(source: Mapping[str, Any] | None) -> int | None:

@@ -17,7 +17,9 @@ GRACE_S = 5.0
 has waited in vain, none waits until all have met again."""
 POLL_INTERVAL_S = 0.01
 _KEY = "reward_cluster/groups"
-_ABSENT, _LEFT, _FAILED = "absent", "left", "failed"
+_ABSENT = "absent"
+_LEFT = "left"
+_FAILED = "failed"
 
 
 def agree_to_exchange(dist: Any, n_samples: int | None, group_size: int) -> bool:
@@ -35,10 +37,12 @@ def agree_to_exchange(dist: Any, n_samples: int | None, group_size: int) -> bool
         store = dist.distributed_c10d._get_default_store()
     except (AttributeError, ValueError):  # The function is private. An exchange is never wrong.
         return True
-    rank, own = dist.get_rank(), _FAILED if n_samples is None else n_samples % group_size
+    rank = dist.get_rank()
+    own = _FAILED if n_samples is None else n_samples % group_size
     empty = [_ABSENT] * dist.get_world_size()
     seen = store.compare_set(_KEY, "", json.dumps([0, False, empty])).decode()
-    start, own_round = time.monotonic(), None
+    start = time.monotonic()
+    own_round = None
     while True:
         # Each process has an entry: a state, or the number of its samples beyond whole groups.
         current, exchanged, entries = json.loads(seen)
@@ -52,7 +56,8 @@ def agree_to_exchange(dist: Any, n_samples: int | None, group_size: int) -> bool
         is_apart = _is_separate_call(entries, group_size)
         outcome = None
         if _ABSENT not in entries and _LEFT not in entries and not is_apart:
-            state, outcome = [current + 1, is_needed, empty], is_needed
+            state = [current + 1, is_needed, empty]
+            outcome = is_needed
         else:
             is_alone = not is_needed and (had_left or waited > GRACE_S)
             if is_late or is_alone or (is_apart and own == 0):

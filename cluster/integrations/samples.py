@@ -54,7 +54,7 @@ def select_fields(row: Any, names: Sequence[str]) -> dict[str, Any]:
 
     Missing fields are omitted here. The service reports them if a reward needs them.
     """
-    given = row if isinstance(row, Mapping) else dict(vars(row)) if hasattr(row, "__dict__") else {}
+    given = row if isinstance(row, Mapping) else dict(getattr(row, "__dict__", {}))
     values = {name: get_field(given, name, _MISSING) for name in names}
     return {name: value for name, value in values.items() if value is not _MISSING}
 

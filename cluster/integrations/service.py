@@ -115,7 +115,8 @@ class HookService:
         self._policy = policy
         self.columns = RewardColumns()
         self._connecting = threading.Lock()
-        self._wait_log, self._origin_log = WaitLog(), OriginLog()
+        self._wait_log = WaitLog()
+        self._origin_log = OriginLog()
         self._discovery = Discovery(url, app, key)
         self._client: Client | None = None
         self.inputs = FunctionInputs(lambda: self._client)
@@ -317,7 +318,9 @@ def hook_service(
 
 
 # The names below are those of earlier releases.
-chat, fields_in, fields_of = build_conversation, select_fields, select_batch_fields
+chat = build_conversation
+fields_in = select_fields
+fields_of = select_batch_fields
 serves = is_app_served
 
 

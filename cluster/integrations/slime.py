@@ -131,7 +131,8 @@ def reward_func_of(
 
 
 def _offer(sample: Any) -> Offer:
-    label, metadata = unwrap_label(sample.label), sample.metadata
+    label = unwrap_label(sample.label)
+    metadata = sample.metadata
     columns = metadata if isinstance(metadata, Mapping) else {}
     named = {"label": label, "metadata": metadata, TEXT: sample.response, PROMPT: sample.prompt}
     return {"ground_truth": label, **columns, **named, SAMPLE: partial(_select_attributes, sample)}
@@ -158,7 +159,8 @@ def _is_plain(value: Any) -> bool:
 
 
 def _read_sample(args: Any, policy: str | None, sample: Any) -> Sample:
-    converter, mask = find_converter(policy), list(sample.loss_mask or ())
+    converter = find_converter(policy)
+    mask = list(sample.loss_mask or ())
     n_replies = sum(bool(a and not b) for a, b in pairwise(mask))
     if converter is None:
         if n_replies:

@@ -288,7 +288,8 @@ def _build_score_dicts(
     components: Sequence[str],
 ) -> list[ScoreDict]:
     columns = service.columns.select_each(results, failed, components)
-    metrics, inputs = FunctionMetrics(), service.inputs.by_source
+    metrics = FunctionMetrics()
+    inputs = service.inputs.by_source
     rows = (
         {name or "score": each[i] for name, each in columns.items()} for i in range(len(results))
     )

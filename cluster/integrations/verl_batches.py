@@ -42,7 +42,8 @@ def score_in_queue(batch: Any, score: ScoreStep) -> dict[str, float]:
     keys = [key for episode in episodes for key in episode]
     rows = dict(zip(keys, _fetch_rows(keys, batch.partition_id), strict=True))
     scored = score([_read_row(rows[episode[-1]], episode[-1]) for episode in episodes])
-    rewards, extras = [], []
+    rewards = []
+    extras = []
     for episode, reward, added in zip(episodes, scored.rewards, scored.keys, strict=True):
         for key in episode:
             rewards.append(rows[key]["rm_scores"].clone())

@@ -86,7 +86,10 @@ class RewardManager:
         stop_ids = find_stop_ids(model.get("path") or tokenizer.name_or_path)
         self._converter = Converter(build_policy_parser(tokenizer, stop_ids))
         # Generation goes on after a padding token, unless that is also the EOS.
-        ending = {*stop_ids} - {tokenizer.pad_token_id} | {tokenizer.eos_token_id} - {None}
+        ending = set(stop_ids)
+        ending.discard(tokenizer.pad_token_id)
+        if tokenizer.eos_token_id is not None:
+            ending.add(tokenizer.eos_token_id)
         self._stops = {id_: self._decode([id_]) for id_ in ending}
 
     async def run_single(self, data: Any) -> dict[str, Any]:
@@ -150,15 +153,18 @@ class RewardManager:
         return verl_settings.list_required_keys(config)
 
     def _read_rollout(self, item: Any) -> Reading:
-        tensors, columns = item.batch, item.non_tensor_batch
+        tensors = item.batch
+        columns = item.non_tensor_batch
         if columns.get("raw_prompt") is None:
             raise InvalidInput(
                 "verl did not pass `raw_prompt`, so the prompt is unknown; return it from the "
                 "dataset, as verl's RLHFDataset does"
             )
-        prompt, response = tensors["prompts"], tensors["responses"]
+        prompt = tensors["prompts"]
+        response = tensors["responses"]
         in_prompt, in_response = _find_tokens(item)
-        seen, ids = self._decode(prompt[in_prompt].tolist()), response[in_response].tolist()
+        seen = self._decode(prompt[in_prompt].tolist())
+        ids = response[in_response].tolist()
         messages = list(columns["raw_prompt"])
         # Only whole batches have this mask. The agent loop, which scores each rollout, omits it.
         authors = tensors.get("response_mask")
@@ -167,7 +173,8 @@ class RewardManager:
             if len(pieces) > 1:
                 return read_masked_rollout(self._converter, seen, pieces, messages)
         # verl counts the prompt as one turn. The count is 0 if an agent loop does not set it.
-        n_turns, written = int(columns.get("__num_turns__") or 0), self._decode(ids)
+        n_turns = int(columns.get("__num_turns__") or 0)
+        written = self._decode(ids)
         # A policy can spell a stop token with other tokens, and then go on. Without a count, a
         # stop is the only sign of a reply, so only the token that every engine stops at counts.
         stops = [
@@ -196,7 +203,8 @@ class RewardManager:
     def _offer(self, item: Any) -> Offer:
         """Return what verl's manager `naive` passes to a reward function, and the other columns."""
         columns = item.non_tensor_batch
-        row, ids = expand_verl_row(columns), item.batch["responses"][_find_tokens(item)[1]].tolist()
+        row = expand_verl_row(columns)
+        ids = item.batch["responses"][_find_tokens(item)[1]].tolist()
         row["extra_info"] |= {
             "num_turns": columns.get("__num_turns__"),
             "rollout_reward_scores": columns.get("reward_scores", {}),
@@ -224,8 +232,10 @@ def _has_image_from_tool(chat: Reading | InvalidInput) -> bool:
 
 def _find_tokens(item: Any) -> tuple[Any, Any]:
     """Return the indices of the prompt's and of the response's tokens, without padding."""
-    tensors, columns = item.batch, item.non_tensor_batch
+    tensors = item.batch
+    columns = item.non_tensor_batch
     if "response_len" in columns:  # The agent loop pads both on the right, unlike their mask.
         return slice(columns["prompt_len"]), slice(columns["response_len"])
-    mask, n_prompt = tensors["attention_mask"].bool(), len(tensors["prompts"])
+    mask = tensors["attention_mask"].bool()
+    n_prompt = len(tensors["prompts"])
     return mask[:n_prompt], mask[n_prompt:]

@@ -28,7 +28,8 @@ class FunctionMetrics:
     """
 
     def __init__(self, required: Collection[str] = (), are_fixed: bool = True) -> None:
-        self._required, self._are_fixed = frozenset(required) - TOTAL_KEYS, are_fixed
+        self._required = frozenset(required) - TOTAL_KEYS
+        self._are_fixed = are_fixed
         self._keys = dict.fromkeys(["acc", *sorted(self._required)])
 
     def add(
@@ -46,7 +47,13 @@ class FunctionMetrics:
         ran = {name: one for name, one in result.components.items() if one.source in sources}
         scores = [one.value for one in ran.values()]
         has_failed = None in scores or (not ran and isinstance(result, RewardError))
-        acc = 0.0 if has_failed else scores[0] if len(ran) == 1 else values["score"]
+        acc: float | None
+        if has_failed:
+            acc = 0.0
+        elif len(ran) == 1:
+            acc = scores[0]
+        else:
+            acc = values["score"]
         numbers = {"acc": acc, **_merge_parts(ran)}
         for key in sorted(numbers.keys() - self._keys.keys() - values.keys()):
             if self._are_fixed or key in TOTAL_KEYS:

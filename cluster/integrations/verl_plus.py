@@ -86,7 +86,8 @@ class _Share(verl_manager.RewardManager):
         verl_settings.warn_about_filter(config)
 
     def _list_required_keys(self, config: Any) -> list[str]:
-        keys, prefix = verl_settings.list_required_keys(config), _rename("")
+        keys = verl_settings.list_required_keys(config)
+        prefix = _rename("")
         return [key.removeprefix(prefix) for key in keys if key.startswith(prefix)]
 
     def _build_outputs(self, results: Results) -> list[dict[str, Any]]:

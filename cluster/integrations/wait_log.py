@@ -40,14 +40,16 @@ class WaitLog:
 
     def set_service(self, where: str, client: Client) -> None:
         """Set the service's place in messages, and the client that asks it for the reason."""
-        self._service, self._client = f"the reward service {where}", client
+        self._service = f"the reward service {where}"
+        self._client = client
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Count a call as pending within the block."""
         with self._lock:
             if not self._n_calls:
-                self._since, self._n_warnings = time.monotonic(), 0
+                self._since = time.monotonic()
+                self._n_warnings = 0
             self._n_calls += 1
             if self._watcher is None or not self._watcher.is_alive():  # A fork has no threads.
                 self._watcher = threading.Thread(target=self._watch, name="wait-log", daemon=True)
@@ -68,7 +70,9 @@ class WaitLog:
                 logger.warning(
                     "Rewards arrive again from %s, after %.0f s.", self._service, now - self._since
                 )
-            self._since, self._n_warnings, self._has_warned = now, 0, False
+            self._since = now
+            self._n_warnings = 0
+            self._has_warned = False
 
     def _watch(self) -> None:
         while True:
@@ -79,7 +83,8 @@ class WaitLog:
                     self._watcher = None
                     return
                 if reason and self._is_due():
-                    self._n_warnings, self._has_warned = self._n_warnings + 1, True
+                    self._n_warnings = self._n_warnings + 1
+                    self._has_warned = True
                     logger.warning(
                         "Waiting for %s, which has returned no reward for %.0f s: %s.",
                         *(self._service, time.monotonic() - self._since, reason),

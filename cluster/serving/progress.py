@@ -20,7 +20,8 @@ from cluster.errors import DeadlineExceeded
 DEFAULT_PATIENCE_S = 600.0
 PATIENCE_VARIABLE = "REWARD_CLUSTER_PATIENCE_S"
 """The environment variable that sets `patience_s` for all trainer hooks."""
-MIN_CHECK_INTERVAL_S, MAX_CHECK_INTERVAL_S = 0.1, 10.0
+MIN_CHECK_INTERVAL_S = 0.1
+MAX_CHECK_INTERVAL_S = 10.0
 
 Stages = Mapping[str, tuple[float, str]]
 """By name: the seconds since a stage's last result, and what calls wait for, or "" if none does."""
@@ -78,7 +79,8 @@ class StallTimer:
     """Expires `patience_s` after its start or the service's last progress, whichever is later."""
 
     def __init__(self, patience_s: float, clock: Callable[[], float] | None = None) -> None:
-        self.patience_s, self._clock = patience_s, clock or time.monotonic
+        self.patience_s = patience_s
+        self._clock = clock or time.monotonic
         self._progress = Progress(self._clock())
 
     @property
@@ -122,7 +124,8 @@ def watch_progress(
     if patience_s is None or patience_s == math.inf:
         yield
         return
-    loop, timer = asyncio.get_running_loop(), StallTimer(patience_s)
+    loop = asyncio.get_running_loop()
+    timer = StallTimer(patience_s)
     handle: asyncio.TimerHandle
 
     def check() -> None:

@@ -72,13 +72,16 @@ class Rewards:
         enter_workplace(is_exact=True)
         plan = RewardPlan.from_config(config)
         assert plan is not None, "the Rewards deployment requires a `rewards` config"
-        self._plan, self._policy = plan, config.engine.policy
+        self._plan = plan
+        self._policy = config.engine.policy
         self._sink = RaySink()
         self._metrics = ComponentMetrics(self._sink)
         self._jobs = JobCalls()
         self._budgets: dict[str, RetryBudget] = defaultdict(RetryBudget)
         self._scorers = AppScorers(BatcherClient)
-        self._code_key, self._load_error, self._is_checked = "", "", False
+        self._code_key = ""
+        self._load_error = ""
+        self._is_checked = False
         if not any(HIDDEN_PREFIX in text for text in list_judge_credentials(plan)):
             self._start()
 
@@ -199,7 +202,8 @@ class Rewards:
         plan_id, questions, deadline = pickle.load(request)
         if plan_id != self._plan.id:
             raise RevisionChanged(PLAN_CHANGED_MESSAGE)
-        job, end = request.read().decode(), decode_deadline(deadline)
+        job = request.read().decode()
+        end = decode_deadline(deadline)
         options = CallOptions(
             priority, end, job, job_name=job_name, groups=groups, patience=patience
         )
@@ -222,7 +226,8 @@ class Rewards:
 
     async def progress(self) -> Stages:
         """Return when each reward last gave a result, and whether calls are waiting for it."""
-        stages, outages = {}, self._list_outages()
+        stages = {}
+        outages = self._list_outages()
         for name, (idle_s, is_busy) in self._components.measure_progress().items():
             cause = f"samples are waiting for the reward {name!r}" if is_busy else ""
             failure = outages.get(name)

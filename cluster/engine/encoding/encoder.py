@@ -400,7 +400,8 @@ class ChatEncoder:
             ends: The token position at which the head scores each step.
         """
         offset, n_ids = self._step_offset_and_len
-        texts, begin = [], encoding.prompt_len
+        texts = []
+        begin = encoding.prompt_len
         for end in ends:
             span = encoding.input_ids[begin : end - offset]
             begin = end - offset + n_ids

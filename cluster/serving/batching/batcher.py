@@ -193,7 +193,8 @@ class Batcher(StatisticsHost):
 
     async def usage(self) -> AppUsage:
         """Return the GPU time that the replicas have held and used since this process started."""
-        totals, n_replicas = self._metrics.totals, len(self._dispatcher.pool.list_running())
+        totals = self._metrics.totals
+        n_replicas = len(self._dispatcher.pool.list_running())
         self._usage.add(time.time(), totals.forward_s, n_replicas)
         queued = self._scheduler.queued_tokens
         return self._usage.report(n_replicas, totals.items, totals.tokens, queued)
@@ -208,7 +209,8 @@ class Batcher(StatisticsHost):
 
     async def state(self) -> QueueState:
         """Return the current state of the queue."""
-        now, tokens = time.monotonic(), self._scheduler.queued_tokens
+        now = time.monotonic()
+        tokens = self._scheduler.queued_tokens
         queued = min(tokens, self._config.scheduler.max_queued_tokens)
         return QueueState(
             queued_items=len(self._scheduler),
@@ -224,7 +226,9 @@ class Batcher(StatisticsHost):
 
     async def progress(self) -> Stages:
         """Return when the model last scored a sequence, and what calls are waiting for."""
-        now, name, cause = time.monotonic(), f"the model of application {self._app!r}", ""
+        now = time.monotonic()
+        name = f"the model of application {self._app!r}"
+        cause = ""
         if self._table.has_waiters():
             cause = self._read_progress().cause
         elif now - self._model_missed_at < MODEL_WANTED_S:
@@ -238,7 +242,8 @@ class Batcher(StatisticsHost):
     async def record_autoscaling_stats(self) -> dict[str, float]:
         """Report the load to `cluster.serving.autoscaling`. Serve calls this."""
         on_cpu = self._config.replica.backend != "sleep" and self._config.engine.device == "cpu"
-        forward_s, demand = self._metrics.totals.forward_s, self._starter.report_demand()
+        forward_s = self._metrics.totals.forward_s
+        demand = self._starter.report_demand()
         stats = make_autoscaling_stats(
             await self.state(),
             forward_s,
@@ -260,7 +265,8 @@ class Batcher(StatisticsHost):
                 "the batcher's dispatch loop has exited, so it cannot send batches; Serve will "
                 "replace this batcher"
             )
-        state, pool = await self.state(), self._dispatcher.pool
+        state = await self.state()
+        pool = self._dispatcher.pool
         self._metrics.record_queue(state.queued_items, state.queued_tokens)
         self._metrics.record_progress(state.oldest_s, state.since_dispatch_s, len(state.struck))
         self._metrics.record_asleep(self._sleep_level > 0)

@@ -197,7 +197,8 @@ class Dispatcher:
 
     async def _dispatch(self, replica_id: str, unit: DispatchUnit) -> None:
         """Send one batch to a replica, then deliver its results or queue it for a retry."""
-        sequences, is_suspect = list(unit.sequences), unit.failures > 0
+        sequences = list(unit.sequences)
+        is_suspect = unit.failures > 0
         self._in_flight.record_start(replica_id, unit, alone=is_suspect)
         self.last_sent_at = self.last_progress_at = time.monotonic()
         unique_tokens = self._load_tracker.record_sent(sequences)

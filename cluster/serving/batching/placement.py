@@ -44,8 +44,11 @@ class Placement(Generic[R]):
         now: float,
         tokens_per_s: float,
     ) -> None:
-        self._scheduler, self._affinity, self._loads = scheduler, affinity, loads
-        self._now, self._tokens_per_s = now, tokens_per_s
+        self._scheduler = scheduler
+        self._affinity = affinity
+        self._loads = loads
+        self._now = now
+        self._tokens_per_s = tokens_per_s
         self._least_load = min(loads.values())
         self._homes: dict[PrefixKey | None, list[str]] = {None: []}
 
@@ -96,7 +99,8 @@ class Placement(Generic[R]):
                 return self._place_anywhere(entry)
             if self._is_ready(homes[0], entry):
                 return entry, homes[0]
-            home, encoding = min(homes, key=backlog.__getitem__), entry.request.encoding
+            home = min(homes, key=backlog.__getitem__)
+            encoding = entry.request.encoding
             if backlog[home] > self._scheduler.max_group_tokens:
                 return self._place_anywhere(entry)
             backlog[home] += encoding.n_tokens - encoding.prompt_len
@@ -128,7 +132,8 @@ class Placement(Generic[R]):
         return self._is_near(entry.request.deadline)
 
     def _is_near(self, deadline: float | None) -> bool:
-        rate, tokens = self._tokens_per_s, URGENT_BATCHES * self._scheduler.max_group_tokens
+        rate = self._tokens_per_s
+        tokens = URGENT_BATCHES * self._scheduler.max_group_tokens
         return deadline is not None and deadline - self._now < (tokens / rate if rate else URGENT_S)
 
     def _count_running(self, replica: str) -> int:

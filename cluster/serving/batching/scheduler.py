@@ -275,7 +275,8 @@ class Scheduler(Generic[R]):
         while batch.capacity >= 0 and len(skipped) < MAX_SKIPPED and len(passed) < MAX_PASSED:
             if (front := self._peek(first.adapter)) is None:
                 break
-            entry, queue = front[2], self._queues[first.adapter]
+            entry = front[2]
+            queue = self._queues[first.adapter]
             if passed and entry.request.priority < passed[-1][2].request.priority:
                 break
             if excludes(entry):
@@ -337,10 +338,12 @@ class Scheduler(Generic[R]):
         return entered - priority * self._config.ageing_s
 
     def _build_entry(self, request: R) -> Entry[R]:
-        encoding, serial = request.encoding, next(self._serial)
+        encoding = request.encoding
+        serial = next(self._serial)
         if not self._share_prefixes:
             return Entry(request, serial, encoding.n_tokens)
-        blocks, lengths = find_shareable_blocks(encoding), compute_anchors(encoding)
+        blocks = find_shareable_blocks(encoding)
+        lengths = compute_anchors(encoding)
         needed = min(
             encoding.prompt_len or encoding.n_tokens, MIN_SHARED_FRACTION * encoding.n_tokens
         )
@@ -352,7 +355,9 @@ class Scheduler(Generic[R]):
         return Entry(request, serial, own_tokens, blocks, list(lengths), groups, prompt)
 
     def _insert(self, entry: Entry[R], entered: float) -> None:
-        request, serial, counts = entry.request, entry.serial, self._block_counts
+        request = entry.request
+        serial = entry.serial
+        counts = self._block_counts
         self.queued_tokens += entry.count_new_tokens(counts)
         self._entries[id(request)] = entry
         for key in entry.blocks:

@@ -147,7 +147,8 @@ def with_key_digests(schema: ServeDeploySchema) -> tuple[ServeDeploySchema, str]
     Raises:
         ConfigError: A file or environment variable with API keys is unreadable or empty.
     """
-    schema, summaries = schema.model_copy(deep=True), []
+    schema = schema.model_copy(deep=True)
+    summaries = []
     for app, config in iter_reward_apps(schema):
         keys = KeyRing.from_user_config(get_user_config(app, INGRESS), config.http)
         update_block(app, INGRESS, user_config=keys.to_user_config())
@@ -234,7 +235,8 @@ def wait_until_running(
         NotReady: The timeout expired.
     """
     started = reported = time.monotonic() if started is None else started
-    last_line, n_complete = "", 0
+    last_line = ""
+    n_complete = 0
     failures = {
         app.name: StartFailures(config)
         for app, config in iter_reward_apps(schema)
@@ -243,9 +245,11 @@ def wait_until_running(
     while True:
         statuses, rollout = _poll_applications(schema, failures)
         line = ", ".join(f"{name} {status}" for name, status in statuses.items())
-        now, remainder = time.monotonic(), rollout.remainder and f"; {rollout.remainder}"
+        now = time.monotonic()
+        remainder = rollout.remainder and f"; {rollout.remainder}"
         if line != last_line:
-            last_line, reported = line, now
+            last_line = line
+            reported = now
             yield line
         n_complete = n_complete + 1 if rollout.is_complete else 0
         if n_complete >= (CONFIRMATIONS if remainder else 1) and _has_healthy_proxy():
@@ -269,9 +273,11 @@ def _poll_applications(
     """Return each application's status, and their progress. Raises ConfigError if one failed."""
     with ray_session.guard_serve_call():
         details = ray_private.list_app_details()
-    statuses, rollouts = {}, {}
+    statuses = {}
+    rollouts = {}
     for each in schema.applications:
-        name, app = each.name, details.get(each.name)
+        name = each.name
+        app = details.get(each.name)
         statuses[name] = str(ApplicationStatus(app["status"]).value) if app else "NOT_STARTED"
         is_running = statuses[name] == ApplicationStatus.RUNNING
         is_ours = each.import_path == APP_IMPORT_PATH
@@ -384,7 +390,8 @@ def check_http_options(schema: ServeDeploySchema) -> None:
         NotReady: Serve is shutting down.
     """
     with ray_session.guard_serve_call():
-        running, requested = get_http_host_and_port(), schema.http_options
+        running = get_http_host_and_port()
+        requested = schema.http_options
     if running is None or schema.proxy_location == "Disabled":
         return
     if running != (requested.host, requested.port):

@@ -44,9 +44,11 @@ def use_own_environment(schema: ServeDeploySchema) -> bool:
     except RayError:  # The deployment reports what is wrong with the cluster.
         ray.cancel(probe)
         return False
-    for app in apps if is_needed else ():
+    if not is_needed:
+        return False
+    for app in apps:
         app.runtime_env = app.runtime_env | {"py_executable": shlex.quote(sys.executable)}
-    return bool(is_needed)
+    return True
 
 
 def _make_probe() -> Callable[..., bool]:

@@ -95,7 +95,8 @@ def _keep_keys(
 def _keep_recording(
     app: ServeApplicationSchema, config: ClusterConfig, old: ClusterConfig
 ) -> Iterator[str]:
-    folder, kept = old.recording.folder, dict[str, Any]()
+    folder = old.recording.folder
+    kept = dict[str, Any]()
     if not folder or config.recording.folder not in (None, folder):
         return
     if not config.recording.folder:

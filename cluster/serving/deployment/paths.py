@@ -28,7 +28,8 @@ def list_paths(app: ServeApplicationSchema, config: ClusterConfig) -> dict[str, 
 
     A module is listed as its name and a colon.
     """
-    engine, weights = config.engine, get_block(app, REPLICA).get("user_config") or {}
+    engine = config.engine
+    weights = get_block(app, REPLICA).get("user_config") or {}
     adapters = engine.adapters if weights.get("adapters") is None else weights["adapters"]
     model = [weights.get("model") or engine.model, *adapters.values()]
     model += [engine.head, engine.chat_template, engine.policy]
@@ -56,7 +57,8 @@ def make_path_reader(paths: list[str], folder: str = "") -> Callable[..., dict[s
         from pathlib import Path
 
         def sample(file: Path) -> bytes:
-            size, part = file.stat().st_size, 2**16
+            size = file.stat().st_size
+            part = 2**16
             with file.open("rb") as stream:  # Weights are too large to read, and differ throughout.
                 starts = range(0, size, max(part, size // 8))
                 parts = [os.pread(stream.fileno(), part, start) for start in starts]
@@ -77,7 +79,7 @@ def make_path_reader(paths: list[str], folder: str = "") -> Callable[..., dict[s
             return os.path.abspath(path), ""
 
         base = folder if os.path.isdir(folder) else os.getcwd()
-        roots = [base] * bool(folder) + sys.path
+        roots = [base, *sys.path] if folder else sys.path
         return {
             "host": socket.gethostname(),
             "variables": [name for name in variables if os.environ.get(name)],
@@ -100,7 +102,8 @@ def list_path_warnings(schema: ServeDeploySchema) -> list[str]:
     """Return a warning for each path that means something else to the running service."""
     with guard_serve_call():
         details = ray_private.list_app_details()
-    lines, asked = list[str](), {}
+    lines = list[str]()
+    asked = {}
     for app, config in iter_reward_apps(schema):
         deployments = details.get(app.name, {}).get("deployments", {})
         for name, paths in list_paths(app, config).items():

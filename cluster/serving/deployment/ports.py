@@ -34,7 +34,8 @@ def reserve_http_port(schema: ServeDeploySchema) -> Iterator[None]:
     if schema.proxy_location == "Disabled":
         yield
         return
-    host, port = schema.http_options.host, schema.http_options.port
+    host = schema.http_options.host
+    port = schema.http_options.port
     try:
         held = bind_free_port(host, port)
     except OSError as error:
@@ -49,7 +50,8 @@ def check_proxy_ports(schema: ServeDeploySchema) -> None:
     """Raise ConfigError if a new Serve on the connected cluster would share its HTTP port."""
     if schema.proxy_location == "Disabled" or find_serve_controller_id() is not None:
         return
-    host, port = schema.http_options.host, schema.http_options.port
+    host = schema.http_options.host
+    port = schema.http_options.port
 
     def is_in_use() -> bool:  # Nested, so that it is pickled by value.
         family = socket.AF_INET6 if ":" in host else socket.AF_INET

@@ -46,7 +46,9 @@ def _list_changes(app: ServeApplicationSchema, new: ClusterConfig) -> list[str]:
     old = next((each for each in args if isinstance(each, ClusterConfig)), new)
     changes = [f.name for f in fields(new) if getattr(old, f.name) != getattr(new, f.name)]
     weights = get_block(app, REPLICA).get("user_config")
-    return changes + ["the model"] * bool(weights and replica and weights != replica.user_config)
+    if weights and replica and weights != replica.user_config:
+        return [*changes, "the model"]
+    return changes
 
 
 def _list_users(app: str) -> list[str]:

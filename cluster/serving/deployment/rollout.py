@@ -18,7 +18,9 @@ from cluster.serving.runtime.ray_session import guard_serve_call
 from cluster.serving.runtime.scale_to_zero import StandbyRecord
 
 REPLICA_TIMEOUT_S = 5.0
-CURRENT, OUTDATED, UNCONFIRMED = "running", "with the old config", "not responding"
+CURRENT = "running"
+OUTDATED = "with the old config"
+UNCONFIRMED = "not responding"
 PENDING = "pending"
 
 
@@ -70,7 +72,8 @@ def _check_deployment(app: Mapping[str, Any], deployment: Mapping[str, Any]) -> 
 
 def _count_replicas(app: str, deployment: Mapping[str, Any]) -> Counter[str]:
     """Count a deployment's replicas by state."""
-    replicas, counts = deployment["replicas"], Counter[str]()
+    replicas = deployment["replicas"]
+    counts = Counter[str]()
     if running := [each["actor_name"] for each in replicas if each["state"] == "RUNNING"]:
         with guard_serve_call():
             matches = compare_with_target(app, deployment["name"], running, REPLICA_TIMEOUT_S)

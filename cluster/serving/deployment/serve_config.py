@@ -314,7 +314,8 @@ def update_block(app: ServeApplicationSchema, name: str, **options: Any) -> None
 
 def _find_policy_problems(app: ServeApplicationSchema) -> Iterator[str]:
     """Yield autoscaling policy errors, which Serve would only raise inside its controller."""
-    policy, where = app.autoscaling_policy or {}, f"{app.name}.autoscaling_policy"
+    policy = app.autoscaling_policy or {}
+    where = f"{app.name}.autoscaling_policy"
     yield from _find_unknown_keys(AutoscalingPolicy, policy, where)
     if policy.get("policy_function") != POLICY_IMPORT_PATH:
         return
@@ -377,7 +378,8 @@ def _find_unknown_keys_recursively(model: BaseModel, values: Any, where: str) ->
     """Yield a problem for each key of `values`, at any depth, that `model` does not define."""
     yield from _find_unknown_keys(type(model), values, where)
     for name in type(model).model_fields.keys() & values.keys():
-        parsed, given = getattr(model, name), values[name]
+        parsed = getattr(model, name)
+        given = values[name]
         pairs = zip(parsed, given, strict=True) if isinstance(parsed, list) else [(parsed, given)]
         for inner, inner_values in pairs:
             if isinstance(inner, BaseModel) and isinstance(inner_values, Mapping):

@@ -75,10 +75,8 @@ def _spread_replicas(schema: ServeDeploySchema) -> Iterator[str]:
         if shares_all_gpus(config.replica) and needs_model(config):
             nodes = GpuNodes.find(config)
             fix_replica_count(app, REPLICA, nodes.n_replicas, max_replicas_per_node=nodes.per_node)
-            block, n_batchers = (
-                get_block(app, BATCHER),
-                math.ceil(nodes.n_replicas / GPUS_PER_BATCHER),
-            )
+            block = get_block(app, BATCHER)
+            n_batchers = math.ceil(nodes.n_replicas / GPUS_PER_BATCHER)
             stated = (block.get("autoscaling_config") or {}).get("max_replicas")
             if (stated or block.get("num_replicas") or 1) == 1 < n_batchers:
                 fix_replica_count(app, BATCHER, n_batchers)

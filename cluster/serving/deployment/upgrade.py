@@ -66,7 +66,8 @@ def prepare_upgrade(schema: ServeDeploySchema, echo: Callable[[str], None]) -> S
         else:
             if outdated := [each for each in servers if each.is_outdated]:
                 stamp = str(time.time())
-                old, new = outdated[0].version, outdated[0].installed
+                old = outdated[0].version
+                new = outdated[0].installed
                 target = f"the installed {new}" if new != old else "another build of that version"
                 echo(f"Restarting application {app.name!r}, to replace {old} with {target}.")
             _restart_clients(app.name, bool(outdated))
@@ -90,7 +91,8 @@ def _restart_clients(app: str, is_upgrade: bool) -> None:
 
 def list_release_warnings(schema: ServeDeploySchema) -> Iterator[str]:
     """Yield a message about each part of a deployed service that runs another release."""
-    own, digest = cluster.__version__, compute_digest()
+    own = cluster.__version__
+    digest = compute_digest()
     for app, details in _iter_apps(schema):
         clients = _probe(("a client actor", actor) for actor in list_client_actors(app.name))
         staying = [each for each in clients if not each.is_outdated]  # The others are restarting.
@@ -140,7 +142,8 @@ def _find_replicas(details: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 def _probe(actors: Iterable[tuple[str, Any]]) -> list[Process]:
     """Describe those of the named actors that respond."""
-    read, asked = make_release_reader(), {}
+    read = make_release_reader()
+    asked = {}
     for part, actor in actors:
         with suppress(PendingCallsLimitExceeded):
             asked[ray_private.call_in_actor(actor, read)] = part, actor

@@ -87,7 +87,8 @@ class ScoreQuery:
 
     def with_headers(self, headers: Mapping[str, str]) -> ScoreQuery:
         """Add what the request's headers say about the caller. Raises InvalidInput."""
-        attempt, first = headers.get(ATTEMPT_HEADER, ""), headers.get(SAMPLE_ID_HEADER, "")
+        attempt = headers.get(ATTEMPT_HEADER, "")
+        first = headers.get(SAMPLE_ID_HEADER, "")
         if not re.fullmatch("[ -~]{0,64}", attempt):
             raise InvalidInput(f"{ATTEMPT_HEADER} must have at most 64 printable ASCII characters")
         if not re.fullmatch("[0-9]{0,20}", first):
@@ -98,7 +99,8 @@ class ScoreQuery:
 
     def to_options(self, positions: Sequence[int], adapter: str) -> CallOptions:
         """Return the options for scoring the items at `positions`. The deadline starts now."""
-        items, first = [self.items[i] for i in positions], self.first_sample_id
+        items = [self.items[i] for i in positions]
+        first = self.first_sample_id
         fields = [item.fields or {} for item in items] if any(i.fields for i in items) else ()
         groups = [item.get_compared_group() for item in items]
         deadline_s = self.own_deadline_s if self.is_polled else self.deadline_s

@@ -47,11 +47,10 @@ def make_private(schema: ServeDeploySchema, key: str, may_be_open: bool) -> dict
     }
     schema.proxy_location = serve.config.ProxyLocation.Disabled
     for app, config in iter_reward_apps(schema):
-        app.name, app.route_prefix = names[app.name], None
-        is_open, keys = (
-            may_be_open and config.http.open_to_network,
-            [KeyDigest.from_key(key.encode())],
-        )
+        app.name = names[app.name]
+        app.route_prefix = None
+        is_open = may_be_open and config.http.open_to_network
+        keys = [KeyDigest.from_key(key.encode())]
         app.args = merged(app.args, {"http": {"open_to_network": is_open}})
         for name, reward in config.rewards.items():
             if reward.app in names:

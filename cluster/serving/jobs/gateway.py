@@ -52,7 +52,9 @@ class Gateway:
     """An ASGI application. `configs` has the HTTP settings of each of the job's applications."""
 
     def __init__(self, job: JobEntry, configs: Mapping[str, HttpConfig], key: str) -> None:
-        self._job, self._configs, self._credentials = job, configs, f"Bearer {key}".encode()
+        self._job = job
+        self._configs = configs
+        self._credentials = f"Bearer {key}".encode()
         self._ingresses = {app: AppHandle(app, INGRESS) for app in configs}
         self._peers = Peers()
 
@@ -81,7 +83,8 @@ class Gateway:
             server.should_exit = True
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        request, first = Request(scope, receive), scope["path"][1:].partition("/")[0]
+        request = Request(scope, receive)
+        first = scope["path"][1:].partition("/")[0]
         app, root = (first, f"/{first}") if first in self._configs else (self._job.name, "")
         try:
             messages = await self._forward(request, app, root)
@@ -93,7 +96,8 @@ class Gateway:
             await send(message)
 
     async def _forward(self, request: Request, app: str, root: str) -> list[Message]:
-        config, headers = self._configs[app], request.headers.raw
+        config = self._configs[app]
+        headers = request.headers.raw
         given = dict(headers).get(b"authorization")
         if given is None and await self._is_own_user(request):
             headers = [*headers, (b"authorization", given := self._credentials)]

@@ -80,7 +80,8 @@ def serve_job(
     check_packages()
     warnings.filterwarnings("ignore", category=RayDeprecationWarning)
     listener, url = listen(*endpoint)
-    key, deadline = secrets.token_urlsafe(32), time.monotonic() + timeout_s
+    key = secrets.token_urlsafe(32)
+    deadline = time.monotonic() + timeout_s
     apps = make_private(schema, key, may_be_open=endpoint[0] not in LOOPBACK)
     name = apps[_choose_app(list(apps))]
     # Serve outlives this job, and would pass the job's `runtime_env` on to other applications.

@@ -33,7 +33,8 @@ from cluster.serving.runtime.serve_of_jobs import LEAVE_TIMEOUT_S, OWN_SERVE_KEY
 logger = logging.getLogger(__name__)
 
 KEEPER = "job:keeper"
-POLL_INTERVAL_S, FIRST_JOB_TIMEOUT_S = 1.0, 10.0
+POLL_INTERVAL_S = 1.0
+FIRST_JOB_TIMEOUT_S = 10.0
 MAX_DEATHS = 5
 
 

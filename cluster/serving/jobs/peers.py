@@ -38,7 +38,8 @@ class Peers:
         asked_at = time.monotonic()
         async with self._lock:
             if self._read_at <= asked_at:
-                self._read_at, self._owners = time.monotonic(), {}
+                self._read_at = time.monotonic()
+                self._owners = {}
                 self._owners = await asyncio.to_thread(_list_owners)
             return self._owners
 

@@ -28,13 +28,15 @@ import psutil
 from cluster.serving.runtime.job_entry import FAILURE_FILE
 from cluster.serving.runtime.registry import get_short_temp_dir
 
-PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+PR_SET_PDEATHSIG = 1
+PR_SET_CHILD_SUBREAPER = 36
 STOP_SIGNAL = signal.SIGVTALRM
 """Tells the host that the command has ended. No terminal or scheduler sends this signal."""
 WARNING_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 END_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 """Slurm sends both kinds to every process of a job, whose trainer may still finish its step."""
-STOP_TIMEOUT_S, POLL_INTERVAL_S = 20.0, 0.1
+STOP_TIMEOUT_S = 20.0
+POLL_INTERVAL_S = 0.1
 MAX_RAY_TMPDIR_BYTES = 27
 """A longer path leaves no room for the job's folder and Ray's sockets."""
 FAILED = 2
@@ -114,7 +116,9 @@ def _watch(host: Callable[[Command], None], command: psutil.Process, pipe: int) 
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         host(Command(command.pid, folder, pipe))
 
-    pid, status, end = _fork(run_host), None, None
+    pid = _fork(run_host)
+    status = None
+    end = None
     _ignore(END_SIGNALS)
     try:
         while status is None and (end is None or time.monotonic() < end):

@@ -63,7 +63,8 @@ class Replica:
         """Set up without loading a model. Serve calls `reconfigure` next, which loads it."""
         record_release()
         enter_workplace()
-        self._stuck_after_s, self._shared_gpus = stuck_after_s, shared_gpus
+        self._stuck_after_s = stuck_after_s
+        self._shared_gpus = shared_gpus
         self._tensor_parallel = engine.tensor_parallel
         self._gpus: SelectedGpus | None = None
         self._device = DeviceWorker()
@@ -101,7 +102,8 @@ class Replica:
 
     async def measure_footprint(self) -> Footprint | None:
         """Return the parts of `footprint`, or None without a model on shared GPUs."""
-        gpus, loaded = self._gpus, self._weights.loaded
+        gpus = self._gpus
+        loaded = self._weights.loaded
         return await asyncio.to_thread(gpus.describe, loaded) if gpus and loaded else None
 
     async def gpus(self) -> ReplicaGpus | None:
@@ -221,7 +223,8 @@ class Replica:
 
     async def _record_served(self) -> None:
         """Record the model for scale to zero, once the deployed config has been loaded."""
-        weights, config = self._weights, self._user_config
+        weights = self._weights
+        config = self._user_config
         is_settled = weights.state in (WeightState.SERVING, WeightState.BLOCKED) and not (
             weights.is_changing_model or weights.load_error
         )
@@ -287,13 +290,16 @@ class Watchdog:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._progress, self._since = self._read_progress(), time.monotonic()
+        self._progress = self._read_progress()
+        self._since = time.monotonic()
 
     def measure_stall_s(self) -> float:
         """Return the seconds since progress was last observed, or since the batch started."""
-        now, progress = time.monotonic(), self._read_progress()
+        now = time.monotonic()
+        progress = self._read_progress()
         if progress != self._progress:
-            self._progress, self._since = progress, now
+            self._progress = progress
+            self._since = now
         return now - self._since
 
     def _read_progress(self) -> int:

@@ -29,7 +29,8 @@ class ScoringCall:
         self, n: int, arrivals: AsyncIterator[Mapping[int, Any]], options: CallOptions
     ) -> None:
         self.items: list[Sample | RewardError | None] = [None] * n
-        self._arrivals, self._admission = arrivals, Admission(options.per_turn)
+        self._arrivals = arrivals
+        self._admission = Admission(options.per_turn)
         errors = enumerate(map(self._admission.limits.find_fields_error, options.fields))
         self._errors = {i: error for i, error in errors if error}
         if self._errors:

@@ -27,7 +27,8 @@ class GroupArrivals:
     """Holds a call's conversations until their groups are complete, given all group ids."""
 
     def __init__(self, ids: Sequence[Hashable | None]) -> None:
-        self._ids, self._sizes = ids, Counter(ids)
+        self._ids = ids
+        self._sizes = Counter(ids)
         self._arrived: dict[Hashable, dict[int, Any]] = {}
 
     def add(self, conversations: Mapping[int, Any]) -> list[dict[int, Any]]:

@@ -27,8 +27,11 @@ from cluster.types import Component
 EmitRow = Callable[[int, Mapping[str, Component]], None]
 """Receives a sample's position, and the value or error of each of its components by name."""
 
-FIRST_PAUSE_S, MAX_PAUSE_S = 0.1, 10.0
-RETRIES_PER_S, RETRIES_PER_SUCCESS, MAX_SAVED_RETRIES = 2, 2, 64
+FIRST_PAUSE_S = 0.1
+MAX_PAUSE_S = 10.0
+RETRIES_PER_S = 2
+RETRIES_PER_SUCCESS = 2
+MAX_SAVED_RETRIES = 64
 UNTIMED_RETRIES = 8
 """The retries of which only the pause counts, because each may be queued behind a whole step."""
 _ranks = itertools.count()
@@ -49,7 +52,8 @@ class RetryBudget:
         self._sorted_ranks: list[int] = []
         self._prefers_latest = itertools.cycle((True, False))
         self._timer: asyncio.TimerHandle | None = None
-        self._n_retrying, self._failure = 0, ""
+        self._n_retrying = 0
+        self._failure = ""
 
     @property
     def last_failure(self) -> str:
@@ -127,8 +131,12 @@ class ComponentCall:
         options: CallOptions,
         emit: EmitRow,
     ) -> None:
-        self._plan, self._components, self._budgets = plan, components, budgets
-        self._requested, self._options, self._emit = questions, options, emit
+        self._plan = plan
+        self._components = components
+        self._budgets = budgets
+        self._requested = questions
+        self._options = options
+        self._emit = emit
         self._questions = (
             [q._replace(names=plan.add_conditions(q.names)) for q in questions]
             if plan.conditions
@@ -142,7 +150,8 @@ class ComponentCall:
         self._ready: dict[str, list[int]] = {}
         self._rows: list[dict[str, Component]] = [{} for _ in questions]
         self._failures: dict[tuple[int, str], Component] = {}
-        self._n_missing, self._is_done = len(questions), asyncio.Event()
+        self._n_missing = len(questions)
+        self._is_done = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
     async def run(self) -> None:
@@ -151,12 +160,14 @@ class ComponentCall:
         with ExitStack() as watches:
             # A hosted judge waits for a batcher, which applies the patience.
             for name in names - self._plan.hosted_judges.keys():
-                read, expire = partial(self._read_progress, name), partial(self._expire, name)
+                read = partial(self._read_progress, name)
+                expire = partial(self._expire, name)
                 watches.enter_context(
                     watch_progress(self._options.patience.get_seconds(name), read, expire)
                 )
             async with open_task_group() as self._group:
-                questions, later = self._questions, self._plan.conditions.keys()
+                questions = self._questions
+                later = self._plan.conditions.keys()
                 if later:
                     questions = [each._replace(names=each.names - later) for each in questions]
                 first_try = self._compute(questions, self._options, self._take_first)
@@ -284,7 +295,8 @@ class ComponentCall:
             self._settle(i, name, self._explain((i, name), late))
 
     def _settle(self, i: int, name: str, component: Component) -> None:
-        row, names = self._rows[i], self._questions[i].names
+        row = self._rows[i]
+        names = self._questions[i].names
         if name in names and name not in row:
             row[name] = component
             if len(row) == len(names):

@@ -35,7 +35,8 @@ class ComponentFetcher:
     """
 
     def __init__(self, app: str, connect: Callable[[str], BatcherClient]) -> None:
-        self._app, self._scorers = app, AppScorers(connect)
+        self._app = app
+        self._scorers = AppScorers(connect)
         self._client = RewardFunctionsClient(app, connect(app).fetch_reward_plan)
 
     async def fetch(

@@ -65,7 +65,8 @@ class CompositeScorer:
         self, batcher: BatcherClient, fetcher: ComponentFetcher, max_tokens: int | None = None
     ) -> None:
         self._model = ConversationScorer(batcher, max_tokens)
-        self._batcher, self._fetcher = batcher, fetcher
+        self._batcher = batcher
+        self._fetcher = fetcher
         self._plan: RewardPlan | None = None
         self._plan_expires = 0.0
         self._stats_reporter = RewardStatsReporter(
@@ -109,7 +110,8 @@ class CompositeScorer:
 
         Each sample's total reward uses one revision of each model, even during a rolling update.
         """
-        options, items = samples.options, samples.items
+        options = samples.options
+        items = samples.items
         plan = await self._get_plan(options)
         call = self._start_call(plan, options)
 
@@ -119,7 +121,8 @@ class CompositeScorer:
                 await call.collect(i, result)
                 on_ready((i, result))
 
-            feed, model_options = samples.feed(), _make_model_options(plan, options)
+            feed = samples.feed()
+            model_options = _make_model_options(plan, options)
             async with open_task_group() as waiting:
                 await self._model.run(
                     len(items),
@@ -144,7 +147,8 @@ class CompositeScorer:
         ):
             async with open_task_group() as rescoring, aclosing(iter_parts(collect)) as parts:
                 async for part in parts:
-                    indices, results = [i for i, _ in part], [result for _, result in part]
+                    indices = [i for i, _ in part]
+                    results = [result for _, result in part]
                     if plan and call:
                         results = self._compute_totals(plan, call, indices, options)
                     has_changed = await self._has_plan_changed(plan, results, options)
@@ -161,7 +165,8 @@ class CompositeScorer:
 
     async def _score_with_one_plan(self, samples: ScoringCall) -> list[ScoreResult]:
         options = samples.options
-        plan, backoff = await self._get_plan(options), RescoreBackoff(options.deadline)
+        plan = await self._get_plan(options)
+        backoff = RescoreBackoff(options.deadline)
         while True:
             results = await self._score_with_plan(plan, samples)
             if not await self._has_plan_changed(plan, results, options):
@@ -176,11 +181,14 @@ class CompositeScorer:
     async def _score_with_plan(
         self, plan: RewardPlan | None, samples: ScoringCall
     ) -> list[ScoreResult]:
-        n, options = len(samples.items), samples.options
-        call, model_options = self._start_call(plan, options), _make_model_options(plan, options)
+        n = len(samples.items)
+        options = samples.options
+        call = self._start_call(plan, options)
+        model_options = _make_model_options(plan, options)
         if plan is None or call is None:
             return await self._model.score(n, samples.feed(), model_options)
-        names, backoff = plan.non_base_names, RescoreBackoff(options.deadline)
+        names = plan.non_base_names
+        backoff = RescoreBackoff(options.deadline)
         with closing(call):
             while True:
                 results = await self._model.score(
@@ -247,7 +255,8 @@ class CompositeScorer:
         """
         if options.adapter and options.rewards:
             raise InvalidInput("`adapter` and `rewards` are mutually exclusive; remove one")
-        plan, requested = self._plan, check_reward_selection(options.rewards) or ()
+        plan = self._plan
+        requested = check_reward_selection(options.rewards) or ()
         unknown = any(plan is None or name not in plan.rewards for name in requested)
         expired = plan is not None and time.monotonic() > self._plan_expires
         if unknown or expired or self._batcher.plan_id != _get_plan_id(plan):

@@ -100,7 +100,9 @@ class CompositeCall:
         options: CallOptions,
     ) -> None:
         self._reader = reader
-        self._plan, self._fetcher, self._options = plan, fetcher, options
+        self._plan = plan
+        self._fetcher = fetcher
+        self._options = options
         routed = options.rewards is None and plan.total.route is not None
         self._weights = {} if routed else plan.get_weights(options.rewards)
         self._samples: dict[int, _Partial] = {}
@@ -123,7 +125,8 @@ class CompositeCall:
         select = cache(frozenset(names - group_names).intersection)  # shared sets are pickled once
         groups = GroupArrivals(self._options.groups if group_names else ())
         async for arrived in feed:
-            questions, model_input = {}, {}
+            questions = {}
+            model_input = {}
             for i, conversation in arrived.items():
                 sample = self._samples.get(i) or self._add_sample(i, conversation)
                 model_input[i] = to_text_sample(conversation) if sample.uses_model else _SKIP_MODEL
@@ -269,7 +272,8 @@ class CompositeCall:
 
     def _compute_result(self, i: int) -> ScoreResult:
         sample = self._samples[i]
-        result, unrouted = sample.base, self._plan.get_unrouted_names(self._get_fields(i))
+        result = sample.base
+        unrouted = self._plan.get_unrouted_names(self._get_fields(i))
         declined = [n for n, one in sample.components.items() if one.code == NotApplicable.code]
         weights = {name: weight for name, weight in sample.weights.items() if name not in declined}
         unrouted += tuple(declined)

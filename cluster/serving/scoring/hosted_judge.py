@@ -64,8 +64,11 @@ class HostedBackend:
         count: RecordUsage,
         fetch_mass: Callable[..., Awaitable[tuple[float, int, float] | None]] = fetch_label_mass,
     ) -> None:
-        self._config, self._renderer = apply_defaults(config), PromptRenderer(config)
-        self._app, self._scorers, self._count = app, scorers, count
+        self._config = apply_defaults(config)
+        self._renderer = PromptRenderer(config)
+        self._app = app
+        self._scorers = scorers
+        self._count = count
         self._fetch_mass = fetch_mass
         self._labels = self._config.labels or {}
         self._placed: dict[str, tuple[JudgeConfig, list[str]]] = {}
@@ -188,7 +191,8 @@ class HostedBackend:
         return misplaced
 
     def _read(self, score: Score, tokens: Sequence[str]) -> Result:
-        model, logits = score.origin, score.objectives
+        model = score.origin
+        logits = score.objectives
         is_judge = bool(logits) and logits.keys() <= JUDGE_HEAD.tokens.keys()
         if not tokens and is_judge:
             return ConfigError(

@@ -28,7 +28,9 @@ class SampleReader:
     """
 
     def __init__(self, plan: RewardPlan, encoder: ServedEncoder, app: str) -> None:
-        self._plan, self._encoder, self._app = plan, encoder, app
+        self._plan = plan
+        self._encoder = encoder
+        self._app = app
 
     async def read(
         self, samples: Sequence[Sample], uses_model: bool, options: CallOptions

@@ -74,7 +74,8 @@ class RewardFunctionsClient:
     def __init__(
         self, app: str, fetch_plan: Callable[[float | None], Awaitable[RewardPlan | None]]
     ) -> None:
-        self._app, self._handle = app, AppHandle(app, REWARDS)
+        self._app = app
+        self._handle = AppHandle(app, REWARDS)
         self._current_plan = CachedCall(lambda: fetch_plan(time.monotonic() + PROBE_TIMEOUT_S), 0.0)
 
     async def compute_components(
@@ -111,7 +112,8 @@ class RewardFunctionsClient:
             for i in filter(pending.__contains__, part):
                 settle(i, _fail(plan, questions[i], error))
 
-        whole, names = range(len(questions)), {n for each in questions for n in each.names}
+        whole = range(len(questions))
+        names = {n for each in questions for n in each.names}
         parts = _split(whole, options.groups, MAX_SAMPLES_PER_REQUEST)
         requests = asyncio.gather(*map(request, parts))
         try:

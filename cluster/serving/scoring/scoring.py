@@ -42,7 +42,8 @@ class ConversationScorer:
     """
 
     def __init__(self, batcher: BatcherClient, max_tokens: int | None = None) -> None:
-        self._app, self._max_tokens = batcher.app, max_tokens
+        self._app = batcher.app
+        self._max_tokens = max_tokens
         self._windows = WindowScorer(batcher)
 
     @property

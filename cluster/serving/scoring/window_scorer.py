@@ -97,8 +97,10 @@ class WindowScorer:
         stream: bool,
         tokens: CallTokens,
     ) -> None:
-        deadline, backoff = options.deadline, RescoreBackoff(options.deadline)
-        encoder, is_counted = await self.encoder.get(deadline), False
+        deadline = options.deadline
+        backoff = RescoreBackoff(options.deadline)
+        encoder = await self.encoder.get(deadline)
+        is_counted = False
         for attempt in itertools.count():
             # A window that is encoded again must not count twice.
             count = (CallTokens(None) if attempt else tokens).add_expansion
@@ -131,7 +133,8 @@ class WindowScorer:
                 for i, error in stale.items():
                     emit(i, error)
                 return
-            pending, encoder = {i: pending[i] for i in stale}, current
+            pending = {i: pending[i] for i in stale}
+            encoder = current
 
     async def _emit_results(
         self, items: Mapping[int, Encoded], options: CallOptions, emit: EmitResult, stream: bool
@@ -190,7 +193,8 @@ class WindowScorer:
             i, k = places[position]
             received[i][k] = result
             if len(received[i]) == len(sequences[i]):
-                item, results = items[i], [received[i][k] for k in range(len(sequences[i]))]
+                item = items[i]
+                results = [received[i][k] for k in range(len(sequences[i]))]
                 yield i, result if isinstance(item, Encoding) else item.combine(results)
 
     async def _any_replica_has_adapter(self, options: CallOptions) -> bool:

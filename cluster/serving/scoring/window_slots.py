@@ -10,7 +10,8 @@ class WindowSlots:
 
     def __init__(self, n_slots: int) -> None:
         self._n_free = n_slots
-        self._turn, self._released = asyncio.Lock(), asyncio.Event()
+        self._turn = asyncio.Lock()
+        self._released = asyncio.Event()
 
     async def acquire(self, n: int) -> None:
         """Wait for a free slot, and take `n`. A window larger than the limit thus runs too."""

@@ -53,7 +53,8 @@ def split_into_windows(
         n_chars = measure(item)
         if window and (n_chars > capacity or len(window) == WINDOW_ITEMS):
             yield window
-            window, capacity = {}, WINDOW_CHARS
+            window = {}
+            capacity = WINDOW_CHARS
         window[i] = item
         capacity -= n_chars
     if window:
