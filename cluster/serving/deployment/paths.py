@@ -52,17 +52,30 @@ def make_path_reader(paths: list[str], folder: str = "") -> Callable[..., dict[s
 
     def read(*_: object) -> dict[str, Any]:  # Nested, so that it is pickled by value.
         import hashlib
+        import json
         import socket
         import sys
         from pathlib import Path
 
+        def list_tensor_starts(stream: Any) -> list[int]:
+            with suppress(ValueError, TypeError, LookupError, AttributeError):
+                header_size = int.from_bytes(stream.read(8), "little")
+                header = json.loads(stream.read(min(header_size, 2**24)))
+                header.pop("__metadata__", None)
+                return [8 + header_size + each["data_offsets"][0] for each in header.values()]
+            return []
+
         def sample(file: Path) -> bytes:
             size = file.stat().st_size
             part = 2**16
-            with file.open("rb") as stream:  # Weights are too large to read, and differ throughout.
-                starts = range(0, size, max(part, size // 8))
-                parts = [os.pread(stream.fileno(), part, start) for start in starts]
-            return b"".join([b"%d" % size, *parts])
+            with file.open("rb") as stream:  # Weights are too large to read.
+                starts = list(range(0, size, max(part, size // 8)))
+                if file.suffix == ".safetensors":  # Training may have changed only the head.
+                    starts += list_tensor_starts(stream)
+                digest = hashlib.sha256(b"%d" % size)
+                for start in starts:
+                    digest.update(os.pread(stream.fileno(), part, start))
+            return digest.digest()
 
         def describe(name: str) -> tuple[str, str]:
             path = Path(base, os.path.expanduser(name))
