@@ -153,3 +153,8 @@ async def test_compute_score_passes_acc(list_keys, scorer):
         "score": -0.75,
         "acc": 0,
     }
+
+
+async def test_a_function_gets_the_text_without_its_eos(list_keys, scorer):
+    await score(build(verl.RewardManager), "12<|im_end|>")
+    assert scorer.rows[-1][0]["@trainer"]["@text"] == "12"

@@ -246,3 +246,11 @@ def test_a_token_outside_the_vocabulary_is_not_the_samples_fault_if_the_template
     errors = ChatEncoder(tokenizer, n_known, 8192).encode_all(chats)
     assert all("outside the model's vocabulary" in error.message for error in errors)
     assert [error.sample_fault for error in errors] == [True, False]
+
+
+def test_a_chat_of_exactly_max_tokens_is_accepted(tiny):
+    chat = ("What is 7 + 5?", "12")
+    n_tokens = tiny.encode(chat).n_tokens
+    assert encoder(max_tokens=n_tokens).encode(chat).n_tokens == n_tokens
+    with pytest.raises(TooLong):
+        encoder(max_tokens=n_tokens - 1).encode(chat)
