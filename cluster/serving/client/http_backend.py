@@ -10,7 +10,7 @@ import logging
 import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -39,7 +39,10 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 MAX_MERGED_CALLS = 64
 MAX_MERGE_WAIT_S = 1.0
-MAX_STREAM_REQUESTS = 32
+MAX_REQUESTS = 256
+"""The requests in flight for each priority. Thousands would leave Serve's proxy no time to work."""
+LOG_INTERVAL_S = 60.0
+"""A service that fails only some requests would otherwise seem to have many short outages."""
 
 
 class HttpBackend:
@@ -49,7 +52,9 @@ class HttpBackend:
         self._client = AsyncHttpClient(url, key, patience_s=math.inf)
         self._client._on_outage = self._log_outage
         self._coalescers: WeakValueDictionary[str, Coalescer] = WeakValueDictionary()
+        self._slots: dict[int, asyncio.Semaphore] = {}
         self._is_down = False
+        self._logged_at = -math.inf
 
     def prepare(self) -> None:
         """Do nothing, because the service tokenizes."""
@@ -75,8 +80,6 @@ class HttpBackend:
     async def score_each(
         self, conversations: Sequence[Any], options: CallOptions, emit: EmitPart
     ) -> None:
-        slots = asyncio.Semaphore(MAX_STREAM_REQUESTS)
-
         async def send(chats: Mapping[int, Any]) -> None:
             indices = list(chats)
             size = len(indices) if options.groups else http_call.STREAM_REQUEST_ITEMS
@@ -86,7 +89,7 @@ class HttpBackend:
 
         async def send_part(chats: Mapping[int, Any], indices: list[int]) -> None:
             stream = self._stream([chats[i] for i in indices], options.select(indices))
-            async with slots, aclosing(stream):
+            async with aclosing(stream):
                 async for position, result in stream:
                     emit({indices[position]: self._accept(result, indices[position])})
 
@@ -103,7 +106,8 @@ class HttpBackend:
             if len(items) == 1 and options.deadline is None and not options.groups:
                 results = await self._score_merged(items[0], options)
             else:
-                results = await self._client._score(items, options)
+                async with self._take_slot(options):
+                    results = await self._client._score(items, options)
         except NotReady as error:
             results = [_to_stall(error)] * len(items)
         return {i: self._accept(result, i) for i, result in zip(chats, results, strict=True)}
@@ -130,7 +134,7 @@ class HttpBackend:
         # In a merged request, a slow sample does not hold back the others.
         stream = self._client._stream(items, replace(options, is_merged=True))
         try:
-            async with aclosing(stream):
+            async with self._take_slot(options), aclosing(stream):
                 async for i, result in stream:
                     missing.remove(i)
                     yield i, result
@@ -138,6 +142,19 @@ class HttpBackend:
             stall = _to_stall(error)
             for i in missing:
                 yield i, stall
+
+    @asynccontextmanager
+    async def _take_slot(self, options: CallOptions) -> AsyncIterator[None]:
+        """Wait for a slot. A call at its limit goes on without one, for the client to judge it."""
+        slots = self._slots.setdefault(options.priority, asyncio.Semaphore(MAX_REQUESTS))
+        limit_s = options.patience.seconds
+        if options.deadline is not None:
+            limit_s = options.deadline - time.monotonic()
+        async with AsyncExitStack() as stack:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(limit_s):
+                    await stack.enter_async_context(slots)
+            yield
 
     def _accept(self, result: ScoreResult, index: int) -> ScoreResult:
         """Return a result of the HTTP client as the actor returns it."""
@@ -151,7 +168,9 @@ class HttpBackend:
         return replace(result, transformed_reward=None)  # `http.transforms` are not for futures.
 
     def _log_outage(self, reason: str) -> None:
-        if not self._is_down:
+        now = time.monotonic()
+        if not self._is_down and now - self._logged_at >= LOG_INTERVAL_S:
+            self._logged_at = now
             self._is_down = True
             logger.warning("Waiting for the reward service at %s: %s", self._client.url, reason)
 

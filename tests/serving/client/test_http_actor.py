@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -18,7 +19,7 @@ from support.serving import expected, get, until
 from cluster import RewardService, connect, disconnect, rewards_of
 from cluster.config import HttpConfig
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, Unauthorized
-from cluster.serving.client import http_call
+from cluster.serving.client import http_backend, http_call
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.app import build_http_app
@@ -128,3 +129,27 @@ def test_a_slow_sample_does_not_hold_back_the_rest_of_a_stream(remote):
         arrived.append(next(stream))
         assert arrived[0][0] > 0
         assert len(rewards_of([result for _, result in [*arrived, *stream]])) == 300
+
+
+def test_a_backlog_waits_in_the_actor_and_keeps_priorities_and_deadlines(remote):
+    score = remote.scorer.score
+    held, released = [], []
+
+    async def hold(samples, options):
+        held.append(options.priority)
+        while not (options.priority or released):
+            await asyncio.sleep(0.05)
+        return await score(samples, options)
+
+    remote.scorer.score = hold
+    with remote.running():
+        get(connect().__ray_call__.remote(lambda _: setattr(http_backend, "MAX_REQUESTS", 2)))
+        submit = partial(connect().score.remote, ["a", "b"])
+        futures = [submit() for _ in range(5)]
+        until(lambda: len(held) == 2)
+        late = get(submit(deadline_s=0.3))
+        urgent = rewards_of(get(submit(priority=1)))
+        released.append(list(held))
+        assert [*map(rewards_of, get(futures))] == [urgent] * 5
+    assert released == [[0, 0, 1]]
+    assert [type(each) for each in late] == [DeadlineExceeded] * 2
