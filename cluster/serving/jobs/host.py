@@ -46,7 +46,7 @@ from cluster.serving.runtime.job_entry import (
     register_job,
 )
 from cluster.serving.runtime.job_workplace import store_workplace
-from cluster.serving.runtime.ray_variables import set_ray_default
+from cluster.serving.runtime.ray_variables import only_for_own_ray
 from cluster.serving.runtime.registry import make_private_dir
 from cluster.serving.runtime.versions import check_packages
 
@@ -163,7 +163,8 @@ def _start_ray(schema: ServeDeploySchema, token_file: Path) -> Path:
     ray_patches.set_auth_mode("token")
     os.environ["RAY_TMPDIR"] = str(token_file.parent)
     # Otherwise Ray's agents outlive a killed raylet by a minute.
-    set_ray_default("RAY_enable_pipe_based_agent_to_parent_health_check", "1")
+    with only_for_own_ray():
+        os.environ.setdefault("RAY_enable_pipe_based_agent_to_parent_health_check", "1")
     # Ray's processes inherit the mask, so a preempted trainer can finish its step. The watcher
     # ends them with SIGKILL.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})

@@ -31,7 +31,7 @@ from cluster.errors import ConfigError, NotReady
 from cluster.serving.names import APP
 from cluster.serving.runtime import ray_patches, ray_private
 from cluster.serving.runtime.job_entry import JobEntry, get_own_job, list_local_jobs, resolve_app
-from cluster.serving.runtime.ray_variables import set_ray_default
+from cluster.serving.runtime.ray_variables import only_for_own_ray
 from cluster.serving.runtime.registry import (
     get_registry_dir,
     get_short_temp_dir,
@@ -138,13 +138,15 @@ def use_token_file(path: str) -> None:
 
 def _fit_to_batch_job() -> None:
     """Prepare a new cluster for a long TMPDIR, a read-only HOME, few cores and slow imports."""
-    set_ray_default("RAY_agent_register_timeout_ms", str(IMPORT_TIMEOUT_S * 1000))
-    set_ray_default("RAY_worker_register_timeout_seconds", str(IMPORT_TIMEOUT_S))
+    with only_for_own_ray():
+        os.environ.setdefault("RAY_agent_register_timeout_ms", str(IMPORT_TIMEOUT_S * 1000))
+        os.environ.setdefault("RAY_worker_register_timeout_seconds", str(IMPORT_TIMEOUT_S))
     if len(os.fsencode(os.environ.get("TMPDIR", ""))) > MAX_TEMP_DIR_BYTES:
         os.environ.setdefault("RAY_TMPDIR", str(get_short_temp_dir()))
     # Ray would start a worker for each core of the machine, and wait forever if one times out.
     for name in ("RAY_enable_worker_prestart", "RAY_prestart_worker_first_driver"):
-        set_ray_default(name, "0")
+        with only_for_own_ray():
+            os.environ.setdefault(name, "0")
     if os.environ.get("RAY_AUTH_MODE") == "token" and ray_private.find_auth_token() is None:
         with suppress(OSError):
             (Path.home() / ".ray").mkdir(parents=True, exist_ok=True)
@@ -172,7 +174,8 @@ def start(*, allow_remote: bool = False, **options: Any) -> Path:
         NotReady: Ray failed to start.
         ConfigError: This Ray version cannot be kept private to this machine.
     """
-    set_ray_default("RAY_worker_niceness", "0")
+    with only_for_own_ray():
+        os.environ.setdefault("RAY_worker_niceness", "0")
     if "RAY_AUTH_MODE" not in os.environ:
         ray_patches.set_auth_mode("token")
     _fit_to_batch_job()
