@@ -16,15 +16,17 @@ from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
 from cluster.data.trainer_values import get_trainer_reward
 from cluster.errors import IncompleteInput
-from cluster.rewards.plan import RewardPlan, clip_value
 from cluster.types import Score
+
+if TYPE_CHECKING:
+    from cluster.rewards.plan import RewardPlan
 
 TOTAL = "reward"
 """The name of the service's total."""
@@ -105,8 +107,8 @@ class EffectRows:
                 value = config.if_failed or 0.0
             elif config.clip is not None:
                 counts["n_values"] += 1
-                counts["n_clipped"] += int(clip_value(value, config.clip) != value)
-            clipped = clip_value(value, config.clip)
+                counts["n_clipped"] += int(plan.clip(name, value) != value)
+            clipped = plan.clip(name, value)
             terms.append(weight * clipped)
             shown = f"{name}_component" if name == TOTAL else name
             row["term", shown] = weight * clipped

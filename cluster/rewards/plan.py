@@ -314,6 +314,10 @@ class RewardPlan:
             return error.made_of(used)
         return replace(score, reward=total, components=used, plan=self.id)
 
+    def clip(self, name: str, value: float) -> float:
+        """Return a value of the component `name`, limited to its `clip`."""
+        return _clip(value, self.rewards[name].clip)
+
     def _apply_substitute(self, name: str, component: Component) -> Component:
         if component.value is None and component_error(component).sample_fault:
             return replace(component, substitute=self.rewards[name].if_failed)
@@ -324,11 +328,8 @@ class RewardPlan:
             gate = self.rewards[name].gate
             if gate is not None and value < gate:
                 return self.total.gated
-        parts = (
-            weights[name] * clip_value(value, self.rewards[name].clip)
-            for name, value in values.items()
-        )
-        return clip_value(math.fsum(parts), self.total.clip)
+        parts = (weights[name] * self.clip(name, value) for name, value in values.items())
+        return _clip(math.fsum(parts), self.total.clip)
 
     # These are the names of earlier releases.
     of = from_config
@@ -365,7 +366,7 @@ def _make_removed_component(name: str) -> Component:
     return make_failed_component(name, error)
 
 
-def clip_value(value: float, bounds: tuple[float, float] | None) -> float:
+def _clip(value: float, bounds: tuple[float, float] | None) -> float:
     return value if bounds is None else min(max(value, bounds[0]), bounds[1])
 
 
