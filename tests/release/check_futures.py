@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 import sys
+from contextlib import suppress
 
 import psutil
 import pytest
@@ -91,8 +92,9 @@ def test_a_service_on_another_cluster_scales_up_and_loses_a_node(python, env, tm
                 victims = [node, *node.children(recursive=True)]
         assert trainer.log.count("advantage") < 2 * STEPS, "the load has ended too early"
         for victim in victims:
-            if "fork_server.py" not in str(victim.cmdline()):
-                victim.kill()
+            with suppress(psutil.NoSuchProcess):  # It has ended with its raylet.
+                if "fork_server.py" not in str(victim.cmdline()):
+                    victim.kill()
         assert trainer.wait(TEST_TIMEOUT_S) == 0, trainer.log[-3000:]
     check_rewards(trainer.log, STEPS)
 
