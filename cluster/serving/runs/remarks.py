@@ -17,6 +17,7 @@ from cluster.serving.runs.moments import explain_rises
 
 MAX_CLIPPED = 0.25
 MIN_CLIPPED_VALUES = 256
+MIN_GROWTH = 1.05
 MIN_STEPS = 10
 MIN_RECENT_STEPS = 40
 MIN_STANDARD_ERRORS = 4.5
@@ -32,16 +33,19 @@ def list_remarks(entries: Sequence[Entry]) -> tuple[str, ...]:
 
 def find_firm_warnings(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
     """Return the warnings for a job's log, by their kind and the name of the reward."""
-    found = _find_opposed(entries)
-    latest = entries[-1].summary.effects if entries else {}
-    for (kind, name), text in _find_clipped(entries).items():
-        # A resumed job may have widened its `clip`.
-        if latest.get(name, {}).get("clipped", 0) > MAX_CLIPPED / 2:
-            found[kind, name] = text
+    found = _find_clipped(entries) | _find_opposed(entries)
+    if not _has_grown(entries):
+        return found
     for (kind, name), text in _find_long(entries).items():
         if _measure_trend(entries, name) > 0:
             found[kind, ""] = found.get((kind, ""), text)  # The total rises with its component.
     return found
+
+
+def _has_grown(entries: Sequence[Entry]) -> bool:
+    lengths = [entry.summary.length for entry in entries if entry.summary.length]
+    third = len(lengths) // 3
+    return third > 0 and sum(lengths[-third:]) > MIN_GROWTH * sum(lengths[:third])
 
 
 def _find_long(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
@@ -50,7 +54,13 @@ def _find_long(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
 
 
 def _find_clipped(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
-    models = {name for entry in entries for name in entry.models}
+    latest = {name: entry.summary.effects for entry in entries for name in entry.models}
+    # A resumed job may have widened its `clip`.
+    models = {
+        name
+        for name, effects in latest.items()
+        if effects.get(name, {}).get("clipped", 0) > MAX_CLIPPED / 2
+    }
     found: dict[tuple[str, str], str] = {}
     for window in _iter_windows(entries):
         effects = compute_effects(add_sums(entry.effect for entry in window))

@@ -96,7 +96,8 @@ def _describe_effects(now: Snapshot) -> list[str]:
     lines = []
     for run in now.runs[:N_SHOWN_RUNS]:
         if table := format_effects(run.effects):
-            lines += [f"what the rewards of {label_job(run.job or run.attempt)} teach:", *table, ""]
+            job = label_job(run.job or run.attempt)
+            lines += [f"what the rewards teach in the {run.unit}s of {job}:", *table, ""]
     return lines
 
 
