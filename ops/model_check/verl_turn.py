@@ -1,6 +1,6 @@
 """Compare a turn of `verl_turns` with one plain call to a service that is awake.
 
-Usage, with verl installed: python ops/model_check/verl_turn.py LLAMA3/tokenizer.model LLMBAR
+Usage, with verl and tiktoken: python ops/model_check/verl_turn.py LLAMA3/tokenizer.model LLMBAR
 
 A step has 5,120 samples of 1,000 tokens. The turn includes verl's real queue, decoding, and the
 calls to wake and to sleep. The eight GPUs are simulated, so no weights are copied.
