@@ -169,6 +169,7 @@ async def test_a_reload_keeps_the_deployed_text_and_says_so(tmp_path, prefix, ca
 import importlib, pathlib, subprocess, time, curriculum
 helper = subprocess.Popen("cat", stdin=subprocess.PIPE)
 {prefix}def f(response):
+    print(flush=True)
     (marker := pathlib.Path(response)).touch()
     while marker.exists():
         time.sleep(0.01)
@@ -187,11 +188,12 @@ helper = subprocess.Popen("cat", stdin=subprocess.PIPE)
 
 async def test_a_helper_that_outlives_the_calls_may_write_a_module(tmp_path):
     code = """
-import importlib, pathlib, subprocess, solution
+import importlib, socket, subprocess, solution
+ours, theirs = socket.socketpair()
 script = 'while read x; do echo "X = $x  # longer than the request" > "$0"; echo; done'
-helper = subprocess.Popen(["sh", "-c", script, solution.__file__], stdin=-1, stdout=-1, bufsize=0)
+helper = subprocess.Popen(["sh", "-c", script, solution.__file__], stdin=theirs, stdout=-1)
 def f(response):
-    helper.stdin.write(response.encode() + b"\\n")
+    ours.sendall(response.encode() + b"\\n")
     helper.stdout.readline()
     return importlib.reload(solution).X
 """

@@ -49,9 +49,7 @@ class OwnWrites:
         n_bytes = _count_written_bytes()
         if n_bytes is None or self._n_bytes is None:
             return True
-        n_written = n_bytes - self._n_bytes
-        may_have_asked_child = n_written > 0 and has_children()
-        return n_written >= size or may_have_asked_child
+        return not 0 <= n_bytes - self._n_bytes < size  # It falls if a descendant is lost.
 
     @property
     def _elapsed_s(self) -> float:
@@ -59,13 +57,27 @@ class OwnWrites:
 
 
 def _count_written_bytes() -> int | None:
-    """Return how much this process has written, or None if the kernel does not count it."""
+    """Return how much this process and its descendants have written, or None if that is unknown."""
+    total = 0
     try:
-        with open("/proc/self/io", "rb", buffering=0) as file:
-            _, n_read, _, n_written, *_ = file.read(256).split()
+        for pid in _list_family() if has_children() else ["self"]:
+            with open(f"/proc/{pid}/io", "rb", buffering=0) as file:
+                _, n_read, _, n_written, *_ = file.read(256).split()
+            if pid == "self" and not int(n_read):  # The kernel does not count.
+                return None
+            total += int(n_written)
     except (OSError, ValueError):
         return None
-    return int(n_written) if int(n_read) else None
+    return total
+
+
+def _list_family() -> list[str]:
+    pids = ["self"]
+    for pid in pids:
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with open(f"/proc/{pid}/task/{thread}/children") as file:
+                pids += file.read().split()
+    return pids
 
 
 def _read_file_clock(folder: str) -> float:
