@@ -23,6 +23,8 @@ MIN_RECENT_STEPS = 40
 MIN_STANDARD_ERRORS = 4.5
 MIN_DEVIATIONS = 0.2
 """A trend must change a reward by this fraction of its standard deviation within a step."""
+MAX_WANDER = 0.5
+"""Up to this fraction, a policy may just wander, so neighbouring steps are not independent."""
 
 
 def list_remarks(entries: Sequence[Entry]) -> tuple[str, ...]:
@@ -54,13 +56,8 @@ def _find_long(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
 
 
 def _find_clipped(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
-    latest = {name: entry.summary.effects for entry in entries for name in entry.models}
-    # A resumed job may have widened its `clip`.
-    models = {
-        name
-        for name, effects in latest.items()
-        if effects.get(name, {}).get("clipped", 0) > MAX_CLIPPED / 2
-    }
+    models = {name for entry in entries for name in entry.models}
+    models = {name for name in models if _is_still_clipped(entries, name)}
     found: dict[tuple[str, str], str] = {}
     for window in _iter_windows(entries):
         effects = compute_effects(add_sums(entry.effect for entry in window))
@@ -70,6 +67,18 @@ def _find_clipped(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
                 text = _describe_clipped(name, effects[name]["clipped"], n_values)
                 found.setdefault(("clip", name), text)
     return found
+
+
+def _is_still_clipped(entries: Sequence[Entry], name: str) -> bool:
+    """Return False if a resumed job has widened its `clip`."""
+    n_values = n_clipped = 0.0
+    for entry in reversed(entries):
+        sums = (entry.effect or {}).get(name, {})
+        n_values += sums.get("n_values", 0)
+        n_clipped += sums.get("n_clipped", 0)
+        if n_values >= MIN_CLIPPED_VALUES:
+            break
+    return n_clipped > n_values * MAX_CLIPPED / 2
 
 
 def _describe_clipped(name: str, share: float, n_values: float) -> str:
@@ -115,12 +124,12 @@ def _measure_trend(entries: Sequence[Entry], name: str) -> float:
     slope = float(x @ y / (x @ x))
     residuals = y - slope * x
     standard_error = math.sqrt(residuals @ residuals / (len(steps) - 2) / (x @ x))
-    # A policy wanders, so neighbouring steps are not independent evidence.
-    correlation = float(np.nan_to_num(residuals[1:] @ residuals[:-1] / (residuals @ residuals)))
-    correlation = max(correlation, 0.0)
-    standard_error *= math.sqrt((1 + correlation) / (1 - correlation))
     change = slope * float(x[-1] - x[0])
     deviation = np.mean([step.rewards[name].std for step in steps])
+    if abs(change) <= MAX_WANDER * deviation:
+        correlation = float(np.nan_to_num(residuals[1:] @ residuals[:-1] / (residuals @ residuals)))
+        correlation = max(correlation, 0.0)
+        standard_error *= math.sqrt((1 + correlation) / (1 - correlation))
     is_clear = abs(slope) > MIN_STANDARD_ERRORS * standard_error
     is_large = abs(change) > MIN_DEVIATIONS * deviation
     return change if is_clear and is_large else 0.0

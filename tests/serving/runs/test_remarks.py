@@ -28,6 +28,10 @@ def simulate(seed, accuracy, quality, length, n_groups=16):
     return entries
 
 
+def jump(before, after):
+    return [before] * 60 + [after] * 40
+
+
 def list_causes(entries, every=100):
     ends = [10, 12, 15, 20, 30, 50, *range(every, 501, every)]
     return {kind for end in ends for kind, _ in find_firm_warnings(entries[:end])}
@@ -43,6 +47,8 @@ def test_healthy_runs_get_no_warning():
     ("accuracy", "quality", "length", "cause", "words"),
     [
         ([0.5], [0], [500, 700], "length", "longer responses explain"),
+        ([0.5], [0], jump(500, 1500), "length", "longer responses explain"),
+        (jump(0.7, 0.1), jump(0, 8), [500], "opposed", "the trainer's own reward fell"),
         ([0.6, 0.45], [0, 2], [500], "opposed", "the trainer's own reward fell"),
         ([0.1, 0.5, 0.7, 0.8, 0.6], [0, 4], [500], "opposed", "to 499. The policy may be"),
     ],
