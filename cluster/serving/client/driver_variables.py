@@ -74,6 +74,7 @@ def _adopt(job: str, only_under_run: bool, is_quick: bool) -> None:
 
 def _fetch_driver_variables(job: str, only_under_run: bool, is_quick: bool) -> dict[str, str]:
     import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     from cluster.serving.runtime.ray_private import (
         get_gcs_value,
@@ -92,11 +93,17 @@ def _fetch_driver_variables(job: str, only_under_run: bool, is_quick: bool) -> d
     if only_under_run and get_gcs_value(PLAIN_JOB_PREFIX + job):
         return {}  # Hundreds of workers would each start a task.
     nodes: list[dict[str, Any]] = ray.nodes()  # type: ignore[no-untyped-call]
-    if not any(node["Alive"] and node["NodeManagerAddress"] == driver.ip for node in nodes):
+    ids = [n["NodeID"] for n in nodes if n["Alive"] and n["NodeManagerAddress"] == driver.ip]
+    if not ids:
         return {}
+    resource = f"node:{driver.ip}"
     share = 0.05 if only_under_run else 0.001  # It limits the processes that start at once.
-    task: Any = ray.remote(num_cpus=0, resources={f"node:{driver.ip}": share})(read)
-    options = {"scheduling_strategy": "DEFAULT"}  # not in the trainer's placement group
+    # Either strategy keeps the task out of the trainer's placement group.
+    options: dict[str, Any] = {"scheduling_strategy": "DEFAULT", "resources": {resource: share}}
+    available = ray.available_resources()  # type: ignore[no-untyped-call]
+    if available.get(resource, 0) < share:  # The trainer may hold all of it.
+        options = {"scheduling_strategy": NodeAffinitySchedulingStrategy(ids[0], soft=False)}
+    task: Any = ray.remote(num_cpus=0)(read)
     found: dict[str, str] = ray.get(
         task.options(**options).remote(driver.pid), timeout=READ_TIMEOUT_S
     )

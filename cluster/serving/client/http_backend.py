@@ -145,11 +145,11 @@ class HttpBackend:
 
     @asynccontextmanager
     async def _take_slot(self, options: CallOptions) -> AsyncIterator[None]:
-        """Wait for a slot. A call at its limit goes on without one, for the client to judge it."""
+        """Wait for a slot. A call with a limit goes on without one, rather than expire unsent."""
         slots = self._slots.setdefault(options.priority, asyncio.Semaphore(MAX_REQUESTS))
         limit_s = options.patience.seconds
         if options.deadline is not None:
-            limit_s = options.deadline - time.monotonic()
+            limit_s = (options.deadline - time.monotonic()) / 2
         async with AsyncExitStack() as stack:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limit_s):

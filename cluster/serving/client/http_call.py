@@ -134,6 +134,7 @@ class ScoreCall:
     """
 
     pause_s: float
+    _n_lost: int
     _polling: Polling
     _timer: StallTimer
     _resend_until: float | None
@@ -149,7 +150,6 @@ class ScoreCall:
         on_outage: Callable[[str], None] | None = None,
     ) -> None:
         self._on_outage = on_outage
-        self._n_lost = 0
         self._transforms = parse_transforms(options.transforms or ())
         self._service_transforms: list[Any] = []
         self._url, self._clock = url, clock
@@ -322,6 +322,7 @@ class ScoreCall:
         if status == 202 and isinstance(body.get("poll"), str):
             entries, self._has_polled = body.get("finished", []), True
             polling.accept(body["poll"], len(entries))
+            self._n_lost = 0
             self._store({indices[e["item"]]: wire.result_from_record(e) for e in entries})
             if self._deadline is None and self._timer.left_s <= 0:  # The service is of 0.4.0.
                 self._expire(self._timer.make_error())
@@ -436,6 +437,7 @@ class ScoreCall:
         )
 
     def _reset_retries(self) -> None:
+        self._n_lost = 0
         self.pause_s = 0.0
         self._resend_until = None
         patience_s = self._patience_s if self._deadline is None else None

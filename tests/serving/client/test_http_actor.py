@@ -147,9 +147,10 @@ def test_a_backlog_waits_in_the_actor_and_keeps_priorities_and_deadlines(remote)
         submit = partial(connect().score.remote, ["a", "b"])
         futures = [submit() for _ in range(5)]
         until(lambda: len(held) == 2)
-        late = get(submit(deadline_s=0.3))
         urgent = rewards_of(get(submit(priority=1)))
-        released.append(list(held))
+        arrived = list(held)
+        late = get(submit(deadline_s=0))
+        released.append(arrived)
         assert [*map(rewards_of, get(futures))] == [urgent] * 5
     assert released == [[0, 0, 1]]
     assert [type(each) for each in late] == [DeadlineExceeded] * 2
