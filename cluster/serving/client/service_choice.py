@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
+from contextlib import suppress
 from functools import partial
 
 import ray
@@ -55,7 +57,7 @@ def choose_service(
     on_ray = str(resolve_app(app))
     if not ray.is_initialized():
         try:
-            join(app=on_ray)
+            _join_beside_trainer(on_ray)
         except NotReady as error:
             raise NotReady(f"{error.message}. For a service elsewhere, {INIT_HINT}") from None
     if job := get_own_job():
@@ -72,6 +74,15 @@ def choose_service(
             )
         return on_ray
     return _search_elsewhere(app, key) or on_ray
+
+
+def _join_beside_trainer(app: str) -> None:
+    """Join Ray, which would replace the handler with which a preempted trainer saves."""
+    handler = signal.getsignal(signal.SIGTERM)
+    join(app=app)
+    if callable(handler):
+        with suppress(ValueError):  # Only the main thread can set a handler.
+            signal.signal(signal.SIGTERM, handler)
 
 
 def _choose_for_job(job: JobEntry, app: str) -> str | Endpoint:

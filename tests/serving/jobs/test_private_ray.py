@@ -37,10 +37,9 @@ def env(tmp_path_factory):
 @pytest.fixture(scope="module")
 def first(tmp_path_factory, env):
     folder = tmp_path_factory.mktemp("jobs") / "first"
-    config = MODEL | {"recording": {"folder": str(folder / "recording")}}
     stale = {"REWARD_CLUSTER_URL": f"http://127.0.0.1:{free_port()}", "REWARD_CLUSTER_KEYS": "team"}
     variables = env | stale | {"CUDA_VISIBLE_DEVICES": "GPU-5e", "SLURM_JOB_ID": "12"}
-    with Job(folder, config).launched(script("One machine"), variables) as job:
+    with Job(folder, MODEL).launched(script("One machine"), variables) as job:
         job.variables = variables
         yield job
 
@@ -157,7 +156,7 @@ def test_the_service_writes_its_recording_and_ends_with_the_command(first, secon
     first.tell("cluster.HttpClient().score([('Hi', 'The last')], step=9), os._exit(7)")
     assert first.program.wait() == 7
     first.wait_until_gone()
-    assert find_leaks("The last", first.folder / "recording")
+    assert find_leaks("The last", first.folder / "samples")
     assert not folder.exists()
     assert second.ask("hook()") == 7
     second.program.kill()
