@@ -9,6 +9,7 @@ from support.http_server import listening
 
 from cluster.config import EngineConfig, HttpConfig
 from cluster.data.reward_log import get_reward_log
+from cluster.data.trainer_values import split_trainer_values
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import ScoringFailed
 from cluster.integrations import service, verl_metrics, verl_settings
@@ -25,7 +26,8 @@ class Several(FakeScorer):
 
     async def score(self, chats, options):
         results = await super().score(chats, options)
-        fields, rewards = options.fields, options.rewards
+        fields = [split_trainer_values(row)[0] for row in options.fields]  # as a rule sees them
+        rewards = options.rewards
         for i, (chat, row, score) in enumerate(zip(chats, fields, results, strict=False)):
             if row and isinstance(score, Score):
                 text = chat.body[-1] if chat.has_text else chat.body[-1]["content"]
