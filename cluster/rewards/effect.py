@@ -102,12 +102,15 @@ class EffectRows:
             config = plan.rewards[name]
             value = score.components[name].value
             counts = self._counts[name]
-            counts["n_substituted"] += int(value is None)
+            counts.setdefault("n_substituted", 0)
             if value is None:
+                counts["n_substituted"] += 1
                 value = config.if_failed or 0.0
             elif config.clip is not None:
                 counts["n_values"] += 1
-                counts["n_clipped"] += int(plan.clip(name, value) != value)
+                counts.setdefault("n_clipped", 0)
+                if plan.clip(name, value) != value:
+                    counts["n_clipped"] += 1
             clipped = plan.clip(name, value)
             terms.append(weight * clipped)
             shown = f"{name}_component" if name == TOTAL else name
