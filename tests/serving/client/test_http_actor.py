@@ -137,7 +137,7 @@ def test_a_backlog_waits_in_the_actor_and_keeps_priorities_and_deadlines(remote)
 
     async def hold(samples, options):
         held.append(options.priority)
-        while not (options.priority or released):
+        while not (options.priority or options.step or released):
             await asyncio.sleep(0.05)
         return await score(samples, options)
 
@@ -150,7 +150,9 @@ def test_a_backlog_waits_in_the_actor_and_keeps_priorities_and_deadlines(remote)
         urgent = rewards_of(get(submit(priority=1)))
         arrived = list(held)
         late = get(submit(deadline_s=0))
+        in_time = get(submit(deadline_s=30, step=1))  # It is sent without a free slot.
         released.append(arrived)
         assert [*map(rewards_of, get(futures))] == [urgent] * 5
     assert released == [[0, 0, 1]]
+    assert rewards_of(in_time) == urgent
     assert [type(each) for each in late] == [DeadlineExceeded] * 2
