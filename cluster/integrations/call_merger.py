@@ -53,7 +53,8 @@ class CallMerger:
                 return await client.score(conversations, fields=fields, **options)
             row = next(iter(check_fields(fields, 1)), None)
             key = asyncio.get_running_loop(), client, row is None, repr(sorted(options.items()))
-            if (coalescer := self._coalescers.get(key)) is None:
+            coalescer = self._coalescers.get(key)
+            if coalescer is None:
                 kept = {k: v for k, v in options.items() if k not in _WHOLE_CALL_OPTIONS}
                 send = partial(
                     _send, client, replace(CallOptions.create(0, **kept), is_merged=True)

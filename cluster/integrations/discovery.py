@@ -66,15 +66,19 @@ class Discovery:
         """
         adopt_driver_variables()
         url, app, key = self._arguments
-        if (asleep := os.environ.get(TURNS_VARIABLE)) and asleep == identify_service(url, app):
+        asleep = os.environ.get(TURNS_VARIABLE)
+        if asleep and asleep == identify_service(url, app):
             raise ConfigError(
                 "a reward function, manager or agent loop calls the service during generation, "
                 "when verl_turns keeps it asleep; remove that call, because verl_turns adds the "
                 "service's total itself, or run verl.trainer.main_ppo"
             )
-        if not url and (job := get_own_job()) and (own := job.find_app(app)):
-            is_on_ray = not job.token_file and is_app_served(own)
-            return None if is_on_ray else job.get_url(own), own, os.environ.get(KEY_VARIABLE)
+        job = None if url else get_own_job()
+        own_app = job.find_app(app) if job else None
+        if job and own_app:
+            is_on_ray = not job.token_file and is_app_served(own_app)
+            own_url = None if is_on_ray else job.get_url(own_app)
+            return own_url, own_app, os.environ.get(KEY_VARIABLE)
         name = app or os.environ.get(APP_VARIABLE) or None
         if not url and not app:
             url = os.environ.get(URL_VARIABLE)
@@ -92,16 +96,11 @@ class Discovery:
         A service that was started together with the trainer does not listen yet.
         """
         while not is_app_served(app or APP):
-            if url := find_local_url(app, patience_s):
+            url = find_local_url(app, patience_s)
+            if url:
                 return url
             others = [] if app else locate.list_other_urls()
-            error = NotReady(
-                f"no reward service found: this process's Ray cluster has no application "
-                f"{app or APP!r}, and none {'of that name ' if app else ''}responds at "
-                f"{locate.DEFAULT_URL}; start a service with `reward-cluster serve`, or set "
-                f"{URL_VARIABLE} (and {KEY_VARIABLE} if it requires a key)"
-                + (f". You serve at {', '.join(others)}" if others else "")
-            )
+            error = _make_not_found_error(app, others)
             if self._wait_until is None:  # Set once, or each waiting thread would start over.
                 self._wait_until = time.monotonic() + STARTUP_GRACE_S
                 if len(others) == 1:
@@ -113,8 +112,22 @@ class Discovery:
                 else:
                     logger.warning("%s. Retrying for %g s.", error, STARTUP_GRACE_S)
             if time.monotonic() >= self._wait_until:
-                if others and (url := locate.find_only_url()):
+                url = locate.find_only_url() if others else None
+                if url:
                     return url
                 raise error
             time.sleep(POLL_INTERVAL_S)
         return None
+
+
+def _make_not_found_error(app: str | None, other_urls: list[str]) -> NotReady:
+    none = "none of that name" if app else "none"
+    message = (
+        f"no reward service found: this process's Ray cluster has no application "
+        f"{app or APP!r}, and {none} responds at "
+        f"{locate.DEFAULT_URL}; start a service with `reward-cluster serve`, or set "
+        f"{URL_VARIABLE} (and {KEY_VARIABLE} if it requires a key)"
+    )
+    if other_urls:
+        message += f". You serve at {', '.join(other_urls)}"
+    return NotReady(message)

@@ -69,7 +69,8 @@ class FunctionInputs:
         n_asked = self._n_asked
         names = self._names
         results = list(score(**_add_values(options, offers, names)))
-        if (sources := self._find_doubtful(results)) or self._may_hide_function(results):
+        sources = self._find_doubtful(results)
+        if sources or self._may_hide_function(results):
             self._ask(n_asked, sources)
         needed = self._get_needed(sources)
         if needed is not None and needed <= names | {CONSIDERED}:
@@ -88,7 +89,8 @@ class FunctionInputs:
         n_asked = self._n_asked
         names = self._names
         results = await score(**_add_values(options, offers, names))
-        if (sources := self._find_doubtful(results)) or self._may_hide_function(results):
+        sources = self._find_doubtful(results)
+        if sources or self._may_hide_function(results):
             await asyncio.to_thread(self._ask, n_asked, sources)
         needed = self._get_needed(sources)
         if needed is not None and needed <= names | {CONSIDERED}:
@@ -101,21 +103,26 @@ class FunctionInputs:
 
     def _may_hide_function(self, results: Results) -> bool:
         """Return whether a service that did not answer has now skipped a reward or a sample."""
-        may_ask = not self._has_answer and self._n_asked <= MAX_UNANSWERED
-        return may_ask and any(
-            each.unrouted if isinstance(each, Score) else not each.retryable for each in results
-        )
+        if self._has_answer or self._n_asked > MAX_UNANSWERED:
+            return False
+        for result in results:
+            is_skipped = result.unrouted if isinstance(result, Score) else not result.retryable
+            if is_skipped:
+                return True
+        return False
 
     def _find_doubtful(self, results: Results) -> set[str]:
         """Return the functions that may have started or changed since the service was asked."""
-        return {
-            one.source
-            for result in results
-            for one in result.components.values()
-            if one.source.startswith("call ")
-            and (one.source not in self._seen or one.code == IncompleteInput.code)
-            and not (one.code and component_error(one).retryable)
-        }
+        sources = set()
+        for result in results:
+            for component in result.components.values():
+                if not component.source.startswith("call "):
+                    continue
+                if component.code and component_error(component).retryable:
+                    continue
+                if component.source not in self._seen or component.code == IncompleteInput.code:
+                    sources.add(component.source)
+        return sources
 
     def _ask(self, n_asked: int, sources: Collection[str] = ()) -> None:
         """Ask the service, unless another call has done so after the first `n_asked` times."""
@@ -198,8 +205,9 @@ def select_values(offer: Offer, names: Collection[str] | None = None) -> dict[st
     selected = {}
     warn = _warn_about_object if names else lambda *_: None
     for name, value in offer.items():
-        if names is None or name in names or (ALL_COLUMNS in names and not name.startswith("@")):
-            value = value() if isinstance(value, partial) else value
+        if _is_requested(name, names):
+            if isinstance(value, partial):
+                value = value()
             # A policy can write a deep tool call. Its conversation then gets the right error.
             if not is_too_deep(value, MAX_NESTING - 2):
                 selected[name] = _drop_objects(to_builtin(value), name, warn)
@@ -228,3 +236,9 @@ def _warn_about_object(name: str, kind: str) -> None:
         name,
         kind,
     )
+
+
+def _is_requested(name: str, names: Collection[str] | None) -> bool:
+    if names is None or name in names:
+        return True
+    return ALL_COLUMNS in names and not name.startswith("@")

@@ -32,7 +32,8 @@ class PerLoopClient:
     @asynccontextmanager
     async def open(self) -> AsyncIterator[AsyncClient]:
         """Provide the running loop's client for one call."""
-        if (loop := asyncio.get_running_loop()) not in self._clients:
+        loop = asyncio.get_running_loop()
+        if loop not in self._clients:
             from cluster.serving.client.async_http_client import AsyncHttpClient
 
             self._clients[loop] = AsyncHttpClient(self._url, self._key, patience_s=self._patience_s)

@@ -71,10 +71,14 @@ def attach_media(sample: Any, media: Media, service: HookService) -> Any:
     if not isinstance(sample, Reading) and Sample.of(sample).text_prompt is not None:
         sample = (service.converter or BUILT_IN).read(sample)
     held = Sample.of(sample.chat if isinstance(sample, Reading) else sample)
-    if contains_media(held) or not (messages := list(get_messages(held))):
+    if contains_media(held):
+        return sample
+    messages = list(get_messages(held))
+    if not messages:
         return sample
     first = next((i for i, message in enumerate(messages) if message["role"] == "user"), 0)
-    messages[first] = message = {**messages[first], **media}
+    message = {**messages[first], **media}
+    messages[first] = message
     if isinstance(message["content"], str):
         message["content"] = WRAPPED_PLACEHOLDER.sub("<image>", message["content"])
     chat = replace_messages(held, messages)

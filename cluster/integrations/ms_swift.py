@@ -92,7 +92,8 @@ class RewardCluster:
         rows = [select_media({name: columns[name][i] for name in names}) for i in range(len(chats))]
         if not any(rows):
             return chats
-        if plan := fetch_plan(hook_service()):
+        plan = fetch_plan(hook_service())
+        if plan:
             affected = plan.blind_names | plan.image_judges
             for i, row in enumerate(fields):
                 names = [self.component] if self.component else list_routed(plan, row)

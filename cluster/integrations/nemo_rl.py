@@ -142,7 +142,8 @@ def _convert_log(log: Sequence[Mapping[str, Any]], converter: Converter) -> Conv
     Raises:
         InvalidInput: A prompt uses a chat template that cannot be parsed.
     """
-    match messages := to_messages(log):
+    messages = to_messages(log)
+    match messages:
         case [
             {"role": "user", "content": str(text)},
             {"role": "assistant", "content": str(answer)},
@@ -156,13 +157,16 @@ def _convert_log(log: Sequence[Mapping[str, Any]], converter: Converter) -> Conv
         role = message["role"]
         content = message["content"]
         is_text = isinstance(content, str)
-        if role == "user" and is_text and (parsed := converter.read_prompt(content)):
+        is_prompt_text = role == "user" and is_text
+        parsed = converter.read_prompt(content) if is_prompt_text else None
+        if parsed:
             turns += parsed[0].messages
             tools = tools or parsed[0].tools
             prefill = parsed[1]
             continue
         if role == "assistant" and is_text and prefill:
-            message["content"], prefill = continue_turn(prefill, content), ""
+            message["content"] = continue_turn(prefill, content)
+            prefill = ""
         turns.append(message)
     if tools:
         return Reading(ChatWithTools(turns, tools), tools="parsed")

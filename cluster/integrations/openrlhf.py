@@ -105,7 +105,8 @@ def reward_func_of(
         rows = [label_fields(each) if label is None else {label: each} for each in labels]
         # A scorer in this process, such as OfflineScorer, has no rules and takes no fields.
         is_service = service is None or isinstance(service, HookService)
-        fields: Fields = rows if (is_service or label is not None) and any(rows) else None
+        takes_fields = is_service or label is not None
+        fields: Fields = rows if takes_fields and any(rows) else None
         if is_service and trainer_rewards is not None:
             own = torch.as_tensor(trainer_rewards).flatten().tolist()  # It may be one number.
             fields = add_trainer_rewards(fields or (), own, len(chats))
@@ -116,12 +117,14 @@ def reward_func_of(
         expanded = [i for i, chat in enumerate(chats) if isinstance(chat, ExpandedPair)]
         plan = fetch_plan(client) if expanded and isinstance(client, HookService) else None
         for i in expanded:
-            if plan and plan.image_judges.intersection(list_routed(plan, rows[i] if rows else {})):
+            row = rows[i] if rows else {}
+            if plan and plan.image_judges.intersection(list_routed(plan, row)):
                 chats[i] = IncompleteInput(NO_PIXELS)
         options |= offer_to(score, partial(_list_offers, queries, prompts, labels, chats))
         converter = find_converter(policy)
         results = score_samples(score, chats, converter, **options)
-        if unseen := [result for i in expanded if may_need_media(result := results[i])]:
+        unseen = list(filter(may_need_media, (results[i] for i in expanded)))
+        if unseen:
             log_unseen_media(describe_unseen_media(plan, unseen))
         selected = columns.select_each(results, failed, components)
         logs = {name: torch.tensor(each, dtype=torch.float32) for name, each in selected.items()}

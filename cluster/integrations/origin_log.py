@@ -41,7 +41,8 @@ class OriginLog:
                 self._announce(kinds.values())
             changes = []
             for subject, new in origins.items():
-                if (old := self._origins.get(subject, new)) != new:
+                old = self._origins.get(subject, new)
+                if old != new:
                     self._n_warnings[subject] = self._n_warnings.get(subject, 0) + 1
                     if self._n_warnings[subject] <= MAX_WARNINGS or "revision" not in subject:
                         changes.append(f"{subject}, from {old} to {new}")

@@ -88,12 +88,10 @@ class _Call:
         self, samples: Sequence[Sample], converter: Converter | None, options: dict[str, Any]
     ) -> None:
         reader = Reader(vocab_size=None)
-        self._samples = [
-            catch_invalid(converter.read, sample, reader)
-            if converter and not isinstance(sample, Reading | InvalidInput)
-            else sample
-            for sample in samples
-        ]
+        self._samples = list(samples)
+        for i, sample in enumerate(self._samples):
+            if converter and not isinstance(sample, Reading | InvalidInput):
+                self._samples[i] = catch_invalid(converter.read, sample, reader)
         self._options = options
         self._sent: Sequence[int] = ()
         self.results: list[Any] = [
@@ -133,7 +131,8 @@ class _Call:
         for name in ("fields", "groups"):
             if options.get(name) is not None and len(chats) < len(self._samples):
                 options[name] = [options[name][i] for i in chats]
-        if offers := options.get("offers"):
+        offers = options.get("offers")
+        if offers:
             options["offers"] = lambda: [*map(offers().__getitem__, chats)]
         if chats:
             yield list(chats.values()), options

@@ -48,8 +48,9 @@ def get_verl_progress(
     step = _get_global_steps(columns)
     weights = _get_global_steps(rollout_info)
     phase = find_marked_phase([extra_info])
-    if is_synchronous and step is not None and weights is not None:
-        phase = phase or ("eval" if step == weights else "train")
+    has_both_steps = step is not None and weights is not None
+    if not phase and is_synchronous and has_both_steps:
+        phase = "eval" if step == weights else "train"
     if step is None and weights is not None:
         step = _number_step(weights, phase)
     return Progress(step, phase)

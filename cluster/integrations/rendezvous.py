@@ -61,7 +61,8 @@ def agree_to_exchange(dist: Any, n_samples: int | None, group_size: int) -> bool
         else:
             is_alone = not is_needed and (had_left or waited > GRACE_S)
             if is_late or is_alone or (is_apart and own == 0):
-                entries[rank], outcome = _LEFT, False
+                entries[rank] = _LEFT
+                outcome = False
             state = [current, exchanged, entries]
         wanted = json.dumps(state)
         if outcome is None and wanted == seen:

@@ -85,7 +85,9 @@ def add_tools(conversation: Conversation, tools: Any) -> Conversation:
         InvalidInput: `tools` is text that is not JSON.
     """
     tools = _parse_tool_json(tools)
-    tools = (tools if is_too_deep(tools) else to_builtin(tools)) or []
+    if not is_too_deep(tools):
+        tools = to_builtin(tools)
+    tools = tools or []
     listed = tools if isinstance(tools, list) else [tools]
     return with_tools(conversation, [_convert_tool(tool) for tool in listed], None)
 
@@ -146,8 +148,8 @@ def _is_plain_response(message: Message) -> bool:
 def _convert_message(message: Any) -> Message:
     fields: Mapping[str, Any] = message if isinstance(message, Mapping) else {}
     converted: Any = {"role": "", "content": ""}  # a turn may have only reasoning or tool calls
-    present = (name for name in MESSAGE_FIELDS if fields.get(name) is not None)
-    converted |= {
-        name: fields[name] if name in MEDIA_KEYS else to_builtin(fields[name]) for name in present
-    }
+    for name in MESSAGE_FIELDS:
+        value = fields.get(name)
+        if value is not None:
+            converted[name] = value if name in MEDIA_KEYS else to_builtin(value)
     return cast(Message, converted)

@@ -274,17 +274,20 @@ class HookService:
 def _move_trainer_rewards(options: dict[str, Any], n: int) -> dict[str, Any]:
     """Put `trainer_rewards` into `fields`, which follow their samples when calls are merged."""
     moved = dict(options)
-    if (rewards := moved.pop("trainer_rewards", None)) is not None:
+    rewards = moved.pop("trainer_rewards", None)
+    if rewards is not None:
         moved["fields"] = add_trainer_rewards(check_fields(moved.get("fields"), n), rewards, n)
     return moved
 
 
 def read_patience_s() -> float:
     """Return the hooks' patience: `REWARD_CLUSTER_PATIENCE_S`, or else the default."""
-    if not (text := os.environ.get(PATIENCE_VARIABLE, "").strip()):
+    text = os.environ.get(PATIENCE_VARIABLE, "").strip()
+    if not text:
         return DEFAULT_PATIENCE_S
     with suppress(ValueError):
-        if 0 < (seconds := float(text)) < math.inf:
+        seconds = float(text)
+        if 0 < seconds < math.inf:
             return seconds
     raise ConfigError(
         f"{PATIENCE_VARIABLE} must be a number of seconds above 0, such as 1800, not {text!r:.40}"

@@ -247,9 +247,13 @@ def _list_offers(
 ) -> list[Offer]:
     data = {name: values for name, values in columns.items() if name != "environments"}
     rows = offer_columns({**data, PROMPT: [*prompts], COMPLETION: [*completions]}, len(prompts))
-    return [
-        row | ({TEXT: row[COMPLETION]} if isinstance(row[COMPLETION], str) else {}) for row in rows
-    ]
+    offers: list[Offer] = []
+    for row in rows:
+        offer = dict(row)
+        if isinstance(row[COMPLETION], str):
+            offer[TEXT] = row[COMPLETION]
+        offers.append(offer)
+    return offers
 
 
 def _build_chats(prompts: Sequence[Any], completions: Sequence[Any]) -> list[Conversation]:

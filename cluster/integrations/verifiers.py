@@ -86,8 +86,10 @@ def group_reward_func(
     ) -> list[float | None]:
         pairs = zip(prompts, completions, strict=True)
         chats = [build_conversation(prompt, completion) for prompt, completion in pairs]
-        if send_tools and (states := kwargs.get("states")):
-            chats = [add_tools(*pair) for pair in zip(chats, map(_get_tools, states), strict=True)]
+        states = kwargs.get("states")
+        if send_tools and states:
+            tools = map(_get_tools, states)
+            chats = [add_tools(*pair) for pair in zip(chats, tools, strict=True)]
         return await (service or hook_service()).rewards_async(chats, failed)
 
     return reward_cluster

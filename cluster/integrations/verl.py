@@ -120,7 +120,8 @@ async def compute_score(
         _list_offers, [data_source], [solution_str], [ground_truth], [extra_info]
     )
     results = await service.score_async(chats, **rows, **options)
-    if scores := list_placeholder_scores(chats, results, _MEDIA_TAG):
+    scores = list_placeholder_scores(chats, results, _MEDIA_TAG)
+    if scores:
         await asyncio.to_thread(_warn_about_image_tag, service, scores)
     return _build_score_dicts(service, results, failed, components)[0]
 
@@ -160,7 +161,8 @@ def compute_score_batch(
     options = build_call_options(None, None, phase=find_marked_phase(infos))
     options["offers"] = partial(_list_offers, data_sources, solution_strs, truths, infos)
     results = service.score(chats, **rows, **options)
-    if scores := list_placeholder_scores(chats, results, _MEDIA_TAG):
+    scores = list_placeholder_scores(chats, results, _MEDIA_TAG)
+    if scores:
         _warn_about_image_tag(service, scores)
     return _build_score_dicts(service, results, failed, components)
 
@@ -290,8 +292,8 @@ def _build_score_dicts(
     columns = service.columns.select_each(results, failed, components)
     metrics = FunctionMetrics()
     inputs = service.inputs.by_source
-    rows = (
-        {name or "score": each[i] for name, each in columns.items()} for i in range(len(results))
-    )
-    pairs = zip(results, rows, strict=True)
-    return [cast(ScoreDict, metrics.add(row, result, inputs)) for result, row in pairs]
+    scores = []
+    for i, result in enumerate(results):
+        row = {name or "score": column[i] for name, column in columns.items()}
+        scores.append(cast(ScoreDict, metrics.add(row, result, inputs)))
+    return scores

@@ -44,8 +44,11 @@ _readers: WeakValueDictionary[asyncio.AbstractEventLoop, Coalescer] = WeakValueD
 
 async def _read_merged(readers: Sequence[Callable[[], Reading]]) -> list[Any]:
     """Decode the rollouts that arrive together in one go, so that they also share a request."""
-    if (coalescer := _readers.get(loop := asyncio.get_running_loop())) is None:
-        coalescer = _readers[loop] = Coalescer(_read_in_thread, 1, MAX_ITEMS, split_on=Exception)
+    loop = asyncio.get_running_loop()
+    coalescer = _readers.get(loop)
+    if coalescer is None:
+        coalescer = Coalescer(_read_in_thread, 1, MAX_ITEMS, split_on=Exception)
+        _readers[loop] = coalescer
     return await coalescer.score(readers)
 
 
@@ -79,7 +82,8 @@ class RewardManager:
         policy = config.get("actor_rollout_ref") or {}
         model = policy.get("model") or {}
         self._max_tokens = (policy.get("rollout") or {}).get("response_length")
-        if template := model.get("custom_chat_template"):
+        template = model.get("custom_chat_template")
+        if template:
             tokenizer = copy.copy(tokenizer)
             tokenizer.chat_template = template
         self._tokenizer = tokenizer
@@ -177,20 +181,17 @@ class RewardManager:
         written = self._decode(ids)
         # A policy can spell a stop token with other tokens, and then go on. Without a count, a
         # stop is the only sign of a reply, so only the token that every engine stops at counts.
-        stops = [
-            text
-            for id_, text in self._stops.items()
-            if written.count(text) == ids.count(id_)
-            and (n_turns or id_ == self._tokenizer.eos_token_id)
-        ]
+        stops = []
+        for id_, text in self._stops.items():
+            is_spelled = written.count(text) != ids.count(id_)
+            if is_spelled:
+                continue
+            if n_turns or id_ == self._tokenizer.eos_token_id:
+                stops.append(text)
+        n_replies = (n_turns - 1) // 2 if n_turns else None
+        is_cut = self._max_tokens is not None and len(ids) >= self._max_tokens
         return read_rollout(
-            self._converter,
-            seen,
-            written,
-            (n_turns - 1) // 2 if n_turns else None,
-            messages,
-            stops=stops,
-            is_cut=self._max_tokens is not None and len(ids) >= self._max_tokens,
+            self._converter, seen, written, n_replies, messages, stops=stops, is_cut=is_cut
         )
 
     def _decode(self, ids: Sequence[int]) -> str:
@@ -224,10 +225,10 @@ def _warn_about_tool_images(chats: Sequence[Reading | InvalidInput], results: Re
 
 
 def _has_image_from_tool(chat: Reading | InvalidInput) -> bool:
-    return isinstance(chat, Reading) and any(
-        message["role"] == "tool" and PLACEHOLDER.search(str(message.get("content")))
-        for message in chat.messages
-    )
+    if not isinstance(chat, Reading):
+        return False
+    replies = (message for message in chat.messages if message["role"] == "tool")
+    return any(PLACEHOLDER.search(str(reply.get("content"))) for reply in replies)
 
 
 def _find_tokens(item: Any) -> tuple[Any, Any]:

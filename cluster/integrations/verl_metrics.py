@@ -42,11 +42,13 @@ class FunctionMetrics:
 
         `inputs` has what each function of the service needs, by its source.
         """
-        if not (sources := {source for source, names in inputs.items() if _is_for_verl(names)}):
+        sources = {source for source, names in inputs.items() if _is_for_verl(names)}
+        if not sources:
             return dict(values)
         ran = {name: one for name, one in result.components.items() if one.source in sources}
         scores = [one.value for one in ran.values()]
-        has_failed = None in scores or (not ran and isinstance(result, RewardError))
+        has_failed_earlier = not ran and isinstance(result, RewardError)
+        has_failed = None in scores or has_failed_earlier
         acc: float | None
         if has_failed:
             acc = 0.0
@@ -74,11 +76,12 @@ def _is_for_verl(names: Collection[str]) -> bool:
 def _merge_parts(functions: Mapping[str, Component]) -> dict[str, float]:
     """Return all numbers. A key that several functions return becomes `NAME.KEY`."""
     counts = Counter(key for one in functions.values() for key in one.parts)
-    return {
-        key if counts[key] == 1 else f"{name}.{key}": value
-        for name, one in functions.items()
-        for key, value in one.parts.items()
-    }
+    merged = {}
+    for name, function in functions.items():
+        for key, value in function.parts.items():
+            unique_key = key if counts[key] == 1 else f"{name}.{key}"
+            merged[unique_key] = value
+    return merged
 
 
 @cache

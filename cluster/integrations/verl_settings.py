@@ -28,7 +28,8 @@ KEEP_VERLS_MANAGER = (
 
 def name_function(config: Any) -> str:
     """Return verl's custom reward function as `call` would name it, or "" if there is none."""
-    if not (path := get_field(config, "reward.custom_reward_function.path")):
+    path = get_field(config, "reward.custom_reward_function.path")
+    if not path:
         return ""
     name = get_field(config, "reward.custom_reward_function.name") or "compute_score"
     return f"{str(path).removeprefix('pkg://').removeprefix('file://')}:{name}"
@@ -57,7 +58,8 @@ def warn_if_ignored(config: Any, keys: Sequence[str]) -> None:
             "reward.reward_manager.module.path=pkg://cluster.integrations.verl.",
             WHOLE_REWARD,
         )
-    if (used := list_gdpo_keys(config)) and set(used).isdisjoint(keys):
+    used = list_gdpo_keys(config)
+    if used and set(used).isdisjoint(keys):
         logger.warning(
             "verl will ignore the service's total: the estimator gdpo trains only on "
             "algorithm.gdpo_reward_keys (%s). Add %r to them, with a weight if you set "
@@ -68,7 +70,8 @@ def warn_if_ignored(config: Any, keys: Sequence[str]) -> None:
 
 def warn_about_filter(config: Any) -> None:
     """Warn if an added reward changes which groups verl drops."""
-    if (metric := get_filter_metric(config)) in TOTAL_KEYS:
+    metric = get_filter_metric(config)
+    if metric in TOTAL_KEYS:
         logger.warning(
             "algorithm.filter_groups.metric=%s includes the service's reward, so verl will keep "
             "groups whose answers are all right or all wrong. To drop them as before, set it to a "
@@ -79,7 +82,8 @@ def warn_about_filter(config: Any) -> None:
 
 def warn_about_replaced(config: Any) -> None:
     """Warn about the parts of verl's own reward that `RewardManager` does not compute."""
-    if function := name_function(config):
+    function = name_function(config)
+    if function:
         logger.warning(
             "RewardManager does not call verl's custom_reward_function. To keep that reward, %s. "
             "Or move it into the service's `rewards` as `call: '%s'`, with its reward_kwargs as "

@@ -41,7 +41,8 @@ _PADDING = "reward_cluster_padding"
 
 def check_verl(config: Any) -> None:
     """Raise ConfigError if the installed verl lacks something that `install` overrides."""
-    for name in _OVERRIDDEN if config.trainer.use_v1 else _OVERRIDDEN_IN_OLDER:
+    overridden = _OVERRIDDEN if config.trainer.use_v1 else _OVERRIDDEN_IN_OLDER
+    for name in overridden:
         try:
             resolve_name(name)
         except (ImportError, AttributeError) as error:

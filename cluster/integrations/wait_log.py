@@ -96,7 +96,8 @@ class WaitLog:
 
     def _find_reason(self) -> str:
         """Ask the service in another thread, because the question can hang like the calls."""
-        if (client := self._client) is None:
+        client = self._client
+        if client is None:
             return "the hook is still connecting; check `reward-cluster status`"
 
         def ask() -> None:
@@ -117,7 +118,8 @@ def _describe_state(client: Client) -> str:
                 return "it is asleep until a client calls `wake`, as `reward-cluster wake` does"
         if client.ready():
             with suppress(RewardError):  # An earlier release does not report outages.
-                if outages := request_reward_state(client, REASON_TIMEOUT_S).describe_outages():
+                outages = request_reward_state(client, REASON_TIMEOUT_S).describe_outages()
+                if outages:
                     return "; ".join(outages)
             return "it is running, so the samples are probably queued; see `reward-cluster status`"
     except Exception as error:  # Ray has many types for a lost process.
