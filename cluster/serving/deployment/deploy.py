@@ -98,7 +98,8 @@ def check_runtime_envs(schema: ServeDeploySchema, timeout_s: float) -> None:
         if not app.runtime_env:
             continue
         subject = f"the runtime_env of application {app.name!r}"
-        if program := _find_missing_python(app.runtime_env):
+        program = _find_missing_python(app.runtime_env)
+        if program:
             raise ConfigError(
                 f"{subject} sets py_executable to {program!r}, which is not an executable on the "
                 "head node; use a path that exists on every node"
@@ -252,7 +253,8 @@ def wait_until_running(
             reported = now
             yield line
         n_complete = n_complete + 1 if rollout.is_complete else 0
-        if n_complete >= (CONFIRMATIONS if remainder else 1) and _has_healthy_proxy():
+        n_needed = CONFIRMATIONS if remainder else 1
+        if n_complete >= n_needed and _has_healthy_proxy():
             if remainder:
                 yield f"All running replicas have the new config ({rollout.remainder})."
             return
@@ -282,7 +284,10 @@ def _poll_applications(
         is_running = statuses[name] == ApplicationStatus.RUNNING
         is_ours = each.import_path == APP_IMPORT_PATH
         rollouts[name] = check_rollout(app) if app and is_ours else Rollout(is_running)
-        if app and name in failures and (message := failures[name].observe(app)):
+        message = None
+        if app and name in failures:
+            message = failures[name].observe(app)
+        if message:
             raise ConfigError(
                 f"application {name!r} cannot start a replica on every shared GPU:\n"
                 f"{_name_node(message)}{_extract_reason(message)}"
@@ -292,12 +297,13 @@ def _poll_applications(
             statuses[name] = f"{ApplicationStatus.UNHEALTHY.value} (replacing a process that died)"
         elif is_running and not rollouts[name].is_complete:
             statuses[name] = ApplicationStatus.DEPLOYING.value
-    remainder = "; ".join(
-        f"{name}: {rollout.remainder}" if len(rollouts) > 1 else rollout.remainder
-        for name, rollout in rollouts.items()
-        if rollout.remainder
-    )
-    return statuses, Rollout(all(part.is_complete for part in rollouts.values()), remainder)
+    remainders = []
+    for name, rollout in rollouts.items():
+        if rollout.remainder:
+            prefix = f"{name}: " if len(rollouts) > 1 else ""
+            remainders.append(prefix + rollout.remainder)
+    is_complete = all(rollout.is_complete for rollout in rollouts.values())
+    return statuses, Rollout(is_complete, "; ".join(remainders))
 
 
 def _raise_unless_recovering(app: Mapping[str, Any]) -> None:
@@ -364,7 +370,8 @@ def check_weights(schema: ServeDeploySchema, deadline: float = math.inf) -> None
 
 def _name_node(message: str) -> str:
     """Return a prefix with the node of the traceback in `message`, if the cluster has several."""
-    if not (found := re.search(r"pid=\d+, ip=([^,)]+)", message)):
+    found = re.search(r"pid=\d+, ip=([^,)]+)", message)
+    if not found:
         return ""
     hosts = {node["NodeManagerAddress"]: node["NodeManagerHostname"] for node in list_nodes()}
     return f"On {hosts.get(found[1], 'a lost node')} ({found[1]}): " if len(hosts) > 1 else ""
@@ -372,7 +379,8 @@ def _name_node(message: str) -> str:
 
 def _extract_reason(message: str) -> str:
     """Extract this package's error from a traceback, or return the whole message."""
-    if missing := MISSING_MODULE.search(message):
+    missing = MISSING_MODULE.search(message)
+    if missing:
         return (
             f"the cluster's Python has no package {missing[1]!r}. Install it there, or set the "
             "application's `runtime_env` to a Python that has this package and exists on every "

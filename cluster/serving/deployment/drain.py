@@ -58,7 +58,12 @@ class PendingWork:
 
     def __str__(self) -> str:
         counts = {"call": self.calls, "HTTP request": self.requests, "queued token": self.tokens}
-        parts = [f"{n:,} {noun}{'' if n == 1 else 's'}" for noun, n in counts.items() if n]
+        parts = []
+        for noun, n in counts.items():
+            if n == 1:
+                parts.append(f"1 {noun}")
+            elif n:
+                parts.append(f"{n:,} {noun}s")
         parts += [f"no response from {part}" for part in self.unresponsive]
         return ", ".join(parts) or "nothing"
 
@@ -134,7 +139,8 @@ def _fetch_deployed(schema: ServeDeploySchema) -> ServeDeploySchema:
     """Return `schema` with its applications as they are now: another command can redeploy."""
     with contextlib.suppress(NotReady), guard_serve_call():
         configs = [each.get("deployed_app_config") for each in list_app_details().values()]
-        if apps := [ServeApplicationSchema.model_validate(each) for each in configs if each]:
+        apps = [ServeApplicationSchema.model_validate(each) for each in configs if each]
+        if apps:
             return schema.model_copy(update={"applications": apps})
     return schema
 

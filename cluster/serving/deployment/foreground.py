@@ -156,7 +156,8 @@ def serve_until_signalled(
             limit = f"up to {drain_s:g} s"
             echo(f"Finishing accepted requests ({limit}); press Ctrl-C again to stop now.")
             with contextlib.suppress(KeyboardInterrupt):
-                if remaining := drain(schema, drain_s):
+                remaining = drain(schema, drain_s)
+                if remaining:
                     echo(f"Stopped after {drain_s:g} s with work still in flight: {remaining}.")
 
 

@@ -44,7 +44,8 @@ def check_functions(schema: ServeDeploySchema, echo: Callable[[str], None]) -> N
     for app in iter_function_apps(schema):
         records = call_replicas(app.name, REWARDS, "reward_state")
         state = RewardState.from_records(records)
-        if not (state.code and all(each and each.get("code") == state.code for each in records)):
+        all_agree = all(record and record.get("code") == state.code for record in records)
+        if not state.code or not all_agree:
             echo(
                 f"WARNING: application {app.name!r} has not confirmed that it runs the current "
                 "code of its reward functions; `reward-cluster status` names outdated files."

@@ -43,7 +43,8 @@ def _hide(rewards: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
 
     hidden = dict(rewards)
     for name, reward in rewards.items():
-        if judge := reward.get("judge"):
+        judge = reward.get("judge")
+        if judge:
             exposed = {key: judge[key] for key in ("url", "options") if key in judge}
             hidden[name] = {**reward, "judge": {**judge, **map_credentials(exposed, hide)}}
     return hidden, variables

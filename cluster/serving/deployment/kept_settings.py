@@ -51,8 +51,10 @@ def keep_running_settings(schema: ServeDeploySchema, dropped: Collection[str]) -
                 f"--shared-gpus {','.join(map(str, old.replica.shared_gpus))} again, or "
                 "--shared-gpus none to reserve GPUs from Ray"
             )
-        if name == app.name and (problem := find_regrouping_problem(old, config)):
-            raise ConfigError(problem)
+        if name == app.name:
+            problem = find_regrouping_problem(old, config)
+            if problem:
+                raise ConfigError(problem)
         if "keys" not in dropped:
             notes += _keep_keys(app, old, fetch_target_digests(name))
         if "recording" not in dropped:

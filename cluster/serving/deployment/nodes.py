@@ -43,7 +43,8 @@ def check_nodes(schema: ServeDeploySchema, timeout_s: float, folder: str = "") -
     """
     deadline = time.monotonic() + timeout_s
     for app, config in iter_reward_apps(schema):
-        if problems := list(_find_problems(app, config, folder, deadline)):
+        problems = list(_find_problems(app, config, folder, deadline))
+        if problems:
             remedy = "Each node needs the service's environment and files at the same paths."
             raise ConfigError("\n  ".join(["the service cannot start:", *problems, remedy]))
 
@@ -57,10 +58,15 @@ def _find_problems(
         for node, needed in _assign_paths(app, config, list(nodes.values())).items()
     }
     here = make_path_reader(list({p for each in paths.values() for p in each}), os.getcwd())()
-    python = next(iter(shlex.split(app.runtime_env.get("py_executable") or "")), "")
+    command = shlex.split(app.runtime_env.get("py_executable") or "")
+    python = command[0] if command else ""
+    python_probes = {}
+    if python.startswith("/"):
+        python_probes = dict.fromkeys(paths, _make_python_probe(python))
+    path_probes = {node: _make_probe(make_path_reader(paths[node], folder)) for node in paths}
     stages: list[tuple[dict[str, Any], Mapping[str, Callable[[], Any]]]] = [
-        ({}, dict.fromkeys(paths if python.startswith("/") else (), _make_python_probe(python))),
-        (app.runtime_env, {n: _make_probe(make_path_reader(paths[n], folder)) for n in paths}),
+        ({}, python_probes),
+        (app.runtime_env, path_probes),
     ]
     failed = set[str]()
     for runtime_env, probes in stages:

@@ -81,12 +81,13 @@ def make_path_reader(paths: list[str], folder: str = "") -> Callable[..., dict[s
             path = Path(base, os.path.expanduser(name))
             if name.endswith(":"):
                 stems = [Path(root, *name[:-1].split(".")) for root in roots]
-                files = [f for s in stems for f in (s / "__init__.py", Path(f"{s}.py"))]
-                path = next(filter(os.path.isfile, files), path)
+                sources = [f for s in stems for f in (s / "__init__.py", Path(f"{s}.py"))]
+                path = next(filter(os.path.isfile, sources), path)
             with suppress(OSError, ValueError):
                 inside = sorted(filter(Path.is_file, path.glob("[!.]*")))
                 digest = hashlib.sha256()
-                for file in inside if path.is_dir() else [path]:
+                files = inside if path.is_dir() else [path]
+                for file in files:
                     digest.update(sample(file))
                 return os.path.abspath(path), digest.hexdigest()
             return os.path.abspath(path), ""
@@ -123,18 +124,21 @@ def list_path_warnings(schema: ServeDeploySchema) -> list[str]:
             here = make_path_reader(paths, os.getcwd())()
             replicas = deployments.get(name, {}).get("replicas", ()) if paths else ()
             for each in {r["node_id"]: r for r in replicas if r["state"] == "RUNNING"}.values():
-                if actor := ray_private.find_serve_actor(each["actor_name"]):
+                actor = ray_private.find_serve_actor(each["actor_name"])
+                if actor:
                     asked[ray_private.call_in_actor(actor, make_path_reader(paths))] = here
     ready, _ = ray.wait(list(asked), num_returns=len(asked) or 1, timeout=PROBE_TIMEOUT_S)
     for ref in ready:
         with suppress(RayError):
-            here, there = asked[ref], ray.get(ref)
+            here = asked[ref]
+            there = ray.get(ref)
             lines += [
                 f"WARNING: {difference}, so the service does not use this command's. Write an "
                 "absolute path that all nodes share, or use `reward-cluster run`."
                 for difference in compare_paths(here, there)
             ]
-            if missing := [name for name in here["variables"] if name not in there["variables"]]:
+            missing = [name for name in here["variables"] if name not in there["variables"]]
+            if missing:
                 lines.append(
                     f"WARNING: the service lacks this command's {', '.join(missing)}; export "
                     "such variables before `ray start`, or use `reward-cluster run`."

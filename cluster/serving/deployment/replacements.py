@@ -34,7 +34,9 @@ def list_replacements(schema: ServeDeploySchema) -> Iterator[str]:
             line = f"WARNING: deleting the application {name!r}, which this config does not list."
         else:
             continue
-        if BATCHER in details["deployments"] and (users := ", ".join(_list_users(name))):
+        is_reward_service = BATCHER in details["deployments"]
+        users = ", ".join(_list_users(name)) if is_reward_service else ""
+        if users:
             line += f" It is used by {users}; `reward-cluster run` gives each job its own service."
         yield line
 

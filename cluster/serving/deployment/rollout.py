@@ -45,7 +45,8 @@ def check_rollout(app: Mapping[str, Any]) -> Rollout:
     if REPLICA in deployments and _needs_trial_replica(app["name"], deployments[REPLICA]):
         parts.insert(0, Rollout(False, "starting a replica to check the model"))
     remainder = "; ".join(each.remainder for each in parts if each.remainder)
-    is_applied = app["status"] == "RUNNING" or (app["status"] == "DEPLOYING" and bool(remainder))
+    is_explained = app["status"] == "DEPLOYING" and bool(remainder)
+    is_applied = app["status"] == "RUNNING" or is_explained
     return Rollout(is_applied and all(each.is_complete for each in parts), remainder)
 
 
@@ -74,7 +75,8 @@ def _count_replicas(app: str, deployment: Mapping[str, Any]) -> Counter[str]:
     """Count a deployment's replicas by state."""
     replicas = deployment["replicas"]
     counts = Counter[str]()
-    if running := [each["actor_name"] for each in replicas if each["state"] == "RUNNING"]:
+    running = [each["actor_name"] for each in replicas if each["state"] == "RUNNING"]
+    if running:
         with guard_serve_call():
             matches = compare_with_target(app, deployment["name"], running, REPLICA_TIMEOUT_S)
         counts.update({True: CURRENT, False: OUTDATED, None: UNCONFIRMED}[each] for each in matches)
@@ -95,7 +97,8 @@ def _get_minimum(deployment: Mapping[str, Any]) -> int:
 def _describe_needs(deployment: Mapping[str, Any]) -> str:
     options = deployment["deployment_config"].get("ray_actor_options") or {}
     if options.get("num_gpus"):
-        if _lacks_only_cpus(options["num_gpus"], cpus := options.get("num_cpus") or 0):
+        cpus = options.get("num_cpus") or 0
+        if _lacks_only_cpus(options["num_gpus"], cpus):
             return (
                 f"{cpus:g} CPU on a node with a free GPU (to reserve none, set num_cpus: 0 in the "
                 "deployment's ray_actor_options)"

@@ -39,7 +39,9 @@ def fetch_target_digests(app: str) -> dict[str, Any]:
     """Return the key digests that Serve gives to an application's Ingress."""
     with guard_serve_call():
         target = ray_private.get_deployment_target(app, INGRESS)
-    values = (target.user_config if target else None) or {}
+    if not target or not target.user_config:
+        return {}
+    values = target.user_config
     return {setting: values[setting] for setting in SETTINGS if setting in values}
 
 

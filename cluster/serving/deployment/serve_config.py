@@ -134,7 +134,8 @@ def set_num_replicas(schema: ServeDeploySchema, path: Path, n: int) -> None:
 
 def fix_replica_count(app: ServeApplicationSchema, name: str, n: int, **options: Any) -> None:
     """Give the deployment `name` exactly `n` replicas, and further `options` of its block."""
-    if scaling := get_block(app, name).get("autoscaling_config"):
+    scaling = get_block(app, name).get("autoscaling_config")
+    if scaling:
         bounds = dict.fromkeys(("min_replicas", "initial_replicas", "max_replicas"), n)
         update_block(app, name, autoscaling_config=scaling | bounds, **options)
     else:
@@ -199,7 +200,8 @@ def find_admin_key_warnings(schema: ServeDeploySchema) -> Iterator[str]:
         if schema.proxy_location == "Disabled" or app.route_prefix is None:
             continue
         keys = KeyRing.from_user_config(get_user_config(app, INGRESS), config.http)
-        if warning := make_admin_key_warning(config, keys):
+        warning = make_admin_key_warning(config, keys)
+        if warning:
             yield warning
 
 

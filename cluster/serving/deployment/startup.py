@@ -34,7 +34,8 @@ def start_private_ray(schema: ServeDeploySchema, is_for_job: bool = False, **opt
         # Ray would measure the trainer's memory too, but could kill only the service.
         options |= ray_private.make_guest_options()
     shares_all = any(map(shares_all_gpus, replicas))
-    if shares_all and (visible := list_visible_gpus()):
+    visible = list_visible_gpus() if shares_all else None
+    if visible:
         options["num_gpus"] = len(visible)  # Ray counts cards, and so too few MIG instances.
     return ray_session.start(logging_level=logging.WARNING, **options)
 

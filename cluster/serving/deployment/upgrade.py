@@ -64,7 +64,8 @@ def prepare_upgrade(schema: ServeDeploySchema, echo: Callable[[str], None]) -> S
                 "deploy again."
             )
         else:
-            if outdated := [each for each in servers if each.is_outdated]:
+            outdated = [each for each in servers if each.is_outdated]
+            if outdated:
                 stamp = str(time.time())
                 old = outdated[0].version
                 new = outdated[0].installed
@@ -96,14 +97,14 @@ def list_release_warnings(schema: ServeDeploySchema) -> Iterator[str]:
     for app, details in _iter_apps(schema):
         clients = _probe(("a client actor", actor) for actor in list_client_actors(app.name))
         staying = [each for each in clients if not each.is_outdated]  # The others are restarting.
-        others = _group_by_version(
-            (
-                f"another build of {own}" if each.version == own else each.version,
-                f"{each.part} on {each.host}",
-            )
-            for each in (*_probe(_find_replicas(details)), *staying)
-            if (each.version, each.digest) != (own, digest)
-        )
+        differing = []
+        for process in (*_probe(_find_replicas(details)), *staying):
+            place = f"{process.part} on {process.host}"
+            if process.version != own:
+                differing.append((process.version, place))
+            elif process.digest != digest:
+                differing.append((f"another build of {own}", place))
+        others = _group_by_version(differing)
         if others:
             yield (
                 f"WARNING: this command is reward-cluster {own}, but application {app.name!r} "
@@ -112,9 +113,9 @@ def list_release_warnings(schema: ServeDeploySchema) -> Iterator[str]:
             )
     with guard_serve_call():
         own_actors = ray_private.list_serve_actors()
-    if kept := _group_by_version(
-        (each.version, each.part) for each in _probe(own_actors) if each.version != each.installed
-    ):
+    outdated = [each for each in _probe(own_actors) if each.version != each.installed]
+    kept = _group_by_version((each.version, each.part) for each in outdated)
+    if kept:
         yield (
             f"Serve's own processes keep the helper modules of {kept}, which a deployment cannot "
             f"replace. Rewards do not depend on them. To replace them, use {STOP_COMMAND} between "
@@ -126,7 +127,8 @@ def _iter_apps(
     schema: ServeDeploySchema,
 ) -> Iterator[tuple[ServeApplicationSchema, Mapping[str, Any]]]:
     """Yield each reward application, and Serve's details of the running one with its name."""
-    if apps := [app for app in schema.applications if app.import_path == APP_IMPORT_PATH]:
+    apps = [app for app in schema.applications if app.import_path == APP_IMPORT_PATH]
+    if apps:
         with guard_serve_call():
             running = ray_private.list_app_details()
         yield from ((app, running.get(app.name, {})) for app in apps)
@@ -136,7 +138,10 @@ def _find_replicas(details: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     for name, deployment in details.get("deployments", {}).items():
         for replica in deployment["replicas"]:
             is_running = replica["state"] in ("RUNNING", "UPDATING")
-            if is_running and (actor := ray_private.find_serve_actor(replica["actor_name"])):
+            if not is_running:
+                continue
+            actor = ray_private.find_serve_actor(replica["actor_name"])
+            if actor:
                 yield name, actor
 
 
@@ -151,7 +156,8 @@ def _probe(actors: Iterable[tuple[str, Any]]) -> list[Process]:
     processes = []
     for ref in ready:
         with suppress(RayError):
-            if release := ray.get(ref):
+            release = ray.get(ref)
+            if release:
                 processes.append(Process(*asked[ref], **release))
     return processes
 

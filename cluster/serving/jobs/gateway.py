@@ -100,7 +100,8 @@ class Gateway:
         headers = request.headers.raw
         given = dict(headers).get(b"authorization")
         if given is None and await self._is_own_user(request):
-            headers = [*headers, (b"authorization", given := self._credentials)]
+            given = self._credentials
+            headers = [*headers, (b"authorization", given)]
         key = (given or b"").rpartition(b" ")[2]
         may_score = config.open_to_network or hmac.compare_digest(
             b"Bearer " + key, self._credentials

@@ -208,6 +208,7 @@ def _list_variables(job: JobEntry, key: str) -> dict[str, str]:
     variables = {RUN_VARIABLE: job.to_json(), APP_VARIABLE: job.name}
     variables |= {URL_VARIABLE: job.url, KEY_VARIABLE: key}
     variables["SPT_NOENV"] = "1"  # `setproctitle` would erase the copy that Ray workers read.
-    if JOB_VARIABLE not in os.environ and (slurm_job := os.environ.get("SLURM_JOB_ID")):
+    slurm_job = os.environ.get("SLURM_JOB_ID")
+    if slurm_job and JOB_VARIABLE not in os.environ:
         variables[JOB_VARIABLE] = f"slurm-{slurm_job}"  # A requeued job keeps its id.
     return variables

@@ -60,7 +60,8 @@ class Keeper:
 
     def release(self, ray_job: str) -> None:
         """Remove a job's service now."""
-        if entry := ray_private.get_gcs_value(JOB_PREFIX + ray_job):
+        entry = ray_private.get_gcs_value(JOB_PREFIX + ray_job)
+        if entry:
             _remove(list(json.loads(entry)["apps"].values()))
             ray_private.delete_gcs_value(JOB_PREFIX + ray_job)
 
@@ -96,7 +97,10 @@ def _remove(apps: Sequence[str]) -> None:
     while ray_private.list_app_details().keys() & running:
         time.sleep(POLL_INTERVAL_S / 5)
     for named in ray.util.list_named_actors(all_namespaces=True):
-        if any(app in named["name"] for app in apps) and (actor := find_actor(named["name"])):
+        if not any(app in named["name"] for app in apps):
+            continue
+        actor = find_actor(named["name"])
+        if actor:
             ray.kill(actor, no_restart=True)
     remove_locks(apps)
     for key in ray_private.list_gcs_keys(""):

@@ -30,7 +30,8 @@ class Peers:
         with suppress(OSError):
             connection = _format(client), _format(server)
             for _ in range(N_READS):
-                if (owner := (await self._read()).get(connection)) is not None:
+                owner = (await self._read()).get(connection)
+                if owner is not None:
                     return owner == os.geteuid()
         return False
 

@@ -79,7 +79,8 @@ def exec_beside(
 
     If `host` ends before that, exit with status 2. This process must have no other thread.
     """
-    command, (reader, writer) = psutil.Process(), os.pipe()
+    command = psutil.Process()
+    reader, writer = os.pipe()
 
     def detach() -> None:
         os.setsid()
@@ -149,7 +150,8 @@ def _report_death(pid: int, status: int | None, folder: Path | None) -> None:
 
 def _fork(function: Callable[[], None]) -> int:
     """Call `function` in a child, which then exits without running this process's exit handlers."""
-    if pid := os.fork():
+    pid = os.fork()
+    if pid:
         return pid
     status = FAILED
     try:
@@ -176,14 +178,20 @@ def _reap() -> dict[int, int]:
     """Return the exit status of each child that has ended since the last call."""
     statuses = {}
     with suppress(ChildProcessError):
-        while (child := os.waitpid(-1, os.WNOHANG))[0]:
-            statuses[child[0]] = os.waitstatus_to_exitcode(child[1])
+        while True:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if not pid:
+                break
+            statuses[pid] = os.waitstatus_to_exitcode(status)
     return statuses
 
 
 def _kill_descendants() -> None:
     end = time.monotonic() + STOP_TIMEOUT_S  # A process may be stuck in a driver.
-    while (found := psutil.Process().children(recursive=True)) and time.monotonic() < end:
+    while time.monotonic() < end:
+        found = psutil.Process().children(recursive=True)
+        if not found:
+            break
         for process in found:
             with suppress(psutil.Error):
                 process.kill()
