@@ -143,7 +143,8 @@ class Engine:
         device = resolve_device(config.device)
         started = time.monotonic()
         n_failed = count_failed_allocations(device)
-        if (limit := MemoryLimit(config, device)).n_bytes:
+        limit = MemoryLimit(config, device)
+        if limit.n_bytes:
             engine = cls._load_within(limit, config)
         elif loaded := run_if_it_fits(cls._load, config):
             engine = loaded
@@ -165,8 +166,10 @@ class Engine:
         try:
             engine = cls._load(config)
             is_complete = count_failed_allocations(device) == n_failed
-            if is_complete and not (shortage := engine._fill(limit)):
-                return engine
+            if is_complete:
+                shortage = engine._fill(limit)
+                if not shortage:
+                    return engine
         except (RewardError, RuntimeError):  # Loaders and ranks wrap torch's out-of-memory error.
             if count_failed_allocations(device) == n_failed:
                 limit.lift()
@@ -179,7 +182,8 @@ class Engine:
         model = next(iter(self.adapters.values()), self).model
         cache = self.prefix_cache
         self.size_prefix_cache()
-        self._limit, longest = limit, self.encoder.max_tokens
+        self._limit = limit
+        longest = self.encoder.max_tokens
         limit.hold()
         if not fits_longest_chat(model, self.config, longest):
             return f"a chat of {longest} tokens"
@@ -251,7 +255,8 @@ class Engine:
         Raises:
             ModelRefused: An adapter does not match the model, or does not fit the limit.
         """
-        if (old := self._limit) is None:
+        old = self._limit
+        if old is None:
             return self._with_adapters(config, self.config.max_memory_gib)
         gib = max(config.max_memory_gib or 0, self.config.max_memory_gib or 0)
         limit = MemoryLimit(replace(config, max_memory_gib=gib), self.model.device)
@@ -273,7 +278,10 @@ class Engine:
         n_failed = count_failed_allocations(self.model.device)
         engine = self._with_adapters(config, config.max_memory_gib)
         is_complete = count_failed_allocations(self.model.device) == n_failed
-        if shortage := engine._fill(limit) if is_complete else "its adapters":
+        if not is_complete:
+            raise make_limit_error(config, "its adapters")
+        shortage = engine._fill(limit)
+        if shortage:
             raise make_limit_error(config, shortage)
         return engine
 
@@ -352,7 +360,8 @@ class Engine:
                 loaded = self.adapters[adapter].info.revision
                 _, current = identify_adapter(self.config, adapter, self.info.revision)
             else:
-                loaded, current = self._loaded_revision, compute_revision(self.config)
+                loaded = self._loaded_revision
+                current = compute_revision(self.config)
         except (ModelRefused, OSError):  # A deleted folder has no new weights to load.
             return False
         return current != loaded and LOCAL_REVISION_PREFIX in current
@@ -404,12 +413,14 @@ class Engine:
     def _enable_prefix_cache(self, base_cache: PrefixCache | None) -> None:
         layout = self.prefix_cache.layout
         model = self.model
-        n_bytes = (
-            resolve_prefix_cache_bytes(self.config, model.device) if model.shares_prefixes else 0
-        )
-        if n_bytes and (reason := check_prefix_cache(model, layout, self.encoder.max_tokens)):
-            model.record_fallback(f"Prefix caching is disabled: {reason}")
-            n_bytes = 0
+        n_bytes = 0
+        if model.shares_prefixes:
+            n_bytes = resolve_prefix_cache_bytes(self.config, model.device)
+        if n_bytes:
+            reason = check_prefix_cache(model, layout, self.encoder.max_tokens)
+            if reason:
+                model.record_fallback(f"Prefix caching is disabled: {reason}")
+                n_bytes = 0
         self.prefix_cache = PrefixCache(n_bytes, layout if n_bytes else None, base_cache)
 
     @property
@@ -692,12 +703,13 @@ class Engine:
             # earlier tokens, which other conversations may share.
             forward.discard = not all(map(_is_finite, readings))
         forward_s = time.perf_counter() - started
-        return [
-            self._build_score(encoding, reading, forward_s)
-            if _is_finite(reading) or len(encodings) == 1
-            else self._score_batch([encoding], store)[0]
-            for encoding, reading in zip(encodings, readings, strict=True)
-        ]
+        results: list[Score | RewardError] = []
+        for encoding, reading in zip(encodings, readings, strict=True):
+            if _is_finite(reading) or len(encodings) == 1:
+                results.append(self._build_score(encoding, reading, forward_s))
+            else:
+                results.extend(self._score_batch([encoding], store))
+        return results
 
     def _run_batch(
         self, batch: Batch, encodings: Sequence[Encoding], forward: CachedForward | None
@@ -761,7 +773,8 @@ def _is_finite(reading: HeadResult) -> bool:
 
 
 def _reject_conflicts(config: EngineConfig) -> None:
-    if problems := list(find_conflicts(config)):
+    problems = list(find_conflicts(config))
+    if problems:
         raise ConfigError("\n".join(problems))
 
 

@@ -41,7 +41,8 @@ class Patience:
     def get_seconds(self, *stages: Hashable) -> float | None:
         """Return the patience of the next part, which waits for `stages`."""
         is_spent = stages and self._spent.issuperset(stages)
-        return self.seconds and self.seconds / (10 if is_spent else 1)
+        divisor = 10 if is_spent else 1
+        return self.seconds and self.seconds / divisor
 
     def spend(self, stage: Hashable) -> None:
         """Note that a part has waited for `stage` in vain: a reward's name, or `(app, MODEL)`."""
@@ -131,7 +132,8 @@ def watch_progress(
     def check() -> None:
         nonlocal handle
         timer.update(read())
-        if (left_s := timer.left_s + grace_s) <= 0:
+        left_s = timer.left_s + grace_s
+        if left_s <= 0:
             expire(timer.make_error())
         else:
             pause_s = min(max(left_s / 2, MIN_CHECK_INTERVAL_S), MAX_CHECK_INTERVAL_S)

@@ -102,7 +102,8 @@ class Rewards:
             converter = load_converter(self._policy) if self._policy else BUILT_IN
             count = self._metrics.record_judge_tokens
             record = self._open_record()
-            code, _ = (record.get() if record else None) or (None, "")
+            stored = record.get() if record else None
+            code, _ = stored or (None, "")
             self._components = Components(self._plan, count, converter, self._host, code)
             if record:
                 self._agree_on_code(record, self._components.functions)
@@ -115,7 +116,8 @@ class Rewards:
 
     def _redeploy_functions(self) -> None:
         """Load the functions of a new deployment, or keep the running ones if that fails."""
-        if (record := self._open_record()) is None or record.key == self._code_key:
+        record = self._open_record()
+        if record is None or record.key == self._code_key:
             return
         code, error = record.get() or (None, "")
         pools = self._components.functions

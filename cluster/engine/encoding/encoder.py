@@ -157,7 +157,8 @@ class ChatEncoder:
         self._truncate = truncate
         self._pad_id = pad_id
         self._skips_padding = skips_padding
-        self._bos_plan = plan_bos(tokenizer, head.bos if head and bos == "tokenizer" else bos)
+        bos_policy = head.bos if head and bos == "tokenizer" else bos
+        self._bos_plan = plan_bos(tokenizer, bos_policy)
         text_ending = TextEnding.build(tokenizer, ending, pad_id)
         self._caller_text_ending = text_ending if retemplate != "never" else None
         self._template: ChatTemplate
@@ -222,11 +223,9 @@ class ChatEncoder:
             adapter: The adapter's config.
             config: The base model's config, from which this encoder was loaded.
         """
-        base_head = resolve_custom_head(config)
+        base_head = resolve_custom_head(config) or Head()
         adapter_head = has_own_head(adapter) and resolve_custom_head(adapter)
-        differs = adapter_head and adapter_head.texts != (
-            base_head.texts if base_head else Head().texts
-        )
+        differs = adapter_head and adapter_head.texts != base_head.texts
         if not differs and select_tokenizer_source(adapter) is adapter:
             tokenizer = load_tokenizer(replace(adapter, head=config.head))
             # Trainers often set a pad token, which does not affect a chat's ids.
@@ -316,7 +315,8 @@ class ChatEncoder:
 
         A prompt that several chats share is tokenized once.
         """
-        if judge_inputs := [each for each in conversations if isinstance(each, JudgeInput)]:
+        judge_inputs = [each for each in conversations if isinstance(each, JudgeInput)]
+        if judge_inputs:
             assert len(judge_inputs) == len(conversations)
             encoded_inputs = [catch_invalid(self._encode_judge_input, x) for x in judge_inputs]
             return mark_shared_prefixes(encoded_inputs)
@@ -537,7 +537,9 @@ class ChatEncoder:
             ids = np.concatenate([ids[:n_bos], ids[n_bos + n_dropped :]])
         if padded or self._skips_padding:
             end = find_last_non_padding(ids, self._pad_id) + 1
-            ids = ids[: end if self._skips_padding or not end else end + self._n_closing_pads]
+            if end and not self._skips_padding:
+                end += self._n_closing_pads
+            ids = ids[:end]
         error = self._check_ids(ids)
         if error is not None:
             return error
@@ -716,9 +718,12 @@ def reject_oversized_text(conversation: Checked, max_tokens: int) -> None:
     if isinstance(conversation, np.ndarray):
         return
     if isinstance(conversation, list):
-        n_chars = sum(
-            len(m["content"]) if len(m) == 2 else _count_characters(m) for m in conversation
-        )
+        n_chars = 0
+        for message in conversation:
+            if len(message) == 2:  # Only a role and its content.
+                n_chars += len(message["content"])
+            else:
+                n_chars += _count_characters(message)
     else:
         n_chars = _count_characters(conversation)
     limit = MAX_CHARS_PER_TOKEN * max_tokens

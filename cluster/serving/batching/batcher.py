@@ -154,8 +154,12 @@ class Batcher(StatisticsHost):
 
         The patience follows the pickle as text, where earlier releases ignore it.
         """
-        arguments = pickle.load(rest := io.BytesIO(request))
-        patience: dict[str, Any] = {"patience_s": float(text)} if (text := rest.read()) else {}
+        stream = io.BytesIO(request)
+        arguments = pickle.load(stream)
+        patience_text = stream.read()
+        patience: dict[str, Any] = {}
+        if patience_text:
+            patience["patience_s"] = float(patience_text)
         return to_bytes(await self.score_batch(*arguments, **patience))
 
     async def score_stream(
@@ -405,8 +409,10 @@ class Batcher(StatisticsHost):
         rate = self._load_tracker.compute_rate.tokens_per_s
         placed = Placement(self._scheduler, self._affinity, loads, now, rate).take()
         self._load_tracker.bursts.set_backlog(len(self._scheduler) > 0, now)
-        for sequence in placed[1] if placed else ():
-            sequence.sent_at = now
+        if placed:
+            _, sequences = placed
+            for sequence in sequences:
+                sequence.sent_at = now
         return placed
 
     def _settle(self, sequence: QueuedSequence, result: SequenceResult) -> None:

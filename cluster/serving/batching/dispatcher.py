@@ -179,9 +179,11 @@ class Dispatcher:
         """Return a replica and its next batch, retries first, or None if nothing is to go now."""
         if not self.pool.has_capacity(least_loaded):
             return None
-        if unit := self._retries.pop_for(least_loaded):
+        unit = self._retries.pop_for(least_loaded)
+        if unit:
             return least_loaded, unit
-        if (placed := self._form_batch(self.pool.get_loads())) is None:
+        placed = self._form_batch(self.pool.get_loads())
+        if placed is None:
             if not self._queue and not self._retries:
                 self._has_work.clear()
             return None
@@ -276,7 +278,8 @@ class Dispatcher:
         alone: bool,
     ) -> None:
         """Retry, bisect or fail a batch that raised `error`. A `RewardError` is not retried."""
-        if isinstance(rejection := unwrap_ray_error(error), RewardError):
+        rejection = unwrap_ray_error(error)
+        if isinstance(rejection, RewardError):
             self._reject(unit, sequences, rejection)
             return
         verdict = classify_failure(error, alone)

@@ -54,7 +54,8 @@ class Placement(Generic[R]):
 
     def take(self) -> tuple[str, list[R]] | None:
         """Remove the next batch and return it with its replica, or None if nothing is to go now."""
-        if (choice := self._choose()) is None:
+        choice = self._choose()
+        if choice is None:
             return None
         first, replica = choice
 
@@ -105,7 +106,10 @@ class Placement(Generic[R]):
                 return self._place_anywhere(entry)
             backlog[home] += encoding.n_tokens - encoding.prompt_len
             passed.append(entry)
-        if passed and (not self._least_load or len(passed) == MAX_PASSED):
+        if not passed:
+            return None
+        has_idle_replica = not self._least_load
+        if has_idle_replica or len(passed) == MAX_PASSED:
             return self._place_anywhere(passed[0])
         return None
 
@@ -117,24 +121,31 @@ class Placement(Generic[R]):
 
     def _find_homes(self, entry: Entry[R]) -> list[str]:
         """Return the homes of the request's prompt, the least loaded first."""
-        if (prompt := entry.prompt) not in self._homes:
+        prompt = entry.prompt
+        if prompt not in self._homes:
             homes = (each for each in self._loads if prompt in self._affinity.get_prefixes(each))
             self._homes[prompt] = sorted(homes, key=self._loads.__getitem__)
         return self._homes[prompt]
 
     def _is_ready(self, home: str, entry: Entry[R]) -> bool:
         """Return whether `home` has capacity, and no idle replica would finish sooner."""
-        return self._loads[home] < MAX_BATCHES_PER_REPLICA and (
-            self._least_load > 0 or self._count_running(home) < entry.request.encoding.prompt_len
-        )
+        if self._loads[home] >= MAX_BATCHES_PER_REPLICA:
+            return False
+        if self._least_load > 0:
+            return True
+        # An idle replica would first have to compute the prompt.
+        return self._count_running(home) < entry.request.encoding.prompt_len
 
     def _is_urgent(self, entry: Entry[R]) -> bool:
         return self._is_near(entry.request.deadline)
 
     def _is_near(self, deadline: float | None) -> bool:
+        if deadline is None:
+            return False
         rate = self._tokens_per_s
         tokens = URGENT_BATCHES * self._scheduler.max_group_tokens
-        return deadline is not None and deadline - self._now < (tokens / rate if rate else URGENT_S)
+        margin_s = tokens / rate if rate else URGENT_S
+        return deadline - self._now < margin_s
 
     def _count_running(self, replica: str) -> int:
         return self._affinity.count_recent_tokens(replica, self._loads[replica])

@@ -130,8 +130,10 @@ class _FormingBatch(Generic[R]):
     blocks: set[PrefixKey] = field(default_factory=set)
 
     def accepts(self, entry: Entry[R], cost: int) -> bool:
+        if cost > self.capacity:
+            return False
         shares_most = 2 * cost < entry.request.encoding.n_tokens
-        return cost <= self.capacity and (shares_most or not self.oversized)
+        return shares_most or not self.oversized
 
     def add(self, entry: Entry[R], cost: int) -> None:
         self.n_tokens += cost
@@ -266,14 +268,16 @@ class Scheduler(Generic[R]):
             share: The size up to which the responses to a long prompt may exceed the budget. With
                 None, they get no more room than other requests that share a prefix.
         """
-        if (first := first or next(self.iter_waiting(), None)) is None:
+        first = first or next(self.iter_waiting(), None)
+        if first is None:
             return []
         batch = _FormingBatch(self._budget, self._budget // 2, share, excludes)
         self._take_with_sharers(first, batch, cached)
         skipped: list[HeapItem[R]] = []
         passed: list[HeapItem[R]] = []
         while batch.capacity >= 0 and len(skipped) < MAX_SKIPPED and len(passed) < MAX_PASSED:
-            if (front := self._peek(first.adapter)) is None:
+            front = self._peek(first.adapter)
+            if front is None:
                 break
             entry = front[2]
             queue = self._queues[first.adapter]
@@ -370,10 +374,12 @@ class Scheduler(Generic[R]):
             heapq.heappush(self._deadlines, (request.deadline, serial, entry))
 
     def _remove(self, entry: Entry[R]) -> None:
-        entry.waiting, counts = False, self._block_counts
+        entry.waiting = False
+        counts = self._block_counts
         del self._entries[id(entry.request)]
         for key in entry.blocks:
-            if remaining := counts.pop(key) - 1:
+            remaining = counts.pop(key) - 1
+            if remaining:
                 counts[key] = remaining
         self.queued_tokens -= entry.count_new_tokens(counts)
         for key in entry.groups:
@@ -393,7 +399,8 @@ class Scheduler(Generic[R]):
     def _peek(self, adapter: str | None = None) -> HeapItem[R] | None:
         """Return the heap entry of the next request for `adapter`, or for any adapter if None."""
         fronts = []
-        for name in list(self._queues) if adapter is None else [adapter]:
+        adapters = list(self._queues) if adapter is None else [adapter]
+        for name in adapters:
             queue = self._queues.get(name, [])
             while queue and not queue[0][2].waiting:
                 heapq.heappop(queue)

@@ -145,10 +145,11 @@ class RewardClient:
         if strict:
             raise_first_error(results)
         # If nothing was scored, text may be unread, and the errors say more than its groups do.
-        if uses_groups(options.transforms) and (
-            warning := check_grouping(items, options.groups, bool(valid_items(results)))
-        ):
-            return ResultsWithWarning(results, warning)
+        if uses_groups(options.transforms):
+            has_scores = bool(valid_items(results))
+            warning = check_grouping(items, options.groups, has_scores)
+            if warning:
+                return ResultsWithWarning(results, warning)
         return results
 
     async def score_group(
@@ -257,10 +258,9 @@ class RewardClient:
             )
         except InvalidInput as error:
             raise ValueError(str(error)) from None
-        return (
-            [result.reward if isinstance(result, Score) else None for result in results],
-            [None if isinstance(result, Score) else str(result) for result in results],
-        )
+        rewards = [result.reward if isinstance(result, Score) else None for result in results]
+        errors = [None if isinstance(result, Score) else str(result) for result in results]
+        return rewards, errors
 
     async def ready(
         self, deadline_s: float | None = None, deadline: Deadline | float | None = None
@@ -343,7 +343,8 @@ class RewardClient:
         """Score calls of one sample each, which a hook has merged, and yield lists of results."""
         try:
             _, arguments = self._read_request(request, {"score_merged": "score"})
-            conversations, caller = arguments.pop("conversations"), arguments.pop("caller", None)
+            conversations = arguments.pop("conversations")
+            caller = arguments.pop("caller", None)
             options = replace(CallOptions.create(len(conversations), **arguments), is_merged=True)
             options = _add_caller(options, len(conversations), caller)
             async with aclosing(self._iter_parts(conversations, options, LINGER_S)) as parts:
@@ -401,7 +402,8 @@ class RewardClient:
         if name not in methods:
             raise InvalidInput(f"the service has no method {name!r:.40}; {wire.UPGRADE_SERVICE}")
         parameters = inspect.signature(getattr(self, methods[name])).parameters
-        if unknown := sorted(arguments.keys() - parameters.keys()):
+        unknown = sorted(arguments.keys() - parameters.keys())
+        if unknown:
             raise InvalidInput(
                 f"the service has no option {unknown[0]!r:.40}; {wire.UPGRADE_SERVICE}"
             )
@@ -460,19 +462,24 @@ _WIRE_METHODS = {
 
 def _add_caller(options: CallOptions, n: int, caller: Any) -> CallOptions:
     """Add what a caller says about itself. Unknown keys may come from a later release."""
-    if not isinstance(caller := {} if caller is None else caller, Mapping):
+    if caller is None:
+        caller = {}
+    if not isinstance(caller, Mapping):
         raise InvalidInput('`caller` must be a mapping, such as {"job_name": "my-run"}')
     first = caller.get("first_sample_id")
     patience_s = caller.get("patience_s")
     if patience_s is not None and not (isinstance(patience_s, int | float) and patience_s > 0):
         raise InvalidInput("`patience_s` in `caller` must be a number of seconds above 0")
+    if options.deadline is not None:
+        patience_s = None
+    sample_ids = range(first, first + n) if isinstance(first, int) else ()
     options = replace(
         options,
         job_name=check_job_name(caller.get("job_name")),
         attempt=make_ray_attempt(options.job),
         phase=options.phase or check_phase(caller.get("phase")),
-        sample_ids=range(first, first + n) if isinstance(first, int) else (),
-        patience=Patience(patience_s if options.deadline is None else None),
+        sample_ids=sample_ids,
+        patience=Patience(patience_s),
     )
     if "sample_offsets" in caller:  # A stream is resumed with the samples that have no result.
         options = replace(options, sample_ids=[first + i for i in caller["sample_offsets"]])

@@ -101,23 +101,32 @@ class ScoreQuery:
         """Return the options for scoring the items at `positions`. The deadline starts now."""
         items = [self.items[i] for i in positions]
         first = self.first_sample_id
-        fields = [item.fields or {} for item in items] if any(i.fields for i in items) else ()
+        sample_ids = () if first is None else [first + i for i in positions]
+        has_fields = any(item.fields for item in items)
+        fields = [item.fields or {} for item in items] if has_fields else ()
         groups = [item.get_compared_group() for item in items]
+        has_groups = any(group is not None for group in groups)
         deadline_s = self.own_deadline_s if self.is_polled else self.deadline_s
+        if deadline_s is None:
+            deadline = None
+            patience = Patience(self.patience_s)
+        else:
+            deadline = time.monotonic() + deadline_s
+            patience = Patience(None)
         return CallOptions(
             self.priority,
-            None if deadline_s is None else time.monotonic() + deadline_s,
+            deadline,
             fields=fields,
             rewards=self.rewards,
             adapter=adapter,
             step=self.step,
             job_name=self.job_name,
-            groups=groups if any(group is not None for group in groups) else (),
+            groups=groups if has_groups else (),
             phase=self.phase,
             attempt=self.attempt,
-            sample_ids=() if first is None else [first + i for i in positions],
+            sample_ids=sample_ids,
             wait=self.is_polled,
-            patience=Patience(self.patience_s if deadline_s is None else None),
+            patience=patience,
             is_merged=self.is_merged,
         )
 
@@ -203,7 +212,8 @@ def _make_query(body: Mapping[str, Any], items: list[QueryItem], limits: HttpCon
     raw_priority, deadline_s, transforms, step = map(
         body.get, ("priority", "deadline_s", "transforms", "step")
     )
-    if (number := to_integer(step)) is not None:
+    number = to_integer(step)
+    if number is not None:
         step = number
     integer = 0 if raw_priority is None else to_integer(raw_priority)
     priority: Any = raw_priority if integer is None else integer

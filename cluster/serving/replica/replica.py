@@ -92,7 +92,8 @@ class Replica:
         await self._weights.configure(user_config)
         self._user_config = user_config
         self._may_have_missed_calls = _is_inside_serve()
-        if footprint := await self.footprint():
+        footprint = await self.footprint()
+        if footprint:
             logger.info("%s", footprint)
 
     async def footprint(self) -> str:
@@ -209,7 +210,8 @@ class Replica:
                 "the replica failed to load a model, so Serve will replace it: "
                 f"{self._weights.load_error}"
             )
-        if reason := self._weights.lost_process:
+        reason = self._weights.lost_process
+        if reason:
             raise RuntimeError(f"{reason}, so Serve will replace the replica")
         self._synchronizing.start()
         self._recording.start()
@@ -348,7 +350,10 @@ def validate_batch(batch: EncodedBatch, info: ModelInfo) -> dict[int, RewardErro
             i,
         )
     for i, encoding in enumerate(batch.encodings()):
-        if not encoding.fingerprint and (error := _validate_caller_ids(encoding, info)) is not None:
+        if encoding.fingerprint:
+            continue
+        error = _validate_caller_ids(encoding, info)
+        if error is not None:
             errors[i] = error.at(i)
     return errors
 

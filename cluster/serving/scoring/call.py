@@ -49,7 +49,8 @@ class ScoringCall:
 
     async def feed(self) -> AsyncIterator[Mapping[int, Sample | RewardError]]:
         """Yield the items by index: first those that have arrived, then the others as they do."""
-        if known := {i: item for i, item in enumerate(self.items) if item is not None}:
+        known = {i: item for i, item in enumerate(self.items) if item is not None}
+        if known:
             yield known
         async for arrived in self._arrivals:
             admitted = {

@@ -19,7 +19,9 @@ def list_groups(ids: Sequence[Hashable | None], indices: Iterable[int]) -> list[
     """Return `indices` by group. A sample without an id is alone."""
     groups: dict[Hashable, list[int]] = {}
     for i in indices:
-        groups.setdefault((i,) if not ids or ids[i] is None else ids[i], []).append(i)
+        has_id = ids and ids[i] is not None
+        key = ids[i] if has_id else (i,)
+        groups.setdefault(key, []).append(i)
     return list(groups.values())
 
 

@@ -95,11 +95,13 @@ class RetryBudget:
 
     def _grant(self, is_due: bool = False) -> None:
         if is_due:
-            self._timer, self._n_saved = None, self._n_saved + 1
+            self._timer = None
+            self._n_saved += 1
         while self._waiting and self._n_saved:
             is_latest = next(self._prefers_latest)
             rank = self._sorted_ranks[-1] if is_latest else next(iter(self._waiting))
-            if not (turn := self._remove(rank)).done():
+            turn = self._remove(rank)
+            if not turn.done():
                 turn.set_result(None)
                 self._n_saved -= 1
         if self._waiting and not self._timer:
@@ -197,7 +199,8 @@ class ComponentCall:
         """Skip or start a sample's component, now that its condition can be evaluated."""
         self._undecided[name].remove(i)
         self._decided_at[name] = time.monotonic()
-        if result := check_condition(self._plan, name, self._rows[i]):
+        result = check_condition(self._plan, name, self._rows[i])
+        if result:
             self._settle(i, name, result)
         elif name not in self._rows[i]:
             if name not in self._ready:
@@ -219,17 +222,19 @@ class ComponentCall:
         ids = self._options.groups if name in self._plan.group_names else ()
         units: dict[Hashable, dict[int, Component]] = defaultdict(dict)
         for i, component in results.items():
-            units[ids[i] if ids and ids[i] is not None else (i,)][i] = component
+            has_id = ids and ids[i] is not None
+            key = ids[i] if has_id else (i,)
+            units[key][i] = component
         for unit in units.values():
             if not self._take(name, unit) and self._n_missing:
                 self._tasks.append(self._group.create_task(self._retry(name, list(unit))))
 
     def _take(self, name: str, unit: Mapping[int, Component]) -> bool:
         """Settle the results of one sample or group, and return whether they are final."""
-        if failure := next((each for each in unit.values() if each.code == NotReady.code), None):
-            self._failures |= {
-                (i, name): each if each.code else failure for i, each in unit.items()
-            }
+        failure = next((each for each in unit.values() if each.code == NotReady.code), None)
+        if failure:
+            for i, component in unit.items():
+                self._failures[i, name] = component if component.code else failure
             self._budgets[name].note_failure(failure.message)
             return False
         for i, component in unit.items():
@@ -277,7 +282,8 @@ class ComponentCall:
 
     def _explain(self, key: tuple[int, str], late: Component) -> Component:
         """Return the last failure of a sample whose time is up, which says more than `late`."""
-        if (failure := self._failures.get(key, late)).code != NotReady.code:
+        failure = self._failures.get(key, late)
+        if failure.code != NotReady.code:
             return failure
         return replace(failure, message=f"{failure.message} (retried until the call's time limit)")
 
@@ -301,7 +307,10 @@ class ComponentCall:
             row[name] = component
             if len(row) == len(names):
                 requested = self._requested[i].names
-                self._emit(i, row if names == requested else {n: row[n] for n in requested})
+                if names == requested:
+                    self._emit(i, row)
+                else:
+                    self._emit(i, {each: row[each] for each in requested})
                 self._n_missing -= 1
                 if not self._n_missing:
                     self._is_done.set()

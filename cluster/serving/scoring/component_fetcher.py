@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any
 
 from cluster.data.media import map_media, to_text_sample
@@ -48,10 +48,7 @@ class ComponentFetcher:
         each question, and the members of a group are neighbours.
         """
         rows: list[dict[str, Component]] = [{} for _ in questions]
-        n_missing = [
-            bool(plan.function_names & names) + len(plan.extra_models.keys() & names)
-            for names in (question.names for question in questions)
-        ]
+        n_missing = [_count_replies(plan, question) for question in questions]
 
         def store(i: int, components: Mapping[str, Component]) -> None:
             rows[i] |= components
@@ -60,15 +57,18 @@ class ComponentFetcher:
                 emit(i, rows[i])
 
         async def fetch_computed() -> None:
-            subset = {
-                i: Question(
-                    _to_plain(question.conversation, plan.shows_images(names)),
-                    _add_text(question, options) if plan.takes_trainer_values else question.fields,
-                    question.names if names == question.names else names,  # pickled once
-                )
-                for i, question in enumerate(questions)
-                if (names := plan.function_names & question.names)
-            }
+            subset = {}
+            for i, question in enumerate(questions):
+                names: Set[str] = plan.function_names & question.names
+                if not names:
+                    continue
+                if names == question.names:
+                    names = question.names  # Samples share this object, so it is pickled once.
+                conversation = _to_plain(question.conversation, plan.shows_images(names))
+                fields = question.fields
+                if plan.takes_trainer_values:
+                    fields = _add_text(question, options)
+                subset[i] = Question(conversation, fields, names)
             if subset:
                 indices = list(subset)
                 await self._client.compute_components(
@@ -121,7 +121,8 @@ def _to_plain(conversation: Any, with_images: bool) -> Any:
     plain = sample.conversation
     if sample.has_text and sample.reading and sample.reading.messages:
         plain = move_prefill(sample, sample.reading)
-    if with_images and (uris := sample.media):
+    uris = sample.media if with_images else None
+    if uris:
         return map_media(Sample.of(plain), lambda _, digest: uris.get(digest, digest))
     return plain
 
@@ -140,3 +141,11 @@ def _to_component(source: str, result: ScoreResult) -> Component:
         source = f"{source}: {model}@{revision}"
         return Component(result.reward, source, revision=revision, settings=settings)
     return make_failed_component(source, result)
+
+
+def _count_replies(plan: RewardPlan, question: Question) -> int:
+    """Count the replies that a sample needs: one per extra model, and one for all functions."""
+    n_replies = len(plan.extra_models.keys() & question.names)
+    if plan.function_names & question.names:
+        n_replies += 1
+    return n_replies

@@ -124,17 +124,19 @@ class CompositeScorer:
             feed = samples.feed()
             model_options = _make_model_options(plan, options)
             async with open_task_group() as waiting:
-                await self._model.run(
-                    len(items),
-                    call.start_fetching(feed, plan.non_base_names) if plan and call else feed,
-                    model_options,
-                    lambda i, result: (
+
+                def on_model_result(i: int, result: ScoreResult) -> None:
+                    if call:
                         waiting.create_task(wait_for_components(i, result))
-                        if call
-                        else on_ready((i, result))
-                    ),
-                    # Streaming from the batcher would cost more than merging saves.
-                    stream=not options.is_merged,
+                    else:
+                        on_ready((i, result))
+
+                if plan and call:
+                    feed = call.start_fetching(feed, plan.non_base_names)
+                # Streaming from the batcher would cost more than merging saves.
+                stream = not options.is_merged
+                await self._model.run(
+                    len(items), feed, model_options, on_model_result, stream=stream
                 )
 
         async def rescore(i: int) -> None:
@@ -281,7 +283,8 @@ class CompositeScorer:
         A failure is not raised here, because scoring fails for the same reason, and reports that
         reason for each sample.
         """
-        self._plan_expires, app = time.monotonic() + PLAN_TTL_S, self._batcher.app
+        self._plan_expires = time.monotonic() + PLAN_TTL_S
+        app = self._batcher.app
         try:
             async with waits.watch([(app, MODEL)], options.patience.get_seconds((app, MODEL))):
                 self._plan = await self._batcher.fetch_reward_plan(options.deadline)
@@ -310,13 +313,16 @@ def _get_plan_id(plan: RewardPlan | None) -> str:
 
 
 def _make_model_options(plan: RewardPlan | None, options: CallOptions) -> CallOptions:
-    adapter = options.adapter or ("" if plan is None else plan.adapter)
+    default_adapter = "" if plan is None else plan.adapter
+    adapter = options.adapter or default_adapter
     return replace(options, adapter=adapter, transforms=())
 
 
 def _is_model_only(options: CallOptions) -> bool:
     """Return whether the call wants only the model's or an adapter's score, not a composite."""
-    return bool(options.adapter) or (options.rewards is not None and not options.rewards)
+    if options.adapter:
+        return True
+    return options.rewards is not None and not options.rewards
 
 
 def _is_watched(options: CallOptions) -> bool:

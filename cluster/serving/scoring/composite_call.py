@@ -130,7 +130,8 @@ class CompositeCall:
             for i, conversation in arrived.items():
                 sample = self._samples.get(i) or self._add_sample(i, conversation)
                 model_input[i] = to_text_sample(conversation) if sample.uses_model else _SKIP_MODEL
-                if needed := select(tuple(sample.weights)):
+                needed = select(tuple(sample.weights))
+                if needed:
                     questions[i] = Question(conversation, self._get_fields(i), needed)
             # A merged call that does not use the model must not wait for its tokenizer.
             kinds = [self._options.is_merged and self._samples[i].uses_model for i in questions]
@@ -153,10 +154,8 @@ class CompositeCall:
             elif model_result.sample_fault and not (sample.input and sample.input.per_turn):
                 # Keep the other components, and let `if_failed` replace the model's. Per-turn
                 # rewards have no such substitute.
-                sample.base, component = (
-                    NO_MODEL_SCORE,
-                    make_failed_component("model", model_result),
-                )
+                component = make_failed_component("model", model_result)
+                sample.base = NO_MODEL_SCORE
             else:
                 return
             for name in sample.weights.keys() - self._plan.non_base_names:
@@ -180,7 +179,8 @@ class CompositeCall:
             if sample.base.revision:
                 used.add((None, self._plan.adapter, sample.base.revision))
             for name, (app, adapter) in self._plan.extra_models.items():
-                if (component := sample.components.get(name)) and component.revision:
+                component = sample.components.get(name)
+                if component and component.revision:
                     used.add((app, adapter, component.revision))
             for name, host in self._plan.hosted_judges.items():
                 component = sample.components.get(name)
@@ -237,13 +237,7 @@ class CompositeCall:
         for name, config in self._plan.rewards.items():
             if config.if_failed is None:
                 continue
-            # Recognized outages do not count, or the breaker would stay open after one has ended.
-            counted = [
-                row
-                for row in rows
-                if name in row and (not row[name].code or component_error(row[name]).sample_fault)
-            ]
-            counted = [row for row in counted if may_show_fault(row[name].message)]
+            counted = [row for row in rows if name in row and _counts_for_breaker(row[name])]
             reason = get_breaker(name).record([bool(row[name].code) for row in counted])
             for row in counted:
                 if reason and row[name].code:
@@ -257,11 +251,15 @@ class CompositeCall:
         so do all members, because a caller that retried only some would send part of the group.
         """
         results = {i: self._compute_result(i) for i in indices}
-        for group in list_groups(self._options.groups, indices) if self.may_compare_groups else ():
+        if not self.may_compare_groups:
+            return list(results.values())
+        for group in list_groups(self._options.groups, indices):
             error = find_group_error([results[i] for i in group], None, None)
-            for i in group if error else ():
+            if not error:
+                continue
+            for i in group:
                 is_compared = not self._plan.group_names.isdisjoint(self._samples[i].weights)
-                if error and is_compared and isinstance(results[i], Score):
+                if is_compared and isinstance(results[i], Score):
                     results[i] = error.at(i)
         return list(results.values())
 
@@ -306,7 +304,8 @@ class CompositeCall:
         return sample
 
     def _get_inputs(self, indices: Iterable[int]) -> list[Sample]:
-        return [sample for i in indices if (sample := self._samples[i].input)]
+        inputs = (self._samples[i].input for i in indices)
+        return [sample for sample in inputs if sample]
 
     def _get_fields(self, i: int) -> Mapping[str, Any]:
         return self._options.fields[i] if self._options.fields else {}
@@ -318,18 +317,19 @@ class CompositeCall:
         for group in groups:
             # A member that cannot be routed is as good as lost.
             states = [
-                self._samples[i].base if not self._samples[i].weights else c
-                for i, c in group.items()
+                conversation if self._samples[i].weights else self._samples[i].base
+                for i, conversation in group.items()
             ]
             group_id = ids[next(iter(group))] if ids else None
-            if error := find_group_error(states, group_id, self._plan.total.group_size):
+            error = find_group_error(states, group_id, self._plan.total.group_size)
+            if error:
                 self._fail_groups(group, names, error)
                 continue
-            questions = {
-                i: Question(conversation, self._get_fields(i), needed)
-                for i, conversation in group.items()
-                if (needed := names & self._samples[i].weights.keys())
-            }
+            questions = {}
+            for i, conversation in group.items():
+                needed = names & self._samples[i].weights.keys()
+                if needed:
+                    questions[i] = Question(conversation, self._get_fields(i), needed)
             if len(questions) == 1 and any(isinstance(state, RewardError) for state in states):
                 self._fail_groups(group, names, make_lone_member_error())
             elif questions:
@@ -345,7 +345,8 @@ class CompositeCall:
                 sample.components[name] = make_failed_component(source, error)
 
     def _start_fetch(self, questions: Mapping[int, Question], ids: Sequence[Any] = ()) -> None:
-        options = replace(self._options, groups=[ids[i] for i in questions] if ids else ())
+        groups = [ids[i] for i in questions] if ids else ()
+        options = replace(self._options, groups=groups)
         indices = list(questions)
         arrivals = [asyncio.get_running_loop().create_future() for _ in indices]
 
@@ -367,6 +368,14 @@ class CompositeCall:
                 for position in range(len(indices)):
                     store(position, {})
 
-        self._tasks.append(task := asyncio.create_task(fetch()))
+        task = asyncio.create_task(fetch())
+        self._tasks.append(task)
         for i, arrived in zip(indices, arrivals, strict=True):
             self._samples[i].fetches.append((task, arrived))
+
+
+def _counts_for_breaker(component: Component) -> bool:
+    # Recognized outages do not count, or the breaker would stay open after one has ended.
+    if component.code and not component_error(component).sample_fault:
+        return False
+    return may_show_fault(component.message)

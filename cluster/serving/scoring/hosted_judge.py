@@ -125,7 +125,8 @@ class HostedBackend:
         options = CallOptions(call.priority, call.deadline, call.job, job_name=call.job_name)
         options.patience.seconds = call.patience_s
         try:
-            scorer, encoder = await self._scorers.get(self._app), await self._get_encoder(call)
+            scorer = await self._scorers.get(self._app)
+            encoder = await self._get_encoder(call)
             config, tokens = await self._place_labels(encoder, call)
             inputs = {i: to_input(config, self._renderer, p) for i, p in enumerate(prompts)}
             scores = await scorer.score(len(inputs), feed_at_once(inputs), options)
@@ -134,8 +135,10 @@ class HostedBackend:
         except RewardError as error:
             return [error] * len(prompts)
         scored = next((score for score in scores if isinstance(score, Score)), None)
-        if scored and tokens and (misplaced := await self._check_mass(scored, encoder)):
-            return [misplaced] * len(prompts)
+        if scored and tokens:
+            misplaced = await self._check_mass(scored, encoder)
+            if misplaced:
+                return [misplaced] * len(prompts)
         self._count(sum(score.n_tokens for score in scores if isinstance(score, Score)), 0)
         return [
             self._read(score, tokens) if isinstance(score, Score) else score for score in scores
@@ -163,13 +166,16 @@ class HostedBackend:
 
     async def _check_mass(self, score: Score, encoder: ChatEncoder) -> ConfigError | None:
         """Measure the label mass once per model, and after an error once per revision."""
-        task, (model, revision, settings) = self._mass_check, self._mass_origin
+        task = self._mass_check
+        model, revision, settings = self._mass_origin
         is_same_model = (model, score.revision, settings) == score.origin
         has_failed = task is not None and task.done() and task.result() is not None
-        if task is None or not is_same_model or (has_failed and revision != score.revision):
+        may_be_fixed = has_failed and revision != score.revision
+        if task is None or not is_same_model or may_be_fixed:
             # In the request's context, Serve would cancel the task together with the request.
             task = asyncio.create_task(self._measure_mass(encoder), context=Context())
-            self._mass_check, self._mass_origin = task, score.origin
+            self._mass_check = task
+            self._mass_origin = score.origin
         return await asyncio.shield(task)
 
     async def _measure_mass(self, encoder: ChatEncoder) -> ConfigError | None:
@@ -181,7 +187,8 @@ class HostedBackend:
         except InvalidInput as error:
             logger.warning("The judge's label mass cannot be measured on a test chat: %s", error)
             return None
-        if (found := await self._fetch_mass(self._app, encoding, tokens)) is None:
+        found = await self._fetch_mass(self._app, encoding, tokens)
+        if found is None:
             return None
         mass, top_id, top_probability = found
         [top_token] = encoder.decode_tokens([top_id])
@@ -201,7 +208,8 @@ class HostedBackend:
             )
         if not tokens:
             return Rating(score.reward, {}, model, score.n_tokens)
-        if missing := [token for token in tokens if token not in logits]:
+        missing = [token for token in tokens if token not in logits]
+        if missing:
             remedy = (
                 "choose labels among Yes, No, True, False, A to E and the digits, or list yours "
                 "under `tokens` and `objectives` in a head file"

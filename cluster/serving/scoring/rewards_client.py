@@ -131,9 +131,15 @@ class RewardFunctionsClient:
                 requests.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     def _list_stages(self, plan: RewardPlan, names: Set[str]) -> list[Stage]:
-        names = plan.add_conditions(names)
-        hosts = {n: self._app if app == OWN_APP else app for n, app in plan.hosted_judges.items()}
-        return [(hosts[name], MODEL) if name in hosts else (self._app, name) for name in names]
+        stages: list[Stage] = []
+        for name in plan.add_conditions(names):
+            if name not in plan.hosted_judges:
+                stages.append((self._app, name))
+            elif plan.hosted_judges[name] == OWN_APP:
+                stages.append((self._app, MODEL))
+            else:
+                stages.append((plan.hosted_judges[name], MODEL))
+        return stages
 
     async def _request(
         self,
@@ -209,8 +215,13 @@ async def _ask(
         if "method 'stream' that does not exist" not in str(error):
             raise
     # The replica is from before 0.5.0. Still older ones take only the arguments that they need.
-    n_arguments = 2 + bool(plan.hosted_judges and options.load_name)
-    arguments = arguments[: n_arguments if plan.group_names or plan.hosted_judges else 0]
+    if plan.hosted_judges and options.load_name:
+        n_arguments = 3
+    elif plan.hosted_judges or plan.group_names:
+        n_arguments = 2
+    else:
+        n_arguments = 0
+    arguments = arguments[:n_arguments]
     response = await_response(rewards.answer.remote(ask, *arguments))
     rows = from_bytes(await await_by_deadline(response, options.deadline))
     waits.note_result(app, REWARDS)

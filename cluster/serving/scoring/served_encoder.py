@@ -162,7 +162,10 @@ class ServedEncoder:
 
     def _on_refreshed(self, task: asyncio.Task[None]) -> None:
         self._refreshing = None
-        if not task.cancelled() and (error := task.exception()):
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error:
             # Log it here, because a background refresh has no caller to receive the error.
             logger.warning(
                 "Cannot load the served model's tokenizer; the next call that needs it will try "

@@ -259,7 +259,8 @@ async def _encode_once(
         for i, sample in conversations.items()
         if sample.encoded and sample.encoded[:2] == source
     }
-    if new := {i: sample for i, sample in conversations.items() if i not in known}:
+    new = {i: sample for i, sample in conversations.items() if i not in known}
+    if new:
         known |= await _encode(encoder, new, options, count_expansion)
         for i, sample in new.items():
             sample.encoded = (*source, known[i])

@@ -17,7 +17,8 @@ WINDOW_ITEMS = 4096
 WINDOW_CHARS = 2_000_000
 """The size limits of a window: a group of conversations that is tokenized and submitted together.
 `WINDOW_ITEMS` counts conversations. `WINDOW_CHARS` counts characters, values and token ids."""
-INLINE_ITEMS, INLINE_CHARS = 16, 4000
+INLINE_ITEMS = 16
+INLINE_CHARS = 4000
 """A window with at most this many items and characters is read and tokenized directly on the event
 loop. That takes 1 to 2 ms, which is no slower than handing it to a thread."""
 
@@ -51,7 +52,8 @@ def split_into_windows(
     capacity = WINDOW_CHARS
     for i, item in items.items():
         n_chars = measure(item)
-        if window and (n_chars > capacity or len(window) == WINDOW_ITEMS):
+        is_full = n_chars > capacity or len(window) == WINDOW_ITEMS
+        if window and is_full:
             yield window
             window = {}
             capacity = WINDOW_CHARS
