@@ -39,6 +39,7 @@ class DirectReplica(RunningReplica):
         serialization, every call would break. If a later Ray ignored it, Serve would again reserve
         a slot on the replica for each call, and such slots leak when a batcher dies.
         """
+        # Remove when a request router can turn off Serve's reservation of slots.
         return True
 
     def try_send_request(self, pr: Any, with_rejection: bool) -> Any:
@@ -85,6 +86,7 @@ class RosterRouter(FIFOMixin, RequestRouter):
         its replica with `only` therefore never uses that queue. Other calls use it on a retry, or
         if no replica is running.
         """
+        # Remove when Serve always sends a call to the replica that was chosen for that call.
         only = pending_request.kwargs.get(ONLY)
         candidates = list(self.curr_replicas.values())
         if only is None and (is_retry or not candidates):

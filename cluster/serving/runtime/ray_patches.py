@@ -1,7 +1,8 @@
 """Changes to Ray's private state and behaviour. Only `batching/router.py` makes others.
 
 If a patch no longer fits, one that keeps ports or requests on this machine raises, and any other is
-skipped with a warning.
+skipped with a warning. Each states when it can be removed, which must hold for the oldest supported
+Ray.
 """
 
 from __future__ import annotations
@@ -94,7 +95,9 @@ def patch_local_head(loopback: bool) -> Iterator[None]:
     Raises:
         ConfigError: The patch does not fit this Ray version. The caller must shut Ray down.
     """
-    purpose, is_applied = "start a cluster that stays private to this machine", False
+    # Remove when `ray.init` can bind to loopback, and sends nothing with usage statistics off.
+    purpose = "start a cluster that stays private to this machine"
+    is_applied = False
 
     def skip_api_server(head: Any, *args: Any, **options: Any) -> None:
         nonlocal is_applied
@@ -136,6 +139,7 @@ def reserve_agent_ports() -> Iterator[None]:
     can exceed on a busy machine or a network file system (ray-project/ray#65983). A process that
     starts over 30 s before the agents exports no metrics.
     """
+    # Remove when the raylet's wait can be set, and the agent's HTTP port can be chosen.
     purpose = "start a node without waiting for its agents"
 
     def reserve_and_start(node: Any, *args: Any, **options: Any) -> Any:
@@ -186,6 +190,7 @@ def with_loopback_server(deployment: type) -> type:
     Serve starts this server in every replica, after the constructor, and always binds it to all
     interfaces.
     """
+    # Remove when Serve binds that server to the node's address.
 
     def create(cls: type, *args: Any, **kwargs: Any) -> Any:
         with _required_patch("bind the gRPC servers of replicas to loopback"):
@@ -215,6 +220,7 @@ def set_auth_mode(mode: str) -> None:
 
     Unlike setting RAY_AUTH_MODE, this also works after Ray has been imported.
     """
+    # Remove when `ray.init` takes the auth mode, or reads the variable on each call.
     if os.environ.get("RAY_AUTH_MODE") == mode:
         return
     os.environ["RAY_AUTH_MODE"] = mode
@@ -233,6 +239,7 @@ def preserve_log_filter() -> Iterator[None]:
 
     Looking up Serve's controller makes the calling process print the logs of every job.
     """
+    # Remove when the lookup leaves the filter unchanged.
     with ExitStack() as stack:
         with optional_patch("hide the logs of other jobs"):
             from ray._private import worker
@@ -248,6 +255,7 @@ def filter_log_lines(keep: Callable[[str], bool], apps: Sequence[str] = ()) -> I
 
     With `apps`, it sees only the lines of those applications' replicas, and lines about them.
     """
+    # Remove when Ray has a public filter for the worker logs that a driver prints.
 
     def is_relevant(batch: Any, line: str) -> bool:
         return not apps or any(app in f"{batch.get('actor_name')} {line}" for app in apps)
@@ -280,6 +288,7 @@ def filter_log_lines(keep: Callable[[str], bool], apps: Sequence[str] = ()) -> I
 
 def forget_controller() -> None:
     """Clear Serve's cached handle to a controller that has exited."""
+    # Remove when Serve notices that its cached controller has exited or is another cluster's.
     with optional_patch("reconnect to a new Serve instance"):
         from ray.serve import context
 
@@ -296,6 +305,7 @@ def use_single_event_loop(deployment: type[T]) -> type[T]:
     Serve reads the setting after it has loaded the class. Setting the environment variable instead
     would require a `runtime_env`, with which Ray starts Python twice for every process.
     """
+    # Remove when this is an option of a deployment.
     with optional_patch("run a deployment on Serve's event loop, which is faster,"):
         from ray.serve._private import replica
 
@@ -311,6 +321,7 @@ def get_unchecked_handle(deployment: str, app: str) -> Any:
     By default, `serve.get_deployment_handle` waits for the controller, which may be busy or
     restarting.
     """
+    # Remove when `_check_exists` has a public equivalent.
     from ray import serve
 
     _resend_state_to_new_handles()
@@ -324,6 +335,7 @@ def route_on_current_loop(handle: DeploymentHandle[T]) -> DeploymentHandle[T]:
 
     This has no effect if the handle has already been used.
     """
+    # Remove when `_run_router_in_separate_loop` is a public option of a handle.
     _resend_state_to_new_handles()
     untyped: Any = handle
     if getattr(untyped, "is_initialized", True) is False:
@@ -339,6 +351,7 @@ def _resend_state_to_new_handles() -> None:
     A new handle polls for both by itself, until the process's shared poll delivers a change of
     either. If that change comes first, the handle never gets the other, and its calls wait forever.
     """
+    # Remove when Serve's shared poll gives its current state to each router that registers.
     purpose = "make sure that a new handle gets its deployment's config"
     with optional_patch(purpose):
         from ray.serve._private.router import SharedRouterLongPollClient
@@ -370,6 +383,7 @@ def stop_routers() -> None:
     They outlive `ray.shutdown`. Those of an autoscaling deployment then log an error with each
     report of its metrics, or start a new cluster. Serve itself only stops the handles in its cache.
     """
+    # Remove when `ray.shutdown` stops the routers of all handles.
     if (router := sys.modules.get("ray.serve._private.router")) is None:
         return
 
@@ -385,6 +399,7 @@ def stop_routers() -> None:
 @contextmanager
 def pause_routers() -> Iterator[None]:
     """Block the thread of Serve's handles. If it calls Ray during a shutdown, the process exits."""
+    # Remove when a call during `ray.shutdown` raises instead of ending the process.
     paused, resumed = threading.Event(), threading.Event()
 
     def pause() -> None:
@@ -404,6 +419,7 @@ def pause_routers() -> Iterator[None]:
 
 def disable_auto_init() -> None:
     """Keep a thread that outlives `ray.shutdown` from starting a new cluster by calling Ray."""
+    # Remove when automatic initialization can be turned off after Ray has been imported.
     with optional_patch("stop Ray from starting by itself"):
         from ray._private import auto_init_hook
 

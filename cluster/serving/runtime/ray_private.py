@@ -364,6 +364,7 @@ def has_autoscaling_stats_bug() -> bool:
 
     This happens in Ray 2.55 for deployments without an `autoscaling_config`.
     """
+    # Remove when Ray 2.55 is no longer supported, with `_call_each_replica_of_ray_2_55`.
     if not ray.__version__.startswith("2.55."):
         return False
     from ray import serve
