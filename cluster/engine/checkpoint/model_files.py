@@ -260,6 +260,11 @@ def has_tokenizer_file(config: EngineConfig) -> bool:
     return find_file(config, "tokenizer.json") is not None
 
 
+def has_vocabulary_file(folder: Path) -> bool:
+    """Return whether `folder` has a vocabulary in one of the usual formats."""
+    return any(any(folder.glob(pattern)) for pattern in VOCABULARY_FILES)
+
+
 def resolve_tokenizer_folder(config: EngineConfig) -> Path:
     """Return the local folder of `config.model`, for loading its tokenizer.
 
@@ -268,7 +273,7 @@ def resolve_tokenizer_folder(config: EngineConfig) -> Path:
             no vocabulary. Transformers would blame a missing package, or build an empty tokenizer.
     """
     snapshot, folder = resolve_snapshot(config), resolve_model_folder(config)
-    if snapshot and snapshot.problem and not any(any(folder.glob(p)) for p in VOCABULARY_FILES):
+    if snapshot and snapshot.problem and not has_vocabulary_file(folder):
         hub.forget_unverified()
         raise hub.refuse_incomplete(config.model, "the tokenizer", snapshot.problem)
     return folder

@@ -16,6 +16,7 @@ from cluster.engine.checkpoint.head_detection import resolve_custom_head
 from cluster.engine.checkpoint.model_files import (
     find_base_model,
     has_tokenizer_file,
+    has_vocabulary_file,
     read_chat_template,
     resolve_tokenizer_folder,
     select_tokenizer_source,
@@ -109,10 +110,31 @@ def read_tokenizer(config: EngineConfig, **options: Any) -> Any:
         tokenizer = with_jinja_template(tokenizer, **options)
     except Exception as error:
         # Arbitrary files and custom code can raise any exception.
+        has_own_code = any(folder.glob("tokenization*.py"))
+        if not has_vocabulary_file(folder) and not has_own_code:
+            raise _make_missing_files_error(source.model) from error
         raise ModelRefused(f"cannot load the tokenizer of {config.model!r}: {error}") from error
+    if not has_vocabulary_file(folder) and _is_placeholder(tokenizer):
+        raise _make_missing_files_error(source.model)
     if config.chat_template:
         tokenizer.chat_template = read_chat_template(config.chat_template)
     return tokenizer
+
+
+def _is_placeholder(tokenizer: Any) -> bool:
+    """Return whether Transformers built `tokenizer` from no file, so that it knows no word."""
+    if not tokenizer.is_fast:
+        return False
+    ordinary = tokenizer.get_vocab().keys() - tokenizer.get_added_vocab().keys()
+    return len(ordinary) <= 1  # T5's has a token for the start of a word.
+
+
+def _make_missing_files_error(model: str) -> ModelRefused:
+    return ModelRefused(
+        f"cannot load the tokenizer of {model!r}: the tokenizer files are missing, such as "
+        "tokenizer.json. Save the tokenizer that the model was trained with beside its weights: "
+        "AutoTokenizer.from_pretrained(BASE_MODEL).save_pretrained(FOLDER)"
+    )
 
 
 def with_jinja_template(tokenizer: Any, **options: Any) -> Any:

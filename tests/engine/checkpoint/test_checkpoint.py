@@ -10,9 +10,11 @@ import torch
 from safetensors.torch import save_file
 from support.checkpoints import edit_config, edit_weights
 from support.scoring import load_engine
+from transformers import ByT5Tokenizer
 
 from cluster import EngineConfig, OfflineScorer, verify
 from cluster.engine import checkpoint
+from cluster.engine.encoding.tokenizer import load_tokenizer
 from cluster.errors import ModelRefused
 
 
@@ -80,6 +82,24 @@ def test_an_invalid_checkpoint_is_rejected_with_a_remedy(folder, reason, use):
     WRONG_FILES[reason](folder)
     with pytest.raises(ModelRefused, match=reason):
         use(EngineConfig(model=str(folder)))
+
+
+@pytest.mark.parametrize("model_type", ["llama", "qwen3", "bert"])
+@pytest.mark.parametrize("template", [None, "{{ messages[-1].content }}"])
+@pytest.mark.parametrize("lost", [["tokenizer*", "*.jinja"], ["tokenizer.json"]])
+def test_missing_tokenizer_files_are_named_as_the_cause(folder, model_type, template, lost):
+    edit_config(folder, model_type=model_type)
+    for pattern in lost:
+        for file in folder.glob(pattern):
+            file.unlink()
+    with pytest.raises(ModelRefused, match=r"tokenizer files are missing.*save_pretrained"):
+        load_tokenizer(EngineConfig(model=str(folder), chat_template=template))
+
+
+def test_a_tokenizer_of_bytes_needs_no_vocabulary_file(folder):
+    (folder / "tokenizer.json").unlink()
+    ByT5Tokenizer().save_pretrained(folder)
+    assert load_tokenizer(EngineConfig(model=str(folder))).tokenize("Hi") == ["H", "i"]
 
 
 def test_a_tokenizer_with_more_ids_than_the_model_is_rejected(folder, tiny_tokenizer):
