@@ -233,13 +233,8 @@ def report(moments: Moments) -> dict[str, RewardHealth]:
     return stats
 
 
-def find_length_warnings(steps: Mapping[int, Moments]) -> list[str]:
-    """Return a warning for each reward whose increase is mostly explained by longer responses."""
-    return sorted(explain_rises(steps).values())
-
-
 def explain_rises(steps: Mapping[int, Moments]) -> dict[str, str]:
-    """Return those warnings by the name of the service's reward.
+    """Return a warning, by name, for each reward that rises mostly with the length of responses.
 
     The reward gained per extra character is estimated within each training step, where the policy
     does not change. Multiplying it by the growth in mean length across steps gives the part of the

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from cluster.serving.runs.moments import LENGTH, Moments, find_length_warnings, report
+from cluster.serving.runs.moments import LENGTH, Moments, explain_rises, report
 
 
 def test_merged_batches_give_the_statistics_of_the_whole():
@@ -33,5 +33,5 @@ def test_a_rise_is_blamed_on_length_only_where_length_explains_it(by_length, by_
         values = rng.normal(by_length * lengths + by_step * step, 0.1)
         steps[step] = Moments.from_columns({LENGTH: lengths, "quality": values})
     blamed = ["quality rose by 0."] if by_length and not by_step else []
-    assert [remark[:18] for remark in find_length_warnings(steps)] == blamed
-    assert find_length_warnings({0: steps[0]}) == []
+    assert [remark[:18] for remark in sorted(explain_rises(steps).values())] == blamed
+    assert explain_rises({0: steps[0]}) == {}
