@@ -102,7 +102,7 @@ def describe_footprint(gib: float, device: torch.device) -> str:
     total = torch.cuda.get_device_properties(device).total_memory
     return (
         f"{gib:g} GiB of {total / GIB:.1f} while it is awake. Under verl_turns, it sleeps except "
-        "while it scores, so keep verl's memory settings. With any other trainer, take the "
+        "while it scores, so keep verl's memory settings. With any other trainer on vLLM, take the "
         "gpu_memory_utilization that works without the service, and lower it by "
         f"{math.ceil(100 * gib * GIB / total) / 100:.2f}"
     )
