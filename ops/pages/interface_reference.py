@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import json
-import re
-from collections import defaultdict
+import tomllib
 from inspect import cleandoc
 from pathlib import Path
 
 import click
 
-import cluster
 from cluster._moved import MOVED
 from cluster.cli import COMMANDS, main
 from cluster.cli.config_flags import SettingOption
 
 ROOT = Path(__file__).resolve().parents[2]
-IMPORT = re.compile(r"^ *from (cluster[\w.]*) import (?:\(([^)]*)\)|([\w, ]+))", re.M)
-PATH = re.compile(r"\b(cluster\.integrations\.\w+)[.:](?!py\b)(\w+)")
 
 
 def render_commands() -> str:
@@ -71,20 +66,11 @@ def _escape(text: str) -> str:
 
 
 def render_public_names() -> str:
-    """Render the table of the public names by module."""
-    names: dict[str, set[str]] = defaultdict(set, {"cluster": set(cluster.__all__)})
-    for path in ROOT.glob("tests/release/*/surface.json"):
-        for key in json.loads(path.read_text("utf-8"))["python"]:
-            module, _, name = key.partition(":")
-            names[module].add(name.partition(".")[0])
-    for path in (*ROOT.glob("ops/docs/**/*.md"), *ROOT.glob("ops/examples/**/*.*")):
-        text = "" if path.suffix == ".pyc" or path.name == "api.md" else path.read_text("utf-8")
-        found = [(module, a + b) for module, a, b in IMPORT.findall(text)] + PATH.findall(text)
-        for module, listed in found:
-            names[module].update(re.findall(r"\w+", listed))
-    rows = [
-        f"| `{module}`{f' (now `{MOVED[module]}`)' if module in MOVED else ''} "
-        f"| {', '.join(f'`{name}`' for name in sorted(listed - {''}))} |"
-        for module, listed in sorted(names.items())
-    ]
+    """Render the table of the public names by module, without the old paths of modules."""
+    modules = tomllib.loads((ROOT / "ops/public_api.toml").read_text("utf-8"))
+    rows = []
+    for module, names in modules.items():
+        if module not in MOVED:
+            listed = ", ".join(f"`{name}`" for name in names)
+            rows.append(f"| `{module}` | {listed} |")
     return "\n".join(["| module | names |", "|---|---|", *rows])

@@ -10,7 +10,7 @@ import dataclasses
 import inspect
 import json
 import re
-import subprocess
+import tomllib
 import typing
 from collections.abc import Collection, Iterable, Iterator
 from importlib import import_module
@@ -28,8 +28,7 @@ from cluster.config import HttpConfig
 from cluster.serving.http.app import build_http_app
 
 Surface = dict[str, dict[str, Any]]
-TOLD = ("*.md", "*.yaml", "*examples/*.py", ":!tests", ":!*architecture.md", ":!*changelog.md")
-"""The files that tell users what to import."""
+PUBLIC_API = Path(__file__).parents[2] / "ops/public_api.toml"
 IN_CONFIGS = {
     "cluster.serving.replica.router:RosterRouter",
     "cluster.serving.http.ingress_router:IngressRouter",
@@ -54,21 +53,10 @@ def surface(names: Collection[str]) -> Surface:
     }
 
 
-def documented() -> set[str]:
-    """Return `module:name` for every documented name, error, and type that these use."""
-    text = "\n".join(
-        Path(path).read_text()
-        for path in subprocess.check_output(["git", "ls-files", *TOLD], text=True).splitlines()
-    )
-    found = IN_CONFIGS | {f"cluster:{name}" for name in cluster.__all__}
-    for module, names in re.findall(r"\bfrom (cluster[\w.]*) import ([\w, ]+)", text):
-        found |= {f"{module}:{name.strip()}" for name in names.split(",")}
-    found |= {f"{m}:{n}" for m, n in re.findall(r"\b(cluster(?:\.\w+)+)[:.](\w+)", text)}
-    for module in {"cluster.errors", *re.findall(r"\bcluster\.integrations\.\w+", text)}:
-        own = vars(import_module(module)).items()
-        found |= {f"{module}:{n}" for n, one in own if getattr(one, "__module__", "") == module}
-    found = {name for name in found if ":_" not in name and thing(name) is not None}
-    return found | reachable_classes(found - IN_CONFIGS)
+def read_public_names() -> set[str]:
+    """Return `module:name` for every entry of the public API."""
+    modules = tomllib.loads(PUBLIC_API.read_text("utf-8"))
+    return {f"{module}:{name}" for module, names in modules.items() for name in names}
 
 
 def reachable_classes(names: Iterable[str]) -> set[str]:
@@ -227,7 +215,7 @@ def _flat(routes: Iterable[Any]) -> Iterator[Any]:
 
 
 if __name__ == "__main__":
-    for i, (part, names) in enumerate(sorted(surface(documented()).items())):
+    for i, (part, names) in enumerate(sorted(surface(read_public_names()).items())):
         print("}," if i else "{", f"{json.dumps(part)}: {{")
         lines = [f"{json.dumps(name)}: {json.dumps(names[name])}" for name in sorted(names)]
         print(*lines, sep=",\n")
