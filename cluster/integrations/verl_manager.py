@@ -112,7 +112,10 @@ class RewardManager:
         return self._build_outputs(results)[0]
 
     def _prepare_call(self, items: Sequence[Any], **options: Any) -> Callable[[], Results]:
-        """Read many rollouts, and return the function that scores them in one blocking call."""
+        """Read many rollouts, and return the function that scores them in one blocking call.
+
+        `verl_turns` scores a whole step in this way.
+        """
         chats = [catch_invalid(self._read_rollout, item) for item in items]
         if self._fields:
             options["fields"] = [self._select_fields(item.non_tensor_batch) for item in items]
@@ -133,7 +136,8 @@ class RewardManager:
         outputs = []
         for i, result in enumerate(results):
             values = {name or "score": column[i] for name, column in columns.items()}
-            values = self._metrics.add(values, result, self._service.inputs.by_source)
+            inputs_by_function = self._service.inputs.by_source
+            values = self._metrics.add(values, result, inputs_by_function)
             outputs.append({"reward_score": values["score"], "reward_extra_info": values})
         return outputs
 
@@ -188,10 +192,10 @@ class RewardManager:
                 continue
             if n_turns or id_ == self._tokenizer.eos_token_id:
                 stops.append(text)
-        n_replies = (n_turns - 1) // 2 if n_turns else None
+        n_tool_replies = (n_turns - 1) // 2 if n_turns else None
         is_cut = self._max_tokens is not None and len(ids) >= self._max_tokens
         return read_rollout(
-            self._converter, seen, written, n_replies, messages, stops=stops, is_cut=is_cut
+            self._converter, seen, written, n_tool_replies, messages, stops=stops, is_cut=is_cut
         )
 
     def _decode(self, ids: Sequence[int]) -> str:

@@ -65,23 +65,22 @@ class Placement(Generic[R]):
             return is_foreign and not self._is_urgent(entry)
 
         @cache
-        def floor() -> float:
-            """Return the highest priority that this batch leaves waiting."""
+        def find_min_priority() -> float:
+            """Return the priority that a request needs to overtake none that is left waiting."""
             front = islice(self._scheduler.iter_waiting(), MAX_PASSED)
             return max((e.request.priority for e in front if waits_for_home(e)), default=-inf)
 
         def belongs_elsewhere(entry: Entry[R]) -> bool:
             priority = entry.request.priority
-            is_outranked = priority < first.request.priority and priority < floor()
+            is_outranked = priority < first.request.priority and priority < find_min_priority()
             return is_outranked or waits_for_home(entry)
 
-        share = self._count_share(replica) if self._affinity.enabled else 0
-        batch = self._scheduler.take(
-            self._affinity.get_prefixes(replica),
-            first,
-            belongs_elsewhere,
-            None if self._is_near(self._scheduler.find_next_deadline()) else share,
-        )
+        # The responses to one long prompt may exceed the token budget, up to `share` tokens.
+        share: int | None = self._count_share(replica) if self._affinity.enabled else 0
+        if self._is_near(self._scheduler.find_next_deadline()):
+            share = None  # No extra room, because a large batch would delay the urgent request.
+        cached = self._affinity.get_prefixes(replica)
+        batch = self._scheduler.take(cached, first, belongs_elsewhere, share)
         self._affinity.record(replica, [request.encoding for request in batch])
         return replica, batch
 
@@ -92,9 +91,9 @@ class Placement(Generic[R]):
         for entry in islice(self._scheduler.iter_waiting(), MAX_PASSED):
             if passed and entry.request.priority < passed[-1].request.priority:
                 priority = entry.request.priority
-                return self._place_anywhere(
-                    next(e for e in passed if e.request.priority > priority)
-                )
+                # Age also orders the queue, so the first request may have a low priority too.
+                overtaken = next(each for each in passed if each.request.priority > priority)
+                return self._place_anywhere(overtaken)
             homes = self._find_homes(entry)
             if not homes or self._is_urgent(entry):
                 return self._place_anywhere(entry)
@@ -116,8 +115,9 @@ class Placement(Generic[R]):
     def _place_anywhere(self, entry: Entry[R]) -> tuple[Entry[R], str]:
         """Choose a least loaded replica, if possible one with the request's longest prefix."""
         least = [each for each, load in self._loads.items() if load == self._least_load]
-        preferred = self._affinity.find_replicas(entry.request.encoding) if least[1:] else ()
-        return entry, random.choice([each for each in least if each in preferred] or least)
+        preferred = self._affinity.find_replicas(entry.request.encoding) if len(least) > 1 else ()
+        with_prefix = [each for each in least if each in preferred]
+        return entry, random.choice(with_prefix or least)
 
     def _find_homes(self, entry: Entry[R]) -> list[str]:
         """Return the homes of the request's prompt, the least loaded first."""

@@ -235,7 +235,9 @@ def wait_until_running(
         ConfigError: An application failed to deploy.
         NotReady: The timeout expired.
     """
-    started = reported = time.monotonic() if started is None else started
+    if started is None:
+        started = time.monotonic()
+    reported = started
     last_line = ""
     n_complete = 0
     failures = {
@@ -247,7 +249,8 @@ def wait_until_running(
         statuses, rollout = _poll_applications(schema, failures)
         line = ", ".join(f"{name} {status}" for name, status in statuses.items())
         now = time.monotonic()
-        remainder = rollout.remainder and f"; {rollout.remainder}"
+        # Even a complete rollout can have a remainder, such as replicas that wait for a GPU.
+        remainder = f"; {rollout.remainder}" if rollout.remainder else ""
         if line != last_line:
             last_line = line
             reported = now
@@ -258,7 +261,8 @@ def wait_until_running(
             if remainder:
                 yield f"All running replicas have the new config ({rollout.remainder})."
             return
-        if now - started > timeout_s and not 0 < n_complete < CONFIRMATIONS:
+        is_confirming = 0 < n_complete < CONFIRMATIONS
+        if now - started > timeout_s and not is_confirming:
             raise NotReady(
                 f"the service is not running after {timeout_s:g} s ({line}{remainder}); run "
                 "`serve status` for details, or increase --timeout"

@@ -1,4 +1,4 @@
-"""The processes of `reward-cluster run`: the command, a watcher, and the service's host.
+"""The processes of `reward-cluster run`: the command, a watcher, and the host, which serves.
 
 `run` becomes the command, which thus has its process id, terminal, signals and exit status. The
 watcher is in another session and is not its child, so nothing that ends the command ends the
@@ -47,7 +47,7 @@ class Command:
     """The job's command, as the host sees it.
 
     Attributes:
-        folder: A private folder with a short path, which is deleted with the service.
+        folder: A private folder with a short path, which is deleted unless the service fails.
     """
 
     pid: int
@@ -119,21 +119,21 @@ def _watch(host: Callable[[Command], None], command: psutil.Process, pipe: int) 
 
     pid = _fork(run_host)
     status = None
-    end = None
+    stop_deadline = None  # Set when the host is told to stop.
     _ignore(END_SIGNALS)
     try:
-        while status is None and (end is None or time.monotonic() < end):
-            if end is None and not _is_alive(command):
+        while status is None and (stop_deadline is None or time.monotonic() < stop_deadline):
+            if stop_deadline is None and not _is_alive(command):
                 os.kill(pid, STOP_SIGNAL)  # A host that is still starting dies of it.
-                end = time.monotonic() + STOP_TIMEOUT_S
+                stop_deadline = time.monotonic() + STOP_TIMEOUT_S
             time.sleep(POLL_INTERVAL_S)
             status = _reap().get(pid)
     finally:
         # Decide now, because a command that has lost its service soon ends too.
-        has_failed = end is None and _is_alive(command)
+        has_failed = stop_deadline is None and _is_alive(command)
         has_failed = has_failed or (folder / FAILURE_FILE).exists()
         keeps_logs = has_failed and any(folder.glob("*"))
-        if has_failed and status != FAILED:
+        if has_failed and status != FAILED:  # With that status, the host has printed its error.
             _report_death(pid, status, folder if keeps_logs else None)
         _kill_descendants()
         if not keeps_logs:
@@ -187,7 +187,7 @@ def _reap() -> dict[int, int]:
 
 
 def _kill_descendants() -> None:
-    end = time.monotonic() + STOP_TIMEOUT_S  # A process may be stuck in a driver.
+    end = time.monotonic() + STOP_TIMEOUT_S  # A process may be stuck in the GPU's driver.
     while time.monotonic() < end:
         found = psutil.Process().children(recursive=True)
         if not found:

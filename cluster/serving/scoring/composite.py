@@ -100,7 +100,7 @@ class CompositeScorer:
         options = samples.options
         with self._stats_reporter.track(options) as record:
             results = await self._score_with_one_plan(samples)
-            if _is_watched(options):
+            if _counts_in_statistics(options):
                 record(options, samples.items, results)
         steps = parse_transforms(options.transforms)
         return add_transformed_rewards(samples.items, results, steps, options.groups)
@@ -160,7 +160,7 @@ class CompositeScorer:
                             rescoring.create_task(rescore(i))
                         else:
                             final[i] = result
-                    if final and _is_watched(options):
+                    if final and _counts_in_statistics(options):
                         kept = list(final)
                         record(options.select(kept), [items[i] for i in kept], [*final.values()])
                     emit(final)
@@ -198,6 +198,7 @@ class CompositeScorer:
                 )
                 for i, result in enumerate(results):
                     await call.collect(i, result)
+                # After a change of the model's template, a text may be read as other messages.
                 is_reread = call.was_read_again(range(n))
                 if not (is_reread or call.has_mixed_revisions(range(n))):
                     break
@@ -325,6 +326,6 @@ def _is_model_only(options: CallOptions) -> bool:
     return options.rewards is not None and not options.rewards
 
 
-def _is_watched(options: CallOptions) -> bool:
+def _counts_in_statistics(options: CallOptions) -> bool:
     """Return False for an empty `rewards` list, with which commands probe the model."""
     return options.rewards is None or bool(options.rewards or options.adapter)
