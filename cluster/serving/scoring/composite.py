@@ -274,8 +274,10 @@ class CompositeScorer:
             return False
         suspect = any(isinstance(r, RewardError) and r.code in _STALE_PLAN_CODES for r in results)
         outdated = self._batcher.plan_id not in (None, _get_plan_id(self._plan))
-        if (suspect or outdated) and not await self._refresh_plan(options):
-            return outdated
+        if suspect or outdated:
+            is_refreshed = await self._refresh_plan(options)
+            if outdated and not is_refreshed:
+                return True
         return _get_plan_id(self._plan) != _get_plan_id(plan)
 
     async def _refresh_plan(self, options: CallOptions) -> bool:

@@ -689,3 +689,13 @@ async def test_the_ingress_tokenizes_a_rejected_sample_once_per_tokenizer(
         assert await post("ab") == ["overloaded"] * 2
     service.iter_results, service.tokenizer = accept, tokenizer
     assert (await post("bca"), len(encoded)) == ([98, 99, 97], n_encoded)
+
+
+async def test_a_plan_that_another_call_fetched_applies_although_a_refresh_fails(service):
+    service.deploy(rule=RULE)
+    slow = create_task(service.rewards("a", fields=[{"takes_s": 2}]))
+    await sleep(1)
+    service.deploy(rule=RULE | {"weight": 2})
+    assert await service.rewards("b") == [2]
+    service.fetch_reward_plan = Mock(side_effect=errors.NotReady("the batcher is restarting"))
+    assert await slow == [2]
