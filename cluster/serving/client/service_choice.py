@@ -79,10 +79,12 @@ def choose_service(
 def _join_beside_trainer(app: str) -> None:
     """Join Ray, which would replace the handler with which a preempted trainer saves."""
     handler = signal.getsignal(signal.SIGTERM)
-    join(app=app)
-    if callable(handler):
-        with suppress(ValueError):  # Only the main thread can set a handler.
-            signal.signal(signal.SIGTERM, handler)
+    try:
+        join(app=app)
+    finally:
+        if handler not in (None, signal.SIG_DFL):
+            with suppress(ValueError):  # Only the main thread can set a handler.
+                signal.signal(signal.SIGTERM, handler)
 
 
 def _choose_for_job(job: JobEntry, app: str) -> str | Endpoint:
