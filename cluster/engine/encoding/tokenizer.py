@@ -110,11 +110,11 @@ def read_tokenizer(config: EngineConfig, **options: Any) -> Any:
         tokenizer = with_jinja_template(tokenizer, **options)
     except Exception as error:
         # Arbitrary files and custom code can raise any exception.
-        has_own_code = any(folder.glob("tokenization*.py"))
+        has_own_code = config.trust_remote_code or "trust_remote_code" in str(error)
         if not has_vocabulary_file(folder) and not has_own_code:
             raise _make_missing_files_error(source.model) from error
         raise ModelRefused(f"cannot load the tokenizer of {config.model!r}: {error}") from error
-    if not has_vocabulary_file(folder) and _is_placeholder(tokenizer):
+    if not has_tokenizer_file(source) and _is_placeholder(tokenizer):
         raise _make_missing_files_error(source.model)
     if config.chat_template:
         tokenizer.chat_template = read_chat_template(config.chat_template)
