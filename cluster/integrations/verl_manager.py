@@ -192,10 +192,16 @@ class RewardManager:
                 continue
             if n_turns or id_ == self._tokenizer.eos_token_id:
                 stops.append(text)
-        n_tool_replies = (n_turns - 1) // 2 if n_turns else None
+        n_environment_turns = (n_turns - 1) // 2 if n_turns else None
         is_cut = self._max_tokens is not None and len(ids) >= self._max_tokens
         return read_rollout(
-            self._converter, seen, written, n_tool_replies, messages, stops=stops, is_cut=is_cut
+            self._converter,
+            seen,
+            written,
+            n_environment_turns,
+            messages,
+            stops=stops,
+            is_cut=is_cut,
         )
 
     def _decode(self, ids: Sequence[int]) -> str:

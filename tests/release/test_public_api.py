@@ -43,5 +43,7 @@ def test_the_manual_and_the_examples_import_only_listed_names():
     imported = set()
     for module, names in re.findall(r"\bfrom (cluster[\w.]*) import (\([^)]*|[\w, ]+)", text):
         imported |= {f"{module}:{name}" for name in re.findall(r"(\w+)(?: as \w+)?", names)}
+    hooks = re.findall(r"\b(cluster\.integrations\.\w+)[.:](?!py\b)(\w+)", text)
+    imported |= {f"{module}:{name}" for module, name in hooks}
     assert "cluster:connect" in imported
     assert imported - PUBLIC == set()

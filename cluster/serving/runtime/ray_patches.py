@@ -123,6 +123,7 @@ def patch_local_head(loopback: bool) -> Iterator[None]:
                 stack.enter_context(patch.object(ray_constants, "ENABLE_RAY_CLUSTER", False))
         if loopback:
             # No node can join, and the autoscaler's status would fill the log.
+            # Remove when `ray.init` has an option for this.
             with optional_patch("leave out the autoscaler"):
                 stack.enter_context(patch.object(node.Node, "start_monitor", lambda _: None))
         was_running = ray.is_initialized()
@@ -351,7 +352,8 @@ def _resend_state_to_new_handles() -> None:
     A new handle polls for both by itself, until the process's shared poll delivers a change of
     either. If that change comes first, the handle never gets the other, and its calls wait forever.
     """
-    # Remove when Serve's shared poll gives its current state to each router that registers.
+    # Remove when Serve's shared poll gives its current state to each router that registers,
+    # and a stopped poll drops its late response.
     purpose = "make sure that a new handle gets its deployment's config"
     with optional_patch(purpose):
         from ray.serve._private.router import SharedRouterLongPollClient
