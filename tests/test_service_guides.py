@@ -59,7 +59,7 @@ def test_the_config_with_simulated_gpus_passes_the_check(tmp_path):
 
 def test_the_readmes_rewards_pass_the_check_and_style_cannot_outweigh_correctness(tmp_path):
     config = block("../../README.md", "engine:")
-    config += indent(block("../../README.md", "judge:"), "  ")
+    config += indent(block("rewards.md", "style: {judge:"), "  ")
     (path := tmp_path / "config.yaml").write_text(config)
     run(f"reward-cluster serve {path} --check")
     rewards = yaml.safe_load(config)["rewards"]

@@ -3,6 +3,7 @@
 import gzip
 import json
 import re
+import subprocess
 from collections import defaultdict
 from contextlib import ExitStack
 from importlib.metadata import distribution
@@ -12,21 +13,18 @@ import httpx
 import numpy as np
 import pytest
 import yaml
-from click.testing import CliRunner
 from support.effects import define
 from support.jobs import TINY, list_processes
 from support.judge_server import judge_server, said
-from trainers import toy
+from trainers import toy, under_run
 from trainers.runs import PLAIN_GRPO, POLICY, PPO_SIZES
 from trainers.service import REPOSITORY, kill_with_children
-from trainers.under_run import installed
 from trainers.with_verl import check_tools_on_kuberay as tools
 from trainers.with_verl.check_dapo import MAX_TOKENS, README, SCRIPT, is_correct, share, total
 from trainers.with_verl.check_run import OWN_RAY, JobRun
 
-from cluster.cli import main
-
-LINE = re.search(r"(?s)```sh\n(\S+ run .*?)```", README)[1]
+CHAT_LINE, LINE = re.findall(r"(?m)^~\S+ run .*\\\n.*", README)
+REPORT_LINE = re.search(r"(?m)^reward-cluster report .*", README)[0]
 WHOLE = re.search(r"reward\.reward_manager\.name=\w+", README)[0]
 CONFIG = yaml.safe_load(re.search(r"(?s)```yaml\n(.*?)```", README)[1])
 CONFIG["engine"] |= TINY | {"max_tokens": MAX_TOKENS}
@@ -37,8 +35,12 @@ HH_RLHF = REPOSITORY.parent / "shared/data/hh-rlhf/harmless-base-test.jsonl.gz"
 @pytest.fixture
 def create_run(tmp_path):
     (home := tmp_path / "home").mkdir()
-    with installed(home) as env, ExitStack() as stack:
-        yield lambda config, **policy: JobRun(tmp_path, stack, LINE, env | NAME, config, **policy)
+    with under_run.installed(home) as env, ExitStack() as stack:
+
+        def create(config, line=LINE, **policy):
+            return JobRun(tmp_path, stack, line, env | NAME, config, **policy)
+
+        yield create
 
 
 def is_asleep(run):
@@ -57,7 +59,7 @@ def check_metrics(run, step):
 
 def check_report(run, folder):
     """Compare the report and verl's metrics with figures from verl's dump of its samples."""
-    assert CliRunner().invoke(main, ["report", str(folder)]).exit_code == 0
+    subprocess.run(["bash", "-c", REPORT_LINE], cwd=folder.parent, env=run.env, check=True)
     data = re.search(r'id="report">(.*?)</script>', (folder / "report.html").read_text())[1]
     steps = json.loads(data)["runs"][0]["steps"]
     assert [step["first"] for step in steps] == [1, 2, 3, 4]
@@ -87,13 +89,13 @@ def test_ppo_on_chats_with_the_model_as_the_whole_reward(create_run):
     )
     firsts = (chat.split("\n\n")[1].removeprefix("Human: ").strip() for chat in chats)
     questions = (text for text in firsts if text.isascii() and 0 < len(text) < 100)
-    run = create_run({"engine": TINY | {"answer_only": True}})
+    run = create_run({}, re.sub(r"sfairXC/\S+", under_run.TINY, CHAT_LINE))
     source = {"data_source": "Dahoas/full-hh-rlhf"}
     edit_prompts(run, lambda _: source | {"prompt": [{"role": "user", "content": next(questions)}]})
     script = [*PLAIN_GRPO, *PPO_SIZES, "algorithm.adv_estimator=gae", f"{POLICY}.rollout.n=1"]
     script.append(f"critic.model.path={run.folder}/policy")
     run.pause_at("start", 1)
-    run.start_verl(script, *OWN_RAY, "data.max_prompt_length=128", WHOLE)
+    run.start_verl(script, *OWN_RAY, "data.max_prompt_length=128")
     with run.paused("start"):
         assert is_asleep(run)
     with run.paused(1):
@@ -104,8 +106,8 @@ def test_ppo_on_chats_with_the_model_as_the_whole_reward(create_run):
 
 
 def test_dapo_with_its_filter_is_killed_and_resumes(create_run, tmp_path):
-    recording = {"recording": {"folder": str(tmp_path / "recorded")}}
-    run = create_run(CONFIG | recording)
+    # Each launch has its own working directory.
+    run = create_run(CONFIG, LINE.replace(" samples ", f" {tmp_path}/samples "))
     script = [*OWN_RAY, "++algorithm.filter_groups={enable:true,metric:acc}", "trainer.save_freq=2"]
     run.pause_at("update-3")
     run.start_verl(SCRIPT, *script, steps=4)
@@ -115,7 +117,7 @@ def test_dapo_with_its_filter_is_killed_and_resumes(create_run, tmp_path):
     run.start_verl(SCRIPT, *script, steps=4).finish().check(total, validated=[0, 2, 4])
     assert "step:1 " not in run.program.log
     check_metrics(run, 4)
-    check_report(run, tmp_path / "recorded")
+    check_report(run, tmp_path / "samples")
     for rows in run.read_samples().values():
         outcomes = {(row["input"], is_correct(row)) for row in rows}
         assert len(outcomes) == 2 * 4, "each group has a right and a wrong answer"
