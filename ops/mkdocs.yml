@@ -90,5 +90,4 @@ nav:
       - Benchmarks: benchmarks.md
       - Comparison: comparison.md
       - Architecture: architecture.md
-      - Contributing: contributing.md
       - Changelog: changelog.md

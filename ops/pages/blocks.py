@@ -5,14 +5,13 @@ Usage: python ops/generate_docs.py [--check]
 To add a block to a page, write one of these comments on a line of its own and run the command:
 
     <!-- example: PATH -->                     a file of the repository, as a code block
-    <!-- include: PATH -->                     a Markdown file of the repository
     <!-- settings: NAME [without KEY ...] -->  the keys of `reward-cluster config NAME`
     <!-- api: NAME [without MEMBER ...] -->    the reference for `cluster.NAME`; `*` is every member
     <!-- metrics -->, <!-- alerts -->          the Prometheus metrics and alert rules
     <!-- commands -->                          the arguments and options of every command
     <!-- errors -->                            the error classes, with their codes and statuses
     <!-- routes -->, <!-- dialects -->         the HTTP routes: the service's own, and compatible
-    <!-- public -->                            the imports that releases, pages and examples offer
+    <!-- public -->                            the imports in ops/public_api.toml
 
 The comment becomes a pair of `begin` and `end` comments, and each run replaces the text between
 them. MkDocs snippet lines (`--8<-- "PATH"`) are converted too, because GitHub does not expand them.
@@ -62,11 +61,6 @@ def render_example(path: str) -> str:
     return f"{fence}{LANGUAGES.get(Path(path).suffix, '')}\n{code}\n{fence}"
 
 
-def render_include(path: str) -> str:
-    """Return the text of a Markdown file."""
-    return read(ROOT / path)
-
-
 def render_settings(name: str, *hidden: str) -> str:
     """Render the table of a config's keys, without the sections named in `hidden`."""
     return markdown_table(config_class(name), without=hidden)
@@ -96,7 +90,6 @@ def render_alerts() -> str:
 
 RENDERERS: dict[str, Callable[..., str]] = {
     "example": render_example,
-    "include": render_include,
     "settings": render_settings,
     "api": render_api,
     "metrics": render_metrics,
@@ -114,7 +107,6 @@ BLOCK = re.compile(
 )
 MARKER = re.compile(r"^<!-- (?:begin|end) .*", re.M)
 FENCED_SNIPPET = re.compile(r'^```\w*\n--8<-- "(.+)"\n```$', re.M)
-SNIPPET = re.compile(r'^--8<-- "(.+\.md)"$', re.M)
 
 
 def fill_page(page: str) -> str:
@@ -125,7 +117,6 @@ def fill_page(page: str) -> str:
     """
     page = BLOCK.sub(r"<!-- \1 -->", page)
     page = FENCED_SNIPPET.sub(r"<!-- example: \1 -->", page)
-    page = SNIPPET.sub(r"<!-- include: \1 -->", page)
     if marker := MARKER.search(page):
         raise ValueError(f"{marker[0]} has no matching marker; restore the begin and end pair")
     if snippet := re.search(r"^\s*--8<--.*", page, re.M):
