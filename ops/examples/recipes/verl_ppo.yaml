@@ -36,7 +36,8 @@ actor_rollout_ref:
     ppo_mini_batch_size: 128
     use_dynamic_bsz: true
     ppo_max_token_len_per_gpu: 16384
-    # Adam's states wait in host memory, so that a resident model also fits, under main_ppo.
+    # Adam's states wait in host memory (about 116 GiB, by arithmetic), so that a resident model
+    # also fits, under main_ppo.
     fsdp_config: {optimizer_offload: true}
   rollout:
     name: vllm
