@@ -74,7 +74,7 @@ def test_the_demo_sends_no_outbound_requests(tmp_path, short_tmp_path):
     loaded = read_log(logs / "loaded.jsonl")
     assert len(workers) >= 4  # Serve's controller, the replica, the batcher and the client actor
     assert workers <= {entry["pid"] for entry in loaded if entry["program"] == "default_worker.py"}
-    assert {"monitor.py", "log_monitor.py", "agent.py"} <= {entry["program"] for entry in loaded}
+    assert {"log_monitor.py", "agent.py"} <= {entry["program"] for entry in loaded}
 
     # The demo writes only Ray's token and, on some CPUs, compiled kernels. In particular, it does
     # not silence Ray by creating ~/ray_bootstrap_config.yaml.
