@@ -14,6 +14,7 @@ from support.serving import TEST_TIMEOUT_S, expected, get, sequences, until
 
 from cluster import AsyncRewardService, RewardService, Score, connect, disconnect
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
+from cluster.serving.client.http_call import STREAM_REQUEST_ITEMS
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.runtime.registry import register_service
 
@@ -62,8 +63,11 @@ def test_a_stream_survives_the_death_of_its_client_actor(where, either_client, e
     client = either_client
     seed = 12 if "url" in where else 2  # Cached rewards would not reach the gate.
     ids = sequences(400, np.random.default_rng(seed))
+    if "url" in where:  # A request's scores arrive together, and one batch may not hold them all.
+        RewardService(client=client).score(ids[:STREAM_REQUEST_ITEMS])
     with gate.shut():
-        gate.admit_one()
+        if "url" not in where:
+            gate.admit_one()
         stream = RewardService(client=client).stream(ids)
         first = next(stream)
         ray.kill(client, no_restart=False)  # most of the call is still to be scored
