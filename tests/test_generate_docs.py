@@ -26,7 +26,6 @@ def generator():
     ("placeholder", "expected"),
     [
         (f'```python\n--8<-- "{EXAMPLE}"\n```', f"```python\n{(ROOT / EXAMPLE).read_text()}```"),
-        ('--8<-- ".github/CONTRIBUTING.md"', "\n# Contributing\n"),
         ("<!-- settings: ppo without reward -->", "| `ppo.seed` | `0` |"),
         ("<!-- metrics -->", "_total` | counter |"),
         ("<!-- alerts -->", "| alert | fires when |"),

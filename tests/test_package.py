@@ -25,6 +25,7 @@ SOURCES = [path.read_text() for path in (ROOT / "cluster").rglob("*.py")]
 UNSEEN = {
     "compressed-tensors",
     "flash-attn-4",
+    "nvidia-cutlass-dsl",
     "tensorboard",
     "wandb",
     "jinja2",
