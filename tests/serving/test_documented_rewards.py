@@ -48,9 +48,12 @@ def score(ray_cluster, configure, http_port, judge):
         ),
         HttpClient(f"http://127.0.0.1:{http_port}/examples") as client,
     ):
-        yield lambda text: rewards_of(client.score([("7 + 5?", text)], fields=[{"answer": "12"}]))[
-            0
-        ]
+
+        def score_one(text):
+            results = client.score([("7 + 5?", text)], fields=[{"answer": "12"}])
+            return rewards_of(results)[0]
+
+        yield score_one
 
 
 def test_an_overlong_correct_answer_beats_every_wrong_one(score):
