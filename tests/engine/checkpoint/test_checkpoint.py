@@ -1,5 +1,6 @@
 """A checkpoint loads only if every tensor is present and used, and errors name the cause."""
 
+import json
 import os
 import shutil
 from copy import deepcopy
@@ -94,6 +95,28 @@ def test_missing_tokenizer_files_are_named_as_the_cause(folder, model_type, temp
             file.unlink()
     with pytest.raises(ModelRefused, match=r"tokenizer files are missing.*save_pretrained"):
         load_tokenizer(EngineConfig(model=str(folder), chat_template=template))
+
+
+def test_a_stray_file_does_not_hide_that_the_tokenizer_is_missing(folder):
+    edit_config(folder, model_type="qwen3")
+    for file in folder.glob("tokenizer*"):
+        file.unlink()
+    (folder / "vocab_notes.md").write_text("The vocabulary is the base model's.")
+    with pytest.raises(ModelRefused, match="tokenizer files are missing"):
+        load_tokenizer(EngineConfig(model=str(folder)))
+
+
+@pytest.mark.parametrize(
+    ("is_trusted", "cause"), [(False, "trust_remote_code"), (True, "absent_word_splitter")]
+)
+def test_a_tokenizer_with_its_own_code_keeps_the_cause_of_its_failure(folder, is_trusted, cause):
+    edit_config(folder, model_type="own")
+    (folder / "tokenizer.json").unlink()
+    (folder / "words.py").write_text("import absent_word_splitter")
+    settings = {"tokenizer_class": "Words", "auto_map": {"AutoTokenizer": ["words.Words", None]}}
+    (folder / "tokenizer_config.json").write_text(json.dumps(settings))
+    with pytest.raises(ModelRefused, match=cause):
+        load_tokenizer(EngineConfig(model=str(folder), trust_remote_code=is_trusted))
 
 
 def test_a_tokenizer_of_bytes_needs_no_vocabulary_file(folder):
