@@ -16,11 +16,19 @@ import yaml
 from support.effects import define
 from support.jobs import TINY, list_processes
 from support.judge_server import judge_server, said
-from trainers import toy, under_run
+from trainers import reference, toy, under_run
 from trainers.runs import PLAIN_GRPO, POLICY, PPO_SIZES
 from trainers.service import REPOSITORY, kill_with_children
 from trainers.with_verl import check_tools_on_kuberay as tools
-from trainers.with_verl.check_dapo import MAX_TOKENS, README, SCRIPT, is_correct, share, total
+from trainers.with_verl.check_dapo import (
+    MAX_TOKENS,
+    README,
+    SCRIPT,
+    is_correct,
+    is_overlong,
+    share,
+    total,
+)
 from trainers.with_verl.check_run import OWN_RAY, JobRun
 
 CHAT_LINE, LINE = re.findall(r"(?m)^~\S+ run .*\\\n.*", README)
@@ -82,6 +90,18 @@ def edit_prompts(run, edit):
         file.write_text("".join(f"{json.dumps(edit(row))}\n" for row in rows))
 
 
+def classify_chat(row):
+    if "<think>" in row["output"]:  # The toy policy has no token that closes it.
+        return "unfinished"
+    if is_overlong(row):
+        return "overlong"
+    return "scored"
+
+
+def score_chat(row):
+    return reference.score(row) if classify_chat(row) == "scored" else -30
+
+
 @pytest.mark.skipif(not HH_RLHF.exists(), reason="../shared/data has no HH-RLHF")
 def test_ppo_on_chats_with_the_model_as_the_whole_reward(create_run):
     chats = (
@@ -89,7 +109,8 @@ def test_ppo_on_chats_with_the_model_as_the_whole_reward(create_run):
     )
     firsts = (chat.split("\n\n")[1].removeprefix("Human: ").strip() for chat in chats)
     questions = (text for text in firsts if text.isascii() and 0 < len(text) < 100)
-    run = create_run({}, re.sub(r"sfairXC/\S+", under_run.TINY, CHAT_LINE))
+    model = f"{under_run.TINY} --engine.max-tokens {MAX_TOKENS}"
+    run = create_run({}, re.sub(r"sfairXC/\S+", model, CHAT_LINE), words=["<think>A", "<think>B"])
     source = {"data_source": "Dahoas/full-hh-rlhf"}
     edit_prompts(run, lambda _: source | {"prompt": [{"role": "user", "content": next(questions)}]})
     script = [*PLAIN_GRPO, *PPO_SIZES, "algorithm.adv_estimator=gae", f"{POLICY}.rollout.n=1"]
@@ -102,7 +123,8 @@ def test_ppo_on_chats_with_the_model_as_the_whole_reward(create_run):
         processes = list_processes(run.program.out.parent)
         [replica] = [each for each in processes if ":Replica" in str(each.info)]
         replica.kill()
-    run.finish().check(validated=[0, 2])
+    rows = run.finish().check(score_chat, validated=[0, 2])
+    assert {classify_chat(row) for row in rows} == {"unfinished", "overlong", "scored"}
 
 
 def test_dapo_with_its_filter_is_killed_and_resumes(create_run, tmp_path):
