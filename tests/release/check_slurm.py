@@ -12,6 +12,7 @@ from support.serving import until
 from trainers.reference import TINY
 
 RESPONSES = [f"It is {n}. " * 20 for n in range(200)]
+KEEP_RUNNING = "import time; time.sleep(1000)"
 ON_RAY = f"""
 import json, os, subprocess, ray
 from cluster.serving.deployment.deploy import call_replicas
@@ -32,12 +33,11 @@ status["computed"] = [each.computed_tokens for each in caches]
 print("RESULT", json.dumps([sum(halves, []), status]), flush=True)
 """
 ON_TORCHRUN = """
-import json, socket, time
+import json, socket
 from cluster.integrations.trl import reward_cluster
 
 reward = reward_cluster(prompts=["Hi"], completions=["Hello"])[0]
 print("RESULT " + json.dumps([socket.gethostname(), reward]), flush=True)
-time.sleep(1000)
 """
 
 
@@ -46,8 +46,14 @@ def output(*words, **options):
 
 
 @contextmanager
-def submitted(tmp_path, heading, trainer, n_results, config=MODEL):
-    """Yield the trainer's results and the job's log. Then cancel it, and wait for its processes."""
+def submitted(tmp_path, heading, trainer, config=MODEL, cancel_after=None):
+    """Yield the trainer's results and the job's log, and then wait until no process remains.
+
+    The job either ends by itself, or is cancelled while it trains, after `cancel_after` results.
+    A cancellation during `ray stop` would leave Ray's GCS behind if Slurm uses no cgroups.
+    """
+    if cancel_after:
+        trainer += KEEP_RUNNING
     folder = Job(tmp_path / "job", config).folder
     (folder / "train.py").write_text(trainer)
     (folder / "job.sh").write_text(script(heading))
@@ -60,7 +66,7 @@ def submitted(tmp_path, heading, trainer, n_results, config=MODEL):
         return [json.loads(line[7:]) for line in lines if line.startswith("RESULT ")]
 
     try:
-        until(lambda: len(list_results()) == n_results or not output("squeue", "-hj", job))
+        until(lambda: len(list_results()) == cancel_after or not output("squeue", "-hj", job))
         yield list_results(), log.read_text()
     finally:
         print(log.read_text()[-6000:])
@@ -71,15 +77,17 @@ def submitted(tmp_path, heading, trainer, n_results, config=MODEL):
     print(f"No process remains {time.monotonic() - cancelled:.0f} s after scancel.")
 
 
-def test_workers_on_two_nodes_get_futures_from_replicas_on_both(tmp_path):
-    with submitted(tmp_path, "Slurm with Ray", ON_RAY, 1) as ([(rewards, status)], _):
+@pytest.mark.parametrize("cancel_after", [None, 1], ids=["finished", "cancelled"])
+def test_workers_on_two_nodes_get_futures_from_replicas_on_both(tmp_path, cancel_after):
+    with submitted(tmp_path, "Slurm with Ray", ON_RAY, cancel_after=cancel_after) as (results, _):
+        [(rewards, status)] = results
         assert rewards == pytest.approx(list(map(share, RESPONSES)), abs=1e-4)
         assert len({each["node"] for each in status["shared_gpus"]}) == 2
         assert [n_tokens > 0 for n_tokens in status["computed"]] == [True] * 2
 
 
 def test_each_node_of_torchrun_has_a_service(tmp_path):
-    with submitted(tmp_path, "Slurm with torchrun", ON_TORCHRUN, 2) as (results, _):
+    with submitted(tmp_path, "Slurm with torchrun", ON_TORCHRUN, cancel_after=2) as (results, _):
         assert list(dict(results).values()) == pytest.approx([share()] * 2, abs=1e-4)
 
 
@@ -88,6 +96,6 @@ def test_a_node_without_the_model_is_named(tmp_path):
     head, other = output("sinfo", "-hNo", "%N").split()[:2]
     output("srun", "-w", head, "cp", "-r", TINY, model)
     config = MODEL | {"engine": MODEL["engine"] | {"model": model}}
-    with submitted(tmp_path, "Slurm with Ray", ON_RAY, 1, config) as (results, log):
+    with submitted(tmp_path, "Slurm with Ray", ON_RAY, config) as (results, log):
         assert not results
         assert f"on {other} it does not exist" in log
