@@ -74,7 +74,8 @@ def submitted(tmp_path, heading, trainer, config=MODEL, cancel_after=None):
     cancelled = time.monotonic()
     search = f"find /proc/[0-9]*/cwd -maxdepth 0 -lname {folder} 2>/dev/null; true"
     until(lambda: not output("srun", "-N2", "sh", "-c", search))
-    print(f"No process remains {time.monotonic() - cancelled:.0f} s after scancel.")
+    if cancel_after:
+        print(f"No process remains {time.monotonic() - cancelled:.0f} s after scancel.")
 
 
 @pytest.mark.parametrize("cancel_after", [None, 1], ids=["finished", "cancelled"])
