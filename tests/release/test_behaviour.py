@@ -27,7 +27,7 @@ COMMITS = {
     "0.4.0": "550a0b4a",
     "0.5.0": "d25818aa",
     "0.6.0": "ad60e429",
-    "0.7.0": "HEAD",
+    "0.7.0": "8112b254",
 }
 FOLDER = Path(__file__).parent / "behaviour"
 CHANGELOG = Path(__file__).parents[2] / "ops/docs/changelog.md"
