@@ -32,6 +32,7 @@ from cluster.serving.http.routes import (
 )
 from cluster.serving.http.schemas import build_request_schemas
 from cluster.serving.http.service import Inspector, Scorer, Service, Sleeper
+from cluster.serving.http.upload_timer import Ping
 from cluster.serving.telemetry.metrics import ServingMetrics
 
 DESCRIPTION = """\
@@ -68,6 +69,7 @@ def build_http_app(
     echo_request_id: bool = True,
     activated: bool = False,
     polled: PolledRequests | None = None,
+    ping_proxies: Ping | None = None,
 ) -> FastAPI:
     """Build the HTTP API.
 
@@ -84,6 +86,7 @@ def build_http_app(
         activated: Whether `engine.activation` has already turned the rewards into probabilities, in
             which case the routes that emulate other servers must not apply a sigmoid again.
         polled: Continues the requests of clients that poll. With None, their headers are ignored.
+        ping_proxies: Makes a round trip to the processes that request bodies pass through.
 
     Raises:
         ConfigError: A key file is unreadable, or a key file or variable is empty.
@@ -100,7 +103,8 @@ def build_http_app(
         redoc_url=None,
         redirect_slashes=False,
     )
-    service = Service(scorer, config, metrics, keys, limit, BodyReader(config), activated, polled)
+    reader = BodyReader(config, ping_proxies)
+    service = Service(scorer, config, metrics, keys, limit, reader, activated, polled)
     app.include_router(build_native_routes(service))
     app.include_router(build_dialect_routes(service))
     app.include_router(build_description_routes(service))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import math
 import time
@@ -13,9 +12,8 @@ from fastapi import Request
 
 from cluster.config import HttpConfig
 from cluster.errors import InvalidInput, NotReady, Overloaded, TooLong, TooSlow
+from cluster.serving.http.upload_timer import Ping, UploadTimer
 
-SLOW_UPLOAD_S = 1.0
-"""Seconds after which an upload counts as slow."""
 MAX_BUFFERED_BODIES = 32
 """Limit on the total size of unfinished uploads, as a multiple of `max_body_bytes`."""
 KEEP_TURN_S = 4.0
@@ -24,17 +22,11 @@ MAX_TICKETS = 10_000
 
 
 class BodyReader:
-    """Reads request bodies within size and time limits. Use it from one event loop.
+    """Reads request bodies within size and time limits. Use it from one event loop."""
 
-    A slow upload takes one of `http.max_slow_bodies` slots for at most `http.body_timeout_s`. If
-    all slots are taken, the oldest upload is dropped. A new client therefore always has time to
-    send, however many others are slow and however busy the machine is.
-    """
-
-    def __init__(self, config: HttpConfig, slow_upload_s: float = SLOW_UPLOAD_S) -> None:
+    def __init__(self, config: HttpConfig, ping_proxies: Ping | None = None) -> None:
         self._config = config
-        self._slow_upload_s = slow_upload_s
-        self._slow_uploads: dict[asyncio.Timeout, None] = {}
+        self._timer = UploadTimer(config, ping_proxies)
         self._buffered_bytes = 0
 
     async def read(self, request: Request) -> bytes:
@@ -58,13 +50,12 @@ class BodyReader:
             raise _make_body_size_error(max_bytes)
         body = bytearray()
         try:
-            with self._track_upload() as timeout:
-                async with timeout:
-                    async for chunk in request.stream():
-                        if len(body) + len(chunk) > max_bytes:
-                            raise _make_body_size_error(max_bytes)
-                        self._reserve_buffer(len(chunk))
-                        body += chunk
+            async with self._timer.watch():
+                async for chunk in request.stream():
+                    if len(body) + len(chunk) > max_bytes:
+                        raise _make_body_size_error(max_bytes)
+                    self._reserve_buffer(len(chunk))
+                    body += chunk
         except TimeoutError:
             seconds = self._config.body_timeout_s
             raise TooSlow(
@@ -83,27 +74,6 @@ class BodyReader:
             raise Overloaded(
                 "too many request bodies are being uploaded at once; retry later", retry_after_s=1.0
             )
-
-    @contextmanager
-    def _track_upload(self) -> Iterator[asyncio.Timeout]:
-        """Yield the timeout of one upload. It expires early if too many newer uploads are slow."""
-        loop = asyncio.get_running_loop()
-        timeout = asyncio.timeout(self._config.body_timeout_s)
-
-        def mark_slow() -> None:
-            if len(self._slow_uploads) >= self._config.max_slow_bodies:
-                oldest = next(iter(self._slow_uploads))
-                del self._slow_uploads[oldest]
-                if not oldest.expired():
-                    oldest.reschedule(loop.time())
-            self._slow_uploads[timeout] = None
-
-        timer = loop.call_later(self._slow_upload_s, mark_slow)
-        try:
-            yield timeout
-        finally:
-            timer.cancel()
-            self._slow_uploads.pop(timeout, None)
 
 
 def _make_body_size_error(max_bytes: int) -> TooLong:

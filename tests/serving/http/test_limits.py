@@ -5,6 +5,7 @@ import json
 import subprocess
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -12,6 +13,7 @@ import pytest
 
 from cluster.config import HttpConfig
 from cluster.errors import Overloaded
+from cluster.serving.http.app import build_http_app
 from cluster.serving.http.limits import KEEP_TURN_S, RequestLimit
 
 BODY = b'{"conversations": [{"ids": [1, 2, 3, 4]}]}'
@@ -44,6 +46,24 @@ async def test_unfinished_uploads_are_bounded(virtual_time, http_app, settings, 
     transport = httpx.ASGITransport(http_app(max_slow_bodies=2, **settings))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         assert await asyncio.gather(*(upload(start, end) for start, end, _ in uploads)) == uploads
+
+
+@pytest.mark.parametrize(("own_s", "status"), [(0, 200), (10**5, 408)])
+async def test_the_time_that_a_body_waits_in_the_proxy_is_not_the_senders(
+    virtual_time, scorer, own_s, status
+):
+    async def body():
+        await asyncio.sleep(own_s)
+        await pass_proxy()
+        yield BODY
+
+    pass_proxy = partial(asyncio.sleep, 40)
+    app = build_http_app(scorer, HttpConfig(max_slow_bodies=2), ping_proxies=pass_proxy)
+    async with httpx.AsyncClient(
+        transport=httpx.ASGITransport(app), base_url="http://localhost"
+    ) as client:
+        posts = await asyncio.gather(*(client.post("/v1/score", content=body()) for _ in range(8)))
+    assert {each.status_code for each in posts} == {status}
 
 
 @pytest.mark.parametrize(
