@@ -80,6 +80,7 @@ class BatcherClient:
         self.app = app
         self._wait = wait
         self._handle = AppHandle(app)
+        self._next_warning_at = 0.0
 
     async def iter_results(
         self,
@@ -279,19 +280,22 @@ class BatcherClient:
 
     @contextmanager
     def _warn_while_waiting(self) -> Iterator[None]:
-        """Log a warning every `WARNING_INTERVAL_S` for as long as the block runs."""
+        """Log a warning every `WARNING_INTERVAL_S` while any such block runs."""
         loop, started = asyncio.get_running_loop(), time.monotonic()
         timer: asyncio.TimerHandle
 
         def warn() -> None:
             nonlocal timer
+            timer = loop.call_later(WARNING_INTERVAL_S, warn)
+            if time.monotonic() < self._next_warning_at:
+                return
+            self._next_warning_at = time.monotonic() + 0.99 * WARNING_INTERVAL_S  # Timers jitter.
             logger.warning(
                 "No response from application %r for %.0f s; still waiting. Check that it is "
                 "deployed under this name and has a running replica.",
                 self.app,
                 time.monotonic() - started,
             )
-            timer = loop.call_later(WARNING_INTERVAL_S, warn)
 
         timer = loop.call_later(WARNING_INTERVAL_S, warn)
         try:

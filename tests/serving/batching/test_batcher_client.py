@@ -174,3 +174,11 @@ async def test_a_long_prompt_always_goes_to_one_batcher_unless_that_is_gone(subm
 def test_the_turns_of_an_episode_go_to_one_batcher():
     turns = {n: Encoding(np.arange(n, dtype=np.int32), n - 50) for n in range(500, 5000, 500)}
     assert len(split_by_batcher(turns, "abc")) == 1
+
+
+async def test_waiting_is_logged_once_per_interval_for_all_calls(monkeypatch, caplog):
+    monkeypatch.setattr(app_handle, "find_serve_controller_id", lambda: None)
+    client, deadline = batcher_client.BatcherClient("app"), time.monotonic() + 35
+    calls = [client.fetch_reward_plan(deadline) for _ in range(50)]
+    await asyncio.gather(*calls, return_exceptions=True)
+    assert caplog.text.count("still waiting") == 3
