@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
+from typing import Any
 
 from cluster.serving.client.coalescer import Results as Results
 from cluster.serving.client.contract import AsyncClient
@@ -29,9 +29,8 @@ class PerLoopClient:
         self._clients: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
         self._n_calls: Counter[asyncio.AbstractEventLoop] = Counter()
 
-    @asynccontextmanager
-    async def open(self) -> AsyncIterator[AsyncClient]:
-        """Provide the running loop's client for one call."""
+    async def score(self, conversations: Sequence[Any], **options: Any) -> Results:
+        """Score with the running loop's client. See `Client.score`."""
         loop = asyncio.get_running_loop()
         if loop not in self._clients:
             from cluster.serving.client.async_http_client import AsyncHttpClient
@@ -39,7 +38,7 @@ class PerLoopClient:
             self._clients[loop] = AsyncHttpClient(self._url, self._key, patience_s=self._patience_s)
         self._n_calls[loop] += 1
         try:
-            yield self._clients[loop]
+            return await self._clients[loop].score(conversations, **options)
         finally:
             self._n_calls[loop] -= 1
             if not self._n_calls[loop]:

@@ -15,7 +15,7 @@ import os
 import threading
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
@@ -25,7 +25,6 @@ from cluster.data.failures import CircuitBreaker
 from cluster.data.results import Failed, rewards_of, select_rewards
 from cluster.data.trainer_values import add_trainer_rewards
 from cluster.errors import ConfigError, RewardError
-from cluster.integrations.call_merger import CallMerger
 from cluster.integrations.discovery import Discovery, is_app_served
 from cluster.integrations.function_inputs import FunctionInputs, ListOffers
 from cluster.integrations.loop_client import PerLoopClient, Results, get_default_adapter
@@ -262,13 +261,12 @@ class HookService:
         url, app, key = self._discovery.find(read_patience_s())
         self._client = self._open(url, app, key)
         if url is not None:
-            merger = CallMerger(PerLoopClient(url, key, read_patience_s()).open)
-        else:
-            from cluster.serving.client.connect import AsyncRewardService
+            client = PerLoopClient(url, key, read_patience_s())
+            return partial(client.score, adapter=get_default_adapter())
+        from cluster.serving.client.connect import AsyncRewardService
 
-            service = AsyncRewardService(app, patience_s=read_patience_s())
-            merger = CallMerger(lambda: nullcontext(service))
-        return partial(merger.score, adapter=get_default_adapter())
+        service = AsyncRewardService(app, patience_s=read_patience_s())
+        return partial(service.score, adapter=get_default_adapter())
 
 
 def _move_trainer_rewards(options: dict[str, Any], n: int) -> dict[str, Any]:

@@ -77,7 +77,8 @@ class CallOptions:
         sample_ids: A number for each conversation that a retry repeats, or empty.
         wait: Whether to wait in a full queue even where calls are otherwise rejected, as over HTTP.
         patience: The limit of a call without a deadline.
-        is_merged: Whether each sample is a call of its own, which a hook has merged with others.
+        is_merged: Whether the samples belong to several calls, each of which returns by itself.
+        calls: The number of each sample's call. If it is empty, each sample is a call.
     """
 
     priority: int = 0
@@ -97,6 +98,7 @@ class CallOptions:
     wait: bool = False
     patience: Patience = field(default_factory=Patience)
     is_merged: bool = False
+    calls: Sequence[int] = ()
 
     def select(self, indices: Sequence[int]) -> CallOptions:
         """Return the options of a call with only the samples at `indices`."""
@@ -105,7 +107,21 @@ class CallOptions:
             fields=self.fields and [self.fields[i] for i in indices],
             groups=self.groups and [self.groups[i] for i in indices],
             sample_ids=self.sample_ids and [self.sample_ids[i] for i in indices],
+            calls=self.calls and [self.calls[i] for i in indices],
         )
+
+    @property
+    def has_only_singles(self) -> bool:
+        """Whether each merged call is one sample without a group, as releases before 0.8.0 need."""
+        return not self.groups and len(set(self.calls)) == len(self.calls)
+
+    @property
+    def request_groups(self) -> Sequence[Any]:
+        """The group ids, each with the number of its call if calls are merged."""
+        if not (self.calls and self.groups):
+            return self.groups
+        pairs = zip(self.calls, self.groups, strict=True)
+        return [None if group is None else (call, group) for call, group in pairs]
 
     @property
     def position(self) -> Position:

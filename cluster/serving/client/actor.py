@@ -340,7 +340,7 @@ class RewardClient:
             yield wire.make_response(error)
 
     async def _handle_merged(self, request: Mapping[str, Any]) -> AsyncIterator[wire.Record]:
-        """Score calls of one sample each, which a hook has merged, and yield lists of results."""
+        """Score calls of one sample each, which a client has merged, and yield lists of results."""
         try:
             _, arguments = self._read_request(request, {"score_merged": "score"})
             conversations = arguments.pop("conversations")

@@ -1,59 +1,27 @@
-"""The asyncio HTTP client.
-
-It uses aiohttp, because the CPU time that httpx needs per call grows with the number of calls in
-flight.
-"""
+"""The asyncio HTTP client."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import io
-from base64 import b64encode
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import cached_property
+from typing import TYPE_CHECKING
 
-try:
-    import aiohttp
-except ModuleNotFoundError:
-    raise ModuleNotFoundError(
-        "AsyncHttpClient needs aiohttp, which is not installed here: `pip install aiohttp`",
-        name="aiohttp",
-    ) from None
-
-from cluster.errors import ConfigError, DeadlineExceeded, NotReady, RewardError
+from cluster.data.transforms import parse_transforms
+from cluster.errors import RewardError
+from cluster.serving.call_merger import MergedCalls
 from cluster.serving.calls import CallOptions, ScoreResult
 from cluster.serving.client.address import Address, DefaultUrl
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient
 from cluster.serving.client.http_call import (
-    CONNECT_TIMEOUT_S,
-    DEFAULT_TIMEOUT_S,
     DEFAULT_URL,
-    IS_SLEEPING_ROUTE,
-    JSON_HEADERS,
-    MODEL_ROUTE,
     READY_ROUTE,
-    REWARD_PLAN_ROUTE,
-    SCORE_PATH,
-    SLEEP_ROUTE,
-    STREAM_REQUEST_ITEMS,
-    TIMEOUT_MESSAGES,
-    WAKE_ROUTE,
-    ScoreCall,
-    to_request_timeout,
 )
-from cluster.serving.client.http_response import HttpResponse, parse_control_response, parse_model
-from cluster.serving.client.route_table import find_route_table_url, make_unrouted_error
-from cluster.serving.runtime.job_entry import raise_if_job_ended
+from cluster.serving.client.http_transport import MAX_HOLD_S, HttpTransport
 from cluster.types import Conversation, ModelInfo
 
 if TYPE_CHECKING:
     from cluster.rewards.plan import RewardPlan
-
-CLOSE_TIMEOUT_S = 1.0
-"""Seconds to wait for connections to close gracefully."""
-STREAMED_BODY_BYTES = 2**20
-"""Request bodies above this size are streamed, as aiohttp warns if they are written at once."""
 
 
 class AsyncHttpClient(AsyncClient):
@@ -63,6 +31,8 @@ class AsyncHttpClient(AsyncClient):
     with` block closes its connections. A call raises `RuntimeError` if the client is closed, or if
     another running event loop is using it.
     """
+
+    _max_hold_s = MAX_HOLD_S
 
     def __init__(
         self,
@@ -74,227 +44,50 @@ class AsyncHttpClient(AsyncClient):
     ) -> None:
         self._address = Address.parse(url, key)
         self.url = self._address.url
-        self._request_options = _make_request_options(self._address)
-        self._retry_timeout_s, self._pause = patience_s, pause
-        self._session: aiohttp.ClientSession | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._in_flight: set[asyncio.Transport] = set()
-        self._closed = False
-        self._on_outage: Callable[[str], None] | None = None
+        self._retry_timeout_s = patience_s
+        self._pause = pause
+
+    @cached_property
+    def _transport(self) -> HttpTransport:
+        return HttpTransport(self._address, self._retry_timeout_s, self._pause)
 
     async def ready(self) -> bool:
         try:
-            await self._send_control_request(READY_ROUTE, PROBE_TIMEOUT_S)
+            await self._transport.send_control_request(READY_ROUTE, PROBE_TIMEOUT_S)
         except RewardError:
             return False
         return True
 
     async def model(self) -> ModelInfo:
-        return parse_model(self.url, await self._send_control_request(MODEL_ROUTE, PROBE_TIMEOUT_S))
+        return await self._transport.model()
 
     async def reward_plan(self, deadline_s: float | None = None) -> RewardPlan | None:
-        from cluster.serving.client.plan_json import plan_from_json  # a trainer may lack pydantic
-
-        return plan_from_json(
-            self.url,
-            await self._send_control_request(REWARD_PLAN_ROUTE, to_request_timeout(deadline_s)),
-        )
+        return await self._transport.reward_plan(deadline_s)
 
     async def sleep(self, level: int = 1, deadline_s: float | None = None) -> None:
-        await self._send_control_request(SLEEP_ROUTE, deadline_s, level=level)
+        await self._transport.sleep(level, deadline_s)
 
     async def wake(self, deadline_s: float | None = None) -> None:
-        await self._send_control_request(WAKE_ROUTE, deadline_s)
+        await self._transport.wake(deadline_s)
 
     async def is_sleeping(self) -> bool:
-        return bool(
-            (await self._send_control_request(IS_SLEEPING_ROUTE, PROBE_TIMEOUT_S)).get(
-                "is_sleeping"
-            )
-        )
+        return await self._transport.is_sleeping()
 
     async def close(self) -> None:
         """Close the client permanently. Calls in flight fail with `RuntimeError`."""
-        self._closed = True
-        session, self._session = self._session, None
-        if session is not None:
-            for transport in list(self._in_flight):
-                transport.abort()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_TIMEOUT_S):
-                    await session.close()
-
-    def __del__(self) -> None:
-        try:
-            self._discard_session()
-        except Exception:  # the interpreter may be shutting down
-            return
+        await self._transport.close()
 
     async def _score(self, items: list[Conversation], options: CallOptions) -> list[ScoreResult]:
-        call = self._create_call(items, options)
-        while (body := call.build_next_body()) is not None:
-            await self._send_score_request(call, body)
-        return call.collect_results()
+        return await self._transport.score(items, options)
 
-    async def _stream(
+    def _can_merge(self, items: list[Conversation], options: CallOptions) -> bool:
+        parse_transforms(options.transforms or ())  # An invalid call must not be scored.
+        return self._transport.can_merge(items, options)
+
+    async def _score_merged(self, calls: MergedCalls) -> None:
+        await self._transport.score_merged(calls)
+
+    def _stream(
         self, items: list[Conversation], options: CallOptions
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
-        call = self._create_call(items, options, STREAM_REQUEST_ITEMS)
-        while (body := call.build_next_body()) is not None:
-            await self._send_score_request(call, body)
-            for result in call.pop_results():
-                yield result
-        for result in call.pop_results():
-            yield result
-
-    def _create_call(
-        self, items: list[Conversation], options: CallOptions, max_items: int | None = None
-    ) -> ScoreCall:
-        patience_s = options.patience.seconds or self._retry_timeout_s
-        return ScoreCall(self.url, items, options, patience_s, max_items, on_outage=self._on_outage)
-
-    async def _send_score_request(self, call: ScoreCall, body: bytes) -> None:
-        data = body if len(body) < STREAMED_BODY_BYTES else io.BytesIO(body)
-        try:
-            response = await self._fetch(
-                ("POST", SCORE_PATH), call.timeout_s, data=data, headers=call.build_headers()
-            )
-            table = await self._fetch_route_table(SCORE_PATH, response)
-        except aiohttp.InvalidURL as error:
-            raise ConfigError(
-                f"aiohttp does not accept the URL {self.url}; use a host name or a full IP address"
-            ) from error
-        except (aiohttp.ClientError, TimeoutError) as error:
-            call.handle_failure(error)
-        else:
-            if table is None:
-                call.handle_response(response)
-            else:
-                call.handle_missing_route(response, table)
-        if call.pause_s:
-            await self._pause(call.pause_s)
-
-    async def _send_control_request(
-        self, route: tuple[str, str], timeout_s: float | None, **params: int
-    ) -> Mapping[str, Any]:
-        """Send a request to a route other than `/v1/score`, and return its JSON. Never retries."""
-        timeout_s = self._retry_timeout_s if timeout_s is None else timeout_s
-        timeout_s = DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s
-        try:
-            response = await self._fetch(route, timeout_s, params=params)
-            table = await self._fetch_route_table(route[1], response)
-        except (aiohttp.ClientError, TimeoutError) as error:
-            if not isinstance(error, aiohttp.ClientError) and route in TIMEOUT_MESSAGES:
-                raise DeadlineExceeded(TIMEOUT_MESSAGES[route]) from None
-            raise_if_job_ended(self.url, error)
-            raise NotReady(
-                f"cannot reach the reward service at {self.url}: "
-                f"{str(error) or type(error).__name__}; check the URL and that the service is "
-                "running, then try again"
-            ) from error
-        if table is not None:
-            raise make_unrouted_error(self.url, route[1], response, table)
-        return parse_control_response(self.url, route[1], response)
-
-    async def _fetch_route_table(self, path: str, response: HttpResponse) -> HttpResponse | None:
-        """Return Serve's route table if `response` to `path` is its proxy's 404, or else None."""
-        url = find_route_table_url(self.url + path, response)
-        return await self._request("GET", url, PROBE_TIMEOUT_S) if url else None
-
-    async def _fetch(
-        self, route: tuple[str, str], timeout_s: float, **options: Any
-    ) -> HttpResponse:
-        method, path = route
-        return await self._request(method, f"{self.url}{path}", timeout_s, **options)
-
-    async def _request(
-        self, method: str, url: str, timeout_s: float, **options: Any
-    ) -> HttpResponse:
-        headers = self._request_options["headers"] | options.get("headers", {})
-        options |= self._request_options | {"headers": headers}
-        async with (
-            asyncio.timeout(timeout_s),
-            self._get_session().request(method, url, **options) as response,
-        ):
-            body = await response.read()
-            return HttpResponse(response.status, body, response.headers.get("Retry-After"))
-
-    def _get_session(self) -> aiohttp.ClientSession:
-        """Return the aiohttp session of the running event loop, creating it if necessary."""
-        if self._closed:
-            raise RuntimeError("this AsyncHttpClient has been closed; create a new one")
-        loop = asyncio.get_running_loop()
-        if self._loop is not loop and self._loop is not None and self._loop.is_running():
-            raise RuntimeError(
-                "an AsyncHttpClient works in one event loop at a time; create one per loop"
-            )
-        if self._session is None or self._loop is not loop:
-            self._discard_session()
-            ssl_context = self._address.make_ssl_context() or True
-            self._loop = loop
-            self._session = aiohttp.ClientSession(
-                timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
-                response_class=_make_response_class(self._in_flight),
-                connector=aiohttp.TCPConnector(limit=0, ssl=ssl_context),
-            )
-        return self._session
-
-    def _discard_session(self) -> None:
-        """Close the session from synchronous code, without waiting for its connections."""
-        session, self._session = self._session, None
-        if session is None or self._loop is None:
-            return
-        closing = session.close()
-        if not (self._loop.is_running() or self._loop.is_closed() or _is_in_event_loop()):
-            self._loop.run_until_complete(closing)
-            return
-        with contextlib.suppress(StopIteration):
-            closing.send(None)
-        closing.close()
-
-
-def _make_response_class(in_flight: set[asyncio.Transport]) -> type[aiohttp.ClientResponse]:
-    """Return a response class that aborts the connection of a cancelled or failed request.
-
-    A normal close would first send the rest of the body. `in_flight` collects the connections that
-    are waiting for a response.
-    """
-
-    class Response(aiohttp.ClientResponse):
-        async def start(self, connection: Any) -> aiohttp.ClientResponse:
-            transport = connection.transport
-            in_flight.add(transport)
-            try:
-                return await super().start(connection)
-            except BaseException:
-                transport.abort()
-                raise
-            finally:
-                in_flight.discard(transport)
-
-    return Response
-
-
-def _is_in_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
-
-
-def _make_request_options(address: Address) -> dict[str, Any]:
-    """Return the keyword arguments of every aiohttp request: headers and proxy settings.
-
-    The API key is not set on the session, which would also send it to the proxy. Redirects are
-    disabled because they would forward the key.
-    """
-    headers = JSON_HEADERS | address.headers
-    options: dict[str, Any] = {"headers": headers, "allow_redirects": False}
-    if proxy := address.proxy:
-        options["proxy"] = str(proxy.copy_with(userinfo=b""))
-        if proxy.userinfo:
-            login = b64encode(f"{proxy.username}:{proxy.password}".encode()).decode()
-            # Sent as Proxy-Authorization.
-            options["proxy_headers"] = {"Authorization": f"Basic {login}"}
-    return options
+        return self._transport.stream(items, options)

@@ -32,22 +32,25 @@ from cluster.serving.client.actor_call import (
 )
 from cluster.serving.client.actor_progress import ActorProgress, NoResponse, ResponseTimer
 from cluster.serving.client.contract import PROBE_TIMEOUT_S, AsyncClient, Client
-from cluster.serving.client.http_actor import Endpoint, connect_over_http
+from cluster.serving.client.http_actor import Endpoint, connect_over_http, keep_handle, place_actor
+from cluster.serving.client.identity import get_job_name
 from cluster.serving.client.named_actors import (
     create_actor,
     find_actor,
     make_actor_name,
     wait_until_replaced,
 )
-from cluster.serving.client.service_choice import DEFAULT_APP, choose_service
+from cluster.serving.client.searching_actor import SearchingRewardClient
+from cluster.serving.client.service_choice import DEFAULT_APP, Search, choose_service
 from cluster.serving.deadline import Deadline, cap_wait_s, check_deadline, decode_deadline
 from cluster.serving.names import NAMESPACE, URL_VARIABLE
 from cluster.serving.retry import PROCESS_DIED, unwrap_ray_error
 from cluster.serving.runtime.job_entry import resolve_app
+from cluster.serving.runtime.placement import SERVICE_NODES, list_nodes
 from cluster.serving.runtime.ray_jobs import get_current_job_id
 from cluster.serving.runtime.ray_private import get_actor_id
 from cluster.serving.runtime.ray_session import fetch_runtime_env, require_app
-from cluster.serving.runtime.versions import require_supported_ray
+from cluster.serving.runtime.versions import has_supported_ray, require_supported_ray
 from cluster.types import Conversation, ModelInfo
 
 if TYPE_CHECKING:
@@ -86,8 +89,8 @@ def connect(
         per_node: Use one actor per node, so that a single actor is not a bottleneck.
         detached: Keep the actor until `disconnect`. By default it exits a few seconds after the job
             that created it.
-        wait: Do not raise if the application is not deployed yet. Calls then wait for it: on this
-            cluster, or at `url`.
+        wait: Do not raise if the application is not deployed yet. Calls then wait for it: at
+            `url`, on this cluster, or on the driver's machine if it starts there later.
         url: The address of the service, which is then always called over HTTP.
         key: The API key for HTTP. The default is `REWARD_API_KEY`.
 
@@ -103,7 +106,7 @@ def connect(
 
 
 def _connect_to(
-    chosen: str | Endpoint, name: str | None, per_node: bool, detached: bool, wait: bool
+    chosen: str | Endpoint | Search, name: str | None, per_node: bool, detached: bool, wait: bool
 ) -> ActorHandle[RewardClient]:
     full_name = _name_actor(chosen, name, per_node)
     job = "" if name is not None and detached else get_current_job_id()
@@ -113,6 +116,15 @@ def _connect_to(
             chosen, full_name, job, node, ends_with_job=not detached, wait=wait
         )
         return actor
+    if isinstance(chosen, Search) and wait and _has_own_place(per_node):
+        chosen = chosen.app
+    if isinstance(chosen, Search):
+        chosen.begin()
+        job_name = get_job_name() if job else ""
+        arguments = chosen, job_name, job, not detached
+        placement = place_actor("", is_loopback=False)
+        actor = create_actor(SearchingRewardClient, full_name, *arguments, placement=placement)
+        return keep_handle(full_name, actor)
     app = chosen
     require_supported_ray(f"; pass `url`, or set {URL_VARIABLE}")
     if not wait:
@@ -130,6 +142,13 @@ def _connect_to(
     environment = fetch_runtime_env(app)
     args = full_name, app, job, not detached
     return create_actor(RewardClient, *args, node=node, environment=environment)
+
+
+def _has_own_place(per_node: bool) -> bool:
+    """Return whether an actor belongs elsewhere than the driver's node, so it cannot search."""
+    if not has_supported_ray():
+        return False
+    return per_node or any(SERVICE_NODES.items() <= node["Labels"].items() for node in list_nodes())
 
 
 def disconnect(
@@ -171,7 +190,9 @@ def list_client_actors(app: str) -> list[ActorHandle[RewardClient]]:
     return [actor for actor in map(find_actor, names) if actor is not None]
 
 
-def _name_actor(service: str | Endpoint, name: str | None, per_node: bool) -> str:
+def _name_actor(service: str | Endpoint | Search, name: str | None, per_node: bool) -> str:
+    if isinstance(service, Search):
+        service = service.app
     prefix = service.name if isinstance(service, Endpoint) else service
     return make_actor_name(prefix, name, per_node)
 
@@ -471,6 +492,11 @@ class AsyncRewardService(AsyncClient):
         except ActorDiedError as error:
             await self._reconnect(error, options)
             return await self._score_once(arguments, options)
+
+    def _can_merge(self, items: list[Conversation], options: CallOptions) -> bool:
+        """Merge what `handle_merged` takes in every release. The actor merges the other calls."""
+        is_single = len(items) == 1 and not isinstance(items[0], ray.ObjectRef)
+        return is_single and not (options.groups or options.transforms)
 
     async def _score_once(
         self, arguments: Mapping[str, Any], options: CallOptions

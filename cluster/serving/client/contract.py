@@ -22,8 +22,10 @@ from cluster.data.conversation import as_list
 from cluster.data.group_ids import Groups, check_grouping
 from cluster.data.trainer_values import TrainerRewards
 from cluster.data.transforms import Transforms, uses_groups
+from cluster.serving.call_merger import MAX_HOLD_S, CallMerger, MergedCalls
 from cluster.serving.calls import CallOptions, Fields, ScoreResult, raise_first_error
 from cluster.serving.client.media import AsyncClientMedia, ClientMedia
+from cluster.serving.client.snapshot import snapshot_call
 from cluster.types import Conversation, ModelInfo, Phase
 
 if TYPE_CHECKING:
@@ -226,7 +228,12 @@ class Client(ABC):
 
 
 class AsyncClient(ABC):
-    """The asyncio version of `Client`. Cancelling a task cancels its call."""
+    """The asyncio version of `Client`. Cancelling a task cancels its call.
+
+    Small concurrent calls share requests.
+    """
+
+    _max_hold_s = MAX_HOLD_S
 
     async def score(
         self,
@@ -260,9 +267,17 @@ class AsyncClient(ABC):
             phase=phase,
             trainer_rewards=trainer_rewards,
         )
-        items = await self._media.prepare(self.reward_plan, items, options)
-        _check_grouping(items, options)
-        results = await self._score(items, options)
+        merger = CallMerger(self._send_alone, self._send_merged, self._can_merge, self._max_hold_s)
+        if merger.accepts(items, options):
+            items, options = snapshot_call(items, options)
+            if uses_groups(options.transforms):
+                prepared = await self._media.prepare(self.reward_plan, items, options)
+                _check_grouping(prepared, options)
+            results = await merger.score(items, options)
+        else:
+            items = await self._media.prepare(self.reward_plan, items, options)
+            _check_grouping(items, options)
+            results = await self._score(items, options)
         await self._media.warn_if_unseen(self.reward_plan, items, results)
         if strict:
             raise_first_error(results)
@@ -291,14 +306,31 @@ class AsyncClient(ABC):
         )
         return self._prepare_and_stream(items, options)
 
+    async def _send_alone(
+        self, items: list[Conversation], options: CallOptions
+    ) -> list[ScoreResult]:
+        items = await self._media.prepare(self.reward_plan, items, options)
+        return await self._score(items, options)
+
+    async def _send_merged(self, calls: MergedCalls) -> None:
+        # The responses to one prompt have the same images, which are thus encoded once.
+        calls.items = await self._media.prepare(self.reward_plan, calls.items, calls.options)
+        await self._score_merged(calls)
+
+    def _can_merge(self, items: list[Conversation], options: CallOptions) -> bool:
+        return False
+
+    async def _score_merged(self, calls: MergedCalls) -> None:
+        async with aclosing(self._stream(calls.items, calls.options)) as results:
+            async for i, result in results:
+                calls.deliver({i: result})
+
     async def _prepare_and_stream(
         self, items: list[Conversation], options: CallOptions
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
         items = await self._media.prepare(self.reward_plan, items, options)
         async with aclosing(self._stream(items, options)) as results:
             async for i, result in results:
-                if options.is_merged:
-                    await self._media.warn_if_unseen(self.reward_plan, [items[i]], [result])
                 yield i, result
 
     @cached_property

@@ -20,6 +20,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from cluster.errors import NotReady, RewardError, Unauthorized
 from cluster.proxies import is_this_machine
 from cluster.serving.client.actor import RewardClient
+from cluster.serving.client.identity import JOB_VARIABLE, get_job_name
 from cluster.serving.client.named_actors import create_actor, find_actor
 from cluster.serving.names import KEY_VARIABLE
 from cluster.serving.retry import unwrap_ray_error
@@ -57,6 +58,14 @@ class Endpoint:
         """Takes the application's place in an actor's name. Each key gets its own actors."""
         return "http-" + hashlib.sha256(repr((self.url, self.key)).encode()).hexdigest()[:10]
 
+    def create_backend(self, job_name: str) -> Any:
+        """Return a client actor's backend. `job_name` is for the calls that name no job."""
+        from cluster.serving.client.http_backend import HttpBackend
+
+        if job_name:
+            os.environ[JOB_VARIABLE] = job_name
+        return HttpBackend(self.url, self.key)
+
     def check(self) -> None:
         """Raise if no service is there or the key is wrong. One that is starting passes."""
         from cluster.serving.client.address import httpx
@@ -77,15 +86,16 @@ class Endpoint:
 class HttpRewardClient(RewardClient):
     """A `RewardClient` that calls its service over HTTP."""
 
-    def __init__(self, endpoint: Endpoint, run: str, job: str, ends_with_job: bool) -> None:
+    def __init__(
+        self, endpoint: Endpoint, run: str, job: str, ends_with_job: bool, job_name: str = ""
+    ) -> None:
         os.environ[RUN_VARIABLE] = run  # Calls then fail at once if the job's service has ended.
         self._endpoint = endpoint
+        self._job_name = job_name
         super().__init__(endpoint.name, job, ends_with_job)
 
     def _create_backend(self) -> Any:
-        from cluster.serving.client.http_backend import HttpBackend
-
-        return HttpBackend(self._endpoint.url, self._endpoint.key)
+        return self._endpoint.create_backend(self._job_name)
 
 
 def connect_over_http(
@@ -103,10 +113,16 @@ def connect_over_http(
         elif not wait:
             endpoint.check()
         run = os.environ.get(RUN_VARIABLE, "")
-        arguments = endpoint, run, job, ends_with_job
-        placement = _place(node, is_loopback)
+        job_name = get_job_name() if job else ""
+        arguments = endpoint, run, job, ends_with_job, job_name
+        placement = place_actor(node, is_loopback)
         actor = create_actor(HttpRewardClient, name, *arguments, placement=placement)
         logger.warning("Using the reward service at %s for futures, over HTTP.", endpoint.url)
+    return keep_handle(name, actor)
+
+
+def keep_handle(name: str, actor: T) -> T:
+    """Return `actor`, and hold it for the life of this process."""
     _handles[name] = actor
     return actor
 
@@ -132,7 +148,8 @@ def _find_driver_node() -> str:
     return nodes[0] if nodes and here not in nodes else here
 
 
-def _place(node: str, is_loopback: bool) -> dict[str, Any]:
+def place_actor(node: str, is_loopback: bool) -> dict[str, Any]:
+    """Return the options for an actor on `node`, or on the driver's node for "" or loopback."""
     if is_loopback or not node:
         node = _find_driver_node()
     if has_supported_ray() and not is_loopback:

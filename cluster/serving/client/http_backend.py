@@ -1,6 +1,6 @@
 """How a client actor reaches a service elsewhere. It has the methods of `RayBackend`.
 
-`AsyncHttpClient` retries a scoring call and applies its deadline and patience.
+`HttpTransport` retries a scoring call and applies its deadline and patience.
 """
 
 from __future__ import annotations
@@ -10,20 +10,22 @@ import logging
 import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
-from weakref import WeakValueDictionary
+
+import ray
 
 from cluster.data.transforms import add_transformed_rewards, parse_transforms
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, RewardError
 from cluster.serving import wire
+from cluster.serving.call_merger import CallMerger
 from cluster.serving.calls import CallOptions, EmitPart, ScoreResult, make_deadline_error
 from cluster.serving.client import http_call
-from cluster.serving.client.async_http_client import AsyncHttpClient
-from cluster.serving.client.coalescer import Coalescer, Indexed
+from cluster.serving.client.address import Address
 from cluster.serving.client.http_response import DEFAULT_RETRY_AFTER_S, MissingRoute, list_versions
+from cluster.serving.client.http_transport import MAX_HOLD_S, HttpTransport
 from cluster.serving.client.object_refs import resolve_refs
 from cluster.serving.deadline import sleep_before_retry
 from cluster.serving.parts import open_task_group
@@ -37,10 +39,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-MAX_MERGED_CALLS = 64
-MAX_MERGE_WAIT_S = 1.0
-MAX_REQUESTS = 256
-"""The requests in flight for each priority. Thousands would leave Serve's proxy no time to work."""
 LOG_INTERVAL_S = 60.0
 """A service that fails only some requests would otherwise seem to have many short outages."""
 
@@ -49,10 +47,11 @@ class HttpBackend:
     """Calls the service at `url`. Like a call on Ray, one without a limit waits for it."""
 
     def __init__(self, url: str, key: str | None) -> None:
-        self._client = AsyncHttpClient(url, key, patience_s=math.inf)
-        self._client._on_outage = self._log_outage
-        self._coalescers: WeakValueDictionary[str, Coalescer] = WeakValueDictionary()
-        self._slots: dict[int, asyncio.Semaphore] = {}
+        transport = HttpTransport(Address.parse(url, key), math.inf, on_outage=self._log_outage)
+        self._transport = transport
+        self._merger = CallMerger(
+            transport.score, transport.score_merged, transport.can_merge, MAX_HOLD_S
+        )
         self._is_down = False
         self._logged_at = -math.inf
 
@@ -88,10 +87,18 @@ class HttpBackend:
                     tasks.create_task(send_part(chats, indices[start : start + size]))
 
         async def send_part(chats: Mapping[int, Any], indices: list[int]) -> None:
-            stream = self._stream([chats[i] for i in indices], options.select(indices))
-            async with aclosing(stream):
-                async for position, result in stream:
+            missing = set(range(len(indices)))
+
+            def take(part: Mapping[int, ScoreResult]) -> None:
+                missing.difference_update(part)
+                for position, result in part.items():
                     emit({indices[position]: self._accept(result, indices[position])})
+
+            items = [chats[i] for i in indices]
+            try:
+                await self._transport.score_each(items, options.select(indices), take)
+            except NotReady as error:
+                take(dict.fromkeys(missing, _to_stall(error)))
 
         _, errors = await _send_on_arrival(conversations, options, send)
         if errors:
@@ -103,58 +110,10 @@ class HttpBackend:
         items = list(chats.values())
         options = options.select(list(chats))
         try:
-            if len(items) == 1 and options.deadline is None and not options.groups:
-                results = await self._score_merged(items[0], options)
-            else:
-                async with self._take_slot(options):
-                    results = await self._client._score(items, options)
+            results = await self._merger.score(items, options)
         except NotReady as error:
             results = [_to_stall(error)] * len(items)
         return {i: self._accept(result, i) for i, result in zip(chats, results, strict=True)}
-
-    async def _score_merged(self, chat: Any, options: CallOptions) -> list[ScoreResult]:
-        """Share a request with the other calls of one sample that have the same options."""
-        shared = replace(options, fields=(), sample_ids=())
-        key = repr((shared, bool(options.fields)))
-
-        def send(samples: Sequence[tuple[Any, Sequence[Any]]]) -> Indexed:
-            fields = [row for _, rows in samples for row in rows]
-            return self._stream([chat for chat, _ in samples], replace(shared, fields=fields))
-
-        coalescer = self._coalescers.get(key)
-        if coalescer is None:
-            coalescer = Coalescer(
-                send, max_items=MAX_MERGED_CALLS, max_wait_s=MAX_MERGE_WAIT_S, split_on=Exception
-            )
-            self._coalescers[key] = coalescer
-        return await coalescer.score([(chat, options.fields)])
-
-    async def _stream(self, items: list[Any], options: CallOptions) -> Indexed:
-        missing = set(range(len(items)))
-        # In a merged request, a slow sample does not hold back the others.
-        stream = self._client._stream(items, replace(options, is_merged=True))
-        try:
-            async with self._take_slot(options), aclosing(stream):
-                async for i, result in stream:
-                    missing.remove(i)
-                    yield i, result
-        except NotReady as error:
-            stall = _to_stall(error)
-            for i in missing:
-                yield i, stall
-
-    @asynccontextmanager
-    async def _take_slot(self, options: CallOptions) -> AsyncIterator[None]:
-        """Wait for a slot. A call with a limit goes on without one, rather than expire unsent."""
-        slots = self._slots.setdefault(options.priority, asyncio.Semaphore(MAX_REQUESTS))
-        limit_s = options.patience.seconds
-        if options.deadline is not None:
-            limit_s = (options.deadline - time.monotonic()) / 2
-        async with AsyncExitStack() as stack:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(limit_s):
-                    await stack.enter_async_context(slots)
-            yield
 
     def _accept(self, result: ScoreResult, index: int) -> ScoreResult:
         """Return a result of the HTTP client as the actor returns it."""
@@ -162,7 +121,9 @@ class HttpBackend:
             return result.at(index)
         if self._is_down:
             self._is_down = False
-            logger.warning("Rewards arrive again from the reward service at %s.", self._client.url)
+            logger.warning(
+                "Rewards arrive again from the reward service at %s.", self._transport.url
+            )
         if result.transformed_reward is None:
             return result
         return replace(result, transformed_reward=None)  # `http.transforms` are not for futures.
@@ -172,32 +133,32 @@ class HttpBackend:
         if not self._is_down and now - self._logged_at >= LOG_INTERVAL_S:
             self._logged_at = now
             self._is_down = True
-            logger.warning("Waiting for the reward service at %s: %s", self._client.url, reason)
+            logger.warning("Waiting for the reward service at %s: %s", self._transport.url, reason)
 
     async def wait_until_ready(self, deadline: float | None) -> ModelInfo:
         return await self.fetch_model(deadline)
 
     async def fetch_model(self, deadline: float | None) -> ModelInfo:
-        return await self._wait_for(self._client.model, deadline)
+        return await self._wait_for(self._transport.model, deadline)
 
     async def fetch_plan(self, deadline: float | None) -> RewardPlan | None:
-        request = partial(self._client.reward_plan, _to_timeout_s(deadline))
+        request = partial(self._transport.reward_plan, _to_timeout_s(deadline))
         return await self._wait_for(request, deadline)
 
     async def sleep(self, level: int, deadline: float | None) -> None:
-        await self._client.sleep(level, _to_timeout_s(deadline))
+        await self._transport.sleep(level, _to_timeout_s(deadline))
 
     async def wake(self, deadline: float | None) -> None:
-        await self._client.wake(_to_timeout_s(deadline))
+        await self._transport.wake(_to_timeout_s(deadline))
 
     async def is_sleeping(self) -> bool:
-        return await self._client.is_sleeping()
+        return await self._transport.is_sleeping()
 
     async def update_weights(self, *_: Any) -> None:
         raise InvalidInput(
             "update_weights needs the service on this Ray cluster, because the weights travel "
-            f"through its object store, but the service is at {self._client.url}; run `ray start`, "
-            "and pass --address auto to `reward-cluster run` or `serve`"
+            f"through its object store, but the service is at {self._transport.url}; run "
+            "`ray start`, and pass --address auto to `reward-cluster run` or `serve`"
         )
 
     async def fetch_status(self, timeout_s: float) -> wire.Record:
@@ -212,7 +173,7 @@ class HttpBackend:
 
     async def _get(self, route: tuple[str, str], deadline: float | None) -> wire.Record:
         try:
-            return dict(await self._client._send_control_request(route, _to_timeout_s(deadline)))
+            return dict(await self._transport.send_control_request(route, _to_timeout_s(deadline)))
         except NotReady as error:
             if isinstance(error.__cause__, MissingRoute):  # as the actor of an older release says
                 raise InvalidInput(error.message) from None
@@ -225,7 +186,7 @@ class HttpBackend:
                 async with asyncio.timeout(None if deadline is None else _to_timeout_s(deadline)):
                     return await request()
             except TimeoutError:
-                raise DeadlineExceeded(f"{self._client.url} did not respond in time") from None
+                raise DeadlineExceeded(f"{self._transport.url} did not respond in time") from None
             except NotReady as error:
                 if isinstance(error.__cause__, JobEnded | MissingRoute):
                     raise
@@ -242,6 +203,10 @@ async def _send_on_arrival(
     Returns:
         The conversations that were sent, and an error for each of the others, by index.
     """
+    if conversations and not any(isinstance(each, ray.ObjectRef) for each in conversations):
+        chats = dict(enumerate(conversations))
+        await send(chats)
+        return chats, {}
     groups = GroupArrivals(options.groups)
     arrivals = resolve_refs(conversations, options.patience.seconds, _limit_wait)
     sent: dict[int, Any] = {}

@@ -24,6 +24,7 @@ from cluster.data.transforms import add_transformed_rewards, parse_transforms, u
 from cluster.errors import (
     DeadlineExceeded,
     IncompleteInput,
+    InvalidInput,
     NotReady,
     RevisionChanged,
     RewardError,
@@ -95,11 +96,15 @@ STREAM_REQUEST_ITEMS = 128
 """The maximum conversations per request in `stream`. Smaller requests return results sooner."""
 GATEWAY_STATUSES = (408, 429, 502, 503, 504)
 """The statuses with which a reverse proxy reports a temporary failure, in a body of its own."""
-MAX_LOST_REQUESTS = 30
-"""Thousands of futures can delay a request's body in Serve's proxy. Without `proxy_errors.py`, as
-under `serve run`, that proxy also reports the death of an Ingress as a plain 500."""
+PROXY_ERROR_BODY = b"Internal Server Error"
+"""Without `proxy_errors.py`, as under `serve run`, Serve's proxy reports a dead Ingress so."""
+MAX_LOST_REQUESTS = 60
+"""The retries after that error or `too_slow`. Any other server may also answer with that body."""
 _CHANGED_MESSAGE = (
     "the model's weights or the reward config changed during the call; retry the call"
+)
+_PLAIN_500_MESSAGE = (
+    "it returned a plain 500, so its Ingress has died or it is not a reward service"
 )
 _GROUP_TOO_LARGE = (
     "the group exceeds the limits of one HTTP request and was sent in parts, without its id; raise "
@@ -109,6 +114,14 @@ _GROUP_TOO_LARGE = (
 
 class OutOfPatience(Exception):
     """The cause of the `NotReady` with which a call stops retrying."""
+
+
+class NotMergeable(Exception):
+    """The merged calls do not fit in one request. Sent in turn, one would wait for another."""
+
+
+class OnlySinglesMerge(NotMergeable):
+    """The service is from before 0.8.0, and does not know the key `calls`."""
 
 
 class ScoreCall:
@@ -131,6 +144,7 @@ class ScoreCall:
 
     Raises:
         InvalidInput: A transform is invalid.
+        NotMergeable: See that class. The methods that handle an outcome raise it too.
     """
 
     pause_s: float
@@ -150,7 +164,7 @@ class ScoreCall:
         on_outage: Callable[[str], None] | None = None,
     ) -> None:
         self._on_outage = on_outage
-        self._transforms = parse_transforms(options.transforms or ())
+        parse_transforms(options.transforms or ())
         self._service_transforms: list[Any] = []
         self._url, self._clock = url, clock
         self._patience_s = retry_timeout_s
@@ -163,6 +177,8 @@ class ScoreCall:
         }
         self._invalid = set(self._results)
         self._requests = RequestQueue(items, options.groups, max_items, options.sample_ids)
+        if options.calls and len(self._requests) > 1:
+            raise NotMergeable
         self._finished: list[tuple[Request, dict[str, object]]] = []
         self._rescore_until: float | None = None
         self._deadline = options.deadline
@@ -173,7 +189,7 @@ class ScoreCall:
         left_s = DEFAULT_PATIENCE_S if self._deadline is None else self._deadline - clock()
         self._expects_poll = left_s > 10 * (MAX_CHECK_INTERVAL_S + POLL_GRACE_S)
         self._has_polled = False
-        self._reset_retries()
+        self.reset_retries()
 
     def build_next_body(self) -> bytes | None:
         """Return the next request body, or None when every item has a result."""
@@ -183,10 +199,10 @@ class ScoreCall:
             self._expire()
         if not self._requests:
             return None
-        is_poll = bool(self._polling.token)
-        body = (
-            POLL_BODY if is_poll else make_body(self._requests.build_items(), self._options, left_s)
-        )
+        body = POLL_BODY
+        if not self._polling.token:
+            options = self._options.select(self._requests.list_indices())
+            body = make_body(self._requests.build_items(), options, left_s)
         self._silent_at = self._clock() + self.timeout_s
         return body
 
@@ -239,7 +255,9 @@ class ScoreCall:
         entries = body.get("results")
         results = parse_results(entries) if isinstance(entries, list) else []
         if plan := body.get("reward_plan"):
-            results = [replace(r, plan=plan) if isinstance(r, Score) else r for r in results]
+            results = [
+                replace(r, plan=r.plan or plan) if isinstance(r, Score) else r for r in results
+            ]
         if len(results) != len(indices):
             self._handle_rejection(response, error)
         elif self._resends_failed_items(results, body, response):
@@ -247,7 +265,7 @@ class ScoreCall:
         elif not (any(map(_has_unknown_key, results)) and self._requests.drop_new_keys()):
             self._store(dict(zip(indices, results, strict=True)))
             self._finished.append((self._requests.pop(), list_versions(body, results)))
-            self._reset_retries()
+            self.reset_retries()
             self._rescore_outdated()
 
     def handle_missing_route(self, response: HttpResponse, table: HttpResponse) -> None:
@@ -286,24 +304,29 @@ class ScoreCall:
         if self._polling.token:
             return
         if (n_bytes := self._requests.count_bytes()) > SMALL_BODY_BYTES:
-            self._requests.split(divide_group=n_bytes > MAX_BODY_BYTES)
+            self._split(divide_group=n_bytes > MAX_BODY_BYTES)
 
     def collect_results(self) -> list[ScoreResult]:
-        """Return all results in order, after any requested post-processing, such as clipping.
-
-        If the service's default transforms compare rewards, they are applied again to the whole
-        call, because the service did not see the other requests.
-        """
+        """Return all results in order, after any requested post-processing, such as clipping."""
         results = [self._results[i] for i in range(len(self._conversations))]
-        steps, groups = self._transforms or self._service_transforms, self._options.groups
+        return self.transform(self._conversations, results, self._options)
+
+    def transform(
+        self, conversations: Sequence[Any], results: list[ScoreResult], options: CallOptions
+    ) -> list[ScoreResult]:
+        """Apply the transforms of a whole call: this one, or one of the merged calls.
+
+        If the service's default transforms compare rewards, they are applied again, because the
+        service may have seen only part of the call, or other calls with it.
+        """
+        own = parse_transforms(options.transforms or ())
+        steps = own or self._service_transforms
         # Never an error, because a caller that requested no transforms may only want raw rewards.
-        if (
-            steps
-            and not self._transforms
-            and (warning := check_grouping(self._conversations, groups, strict=False))
-        ):
-            warnings.warn(f"the service applies `http.transforms`, and {warning}", stacklevel=4)
-        return add_transformed_rewards(self._conversations, results, steps, groups)
+        if steps and not own:
+            warning = check_grouping(conversations, options.groups, strict=False)
+            if warning:
+                warnings.warn(f"the service applies `http.transforms`, and {warning}", stacklevel=5)
+        return add_transformed_rewards(conversations, results, steps, options.groups)
 
     def pop_results(self) -> list[tuple[int, ScoreResult]]:
         """Remove and return the `(index, result)` pairs that have arrived so far, for a stream."""
@@ -315,6 +338,11 @@ class ScoreCall:
                 for i, one in results.items()
             ]
         return list(results.items())
+
+    def _split(self, divide_group: bool) -> bool:
+        if self._options.calls:
+            raise NotMergeable
+        return self._requests.split(divide_group)
 
     def _handle_polling(self, status: int, body: Mapping[str, Any], indices: list[int]) -> bool:
         """Update the polling state, and return whether the response says nothing else."""
@@ -343,17 +371,20 @@ class ScoreCall:
         if response.status == 404:
             raise make_missing_path_error(self._url, SCORE_PATH, record)
         error = wire.error_from_record(record) if "code" in record else None
-        was_lost = isinstance(error, TooSlow) or (error is None and response.status == 500)
-        if was_lost and self._on_outage and self._n_lost < MAX_LOST_REQUESTS:
+        if isinstance(error, InvalidInput) and "unknown keys 'calls'" in error.message:
+            raise OnlySinglesMerge
+        is_from_proxy = response.body == PROXY_ERROR_BODY or self._on_outage
+        is_ingress_dead = error is None and response.status == 500 and is_from_proxy
+        if (is_ingress_dead or isinstance(error, TooSlow)) and self._n_lost < MAX_LOST_REQUESTS:
             self._n_lost += 1
-            self._schedule_retry(str(error or "Serve's proxy returned 500"), response)
+            self._schedule_retry(str(error or _PLAIN_500_MESSAGE), response)
             return
         if error is None or type(error) is RewardError:  # No error of the service has this code.
             if response.status in GATEWAY_STATUSES:
                 self._schedule_retry(f"a gateway returned {response.status}", response)
                 # A smaller request may finish within the gateway's timeout.
                 if response.status == 504 and not self._polling.token:
-                    self._requests.split(divide_group=False)
+                    self._split(divide_group=False)
                 return
             if response.status == 413:
                 error = TooLong(f"a gateway before {self._url} rejected the body; raise its limit")
@@ -363,9 +394,9 @@ class ScoreCall:
                 "unexpected body; check the URL and any proxy"
             )
         if isinstance(error, TooLong):
-            if not self._requests.split(divide_group=True):
+            if not self._split(divide_group=True):
                 self._fail(self._requests.pop(), error)
-            self._reset_retries()
+            self.reset_retries()
             self._rescore_outdated()
         elif error.retryable:
             self._schedule_retry(str(error), response)
@@ -436,7 +467,8 @@ class ScoreCall:
             f"{quote(self._url)}`"
         )
 
-    def _reset_retries(self) -> None:
+    def reset_retries(self) -> None:
+        """Begin the retries and the patience of the next request."""
         self._n_lost = 0
         self.pause_s = 0.0
         self._resend_until = None

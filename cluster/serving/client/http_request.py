@@ -96,6 +96,8 @@ def make_body(items: Iterable[bytes], options: CallOptions, deadline_s: float | 
         option_fields["step"] = options.step
     if options.per_turn:
         option_fields["per_turn"] = True
+    if options.calls and not options.has_only_singles:
+        option_fields["calls"] = options.calls
     if job := options.job_name or os.environ.get(JOB_VARIABLE):
         option_fields["job"] = job
     if deadline_s is not None:

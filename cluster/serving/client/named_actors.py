@@ -23,9 +23,9 @@ CONTROL_GROUP = "control"
 """The Ray concurrency group of methods that must not queue behind scoring calls."""
 CONTROL_SLOTS = 5000
 """The concurrency of that group. Every worker of a trainer may be waiting in `ready`."""
-MAX_PENDING_CALLS = 5000
-"""Maximum pending calls per handle. Beyond it, `.remote()` raises PendingCallsLimitExceeded. A
-pending call takes about 55 KiB of the actor's memory, nearly all of it in Ray."""
+MAX_PENDING_CALLS = 101_000
+"""Maximum pending calls per process: 100,000 futures, and urgent and control calls behind them.
+Beyond it, `.remote()` raises PendingCallsLimitExceeded."""
 
 
 def make_actor_name(service: str, name: str | None, per_node: bool) -> str:

@@ -54,8 +54,8 @@ class RequestQueue:
         self._sample_ids = {i: id_ for id_, i in enumerate(order, first_id)}
         self.ungrouped: set[int] = set()
 
-    def __bool__(self) -> bool:
-        return bool(self._stack)
+    def __len__(self) -> int:
+        return len(self._stack)
 
     def list_indices(self) -> list[int]:
         """Return the indices of the next request's conversations."""

@@ -10,6 +10,7 @@ import logging
 import os
 import signal
 from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import ray
@@ -21,16 +22,18 @@ from cluster.serving.client.http_actor import Endpoint, call_beside_driver
 from cluster.serving.client.identity import find_attempt
 from cluster.serving.client.locate import find_local_url, is_app_served
 from cluster.serving.client.named_actors import find_actor, make_actor_name
-from cluster.serving.names import APP, APP_VARIABLE, URL_VARIABLE
+from cluster.serving.names import APP, APP_VARIABLE, KEY_VARIABLE, URL_VARIABLE
 from cluster.serving.runtime.job_entry import JobEntry, get_own_job, resolve_app
+from cluster.serving.runtime.ray_private import get_gcs_value, get_worker_mode, put_gcs_value
 from cluster.serving.runtime.ray_session import join
 from cluster.serving.runtime.versions import has_supported_ray
 
 logger = logging.getLogger(__name__)
 
 INIT_HINT = "call `ray.init()` before `connect()`, which then reaches the service over HTTP"
-_local_urls: dict[tuple[str, str | None], str] = {}
-"""What the search of the driver's machine has found for a Ray job. It must outlast an outage."""
+FOUND_PREFIX = "found-service/"
+"""Keeps in the GCS what a Ray job has found, so that its workers agree during an outage."""
+QUICK_SEARCH_S = 0.5
 
 
 class DefaultApp(str):
@@ -42,12 +45,67 @@ class DefaultApp(str):
 DEFAULT_APP = DefaultApp(APP)
 
 
+@dataclass(frozen=True, slots=True)
+class Search:
+    """A Ray job's search for an application that its Ray does not serve yet.
+
+    Attributes:
+        app: The application on the job's Ray, after which the client actor is named.
+        wanted: The application to look for first, which a variable may have named.
+    """
+
+    app: str
+    wanted: str
+    key: str | None = field(repr=False)
+    attempt: str = field(default_factory=find_attempt)
+
+    def begin(self) -> None:
+        """Tell the job's other processes that its actor is one that searches."""
+        put_gcs_value(f"{FOUND_PREFIX}{self.attempt}/{self.app}", self.wanted.encode())
+
+    def resume(self) -> Search | None:
+        """Return the search that the job has begun, unless that has ended on this Ray."""
+        wanted = get_gcs_value(f"{FOUND_PREFIX}{self.attempt}/{self.app}")
+        if not wanted:
+            return None
+        search = replace(self, wanted=wanted.decode())
+        return None if search._recall("app") == self.app or is_app_served(self.app) else search
+
+    def find_endpoint(self) -> Endpoint | None:
+        """Return the service on the driver's machine."""
+        url = self._recall("url") or call_beside_driver(partial(_search_machine, self.wanted))
+        return Endpoint.parse(self._keep("url", url), self.key) if url else None
+
+    def repeat(self) -> str | Endpoint | None:
+        """Search again, on the driver's machine. A restarted actor gets the same service."""
+        app = self._recall("app")
+        url = self._recall("url")
+        if not (app or url):
+            url = _search_machine(self.wanted, QUICK_SEARCH_S)
+            # This is asked second, because that port may belong to the application on this Ray.
+            app = next(filter(is_app_served, (self.app, self.wanted)), None)
+        if app:
+            return self._keep("app", app)
+        return Endpoint.parse(self._keep("url", url), self.key) if url else None
+
+    def _recall(self, kind: str) -> str | None:
+        value = get_gcs_value(self._make_key(kind))
+        return value.decode() if value else None
+
+    def _keep(self, kind: str, value: str) -> str:
+        put_gcs_value(self._make_key(kind), value.encode())
+        return value
+
+    def _make_key(self, kind: str) -> str:
+        return f"{FOUND_PREFIX}{self.attempt}/{self.wanted}/{kind}"
+
+
 def choose_service(
     app: str, url: str | None, key: str | None, name: str | None, wait: bool
-) -> str | Endpoint:
+) -> str | Endpoint | Search:
     """Return the service for these arguments of `connect`, and connect to Ray if needed.
 
-    If none is found, this is the application's name, for which an actor may wait.
+    If none is found and the caller may wait, this is the search that its actor continues.
     """
     adopt_driver_variables(only_under_run=not url)
     if url:
@@ -63,8 +121,9 @@ def choose_service(
     if job := get_own_job():
         return _choose_for_job(job, on_ray)
     if _has_actor(on_ray, name):
-        return on_ray
-    if (wait and has_supported_ray()) or is_app_served(on_ray):
+        return _make_search(app, on_ray, key).resume() or on_ray
+    is_served = is_app_served(on_ray)
+    if is_served or (wait and has_supported_ray()):
         if isinstance(app, DefaultApp) and os.environ.get(URL_VARIABLE):
             logger.warning(
                 "Using the application %r of this Ray cluster for futures. To use %s instead, pass "
@@ -72,8 +131,26 @@ def choose_service(
                 on_ray,
                 URL_VARIABLE,
             )
+        elif not is_served and not _is_served_beside_driver(on_ray):
+            return _make_search(on_ray, on_ray, key)
         return on_ray
-    return _search_elsewhere(app, key) or on_ray
+    found = _search_elsewhere(app, on_ray, key)
+    may_wait = wait or get_worker_mode() != ray.SCRIPT_MODE
+    return found or (_make_search(app, on_ray, key) if may_wait else on_ray)
+
+
+def _make_search(app: str, on_ray: str, key: str | None) -> Search:
+    variable = os.environ.get(APP_VARIABLE) if isinstance(app, DefaultApp) else None
+    return Search(on_ray, variable or str(app), key or os.environ.get(KEY_VARIABLE))
+
+
+def _is_served_beside_driver(app: str) -> bool:
+    """A caller that waits although such a service runs means the one that it will deploy."""
+    adopt_driver_variables()
+    try:
+        return bool(call_beside_driver(partial(_search_machine, app, QUICK_SEARCH_S)))
+    except NotReady:  # There are several.
+        return True
 
 
 def _join_beside_trainer(app: str) -> None:
@@ -100,25 +177,19 @@ def _has_actor(app: str, name: str | None) -> bool:
     return any(find_actor(make_actor_name(app, name, per_node)) for per_node in (False, True))
 
 
-def _search_elsewhere(app: str, key: str | None) -> str | Endpoint | None:
+def _search_elsewhere(app: str, on_ray: str, key: str | None) -> str | Endpoint | None:
     adopt_driver_variables()
-    named: str | None = app
     if isinstance(app, DefaultApp):
         if url := os.environ.get(URL_VARIABLE):
             return Endpoint.parse(url, key)
-        named = os.environ.get(APP_VARIABLE) or None
+        named = os.environ.get(APP_VARIABLE)
         if named and is_app_served(named):
             return named
-    search = find_attempt(), named
-    url = _local_urls.get(search) or call_beside_driver(partial(_search_machine, named))
-    if not url:
-        return None
-    _local_urls[search] = url
-    return Endpoint.parse(url, key)
+    return _make_search(app, on_ray, key).find_endpoint()
 
 
-def _search_machine(app: str | None) -> str | None:
+def _search_machine(app: str, timeout_s: float = PROBE_TIMEOUT_S) -> str | None:
     try:
-        return find_local_url(app or APP, PROBE_TIMEOUT_S)
+        return find_local_url(app, timeout_s)
     except ModuleNotFoundError:  # Without httpx, only a service on Ray can be meant.
         return None

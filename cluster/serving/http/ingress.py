@@ -51,10 +51,12 @@ from cluster.serving.runtime.probes import (
 from cluster.serving.runtime.ray_patches import route_on_current_loop, use_single_event_loop
 from cluster.serving.runtime.ray_private import get_http_host_and_port
 from cluster.serving.runtime.release import record_release
+from cluster.serving.runtime.serve_proxies import ServeProxies, make_limit_raiser
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite import CompositeScorer
 from cluster.serving.scoring.function_inputs import fetch_function_inputs, fetch_reward_state
+from cluster.serving.scoring.merging import MergingScorer
 from cluster.serving.scoring.served_encoder import ServedEncoder
 from cluster.serving.status.snapshots import Snapshot
 from cluster.serving.status.status import read_samples, read_status
@@ -81,6 +83,7 @@ class ServiceScorer:
         self._app, self._max_tokens = app, max_tokens
         connect = functools.partial(BatcherClient, wait=False)
         self._scorer = CompositeScorer(connect(app), ComponentFetcher(app, connect), max_tokens)
+        self._merging = MergingScorer(self._scorer)
         self._metrics = metrics
         self._rejected = RejectedSamples()
 
@@ -101,7 +104,7 @@ class ServiceScorer:
     ) -> list[Score | RewardError]:
         samples = [each for each in conversations if isinstance(each, Sample)]
         self._rejected.restore(samples)
-        results = await self._scorer.score(ScoringCall.of(conversations, options))
+        results = await self._merging.score(ScoringCall.of(conversations, options))
         if any(isinstance(result, RewardError) and result.retryable for result in results):
             self._rejected.keep(samples)
         self._count_errors(results)
@@ -263,6 +266,11 @@ class Ingress:
         self._polled = PolledRequests(
             config.http.deadline_s, waits.fetch_progress, self._forward_poll
         )
+        raise_limit = make_limit_raiser()
+        raise_limit()  # Serve can also let an Ingress accept connections itself.
+        proxies = ServeProxies()
+        proxies.refresh()
+        self._find_proxies = CachedCall(lambda: asyncio.to_thread(proxies.refresh), 0.0)
         app = build_http_app(
             scorer,
             config.http,
@@ -274,6 +282,7 @@ class Ingress:
             echo_request_id=False,
             activated=config.engine.activation != "none" and not config.rewards,
             polled=self._polled,
+            ping_proxies=proxies.ping,
         )
         app.include_router(
             build_metrics_route(batcher.app_name, self._keys, config.http.open_to_network, head)
@@ -314,10 +323,11 @@ class Ingress:
             logger.warning("%s", warning)
 
     async def check_health(self) -> None:
-        """Start loading the tokenizer in the background, so that the first request does not wait.
+        """Load the tokenizer and look for new proxies, both in the background.
 
         Serve calls this periodically as a health check, which never fails.
         """
+        self._find_proxies.start()
         if self._warmup is None or (self._warmup.done() and not self._warmup.result()):
             self._warmup = asyncio.create_task(self._scorer.ready())
 

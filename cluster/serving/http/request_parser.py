@@ -63,6 +63,7 @@ class ScoreQuery:
             deadline but its own.
         patience_s: The patience that a polling client has stated.
         is_merged: See `CallOptions`.
+        calls: The number of each item's call, or empty.
     """
 
     items: list[QueryItem]
@@ -84,6 +85,7 @@ class ScoreQuery:
     is_polled: bool = False
     patience_s: float | None = None
     is_merged: bool = False
+    calls: Sequence[int] = ()
 
     def with_headers(self, headers: Mapping[str, str]) -> ScoreQuery:
         """Add what the request's headers say about the caller. Raises InvalidInput."""
@@ -128,6 +130,7 @@ class ScoreQuery:
             wait=self.is_polled,
             patience=patience,
             is_merged=self.is_merged,
+            calls=self.calls and [self.calls[i] for i in positions],
         )
 
 
@@ -145,7 +148,19 @@ def parse_score_request(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQue
         items.extend(islice(parse_item(index, item), limits.max_items + 1))
         if len(items) > limits.max_items:
             raise _make_item_limit_error(limits.max_items)
-    return _make_query(body, items, limits)
+    query = _make_query(body, items, limits)
+    if body.get("calls") is None:
+        return query
+    calls = _parse_calls(body["calls"], len(raw_items))
+    return replace(query, is_merged=True, calls=[calls[item.item] for item in items])
+
+
+def _parse_calls(calls: Any, n: int) -> list[int]:
+    if isinstance(calls, list) and len(calls) == n:
+        numbers = [number for number in map(to_integer, calls) if number is not None]
+        if len(numbers) == n:
+            return numbers
+    raise InvalidInput(f"`calls` must be a list with an integer for each of {n} conversations")
 
 
 def build_dialect_query(

@@ -47,7 +47,7 @@ def render_score_response(
     plan_id: str = "",
 ) -> Response:
     """Build the response of `/v1/score`, with the results in request order."""
-    entries = [_render_entry(item, r) for item, r in zip(query.items, results_N, strict=True)]
+    entries, _ = render_part(query, dict(enumerate(results_N)))
     return _render_scores("results", entries, query, results_N, request_id, warnings, plan_id)
 
 
@@ -56,6 +56,10 @@ def render_part(
 ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     """Return the entries of some finished items, and the other keys that a client needs."""
     entries = [_render_entry(query.items[i], result) for i, result in results.items()]
+    if query.is_merged:  # The plan may have changed between two of its calls.
+        for entry, result in zip(entries, results.values(), strict=True):
+            if isinstance(result, Score) and result.plan:
+                entry["plan"] = result.plan
     return entries, {"transforms": as_json(query.transforms)} if query.transforms else {}
 
 

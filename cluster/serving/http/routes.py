@@ -85,7 +85,8 @@ def _build_scoring_routes(service: Service) -> APIRouter:
         with a token in `poll`. Repeat that header with `X-Reward-Poll: TOKEN` and no conversations
         to get its response. `X-Reward-Patience-S: SECONDS` limits its wait for a model or reward
         that makes no progress. With `X-Reward-Received: N`, each item is scored as a call of its
-        own, and a 202 lists in `finished` the results that follow the first N to finish."""
+        own unless the body has `calls`, and a 202 lists in `finished` the results that follow the
+        first N to finish."""
         body = await service.read_body(request)
         if endpoint := select_endpoint(dialect_endpoints, body):
             set_error_formatter(request.scope, endpoint.format_error)
@@ -96,7 +97,7 @@ def _build_scoring_routes(service: Service) -> APIRouter:
             return await respond(request, query, body)
         if poll.token:
             return await polled.poll(poll) or await respond(request, query, body)
-        is_merged = poll.n_received is not None
+        is_merged = query.is_merged or poll.n_received is not None
         query = replace(query, is_polled=True, patience_s=poll.patience_s, is_merged=is_merged)
         return await polled.start(partial(respond, request, query, body), poll)
 
@@ -111,7 +112,8 @@ def _build_scoring_routes(service: Service) -> APIRouter:
             results, warnings = await _score_in_groups(service, query, body, emit)
         except RewardError as error:  # A poll may collect the response through another replica.
             return service.reject(request, error)
-        plan_id = service.scorer.plan_id
+        plans = (score.plan for score in valid_items(results) if score.plan)
+        plan_id = next(plans, service.scorer.plan_id)
         return render_score_response(query, results, get_request_id(request), warnings, plan_id)
 
     @routes.post(

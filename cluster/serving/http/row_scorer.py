@@ -18,6 +18,7 @@ from cluster.serving.http.item_parser import parse_single_conversation
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite import CompositeScorer
+from cluster.serving.scoring.merging import MergingScorer
 from cluster.serving.telemetry.metrics import ServingMetrics
 
 RAY_DATA_KEYS = ("request_id", "idx_in_batch")
@@ -37,7 +38,8 @@ class RowScorer:
     """
 
     def __init__(self, app: str, metrics: ServingMetrics) -> None:
-        self._scorer = CompositeScorer(BatcherClient(app), ComponentFetcher(app, BatcherClient))
+        scorer = CompositeScorer(BatcherClient(app), ComponentFetcher(app, BatcherClient))
+        self._scorer = MergingScorer(scorer)
         self._metrics = metrics
         self.n_in_flight = 0
 

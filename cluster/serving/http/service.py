@@ -28,6 +28,7 @@ from cluster.serving.http.limits import BodyReader, RequestLimit
 from cluster.serving.http.polled_requests import PolledRequests
 from cluster.serving.http.request_parser import ScoreQuery
 from cluster.serving.retry import compute_backoff_s
+from cluster.serving.scoring.call_groups import list_groups
 from cluster.serving.status.snapshots import Snapshot
 from cluster.serving.telemetry.metrics import ServingMetrics
 from cluster.types import Conversation, Encoding, ModelInfo, Score
@@ -134,7 +135,7 @@ class Service:
             found = {positions[k]: result for k, result in part.items()}
             results.update(found)
             if emit:
-                emit({i: _transform_alone(query, i, result) for i, result in found.items()})
+                emit(_transform_each_call(query, found))
 
         with self.limit.admit(query.min_tokens, query.first_sample_id):
             adapter = query.adapter or await self.adapters.resolve(
@@ -161,6 +162,8 @@ class Service:
                     self.metrics.record_error(item.conversation.code)
                 results[i] = item.conversation
         scored = [r.at(i) if isinstance(r, RewardError) else r for i, r in sorted(results.items())]
+        if query.calls:
+            return list(_transform_each_call(query, dict(enumerate(scored))).values())
         return add_transformed_rewards(
             query.samples,
             scored,
@@ -192,8 +195,17 @@ class Service:
         return with_errors(conversations, await process(valid) if valid else ())
 
 
-def _transform_alone(query: ScoreQuery, i: int, result: Score | RewardError) -> Score | RewardError:
-    return add_transformed_rewards([query.samples[i]], [result], query.transforms, [None])[0]
+def _transform_each_call(
+    query: ScoreQuery, results: Mapping[int, Score | RewardError]
+) -> dict[int, Score | RewardError]:
+    transformed = dict(results)
+    for indices in list_groups(query.calls, results):
+        samples = [query.samples[i] for i in indices]
+        groups = [query.items[i].group for i in indices]
+        raw = [results[i] for i in indices]
+        changed = add_transformed_rewards(samples, raw, query.transforms, groups)
+        transformed.update(zip(indices, changed, strict=True))
+    return transformed
 
 
 class Scorer(Protocol):
@@ -219,7 +231,7 @@ class Scorer(Protocol):
     async def score_each(
         self, conversations: Sequence[Any], options: CallOptions, emit: EmitPart
     ) -> None:
-        """Like `score`, but treat each conversation as a call, and emit it when it is ready."""
+        """Like `score`, but for merged calls, each of which is emitted when it is ready."""
 
     async def info(self) -> ModelInfo:
         """Describe the model that the replicas serve. Raises NotReady if no replica is serving."""

@@ -190,6 +190,15 @@ def get_http_proxy(node_id: str) -> Any:
     return ray.get_actor(f"{constants.SERVE_PROXY_NAME}-{node_id}", constants.SERVE_NAMESPACE)
 
 
+def list_http_proxies() -> list[Any]:
+    """Return the HTTP proxy actors of all nodes, without asking Serve's controller."""
+    from ray.serve._private import constants
+
+    names = [actor["name"] for actor in ray.util.list_named_actors(all_namespaces=True)]
+    proxies = [name for name in names if name.startswith(constants.SERVE_PROXY_NAME)]
+    return [actor for actor in map(find_serve_actor, proxies) if actor is not None]
+
+
 def find_serve_actor(name: str) -> Any:
     """Return the actor of Serve with this name, such as a replica, or None."""
     from ray.serve._private import constants
@@ -458,6 +467,11 @@ def get_actor_id(actor: Any) -> str:
 def call_in_actor(actor: Any, function: Callable[[Any], Any]) -> Any:
     """Call `function` with the actor's instance in its process, and return the `ObjectRef`."""
     return actor.__ray_call__.remote(function)
+
+
+async def ping_actor(actor: Any) -> None:
+    """Wait for the response to a call that does nothing."""
+    await actor.__ray_ready__.remote()
 
 
 def get_plain_class(actor_class: Any) -> Any:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -53,9 +55,20 @@ class ScoringCall:
         if known:
             yield known
         async for arrived in self._arrivals:
-            admitted = {
-                i: self._errors.get(i) or self._admission.admit(arrived[i]) for i in arrived
-            }
-            for i, item in admitted.items():
-                self.items[i] = item
-            yield admitted
+            yield self._admit(arrived)
+
+    async def receive_first(self) -> bool:
+        """Wait for the first items until the deadline, and return whether they are all."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(self.options.deadline):
+                async for arrived in self._arrivals:
+                    if len(self._admit(arrived)) < len(self.items):
+                        return False
+                return True
+        return False
+
+    def _admit(self, arrived: Mapping[int, Any]) -> dict[int, Sample | RewardError]:
+        admitted = {i: self._errors.get(i) or self._admission.admit(arrived[i]) for i in arrived}
+        for i, item in admitted.items():
+            self.items[i] = item
+        return admitted

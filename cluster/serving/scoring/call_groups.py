@@ -50,6 +50,8 @@ def find_group_error(
 ) -> RewardError | None:
     """Return why a group cannot be compared, given each member's conversation or error."""
     if size and group_id is not None and len(members) != size:
+        if isinstance(group_id, tuple):  # See `CallOptions.request_groups`.
+            _, group_id = group_id
         return IncompleteInput(
             f"the call has {len(members)} responses with the group id {group_id!r:.60}, but "
             f"total.group_size is {size}; send each whole group in one call, under its own id"

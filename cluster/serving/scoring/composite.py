@@ -8,7 +8,7 @@ include the reward model, the sample is not tokenized, and the model's limits do
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing, closing, nullcontext
 from dataclasses import replace
 from functools import lru_cache
@@ -23,6 +23,7 @@ from cluster.serving.calls import CallOptions, EmitPart, ScoreResult
 from cluster.serving.parts import iter_parts, open_task_group
 from cluster.serving.runs.reporter import RewardStatsReporter
 from cluster.serving.scoring.call import ScoringCall
+from cluster.serving.scoring.call_groups import GroupArrivals
 from cluster.serving.scoring.component_fetcher import ComponentFetcher
 from cluster.serving.scoring.composite_call import CompositeCall
 from cluster.serving.scoring.reading import SampleReader
@@ -33,6 +34,7 @@ from cluster.serving.scoring.scoring import (
     ConversationScorer,
 )
 from cluster.serving.scoring.served_encoder import ServedEncoder
+from cluster.types import Score
 
 PLAN_TTL_S = 1.0
 """Seconds for which the composite reward config (`RewardPlan`) is cached. The batcher's responses
@@ -106,11 +108,11 @@ class CompositeScorer:
         return add_transformed_rewards(samples.items, results, steps, options.groups)
 
     async def score_each(self, samples: ScoringCall, emit: EmitPart) -> None:
-        """Score each sample as if it were a call of its own, and emit results as they are ready.
+        """Score a stream or merged calls, and emit the results of each call when it has all.
 
-        Each sample's total reward uses one revision of each model, even during a rolling update.
+        A sample of a stream is a call. Each call uses one revision of each model.
         """
-        options = samples.options
+        options = replace(samples.options, groups=samples.options.request_groups)
         items = samples.items
         plan = await self._get_plan(options)
         call = self._start_call(plan, options)
@@ -133,33 +135,33 @@ class CompositeScorer:
 
                 if plan and call:
                     feed = call.start_fetching(feed, plan.non_base_names)
-                # Streaming from the batcher would cost more than merging saves.
-                stream = not options.is_merged
-                await self._model.run(
-                    len(items), feed, model_options, on_model_result, stream=stream
-                )
+                await self._model.run(len(items), feed, model_options, on_model_result, stream=True)
 
-        async def rescore(i: int) -> None:
-            [result] = await self.score(ScoringCall.of([items[i]], options.select([i])))
-            emit({i: result.at(i) if isinstance(result, RewardError) else result})
+        async def rescore(indices: list[int]) -> None:
+            alone = ScoringCall.of([items[i] for i in indices], options.select(indices))
+            results = zip(indices, await self.score(alone), strict=True)
+            emit({i: r.at(i) if isinstance(r, RewardError) else r for i, r in results})
 
+        unfinished = GroupArrivals(options.calls)
         with (
             self._stats_reporter.track(options) as record,
             closing(call) if call else nullcontext(),
         ):
             async with open_task_group() as rescoring, aclosing(iter_parts(collect)) as parts:
                 async for part in parts:
-                    indices = [i for i, _ in part]
-                    results = [result for _, result in part]
+                    finished = unfinished.add(dict(part))
+                    indices = [i for each in finished for i in each]
+                    results = [result for each in finished for result in each.values()]
                     if plan and call:
                         results = self._compute_totals(plan, call, indices, options)
                     has_changed = await self._has_plan_changed(plan, results, options)
-                    final = {}
-                    for i, result in zip(indices, results, strict=True):
-                        if items[i] and (has_changed or (call and _is_mixed(call, i))):
-                            rescoring.create_task(rescore(i))
-                        else:
-                            final[i] = result
+                    final = dict(zip(indices, results, strict=True))
+                    for each in finished:
+                        has_arrived = all(items[i] for i in each)
+                        if has_arrived and (has_changed or _is_mixed(call, each)):
+                            rescoring.create_task(rescore(list(each)))
+                            for i in each:
+                                del final[i]
                     if final and _counts_in_statistics(options):
                         kept = list(final)
                         record(options.select(kept), [items[i] for i in kept], [*final.values()])
@@ -307,8 +309,13 @@ def _make_breaker(scope: tuple[str, str], name: str, max_failure_rate: float) ->
     return CircuitBreaker(max_failure_rate, f"rewards.{name}.max_failure_rate")
 
 
-def _is_mixed(call: CompositeCall, i: int) -> bool:
-    return call.has_mixed_revisions([i]) or call.was_read_again([i])
+def _is_mixed(call: CompositeCall | None, model_results: Mapping[int, ScoreResult]) -> bool:
+    origins = {each.origin for each in model_results.values() if isinstance(each, Score)}
+    if len(origins) > 1:
+        return True
+    if call is None:
+        return False
+    return call.has_mixed_revisions(model_results) or call.was_read_again(model_results)
 
 
 def _get_plan_id(plan: RewardPlan | None) -> str:

@@ -9,13 +9,17 @@ import numpy as np
 import pytest
 import ray
 from ray import serve
+from support.http import FakeScorer
+from support.http_server import listening
 from support.serve_command import python
-from support.serving import TEST_TIMEOUT_S, expected, get, sequences, until
+from support.serving import TEST_TIMEOUT_S, deployed, expected, get, sequences, until
 
-from cluster import AsyncRewardService, RewardService, Score, connect, disconnect
+from cluster import AsyncRewardService, RewardService, Score, connect, disconnect, rewards_of
+from cluster.config import HttpConfig
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady
 from cluster.serving.client.http_call import STREAM_REQUEST_ITEMS
 from cluster.serving.deployment.local_cluster import free_port
+from cluster.serving.http.app import build_http_app
 from cluster.serving.runtime.registry import register_service
 
 pytestmark = pytest.mark.ray
@@ -148,6 +152,37 @@ def test_calls_to_an_undeployed_app_wait_only_until_their_deadline(ray_cluster):
         get(client.ready.remote(1.0))
     assert ray.wait([without_deadline], timeout=0) == ([], [without_deadline])
     disconnect("no-such-app", name="waiting")
+
+
+def submit_from_a_worker(app):
+    task = ray.remote(num_cpus=0, max_calls=1)(lambda: connect(app))
+    return get(task.remote()).score.remote(["a"])
+
+
+@pytest.mark.core
+def test_a_worker_that_finds_no_service_gets_one_that_starts_later(ray_cluster, encoder):
+    future = submit_from_a_worker("late")
+    app = build_http_app(FakeScorer(encoder), HttpConfig())
+    app.get("/-/routes")(lambda: {"/": "late"})
+    with listening(app) as (host, port):
+        with register_service("there:1", ["late"], f"http://{host}:{port}"):
+            assert rewards_of(get(future)) == expected(encoder, ["a"])
+        assert is_scored(RewardService("late"))
+        assert disconnect("late")
+        missed = submit_from_a_worker("late")  # Only the job still knows the address.
+        assert rewards_of(get(missed)) == expected(encoder, ["a"])
+        assert disconnect("late")
+
+
+def test_a_program_may_connect_first_and_deploy_later(ray_cluster, configure, encoder):
+    futures = [connect("later", wait=True).score.remote(["a"]), submit_from_a_worker("later")]
+    with deployed(configure(), "later", {}):
+        assert [*map(rewards_of, get(futures))] == [expected(encoder, ["a"])] * 2
+        service = RewardService("later")
+        service.sleep()
+        assert service.is_sleeping()
+        service.wake()
+        assert disconnect("later")
 
 
 def test_connect_suggests_http_for_a_service_on_another_ray_cluster(

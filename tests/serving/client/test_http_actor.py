@@ -19,7 +19,7 @@ from support.serving import expected, get, until
 from cluster import RewardService, connect, disconnect, rewards_of
 from cluster.config import HttpConfig
 from cluster.errors import DeadlineExceeded, InvalidInput, NotReady, Unauthorized
-from cluster.serving.client import http_backend, http_call
+from cluster.serving.client import http_call, request_slots
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http.api_keys import KeyRing
 from cluster.serving.http.app import build_http_app
@@ -143,7 +143,7 @@ def test_a_backlog_waits_in_the_actor_and_keeps_priorities_and_deadlines(remote)
 
     remote.scorer.score = hold
     with remote.running():
-        get(connect().__ray_call__.remote(lambda _: setattr(http_backend, "MAX_REQUESTS", 2)))
+        get(connect().__ray_call__.remote(lambda _: setattr(request_slots, "MAX_REQUESTS", 2)))
         submit = partial(connect().score.remote, ["a", "b"])
         futures = [submit() for _ in range(5)]
         until(lambda: len(held) == 2)
@@ -156,3 +156,10 @@ def test_a_backlog_waits_in_the_actor_and_keeps_priorities_and_deadlines(remote)
     assert released == [[0, 0, 1]]
     assert rewards_of(in_time) == urgent
     assert [type(each) for each in late] == [DeadlineExceeded] * 2
+
+
+def test_futures_have_the_name_of_their_job(remote, monkeypatch):
+    monkeypatch.setenv("REWARD_CLUSTER_JOB", "my-run")
+    with remote.running():
+        get(connect().score.remote(["a"], strict=True))
+    assert [options.job_name for options in remote.scorer.options] == ["my-run"]

@@ -32,6 +32,7 @@ from cluster.serving.runs.moments import LENGTH, REPETITION, report
 from cluster.serving.scoring import scoring, served_encoder, window_scorer, windows
 from cluster.serving.scoring.call import ScoringCall
 from cluster.serving.scoring.composite import CompositeScorer
+from cluster.serving.scoring.merging import MergingScorer
 from cluster.serving.telemetry.metrics import ServingMetrics
 from cluster.types import SCORING_VERSION, Component
 
@@ -699,3 +700,17 @@ async def test_a_plan_that_another_call_fetched_applies_although_a_refresh_fails
     assert await service.rewards("b") == [2]
     service.fetch_reward_plan = Mock(side_effect=errors.NotReady("the batcher is restarting"))
     assert await slow == [2]
+
+
+@pytest.mark.parametrize("is_composite", [False, True])
+async def test_each_merged_call_has_one_revision(service, monkeypatch, is_composite):
+    if is_composite:
+        service.deploy(quality=MODEL, short=RULE)
+    monkeypatch.setattr(windows, "WINDOW_ITEMS", 3)
+    service.revisions = chain(["r1"], repeat("r2"))
+    scorer = MergingScorer(service.scorer)
+    calls = [ScoringCall.of(list(texts), CallOptions()) for texts in ("ab", "cd", "ef")]
+    results = await gather(*map(scorer.score, calls))
+    assert [{each.revision for each in call} for call in results] == [{"r1"}, {"r2"}, {"r2"}]
+    assert [each.reward - is_composite for each in chain(*results)] == [*map(ord, "abcdef")]
+    assert service.requests == [[0, 1, 2], [3, 4, 5], [0, 1]]

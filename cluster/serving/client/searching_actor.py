@@ -1,0 +1,139 @@
+"""The client actor of a job that has connected before its service exists.
+
+It keeps the first service that appears: the application on its Ray, or else that application over
+HTTP on the driver's machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import Context
+from typing import Any
+
+from cluster.errors import DeadlineExceeded
+from cluster.serving.calls import CallOptions, EmitPart, ScoreResult
+from cluster.serving.client.actor import RewardClient
+from cluster.serving.client.http_actor import Endpoint
+from cluster.serving.client.service_choice import Search
+from cluster.serving.names import URL_VARIABLE
+from cluster.serving.runtime.cached_call import CachedCall
+
+logger = logging.getLogger(__name__)
+
+SEARCH_INTERVAL_S = 1.0
+WARNING_INTERVAL_S = 10.0
+
+
+class SearchingRewardClient(RewardClient):
+    """A `RewardClient` whose calls wait until it has found its service."""
+
+    def __init__(self, search: Search, job_name: str, job: str, ends_with_job: bool) -> None:
+        self._search = search
+        self._job_name = job_name
+        super().__init__(search.app, job, ends_with_job)
+
+    def _create_backend(self) -> Any:
+        return SearchingBackend(self._search, self._job_name)
+
+
+class SearchingBackend:
+    """Forwards the methods of `RayBackend` to the backend of the service that it finds."""
+
+    def __init__(self, search: Search, job_name: str) -> None:
+        self._search = search
+        self._job_name = job_name
+        self._backend: Any = None
+        self._found = asyncio.Event()
+        self._attempt = CachedCall(self._search_once, 0.0)
+        self._warn_at = math.inf
+        self._reason = (
+            f"there is no application {search.app!r} on this Ray cluster or the driver's machine; "
+            f"start the service, or set {URL_VARIABLE} to its address"
+        )
+
+    def prepare(self) -> None:
+        self._task = asyncio.create_task(self._keep_searching(), context=Context())
+
+    async def score(
+        self, conversations: Sequence[Any], options: CallOptions
+    ) -> tuple[Sequence[Any], list[ScoreResult]]:
+        try:
+            await self._wait(options.deadline, options.patience.seconds)
+        except DeadlineExceeded as error:
+            errors: list[ScoreResult] = [error.at(i) for i in range(len(conversations))]
+            return errors, errors
+        items, results = await self._backend.score(conversations, options)
+        return items, results
+
+    async def score_each(
+        self, conversations: Sequence[Any], options: CallOptions, emit: EmitPart
+    ) -> None:
+        try:
+            await self._wait(options.deadline, options.patience.seconds)
+        except DeadlineExceeded as error:
+            emit({i: error.at(i) for i in range(len(conversations))})
+        else:
+            await self._backend.score_each(conversations, options, emit)
+
+    async def is_sleeping(self) -> bool:
+        await self._attempt.get_fresh()
+        return self._found.is_set() and bool(await self._backend.is_sleeping())
+
+    async def fetch_status(self, timeout_s: float) -> Any:
+        await self._wait(None, timeout_s)
+        return await self._backend.fetch_status(timeout_s)
+
+    def __getattr__(self, method: str) -> Callable[..., Awaitable[Any]]:
+        """Forward the other methods, whose last argument is a deadline."""
+
+        async def forward(*arguments: Any) -> Any:
+            await self._wait(arguments[-1])
+            return await getattr(self._backend, method)(*arguments)
+
+        return forward
+
+    async def _wait(self, deadline: float | None, patience_s: float | None = None) -> None:
+        if self._found.is_set():
+            return
+        now = time.monotonic()
+        self._warn_at = min(self._warn_at, now + WARNING_INTERVAL_S)
+        if patience_s is not None and patience_s < math.inf:
+            deadline = now + patience_s
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._found.wait()
+        except TimeoutError:
+            raise DeadlineExceeded(f"no service was found in time: {self._reason}") from None
+
+    async def _keep_searching(self) -> None:
+        while not self._found.is_set():
+            if time.monotonic() >= self._warn_at:
+                self._warn_at = time.monotonic() + WARNING_INTERVAL_S
+                logger.warning("Futures are waiting for a reward service: %s.", self._reason)
+            await self._attempt.get()
+            await asyncio.sleep(SEARCH_INTERVAL_S)
+
+    async def _search_once(self) -> None:
+        if self._found.is_set():
+            return
+        try:
+            service = await asyncio.to_thread(self._search.repeat)
+            if service is not None:
+                self._backend = self._create_backend(service)
+                self._found.set()
+        except Exception as error:  # The GCS may be restarting, or several services may match.
+            self._reason = str(error)
+
+    def _create_backend(self, service: str | Endpoint) -> Any:
+        if isinstance(service, Endpoint):
+            logger.warning("Using the reward service at %s for futures, over HTTP.", service.url)
+            return service.create_backend(self._job_name)
+        from cluster.serving.client.ray_backend import RayBackend
+
+        backend = RayBackend(service)
+        backend.prepare()
+        return backend

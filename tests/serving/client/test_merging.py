@@ -1,0 +1,133 @@
+"""Concurrent calls share requests and connections, and each gets what it would get alone."""
+
+import asyncio
+import os
+import subprocess
+from pathlib import Path
+
+import httpx
+import pytest
+import yaml
+from starlette.responses import Response
+from support.http import BlockingAsyncClient, FakeScorer
+from support.http_server import listening
+from support.serve_command import python, started
+from support.serving import expected
+
+from cluster import AsyncHttpClient, HttpClient, rewards_of
+from cluster.config import HttpConfig
+from cluster.errors import NotReady
+from cluster.serving.deployment.local_cluster import free_port
+from cluster.serving.http.app import build_http_app
+
+ROOT = Path(__file__).parents[3]
+CLIENTS = ["async http", "async ray", "futures ray", "futures http"]
+PLAIN_500 = Response("Internal Server Error", 500)
+TOO_SLOW = Response('{"error": {"code": "too_slow", "message": "too slow"}}', 408)
+TRAINER = """
+import asyncio, os, resource, sys, cluster
+resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
+
+async def main():
+    async with cluster.AsyncHttpClient(sys.argv[1]) as client:
+        calls = [client.score(["a"], n % 3, strict=True, step=n) for n in range(400)]
+        step, most = asyncio.gather(*calls), 0
+        while not step.done():
+            most = max(most, len(os.listdir("/proc/self/fd")))
+            await asyncio.sleep(0.01)
+        print(len(await step), most < 128)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "release", [pytest.param("", marks=pytest.mark.core, id="current"), "8112b254"]
+)
+def test_a_merged_call_gets_what_it_gets_alone(release, byte_tokenizer, lone_env, tmp_path):
+    routes = {"chat": ["quality"], "code": ["tests"], "both": ["quality", "tests"]}
+    config = {
+        "engine": {"model": byte_tokenizer, "device": "cpu"},
+        "replica": {"backend": "sleep"},
+        "http": {"transforms": ["leave_one_out"]},
+        "rewards": {
+            "quality": {"model": True, "if_failed": -5},
+            "tests": {"call": "support.sandbox_client:run_async", "timeout_s": 300},
+            "short": {"rule": {"relative_length": {}}},
+        },
+        "total": {"route": "route", "routes": routes | {"group": ["quality", "short"]}},
+    }
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(config))
+    env = service_env = lone_env | {
+        "PYTHONPATH": os.pathsep.join([str(ROOT / "tests"), lone_env.get("PYTHONPATH", "")])
+    }
+    if release:
+        archive = subprocess.check_output(
+            ["git", "archive", release, "cluster", "serve_config.yaml"], cwd=ROOT
+        )
+        subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
+        service_env = env | {"PYTHONPATH": f"{tmp_path}:{ROOT / 'tests'}", "FORK_SERVERS": ""}
+    port = free_port()
+    url = f"http://127.0.0.1:{port}"
+    with started(["serve", "config.yaml", "--port", str(port)], service_env, tmp_path / "log"):
+        schema = httpx.get(f"{url}/openapi.json", timeout=None).json()["components"]["schemas"]
+        assert ("calls" in schema["ScoreRequest"]["properties"]) == (not release)
+        clients = CLIENTS[:2] if release else CLIENTS  # Its Ray would start actors of its release.
+        python("-m", "support.merged_calls", url, tmp_path, *clients, env=env)
+
+
+@pytest.fixture
+def service(encoder):
+    """Yield a scorer that is served at its `url`, after the responses in its `faults`."""
+    scorer = FakeScorer(encoder)
+    app = build_http_app(scorer, HttpConfig(max_items=40))
+
+    async def proxy(scope, *streams):
+        await (scorer.faults.pop() if scorer.faults else app)(scope, *streams)
+
+    with listening(proxy) as (host, port):
+        scorer.url, scorer.faults = f"{host}:{port}", []
+        yield scorer
+
+
+@pytest.mark.parametrize("size", [1, 4])
+async def test_calls_share_requests_within_the_limits_of_the_service(service, encoder, size):
+    calls = [[f"text {n} {i}" for i in range(size)] for n in range(256 // size)]
+    async with AsyncHttpClient(service.url) as client:
+        results = await asyncio.gather(*map(client.score, calls))
+    assert [*map(rewards_of, results)] == [expected(encoder, call) for call in calls]
+    assert [len(sent) for sent, _, _ in service.asked] == [32] * 8
+
+
+async def test_a_call_that_has_started_ignores_later_changes_of_its_input(service, encoder):
+    chat = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Yes"}]
+    row, right = {"turn": 1}, expected(encoder, [chat])
+    async with AsyncHttpClient(service.url) as client:
+        call = asyncio.create_task(client.score([chat], fields=[row]))
+        await asyncio.sleep(0)
+        chat[-1]["content"] = row["turn"] = "changed"
+        assert rewards_of(await call) == right
+    assert service.rows == [[{"turn": 1}]]
+
+
+def test_calls_that_cannot_be_merged_leave_the_trainer_most_of_its_open_files(service):
+    assert python("-c", TRAINER, service.url) == "400 True\n"
+
+
+@pytest.mark.parametrize("cls", [HttpClient, BlockingAsyncClient])
+def test_clients_outlast_a_lost_request_but_report_a_wrong_address(service, encoder, cls):
+    client = cls(service.url, pause=lambda _: None)
+    service.faults += [PLAIN_500, TOO_SLOW] * 5
+    assert rewards_of(client.score(["a"])) == expected(encoder, ["a"])
+    for faults in ([Response("<h1>Oops</h1>", 500)], [PLAIN_500] * 100):
+        service.faults += faults
+        with pytest.raises(NotReady, match="is not a reward service: it returned 500"):
+            client.score(["a"])
+
+
+@pytest.mark.parametrize("calls", [[0], [0, "a"], 2])
+def test_calls_must_have_a_number_for_each_conversation(service, calls):
+    body = {"conversations": [{"text": "a"}] * 2, "calls": calls}
+    error = httpx.post(f"http://{service.url}/v1/score", json=body, timeout=None).json()["error"]
+    assert "`calls` must be a list with an integer for each of 2" in error["message"]
