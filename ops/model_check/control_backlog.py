@@ -15,8 +15,9 @@ import ray
 
 from cluster import RewardService, Score, connect
 from cluster.config import ClusterConfig, EngineConfig, ReplicaConfig
-from cluster.serving.client.named_actors import MAX_PENDING_CALLS
 from cluster.serving.deployment.local_cluster import local_service
+
+FUTURES_PER_WORKER = 5000
 
 
 @ray.remote(num_cpus=0)
@@ -43,7 +44,7 @@ def main() -> None:
         service = RewardService()
         service.score([("Hi", "Hello")], strict=True)
         service.sleep()
-        parts = [numbers[i : i + MAX_PENDING_CALLS] for i in numbers[::MAX_PENDING_CALLS]]
+        parts = [numbers[i : i + FUTURES_PER_WORKER] for i in numbers[::FUTURES_PER_WORKER]]
         workers = {Worker.remote(): part for part in parts}
         ray.get([worker.submit.remote(part) for worker, part in workers.items()])
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 import psutil
 import pytest
 from ray import serve
-from support.serve_command import TEST_TIMEOUT_S, Program, ray_node, run
+from support.serve_command import TEST_TIMEOUT_S, Program, ray_node, run, started
 from support.serving import SHIPPED, until
 from trainers import reference
 from trainers.service import REPOSITORY, kill_with_children, serving
@@ -117,3 +117,14 @@ def test_workers_on_other_nodes_reach_the_drivers_loopback(python, env, tmp_path
     ):
         done = run(["run", *TINY.split(), "--", python, "-c", FROM_EACH_NODE], env)
     assert re.findall("(?m)^(True|False)$", done.stdout) == ["True"] * 2, done.stderr
+
+
+def test_the_trainer_may_start_before_its_service(python, env, tmp_path):
+    serve_tiny = ["serve", *TINY.split(), "--port", str(free_port())]
+    waiting = {"says": "Futures are waiting", "program": [python]}
+    with (
+        started([EXAMPLE], env, tmp_path / "trainer.log", **waiting) as trainer,
+        started(serve_tiny, env, tmp_path / "service.log"),
+    ):
+        assert trainer.wait(TEST_TIMEOUT_S) == 0, trainer.log[-3000:]
+    check_rewards(trainer.log, 3)
