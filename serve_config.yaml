@@ -65,7 +65,7 @@ applications:
         autoscaling_config:
           min_replicas: 1
           max_replicas: 1
-          metrics_interval_s: 1
+          metrics_interval_s: 1   # deprecated, but no Ray up to 2.61 reads its replacement
     # A job with regular steps gets replicas ahead of each step. Other traffic gets
     # ceil(tokens waiting / (target_drain_s x tokens/s of one replica)) replicas.
     autoscaling_policy:

@@ -3,7 +3,7 @@
 # It has the extra `rewards`. For other extras of pyproject.toml, add:
 #   --build-arg EXTRAS=quantized,train
 # To build on the official Ray image, for pods that need its tools, add:
-#   --build-arg BASE=rayproject/ray:2.60.1-py312
+#   --build-arg BASE=rayproject/ray:2.61.0-py312
 # To add FlashAttention 3 (Hopper) or 4 (Hopper, Blackwell), add:
 #   --build-arg FLASH_ATTENTION=3
 # Version 4 needs torch 2.14.1 or later, and upgrades it. To install torch only once, also add:

@@ -296,7 +296,7 @@ def count_gpus_per_replica(config: ClusterConfig) -> int:
     device = config.engine.device
     if config.replica.backend == "sleep" or device == "cpu" or config.replica.shared_gpus:
         return 0
-    resources: dict[str, float] = ray.cluster_resources()  # type: ignore[no-untyped-call]
+    resources: dict[str, float] = ray.cluster_resources()
     available, wanted = resources.get("GPU", 0), config.engine.tensor_parallel
     if available >= wanted or config.replica.gpus_may_join:
         return wanted

@@ -167,7 +167,7 @@ def result_from_record(record: Mapping[str, Any], index: int | None = None) -> S
         error = error_from_record(get_error_record(record)).made_of(components)
         error.unrouted = unrouted
         return error if index is None else error.at(index)
-    parsed = {
+    parsed: Record = {
         "steps": tuple(
             Step(**_select_known_fields(Step, step)) for step in record.get("steps", ())
         ),
@@ -198,8 +198,9 @@ def error_from_record(record: Mapping[str, Any]) -> RewardError:
 
 def model_from_record(record: Mapping[str, Any]) -> ModelInfo:
     """Parse a model description. Raises TypeError if required fields are missing."""
-    fallbacks = tuple(record.get("fallbacks", ()))
-    return ModelInfo(**_select_known_fields(ModelInfo, record) | {"fallbacks": fallbacks})
+    values = _select_known_fields(ModelInfo, record)
+    values["fallbacks"] = tuple(record.get("fallbacks", ()))
+    return ModelInfo(**values)
 
 
 def _select_known_fields(cls: Any, record: Mapping[str, Any]) -> Record:

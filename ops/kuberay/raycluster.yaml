@@ -6,7 +6,7 @@ kind: RayCluster
 metadata:
   name: trainer
 spec:
-  rayVersion: "2.60.1"
+  rayVersion: "2.61.0"
   authOptions:
     mode: token
   gcsFaultToleranceOptions:

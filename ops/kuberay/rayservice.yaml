@@ -73,7 +73,7 @@ spec:
   # When anything below changes, KubeRay starts a second cluster and moves traffic to it. The
   # exceptions are replicas, minReplicas and maxReplicas: KubeRay ignores changes to those.
   rayClusterConfig:
-    rayVersion: "2.60.1"
+    rayVersion: "2.61.0"
     authOptions:
       mode: token               # KubeRay generates the token and passes it to every pod
     gcsFaultToleranceOptions:   # replicas keep running while the head restarts

@@ -3,6 +3,7 @@
 The fixtures import their dependencies lazily, because most tests do not start Ray.
 """
 
+import inspect
 import logging
 import os
 from functools import partial
@@ -69,10 +70,14 @@ def ray_cluster(http_port):
         "no_monitor": True,
         "object_store_memory": 200 * 2**20,
     }
+    # Since Ray 2.61, this argument overrides RAY_AUTH_MODE.
+    auth = dict.fromkeys(
+        {"enable_token_auth"} & inspect.signature(Cluster).parameters.keys(), False
+    )
     with pytest.MonkeyPatch.context() as patch:  # its processes import functions of `support`
         patch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
         with reserve_agent_ports():
-            cluster = Cluster(initialize_head=True, head_node_args=head)
+            cluster = Cluster(initialize_head=True, head_node_args=head, **auth)
     ray.init(address=cluster.address, log_to_driver=False, logging_level=logging.ERROR)
     serve.start(proxy_location="HeadOnly", http_options={"host": "127.0.0.1", "port": http_port})
     with reserve_agent_ports():  # for the nodes that tests add

@@ -206,10 +206,10 @@ class Mlp(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         first, *others = self.linears
-        x = first(x.to(first.weight.dtype))
+        hidden: Tensor = first(x.to(first.weight.dtype))
         for layer in others:
-            x = layer(self._activation(x))
-        return x
+            hidden = layer(self._activation(hidden))
+        return hidden
 
 
 def _build_linear(name: str, tensors: Tensors) -> nn.Linear:

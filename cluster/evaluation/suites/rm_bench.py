@@ -124,7 +124,9 @@ def _domain(subset: str) -> str | None:
 
 def _mean_levels(domain_levels: Sequence[Mapping[str, float | None]]) -> dict[str, float | None]:
     return {
-        level: float(np.mean([one[level] for one in domain_levels])) if domain_levels else None
+        level: float(np.array([one[level] for one in domain_levels]).mean())
+        if domain_levels
+        else None
         for level in LEVELS
     }
 

@@ -124,11 +124,13 @@ class BatcherClient:
 
     async def fetch_model_info(self, deadline: float | None) -> ModelInfo:
         """Return the model that a replica has loaded, waiting for one if necessary."""
-        return await self._call_with_retries(deadline, lambda h: h.model_info.remote())
+        info: ModelInfo = await self._call_with_retries(deadline, lambda h: h.model_info.remote())
+        return info
 
     async def fetch_served(self, deadline: float | None) -> ServedModel:
         """Return the served model and the config from which its tokenizer is loaded."""
-        return await self._call_with_retries(deadline, lambda h: h.served.remote())
+        served: ServedModel = await self._call_with_retries(deadline, lambda h: h.served.remote())
+        return served
 
     async def fetch_reward_plan(self, deadline: float | None) -> RewardPlan | None:
         """Return the settings of the service's composite reward, or None if it has none."""
@@ -154,7 +156,8 @@ class BatcherClient:
 
     async def fetch_adapters(self, deadline: float | None) -> set[str]:
         """Return the names of the adapters that any replica has."""
-        return await self._call_with_retries(deadline, lambda h: h.adapters.remote())
+        adapters: set[str] = await self._call_with_retries(deadline, lambda h: h.adapters.remote())
+        return adapters
 
     async def _emit_all(
         self,

@@ -100,7 +100,7 @@ def _fetch_driver_variables(job: str, only_under_run: bool, is_quick: bool) -> d
     share = 0.05 if only_under_run else 0.001  # It limits the processes that start at once.
     # Either strategy keeps the task out of the trainer's placement group.
     options: dict[str, Any] = {"scheduling_strategy": "DEFAULT", "resources": {resource: share}}
-    available = ray.available_resources()  # type: ignore[no-untyped-call]
+    available = ray.available_resources()
     if available.get(resource, 0) < share:  # The trainer may hold all of it.
         options = {"scheduling_strategy": NodeAffinitySchedulingStrategy(ids[0], soft=False)}
     task: Any = ray.remote(num_cpus=0)(read)

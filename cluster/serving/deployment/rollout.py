@@ -114,7 +114,7 @@ def _lacks_only_cpus(gpus: float, cpus: float) -> bool:
     """Return whether GPUs are free, but the cluster or one of its GPU nodes has too few CPUs."""
     if not cpus:
         return False
-    free: dict[str, float] = ray.available_resources()  # type: ignore[no-untyped-call]
+    free: dict[str, float] = ray.available_resources()
     nodes: list[dict[str, Any]] = ray.nodes()  # type: ignore[no-untyped-call]
     totals = [node["Resources"] for node in nodes if node["Alive"]]
     limits = [free, *(each for each in totals if each.get("GPU", 0) >= gpus)]

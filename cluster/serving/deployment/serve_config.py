@@ -308,7 +308,7 @@ def get_user_config(app: ServeApplicationSchema, name: str) -> dict[str, Any]:
 
 def update_block(app: ServeApplicationSchema, name: str, **options: Any) -> None:
     """Set `options` in the config block of the deployment `name`, which is added if missing."""
-    values = get_block(app, name) | options | {"name": name}
+    values: dict[str, Any] = get_block(app, name) | options | {"name": name}
     blocks = {block.name: block for block in app.deployments}
     blocks[name] = DeploymentSchema(**values)
     app.deployments = list(blocks.values())  # Serve ignores a field that was never assigned.

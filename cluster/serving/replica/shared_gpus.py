@@ -128,7 +128,8 @@ class SharedGpus:
         return SelectedGpus(group, block["max_replicas_per_node"] or len(groups), count)
 
     def _list_problems(self, app: str, n_replicas: int) -> list[str]:
-        block = get_deployment_block(app, REPLICA) | {"max_replicas_per_node": None}
+        block = get_deployment_block(app, REPLICA)
+        block["max_replicas_per_node"] = None
         problems = list(find_shared_replica_problems(block, n_replicas))
         is_placed = bool(block["ray_actor_options"].get("label_selector"))
         if not is_placed and sum(node["Alive"] for node in ray.nodes()) > 1:  # type: ignore[no-untyped-call]
