@@ -135,8 +135,13 @@ class ScoreQuery:
 
 
 def parse_score_request(body: Mapping[str, Any], limits: HttpConfig) -> ScoreQuery:
-    """Parse a body of /v1/score. Raises InvalidInput or TooLong."""
-    reject_unknown_keys(body, set(schemas.ScoreRequest.model_fields))
+    """Parse a body of /v1/score. Raises InvalidInput or TooLong.
+
+    This package's clients add `calls` to a merged request, with the number of each entry's call. It
+    is not a header, because an earlier release must reject it rather than mix the calls' groups.
+    """
+    public = {key: value for key, value in body.items() if key != "calls"}
+    reject_unknown_keys(public, set(schemas.ScoreRequest.model_fields))
     if "conversations" not in body:
         raise InvalidInput("the request body must have `conversations`, the list of items to score")
     raw_items = body["conversations"]

@@ -85,8 +85,7 @@ def _build_scoring_routes(service: Service) -> APIRouter:
         with a token in `poll`. Repeat that header with `X-Reward-Poll: TOKEN` and no conversations
         to get its response. `X-Reward-Patience-S: SECONDS` limits its wait for a model or reward
         that makes no progress. With `X-Reward-Received: N`, each item is scored as a call of its
-        own unless the body has `calls`, and a 202 lists in `finished` the results that follow the
-        first N to finish."""
+        own, and a 202 lists in `finished` the results that follow the first N to finish."""
         body = await service.read_body(request)
         if endpoint := select_endpoint(dialect_endpoints, body):
             set_error_formatter(request.scope, endpoint.format_error)

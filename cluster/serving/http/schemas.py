@@ -212,13 +212,6 @@ class ScoreRequest(RequestOptions):
     """The body of `/v1/score`. Each conversation may use any of the item formats."""
 
     conversations: list[RequestItem]
-    calls: Annotated[
-        list[StrictInt] | None,
-        Field(
-            description="For clients that merge calls: a number for each entry of `conversations`. "
-            "Entries with equal numbers are scored as one call, with its own groups and revision."
-        ),
-    ] = None
 
 
 class RankRequest(RequestOptions, TemplateOptions):

@@ -50,11 +50,11 @@ def test_a_merged_call_gets_what_it_gets_alone(release, byte_tokenizer, lone_env
     config = {
         "engine": {"model": byte_tokenizer, "device": "cpu"},
         "replica": {"backend": "sleep"},
-        "http": {"transforms": ["leave_one_out"]},
+        "http": {"transforms": [{"name": "leave_one_out"}]},
         "rewards": {
             "quality": {"model": True, "if_failed": -5},
             "tests": {"call": "support.sandbox_client:run_async", "timeout_s": 300},
-            "short": {"rule": {"relative_length": {}}},
+            "short": {"rule": {"relative_length": "full"}},
         },
         "total": {"route": "route", "routes": routes | {"group": ["quality", "short"]}},
     }
@@ -71,8 +71,8 @@ def test_a_merged_call_gets_what_it_gets_alone(release, byte_tokenizer, lone_env
     port = free_port()
     url = f"http://127.0.0.1:{port}"
     with started(["serve", "config.yaml", "--port", str(port)], service_env, tmp_path / "log"):
-        schema = httpx.get(f"{url}/openapi.json", timeout=None).json()["components"]["schemas"]
-        assert ("calls" in schema["ScoreRequest"]["properties"]) == (not release)
+        probe = httpx.post(f"{url}/v1/score", json={"conversations": [], "calls": []}, timeout=None)
+        assert probe.status_code == (400 if release else 200)
         clients = CLIENTS[:2] if release else CLIENTS  # Its Ray would start actors of its release.
         python("-m", "support.merged_calls", url, tmp_path, *clients, env=env)
 
