@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import glob
 import hashlib
+import json
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, cast
@@ -192,7 +193,8 @@ def _find_local(source: str) -> list[InputFile] | None:
     """Return the local files that `source` names, or None if there are none."""
     path = Path(source)
     if path.is_dir():
-        paths = [entry for entry in path.rglob("*") if entry.is_file() and _is_data(entry, path)]
+        entries = [entry for entry in path.rglob("*") if entry.is_file()]
+        paths = _select_data(source, path, entries, lambda entry: entry.open("rb"))
         if not paths:
             raise InvalidInput(f"{source} {_NO_DATA_FILES}")
     elif path.exists():
@@ -211,6 +213,32 @@ def _local_file(path: Path) -> InputFile:
     size = stat.st_size if path.is_file() else None
     stamp = f"{stat.st_size} {stat.st_mtime_ns}"
     return InputFile(str(path), stamp, lambda: path.open("rb"), size)
+
+
+def _select_data(
+    source: str, root: Path, paths: Collection[Path], open_file: Callable[[Path], BinaryIO]
+) -> list[Path]:
+    """Return the data files among a folder's `paths`, which `save_to_disk` may have written."""
+    if root / "dataset_dict.json" in paths:
+        splits = sorted(path.parent.name for path in paths if path.name == "state.json")
+        raise InvalidInput(
+            f"{source} is a DatasetDict with the splits {', '.join(splits)}; pass the folder of "
+            f"one split, as in {source.rstrip('/')}/SPLIT"
+        )
+    if root / "state.json" not in paths or root / "dataset_info.json" not in paths:
+        return [path for path in paths if _is_data(path, root)]
+    # The folder may also hold caches of `map`, and the shards of an earlier save.
+    try:
+        with open_file(root / "state.json") as file:
+            state = json.load(file)
+        shards = [root / entry["filename"] for entry in state["_data_files"]]
+    except (ValueError, KeyError, TypeError) as error:
+        raise InvalidInput(
+            f"{source}: state.json does not list the shards ({error!r}); save the dataset again"
+        ) from None
+    if missing := sorted(set(shards).difference(paths)):
+        raise InvalidInput(f"{source} lacks its shard {missing[0].name}; save the dataset again")
+    return shards
 
 
 def _is_data(path: Path, root: Path) -> bool:
@@ -235,7 +263,11 @@ def _find_remote(url: str) -> list[InputFile]:
         entries = [info]
         if info.type == fs.FileType.Directory:
             children = filesystem.get_file_info(fs.FileSelector(root, recursive=True))
-            entries = [entry for entry in children if _is_data(Path(entry.path), Path(root))]
+            by_path = {Path(entry.path): entry for entry in children}
+            paths = _select_data(
+                url, Path(root), by_path, lambda path: filesystem.open_input_file(str(path))
+            )
+            entries = [by_path[path] for path in paths]
     except (ArrowInvalid, OSError) as error:
         raise InvalidInput(
             f"{url} cannot be opened: {error}; check the URL and your access to it"

@@ -1,4 +1,4 @@
-"""Reads rows from JSON Lines, JSON arrays, CSV and Parquet files, which may be compressed.
+"""Reads rows from JSON Lines, JSON arrays, CSV, Parquet and Arrow files, which may be compressed.
 
 The format is detected from a file's first bytes, not from its name. JSON may be indented, and text
 may be UTF-8, UTF-16 or UTF-32. An unreadable row is yielded as a `BrokenRow`, so that it does not
@@ -35,6 +35,7 @@ from cluster.data.trainer_messages import without_nulls
 from cluster.errors import ConfigError, InvalidInput, install_hint
 
 _BOM = b"\xef\xbb\xbf"
+_ARROW_STREAM = b"\xff\xff\xff\xff"
 _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -261,7 +262,10 @@ def _file_rows(file: InputFile) -> Iterator[NumberedRow]:
         if opener is not None:
             stream = io.BufferedReader(opener(stream))
         if _peek(stream)[:4] == b"PAR1":
-            yield from enumerate(_parquet_rows(file, raw), 1)
+            yield from enumerate(_batch_rows(file, raw, "Parquet"), 1)
+            return
+        if _peek(stream)[:4] == _ARROW_STREAM:
+            yield from enumerate(_batch_rows(file, stream, "Arrow"), 1)
             return
         data = _as_utf8(file.name, stream)
         first, _, more = _peek(data).removeprefix(_BOM).lstrip().partition(b"\n")
@@ -510,17 +514,21 @@ def _without_nulls(value: Any) -> Any:
     return [_without_nulls(item) for item in value] if isinstance(value, list) else value
 
 
-def _parquet_rows(file: InputFile, raw: BinaryIO) -> Iterator[RawRow]:
+def _batch_rows(file: InputFile, raw: BinaryIO, kind: str) -> Iterator[RawRow]:
     try:
-        from pyarrow import ArrowInvalid
+        from pyarrow import ArrowInvalid, ipc
         from pyarrow.parquet import ParquetFile
     except ImportError:
         raise ConfigError(
-            f"reading Parquet requires the `pyarrow` package: {install_hint('data')}"
+            f"reading {kind} requires the `pyarrow` package: {install_hint('data')}"
         ) from None
-    raw.seek(0)
     try:
-        for batch in ParquetFile(raw).iter_batches():
+        if kind == "Arrow":
+            batches = ipc.open_stream(raw)
+        else:
+            raw.seek(0)
+            batches = ParquetFile(raw).iter_batches()
+        for batch in batches:
             decode = build_row_decoder(batch.schema)
             # Nulls inside JSON values are the data's own, so they are decoded last.
             for row in map(_without_nulls, batch.to_pylist()):
@@ -529,4 +537,4 @@ def _parquet_rows(file: InputFile, raw: BinaryIO) -> Iterator[RawRow]:
                 except InvalidInput as error:
                     yield BrokenRow(0, repr(row), error.message)
     except ArrowInvalid as error:
-        raise InvalidInput(f"cannot read the Parquet file {file.name}: {error}") from error
+        raise InvalidInput(f"cannot read the {kind} file {file.name}: {error}") from error
