@@ -315,6 +315,7 @@ def annotate(
 @file_arguments("invalid row", "invalid rows")
 @by_option
 @groups_option
+@columns_option
 @click.option(
     "--top-k",
     type=click.IntRange(min=1),
@@ -374,6 +375,7 @@ def select(
     strict: bool,
     by: str | None,
     groups: str | None,
+    columns: Mapping[str, str] | None,
     first_n: int | None,
     min_chars: int,
     forbid: tuple[str, ...],
@@ -406,6 +408,7 @@ def select(
         to_row=to_row,
         rejects=invalid_rows,
         by=by,
+        columns=columns,
         groups=groups,
     )
     for line in (*invalid_rows.lines(), *report.lines()):
@@ -433,6 +436,7 @@ def _build_selector(
 @file_arguments("invalid row", "invalid rows")
 @by_option
 @groups_option
+@columns_option
 @click.option(
     "--method",
     type=click.Choice(get_args(PairMethod)),
@@ -466,6 +470,7 @@ def pairs(
     strict: bool,
     by: str | None,
     groups: str | None,
+    columns: Mapping[str, str] | None,
     method: PairMethod,
     length_penalty: float,
     seed: int | None,
@@ -494,7 +499,7 @@ def pairs(
         raise click.UsageError("--seed applies only to --method max_uniform")
     rule = PairRule(method, length_penalty, seed or 0, min_responses)
     invalid_rows = Rejects(resolve_rejects_path(out, rejects), strict)
-    report = dpo_pairs_file(source, out, rule, invalid_rows, by, groups)
+    report = dpo_pairs_file(source, out, rule, invalid_rows, by, groups, columns)
     for line in (*invalid_rows.lines(), report.line()):
         echo(line, err=True)
     sys.exit(1 if report.n_broken else 0)

@@ -31,6 +31,7 @@ from cluster.data.files.formats import Columns
 from cluster.data.files.input_files import STDIN, InputDigest, find_input
 from cluster.data.files.jsonl import check_writable, output_lock, row_writer
 from cluster.data.files.reader import usable_rows
+from cluster.data.files.scored_columns import RECORD_COLUMN
 from cluster.data.transforms import check, uses_groups
 from cluster.engine.checkpoint import compute_revision, fetch, identify_adapter, require_adapter
 from cluster.engine.checkpoint.revisions import describe_head_settings
@@ -39,6 +40,7 @@ from cluster.errors import InvalidInput
 from cluster.offline.annotation_pool import Annotated as Annotated
 from cluster.offline.annotation_pool import PoolConfig, annotate, split_into_chunks
 from cluster.offline.identity import ScorerIdentity
+from cluster.offline.input_summary import InputSummary
 from cluster.offline.manifest import MUTABLE_ENGINE_KEYS, read_manifest
 from cluster.offline.plots import save_figure
 from cluster.offline.plurals import format_count
@@ -100,6 +102,7 @@ class AnnotationReport(Stored):
             changed how rewards are computed.
         n_changed: Number of rescored rows whose result changed.
         warning: A notice about rows that a transform had nothing to compare with, or "".
+        input_summary: A line with the columns that were read and the number of truncated rows.
     """
 
     summary: RewardSummary
@@ -111,10 +114,13 @@ class AnnotationReport(Stored):
     n_rescored: int = 0
     n_changed: int = 0
     warning: str = ""
+    input_summary: str = ""
 
     def lines(self) -> Iterator[str]:
         """Yield the report as lines of text: error messages, failure counts and mean rewards."""
         yield from self.errors
+        if self.input_summary:
+            yield self.input_summary
         if self.n_rescored:
             yield f"Rescored {self.n_rescored} stored rows; {self.n_changed} of them changed."
         if self.n_unscored:
@@ -242,7 +248,7 @@ def _keep_if_unchanged(stored: Annotated | None, rescored: Annotated) -> Annotat
     def results(row: Annotated) -> list[Any]:
         value = json.loads(row.line)
         unscored = [error["item"] for error in value.get("reward_errors", ())]
-        return [row.rewards, unscored, *map(value.get, DETAIL_COLUMNS)]
+        return [row.rewards, unscored, value.get(RECORD_COLUMN), *map(value.get, DETAIL_COLUMNS)]
 
     if stored is not None and is_unchanged(results(stored), results(rescored)):
         return replace(stored, n_tokens=rescored.n_tokens)
@@ -285,6 +291,10 @@ def _merge_shards(
             "single reward and no other in the same group. To compare rows with each other, name "
             "the column that identifies their task with --groups (`groups` in Python)"
         )
+    summary = InputSummary(pool.columns)
+    for line in shards.kept():
+        summary.add(json.loads(line))
+    report.input_summary = summary.line()
     if rejects is not None and (report.n_rejected or rejects.is_file()):
         with row_writer(rejects) as sink:
             sink.writelines(shards.rejected())

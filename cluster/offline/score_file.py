@@ -24,6 +24,7 @@ from cluster.data.files.recorded_ids import describe_skipped, has_recorded_ids
 from cluster.data.results import Scorer, raise_retryable
 from cluster.errors import ConfigError, RewardError
 from cluster.offline.identity import ScorerIdentity, pin_scorer
+from cluster.offline.input_summary import InputSummary
 from cluster.offline.late_rows import is_late
 from cluster.offline.plurals import format_count
 from cluster.offline.provenance import write_provenance
@@ -62,6 +63,7 @@ class ScoreReport(Stored):
         scoring_version: The version of the scoring code, which increases when a release changes
             some rewards.
         n_skipped: The number of recorded rows of token ids, which get an error but are not bad.
+        input_summary: A line with the columns that were read and the number of truncated rows.
     """
 
     info: ModelInfo | None
@@ -75,6 +77,7 @@ class ScoreReport(Stored):
     made_by: Mapping[str, str] = field(default_factory=dict)
     scoring_version: int = 1
     n_skipped: int = 0
+    input_summary: str = ""
 
     def add_row(self, row: ScoredRow) -> None:
         """Add a scored row to the report's counts.
@@ -97,6 +100,8 @@ class ScoreReport(Stored):
         if len(self.bad) > len(shown):
             shown.append(f"... and {len(self.bad) - len(shown)} more errors; see the output rows")
         shown += describe_skipped(self.n_skipped)
+        if self.input_summary:
+            shown.append(self.input_summary)
         total = (
             f"{format_count(self.n_rows, 'row')} ({self.n_bad} bad), {self.n_tokens:,} tokens in "
             f"{self.seconds:.1f} s ({self.n_tokens / max(self.seconds, 1e-9):,.0f} tokens/s)"
@@ -175,12 +180,16 @@ def score_file(
     )
     if per_turn:
         score = partial(score, per_turn=True)
+    summary = InputSummary(columns)
     started = time.perf_counter()
     with row_writer(out) as sink:
         for row in score_rows(rows, score, columns=columns, fields=fields, sends_groups=has_groups):
             sink.write(to_json_line(row.value))
             report.add_row(row)
+            if row.error is None:
+                summary.add(row.value)
             on_row(row)
+    report.input_summary = summary.line()
     report.seconds = time.perf_counter() - started
     write_provenance(out, identity)
     return report

@@ -25,6 +25,7 @@ from cluster.data.files.row_reports import (
     without_report,
 )
 from cluster.data.files.saved_tools import call_queries
+from cluster.data.files.scored_columns import with_record
 from cluster.data.group_ids import GroupId, read_group_id
 from cluster.data.results import catch_invalid
 from cluster.data.transforms import record
@@ -189,7 +190,7 @@ def _score_window(
             stale = () if isinstance(row, BrokenRow) else guess_reward_columns(row.value, columns)
             yield _add_error(row, query, None, stale)
         else:
-            yield _add_rewards(row, query, results, transforms)
+            yield _add_rewards(row, query, results, transforms, columns)
 
 
 def _add_rewards(
@@ -197,6 +198,7 @@ def _add_rewards(
     query: RowQuery,
     results: Sequence[Score | RewardError],
     transforms: Sequence[TransformConfig],
+    columns: Columns | None,
 ) -> ScoredRow:
     labelled = list(zip(query.fields, results, strict=True))
     failed = [(field, result) for field, result in labelled if isinstance(result, RewardError)]
@@ -220,7 +222,8 @@ def _add_rewards(
         output = record(output, transforms)
     unscored = tuple(prefix_with_field(f, e) for f, e in failed)
     rewards = tuple(r.reward for r in results if isinstance(r, Score))
-    return ScoredRow(row.number, kept | output, None, unscored, rewards)
+    value = with_record(kept | output, query.keys[0], columns)
+    return ScoredRow(row.number, value, None, unscored, rewards)
 
 
 def _to_json(parts: Mapping[str, float | Component] | Sequence[Step] | None) -> Any:

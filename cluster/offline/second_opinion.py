@@ -26,6 +26,7 @@ from cluster.data.files.reader import usable_rows
 from cluster.data.files.recorded_ids import describe_skipped, has_recorded_ids
 from cluster.data.files.row_reports import make_report
 from cluster.data.files.saved_tools import call_queries
+from cluster.data.files.scored_columns import find_scored_columns, read_record, with_record
 from cluster.data.files.trainer_logs import STEP_COLUMNS, find_logged_rollout
 from cluster.data.group_ids import hash_prompt
 from cluster.data.results import catch_invalid
@@ -166,8 +167,11 @@ def rescore_file(
 def _parse_row(
     row: Mapping[str, Any], by: str | None, columns: Columns | None, names: Sequence[str]
 ) -> _Parsed:
-    row = _restore_cells(row, columns or {})
+    columns = find_scored_columns(row, None, columns)
+    row = _restore_cells(row, columns)
     query = ask_of(row, columns)
+    first_scored = read_record(row).get(query.keys[0], columns)
+    row = with_record(row, query.keys[0], first_scored)
     n = len(query.conversations)
     if by is None and (log := find_log_without_total(row)):
         stored: list[Any] = [log.total]
@@ -194,7 +198,8 @@ def _read_stored(row: Mapping[str, Any], query: RowQuery, by: str | None) -> lis
     if None in cells:
         raise InvalidInput(
             f"`{query.keys[cells.index(None)]}` is missing, so there is no reward to compare with; "
-            "run `reward-cluster score` on the file first"
+            "run `reward-cluster score` on the file first, or name the scored column with "
+            "--columns"
         )
     if by is not None:
         return read_rewards(row, by)
@@ -214,6 +219,8 @@ def _restore_cells(row: Mapping[str, Any], columns: Columns) -> dict[str, Any]:
         restored[keys[name]] = reward = deserialize(cell)
         with suppress(ValueError):
             restored[keys[name]] = float(cell)
+        if name == "rewards" and columns.get("responses"):
+            response = "responses"
         aliases = [normalize_name(columns[response])] if response in columns else NAMES[response]
         if (key := next((keys[alias] for alias in aliases if alias in keys), None)) is None:
             continue

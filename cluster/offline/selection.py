@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, get_args
 
+from cluster.data.files.columns import Columns
 from cluster.data.files.groups import Reject, Rejects, ResponseGroup, read_groups
 from cluster.data.files.jsonl import row_writer, to_json_line
 from cluster.data.files.merged_groups import read_merged_groups
@@ -111,6 +112,7 @@ def best_of_n_file(
     rejects: Rejects | None = None,
     by: str | None = None,
     groups: str | None = None,
+    columns: Columns | None = None,
 ) -> SelectionReport:
     """Write the best response of each annotated row to `out`, as a chat for fine-tuning.
 
@@ -124,6 +126,7 @@ def best_of_n_file(
         by: Name of the reward component to rank by instead of the total.
         groups: The column with each row's group id. The responses of all rows with one id are then
             compared, and a row may hold a single response or episode with its `reward`.
+        columns: The columns that were scored, for rows that do not record them.
 
     Returns:
         The numbers of rows and responses, and the sums of their rewards.
@@ -139,7 +142,7 @@ def best_of_n_file(
         require_one_scoring_version(source)
     report, rejects = SelectionReport(unit=_name_unit(groups)), rejects or Rejects(None)
     with row_writer(out) as sink, rejects:
-        rows = rejects.keep_valid(_read(source, by, groups))
+        rows = rejects.keep_valid(_read(source, by, groups, columns))
         counted = report.counted(rows, candidates or Candidates())
         for picked in (selector or TopK()).pick(counted):
             sink.write(to_json_line(to_row(picked)))
@@ -188,6 +191,7 @@ def dpo_pairs_file(
     rejects: Rejects | None = None,
     by: str | None = None,
     groups: str | None = None,
+    columns: Columns | None = None,
 ) -> PairsReport:
     """Write a preference pair for each annotated row to `out`, in the format of TRL's DPOTrainer.
 
@@ -199,6 +203,7 @@ def dpo_pairs_file(
         by: Name of the reward component to rank by instead of the total.
         groups: The column with each row's group id. The responses of all rows with one id are then
             compared, and a row may hold a single response or episode with its `reward`.
+        columns: The columns that were scored, for rows that do not record them.
 
     Returns:
         The number of pairs, and the number of rows without a pair by reason.
@@ -213,7 +218,7 @@ def dpo_pairs_file(
         require_one_scoring_version(source)
     report, rejects = PairsReport(unit=_name_unit(groups)), rejects or Rejects(None)
     with row_writer(out) as sink, rejects:
-        for group in rejects.keep_valid(_read(source, by, groups)):
+        for group in rejects.keep_valid(_read(source, by, groups, columns)):
             pair = choose_pair(group, rule or PairRule())
             if isinstance(pair, str):
                 report.dropped[pair] += 1
@@ -227,8 +232,12 @@ def dpo_pairs_file(
     return report
 
 
-def _read(source: str, by: str | None, groups: str | None) -> Iterator[ResponseGroup | Reject]:
-    return read_groups(source, by) if groups is None else read_merged_groups(source, groups, by)
+def _read(
+    source: str, by: str | None, groups: str | None, columns: Columns | None
+) -> Iterator[ResponseGroup | Reject]:
+    if groups is None:
+        return read_groups(source, by, columns)
+    return read_merged_groups(source, groups, by, columns)
 
 
 def _name_unit(groups: str | None) -> str:

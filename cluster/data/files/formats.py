@@ -54,8 +54,9 @@ from cluster.data.files.row_messages import (
     prompt_messages,
     to_messages,
 )
-from cluster.data.files.trainer_logs import find_logged_rollout, read_logged_texts
+from cluster.data.files.trainer_logs import find_logged_rollout, parse_number, read_logged_texts
 from cluster.data.responses_api import unpack_row
+from cluster.data.results import catch_invalid
 from cluster.data.sample import is_pair, with_tools
 from cluster.data.serialized import deserialize
 from cluster.data.text.frames import ANY_GENERATION, begins_templated
@@ -90,6 +91,8 @@ _RESPONSE_COLUMNS = (
 If a row also has a `messages` column that ends with a response, `messages` is scored instead,
 unless the row has both a prompt and a `responses` or `response` column.
 """
+_SAMPLE_COLUMNS = ("all_generated_responses", "samples")
+"""SimPO's and Weaver's lists of responses. They count only if a row has nothing else to score."""
 _MAYBE_REFERENCE = ("output", "answer", "answers")
 """Columns that hold the response in some datasets and the reference answer in others."""
 _GENERATION_NAME = re.compile(
@@ -157,6 +160,7 @@ def ask_of(row: Mapping[str, Any], columns: Columns | None = None) -> RowQuery:
     query = _build_query(fields, _list_fields(row))
     _reject_reference(row, columns or {}, query.column)
     if query.column == "messages":
+        _reject_unscored_column(fields, columns or {}, query.conversations[0])
         _reject_unscored_generation(row, columns or {}, query.conversations[0])
     _reject_dropped_fields(fields, query.conversations[0], REASONING_COLUMNS)
     options = [deserialize(first_value(fields, name)) for name in ("tools", "chat_template_kwargs")]
@@ -182,10 +186,22 @@ def guess_reward_columns(row: Mapping[str, Any], columns: Columns | None = None)
     ):
         return _PAIR_KEYS
     keys = [] if first_value(fields, "messages") is None else ["reward"]
-    if name := next((name for name in _RESPONSE_COLUMNS if name in fields), None):
-        is_group = name in NAMES["responses"] or is_text_list(fields[name])
-        keys.append("rewards" if is_group else "reward")
+    if name := next(iter(_list_response_columns(fields)), None):
+        keys.append("rewards" if _is_group(name, fields[name]) else "reward")
     return keys or REWARD_COLUMNS
+
+
+def _list_response_columns(fields: Mapping[str, Any]) -> list[str]:
+    """Return the row's columns that may hold the response, in order of precedence."""
+    present = [name for name in _RESPONSE_COLUMNS if name in fields]
+    if present not in ([], ["answer"]):
+        return present
+    samples = [name for name in _SAMPLE_COLUMNS if is_text_list(deserialize(fields.get(name)))]
+    return samples + present
+
+
+def _is_group(name: str, value: Any) -> bool:
+    return name in NAMES["responses"] or name in _SAMPLE_COLUMNS or is_text_list(value)
 
 
 def _reject_reference(row: Mapping[str, Any], columns: Columns, scored: str) -> None:
@@ -199,7 +215,8 @@ def _reject_reference(row: Mapping[str, Any], columns: Columns, scored: str) -> 
     excluded = {scored, *map(normalize_name, [*columns, *columns.values()])}
     for key, value in row.items():
         name = normalize_name(key)
-        if name in excluded or not _GENERATION_NAME.fullmatch(name):
+        has_samples = name in _SAMPLE_COLUMNS and parse_number(value) is None  # not a count
+        if name in excluded or not (has_samples or _GENERATION_NAME.fullmatch(name)):
             continue
         is_null = is_null_cell(value, name)
         if is_null or isinstance(value, str | list | Mapping):
@@ -207,6 +224,23 @@ def _reject_reference(row: Mapping[str, Any], columns: Columns, scored: str) -> 
                 f"cannot tell which column to score: `{scored}` may be the reference answer, and "
                 f"the model's output may be in `{key}`{', which is null' * is_null}; select the "
                 "column to score with --columns response=NAME"
+            )
+
+
+def _reject_unscored_column(
+    fields: Mapping[str, Any], columns: Columns, chat: Conversation
+) -> None:
+    """Raise InvalidInput if `messages` would be scored in place of a response that was named."""
+    for name in filter(columns.get, ("response", "responses", "chosen")):
+        text = flatten_text(fields.get(name, ""))
+        if isinstance(chat, list):
+            is_scored = any(text == flatten_text(chat[i:]) for i in range(len(chat)))
+        else:
+            is_scored = name in fields  # `_build_query` has found it in the templated text.
+        if not is_scored:
+            raise InvalidInput(
+                f"`{columns[name]}` is null, or `messages` ends with another response; provide a "
+                "prompt and its response, or score `messages` without naming that column"
             )
 
 
@@ -249,7 +283,7 @@ def find_reference_columns(row: Mapping[str, Any], query: RowQuery) -> set[str]:
     The set is empty unless the column being scored has a name that suggests model output, such as
     `prediction`.
     """
-    if not _GENERATION_NAME.fullmatch(query.column):
+    if query.column not in _SAMPLE_COLUMNS and not _GENERATION_NAME.fullmatch(query.column):
         return set()
     present = {normalize_name(key) for key, value in row.items() if value is not None}
     return present.intersection(_MAYBE_REFERENCE) - {query.column}
@@ -291,20 +325,43 @@ def _list_fields(row: Mapping[str, Any]) -> str:
     return ", ".join(names) or "no fields"
 
 
-def parse_responses(row: Mapping[str, Any]) -> dict[str, Any]:
+def parse_responses(
+    row: Mapping[str, Any], columns: Columns | None = None, is_single: bool = False
+) -> dict[str, Any]:
     """Return a row's responses, keyed `responses[0]`, `responses[1]` and so on.
 
+    With `is_single`, the column holds one response, even if that looks like a list.
+
     Raises:
-        InvalidInput: If the row has no list of responses.
+        InvalidInput: If the row has no list of responses, or its column is uncertain.
     """
-    fields = _collect_fields(row, {})
-    value = next((fields[name] for name in _RESPONSE_COLUMNS if fields.get(name) is not None), None)
-    if value is None:
+    fields = _collect_fields(row, columns or {})
+    name = next(iter(_list_response_columns(fields)), None)
+    if name is None:
         raise InvalidInput(
             "`responses` is missing; each row of a scored dataset needs `prompt`, `responses` and "
-            "`rewards`, as `reward-cluster annotate` writes them"
+            "`rewards`, as `reward-cluster annotate` writes them. Name another column with "
+            "--columns responses=NAME"
         )
+    _reject_reference(row, columns or {}, name)
+    value = [fields[name]] if is_single else fields[name]
+    if name not in (columns or {}) and not _is_group(name, deserialize(value)) and not is_single:
+        _reject_other_list(fields, name)
     return _strip_leading_space(fields, _get_prompt(fields), _name_responses(value, "responses"))
+
+
+def _reject_other_list(fields: Mapping[str, Any], name: str) -> None:
+    """Raise InvalidInput if another column fits `rewards` better than the single text in `name`."""
+    rewards = deserialize(fields.get("rewards"))
+    if not isinstance(rewards, list) or isinstance(fields[name], list):
+        return
+    for other, cell in fields.items():
+        texts = catch_invalid(deserialize, cell)
+        if isinstance(texts, list) and is_text_list(texts) and len(texts) == len(rewards):
+            raise InvalidInput(
+                f"cannot tell which column was scored: `{name}` is one text, and `rewards` may "
+                f"belong to `{other}`; name the column with --columns responses=NAME"
+            )
 
 
 def _collect_fields(row: Mapping[str, Any], columns: Columns) -> dict[str, Any]:
@@ -336,7 +393,23 @@ def _collect_fields(row: Mapping[str, Any], columns: Columns) -> dict[str, Any]:
         for alias in (*NAMES.get(name, (normalize_name(name),)), normalize_name(source)):
             fields.pop(alias, None)
     mapped = {name: row[source] for name, source in columns.items() if source}
+    for rival in _list_rivals(fields, mapped):
+        fields.pop(rival, None)
     return fields | {name: value for name, value in mapped.items() if not is_null_cell(value, name)}
+
+
+def _list_rivals(fields: Mapping[str, Any], mapped: Mapping[str, Any]) -> list[str]:
+    """Return the recognized columns that could be scored in place of the named ones in `mapped`."""
+    names_response = not mapped.keys().isdisjoint(("response", "responses", "chosen"))
+    if not names_response and not ("messages" in mapped and _has_response(mapped["messages"])):
+        return []
+    rivals = [*_RESPONSE_COLUMNS, *_SAMPLE_COLUMNS, *(pair[0] for pair in _LABELLED_PAIRS)]
+    if "chosen" in mapped or "rejected" in mapped:
+        return rivals
+    # Without `chosen`, one named response is the better side of a pair in ms-swift's format.
+    if "responses" in mapped or first_value(fields, "chosen") is not None:
+        rivals += [*NAMES["chosen"], *NAMES["rejected"]]
+    return rivals
 
 
 def _build_query(fields: Mapping[str, Any], field_names: str) -> RowQuery:
@@ -362,14 +435,14 @@ def _build_query(fields: Mapping[str, Any], field_names: str) -> RowQuery:
             first, second = sides if better in values[0].split() else sides[::-1]
             return _build_pair(fields, (first, fields[first]), (second, fields[second]))
     messages = first_value(fields, "messages")
-    present = [name for name in _RESPONSE_COLUMNS if fields.get(name) is not None]
+    present = _list_response_columns(fields)
     is_complete = messages is not None and _has_response(messages)
     if present and not (
         is_complete
         and (present[0] not in _RESPONSE_COLUMNS[:2] or first_value(fields, "prompt") is None)
     ):
         name, value = present[0], fields[present[0]]
-        if name in NAMES["responses"] or is_text_list(value):
+        if _is_group(name, value):
             replies = _name_responses(value, name)
             return RowQuery(tuple(replies), _build_conversations(fields, replies), ("rewards",))
         return RowQuery((name,), _build_conversations(fields, {name: value}), ("reward",))

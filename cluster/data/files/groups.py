@@ -23,13 +23,14 @@ from types import TracebackType
 from typing import Any, TextIO, TypeVar
 
 from cluster.data.conversation import check_messages
-from cluster.data.files.columns import column
+from cluster.data.files.columns import Columns, column
 from cluster.data.files.formats import parse_prompt, parse_responses
 from cluster.data.files.jsonl import BrokenRow, Row, row_writer, to_json_line
 from cluster.data.files.reader import read_rows
 from cluster.data.files.recorded_ids import describe_skipped, has_recorded_ids, reject_recorded_ids
 from cluster.data.files.row_messages import extract_reply
 from cluster.data.files.row_reports import get_report, with_report
+from cluster.data.files.scored_columns import find_scored_columns
 from cluster.data.serialized import deserialize
 from cluster.data.text.frames import begins_templated
 from cluster.errors import InvalidInput, RewardError
@@ -99,7 +100,7 @@ class Reject:
 
 
 def read_groups(
-    source: str | Path, component: str | None = None
+    source: str | Path, component: str | None = None, columns: Columns | None = None
 ) -> Iterator[ResponseGroup | Reject]:
     """Read a scored dataset, and yield the prompt and scored responses of each row, in order.
 
@@ -109,8 +110,9 @@ def read_groups(
         source: The input; see `cluster.data.files.input_files.find_input`.
         component: The name of one part of a composite reward. Its values, from the row's
             `reward_components` column, are then used instead of the totals in `rewards`.
+        columns: The columns that were scored, for rows that do not record them.
     """
-    return parse_rows(source, partial(parse_group, component=component))
+    return parse_rows(source, partial(parse_group, component=component, columns=columns))
 
 
 def parse_rows(source: str | Path, read: Callable[[Row], R]) -> Iterator[R | Reject]:
@@ -125,26 +127,32 @@ def parse_rows(source: str | Path, read: Callable[[Row], R]) -> Iterator[R | Rej
             yield Reject(row.number, row.value, error)
 
 
-def parse_group(row: Row, component: str | None = None) -> ResponseGroup:
+def parse_group(
+    row: Row, component: str | None = None, columns: Columns | None = None, is_single: bool = False
+) -> ResponseGroup:
     """Parse an annotated row into its prompt and its scored responses.
+
+    With `is_single`, the row has one response, and `rewards` is a copy of its `reward`.
 
     Raises:
         InvalidInput: The row is invalid. If one response is the cause, `item` is its index.
     """
     scored = row.value
     reject_recorded_ids(scored)
+    columns = find_scored_columns(scored, "reward" if is_single else "rewards", columns)
     try:
-        messages = parse_prompt(scored)
+        messages = parse_prompt(scored, columns)
     except InvalidInput:
-        if column(scored, "prompt") is None:
+        if columns or column(scored, "prompt") is None:
             raise
         scored = _drop_ignored_columns(scored)
         messages = parse_prompt(scored)
-    prompt, replies = check_messages(messages), parse_responses(scored)
+    prompt, replies = check_messages(messages), parse_responses(scored, columns, is_single)
     rewards = read_rewards(row.value, component)
     if len(replies) != len(rewards):
         raise InvalidInput(
-            f"the row has {len(replies)} responses but {len(rewards)} rewards; annotate it again"
+            f"the row has {len(replies)} responses but {len(rewards)} rewards; annotate it again, "
+            "or name the scored column with --columns responses=NAME"
         )
     responses = []
     for i, (name, reply) in enumerate(replies.items()):
@@ -186,6 +194,11 @@ def read_rewards(row: Mapping[str, Any], component: str | None) -> list[Any]:
         raise InvalidInput(
             "`rewards` is missing, and the row has a single `reward`; to compare such rows, name "
             "the column that identifies their task with --groups"
+        )
+    if not report and column(row, "chosen_reward") is not None:
+        raise InvalidInput(
+            "`rewards` is missing, because the row's `chosen` and `rejected` were scored; annotate "
+            "its list of responses with --columns responses=NAME"
         )
     cause = f"; its annotation failed: {report['message']}" if report else ""
     raise InvalidInput(

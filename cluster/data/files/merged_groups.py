@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from cluster.data.conversation import Reader, check_messages
-from cluster.data.files.columns import CONTEXT_COLUMNS, REASONING_COLUMNS, column
+from cluster.data.files.columns import CONTEXT_COLUMNS, REASONING_COLUMNS, Columns, column
 from cluster.data.files.formats import ask_of
 from cluster.data.files.groups import (
     Reject,
@@ -24,6 +24,7 @@ from cluster.data.files.groups import (
     read_rewards,
 )
 from cluster.data.files.jsonl import Row
+from cluster.data.files.scored_columns import find_scored_columns
 from cluster.data.group_ids import GroupId, count_opening, read_group_id
 from cluster.errors import InvalidInput
 from cluster.types import ChatWithTools
@@ -46,7 +47,7 @@ class _Part:
 
 
 def read_merged_groups(
-    source: str | Path, groups: str, component: str | None = None
+    source: str | Path, groups: str, component: str | None = None, columns: Columns | None = None
 ) -> Iterator[ResponseGroup | Reject]:
     """Yield a `Reject` for each invalid row, and then the groups in the order of their first rows.
 
@@ -54,11 +55,12 @@ def read_merged_groups(
         source: The input; see `cluster.data.files.input_files.find_input`.
         groups: The column with each row's group id.
         component: The part of a composite reward to use instead of the total.
+        columns: The columns that were scored, for rows that do not record them.
     """
     parts_by_id: dict[GroupId, list[_Part]] = {}
 
     def collect(row: Row) -> None:
-        part = _parse_part(row, component)
+        part = _parse_part(row, component, columns)
         parts = parts_by_id.setdefault(read_group_id(row.value, groups), [])
         if parts and (first := parts[0].group).prompt != part.group.prompt:
             raise InvalidInput(
@@ -71,17 +73,17 @@ def read_merged_groups(
     yield from map(_merge, parts_by_id.values())
 
 
-def _parse_part(row: Row, component: str | None) -> _Part:
+def _parse_part(row: Row, component: str | None, columns: Columns | None) -> _Part:
     reward = column(row.value, "reward")
     if isinstance(reward, str):  # a cell of a CSV file
         with suppress(ValueError):
             reward = float(reward)
-    if reward is None or (query := ask_of(row.value, _IGNORED_COLUMNS)).keys != ("reward",):
-        return _Part(parse_group(row, component), False)
+    named = {**_IGNORED_COLUMNS, **find_scored_columns(row.value, None, columns)}
+    if reward is None or (query := ask_of(row.value, named)).keys != ("reward",):
+        return _Part(parse_group(row, component, columns), False)
     if query.column != "messages":
-        return _Part(
-            parse_group(Row(row.number, row.value | {"rewards": [reward]}), component), False
-        )
+        listed = Row(row.number, row.value | {"rewards": [reward]})
+        return _Part(parse_group(listed, component, columns, is_single=True), False)
     chat = Reader(vocab_size=None)(query.conversations[0])
     messages = chat.messages if isinstance(chat, ChatWithTools) else chat
     if not isinstance(messages, list) or not any(m["role"] == "assistant" for m in messages[1:]):

@@ -1,0 +1,64 @@
+"""The record of which columns earned a row's rewards, if `--columns` named them.
+
+It is a column of the row, so it survives pipes, concatenation and the way into a browser. It has an
+entry per reward column, because a row may keep its `rewards` when a later run adds a `reward`:
+
+    "scored_columns": {"rewards": {"responses": "code"}}
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from cluster.data.files.columns import Columns, column
+from cluster.data.serialized import deserialize
+
+RECORD_COLUMN = "scored_columns"
+_RESPONSES = frozenset(("response", "responses"))
+_KEYS = ("rewards", "reward", "chosen_reward")
+
+
+def with_record(row: Mapping[str, Any], key: str, columns: Columns | None) -> dict[str, Any]:
+    """Return `row` with the record that its reward column `key` was scored from `columns`."""
+    earlier = read_record(row)
+    if not earlier and not columns:
+        return dict(row)
+    record = {key: dict(columns)} if columns else {}
+    record |= {name: entry for name, entry in earlier.items() if name != key}
+    kept = {name: cell for name, cell in row.items() if name != RECORD_COLUMN}
+    return kept | {RECORD_COLUMN: record} if record else kept
+
+
+def read_record(row: Mapping[str, Any]) -> dict[str, Columns]:
+    """Return the named columns of each reward column, the latest first."""
+    record = deserialize(column(row, RECORD_COLUMN))
+    if not isinstance(record, Mapping):
+        return {}
+    return {
+        # Parquet adds a null for each name that only other rows have.
+        key: {name: source for name, source in entry.items() if isinstance(source, str)}
+        for key, entry in record.items()
+        if key in _KEYS and isinstance(entry, Mapping)
+    }
+
+
+def find_scored_columns(row: Mapping[str, Any], key: str | None, named: Columns | None) -> Columns:
+    """Return the columns that earned the rewards in `key`, or the latest ones if it is None.
+
+    The caller's `named` columns take precedence over the record.
+    """
+    record = read_record(row)
+    key = key or next(iter(record), "")
+    found = dict(named or {})
+    replaced = set(found)
+    if any(found.get(name) for name in (*_RESPONSES, "chosen")):
+        replaced |= _RESPONSES
+    if any(found.get(name) for name in _RESPONSES):
+        replaced |= {"chosen", "rejected"}
+    for name, source in record.get(key, {}).items():
+        standard = _RESPONSES if name in _RESPONSES else {name}
+        was_renamed = source and source not in row and not standard.isdisjoint(row)
+        if name not in replaced and not was_renamed:
+            found[name] = source
+    return found
