@@ -22,6 +22,7 @@ from cluster.data.files.groups import Reject
 from cluster.data.files.jsonl import BrokenRow, Row
 from cluster.data.files.reader import read_rows
 from cluster.data.files.saved_tools import call_queries
+from cluster.data.files.scored_columns import find_scored_columns
 from cluster.data.text.frames import begins_templated
 from cluster.engine.encoding.encoder import ChatEncoder
 from cluster.errors import InvalidInput, RewardError
@@ -123,6 +124,7 @@ def training_query(
     Raises:
         InvalidInput: If the row is neither a pair nor a valid regression row.
     """
+    columns = find_scored_columns(row, score_column, columns)
     query = ask_of(row, columns)
     if query.is_pair:
         return query, ()
