@@ -1,0 +1,136 @@
+"""A reward stays with the text that earned it, from `score` and `annotate` to every reader."""
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from support.groups import read_lines, write_lines
+from support.layouts import BAD, GOOD, MIXES, PROMPT, SHAPES, make_layouts
+
+from cluster.cli import main
+from cluster.rlhf.training.pairs import training_query
+
+USER, REPLY = {"role": "user", "content": PROMPT}, {"role": "assistant", "content": GOOD}
+SCORE = "score in --model tiny --out"
+
+
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def run(command, rows=None, status=0):
+    if rows:
+        write_lines(Path("in"), rows)
+    done = CliRunner().invoke(main, command.split(), catch_exceptions=False)
+    assert done.exit_code == status, done.output
+    return done.output
+
+
+def check_readers(source, n_tasks, groups="", columns=""):
+    out = Path("out")
+    run(f"select {source} out {groups} {columns}")
+    assert [row["messages"] for row in read_lines(out)] == [[USER, REPLY]] * n_tasks
+    run(f"pairs {source} out {groups} {columns}")
+    pairs = [row["prompt"] + row["chosen"] + row["rejected"] for row in read_lines(out)]
+    assert pairs == [[USER, REPLY, REPLY | {"content": BAD}]] * n_tasks
+    said = run(f"rescore {source} - --model tiny {columns}")
+    assert f"{2 * n_tasks} of {2 * n_tasks} responses got the same reward" in said
+
+
+def check_chain(command, shape, scored):
+    rows, columns = make_layouts(shape)
+    named = ",".join(map("=".join, columns.items()))
+    said = run(f"{command} {scored} --columns {named}", rows)
+    assert "read the prompt from `problem` and the response" in said
+    assert f"from `code` in {len(rows)} rows; 0 rows truncated" in said
+    groups = "--groups task" if len(rows) > len(MIXES) else ""
+    check_readers(scored, len(MIXES), groups)
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "csv", "parquet"])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_no_decoy_is_read_after_score(shape, suffix):
+    check_chain(SCORE, shape, f"scored.{suffix}")
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("shape", SHAPES)
+def test_no_decoy_is_read_after_annotate(ray_cluster, shape):
+    check_chain("annotate in --model tiny --engines 1", shape, "scored.jsonl")
+
+
+def test_files_with_different_columns_can_be_joined():
+    for name, other in ("ab", "ba"):
+        row = {"prompt": PROMPT, name: [BAD, GOOD], other: ["x", "y"]}
+        run(f"{SCORE} {name}.jsonl --columns responses={name}", [row])
+    Path("joined").write_text(Path("a.jsonl").read_text() + Path("b.jsonl").read_text())
+    check_readers("joined", 2)
+    check_readers("*.jsonl", 2)
+
+
+def test_scoring_again_changes_only_the_record_of_the_new_rewards():
+    row = {"prompt": PROMPT, "code": ["x", "y"], "responses": [BAD, GOOD], "greedy": "z"}
+    run(f"{SCORE} in --columns responses=code", [row])
+    run(f"{SCORE} in")
+    check_readers("in", 1)
+    run(f"{SCORE} in --columns response=greedy")
+    run("select in out")
+    assert read_lines(Path("out"))[0]["messages"] == [USER, REPLY]
+
+
+def test_a_scored_column_may_be_given_its_standard_name():
+    run(f"{SCORE} in --columns responses=code", [{"prompt": PROMPT, "code": [BAD, GOOD]}])
+    [row] = read_lines(Path("in"))
+    texts = row.pop("code")
+    assert "`code` not found" in run("select in out", [row | {"answers": texts}], status=2)
+    write_lines(Path("in"), [row | {"responses": texts}])
+    check_readers("in", 1)
+
+
+@pytest.mark.parametrize("decoy", [{}, {"answer": "x"}, {"answers": ["x", "y"], "pred": "x"}])
+def test_without_a_record_the_commands_ask(decoy):
+    given = decoy | {"question": PROMPT, "code": [BAD, GOOD]}
+    run(f"{SCORE} in --columns responses=code", [given])
+    [row] = read_lines(Path("in"))
+    del row["scored_columns"]
+    single = row | {"code": [GOOD], "rewards": [1.0]}
+    for command in ("select", "pairs", "rescore --model tiny"):
+        for each in (single, row):
+            assert "--columns" in run(f"{command} in out", [each], status=2)
+    check_readers("in", 1, columns="--columns responses=code")
+
+
+def test_the_rows_of_simpo_and_weaver_need_no_option():
+    simpo = {"prompt": PROMPT, "all_generated_responses": [BAD, GOOD]}
+    weaver = {"instruction": PROMPT, "samples": [BAD, GOOD], "answer": "B"}
+    said = run(f"{SCORE} scored", [simpo, weaver])
+    assert "the prompt from `instruction` and the responses from `samples` in 1 row" in said
+    check_readers("scored", 2)
+    for broken in (None, [], '["cut off'):
+        assert "--columns" in run(f"{SCORE} scored", [weaver | {"samples": broken}], status=2)
+    assert "from `answer`" in run(f"{SCORE} scored", [weaver | {"samples": 4}])
+
+
+@pytest.mark.parametrize("short", ["Rome", None])
+def test_a_chat_is_not_scored_in_place_of_a_named_response(short):
+    rows = [{"messages": [USER, REPLY], "short": text} for text in (GOOD, short)]
+    assert "line 2: `short`" in run(f"{SCORE} out --columns response=short", rows, status=1)
+
+
+def test_a_single_response_that_looks_like_a_list_is_kept_whole():
+    run("select in out --groups id", [{"id": 1, "prompt": "p", "response": '["a"]', "reward": 1}])
+    assert read_lines(Path("out"))[0]["messages"][-1]["content"] == '["a"]'
+
+
+def test_a_model_is_trained_on_the_scored_texts():
+    row = {"prompt": PROMPT, "code": [GOOD], "answer": "decoy"}
+    run(f"{SCORE} in --columns responses=code", [row])
+    query, _ = training_query(read_lines(Path("in"))[0], None, "rewards")
+    assert query.conversations == (([USER], GOOD),)
+
+
+def test_truncated_rows_are_counted():
+    rows = [{"messages": [USER, REPLY | {"content": GOOD * n}]} for n in (1, 50, 60)]
+    said = run(f"{SCORE} out --truncate left --max-tokens 64", rows)
+    assert "read the prompt and the response from `messages` in 3 rows; 2 rows truncated" in said

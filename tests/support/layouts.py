@@ -1,0 +1,34 @@
+"""Rows whose scored responses stand beside decoy columns of the same shape."""
+
+from itertools import combinations
+
+PROMPT = "What is the capital of Italy?"
+BAD, GOOD = "Go away.", "The capital of Italy is Rome."
+_LIST = ["decoy 1", "decoy 2"]
+DECOYS = [
+    {"prompt": "decoy"},
+    {"answer": "decoy"},
+    {"response": "decoy"},
+    {"responses": _LIST},
+    {"completions": _LIST},
+    {"samples": _LIST},
+    {"output": "decoy", "pred": _LIST},
+    {"chosen": "decoy 1", "rejected": "decoy 2"},
+    {"output_1": "decoy 1", "output_2": "decoy 2", "label": 2},
+]
+SHAPES = {
+    "a list": ("responses", [[BAD, GOOD]]),
+    "a list as the response": ("response", [[BAD, GOOD]]),
+    "a row per response": ("response", [BAD, GOOD]),
+}
+MIXES = [mix for n in (0, 1, 2, len(DECOYS)) for mix in combinations(DECOYS, n)]
+
+
+def make_layouts(shape):
+    """Return a task for each mix of decoys, and the columns that name its real texts."""
+    field, cells = SHAPES[shape]
+    rows = []
+    for task, mix in enumerate(MIXES):
+        decoys = {name: cell for decoy in mix for name, cell in decoy.items()}
+        rows += [decoys | {"task": task, "problem": PROMPT, "code": cell} for cell in cells]
+    return rows, {"prompt": "problem", field: "code"}
