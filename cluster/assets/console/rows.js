@@ -1,5 +1,7 @@
 /** Reads a scored JSONL file or JSON array into numeric columns, in chunks. */
 
+import { standardRow } from "./layouts.js";
+
 /**
  * @typedef {object} Table
  * @property {any[]} rows the parsed rows
@@ -105,6 +107,7 @@ class TableBuilder {
       return;
     }
     if (row.error || row.reward_errors?.length || row.other_errors?.length) this.failed++;
+    row = standardRow(row);
     const texts = responsesOf(row);
     const rewards = rewardsOf(row, texts.length);
     for (const [name, values] of componentsOf(row, texts.length)) {
@@ -180,7 +183,7 @@ export function responsesOf(row) {
 function lastText(value) {
   if (Array.isArray(value) && isNumber(value[0])) return `Token ids: ${value.join(" ")}`;
   const last = Array.isArray(value) ? value.at(-1) : value;
-  const text = last?.content ?? last?.value ?? last;
+  const text = last?.content?.answer ?? last?.content ?? last?.value ?? last;
   return typeof text === "string" ? text : JSON.stringify(text ?? "");
 }
 

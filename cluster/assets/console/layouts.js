@@ -1,0 +1,96 @@
+/** Finds the columns of a scored row that earned its rewards, as cluster/data/files/formats.py does. */
+
+const PROMPTS = ["prompt", "question", "instruction", "query", "input", "context_messages"];
+const CHATS = ["messages", "conversations", "conversation"];
+const CHOSEN = ["chosen", "chosen_response", "chosen_messages"];
+const REJECTED = ["rejected", "rejected_response", "rejected_messages"];
+const RESPONSES = [
+  "responses", "response", "completions", "completion", "output", "generations", "predictions",
+  "generation", "prediction", "predict", "generated_text", "model_output",
+];
+const SAMPLES = ["all_generated_responses", "samples"];
+/** These may hold the reference, so they are not trusted beside a column that looks like a generation. */
+const REFERENCES = ["output", "answer", "answers"];
+const GENERATION = /^((model|llm|generated|predicted|raw)_)?(response|completion|output|generation|pred(ict|iction)?)s?$|^(model|llm|generated|predicted)_(answer|solution|text)s?$/;
+/** The reward columns of each format, by their key in `scored_columns`. @type {Record<string, RegExp>} */
+const FORMATS = { rewards: /^(\w+_)?rewards$/, chosen_reward: /^(chosen|rejected)_/, reward: /^(other_|transformed_)?reward$/ };
+const UNKNOWN = "(The scored column is unknown. Score the file again with --columns.)";
+
+/** Return a row with its scored texts under the standard names, and without rival columns. @param {any} row */
+export function standardRow(row) {
+  const record = row.scored_columns ?? {};
+  const key = [...Object.keys(record).filter((name) => record[name]), ...Object.keys(FORMATS)].find((name) => Object.hasOwn(FORMATS, name) && row[name] != null);
+  if (!key) return row;
+  const fields = fieldsOf(row, record[key] ?? {});
+  const texts = key === "rewards" ? listOf(fields) : key === "reward" ? singleOf(fields, record[key] ?? {}) : pairOf(fields);
+  if (!texts) return row;
+  const rivals = Object.keys(FORMATS).filter((name) => name !== key && row[name] != null);
+  const replaced = ["responses", "response", "output_1", "output_2", ...CHATS, ...CHOSEN, ...REJECTED];
+  const kept = Object.entries(row).filter(([name]) => !replaced.includes(name) && !rivals.some((rival) => FORMATS[rival].test(name)));
+  const prompt = "messages" in texts ? row.prompt : first(fields, [...PROMPTS, ...CHATS]);
+  return { ...Object.fromEntries(kept), prompt, ...texts };
+}
+
+/** @param {any} row @param {Record<string, string | null>} named */
+function fieldsOf(row, named) {
+  const fields = Object.fromEntries(Object.entries(row).map(([name, value]) => [name.toLowerCase(), value]));
+  if (named.response) delete fields.responses;
+  for (const [name, source] of Object.entries(named)) {
+    if (source === "") delete fields[name];
+    else if (source) fields[name] = row[source] ?? row[name] ?? UNKNOWN;
+  }
+  return fields;
+}
+
+/** @param {any} fields @param {string[]} names */
+function first(fields, names) {
+  return names.map((name) => fields[name]).find((value) => value != null);
+}
+
+/** @param {any} fields @param {string[]} names */
+function responseOf(fields, names) {
+  const name = [...names, ...REFERENCES].find((each) => fields[each] != null) ?? "";
+  const isDoubtful = REFERENCES.includes(name) && !("step" in fields) && Object.keys(fields).some((other) => other !== name && GENERATION.test(other));
+  return isDoubtful ? UNKNOWN : fields[name];
+}
+
+/** @param {any} fields */
+function listOf(fields) {
+  if (!Array.isArray(fields.rewards)) return null;
+  const found = parsed(responseOf(fields, [...RESPONSES, ...SAMPLES]));
+  if (Array.isArray(found)) return { responses: found };
+  if (fields.responses != null && fields.rewards.length === 1) return { responses: [fields.responses] };
+  if (fields.reward != null || fields.chosen_reward != null) return null;
+  return { responses: fields.rewards.map(() => UNKNOWN) };
+}
+
+/** @param {any} fields @param {Record<string, string | null>} named */
+function singleOf(fields, named) {
+  if (Array.isArray(fields.reward)) return null;
+  const messages = first(fields, CHATS);
+  const last = Array.isArray(messages) ? messages.at(-1) : null;
+  const isWhole = messages != null && !["user", "human", "system", "tool"].includes(last?.role ?? last?.from);
+  const prefersResponse = fields.response != null && first(fields, PROMPTS) != null && (named.response || !named.messages);
+  if (isWhole && !prefersResponse) return { messages };
+  const response = responseOf(fields, RESPONSES.slice(1));
+  return response == null ? null : { response };
+}
+
+/** @param {any} fields */
+function pairOf(fields) {
+  const chosen = first(fields, [...CHOSEN, "response", ...CHATS]);
+  const rejected = first(fields, REJECTED);
+  if (chosen != null && rejected != null) return { chosen, rejected };
+  const outputs = [fields.output_1 ?? UNKNOWN, fields.output_2 ?? UNKNOWN];
+  if (Number(fields.label) === 2) outputs.reverse();
+  return { chosen: outputs[0], rejected: outputs[1] };
+}
+
+/** Restore a list that a CSV file stored as text. @param {any} value */
+function parsed(value) {
+  try {
+    return typeof value === "string" ? JSON.parse(value) : value;
+  } catch {
+    return value;
+  }
+}

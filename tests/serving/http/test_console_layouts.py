@@ -1,0 +1,51 @@
+"""The Explore page shows each reward beside the text that earned it."""
+
+import pytest
+from support.console import texts
+from support.groups import read_lines, write_lines
+from support.layouts import BAD, GOOD, PROMPT, SHAPES, make_layouts
+
+from cluster import EngineConfig, score_file
+
+READ_TEXTS = """async (rows) => {
+  const script = document.querySelector("script[type=module]").src;
+  const { tableOf, responsesOf } = await import(new URL("rows.js", script));
+  return tableOf(rows).rows.map((row) => [row.prompt, responsesOf(row)]);
+}"""
+USER = {"role": "user", "content": PROMPT}
+
+
+def score(folder, rows, columns=None):
+    source = write_lines(folder / "in", rows)
+    score_file(str(source), folder / "out", EngineConfig(model="tiny"), columns=columns)
+    return read_lines(folder / "out")
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_no_decoy_is_shown(page, explore, tmp_path, shape):
+    rows = score(tmp_path, *make_layouts(shape))
+    expected = [[PROMPT, row["code"] if "rewards" in row else [row["code"]]] for row in rows]
+    assert page.evaluate(READ_TEXTS, rows) == expected
+    shown = explore(rows[::-1])
+    assert GOOD in shown
+    assert "decoy" not in shown
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"instruction": PROMPT, "samples": [BAD, GOOD], "answer": "B"},
+        {"input": PROMPT, "output_1": BAD, "output_2": GOOD, "label": 2},
+        {"prompt": PROMPT, "responses": ["x", "y"], "chosen": GOOD, "rejected": BAD},
+        {"messages": [USER], "completion": GOOD},
+    ],
+)
+def test_recognized_columns_are_shown(page, explore, tmp_path, row):
+    assert PROMPT in explore(score(tmp_path, [row]))
+    assert GOOD in texts(page, "#explore .answer")[0]
+
+
+def test_a_reference_is_not_shown_for_a_row_without_its_record(explore):
+    shown = explore([{"question": PROMPT, "answer": "decoy", "code": [GOOD], "rewards": [1]}])
+    assert "--columns" in shown
+    assert "decoy" not in shown
