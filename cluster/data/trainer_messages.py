@@ -78,6 +78,9 @@ def _convert_message(fields: Mapping[str, Any], earlier: list[Any]) -> dict[str,
         message |= _convert_parts(content)
     elif isinstance(content, list):
         message["content"] = responses_api.join_text_parts(content)
+    elif isinstance(content, Mapping) and message.get("role") == "assistant":
+        is_arena_hard = without_nulls(content).keys() == {"answer"}
+        message["content"] = content["answer"] if is_arena_hard else content
     if isinstance(message.get("tool_calls"), list):
         message["tool_calls"] = [*map(_convert_call, message["tool_calls"])]
     last = earlier[-1] if earlier and isinstance(earlier[-1], Mapping) else {}

@@ -224,3 +224,10 @@ INVALID_ROWS = [
 def test_an_invalid_or_ambiguous_row_is_rejected_with_the_cause(row, expected_error):
     with pytest.raises(InvalidInput, match=expected_error):
         parse_chats(row)
+
+
+def test_arena_hards_answer_is_the_content_unless_text_would_be_lost():
+    answered = [USER, message("assistant", {"answer": "yes"})]
+    assert parse_chats({"messages": answered * 2}) == [GOOD * 2]
+    with pytest.raises(InvalidInput, match="notes"):
+        parse_chats({"messages": [USER, message("assistant", {"answer": "yes", "notes": "x"})]})
