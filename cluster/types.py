@@ -31,7 +31,7 @@ SCORING_VERSION = 7
 under the same model and settings. Data that was stored without a scoring version has version 1."""
 
 Numerics = Literal["reference", "invariant", "fast"]
-BosPolicy = Literal["tokenizer", "one", "none", "template", "strip"]
+BosPolicy = Literal["tokenizer", "one", "none", "template", "strip", "both"]
 ForwardPath = Literal["packed", "alone", "own", "padded"]
 """How the engine runs the forward pass for a batch.
 

@@ -103,7 +103,8 @@ class EngineConfig(Stored):
     model's published usage. `template` gives the same token
     ids as Transformers' `apply_chat_template`. `one` gives exactly one leading BOS, and `none`
     gives no leading BOS. `strip` deletes every BOS that the chat template writes (the tokenizer may
-    still add its own), for models that were trained that way."""
+    still add its own), for models that were trained that way. `both` keeps the template's BOS and
+    adds the tokenizer's, as in GRM's training."""
     truncate: Truncation = "error"
     """How to treat a conversation longer than `max_tokens`. `error` rejects it. `left` removes
     tokens from its start, keeps the BOS, and marks the score as truncated."""

@@ -128,6 +128,8 @@ class TransformersReference:
         policy = self._format.bos
         if policy == "strip":
             return [Recipe.FSFAIRX]
+        if policy == "both":
+            return [Recipe.TEXT]
         if policy == "template" or (self._head and self._head.bos == "template"):
             return [Recipe.TEMPLATE]
         if self._head and self._head.bos == "both":

@@ -36,7 +36,7 @@ class BosPlan:
     missing_bos: str = ""
 
 
-def plan_bos(tokenizer: Any, policy: BosPolicy | Literal["both"]) -> BosPlan:
+def plan_bos(tokenizer: Any, policy: BosPolicy) -> BosPlan:
     """Decide which special tokens to remove from and add to this tokenizer's rendered chats.
 
     `policy` is the `engine.bos` setting, which selects the BOS tokens that a chat gets, or a

@@ -110,3 +110,12 @@ def test_whitespace_before_the_templates_bos_does_not_duplicate_it(folder):
     template = folder / "chat_template.jinja"
     template.write_text("{{ ' ' }}" + template.read_text())
     assert engine_ids(folder) == template_ids(folder)
+
+
+def test_both_tokenizes_the_rendered_text_with_special_tokens(folder):
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+    text = tokenizer.apply_chat_template(CHAT, tokenize=False)
+    expected = tokenizer.encode(text)
+    assert expected[:2] == [tokenizer.bos_token_id] * 2
+    assert engine_ids(folder, bos="both") == engine_ids(folder, text, bos="both") == expected
+    assert engine_ids(folder) == expected[1:]
