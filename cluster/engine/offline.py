@@ -8,6 +8,7 @@ from threading import Lock
 
 from cluster.config import EngineConfig
 from cluster.data.conversation import as_list
+from cluster.data.padding import PaddingCheck
 from cluster.data.results import require_reward
 from cluster.data.sample import Sample
 from cluster.data.turns import EncodedTurns, encode_samples
@@ -30,6 +31,7 @@ class OfflineScorer:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._lock = Lock()
+        self._padding = PaddingCheck()
         self._step_tokens = FORWARDS_PER_STEP * engine.config.token_budget
         self.on_tokens: Callable[[int], object] = lambda _: None
 
@@ -53,7 +55,10 @@ class OfflineScorer:
 
     def encode(self, conversations: Sequence[Conversation]) -> list[Encoding | RewardError]:
         """Tokenize conversations, and return an `Encoding` or an error for each, in order."""
-        return self._engine.encoder.encode_all(as_list(conversations))
+        items = as_list(conversations)
+        encodings = self._engine.encoder.encode_all(items)
+        self._padding.warn(items, encodings)
+        return encodings
 
     def score(
         self, conversations: Sequence[Conversation], adapter: str = "", per_turn: bool = False
@@ -73,7 +78,9 @@ class OfflineScorer:
         encoder = self._engine.encoder
         samples = [Sample.of(item, per_turn) for item in as_list(conversations)]
         if not per_turn:
-            return self._score_items(encode_samples(encoder, samples, adapter))
+            results = self._score_items(encode_samples(encoder, samples, adapter))
+            self._padding.warn(samples, results)
+            return results
         # Expanded lazily, because the prefixes of all conversations may not fit in memory.
         return self._score_items(encode_samples(encoder, [one], adapter)[0] for one in samples)
 
