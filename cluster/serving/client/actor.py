@@ -26,6 +26,7 @@ import ray
 
 from cluster.data.conversation import NOT_A_LIST_MESSAGE, as_list
 from cluster.data.group_ids import Groups, check_grouping
+from cluster.data.padding import PaddingCheck
 from cluster.data.results import valid_items
 from cluster.data.trainer_values import TrainerRewards
 from cluster.data.transforms import Transforms, parse_transforms, uses_groups
@@ -83,6 +84,7 @@ class RewardClient:
         self._backend = self._create_backend()
         self._is_shut = False
         self._n_calls = 0
+        self._padding = PaddingCheck()
         self._process_id = secrets.token_hex(8)
         self._prepare()
         if job and ends_with_job:
@@ -150,6 +152,8 @@ class RewardClient:
             warning = check_grouping(items, options.groups, has_scores)
             if warning:
                 return ResultsWithWarning(results, warning)
+        if warning := self._padding.find(items, results, options.job):
+            return ResultsWithWarning(results, warning)
         return results
 
     async def score_group(
@@ -232,7 +236,10 @@ class RewardClient:
         options = _add_caller(options, n, caller)
         async with aclosing(self._iter_parts(conversations, options)) as parts:
             async for part in parts:
-                for indexed in part:
+                for i, result in part:
+                    indexed: Any = i, result
+                    if warning := self._padding.find([conversations[i]], [result], options.job):
+                        indexed = ResultsWithWarning(indexed, warning, tuple)
                     yield indexed
 
     async def rewards(
@@ -260,6 +267,8 @@ class RewardClient:
             raise ValueError(str(error)) from None
         rewards = [result.reward if isinstance(result, Score) else None for result in results]
         errors = [None if isinstance(result, Score) else str(result) for result in results]
+        if isinstance(results, ResultsWithWarning):
+            rewards = ResultsWithWarning(rewards, results.warning)
         return rewards, errors
 
     async def ready(

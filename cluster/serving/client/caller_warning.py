@@ -14,17 +14,18 @@ T = TypeVar("T")
 
 
 class ResultsWithWarning(list[T]):
-    """A list that is unpickled as a plain list, and issues a `UserWarning` at that moment.
+    """A list that is unpickled as a plain `kind`, and issues a `UserWarning` at that moment.
 
     The pickle needs only the standard library for this, so it works for callers of every release.
     """
 
-    def __init__(self, results: Iterable[T], warning: str) -> None:
+    def __init__(self, results: Iterable[T], warning: str, kind: type = list) -> None:
         super().__init__(results)
-        self._warning = warning
+        self.warning = warning
+        self._kind = kind
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return operator.getitem, ((list(self), _Warning(self._warning)), 0)
+        return operator.getitem, ((self._kind(self), _Warning(self.warning)), 0)
 
 
 class _Warning:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Self
 
 from cluster.data.conversation import as_list
 from cluster.data.group_ids import Groups, check_grouping
+from cluster.data.padding import PaddingCheck
 from cluster.data.trainer_values import TrainerRewards
 from cluster.data.transforms import Transforms, uses_groups
 from cluster.serving.calls import CallOptions, Fields, ScoreResult, raise_first_error
@@ -108,6 +109,7 @@ class Client(ABC):
         _check_grouping(items, options)
         results = self._score(items, options)
         self._media.warn_if_unseen(self.reward_plan, items, results)
+        self._padding.warn(items, results)
         if strict:
             raise_first_error(results)
         return results
@@ -141,7 +143,12 @@ class Client(ABC):
             adapter=adapter,
             per_turn=per_turn,
         )
-        return self._stream(self._media.prepare(self.reward_plan, items, options), options)
+        items = self._media.prepare(self.reward_plan, items, options)
+        return self._padding.watch(items, self._stream(items, options))
+
+    @cached_property
+    def _padding(self) -> PaddingCheck:
+        return PaddingCheck()
 
     @cached_property
     def _media(self) -> ClientMedia:
@@ -264,6 +271,7 @@ class AsyncClient(ABC):
         _check_grouping(items, options)
         results = await self._score(items, options)
         await self._media.warn_if_unseen(self.reward_plan, items, results)
+        self._padding.warn(items, results)
         if strict:
             raise_first_error(results)
         return results
@@ -299,7 +307,12 @@ class AsyncClient(ABC):
             async for i, result in results:
                 if options.is_merged:
                     await self._media.warn_if_unseen(self.reward_plan, [items[i]], [result])
+                self._padding.warn([items[i]], [result])
                 yield i, result
+
+    @cached_property
+    def _padding(self) -> PaddingCheck:
+        return PaddingCheck()
 
     @cached_property
     def _media(self) -> AsyncClientMedia:
