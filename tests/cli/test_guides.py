@@ -37,11 +37,22 @@ def check_session(page, port, env):
     assert numbers[0] == pytest.approx(numbers[1], rel=0.03, abs=0.05)
 
 
+def check_pipeline_replacements(port, env):
+    *_, in_process, over_http = find_blocks("clients.md", "python")
+    chat = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello!"}]
+    in_process = in_process.replace("sfairXC/FsfairX-LLaMA3-RM-v0.1", "tiny")
+    script = f"chats = [{chat}]\n{in_process}{over_http}print(*rewards, *get_rewards(chats))"
+    printed = python("-c", script, env=env | {"REWARD_CLUSTER_URL": f"http://localhost:{port}"})
+    local, served = map(float, printed.split())
+    assert local == served
+
+
 def test_the_sessions_of_the_clients_and_of_the_hook_print_what_is_shown(tmp_path):
     env, port = own_environment(tmp_path), free_port()
     with started(["serve", "tiny", f"--port={port}", "--drain=1"], env, tmp_path / "log"):
         check_session("clients.md", port, env)
         check_session("trainers.md", port, env)
+        check_pipeline_replacements(port, env)
 
 
 @pytest.mark.parametrize("page", ["rewards.md", "judges.md"])
