@@ -84,8 +84,8 @@ def test_a_scored_column_may_be_given_its_standard_name():
     [row] = read_lines(Path("in"))
     texts = row.pop("code")
     assert "`code` not found" in run("select in out", [row | {"answers": texts}], status=2)
-    write_lines(Path("in"), [row | {"responses": texts}])
-    check_readers("in", 1)
+    write_lines(Path("in"), [row | {"responses": texts}, row | {"CODE": texts}])
+    check_readers("in", 2)
 
 
 @pytest.mark.parametrize("decoy", [{}, {"answer": "x"}, {"answers": ["x", "y"], "pred": "x"}])

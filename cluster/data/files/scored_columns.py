@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from cluster.data.files.columns import Columns, column
+from cluster.data.files.columns import Columns, column, normalize_name
 from cluster.data.serialized import deserialize
 
 RECORD_COLUMN = "scored_columns"
@@ -24,7 +24,7 @@ def with_record(row: Mapping[str, Any], key: str, columns: Columns | None) -> di
     earlier = read_record(row)
     if not earlier and not columns:
         return dict(row)
-    record = {key: dict(columns)} if columns else {}
+    record: dict[str, Columns] = {key: dict(columns)} if columns else {}
     record |= {name: entry for name, entry in earlier.items() if name != key}
     kept = {name: cell for name, cell in row.items() if name != RECORD_COLUMN}
     return kept | {RECORD_COLUMN: record} if record else kept
@@ -57,6 +57,8 @@ def find_scored_columns(row: Mapping[str, Any], key: str | None, named: Columns 
     if any(found.get(name) for name in _RESPONSES):
         replaced |= {"chosen", "rejected"}
     for name, source in record.get(key, {}).items():
+        if source and source not in row:  # An export may have changed the letter case.
+            source = next((k for k in row if normalize_name(k) == normalize_name(source)), source)
         standard = _RESPONSES if name in _RESPONSES else {name}
         was_renamed = source and source not in row and not standard.isdisjoint(row)
         if name not in replaced and not was_renamed:
