@@ -295,11 +295,10 @@ def _strip_end_tokens(conversation: Conversation) -> Conversation:
         return conversation
     *before, last = conversation
     content = last.get("content")
-    return (
-        [*before, {**last, "content": ANY_GENERATION.strip_stops(content)}]
-        if isinstance(content, str)
-        else conversation
-    )
+    if not isinstance(content, str):
+        return conversation
+    stripped: Any = {**last, "content": ANY_GENERATION.strip_stops(content)}
+    return [*before, stripped]
 
 
 def parse_prompt(row: Mapping[str, Any], columns: Columns | None = None) -> list[Message]:
