@@ -17,8 +17,8 @@ from cluster.types import Encoding, Score
 R = TypeVar("R")
 _MIN_LEADING = 3
 """A chat may begin with two BOS tokens."""
-_MIN_TRAILING = 4
-"""A response that was cut off may end with the zeros of 1,000."""
+_MIN_TRAILING = 8
+"""A response that was cut off may end with the zeros of 1000000."""
 
 
 class PaddingCheck:

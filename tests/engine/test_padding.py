@@ -14,7 +14,7 @@ def test_only_scored_padding_gets_a_warning(tiny_tokenizer, recwarn, method, sid
     pads = [tiny_tokenizer.pad_token_id] * 9
     call = getattr(scorer, method)
     recwarn.clear()
-    call([ids, ids[:1] + ids, ids + pads, [*ids, 7, 7, 7], ids[:1], [1, [2]], "aaaa b"])
+    call([ids, ids[:1] + ids, ids + pads, ids + [7] * 7, ids[:1], [1, [2]], "aaaa b"])
     assert not recwarn
     padded = pads + ids if side == "begin" else np.array(ids + ids[-1:] * 9)
     with pytest.warns(UserWarning, match=rf"{side} with .* ids\[mask.bool\(\)\]") as caught:
