@@ -21,6 +21,7 @@ T = TypeVar("T")
 
 MOVED: dict[str, str] = {
     "cluster.config_loader": "cluster.config.loader",
+    "cluster.integrations.call_merger": "cluster.serving.call_merger",
     "cluster.integrations.driver_variables": "cluster.serving.client.driver_variables",
     "cluster.data.columns": "cluster.data.files.columns",
     "cluster.data.formats": "cluster.data.files.formats",

@@ -282,7 +282,8 @@ class HttpConfig(Stored):
     max_body_bytes: Count = 8 * 2**20
     """Maximum size of a request body in bytes."""
     body_timeout_s: Positive = 30.0
-    """Timeout in seconds for uploading a request body. Slower requests get 408."""
+    """Timeout in seconds for uploading a request body, without the time that it waits inside the
+    service. Slower requests get 408."""
     max_slow_bodies: Count = 128
     """Maximum number of concurrent uploads that take longer than 1 s. If there are more, the
     oldest gets 408."""

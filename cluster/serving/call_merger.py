@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field, replace
@@ -31,7 +32,8 @@ MAX_DEADLINE_SPREAD_S = 0.5
 """The most by which the deadlines of merged calls differ. Their request has the latest."""
 UNPACED_CALLS = 4
 SPACING_PER_CALL_S = 0.002
-"""Each further call in flight adds this to the time between requests, up to `MAX_HOLD_S`."""
+"""Each further recent call in flight adds this between requests, up to `MAX_HOLD_S`."""
+RECENT_S = 1.0
 ONE_SECOND_REQUESTS = 40
 """With this many partly filled requests in flight, their number grows by one per second."""
 TIMER_RESOLUTION_S = 0.002
@@ -124,7 +126,7 @@ class CallMerger(NamedTuple):
         if not self.accepts(items, options):
             return await self.send_alone(items, options)
         loop = asyncio.get_running_loop()
-        key = self, loop, options.priority
+        key = self, loop, _make_key(items, options)
         lane = _lanes.get(key)
         if lane is None:
             lane = _lanes[key] = _Lane(self)
@@ -134,10 +136,10 @@ class CallMerger(NamedTuple):
 
 
 class _Lane:
-    """Decides when the calls of one merger, event loop and priority are sent.
+    """Decides when calls that differ at most in their deadlines are sent.
 
     A full request leaves at once, so the service and its autoscaler see the backlog. Partly filled
-    ones are spaced out for two reasons. Many calls in flight predict that more are about to come.
+    ones are spaced out for two reasons. Recent calls in flight predict that more will come.
     And a service that does not respond yet, as in a cold start, must not collect many requests.
     """
 
@@ -145,7 +147,7 @@ class _Lane:
         self._merger = merger
         self._held: dict[Hashable, _Held] = {}
         self._requests: set[asyncio.Task[None]] = set()
-        self._n_calls = 0
+        self._recent: deque[tuple[float, list[_Call]]] = deque()
         self._n_partial = 0
         self._n_replaceable = 0  # partly filled requests that have ended since the last was sent
         self._sent_at = -math.inf
@@ -154,7 +156,7 @@ class _Lane:
 
     def add(self, call: _Call) -> None:
         spread_s = _compute_spread_s(call.options.deadline)
-        key = _make_key(call, spread_s)
+        key = spread_s, (call.options.deadline or 0.0) // spread_s
         if key in self._held and self._held[key].n_items + len(call.items) > MAX_ITEMS:
             self._start_request(key, is_partial=False)
         if key not in self._held:
@@ -190,7 +192,7 @@ class _Lane:
 
     def _plan(self) -> dict[Hashable, float]:
         """Return the time at which to send each held request."""
-        spacing_s = min((self._n_calls - UNPACED_CALLS) * SPACING_PER_CALL_S, MAX_HOLD_S)
+        spacing_s = min((self._count_recent() - UNPACED_CALLS) * SPACING_PER_CALL_S, MAX_HOLD_S)
         growth_s = min((self._n_partial / ONE_SECOND_REQUESTS) ** 3, self._merger.max_hold_s)
         times = {}
         for rank, (key, held) in enumerate(self._held.items()):
@@ -207,15 +209,17 @@ class _Lane:
         request = asyncio.create_task(_send(self._merger, calls), context=context)
         self._requests.add(request)
         request.add_done_callback(partial(self._end_request, is_partial))
-        for call in calls:
-            call.future.add_done_callback(self._end_call)
-        self._n_calls += len(calls)
+        self._recent.append((time.monotonic(), calls))
         self._n_partial += is_partial
         self._n_replaceable = 0
         self._sent_at = time.monotonic()
 
-    def _end_call(self, _: object) -> None:
-        self._n_calls -= 1
+    def _count_recent(self) -> int:
+        """Count the calls in flight, except for slow ones, which say nothing about new calls."""
+        since = time.monotonic() - RECENT_S
+        while self._recent and self._recent[0][0] < since:
+            self._recent.popleft()
+        return sum(len(_list_waiting(calls)) for _, calls in self._recent)
 
     def _end_request(self, is_partial: bool, request: asyncio.Task[None]) -> None:
         self._requests.remove(request)
@@ -292,11 +296,9 @@ def _compute_spread_s(deadline: float | None) -> float:
     return min(2.0**exponent, MAX_DEADLINE_SPREAD_S)
 
 
-def _make_key(call: _Call, spread_s: float) -> Hashable:
-    """Return a value that is equal for the calls that may share a request."""
-    options = call.options
+def _make_key(items: list[Any], options: CallOptions) -> Hashable:
+    """Return a value that is equal for calls that may share a request, given close deadlines."""
     shared = replace(options, deadline=None, transforms=(), fields=(), groups=(), sample_ids=())
-    period = None if options.deadline is None else options.deadline // spread_s
     columns = bool(options.fields), bool(options.groups), bool(options.sample_ids)
-    is_single = len(call.items) == 1  # A service before 0.8.0 takes only these merged.
-    return repr(shared), spread_s, period, columns, is_single
+    is_single = len(items) == 1  # A service before 0.8.0 takes only these merged.
+    return repr(shared), columns, is_single

@@ -7,7 +7,7 @@ import pytest
 from support.http import made_score
 
 from cluster.errors import InvalidInput, NotReady
-from cluster.serving.call_merger import MAX_CALL_ITEMS, MAX_HOLD_S, MAX_ITEMS, CallMerger
+from cluster.serving.call_merger import MAX_CALL_ITEMS, MAX_ITEMS, CallMerger
 from cluster.serving.calls import CallOptions
 from cluster.serving.client import http_transport
 
@@ -93,8 +93,8 @@ async def test_an_outage_is_waited_for_once():
     assert len(service.requests) == 1
 
 
-@pytest.mark.parametrize(("n_slow", "max_wait_s"), [(0, 0), (3, 0), (100, MAX_HOLD_S + 1e-6)])
-async def test_calls_in_turn_wait_for_no_timer_unless_many_are_in_flight(n_slow, max_wait_s):
+@pytest.mark.parametrize("n_slow", [0, 3, 100])
+async def test_calls_in_turn_wait_for_no_timer_even_behind_slow_ones(n_slow):
     service, slow = Service(is_open=False), []
     for n in range(n_slow):
         slow.append(service.call(n))
@@ -102,7 +102,7 @@ async def test_calls_in_turn_wait_for_no_timer_unless_many_are_in_flight(n_slow,
     for _ in range(20):
         started = time.monotonic()
         await service.call(10_000)
-        assert time.monotonic() - started <= max_wait_s
+        assert time.monotonic() == started
     service.is_open.set()
     await asyncio.gather(*slow)
 

@@ -295,7 +295,8 @@ class BatcherClient:
             self._next_warning_at = time.monotonic() + 0.99 * WARNING_INTERVAL_S  # Timers jitter.
             logger.warning(
                 "No response from application %r for %.0f s; still waiting. Check that it is "
-                "deployed under this name and has a running replica.",
+                "deployed under this name and has a running replica. For a service on another "
+                "Ray cluster, pass `url` to `connect`.",
                 self.app,
                 time.monotonic() - started,
             )

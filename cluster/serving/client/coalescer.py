@@ -24,8 +24,7 @@ WAIT_PER_REQUEST_S, MIN_WAIT_S = 1 / 16, 0.25
 class Coalescer:
     """Merges the small concurrent scoring calls of one event loop into larger requests.
 
-    A trainer that scores one sample per call has hundreds of calls in flight, each with its own
-    connection, and its HTTP client then uses more time than the service. A coalescer runs only a
+    It is for functions of your own: the clients merge their calls themselves. It runs only a
     few requests at once, and each carries the calls that arrived in the meantime. A call that is
     cancelled while it waits is never sent, and a request is cancelled once all its calls are.
 

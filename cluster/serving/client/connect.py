@@ -46,11 +46,10 @@ from cluster.serving.deadline import Deadline, cap_wait_s, check_deadline, decod
 from cluster.serving.names import NAMESPACE, URL_VARIABLE
 from cluster.serving.retry import PROCESS_DIED, unwrap_ray_error
 from cluster.serving.runtime.job_entry import resolve_app
-from cluster.serving.runtime.placement import SERVICE_NODES, list_nodes
 from cluster.serving.runtime.ray_jobs import get_current_job_id
 from cluster.serving.runtime.ray_private import get_actor_id
 from cluster.serving.runtime.ray_session import fetch_runtime_env, require_app
-from cluster.serving.runtime.versions import has_supported_ray, require_supported_ray
+from cluster.serving.runtime.versions import require_supported_ray
 from cluster.types import Conversation, ModelInfo
 
 if TYPE_CHECKING:
@@ -89,8 +88,8 @@ def connect(
         per_node: Use one actor per node, so that a single actor is not a bottleneck.
         detached: Keep the actor until `disconnect`. By default it exits a few seconds after the job
             that created it.
-        wait: Do not raise if the application is not deployed yet. Calls then wait for it: at
-            `url`, on this cluster, or on the driver's machine if it starts there later.
+        wait: Do not raise if the application is not deployed yet. Calls then wait for it: on this
+            cluster, or at `url`.
         url: The address of the service, which is then always called over HTTP.
         key: The API key for HTTP. The default is `REWARD_API_KEY`.
 
@@ -116,8 +115,6 @@ def _connect_to(
             chosen, full_name, job, node, ends_with_job=not detached, wait=wait
         )
         return actor
-    if isinstance(chosen, Search) and wait and _has_own_place(per_node):
-        chosen = chosen.app
     if isinstance(chosen, Search):
         chosen.begin()
         job_name = get_job_name() if job else ""
@@ -142,13 +139,6 @@ def _connect_to(
     environment = fetch_runtime_env(app)
     args = full_name, app, job, not detached
     return create_actor(RewardClient, *args, node=node, environment=environment)
-
-
-def _has_own_place(per_node: bool) -> bool:
-    """Return whether an actor belongs elsewhere than the driver's node, so it cannot search."""
-    if not has_supported_ray():
-        return False
-    return per_node or any(SERVICE_NODES.items() <= node["Labels"].items() for node in list_nodes())
 
 
 def disconnect(

@@ -117,7 +117,7 @@ class OutOfPatience(Exception):
 
 
 class NotMergeable(Exception):
-    """The merged calls do not fit in one request. Sent in turn, one would wait for another."""
+    """The merged calls cannot share one request. Sent in turn, one would wait for another."""
 
 
 class OnlySinglesMerge(NotMergeable):
@@ -216,6 +216,16 @@ class ScoreCall:
             identity.ATTEMPT_HEADER: self._options.attempt or identity.find_attempt(),
             identity.SAMPLE_ID_HEADER: str(self._requests.get_first_sample_id()),
         }
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether no request is left to send."""
+        return not self._requests
+
+    @property
+    def has_response(self) -> bool:
+        """Whether a request has been answered since the last `pop_results`."""
+        return bool(self._finished)
 
     @property
     def timeout_s(self) -> float:
@@ -388,6 +398,8 @@ class ScoreCall:
                 return
             if response.status == 413:
                 error = TooLong(f"a gateway before {self._url} rejected the body; raise its limit")
+        if error is None and self._options.calls and not is_ingress_dead:
+            raise NotMergeable  # A gateway may object to one call's content.
         if error is None:
             raise NotReady(
                 f"{self._url} is not a reward service: it returned {response.status} with an "

@@ -33,7 +33,6 @@ from cluster.serving.client.http_call import (
     to_request_timeout,
 )
 from cluster.serving.client.http_response import HttpResponse, parse_control_response, parse_model
-from cluster.serving.client.request_slots import count_allowed_connections
 from cluster.serving.client.route_table import find_route_table_url, make_unrouted_error
 from cluster.serving.runtime.job_entry import raise_if_job_ended
 from cluster.types import Conversation, ModelInfo
@@ -207,5 +206,5 @@ def _make_client(address: Address) -> httpx.Client:
         proxy=address.proxy,
         trust_env=False,  # `Address` has already read the environment
         verify=address.make_ssl_context() or False,
-        limits=httpx.Limits(max_connections=count_allowed_connections()),
+        limits=httpx.Limits(max_connections=None),
     )

@@ -165,7 +165,8 @@ class HttpTransport:
             self._note_progress(part.values())
             emit(part)
 
-        emit_new()
+        if not options.groups:  # The service counts a group's invalid members, so they wait.
+            emit_new()
         async with self._take_slot(options):
             call.reset_retries()
             while (body := call.build_next_body()) is not None:
@@ -187,12 +188,18 @@ class HttpTransport:
     ) -> AsyncGenerator[tuple[int, ScoreResult], None]:
         """Send requests as the results are read. A paused reader must not hold a slot."""
         call = self._create_call(items, options, STREAM_REQUEST_ITEMS)
-        while (body := call.build_next_body()) is not None:
-            await self._send_score_request(call, body)
-            for result in call.pop_results():
-                yield result
-        for result in call.pop_results():
-            yield result
+        while not call.is_finished:
+            async with self._take_slot(options):
+                call.reset_retries()
+                while (body := call.build_next_body()) is not None:
+                    await self._send_score_request(call, body)
+                    if call.has_response:
+                        break
+            for i, result in call.pop_results():
+                self._note_progress([result])
+                yield i, result
+        for indexed in call.pop_results():
+            yield indexed
 
     def _create_call(
         self, items: list[Conversation], options: CallOptions, max_items: int | None = None

@@ -12,6 +12,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
+from functools import cached_property
 from typing import Any
 
 from cluster.errors import DeadlineExceeded
@@ -46,10 +47,10 @@ class SearchingBackend:
     def __init__(self, search: Search, job_name: str) -> None:
         self._search = search
         self._job_name = job_name
-        self._backend: Any = None
+        self._service: str | Endpoint | None = None
         self._found = asyncio.Event()
         self._attempt = CachedCall(self._search_once, 0.0)
-        self._warn_at = math.inf
+        self._n_waiting = 0
         self._reason = (
             f"there is no application {search.app!r} on this Ray cluster or the driver's machine; "
             f"start the service, or set {URL_VARIABLE} to its address"
@@ -99,20 +100,22 @@ class SearchingBackend:
     async def _wait(self, deadline: float | None, patience_s: float | None = None) -> None:
         if self._found.is_set():
             return
-        now = time.monotonic()
-        self._warn_at = min(self._warn_at, now + WARNING_INTERVAL_S)
         if patience_s is not None and patience_s < math.inf:
-            deadline = now + patience_s
+            deadline = time.monotonic() + patience_s
+        self._n_waiting += 1
         try:
             async with asyncio.timeout_at(deadline):
                 await self._found.wait()
         except TimeoutError:
             raise DeadlineExceeded(f"no service was found in time: {self._reason}") from None
+        finally:
+            self._n_waiting -= 1
 
     async def _keep_searching(self) -> None:
+        warn_at = time.monotonic() + WARNING_INTERVAL_S
         while not self._found.is_set():
-            if time.monotonic() >= self._warn_at:
-                self._warn_at = time.monotonic() + WARNING_INTERVAL_S
+            if self._n_waiting and time.monotonic() >= warn_at:
+                warn_at = time.monotonic() + WARNING_INTERVAL_S
                 logger.warning("Futures are waiting for a reward service: %s.", self._reason)
             await self._attempt.get()
             await asyncio.sleep(SEARCH_INTERVAL_S)
@@ -121,19 +124,19 @@ class SearchingBackend:
         if self._found.is_set():
             return
         try:
-            service = await asyncio.to_thread(self._search.repeat)
-            if service is not None:
-                self._backend = self._create_backend(service)
-                self._found.set()
+            self._service = await asyncio.to_thread(self._search.repeat)
         except Exception as error:  # The GCS may be restarting, or several services may match.
             self._reason = str(error)
+        if self._service is not None:
+            self._found.set()
 
-    def _create_backend(self, service: str | Endpoint) -> Any:
+    @cached_property
+    def _backend(self) -> Any:
+        service = self._service
+        assert service is not None
         if isinstance(service, Endpoint):
             logger.warning("Using the reward service at %s for futures, over HTTP.", service.url)
             return service.create_backend(self._job_name)
         from cluster.serving.client.ray_backend import RayBackend
 
-        backend = RayBackend(service)
-        backend.prepare()
-        return backend
+        return RayBackend(service)

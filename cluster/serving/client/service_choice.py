@@ -24,7 +24,12 @@ from cluster.serving.client.locate import find_local_url, is_app_served
 from cluster.serving.client.named_actors import find_actor, make_actor_name
 from cluster.serving.names import APP, APP_VARIABLE, KEY_VARIABLE, URL_VARIABLE
 from cluster.serving.runtime.job_entry import JobEntry, get_own_job, resolve_app
-from cluster.serving.runtime.ray_private import get_gcs_value, get_worker_mode, put_gcs_value
+from cluster.serving.runtime.ray_private import (
+    delete_gcs_value,
+    get_gcs_value,
+    get_worker_mode,
+    put_gcs_value,
+)
 from cluster.serving.runtime.ray_session import join
 from cluster.serving.runtime.versions import has_supported_ray
 
@@ -60,16 +65,24 @@ class Search:
     attempt: str = field(default_factory=find_attempt)
 
     def begin(self) -> None:
-        """Tell the job's other processes that its actor is one that searches."""
-        put_gcs_value(f"{FOUND_PREFIX}{self.attempt}/{self.app}", self.wanted.encode())
+        """Tell the job's other processes that its actor is one that searches. Raises NotReady."""
+        url = self._recall("url")
+        if url and is_app_served(self.app):
+            raise NotReady(
+                f"this job's futures go to {url}, but its Ray cluster now has the application "
+                f"{self.app!r} too; pass `url`, or call `disconnect()` to use that application"
+            )
+        put_gcs_value(_make_marker(self.app), self.wanted.encode())
 
     def resume(self) -> Search | None:
         """Return the search that the job has begun, unless that has ended on this Ray."""
-        wanted = get_gcs_value(f"{FOUND_PREFIX}{self.attempt}/{self.app}")
+        wanted = get_gcs_value(_make_marker(self.app))
         if not wanted:
             return None
         search = replace(self, wanted=wanted.decode())
-        return None if search._recall("app") == self.app or is_app_served(self.app) else search
+        if search._recall("app") == self.app:
+            return None
+        return search if search._recall("url") or not is_app_served(self.app) else None
 
     def find_endpoint(self) -> Endpoint | None:
         """Return the service on the driver's machine."""
@@ -81,12 +94,16 @@ class Search:
         app = self._recall("app")
         url = self._recall("url")
         if not (app or url):
+            app = self._find_on_ray()
+        if not (app or url):
             url = _search_machine(self.wanted, QUICK_SEARCH_S)
-            # This is asked second, because that port may belong to the application on this Ray.
-            app = next(filter(is_app_served, (self.app, self.wanted)), None)
+            app = self._find_on_ray() if url else None  # That port may be this Ray's own.
         if app:
             return self._keep("app", app)
         return Endpoint.parse(self._keep("url", url), self.key) if url else None
+
+    def _find_on_ray(self) -> str | None:
+        return next(filter(is_app_served, (self.app, self.wanted)), None)
 
     def _recall(self, kind: str) -> str | None:
         value = get_gcs_value(self._make_key(kind))
@@ -122,8 +139,7 @@ def choose_service(
         return _choose_for_job(job, on_ray)
     if _has_actor(on_ray, name):
         return _make_search(app, on_ray, key).resume() or on_ray
-    is_served = is_app_served(on_ray)
-    if is_served or (wait and has_supported_ray()):
+    if (wait and has_supported_ray()) or is_app_served(on_ray):
         if isinstance(app, DefaultApp) and os.environ.get(URL_VARIABLE):
             logger.warning(
                 "Using the application %r of this Ray cluster for futures. To use %s instead, pass "
@@ -131,26 +147,20 @@ def choose_service(
                 on_ray,
                 URL_VARIABLE,
             )
-        elif not is_served and not _is_served_beside_driver(on_ray):
-            return _make_search(on_ray, on_ray, key)
+        delete_gcs_value(_make_marker(on_ray))  # The next actor does not search.
         return on_ray
     found = _search_elsewhere(app, on_ray, key)
     may_wait = wait or get_worker_mode() != ray.SCRIPT_MODE
     return found or (_make_search(app, on_ray, key) if may_wait else on_ray)
 
 
+def _make_marker(app: str) -> str:
+    return f"{FOUND_PREFIX}{find_attempt()}/{app}"
+
+
 def _make_search(app: str, on_ray: str, key: str | None) -> Search:
     variable = os.environ.get(APP_VARIABLE) if isinstance(app, DefaultApp) else None
     return Search(on_ray, variable or str(app), key or os.environ.get(KEY_VARIABLE))
-
-
-def _is_served_beside_driver(app: str) -> bool:
-    """A caller that waits although such a service runs means the one that it will deploy."""
-    adopt_driver_variables()
-    try:
-        return bool(call_beside_driver(partial(_search_machine, app, QUICK_SEARCH_S)))
-    except NotReady:  # There are several.
-        return True
 
 
 def _join_beside_trainer(app: str) -> None:

@@ -5,47 +5,50 @@ An agent loop may start a call as a task, and append its next turn to the same l
 
 from __future__ import annotations
 
-from copy import copy
+from contextlib import suppress
+from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
-
 from cluster.data.limits import MAX_PARSED_NESTING
+from cluster.data.media import contains_media
+from cluster.errors import RewardError
 from cluster.serving.calls import CallOptions
-from cluster.types import ChatWithTools
 
 _SCALARS = frozenset((str, int, float, bool, type(None)))
 
 
 def snapshot_call(items: list[Any], options: CallOptions) -> tuple[list[Any], CallOptions]:
-    """Return the call with its own lists, dicts and token arrays. Other values stay shared."""
+    """Return a copy of a call. Media stays shared, so that equal images are encoded once."""
+    copier = _Copier(copies_objects=not any(map(contains_media, items)))
     parts = items, options.fields, options.rewards, options.transforms
-    items, fields, rewards, transforms = _copy(parts, {}, 0)
+    items, fields, rewards, transforms = copier.copy(parts, 0)
     return items, replace(options, fields=fields, rewards=rewards, transforms=transforms)
 
 
-def _copy(value: Any, copies: dict[int, Any], depth: int) -> Any:
-    if type(value) in _SCALARS or depth > MAX_PARSED_NESTING:  # Scoring rejects such nesting.
+class _Copier:
+    """Like `deepcopy`, which is slow for token ids and fails for input that scoring must reject."""
+
+    def __init__(self, copies_objects: bool) -> None:
+        self._copies_objects = copies_objects
+        self._copies: dict[int, Any] = {}
+
+    def copy(self, value: Any, depth: int) -> Any:
+        if type(value) in _SCALARS or depth > MAX_PARSED_NESTING:
+            return value
+        if id(value) not in self._copies:
+            self._copies[id(value)] = value  # for a value that contains itself
+            self._copies[id(value)] = self._copy_new(value, depth + 1)
+        return self._copies[id(value)]
+
+    def _copy_new(self, value: Any, depth: int) -> Any:
+        kind = type(value)
+        if kind in (list, tuple):
+            is_flat = _SCALARS.issuperset(map(type, value))
+            return kind(value if is_flat else [self.copy(each, depth) for each in value])
+        if kind is dict:
+            return {key: self.copy(each, depth) for key, each in value.items()}
+        if self._copies_objects and not isinstance(value, RewardError):
+            with suppress(Exception):  # What cannot be copied cannot be sent either.
+                return deepcopy(value)
         return value
-    if id(value) not in copies:
-        copies[id(value)] = value  # for a value that contains itself
-        copies[id(value)] = _copy_container(value, copies, depth + 1)
-    return copies[id(value)]
-
-
-def _copy_container(value: Any, copies: dict[int, Any], depth: int) -> Any:
-    if type(value) is tuple:
-        return tuple(_copy(each, copies, depth) for each in value)
-    if isinstance(value, list):
-        if _SCALARS.issuperset(map(type, value)):
-            return copy(value)
-        return [_copy(each, copies, depth) for each in value]
-    if type(value) is dict:
-        return {key: _copy(each, copies, depth) for key, each in value.items()}
-    if isinstance(value, ChatWithTools):
-        parts = value.messages, value.tools, value.template_kwargs
-        return ChatWithTools(*(_copy(part, copies, depth) for part in parts))
-    if isinstance(value, np.ndarray) and value.ndim == 1:
-        return value.copy()
-    return value

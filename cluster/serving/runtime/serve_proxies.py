@@ -8,6 +8,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from ray.exceptions import RayError
+
 from cluster.serving.runtime.ray_private import call_in_actor, list_http_proxies, ping_actor
 
 logger = logging.getLogger("ray.serve.reward_cluster")
@@ -22,6 +24,7 @@ class ServeProxies:
 
     def __init__(self) -> None:
         self._proxies: list[Any] = []
+        self._pings: dict[Any, asyncio.Task[None]] = {}
 
     def refresh(self) -> None:
         """Find the proxies, and let each new one accept a step's connections. This blocks."""
@@ -36,10 +39,22 @@ class ServeProxies:
             self._proxies = proxies
 
     async def ping(self) -> None:
-        """Wait until each proxy has worked off the calls that this process has sent it."""
-        pings = asyncio.gather(*map(ping_actor, self._proxies), return_exceptions=True)
-        with suppress(TimeoutError):
-            await asyncio.wait_for(pings, PING_TIMEOUT_S)
+        """Wait until each proxy has worked off the calls that this process has sent it.
+
+        One that does not respond is left out until it does, so that it delays only one round.
+        """
+        self._pings = {proxy: ping for proxy, ping in self._pings.items() if not ping.done()}
+        responsive = [proxy for proxy in self._proxies if proxy not in self._pings]
+        pings = {proxy: asyncio.create_task(_ping(proxy)) for proxy in responsive}
+        self._pings |= pings
+        awaited = pings or self._pings  # If none responds, no body can arrive either.
+        if awaited:
+            await asyncio.wait(awaited.values(), timeout=PING_TIMEOUT_S)
+
+
+async def _ping(proxy: Any) -> None:
+    with suppress(RayError):
+        await ping_actor(proxy)
 
 
 def make_limit_raiser() -> Callable[..., None]:

@@ -175,7 +175,7 @@ def test_a_worker_that_finds_no_service_gets_one_that_starts_later(ray_cluster, 
 
 
 def test_a_program_may_connect_first_and_deploy_later(ray_cluster, configure, encoder):
-    futures = [connect("later", wait=True).score.remote(["a"]), submit_from_a_worker("later")]
+    futures = [submit_from_a_worker("later"), connect("later", wait=True).score.remote(["a"])]
     with deployed(configure(), "later", {}):
         assert [*map(rewards_of, get(futures))] == [expected(encoder, ["a"])] * 2
         service = RewardService("later")

@@ -3,9 +3,11 @@
 import asyncio
 import os
 import subprocess
+from collections import OrderedDict
 from pathlib import Path
 
 import httpx
+import numpy as np
 import pytest
 import yaml
 from starlette.responses import Response
@@ -17,6 +19,7 @@ from support.serving import expected
 from cluster import AsyncHttpClient, HttpClient, rewards_of
 from cluster.config import HttpConfig
 from cluster.errors import NotReady
+from cluster.serving.client import http_transport, request_slots
 from cluster.serving.deployment.local_cluster import free_port
 from cluster.serving.http.app import build_http_app
 
@@ -100,15 +103,45 @@ async def test_calls_share_requests_within_the_limits_of_the_service(service, en
     assert [len(sent) for sent, _, _ in service.asked] == [32] * 8
 
 
-async def test_a_call_that_has_started_ignores_later_changes_of_its_input(service, encoder):
-    chat = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Yes"}]
-    row, right = {"turn": 1}, expected(encoder, [chat])
+@pytest.mark.parametrize(("sequence", "mapping"), [(list, dict), (np.array, OrderedDict)])
+async def test_a_started_call_ignores_later_changes_of_its_input(
+    service, encoder, sequence, mapping
+):
+    chat = sequence([mapping(role="user", content="Hi"), mapping(role="assistant", content="Yes")])
+    row, right = mapping(turn=1), expected(encoder, [chat])
     async with AsyncHttpClient(service.url) as client:
         call = asyncio.create_task(client.score([chat], fields=[row]))
         await asyncio.sleep(0)
         chat[-1]["content"] = row["turn"] = "changed"
         assert rewards_of(await call) == right
     assert service.rows == [[{"turn": 1}]]
+
+
+async def test_urgent_and_control_calls_get_a_connection_behind_a_backlog(service, monkeypatch):
+    async def hold(samples, options):
+        while options.priority < 9 and not released:
+            await asyncio.sleep(0.05)
+        return await score(samples, options)
+
+    for module in (http_transport, request_slots):
+        monkeypatch.setattr(module, "count_allowed_connections", lambda: 30)
+    score, service.score, released = service.score, hold, []
+    async with AsyncHttpClient(service.url) as client:
+        backlog = asyncio.gather(*(client.score(["a"] * 20, n // 30) for n in range(60)))
+        await asyncio.sleep(0)
+        try:
+            [urgent] = rewards_of(await client.score(["a"], priority=9, deadline_s=120))
+            assert await client.ready()
+        finally:
+            released.append(True)
+        assert [*map(rewards_of, await backlog)] == [[urgent] * 20] * 60
+
+
+async def test_a_gateway_that_rejects_a_merged_request_fails_no_call(service, encoder):
+    service.faults.append(Response("blocked", 400))
+    async with AsyncHttpClient(service.url) as client:
+        first, second = await asyncio.gather(client.score(["a"]), client.score(["b"]))
+    assert rewards_of(first + second) == expected(encoder, ["a", "b"])
 
 
 def test_calls_that_cannot_be_merged_leave_the_trainer_most_of_its_open_files(service):
