@@ -134,3 +134,14 @@ def test_truncated_rows_are_counted():
     rows = [{"messages": [USER, REPLY | {"content": GOOD * n}]} for n in (1, 50, 60)]
     said = run(f"{SCORE} out --truncate left --max-tokens 64", rows)
     assert "read the prompt and the response from `messages` in 3 rows; 2 rows truncated" in said
+
+
+def test_an_unrelated_samples_column_changes_nothing():
+    cut_off = '[{"role": "user", "content": "cut'
+    cells = ["see above", {"train": 3}, [{"input": "1", "output": "2"}], [], None, cut_off]
+    rows = [{"prompt": PROMPT, "output": GOOD, "samples": cell} for cell in cells]
+    rows += [{"prompt": PROMPT, "answer": GOOD, "samples": cell} for cell in cells[:2]]
+    rows.append({"messages": [USER, REPLY], "samples": cut_off})
+    run(f"{SCORE} out", rows)
+    assert len({row["reward"] for row in read_lines(Path("out"))}) == 1
+    assert "--columns" in run(f"{SCORE} out", [rows[0] | {"samples": [BAD]}], status=2)

@@ -54,7 +54,7 @@ from cluster.data.files.row_messages import (
     prompt_messages,
     to_messages,
 )
-from cluster.data.files.trainer_logs import find_logged_rollout, parse_number, read_logged_texts
+from cluster.data.files.trainer_logs import find_logged_rollout, read_logged_texts
 from cluster.data.responses_api import unpack_row
 from cluster.data.results import catch_invalid
 from cluster.data.sample import is_pair, with_tools
@@ -196,8 +196,23 @@ def _list_response_columns(fields: Mapping[str, Any]) -> list[str]:
     present = [name for name in _RESPONSE_COLUMNS if name in fields]
     if present not in ([], ["answer"]):
         return present
-    samples = [name for name in _SAMPLE_COLUMNS if is_text_list(deserialize(fields.get(name)))]
+    samples = [name for name in _SAMPLE_COLUMNS if _read_texts(fields.get(name))]
     return samples + present
+
+
+def _read_texts(cell: Any) -> list[str]:
+    """Return the list of texts in a cell, which may store it as text, or [] for any other cell."""
+    value: Any = catch_invalid(deserialize, cell)
+    return list(value) if is_text_list(value) else []
+
+
+def _may_hold_samples(cell: Any, scored: str) -> bool:
+    """Beside Weaver's `answer`, a null or damaged list counts too."""
+    if scored != "answer":
+        return bool(_read_texts(cell))
+    if isinstance(cell, str):
+        return cell.lstrip()[:1] in ("", "[")
+    return not isinstance(cell, Mapping)
 
 
 def _is_group(name: str, value: Any) -> bool:
@@ -215,7 +230,7 @@ def _reject_reference(row: Mapping[str, Any], columns: Columns, scored: str) -> 
     excluded = {scored, *map(normalize_name, [*columns, *columns.values()])}
     for key, value in row.items():
         name = normalize_name(key)
-        has_samples = name in _SAMPLE_COLUMNS and parse_number(value) is None  # not a count
+        has_samples = name in _SAMPLE_COLUMNS and _may_hold_samples(value, scored)
         if name in excluded or not (has_samples or _GENERATION_NAME.fullmatch(name)):
             continue
         is_null = is_null_cell(value, name)
@@ -355,8 +370,8 @@ def _reject_other_list(fields: Mapping[str, Any], name: str) -> None:
     if not isinstance(rewards, list) or isinstance(fields[name], list):
         return
     for other, cell in fields.items():
-        texts = catch_invalid(deserialize, cell)
-        if isinstance(texts, list) and is_text_list(texts) and len(texts) == len(rewards):
+        texts = _read_texts(cell)
+        if texts and len(texts) == len(rewards):
             raise InvalidInput(
                 f"cannot tell which column was scored: `{name}` is one text, and `rewards` may "
                 f"belong to `{other}`; name the column with --columns responses=NAME"
