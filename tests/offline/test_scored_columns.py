@@ -145,3 +145,14 @@ def test_an_unrelated_samples_column_changes_nothing():
     run(f"{SCORE} out", rows)
     assert len({row["reward"] for row in read_lines(Path("out"))}) == 1
     assert "--columns" in run(f"{SCORE} out", [rows[0] | {"samples": [BAD]}], status=2)
+
+
+def test_a_pair_of_ms_swift_is_not_scored_in_place_of_a_named_response():
+    pair = {"messages": [USER, REPLY], "rejected_response": BAD, "code": GOOD}
+    rows = [pair, pair | {"code": "Rome"}, pair | {"code": "Rome", "prompt": PROMPT}]
+    rows.append(pair | {"code": [USER, REPLY]})
+    run(f"{SCORE} out --columns response=code", rows, status=1)
+    same, unclear, named, whole = read_lines(Path("out"))
+    assert whole["chosen_reward"] == same["chosen_reward"] > same["rejected_reward"]
+    assert "`code`" in unclear["error"]["message"]
+    assert named["reward"] != same["chosen_reward"]

@@ -421,7 +421,10 @@ def _list_rivals(fields: Mapping[str, Any], mapped: Mapping[str, Any]) -> list[s
     if "chosen" in mapped or "rejected" in mapped:
         return rivals
     # Without `chosen`, one named response is the better side of a pair in ms-swift's format.
-    if "responses" in mapped or first_value(fields, "chosen") is not None:
+    chosen = _add_chosen({**fields, **mapped}).get("chosen")
+    better = map(flatten_text, (chosen, first_value(fields, "messages")))
+    is_other = "response" in mapped and flatten_text(mapped["response"]) not in better
+    if is_other or "responses" in mapped or first_value(fields, "chosen") is not None:
         rivals += [*NAMES["chosen"], *NAMES["rejected"]]
     return rivals
 
