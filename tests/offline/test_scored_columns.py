@@ -156,3 +156,13 @@ def test_a_pair_of_ms_swift_is_not_scored_in_place_of_a_named_response():
     assert whole["chosen_reward"] == same["chosen_reward"] > same["rejected_reward"]
     assert "`code`" in unclear["error"]["message"]
     assert named["reward"] != same["chosen_reward"]
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "csv", "parquet"])
+@pytest.mark.parametrize("columns", ["", "--columns response=completion"])
+def test_the_latest_rewards_are_read(columns, suffix):
+    shared = {"task": 1, "prompt": PROMPT, "code": ["x", "y"]}
+    rows = [shared | {"completion": text} for text in (BAD, GOOD)]
+    run(f"{SCORE} in --columns responses=code", rows)
+    run(f"{SCORE} scored.{suffix} {columns}")
+    check_readers(f"scored.{suffix}", 1, "--groups task")

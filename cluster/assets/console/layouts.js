@@ -19,7 +19,7 @@ const UNKNOWN = "(The scored column is unknown. Score the file again with --colu
 /** Return a row with its scored texts under the standard names, and without rival columns. @param {any} row */
 export function standardRow(row) {
   const record = row.scored_columns ?? {};
-  const key = [...Object.keys(record).filter((name) => record[name]), ...Object.keys(FORMATS)].find((name) => Object.hasOwn(FORMATS, name) && row[name] != null);
+  const key = [record.latest, ...Object.keys(record).filter((name) => record[name]), ...Object.keys(FORMATS)].find((name) => Object.hasOwn(FORMATS, name) && row[name] != null);
   if (!key) return row;
   const fields = fieldsOf(row, record[key] ?? {});
   const texts = key === "rewards" ? listOf(fields) : key === "reward" ? singleOf(fields, record[key] ?? {}) : pairOf(fields);

@@ -4,6 +4,8 @@ It is a column of the row, so it survives pipes, concatenation and the way into 
 entry per reward column, because a row may keep its `rewards` when a later run adds a `reward`:
 
     "scored_columns": {"rewards": {"responses": "code"}}
+
+If it has an entry of an earlier run, `latest` names the last run's reward column.
 """
 
 from __future__ import annotations
@@ -24,8 +26,9 @@ def with_record(row: Mapping[str, Any], key: str, columns: Columns | None) -> di
     earlier = read_record(row)
     if not earlier and not columns:
         return dict(row)
-    record: dict[str, Columns] = {key: dict(columns)} if columns else {}
-    record |= {name: entry for name, entry in earlier.items() if name != key}
+    record: dict[str, Any] = {key: dict(columns)} if columns else {}
+    if others := {name: entry for name, entry in earlier.items() if entry and name != key}:
+        record |= {**others, "latest": key}
     kept = {name: cell for name, cell in row.items() if name != RECORD_COLUMN}
     return kept | {RECORD_COLUMN: record} if record else kept
 
@@ -35,7 +38,8 @@ def read_record(row: Mapping[str, Any]) -> dict[str, Columns]:
     record = deserialize(column(row, RECORD_COLUMN))
     if not isinstance(record, Mapping):
         return {}
-    return {
+    latest: dict[str, Columns] = {key: {} for key in _KEYS if key == record.get("latest")}
+    return latest | {
         # Parquet adds a null for each name that only other rows have.
         key: {name: source for name, source in entry.items() if isinstance(source, str)}
         for key, entry in record.items()

@@ -49,3 +49,9 @@ def test_a_reference_is_not_shown_for_a_row_without_its_record(explore):
     shown = explore([{"question": PROMPT, "answer": "decoy", "code": [GOOD], "rewards": [1]}])
     assert "--columns" in shown
     assert "decoy" not in shown
+
+
+def test_the_latest_rewards_are_shown(page, explore, tmp_path):
+    row = {"prompt": PROMPT, "code": ["x", "y"], "response": GOOD}
+    earlier = score(tmp_path, [row], {"responses": "code"})
+    assert page.evaluate(READ_TEXTS, score(tmp_path, earlier)) == [[PROMPT, [GOOD]]]
