@@ -166,3 +166,12 @@ def test_the_latest_rewards_are_read(columns, suffix):
     run(f"{SCORE} in --columns responses=code", rows)
     run(f"{SCORE} scored.{suffix} {columns}")
     check_readers(f"scored.{suffix}", 1, "--groups task")
+
+
+@pytest.mark.parametrize("target", ["transformed_rewards", "other_rewards", "Rewards"])
+def test_derived_rewards_belong_to_the_scored_texts(target):
+    run(f"{SCORE} in --columns responses=code", [{"prompt": PROMPT, "code": [GOOD], "answer": "x"}])
+    [row] = read_lines(Path("in"))
+    row[target] = row.pop("rewards")
+    query, _ = training_query(row, None, target)
+    assert query.conversations == (([USER], GOOD),)

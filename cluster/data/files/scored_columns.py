@@ -53,7 +53,8 @@ def find_scored_columns(row: Mapping[str, Any], key: str | None, named: Columns 
     The caller's `named` columns take precedence over the record.
     """
     record = read_record(row)
-    key = key or next(iter(record), "")
+    key = normalize_name(key) if key else next(iter(record), "")
+    key = key.removeprefix("transformed_").removeprefix("other_")
     found = dict(named or {})
     replaced = set(found)
     if any(found.get(name) for name in (*_RESPONSES, "chosen")):
