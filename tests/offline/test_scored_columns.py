@@ -175,3 +175,14 @@ def test_derived_rewards_belong_to_the_scored_texts(target):
     row[target] = row.pop("rewards")
     query, _ = training_query(row, None, target)
     assert query.conversations == (([USER], GOOD),)
+
+
+@pytest.mark.parametrize("command", ["select", "pairs"])
+def test_an_option_cannot_move_rewards_to_another_column(command):
+    row = {"prompt": PROMPT, "code": [BAD, GOOD], "pred": ["x", "y"]}
+    run(f"{SCORE} in --columns responses=code", [row])
+    assert "belong to `code`" in run(f"{command} in out --columns response=pred", status=2)
+    run(f"{command} in out --columns response=code")
+    [row] = read_lines(Path("in"))
+    row["renamed"] = row.pop("code")
+    run(f"{command} in out --columns response=renamed", [row])

@@ -30,7 +30,7 @@ from cluster.data.files.reader import read_rows
 from cluster.data.files.recorded_ids import describe_skipped, has_recorded_ids, reject_recorded_ids
 from cluster.data.files.row_messages import extract_reply
 from cluster.data.files.row_reports import get_report, with_report
-from cluster.data.files.scored_columns import find_scored_columns
+from cluster.data.files.scored_columns import find_scored_columns, reject_other_response
 from cluster.data.serialized import deserialize
 from cluster.data.text.frames import begins_templated
 from cluster.errors import InvalidInput, RewardError
@@ -139,7 +139,9 @@ def parse_group(
     """
     scored = row.value
     reject_recorded_ids(scored)
-    columns = find_scored_columns(scored, "reward" if is_single else "rewards", columns)
+    key = "reward" if is_single else "rewards"
+    columns = find_scored_columns(scored, key, columns)
+    reject_other_response(scored, key, columns)
     try:
         messages = parse_prompt(scored, columns)
     except InvalidInput:

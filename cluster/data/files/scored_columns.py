@@ -15,6 +15,7 @@ from typing import Any
 
 from cluster.data.files.columns import Columns, column, normalize_name
 from cluster.data.serialized import deserialize
+from cluster.errors import InvalidInput
 
 RECORD_COLUMN = "scored_columns"
 _RESPONSES = frozenset(("response", "responses"))
@@ -45,6 +46,17 @@ def read_record(row: Mapping[str, Any]) -> dict[str, Columns]:
         for key, entry in record.items()
         if key in _KEYS and isinstance(entry, Mapping)
     }
+
+
+def reject_other_response(row: Mapping[str, Any], key: str, named: Columns) -> None:
+    """Raise InvalidInput if `named` gives the rewards in `key` to texts that did not earn them."""
+    recorded = read_record(row).get(key, {})
+    scored, asked = (each.get("responses") or each.get("response") for each in (recorded, named))
+    if asked and scored in row and asked != scored:
+        raise InvalidInput(
+            f"the row's rewards belong to `{scored}`, not `{asked}`; omit --columns, or score "
+            f"`{asked}` first"
+        )
 
 
 def find_scored_columns(row: Mapping[str, Any], key: str | None, named: Columns | None) -> Columns:
