@@ -18,7 +18,7 @@ const UNKNOWN = "(The scored column is unknown. Score the file again with --colu
 
 /** Return a row with its scored texts under the standard names, and without rival columns. @param {any} row */
 export function standardRow(row) {
-  const record = row.scored_columns ?? {};
+  const record = parsed(row.scored_columns) ?? {};
   const key = [record.latest, ...Object.keys(record).filter((name) => record[name]), ...Object.keys(FORMATS)].find((name) => Object.hasOwn(FORMATS, name) && row[name] != null);
   if (!key) return row;
   const fields = fieldsOf(row, record[key] ?? {});
@@ -35,6 +35,7 @@ export function standardRow(row) {
 function fieldsOf(row, named) {
   const fields = Object.fromEntries(Object.entries(row).map(([name, value]) => [name.toLowerCase(), value]));
   if (named.response) delete fields.responses;
+  for (const source of Object.values(named)) if (source) delete fields[source.toLowerCase()];
   for (const [name, source] of Object.entries(named)) {
     if (source === "") delete fields[name];
     else if (source) fields[name] = row[source] ?? row[name] ?? UNKNOWN;
@@ -61,24 +62,33 @@ function listOf(fields) {
   if (Array.isArray(found)) return { responses: found };
   if (fields.responses != null && fields.rewards.length === 1) return { responses: [fields.responses] };
   if (fields.reward != null || fields.chosen_reward != null) return null;
+  const hasRival = Object.values(fields).some((cell) => Array.isArray(cell) && cell.length === 1 && typeof cell[0] === "string");
+  if (fields.rewards.length === 1 && !hasRival) return singleOf(fields, {});
   return { responses: fields.rewards.map(() => UNKNOWN) };
 }
 
 /** @param {any} fields @param {Record<string, string | null>} named */
 function singleOf(fields, named) {
   if (Array.isArray(fields.reward)) return null;
-  const messages = first(fields, CHATS);
-  const last = Array.isArray(messages) ? messages.at(-1) : null;
-  const isWhole = messages != null && !["user", "human", "system", "tool"].includes(last?.role ?? last?.from);
+  const messages = wholeChatOf(fields);
   const prefersResponse = fields.response != null && first(fields, PROMPTS) != null && (named.response || !named.messages);
-  if (isWhole && !prefersResponse) return { messages };
+  if (messages != null && !prefersResponse) return { messages };
+  // `score` needs a prompt, so another program wrote this row.
+  if (fields.text != null && first(fields, ["response", ...PROMPTS, ...CHATS]) == null) return null;
   const response = responseOf(fields, RESPONSES.slice(1));
   return response == null ? null : { response };
 }
 
+/** Return the row's chat, unless it is only a prompt. @param {any} fields */
+function wholeChatOf(fields) {
+  const messages = first(fields, CHATS);
+  const last = Array.isArray(messages) ? messages.at(-1) : null;
+  return ["user", "human", "system", "tool"].includes(last?.role ?? last?.from) ? null : messages;
+}
+
 /** @param {any} fields */
 function pairOf(fields) {
-  const chosen = first(fields, [...CHOSEN, "response", ...CHATS]);
+  const chosen = first(fields, CHOSEN) ?? wholeChatOf(fields) ?? responseOf(fields, RESPONSES.slice(1));
   const rejected = first(fields, REJECTED);
   if (chosen != null && rejected != null) return { chosen, rejected };
   const outputs = [fields.output_1 ?? UNKNOWN, fields.output_2 ?? UNKNOWN];

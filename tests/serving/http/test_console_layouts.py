@@ -55,3 +55,27 @@ def test_the_latest_rewards_are_shown(page, explore, tmp_path):
     row = {"prompt": PROMPT, "code": ["x", "y"], "response": GOOD}
     earlier = score(tmp_path, [row], {"responses": "code"})
     assert page.evaluate(READ_TEXTS, score(tmp_path, earlier)) == [[PROMPT, [GOOD]]]
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"text": GOOD, "answer": "decoy", "reward": 1},
+        {"response": GOOD, "rewards": [1]},
+        {"messages": [USER, {"role": "assistant", "content": GOOD}], "rewards": [1]},
+        {
+            "messages": [USER, {"role": "assistant", "content": GOOD}],
+            "response": "decoy",
+            "rejected_response": BAD,
+            "chosen_reward": 1,
+            "rejected_reward": 0,
+        },
+        {"response": PROMPT, "completion": GOOD, "reward": 1}
+        | {"scored_columns": {"reward": {"prompt": "response"}}},
+        {"response": "decoy", "code": GOOD, "reward": 1}
+        | {"scored_columns": '{"reward": {"response": "code"}}'},
+    ],
+)
+def test_the_first_reward_is_shown_with_its_text(page, explore, row):
+    [[_, responses]] = page.evaluate(READ_TEXTS, [row])
+    assert responses[0] == GOOD
