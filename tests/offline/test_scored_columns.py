@@ -134,3 +134,55 @@ def test_truncated_rows_are_counted():
     rows = [{"messages": [USER, REPLY | {"content": GOOD * n}]} for n in (1, 50, 60)]
     said = run(f"{SCORE} out --truncate left --max-tokens 64", rows)
     assert "read the prompt and the response from `messages` in 3 rows; 2 rows truncated" in said
+
+
+def test_an_unrelated_samples_column_changes_nothing():
+    cut_off = '[{"role": "user", "content": "cut'
+    cells = ["see above", {"train": 3}, [{"input": "1", "output": "2"}], [], None, cut_off]
+    rows = [{"prompt": PROMPT, "output": GOOD, "samples": cell} for cell in cells]
+    rows += [{"prompt": PROMPT, "answer": GOOD, "samples": cell} for cell in cells[:2]]
+    rows.append({"messages": [USER, REPLY], "samples": cut_off})
+    run(f"{SCORE} out", rows)
+    assert len({row["reward"] for row in read_lines(Path("out"))}) == 1
+    assert "--columns" in run(f"{SCORE} out", [rows[0] | {"samples": [BAD]}], status=2)
+
+
+def test_a_pair_of_ms_swift_is_not_scored_in_place_of_a_named_response():
+    pair = {"messages": [USER, REPLY], "rejected_response": BAD, "code": GOOD}
+    rows = [pair, pair | {"code": "Rome"}, pair | {"code": "Rome", "prompt": PROMPT}]
+    rows.append(pair | {"code": [USER, REPLY]})
+    run(f"{SCORE} out --columns response=code", rows, status=1)
+    same, unclear, named, whole = read_lines(Path("out"))
+    assert whole["chosen_reward"] == same["chosen_reward"] > same["rejected_reward"]
+    assert "`code`" in unclear["error"]["message"]
+    assert named["reward"] != same["chosen_reward"]
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "csv", "parquet"])
+@pytest.mark.parametrize("columns", ["", "--columns response=completion"])
+def test_the_latest_rewards_are_read(columns, suffix):
+    shared = {"task": 1, "prompt": PROMPT, "code": ["x", "y"]}
+    rows = [shared | {"completion": text} for text in (BAD, GOOD)]
+    run(f"{SCORE} in --columns responses=code", rows)
+    run(f"{SCORE} scored.{suffix} {columns}")
+    check_readers(f"scored.{suffix}", 1, "--groups task")
+
+
+@pytest.mark.parametrize("target", ["transformed_rewards", "other_rewards", "Rewards"])
+def test_derived_rewards_belong_to_the_scored_texts(target):
+    run(f"{SCORE} in --columns responses=code", [{"prompt": PROMPT, "code": [GOOD], "answer": "x"}])
+    [row] = read_lines(Path("in"))
+    row[target] = row.pop("rewards")
+    query, _ = training_query(row, None, target)
+    assert query.conversations == (([USER], GOOD),)
+
+
+@pytest.mark.parametrize("command", ["select", "pairs"])
+def test_an_option_cannot_move_rewards_to_another_column(command):
+    row = {"prompt": PROMPT, "code": [BAD, GOOD], "pred": ["x", "y"]}
+    run(f"{SCORE} in --columns responses=code", [row])
+    assert "belong to `code`" in run(f"{command} in out --columns response=pred", status=2)
+    run(f"{command} in out --columns response=code")
+    [row] = read_lines(Path("in"))
+    row["renamed"] = row.pop("code")
+    run(f"{command} in out --columns response=renamed", [row])

@@ -4,6 +4,8 @@ It is a column of the row, so it survives pipes, concatenation and the way into 
 entry per reward column, because a row may keep its `rewards` when a later run adds a `reward`:
 
     "scored_columns": {"rewards": {"responses": "code"}}
+
+If it has an entry of an earlier run, `latest` names the last run's reward column.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from typing import Any
 
 from cluster.data.files.columns import Columns, column, normalize_name
 from cluster.data.serialized import deserialize
+from cluster.errors import InvalidInput
 
 RECORD_COLUMN = "scored_columns"
 _RESPONSES = frozenset(("response", "responses"))
@@ -24,8 +27,9 @@ def with_record(row: Mapping[str, Any], key: str, columns: Columns | None) -> di
     earlier = read_record(row)
     if not earlier and not columns:
         return dict(row)
-    record: dict[str, Columns] = {key: dict(columns)} if columns else {}
-    record |= {name: entry for name, entry in earlier.items() if name != key}
+    record: dict[str, Any] = {key: dict(columns)} if columns else {}
+    if others := {name: entry for name, entry in earlier.items() if entry and name != key}:
+        record |= {**others, "latest": key}
     kept = {name: cell for name, cell in row.items() if name != RECORD_COLUMN}
     return kept | {RECORD_COLUMN: record} if record else kept
 
@@ -35,12 +39,24 @@ def read_record(row: Mapping[str, Any]) -> dict[str, Columns]:
     record = deserialize(column(row, RECORD_COLUMN))
     if not isinstance(record, Mapping):
         return {}
-    return {
+    latest: dict[str, Columns] = {key: {} for key in _KEYS if key == record.get("latest")}
+    return latest | {
         # Parquet adds a null for each name that only other rows have.
         key: {name: source for name, source in entry.items() if isinstance(source, str)}
         for key, entry in record.items()
         if key in _KEYS and isinstance(entry, Mapping)
     }
+
+
+def reject_other_response(row: Mapping[str, Any], key: str, named: Columns) -> None:
+    """Raise InvalidInput if `named` gives the rewards in `key` to texts that did not earn them."""
+    recorded = read_record(row).get(key, {})
+    scored, asked = (each.get("responses") or each.get("response") for each in (recorded, named))
+    if asked and scored in row and asked != scored:
+        raise InvalidInput(
+            f"the row's rewards belong to `{scored}`, not `{asked}`; omit --columns, or score "
+            f"`{asked}` first"
+        )
 
 
 def find_scored_columns(row: Mapping[str, Any], key: str | None, named: Columns | None) -> Columns:
@@ -49,7 +65,8 @@ def find_scored_columns(row: Mapping[str, Any], key: str | None, named: Columns 
     The caller's `named` columns take precedence over the record.
     """
     record = read_record(row)
-    key = key or next(iter(record), "")
+    key = normalize_name(key) if key else next(iter(record), "")
+    key = key.removeprefix("transformed_").removeprefix("other_")
     found = dict(named or {})
     replaced = set(found)
     if any(found.get(name) for name in (*_RESPONSES, "chosen")):

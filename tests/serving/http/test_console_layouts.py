@@ -49,3 +49,33 @@ def test_a_reference_is_not_shown_for_a_row_without_its_record(explore):
     shown = explore([{"question": PROMPT, "answer": "decoy", "code": [GOOD], "rewards": [1]}])
     assert "--columns" in shown
     assert "decoy" not in shown
+
+
+def test_the_latest_rewards_are_shown(page, explore, tmp_path):
+    row = {"prompt": PROMPT, "code": ["x", "y"], "response": GOOD}
+    earlier = score(tmp_path, [row], {"responses": "code"})
+    assert page.evaluate(READ_TEXTS, score(tmp_path, earlier)) == [[PROMPT, [GOOD]]]
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"text": GOOD, "answer": "decoy", "reward": 1},
+        {"response": GOOD, "rewards": [1]},
+        {"messages": [USER, {"role": "assistant", "content": GOOD}], "rewards": [1]},
+        {
+            "messages": [USER, {"role": "assistant", "content": GOOD}],
+            "response": "decoy",
+            "rejected_response": BAD,
+            "chosen_reward": 1,
+            "rejected_reward": 0,
+        },
+        {"response": PROMPT, "completion": GOOD, "reward": 1}
+        | {"scored_columns": {"reward": {"prompt": "response"}}},
+        {"response": "decoy", "code": GOOD, "reward": 1}
+        | {"scored_columns": '{"reward": {"response": "code"}}'},
+    ],
+)
+def test_the_first_reward_is_shown_with_its_text(page, explore, row):
+    [[_, responses]] = page.evaluate(READ_TEXTS, [row])
+    assert responses[0] == GOOD
