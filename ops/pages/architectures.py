@@ -31,7 +31,7 @@ from cluster.lab.bench.machine import describe_machine  # noqa: E402
 
 THREADS = 1
 """The torch thread count. The test models are too small to benefit from a second thread."""
-TITLES = "model", "float32", "bfloat16", "prefix cache", "reason if not packed"
+TITLES = "models", "float32", "bfloat16", "prefix cache", "reason if not packed"
 Variant = tuple[str, dict[str, Any]]
 """A Transformers config class and its arguments in addition to SMALL. Windows, RoPE scaling and
 soft caps are set low enough for the test chats to exceed them."""
@@ -282,9 +282,9 @@ VARIANTS: dict[str, Variant] = {
 }
 
 
-def row(name: str) -> str:
-    """Score a variant and return its table row. Raise AssertionError if a reward is wrong."""
-    cells, cached, why = [name], [], ""
+def measure(name: str) -> tuple[str, ...]:
+    """Score a variant and return its table cells. Raise AssertionError if a reward is wrong."""
+    cells, cached, why = [], [], ""
     with TemporaryDirectory() as folder:
         save_random(Path(folder), *VARIANTS[name])
         for dtype in ("float32", "bfloat16"):
@@ -301,7 +301,8 @@ def row(name: str) -> str:
             why = why or invariant.not_packed or fast.not_packed
     cells.append("" if not cached else "yes" if all(cached) else "no")
     # Drop third-party exception text, which changes between versions.
-    return table_line([*cells, re.sub(" fails: .*", " fails", why)])
+    why = re.sub(" fails: .*", " fails", why)
+    return (*cells, why)
 
 
 def table_line(cells: Sequence[str]) -> str:
@@ -310,11 +311,16 @@ def table_line(cells: Sequence[str]) -> str:
 
 
 def table(title: str, group: dict[str, Variant]) -> str:
-    """Measure a group of variants and return its section of the page."""
-    lines = [f"### {title}", "", table_line(TITLES), table_line(["---"] * len(TITLES))]
+    """Measure a group of variants and return its section, in which equal results share a row."""
+    names_by_result: dict[tuple[str, ...], list[str]] = {}
     for name in group:
         print(name, file=sys.stderr)
-        lines.append(row(name))
+        *cells, why = measure(name)
+        why = re.sub(r"^cannot load .*?\): ", "", why)  # The row names the model.
+        names_by_result.setdefault((*cells, why), []).append(name)
+    lines = [f"### {title}", "", table_line(TITLES), table_line(["---"] * len(TITLES))]
+    for result, names in names_by_result.items():
+        lines.append(table_line([", ".join(names), *result]))
     return "\n".join([*lines, ""])
 
 

@@ -35,9 +35,8 @@ sys.path[:0] = [str(ROOT), str(OPS / "pages")]  # Document this checkout, not an
 from api_reference import render_api  # noqa: E402
 from http_reference import render_dialects, render_errors, render_routes  # noqa: E402
 from interface_reference import render_commands, render_public_names  # noqa: E402
+from settings_reference import render_settings  # noqa: E402
 
-from cluster.cli.config import config_class  # noqa: E402
-from cluster.config.loader import markdown_table  # noqa: E402
 from cluster.serving.telemetry.metric_definitions import (  # noqa: E402
     ALL,
     AUTOSCALING_METRICS,
@@ -59,11 +58,6 @@ def render_example(path: str) -> str:
     code = read(ROOT / path).rstrip("\n")
     fence = "`" * max([3, *(len(run) + 1 for run in re.findall("`+", code))])
     return f"{fence}{LANGUAGES.get(Path(path).suffix, '')}\n{code}\n{fence}"
-
-
-def render_settings(name: str, *hidden: str) -> str:
-    """Render the table of a config's keys, without the sections named in `hidden`."""
-    return markdown_table(config_class(name), without=hidden)
 
 
 def render_metrics() -> str:

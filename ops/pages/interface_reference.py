@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tomllib
+from collections import Counter
 from inspect import cleandoc
 from pathlib import Path
 
@@ -16,14 +17,43 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def render_commands() -> str:
-    """Render one section per command. The flags that settings generate are only mentioned."""
+    """Render one section per command, and one for the options that several commands share."""
+    context = click.Context(main)
+    commands = {name: main.get_command(context, name) for name in COMMANDS}  # type: ignore[attr-defined]
+    shared = _find_shared_options(list(commands.values()))
     sections = []
-    for name in COMMANDS:
-        command = main.get_command(click.Context(main), name)  # type: ignore[attr-defined]
-        sections.append(_render_command(name, command))
+    for name, command in commands.items():
+        sections.append(_render_command(name, command, shared))
         if isinstance(command, click.Group):
             sections.append(_render_subcommands(name, command))
+    sections += ["## Shared options", _render_options(shared)]
     return "\n\n".join(sections)
+
+
+def _list_options(command: click.Command) -> dict[str, str]:
+    """Map a command's flags to their descriptions, without the flags that settings generate."""
+    return {
+        ", ".join([*each.opts, *each.secondary_opts]): _describe(each)
+        for each in command.params
+        if isinstance(each, click.Option)
+        and not isinstance(each, SettingOption)
+        and not each.hidden
+    }
+
+
+def _find_shared_options(commands: list[click.Command]) -> dict[str, str]:
+    """Map each flag to its most common description, if several commands have that description."""
+    counts = Counter(option for each in commands for option in _list_options(each).items())
+    shared: dict[str, str] = {}
+    for (flags, meaning), count in counts.most_common():
+        if count > 1:
+            shared.setdefault(flags, meaning)
+    return dict(sorted(shared.items()))
+
+
+def _render_options(options: dict[str, str]) -> str:
+    rows = [f"| `{flags}` | {meaning} |" for flags, meaning in options.items()]
+    return "\n".join(["| option | meaning |", "|---|---|", *rows])
 
 
 def _render_subcommands(name: str, group: click.Group) -> str:
@@ -35,7 +65,7 @@ def _render_subcommands(name: str, group: click.Group) -> str:
     return "\n".join(["| command | purpose |", "|---|---|", *rows, "", note])
 
 
-def _render_command(name: str, command: click.Command) -> str:
+def _render_command(name: str, command: click.Command, shared: dict[str, str]) -> str:
     arguments = [each for each in command.params if isinstance(each, click.Argument)]
     words = [each.metavar or (each.name or "").upper() for each in arguments]
     words += [each for each in command.collect_usage_pieces(click.Context(command)) if "--" in each]
@@ -43,14 +73,14 @@ def _render_command(name: str, command: click.Command) -> str:
     for paragraph in cleandoc(command.help or "").split("\n\n"):
         is_verbatim = paragraph.startswith("\b")
         lines += [f"```\n{paragraph[2:]}\n```" if is_verbatim else _escape(paragraph), ""]
-    options = [each for each in command.params if isinstance(each, click.Option)]
-    rows = [
-        f"| `{', '.join([*each.opts, *each.secondary_opts])}` | {_describe(each)} |"
-        for each in options
-        if not isinstance(each, SettingOption) and not each.hidden
-    ]
-    lines += ["| option | meaning |", "|---|---|", *rows, ""] if rows else []
-    if any(isinstance(each, SettingOption) for each in options):
+    options = _list_options(command)
+    own = {flags: meaning for flags, meaning in options.items() if shared.get(flags) != meaning}
+    if own:
+        lines += [_render_options(own), ""]
+    listed = ", ".join(f"`{flags}`" for flags in options if flags not in own)
+    if listed:
+        lines.append(f"[Shared options](#shared-options): {listed}.")
+    if any(isinstance(each, SettingOption) for each in command.params):
         lines.append("Each of the command's [settings](settings.md) is also a flag.")
     return "\n".join(lines).strip()
 

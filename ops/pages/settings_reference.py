@@ -1,0 +1,32 @@
+"""Render the keys of a config as Markdown, for blocks.py."""
+
+from __future__ import annotations
+
+from cluster.cli.config import config_class
+from cluster.config.loader import markdown_table
+
+MAX_CELL_WORDS = 40
+
+
+def render_settings(name: str, *hidden: str) -> str:
+    """Render the table of a config's keys, without the keys and sections named in `hidden`.
+
+    A description that is too long for a cell follows the table, under its key as a heading.
+    """
+    table = markdown_table(config_class(name))
+    header, rule, *rows = table.splitlines()
+    prefixes = tuple(f"{key}." for key in hidden)
+    lines = [header, rule]
+    sections = []
+    for row in rows:
+        label, default, meaning = row[2:-2].split(" | ")
+        key = label.strip("`")
+        if key in hidden or key.startswith(prefixes):
+            continue
+        if len(meaning.split()) <= MAX_CELL_WORDS:
+            lines.append(row)
+            continue
+        anchor = key.replace(".", "")
+        lines.append(f"| {label} | {default} | See [below](#{anchor}). |")
+        sections += [f"### {label}", meaning.replace(" \\| ", ", ")]
+    return "\n\n".join(["\n".join(lines), *sections])
