@@ -285,6 +285,7 @@ class ModelInfo(Stored):
         fallbacks: Each faster option that was rejected at load time, with the reason.
         head_settings: The engine settings that select the reward among the model's outputs (`head`,
             `label` and `activation`) as `name=value` pairs, or "" if none is set.
+        answer_only: The `engine.answer_only` setting, or None if it is not reported.
     """
 
     model: str
@@ -308,6 +309,7 @@ class ModelInfo(Stored):
     execution_plan: str = ""
     fallbacks: tuple[str, ...] = ()
     head_settings: str = ""
+    answer_only: bool | None = None
 
     def source(self, adapter: str = "") -> tuple[str, str]:
         """Return the `model` and `revision` values for a `Score`.

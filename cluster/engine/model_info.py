@@ -59,4 +59,5 @@ def describe_model(
         scoring_version=SCORING_VERSION,
         fallbacks=list_device_fallbacks(config.device),
         head_settings=describe_head_settings(config),
+        answer_only=config.answer_only,
     )

@@ -17,7 +17,18 @@ from cluster.serving.telemetry.ray_metrics import RaySink
 from cluster.types import SCORING_VERSION, ModelInfo
 
 NO_MODEL_INFO = ModelInfo(
-    "", "", "", "", "", "cpu", "reference", 0, 0, 0, scoring_version=SCORING_VERSION
+    "",
+    "",
+    "",
+    "",
+    "",
+    "cpu",
+    "reference",
+    0,
+    0,
+    0,
+    scoring_version=SCORING_VERSION,
+    answer_only=False,
 )
 
 

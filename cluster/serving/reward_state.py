@@ -18,12 +18,15 @@ class RewardState:
         edited: Those of the files that have changed since they were deployed.
         load_error: Why the last deployment kept the earlier code, or "".
         outages: The latest failure of each reward whose samples are being retried.
+        apps_answer_only: Whether a reward comes from another application with `answer_only`, or
+            None if one does not say.
     """
 
     code: dict[str, str] = field(default_factory=dict)
     edited: list[str] = field(default_factory=list)
     load_error: str = ""
     outages: dict[str, str] = field(default_factory=dict)
+    apps_answer_only: bool | None = False
 
     @classmethod
     def from_records(cls, records: Iterable[Mapping[str, Any] | None]) -> RewardState:
@@ -34,6 +37,7 @@ class RewardState:
             state.edited = sorted({*state.edited, *record.get("edited", ())})
             state.load_error = state.load_error or record.get("load_error", "")
             state.outages |= record.get("outages", {})
+            state.apps_answer_only = record.get("apps_answer_only", False)
         return state
 
     def describe_outages(self) -> list[str]:

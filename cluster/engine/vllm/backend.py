@@ -179,6 +179,7 @@ class VllmBackend:
             encoder=encoder.fingerprint,
             adapters=revisions,
             scoring_version=SCORING_VERSION,
+            answer_only=config.answer_only,
             execution_plan=f"{version}, {layers} layers, {cache}",
         )
 
