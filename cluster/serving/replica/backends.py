@@ -145,6 +145,7 @@ class SleepBackend:
             n_parameters=int(gpu.flops_per_token / 2),
             adapters={name: f"{at}+{config.revision}" for name, at in config.adapters.items()},
             scoring_version=SCORING_VERSION,
+            answer_only=config.answer_only,
         )
 
     def score(self, encodings: Sequence[Encoding]) -> list[Score | RewardError]:
