@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,7 +19,7 @@ from cluster.integrations.media import fetch_plan
 from cluster.integrations.service import HookService, hook_service
 from cluster.integrations.verl_manager import RewardManager
 from cluster.integrations.verl_plus import SHARE_KEY, _Share
-from cluster.rewards.effect import REST, TOTAL, TRAINER, EffectRows
+from cluster.rewards.effect import REST, TOTAL, TRAINER, EffectRows, list_unrivalled
 from cluster.serving.client.driver_variables import adopt_driver_variables
 from cluster.serving.names import CANNOT_WAKE
 from cluster.serving.runtime.job_entry import get_own_job
@@ -162,7 +163,11 @@ class StepScorer:
                 fields = add_trainer_values(fields, {REWARD: float(rollout.reward)})
             rows.add(hash(rollout.group), result, fields, plan)
         metrics: dict[str, float] = {}
-        for name, figures in rows.measure().items():
+        effects = rows.measure()
+        unrivalled = list_unrivalled(effects)
+        for name, figures in effects.items():
+            if name in unrivalled and "influence" in figures:  # Users' dashboards read these keys.
+                figures = {**figures, "influence": math.nan, "centred_influence": math.nan}
             if name not in (TRAINER, REST):  # Some loggers reject `@`, and the others imply these.
                 prefix = SHARE_KEY if name == TOTAL else f"{SHARE_KEY}/{name}"
                 metrics |= {f"{prefix}/{key}": figures[key] for key in FIGURES if key in figures}

@@ -3,7 +3,8 @@
 A *term* is what a reward adds to the sum that the policy trains on: its clipped value times its
 weight. Its *influence* in a group is the covariance of the term with that sum, over the variance of
 the sum. Its *agreement* is the share of a group's pairs that it orders as the trainer's own reward
-does, among those that the latter tells apart. A tie counts as a half.
+does, among those that the latter tells apart. A tie counts as a half. A component's substitutes
+are not its own judgement, so they count only toward its influence and the total's figures.
 
 The history, `rescore` and `verl_turns` all use this module. Its tables and sums are built-in types
 and arrays, which a process of an earlier release can unpickle and ignore.
@@ -115,7 +116,8 @@ class EffectRows:
             terms.append(weight * clipped)
             shown = f"{name}_component" if name == TOTAL else name
             row["term", shown] = weight * clipped
-            row["rank", shown] = -clipped if weight < 0 else clipped  # also for a weight of 0
+            rank = -clipped if weight < 0 else clipped  # also for a weight of 0
+            row["rank", shown] = math.nan if score.components[name].value is None else rank
         if rest := score.reward - math.fsum(terms):
             row["term", REST] = rest
         return row
@@ -190,6 +192,18 @@ def compute_effects(sums: Sums) -> Effects:
         if figures and name != SUM:
             effects[name] = figures
     return effects
+
+
+def has_trainer_reward(effects: Effects) -> bool:
+    return "n_pairs" in effects.get(TOTAL, {})
+
+
+def list_unrivalled(effects: Effects) -> list[str]:
+    """Return the rewards whose influence is 1 only because no other term is known."""
+    if has_trainer_reward(effects):
+        return []
+    terms = [name for name in effects if name != TOTAL and "influence" in effects[name]]
+    return [TOTAL, *terms] if len(terms) == 1 else [TOTAL]
 
 
 def _join_by_group(tables: Sequence[Table]) -> Table:

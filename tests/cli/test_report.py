@@ -45,7 +45,7 @@ async def test_the_report_has_the_consoles_figures_and_changes_no_file(job):
     output, data = report(job.folder)
     assert "Job grpo: steps 1 to 4, 24 samples, 0 failed" in output
     assert "quality came from m@r1" in output
-    assert re.search(r"quality .* 100.0% of 8 pairs +20.0% +4\n", output)
+    assert re.search(r"quality .* 100.0% of 4 pairs +20.0% +4\n", output)
     assert data["runs"][0]["effects"] == (await job.monitor.report()).runs[0].effects
     assert {row["step"] for row in data["samples"]} == {1, 2, 3, 4}
     assert all(sorted(row["rewards"]) == [-0.2, 0.2] for row in data["samples"])

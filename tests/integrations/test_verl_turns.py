@@ -1,5 +1,6 @@
 """The service's turn, and the configs that `verl_turns` rejects. tests/trainers trains with it."""
 
+import math
 from unittest.mock import Mock
 
 import pytest
@@ -70,6 +71,12 @@ def take_turn(rollouts, is_whole=False, **settings):
         {"reward": {"reward_kwargs": settings}}, make_tokenizer("qwen2_5"), is_whole
     )
     return scorer.take_turn(rollouts, 3, "train")
+
+
+@pytest.mark.parametrize("is_whole", [False, True])
+def test_a_lone_reward_has_no_influence(control, is_whole):
+    metrics = take_turn([make_rollout("12"), make_rollout("13")], is_whole).metrics
+    assert math.isnan(metrics["reward_cluster/influence"]) == is_whole
 
 
 async def test_rewards_and_keys_are_those_of_verl_plus(control):

@@ -35,6 +35,8 @@ class Store:
 class Watched:
     """Each `call` is reported by itself, as if it came through another process."""
 
+    answer_only = False
+
     def __init__(self, monkeypatch, folder=None, store=None, **settings):
         self.now, self.folder, self.store = 1.8e9, folder, store or Store()
         self.use_clock(monkeypatch)
@@ -53,7 +55,14 @@ class Watched:
         self.now += after_s + took_s
         samples = [each if isinstance(each, Sample) else Sample.of(each) for each in conversations]
         call = FinishedCall(
-            CallOptions(**options), samples, results, -took_s, -took_s, 0.0, plan=plan
+            CallOptions(**options),
+            samples,
+            results,
+            -took_s,
+            -took_s,
+            0.0,
+            plan=plan,
+            answer_only=self.answer_only,
         )
         repeated = await self.monitor.claim(list_sample_ids([call]))
         steps = measure_calls(skip_repeated([call], repeated), self.monitor.is_recording)

@@ -1,6 +1,7 @@
 /** Entry point of the page that `reward-cluster report` writes. Its data is in the page. */
 
 import { byId, el } from "./dom.js";
+import { labelOf, TOTAL } from "./effects.js";
 import { groupList } from "./groups.js";
 import { stepOf, tableOf } from "./rows.js";
 import { runView } from "./run.js";
@@ -32,7 +33,7 @@ function showSamples(steps) {
     el("h2", {}, "Best and worst samples"),
     el("p", { class: "hint" }, "By the service's total, from evenly spaced steps. Long texts are shortened; the folder has them whole. ",
       steps !== allSteps && el("button", { type: "button", class: "link", onclick: () => showSamples(allSteps) }, "Show all steps")),
-    groupList(table, [...table.rows.keys()], [{ name: "reward", values }], null));
+    groupList(table, [...table.rows.keys()], [{ name: labelOf(TOTAL), values }], null));
 }
 
 byId("folder").textContent = report.folder;

@@ -6,7 +6,7 @@ import { effectPlots, effectTable, labelOf, SUM, TOTAL, TRAINER } from "./effect
 
 /**
  * @typedef {{job: string, unit: string, steps: any[], remarks: string[], attempt?: string, may_include_evaluation?: boolean,
- *   effects?: Record<string, any>, isEvaluation?: boolean}} Run an entry of `runs` or `evaluations` in /v1/status
+ *   effects?: Record<string, any>, answer_only?: boolean, isEvaluation?: boolean}} Run an entry of `runs` or `evaluations` in /v1/status
  */
 /** @typedef {{recording: string, first: number, last: number}} Samples the query of /v1/samples */
 
@@ -211,7 +211,7 @@ function plotsOf({ unit, steps }) {
   const column = (/** @type {(entry: any) => number|null|undefined} */ value) => steps.map((entry) => value(entry) ?? NaN);
   const single = (/** @type {(entry: any) => number} */ value) => [{ label: "", color: 0, values: column(value) }];
   const names = namesIn(steps, "rewards", "n_failed_by_reward");
-  const titles = new Map([[SUM, "Total reward"], [TRAINER, "Trainer's own reward"], [TOTAL, names.length > 1 ? "Service's total" : "Service's reward"]]);
+  const titles = new Map([[SUM, "Total reward"], [TRAINER, "Trainer's own reward"], [TOTAL, "Service's total"]]);
   const rewards = namesIn(steps, "rewards").map((name, i) => ({
     title: titles.get(name) ?? name,
     curves: [{ label: "", color: names.indexOf(name), values: column((entry) => entry.rewards[name]?.mean), spread: column((entry) => entry.rewards[name]?.std) }],

@@ -10,6 +10,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from cluster.data.response import split_reasoning
 from cluster.serving.runs.recording import MAX_STEP_BYTES, RECORDING_ID, STEP_FILE
 
 MAX_FILES = 120
@@ -128,6 +129,8 @@ def _shorten_group(row: Row) -> Row:
     for key in ("responses", "rewards", "trainer_rewards", "reward_components"):
         if key in row:
             group[key] = [row[key][i] for i in kept]
+    if "prompt" in group:  # Otherwise a text is a whole conversation.
+        group["responses"] = [_separate_reasoning(each) for each in group["responses"]]
     renamed = {f"responses[{old}]": f"responses[{new}]" for new, old in enumerate(kept)}
     group["reward_errors"] = [
         error | {"item": renamed[item]}
@@ -135,6 +138,19 @@ def _shorten_group(row: Row) -> Row:
         if (item := str(error.get("item"))) in renamed
     ]
     return {key: _shorten(value, MAX_DEPTH) for key, value in group.items()}
+
+
+def _separate_reasoning(response: Any) -> Any:
+    """Move inline reasoning to `reasoning_content`, which the page shows apart from the answer."""
+    is_text = isinstance(response, str)
+    messages = [{"role": "assistant", "content": response}] if is_text else response
+    match messages:
+        case [*earlier, {"role": "assistant", "content": str(text), **rest}]:
+            split = split_reasoning(text)
+            if split.reasoning and "reasoning_content" not in rest:
+                parts = {"content": split.answer, "reasoning_content": split.reasoning}
+                return [*earlier, {"role": "assistant", **parts, **rest}]
+    return response
 
 
 def _shorten(value: Any, depth: int) -> Any:

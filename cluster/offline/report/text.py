@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from statistics import fmean
 
 from cluster.offline.plurals import format_count
 from cluster.offline.report.content import Report
@@ -38,14 +39,29 @@ def _describe_run(run: RunSummary) -> list[str]:
         span = f"{run.unit} {steps[0].first}"
     lines = [f"Job {name}: {span}, {samples}, {n_failed:,} failed"]
     for key, label in ((TRAINER, "The trainer's own reward"), (TOTAL, "The service's total")):
-        means = [step.rewards[key].mean for step in steps if key in step.rewards]
-        if len(means) > 1:
-            lines.append(f"{label} went from {means[0]:.3g} to {means[-1]:.3g}.")
+        lines += _describe_change(run, key, label)
     models = dict.fromkeys(pair for step in steps for pair in step.models.items())
     lines += [f"{reward} came from {model}." for reward, model in models]
+    if run.answer_only:
+        lines.append("The model rated only the answers, without their reasoning.")
     failures: Counter[str] = Counter()
     for step in steps:
         failures.update(step.n_failed_by_reward)
     lines += [f"{reward} failed on {format_count(n, 'sample')}." for reward, n in failures.items()]
     lines += format_effects(run.effects)
     return lines + [f"WARNING: {remark}" for remark in run.remarks]
+
+
+def _describe_change(run: RunSummary, key: str, label: str) -> list[str]:
+    """Compare the first and the last third of a run, because single steps differ by chance."""
+    means = []
+    for step in run.steps:
+        if key in step.rewards:
+            means += [step.rewards[key].mean] * step.n_steps
+    if len(means) < 2:
+        return []
+    n = max(1, len(means) // 3)
+    before = fmean(means[:n])
+    after = fmean(means[-n:])
+    span = run.unit if n == 1 else format_count(n, run.unit)
+    return [f"{label} went from {before:.3g} to {after:.3g} (means of the first and last {span})."]

@@ -9,6 +9,7 @@ from operator import add
 from cluster.rewards.effect import add_sums, compute_effects
 from cluster.serving.runs.history import Entry, summarize_steps
 from cluster.serving.runs.job import Job
+from cluster.serving.runs.measure import ANSWER_ONLY
 from cluster.serving.runs.remarks import list_remarks
 from cluster.serving.runs.summary import RunSummary
 from cluster.types import Phase
@@ -28,8 +29,9 @@ def summarize_jobs(
                 name,
                 job.unit,
                 summarize_steps(points, has_samples),
-                list_remarks(entries),
+                list_remarks(entries, job.unit, phase),
                 job.attempt,
                 may_include_evaluation=not job.knows_phase,
                 effects=compute_effects(add_sums(entry.effect for entry in entries)),
+                answer_only=ANSWER_ONLY in (entries[-1].effect or {}),
             )

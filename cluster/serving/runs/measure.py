@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, cast
 from cluster.data.conversation import Reader
 from cluster.data.converter import get_reading
 from cluster.data.group_ids import hash_prompt
-from cluster.data.response import build_response
+from cluster.data.response import build_response, split_reasoning
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Reading, Sample
 from cluster.data.trainer_values import (
@@ -26,16 +26,19 @@ from cluster.data.trainer_values import (
     split_trainer_values,
 )
 from cluster.errors import Cancelled, InvalidInput, RewardError
-from cluster.rewards.effect import SUM, TOTAL, TRAINER, EffectRows, Sums, Table
+from cluster.rewards.effect import SUM, TOTAL, TRAINER, EffectRows, Sums, Table, add_sums
 from cluster.rewards.plan import RewardPlan
 from cluster.rewards.rules import measure_distinct_ngrams
+from cluster.rewards.substitutes import SubstituteCounts
 from cluster.serving.calls import CallOptions, Position, ScoreResult
 from cluster.serving.runs.groups import Group, StepGroups
-from cluster.serving.runs.moments import LENGTH, REPETITION, Moments
+from cluster.serving.runs.moments import ANSWER_LENGTH, LENGTH, REPETITION, Moments
 from cluster.serving.runs.sampling import StepSampler
 from cluster.types import Phase, Score, Stored
 
 NGRAM_WORDS = 4
+ANSWER_ONLY = "@answer_only"
+"""Marks a step among its sums. Release 0.7.0 would reject a history with a new field."""
 MAX_VALUES_BYTES = 2**18
 """A sample's trainer values are recorded up to this size, so that they do not displace groups."""
 
@@ -49,6 +52,7 @@ class FinishedCall(NamedTuple):
         busy_since: Since when the process has always had a call of this job and step in flight.
         skipped: The indices of the samples that an earlier try of the call has reported.
         plan: The reward plan that computed the totals.
+        answer_only: Whether the model rated only the answers.
     """
 
     options: CallOptions
@@ -59,6 +63,7 @@ class FinishedCall(NamedTuple):
     ended_at: float
     skipped: frozenset[int] = frozenset()
     plan: RewardPlan | None = None
+    answer_only: bool = False
 
     def list_counted(self) -> list[int]:
         """Return the indices of the results that are new, and that the client will not retry."""
@@ -173,6 +178,7 @@ def _measure_step(
     texts: list[tuple[dict[str, float], str]] = []
     members: dict[tuple[bytes, str], list[_Scored]] = defaultdict(list)
     effect = EffectRows()
+    substitutes = SubstituteCounts()
     for call in calls:
         options = call.options
         # A total over a subset of the rewards is not comparable with the service's total.
@@ -182,6 +188,7 @@ def _measure_step(
         for i in call.list_counted():
             sample, result = call.samples[i], call.results[i]
             values = _count_result(report, result, total)
+            substitutes.add(result)
             if not isinstance(sample, Sample):
                 continue
             sent = options.fields[i] if options.fields else {}
@@ -210,6 +217,7 @@ def _measure_step(
             )
     for row, text in sampler.sample(texts, calls[0].options.position, report.started_at):
         row[REPETITION] = 1 - measure_distinct_ngrams(text, NGRAM_WORDS)
+    _add_answer_lengths(texts)
     if rows:
         names = dict.fromkeys([LENGTH, REPETITION, *(name for row in rows for name in row)])
         columns = {name: [row.get(name, math.nan) for row in rows] for name in names}
@@ -219,8 +227,20 @@ def _measure_step(
         groups.merge({key: _make_group(selection, scored, keep_text)})
     report.groups = groups.groups
     report.terms = effect.to_table()
-    report.effect = effect.counts
+    report.effect = add_sums([effect.counts, substitutes.to_sums()])
+    if any(call.answer_only for call in calls):
+        report.effect[ANSWER_ONLY] = {}
     return report
+
+
+def _add_answer_lengths(texts: Sequence[tuple[dict[str, float], str]]) -> None:
+    """Add the length of each finished answer to its row, if any response has reasoning."""
+    splits = [split_reasoning(text) for _, text in texts]
+    if all(split.reasoning is None for split in splits):
+        return
+    for (row, _), split in zip(texts, splits, strict=True):
+        if split.closed:
+            row[ANSWER_LENGTH] = len(split.answer)
 
 
 def _count_result(report: StepReport, result: ScoreResult, total: str) -> dict[str, float]:

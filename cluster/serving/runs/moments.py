@@ -27,6 +27,9 @@ LENGTH, REPETITION = "@length", "@repetition"
 They are its length in characters and its fraction of repeated n-grams. Neither name is a valid
 reward name, so they cannot collide with one.
 """
+ANSWER_LENGTH = "@answer_length"
+"""The length without reasoning, which is what a model with `answer_only` reads."""
+_MEASURES = (LENGTH, REPETITION, ANSWER_LENGTH)
 MIN_TREND_STEPS = 6
 """The fewest training steps needed before warning that a reward rose through longer responses."""
 
@@ -126,7 +129,7 @@ class Moments:
     @property
     def reward_names(self) -> list[str]:
         """The rewards that have any value."""
-        return [name for name in self.names if name not in (LENGTH, REPETITION) and self.n(name)]
+        return [name for name in self.names if name not in _MEASURES and self.n(name)]
 
     def mean(self, name: str, other: str | None = None) -> float:
         """Return the mean of `name`, over the responses that also have `other` if it is given."""
@@ -233,35 +236,38 @@ def report(moments: Moments) -> dict[str, RewardHealth]:
     return stats
 
 
-def explain_rises(steps: Mapping[int, Moments]) -> dict[str, str]:
+def explain_rises(steps: Mapping[int, Moments], length: str = LENGTH) -> dict[str, str]:
     """Return a warning, by name, for each reward that rises mostly with the length of responses.
 
     The reward gained per extra character is estimated within each training step, where the policy
     does not change. Multiplying it by the growth in mean length across steps gives the part of the
-    increase that length explains.
+    increase that length explains. `length` is `LENGTH` or `ANSWER_LENGTH`.
     """
+    steps = {number: moments for number, moments in steps.items() if length in moments.names}
+    texts = "responses" if length == LENGTH else "answers"
     warnings = {}
     if len(steps) < MIN_TREND_STEPS:
         return {}
     numbers, third = list(steps), len(steps) // 3
     before = _sum(steps[n] for n in numbers[:third])
     after = _sum(steps[n] for n in numbers[-third:])
-    for name in sorted(set(before.names) & set(after.names) - {LENGTH, REPETITION, TRAINER, SUM}):
+    for name in sorted(set(before.names) & set(after.names) - {*_MEASURES, TRAINER, SUM}):
         with_reward = [m for m in steps.values() if name in m.names and m.n(name)]
-        if not (before.n(name, LENGTH) and after.n(name, LENGTH)):
+        if not (before.n(name, length) and after.n(name, length)):
             continue
-        length_variance = sum(m.sum_squared_deviations(LENGTH, name) for m in with_reward)
-        covariance = sum(m.n(name, LENGTH) * m.covariance(name, LENGTH) for m in with_reward)
-        rise = after.mean(name) - before.mean(name)
+        length_variance = sum(m.sum_squared_deviations(length, name) for m in with_reward)
+        covariance = sum(m.n(name, length) * m.covariance(name, length) for m in with_reward)
+        among = None if length == LENGTH else length  # Unfinished responses have no answer.
+        rise = after.mean(name, among) - before.mean(name, among)
         noise = math.sqrt(max(0.0, before.covariance(name, name)) / before.n(name))
-        short, long = before.mean(LENGTH, name), after.mean(LENGTH, name)
+        short, long = before.mean(length, name), after.mean(length, name)
         growth = long - short
         explained = (
             covariance / length_variance * growth / rise if length_variance and rise else 0.0
         )
         if rise > 3 * noise and growth > 0 and explained > 0.5:
             warnings[name] = (
-                f"{name} rose by {rise:.3g}, and longer responses explain {min(1, explained):.0%} "
+                f"{name} rose by {rise:.3g}, and longer {texts} explain {min(1, explained):.0%} "
                 f"of it: they grew from {short:,.0f} to {long:,.0f} "
                 "characters. Consider adding a length rule."
             )

@@ -80,7 +80,7 @@ class RunMonitor:
         jobs = [job.copy_closed() for job in self.jobs if job.key in self._unchecked]
         self._unchecked.clear()
         for job in jobs:
-            found = await asyncio.to_thread(find_firm_warnings, job.list_entries("train"))
+            found = await asyncio.to_thread(find_firm_warnings, job.list_entries("train"), job.unit)
             self._warnings = found | self._warnings
         return self._warnings
 

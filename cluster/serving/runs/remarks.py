@@ -12,8 +12,10 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from cluster.rewards.effect import TOTAL, TRAINER, add_sums, compute_effects
+from cluster.rewards.substitutes import describe_substitutes
 from cluster.serving.runs.history import Entry
-from cluster.serving.runs.moments import explain_rises
+from cluster.serving.runs.moments import ANSWER_LENGTH, LENGTH, explain_rises
+from cluster.types import Phase
 
 MAX_CLIPPED = 0.25
 MIN_CLIPPED_VALUES = 256
@@ -27,32 +29,56 @@ MAX_WANDER = 0.5
 """Up to this fraction, a policy may just wander, so neighbouring steps are not independent."""
 
 
-def list_remarks(entries: Sequence[Entry]) -> tuple[str, ...]:
+def list_remarks(
+    entries: Sequence[Entry], unit: str = "step", phase: Phase = "train"
+) -> tuple[str, ...]:
     """Return the warnings to show beside a curve."""
-    found = _find_long(entries) | _find_clipped(entries) | _find_opposed(entries)
+    found = _find_long(entries, ANSWER_LENGTH) | _find_long(entries, LENGTH)
+    found |= _find_clipped(entries) | _find_opposed(entries)
+    if phase == "train":
+        found |= _find_substituted(entries, unit)
     return tuple(found.values())
 
 
-def find_firm_warnings(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
+def find_firm_warnings(entries: Sequence[Entry], unit: str = "step") -> dict[tuple[str, str], str]:
     """Return the warnings for a job's log, by their kind and the name of the reward."""
     found = _find_clipped(entries) | _find_opposed(entries)
-    if not _has_grown(entries):
-        return found
-    for (kind, name), text in _find_long(entries).items():
-        if _measure_trend(entries, name) > 0:
-            found[kind, ""] = found.get((kind, ""), text)  # The total rises with its component.
+    # Failures return before the model's first rewards.
+    if len(entries) > 1 or any(entry.models for entry in entries):
+        found |= _find_substituted(entries, unit)
+    for length in (LENGTH, ANSWER_LENGTH):
+        if not _has_grown(entries, length):
+            continue
+        for (kind, name), text in _find_long(entries, length).items():
+            if _measure_trend(entries, name) > 0:
+                found.setdefault((kind, ""), text)  # The total rises with its component.
     return found
 
 
-def _has_grown(entries: Sequence[Entry]) -> bool:
-    lengths = [entry.summary.length for entry in entries if entry.summary.length]
+def _has_grown(entries: Sequence[Entry], length: str) -> bool:
+    steps = filter(None, (entry.moments for entry in entries))
+    lengths = [step.mean(length) for step in steps if length in step.names and step.n(length)]
     third = len(lengths) // 3
     return third > 0 and sum(lengths[-third:]) > MIN_GROWTH * sum(lengths[:third])
 
 
-def _find_long(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:
+def _find_long(entries: Sequence[Entry], length: str) -> dict[tuple[str, str], str]:
     moments = {entry.first: entry.moments for entry in entries if entry.moments}
-    return {("length", name): text for name, text in explain_rises(moments).items()}
+    return {("length", name): text for name, text in explain_rises(moments, length).items()}
+
+
+def _find_substituted(entries: Sequence[Entry], unit: str) -> dict[tuple[str, str], str]:
+    """Describe the latest step with many substitutes. The last step may be incomplete."""
+    expected = entries[-2].effect if len(entries) > 1 else None
+    for entry in reversed(entries):
+        place = f"{unit} {entry.first}"
+        if entry.last > entry.first:
+            place = f"{unit}s {entry.first} to {entry.last}"
+        text = describe_substitutes(entry.effect or {}, place, expected)
+        if text:
+            return {("substitutes", ""): text}
+        expected = None
+    return {}
 
 
 def _find_clipped(entries: Sequence[Entry]) -> dict[tuple[str, str], str]:

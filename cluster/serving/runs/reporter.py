@@ -44,6 +44,7 @@ class RewardStatsReporter:
         claim: Takes sample ids. Returns those that any process has claimed before, and whether the
             service records samples. A report has only sums, so retries must be known beforehand.
         get_plan: Returns the current reward plan.
+        is_answer_only: Returns whether the model rates only answers.
     """
 
     def __init__(
@@ -51,9 +52,11 @@ class RewardStatsReporter:
         send: Callable[[StatsReport], Awaitable[object]],
         claim: Callable[[list[int]], Awaitable[tuple[set[int], bool]]] = _claim_nothing,
         get_plan: Callable[[], RewardPlan | None] = lambda: None,
+        is_answer_only: Callable[[], bool] = lambda: False,
     ) -> None:
         self._send, self._claim = send, claim
         self._get_plan = get_plan
+        self._is_answer_only = is_answer_only
         self._calls: deque[FinishedCall] = deque()
         self._n_samples = 0
         self._outcomes: Counter[tuple[str, str]] = Counter()
@@ -88,7 +91,7 @@ class RewardStatsReporter:
             dropped = self._calls.popleft()
             self._n_samples -= len(dropped.results)
             self._outcomes += _count_outcomes([dropped])
-        self._calls.append(call._replace(plan=self._get_plan()))
+        self._calls.append(call._replace(plan=self._get_plan(), answer_only=self._is_answer_only()))
         self._n_samples += len(call.results)
         if self._reporter is None or self._reporter.done():
             # In the request's context, Serve would cancel the task together with the request.

@@ -58,7 +58,7 @@ def decode(content: bytes | list[Run] | None) -> Saved:
                 saved.sample_ids = value
             else:
                 launches = [_read_launch(each) for each in value.pop("launches")]
-                saved.jobs.append(Job(**value, launches=launches))
+                saved.jobs.append(Job(**_select_known(Job, value), launches=launches))
         except (ValueError, TypeError, KeyError, AttributeError):
             saved.is_damaged = True
     return saved
@@ -128,21 +128,29 @@ def _to_json_value(value: Any) -> Any:
     return {each.name: getattr(value, each.name) for each in fields(value)}
 
 
+def _select_known(cls: type[Any], record: dict[str, Any]) -> dict[str, Any]:
+    """Drop the keys of a later release, so that a rollback keeps its curves."""
+    return {each.name: record[each.name] for each in fields(cls) if each.name in record}
+
+
 def _read_launch(record: dict[str, Any]) -> Launch:
-    runs = {
-        phase: Run(**run | {"entries": [_read_entry(each) for each in run["entries"]]})
-        for phase, run in record.pop("runs").items()
-    }
-    return Launch(**record, runs=runs)
+    runs = {phase: _read_run(run) for phase, run in record.pop("runs").items()}
+    return Launch(**_select_known(Launch, record), runs=runs)
+
+
+def _read_run(record: dict[str, Any]) -> Run:
+    entries = [_read_entry(each) for each in record.pop("entries")]
+    return Run(**_select_known(Run, record), entries=entries)
 
 
 def _read_entry(record: dict[str, Any]) -> Entry:
     if sums := record["moments"]:
         names = tuple(sums.pop("names"))
+        sums = _select_known(Moments, sums)
         record["moments"] = Moments(names, **{k: np.array(v, np.float64) for k, v in sums.items()})
     for name in ("n_failed_by_reward", "n_groups", "n_flat_groups"):
         record[name] = Counter(record[name])
-    return Entry(**record)
+    return Entry(**_select_known(Entry, record))
 
 
 def _convert_run(old: Run) -> Job:

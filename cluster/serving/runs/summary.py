@@ -60,6 +60,7 @@ class RunSummary(Stored):
         attempt: Tells apart the jobs that have no name. It is "" for the others.
         may_include_evaluation: Whether no call has said if it is training or evaluation.
         effects: Those of all its steps together.
+        answer_only: Whether the model rated only the answers in the last step.
     """
 
     job: str
@@ -69,6 +70,7 @@ class RunSummary(Stored):
     attempt: str = ""
     may_include_evaluation: bool = True
     effects: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    answer_only: bool = False
 
 
 @dataclass(frozen=True, slots=True)

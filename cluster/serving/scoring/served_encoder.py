@@ -118,6 +118,11 @@ class ServedEncoder:
         return self._current.encoder if is_usable else None
 
     @property
+    def answer_only(self) -> bool:
+        """Whether a tokenizer is cached, and was loaded with `engine.answer_only`."""
+        return bool(self._encoders) and self._current.engine.answer_only
+
+    @property
     def _current(self) -> _LoadedEncoder:
         return next(reversed(self._encoders.values()))
 

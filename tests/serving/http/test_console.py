@@ -268,7 +268,7 @@ class TestTheLivePage:
         page.get_by_role("row", name=f"invalid_input {n_invalid:,}").wait_for()
         page.get_by_role("heading", name="watched").wait_for()
         page.locator(".position", has_text="Step 4").wait_for()
-        page.get_by_role("img", name="Service's reward by step").wait_for()
+        page.get_by_role("img", name="Service's total by step").wait_for()
         page.locator(".usage canvas").wait_for()
         page.get_by_role("row", name="reward").first.wait_for()
         page.route("**/v1/status", lambda route: route.fulfill(status=404))  # as Serve's proxy does

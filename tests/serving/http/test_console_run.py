@@ -143,13 +143,13 @@ def test_the_console_opens_on_the_whole_run(page, service):
         "Service's total": "0.9 ± 0.25",
         "Response length": "109",
         "judge": "-1 ± 0.25",
-        "Groups without variance": "reward 50%",
+        "Groups without variance": "service's total 50%",
         "Failures per step": "samples 2judge 3",
         "Waiting time per step": "2.5 s",
     }
     assert "in flight for 22.5 s, 25% of the run" in page.text_content(".run")
     assert texts(page, ".run .step tbody tr:first-child > *") == [
-        *("reward", "0.9", "0.25", "0%", "50%", "2", "0.50", "–", "judge", "–")
+        *("service's total", "0.9", "0.25", "0%", "50%", "2", "0.50", "–", "judge", "–")
     ]
     plot, position = point(page, 0.02)
     plot.hover(position=position)

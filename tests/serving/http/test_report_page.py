@@ -44,3 +44,24 @@ def test_the_page_works_offline_and_text_stays_text(browser, monkeypatch, tmp_pa
         page.get_by_role("button", name="Show all steps").click()
         assert len(set(texts(page, ".labels strong"))) == 3
     assert problems == []
+
+
+def test_the_page_of_a_lone_model_that_rates_only_answers(browser, monkeypatch, tmp_path):
+    async def record_reasoning():
+        job = Watched(monkeypatch, tmp_path)
+        job.answer_only = True
+        plan = make_plan(quality=QUALITY)
+        await send(job, plan, 0, [[None, None]], text="<think>Hm.</think>Yes", quality=[[2, 1]])
+        await job.stop()
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(asyncio.run, record_reasoning()).result()
+    CliRunner().invoke(main, ["report", str(tmp_path)])
+    with browser.new_page() as page:
+        page.goto((tmp_path / "report.html").as_uri())
+        effects = page.text_content(".effects")
+        assert "rated only the answers" in effects
+        assert "log_completions" in effects
+        assert "100.0%" not in effects
+        assert texts(page, ".answer .sample") == ["Yes 0", "Hm.", "Yes 1", "Hm."]
+        assert "service's total" in page.text_content(".step")

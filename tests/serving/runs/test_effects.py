@@ -1,5 +1,8 @@
 """Influence, agreement and clipping in the history, against their definitions in plain Python."""
 
+import re
+import zlib
+
 import numpy as np
 import pytest
 from support.effects import QUALITY, define, make_plan, send
@@ -7,6 +10,9 @@ from support.runs import Watched, score
 
 from cluster.data.trainer_values import add_trainer_rewards
 from cluster.errors import InvalidInput
+from cluster.offline.report.content import read_report
+from cluster.offline.report.text import summarize_report
+from cluster.rewards.effect_table import format_effects
 from cluster.serving.calls import CallOptions
 from cluster.serving.runs.summary import AppUsage
 from cluster.serving.runs.usage import combine_usage
@@ -59,7 +65,53 @@ async def test_a_substitute_counts_as_trained_on_but_not_as_clipped(monkeypatch)
     job = Watched(monkeypatch)
     await send(job, make_plan(quality=QUALITY), 0, [[1, 0, 0]], quality=[[None, 11, 10]])
     figures = (await get_effects(job))["quality"]
-    assert (figures["n_substituted"], figures["clipped"], figures["agreement"]) == (1, 0.5, 0)
+    assert (figures["n_substituted"], figures["clipped"], figures["n_pairs"]) == (1, 0.5, 0)
+    assert figures["influence"] < 0
+    assert (await get_effects(job))["reward"]["agreement"] == 0
+
+
+@pytest.mark.parametrize("share_cut", [0.1, 0.4])
+async def test_substitutes_give_noise_no_agreement(monkeypatch, share_cut):
+    rng = np.random.default_rng(0)
+    is_cut = rng.random((512, 16)) < share_cut
+    own = np.where(is_cut, 0.0, rng.random(is_cut.shape) < 0.7)
+    noise = np.where(is_cut, None, rng.normal(size=own.shape))
+    job = Watched(monkeypatch)
+    await send(job, make_plan(quality=QUALITY), 0, own, quality=noise)
+    assert (await get_effects(job))["quality"]["agreement"] == pytest.approx(0.5, abs=0.03)
+
+
+async def test_a_lone_reward_keeps_its_key_but_shows_no_influence(monkeypatch):
+    job = Watched(monkeypatch)
+    await send(job, make_plan(quality=QUALITY), 0, [[None, None]], quality=[[1, 2]])
+    effects = await get_effects(job)
+    assert effects["quality"]["influence"] == pytest.approx(1)
+    table = "\n".join(format_effects(effects))
+    assert "100" not in table
+    assert "log_completions" in table
+
+
+async def test_a_history_with_a_later_releases_keys_opens_whole(monkeypatch, tmp_path):
+    job = Watched(monkeypatch, tmp_path)
+    await send(job, make_plan(quality=QUALITY), 0, [[1, 0]], quality=[[1, 2]])
+    await job.stop()
+    expected = read_report(tmp_path)
+    file = tmp_path / ".reward-cluster-history"
+    lines = []
+    for line in file.read_bytes().splitlines():
+        text = re.sub(rb'"(launches|runs|entries|moments|names)":', rb'"new":"x",\g<0>', line[9:])
+        lines.append(b"%08x %b\n" % (zlib.crc32(text), text))
+    file.write_bytes(b"".join(lines))
+    assert file.read_text().count('"new"') == 5
+    assert read_report(tmp_path) == expected
+
+
+async def test_a_summary_compares_thirds_of_the_run(monkeypatch, tmp_path):
+    job = Watched(monkeypatch, tmp_path)
+    for step, mean in enumerate([1.0, 3.0, 9.0, 9.0, 0.0, 4.0]):
+        await job.call([("Q", "A")], [score(mean)], step=step)
+    await job.stop()
+    assert "went from 2 to 2 " in summarize_report(read_report(tmp_path))[1]
 
 
 async def test_without_the_trainers_reward_there_is_no_agreement(monkeypatch):

@@ -3,8 +3,9 @@
 import numpy as np
 import pytest
 from support.effects import QUALITY, make_plan, send
-from support.runs import Watched
+from support.runs import Watched, score
 
+from cluster.errors import InvalidInput, ScoringFailed
 from cluster.serving.jobs import reward_warnings
 from cluster.serving.runs.history import Entry
 from cluster.serving.runs.moments import Moments
@@ -94,3 +95,42 @@ def test_each_cause_is_printed_once_and_silence_is_not_taken_for_disuse(monkeypa
     assert check((False, {})) == ""
     assert check((True, {("clip", "a"): "30%"})) == "WARNING: 30%"
     assert check((False, {("clip", "a"): "40%"}), has_ended=True) == ""  # a new batcher
+
+
+@pytest.mark.parametrize(("n_cut", "n_warnings"), [(10, 0), (11, 1)])
+async def test_one_warning_if_over_a_tenth_is_substituted(monkeypatch, n_cut, n_warnings):
+    job = Watched(monkeypatch)
+    values = [None] * n_cut + [1] * (100 - n_cut)
+    for step, n in enumerate([100, 100, 20]):  # Only the start of the last step has arrived.
+        await send(job, make_plan(quality=QUALITY), step, [[0] * n], quality=[values[:n]])
+    warnings = list((await job.monitor.find_warnings()).values())
+    assert ["engine.max_tokens" in text for text in warnings] == [True] * n_warnings
+    assert list((await job.settle()).runs[0].remarks) == warnings
+
+
+@pytest.mark.parametrize(
+    ("error", "words"),
+    [
+        (InvalidInput("the response ends in its reasoning").blame_sample(), "teaches brevity"),
+        (ScoringFailed("no verdict"), "avoid those failures"),
+    ],
+)
+async def test_the_warning_covers_a_hooks_substitute_and_fits_the_cause(monkeypatch, error, words):
+    job = Watched(monkeypatch)
+    await job.call([("Q", "A")] * 16, [error, score(1.0)] * 8, step=3)
+    [text] = (await job.monitor.find_warnings()).values()
+    assert text.startswith("8 of 16 samples in step 3")
+    assert words in text
+
+
+@pytest.mark.parametrize(("growth", "n_warnings"), [(0, 0), (10, 1)])
+async def test_longer_answers_are_found_behind_long_reasoning(monkeypatch, growth, n_warnings):
+    job = Watched(monkeypatch)
+    rng = np.random.default_rng(0)
+    for step in range(12):
+        lengths = rng.integers(50, 150, 32) + growth * step
+        texts = [f"<think>{'h' * rng.integers(9000)}</think>{'a' * n}" for n in lengths]
+        await job.call([("Q", text) for text in texts], [score(n / 9) for n in lengths], step=step)
+    warnings = (await job.monitor.find_warnings()).values()
+    assert ["longer answers explain" in text for text in warnings] == [True] * n_warnings
+    assert list((await job.steps())[0].rewards) == ["reward"]
