@@ -15,9 +15,10 @@ import math
 import os
 import re
 import threading
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from cluster.data.calls_in_flight import has_calls_in_flight
 from cluster.errors import (
     ConfigError,
     EmptyInput,
@@ -26,6 +27,7 @@ from cluster.errors import (
     NotFinite,
     RewardError,
     ScoringFailed,
+    TooLong,
     error_of,
 )
 from cluster.types import Component, Score
@@ -41,11 +43,18 @@ A shorter run of failures may come from the responses to a single hard prompt.
 """
 UNFINISHED_REASONING = "the response ends in its reasoning"
 """Begins the error of `answer_only`. Hard prompts cause it in whole groups, without any fault."""
+TIMED_OUT = "the rule or function returned no result within"
+"""Begins the error of a timeout, which is the sample's fault only after controls have passed."""
+LONE_MEMBER = "every other response of the group failed"
+_OUT_OF_DEVICE_MEMORY = "does not fit even in a batch of its own"
 
 
-def may_show_fault(message: str) -> bool:
-    """Return whether a sample's failure with this message counts for the circuit breaker."""
-    return UNFINISHED_REASONING not in message
+def _comes_with_length(error: RewardError) -> bool:
+    """Return whether `error` is typical of the longest responses, which arrive together."""
+    if not error.sample_fault:
+        return False
+    causes = (TIMED_OUT, LONE_MEMBER, _OUT_OF_DEVICE_MEMORY)
+    return error.code == TooLong.code or any(cause in error.message for cause in causes)
 
 
 class CircuitBreaker:
@@ -54,6 +63,8 @@ class CircuitBreaker:
     While the breaker is open, a failed sample gets its error instead of a substitute reward.
     Samples are still scored, so the breaker closes again when they succeed. It is thread-safe, and
     a pickled copy starts without history.
+
+    Overlong samples and timeouts that a sample caused count only until any sample has succeeded.
 
     Args:
         max_failure_rate: The breaker opens above this rate, so 1 disables it. Defaults to
@@ -67,6 +78,9 @@ class CircuitBreaker:
         self._max_rate = _read_max_failure_rate() if max_failure_rate is None else max_failure_rate
         self._setting = setting
         self._recent: list[bool] = []
+        self._has_succeeded = False
+        self._n_overlong = 0
+        self._nothing_fits = False
         self._lock = threading.Lock()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -84,11 +98,38 @@ class CircuitBreaker:
         with self._lock:
             recent = [*self._recent, *failures][-max(WINDOW_SAMPLES, len(failures)) :]
             self._recent = recent[-WINDOW_SAMPLES:]
+            self._has_succeeded |= not all(failures)
         n_failed = sum(recent)
         if len(recent) < MIN_SAMPLES or n_failed <= self._max_rate * len(recent):
             return ""
+        return self._explain(n_failed, len(recent))
+
+    def _find_refused(self, outcomes: Mapping[int, RewardError | None]) -> dict[int, str]:
+        """Record errors and successes (None), and return why some errors get no substitute."""
+        overlong = []
+        failures = {}
+        for i, error in outcomes.items():
+            if error and _comes_with_length(error):
+                overlong.append(i)
+            elif not error or UNFINISHED_REASONING not in error.message:
+                failures[i] = error is not None
+        reason = self.record(list(failures.values()))
+        refused = {i: reason for i, has_failed in failures.items() if has_failed and reason}
+        reason = self._record_overlong(len(overlong))
+        return refused | {i: reason for i in overlong if reason}
+
+    def _record_overlong(self, n: int) -> str:
+        with self._lock:
+            if self._has_succeeded or self._max_rate >= 1:
+                return ""
+            self._n_overlong += n
+            if self._n_overlong >= MIN_SAMPLES and not has_calls_in_flight():
+                self._nothing_fits = True
+            return self._explain(self._n_overlong, self._n_overlong) if self._nothing_fits else ""
+
+    def _explain(self, n_failed: int, n: int) -> str:
         return (
-            f"no substitute is used because {n_failed} of the last {len(recent)} samples failed; "
+            f"no substitute is used because {n_failed} of the last {n} samples failed; "
             f"fix the cause, or set {self._setting} to 1 if this is expected"
         )
 

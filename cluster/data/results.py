@@ -11,7 +11,6 @@ from cluster.data.failures import (
     find_wider_fault,
     find_working_functions,
     is_sample_fault,
-    may_show_fault,
 )
 from cluster.data.reward_log import get_reward_log
 from cluster.errors import ConfigError, InvalidInput, NotApplicable, RewardError, error_of
@@ -127,12 +126,12 @@ def select_rewards(
         elif failed == "raise" or not is_sample_fault(error):
             raise error.at(index)
     if failed != "raise":
-        counted = {i: error for i, error in errors.items() if may_show_fault(error.message)}
-        failures = [i in counted for i in outcomes if i in counted or i not in errors]
-        reason = (breaker or CircuitBreaker()).record(failures)
-        if reason and counted:
-            index, error = next(iter(counted.items()))
-            raise error_of(error.code, f"{error.message} ({reason})", False).at(index)
+        breaker = breaker or CircuitBreaker()
+        refused = breaker._find_refused({i: errors.get(i) for i in outcomes})
+        if refused:
+            index = min(refused)
+            error = errors[index]
+            raise error_of(error.code, f"{error.message} ({refused[index]})", False).at(index)
     if setting is not None:
         setting += f" for the reward {component!r}" if component else ""
         for error in errors.values():

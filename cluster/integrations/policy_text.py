@@ -10,6 +10,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
+from cluster.data.calls_in_flight import track_call
 from cluster.data.conversation import Reader
 from cluster.data.converter import Converter, Reading
 from cluster.data.results import catch_invalid
@@ -25,14 +26,19 @@ Sample = Conversation | Reading | InvalidInput
 Results = list[Score | RewardError]
 
 
+def find_policy(policy: str | None) -> str | None:
+    """Return `policy`, or `REWARD_CLUSTER_POLICY` if that is None."""
+    adopt_driver_variables()
+    return os.environ.get(POLICY_VARIABLE) if policy is None else policy
+
+
 def find_converter(policy: str | None) -> Converter | None:
     """Return the converter for `policy`, or for `REWARD_CLUSTER_POLICY` if that is None.
 
     Raises:
         ConfigError: The policy's tokenizer cannot be loaded.
     """
-    adopt_driver_variables()
-    policy = os.environ.get(POLICY_VARIABLE) if policy is None else policy
+    policy = find_policy(policy)
     if not policy:
         return None
     from cluster.engine.encoding.policy import load_converter
@@ -48,8 +54,9 @@ def score_samples(
 ) -> Results:
     """Return a result per sample from `score`, which receives the call's `options`."""
     call = _Call(samples, converter, options)
-    for conversations, selected in call.list_requests():
-        call.record(score(conversations, **selected))
+    with track_call():
+        for conversations, selected in call.list_requests():
+            call.record(score(conversations, **selected))
     return call.results
 
 
@@ -61,8 +68,9 @@ async def score_samples_async(
 ) -> Results:
     """Score like `score_samples`, with an asynchronous `score`."""
     call = _Call(samples, converter, options)
-    for conversations, selected in call.list_requests():
-        call.record(await score(conversations, **selected))
+    with track_call():
+        for conversations, selected in call.list_requests():
+            call.record(await score(conversations, **selected))
     return call.results
 
 

@@ -6,6 +6,7 @@ from collections.abc import Hashable, Sequence
 from statistics import fmean
 
 from cluster.config.rules import ResponsePart
+from cluster.data.failures import LONE_MEMBER
 from cluster.data.response import Response
 from cluster.errors import IncompleteInput, RewardError, ScoringFailed, error_of
 from cluster.rewards.rules import select_part
@@ -56,7 +57,7 @@ def make_incomplete_error(cause: RewardError) -> RewardError:
 def make_lone_member_error() -> RewardError:
     """Return the error for a response that has nothing left to be compared with."""
     return ScoringFailed(
-        "every other response of the group failed, so this one cannot be compared; see their errors"
+        f"{LONE_MEMBER}, so this one cannot be compared; see their errors"
     ).blame_sample()
 
 

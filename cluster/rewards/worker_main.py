@@ -21,6 +21,7 @@ from socket import gaierror
 from typing import Any
 
 from cluster.config import RewardConfig, RuleConfig
+from cluster.data.failures import TIMED_OUT
 from cluster.data.response import Response
 from cluster.errors import (
     ConfigError,
@@ -207,9 +208,7 @@ class _AsyncCalls:
 
 
 def make_timeout_error(timeout_s: float) -> ScoringFailed:
-    return ScoringFailed(
-        f"the rule or function returned no result within {timeout_s:g} s (the reward's `timeout_s`)"
-    )
+    return ScoringFailed(f"{TIMED_OUT} {timeout_s:g} s (the reward's `timeout_s`)")
 
 
 def _to_reward_error(error: BaseException) -> RewardError:

@@ -1,5 +1,6 @@
 """The circuit breaker stops `failed=` from substituting rewards when nearly all samples fail."""
 
+import asyncio
 import pickle
 
 import pytest
@@ -7,14 +8,18 @@ from support.http import made_score
 
 from cluster import rewards_of
 from cluster.data.failures import CircuitBreaker
-from cluster.errors import ConfigError, NotFinite, TooLong
+from cluster.errors import ConfigError, NotFinite, ScoringFailed, TooLong
+from cluster.integrations.policy_text import score_samples_async
+from cluster.rewards.groups import make_lone_member_error
+from cluster.rewards.worker_main import make_timeout_error
 
-GOOD, BAD = made_score(1.0), TooLong("too long")
+GOOD, BAD = made_score(1.0), ScoringFailed("the replica died")
+LATE = [TooLong("too long"), make_timeout_error(5), make_lone_member_error()]
 
 
 def test_a_batch_in_which_nearly_everything_fails_gets_no_substitutes():
     assert rewards_of([GOOD] * 100 + [BAD] * 900, failed=0) == [1] * 100 + [0] * 900
-    with pytest.raises(TooLong, match=r"item 99: .* 901 of the last 1000") as raised:
+    with pytest.raises(ScoringFailed, match=r"item 99: .* 901 of the last 1000") as raised:
         rewards_of([GOOD] * 99 + [BAD] * 901, failed=0)
     assert not raised.value.sample_fault
 
@@ -23,7 +28,7 @@ def test_a_breaker_tolerates_one_bad_group_but_not_a_lasting_failure():
     breaker = CircuitBreaker()
     rewards_of([GOOD] * 10_000, 0, breaker=breaker)
     assert rewards_of([BAD] * 64, 0, breaker=breaker) == [0] * 64
-    with pytest.raises(TooLong):
+    with pytest.raises(ScoringFailed):
         rewards_of([BAD] * 64, 0, breaker=breaker)
     assert rewards_of([GOOD], 0, breaker=breaker) == [1]
     assert rewards_of([BAD], 0, breaker=pickle.loads(pickle.dumps(breaker))) == [0]
@@ -40,3 +45,30 @@ def test_the_environment_sets_the_threshold(monkeypatch):
     monkeypatch.setenv("REWARD_CLUSTER_MAX_FAILURE_RATE", "90%")
     with pytest.raises(ConfigError, match="a number from 0 to 1"):
         rewards_of([BAD], failed=0)
+
+
+@pytest.mark.parametrize("late", LATE)
+def test_the_longest_responses_may_come_last_but_hide_no_fault(late):
+    breaker = CircuitBreaker()
+    step = [GOOD] * 6144 + [late] * 2048
+    assert [rewards_of([one], 0, breaker=breaker) for one in step] == [[1]] * 6144 + [[0]] * 2048
+    with pytest.raises(ScoringFailed, match="the replica died"):
+        rewards_of([late, BAD] * 128, 0, breaker=breaker)
+
+
+@pytest.mark.parametrize("late", LATE)
+def test_a_limit_raises_until_a_sample_meets_it(late):
+    breaker = CircuitBreaker()
+    with pytest.raises(type(late), match="200 of the last 200"):
+        rewards_of([late] * 200, 0, breaker=breaker)
+    assert rewards_of([late, GOOD], 0, breaker=breaker) == [0, 1]
+    assert rewards_of([late] * 200, 0, breaker=CircuitBreaker(1)) == [0] * 200
+
+
+async def test_overlong_chats_may_overtake_the_first_reward():
+    model = asyncio.Future()
+    waiting = asyncio.create_task(score_samples_async(lambda _: model, [("Q", "A")], None))
+    await asyncio.sleep(0)
+    assert rewards_of(LATE[:1] * 200, 0) == [0] * 200
+    model.set_result([GOOD])
+    await waiting

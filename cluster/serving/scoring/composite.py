@@ -13,6 +13,7 @@ from contextlib import aclosing, closing, nullcontext
 from dataclasses import replace
 from functools import lru_cache
 
+from cluster.data.calls_in_flight import track_call
 from cluster.data.failures import CircuitBreaker
 from cluster.data.transforms import add_transformed_rewards, parse_transforms
 from cluster.errors import DeadlineExceeded, InvalidInput, RevisionChanged, RewardError
@@ -70,7 +71,10 @@ class CompositeScorer:
         self._plan: RewardPlan | None = None
         self._plan_expires = 0.0
         self._stats_reporter = RewardStatsReporter(
-            batcher.send_stats, batcher.claim_samples, lambda: self._plan
+            batcher.send_stats,
+            batcher.claim_samples,
+            lambda: self._plan,
+            lambda: self.encoder.answer_only,
         )
         self._get_breaker = lru_cache(MAX_BREAKERS)(_make_breaker)
 
@@ -143,7 +147,9 @@ class CompositeScorer:
             [result] = await self.score(ScoringCall.of([items[i]], options.select([i])))
             emit({i: result.at(i) if isinstance(result, RewardError) else result})
 
+        n_pending = len(items)
         with (
+            track_call() as end_call,
             self._stats_reporter.track(options) as record,
             closing(call) if call else nullcontext(),
         ):
@@ -151,6 +157,9 @@ class CompositeScorer:
                 async for part in parts:
                     indices = [i for i, _ in part]
                     results = [result for _, result in part]
+                    n_pending -= len(part)
+                    if not n_pending:
+                        end_call()
                     if plan and call:
                         results = self._compute_totals(plan, call, indices, options)
                     has_changed = await self._has_plan_changed(plan, results, options)
@@ -188,10 +197,11 @@ class CompositeScorer:
         call = self._start_call(plan, options)
         model_options = _make_model_options(plan, options)
         if plan is None or call is None:
-            return await self._model.score(n, samples.feed(), model_options)
+            with track_call():
+                return await self._model.score(n, samples.feed(), model_options)
         names = plan.non_base_names
         backoff = RescoreBackoff(options.deadline)
-        with closing(call):
+        with closing(call), track_call() as end_call:
             while True:
                 results = await self._model.score(
                     n, call.start_fetching(samples.feed(), names), model_options
@@ -213,6 +223,7 @@ class CompositeScorer:
                 # Rules and external judges depend on the reading, but not on the weights.
                 models = frozenset([*plan.extra_models, *plan.hosted_judges])
                 names = plan.non_base_names if is_reread or is_edited else models
+            end_call()
             return self._compute_totals(plan, call, range(n), options)
 
     def _start_call(self, plan: RewardPlan | None, options: CallOptions) -> CompositeCall | None:

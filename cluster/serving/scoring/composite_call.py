@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any
 
 from cluster.config.judges import OWN_APP
-from cluster.data.failures import CircuitBreaker, component_error, may_show_fault
+from cluster.data.failures import CircuitBreaker, component_error
 from cluster.data.media import to_text_sample
 from cluster.data.results import catch_invalid
 from cluster.data.sample import Sample
@@ -237,12 +237,11 @@ class CompositeCall:
         for name, config in self._plan.rewards.items():
             if config.if_failed is None:
                 continue
-            counted = [row for row in rows if name in row and _counts_for_breaker(row[name])]
-            reason = get_breaker(name).record([bool(row[name].code) for row in counted])
-            for row in counted:
-                if reason and row[name].code:
-                    message = f"{row[name].message} ({reason})"
-                    row[name] = replace(row[name], message=message, sample_fault=False)
+            refused = get_breaker(name)._find_refused(_list_outcomes(rows, name))
+            for i, reason in refused.items():
+                component = rows[i][name]
+                message = f"{component.message} ({reason})"
+                rows[i][name] = replace(component, message=message, sample_fault=False)
 
     def compute_results(self, indices: Sequence[int]) -> list[ScoreResult]:
         """Return the composite reward of each sample as a `Score`, or the sample's error.
@@ -374,8 +373,15 @@ class CompositeCall:
             self._samples[i].fetches.append((task, arrived))
 
 
-def _counts_for_breaker(component: Component) -> bool:
-    # Recognized outages do not count, or the breaker would stay open after one has ended.
-    if component.code and not component_error(component).sample_fault:
-        return False
-    return may_show_fault(component.message)
+def _list_outcomes(
+    rows: Sequence[Mapping[str, Component]], name: str
+) -> dict[int, RewardError | None]:
+    outcomes = {}
+    for i, row in enumerate(rows):
+        if name not in row:
+            continue
+        error = component_error(row[name]) if row[name].code else None
+        # Recognized outages do not count, or the breaker would stay open after one has ended.
+        if error is None or error.sample_fault:
+            outcomes[i] = error
+    return outcomes
