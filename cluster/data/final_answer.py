@@ -39,13 +39,19 @@ def remove_reasoning(sample: Sample, reading: Reading) -> Reading:
     return reading._replace(chat=messages, verbatim=None)
 
 
+def has_reasoning(message: Message) -> bool:
+    """Return whether a turn has reasoning tags or `reasoning_content`."""
+    inline = split_reasoning(message["content"]).reasoning
+    return inline is not None or "reasoning_content" in message
+
+
 def _lacks_answer(message: Message) -> bool:
     if message["role"] != "assistant":
         return False
     split = split_reasoning(message["content"])
-    has_reasoning = split.reasoning or message.get("reasoning_content", "").strip()
+    reasoning = split.reasoning or message.get("reasoning_content", "").strip()
     has_answer = split.answer.strip() or message.get("tool_calls")
-    return not split.closed or bool(has_reasoning and not has_answer)
+    return not split.closed or bool(reasoning and not has_answer)
 
 
 def _keep_answer(message: Message) -> Message:

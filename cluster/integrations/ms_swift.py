@@ -22,6 +22,7 @@ from typing import Any
 from cluster.data.results import Failed, catch_invalid
 from cluster.data.trainer_values import COMPLETION, TEXT
 from cluster.errors import InvalidInput
+from cluster.integrations.answer_only import NAME_THE_POLICY, check_unmarked
 from cluster.integrations.function_inputs import offer_columns
 from cluster.integrations.groups import failing_together, score_groups
 from cluster.integrations.loop_client import Results
@@ -67,10 +68,12 @@ class RewardCluster:
     ) -> list[float | None]:
         with failing_together(self.group_size):
             chats, options = self._build_request(completions, messages, columns)
-        if not self.group_size:
-            return self._select_rewards(hook_service().score(chats, **options))
-        prompts = columns.get("prompt_id") or [None] * len(chats)
-        results = score_groups(hook_service().score, chats, prompts, self.group_size, **options)
+        if self.group_size:
+            prompts = columns.get("prompt_id") or [None] * len(chats)
+            results = score_groups(hook_service().score, chats, prompts, self.group_size, **options)
+        else:
+            results = hook_service().score(chats, **options)
+        _check_reasoning(chats, completions)
         return self._select_rewards(results)
 
     def _build_request(
@@ -117,7 +120,18 @@ class AsyncRewardCluster(RewardCluster):
         chats, options = await asyncio.to_thread(
             self._build_request, completions, messages, columns
         )
-        return self._select_rewards(await hook_service().score_async(chats, **options))
+        results = await hook_service().score_async(chats, **options)
+        await asyncio.to_thread(_check_reasoning, chats, completions)
+        return self._select_rewards(results)
+
+
+def _check_reasoning(chats: Sequence[Conversation], completions: Sequence[str]) -> None:
+    """ms-swift keeps the prefill and special tokens, so only unknown tokens can hide reasoning."""
+    if hook_service().converter is None:
+        pairs = zip(chats, completions, strict=True)
+        with_tokens = [chat for chat, text in pairs if "<|" in str(text)]
+        cause = "a response has special tokens of an unknown chat template"
+        check_unmarked(hook_service(), with_tokens, cause, NAME_THE_POLICY)
 
 
 def _build_chats(completions: Sequence[str], messages: Any) -> list[Conversation]:

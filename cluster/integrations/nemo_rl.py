@@ -25,8 +25,12 @@ from typing import Any, NamedTuple
 import ray
 
 from cluster.data.converter import BUILT_IN, Converter, Reading
+from cluster.data.final_answer import has_reasoning
 from cluster.data.results import catch_invalid
 from cluster.data.text.generation import continue_turn
+from cluster.integrations.answer_only import NAME_THE_POLICY, check_unmarked, fetch_answer_only
+from cluster.integrations.policy_text import find_policy
+from cluster.integrations.policy_tokens import restore_special_tokens
 from cluster.integrations.samples import messages_to_conversation, select_fields, to_messages
 from cluster.integrations.service import hook_service
 from cluster.serving.phase_mark import find_marked_phase
@@ -70,6 +74,7 @@ class RewardModel:
     def __init__(self, config: Mapping[str, Any] | None = None) -> None:
         settings = config or {}
         self._service = hook_service(*map(settings.get, ("url", "app", "key", "policy")))
+        self._policy = settings.get("policy")
         self._failed = settings.get("failed", "raise")
         self._components = tuple(settings.get("components", ()))
         self._fields = tuple(settings.get("fields", ()))
@@ -83,10 +88,17 @@ class RewardModel:
         n = len(message_log_batch)
         rows = [select_fields(info, self._fields) for info in metadata] if self._fields else None
         converter = self._service.converter or BUILT_IN
-        chats = [catch_invalid(_convert_log, log, converter) for log in message_log_batch]
+        policy = find_policy(self._policy)
+        logs = message_log_batch
+        if policy and fetch_answer_only(self._service):
+            logs = [[_restore_reasoning(each, policy) for each in log] for log in logs]
+        chats = [catch_invalid(_convert_log, log, converter) for log in logs]
         columns = self._service.rewards_by_name(
             chats, self._failed, self._components, rows, find_marked_phase(metadata or ())
         )
+        if not policy:
+            cause = "NeMo-RL's token ids cannot be decoded without the policy's tokenizer"
+            check_unmarked(self._service, chats, cause, NAME_THE_POLICY)
         rewards = columns.pop("")
         tensors = {
             f"reward/{name}": torch.tensor(values, dtype=torch.float32)
@@ -134,6 +146,20 @@ def register(name: str = NAME) -> None:
     actors.ACTOR_ENVIRONMENT_REGISTRY[actor_path] = sys.executable
     environments: Any = importlib.import_module("nemo_rl.environments.utils")
     environments.register_env(name, actor_path)
+
+
+def _restore_reasoning(message: Mapping[str, Any], policy: str) -> Mapping[str, Any]:
+    """Return a message with the reasoning that only its special tokens mark, if it has any."""
+    from cluster.engine.encoding.policy import load_policy, load_policy_tokenizer
+
+    ids = message.get("token_ids")
+    text = message.get("content")
+    if message.get("role") != "assistant" or ids is None or not isinstance(text, str):
+        return message
+    written = restore_special_tokens(load_policy_tokenizer(policy), ids, text)
+    generation = load_policy(policy).generation
+    turn = generation.read(generation.strip_stops(written or ""))
+    return {**message, **turn} if has_reasoning(turn) else message
 
 
 def _convert_log(log: Sequence[Mapping[str, Any]], converter: Converter) -> Conversation | Reading:

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from cluster.integrations.answer_only import check_unmarked
 from cluster.integrations.samples import build_conversation, select_fields
 from cluster.integrations.service import hook_service
 from cluster.serving.phase_mark import find_marked_phase
@@ -57,12 +58,19 @@ class SingleTurn:
 
     def step(self, action: str) -> dict[str, Any]:
         """Score `action` as the response to the prompt, and end the episode."""
+        chats = [build_conversation(self._prompt, action)]
         columns = self._service.rewards_by_name(
-            [build_conversation(self._prompt, action)],
+            chats,
             self._failed,
             self._components,
             [self._row] if self._row else None,
             self._phase,
+        )
+        check_unmarked(
+            self._service,
+            chats,
+            "SkyRL passes neither token ids nor the templated prompt to an environment",
+            "use a chat template with which the policy writes `<think>` itself",
         )
         [reward] = columns[""]
         self._metrics = {f"reward/{name}": columns[name][0] for name in self._components}

@@ -36,6 +36,7 @@ from cluster.data.rollout import (
 from cluster.data.text.generation import THINK
 from cluster.data.trainer_values import PROMPT, SAMPLE, TEXT, UNSENT, add_trainer_rewards
 from cluster.errors import ConfigError
+from cluster.integrations.answer_only import check_unmarked_async, fetch_answer_only
 from cluster.integrations.function_inputs import Offer, offer_to
 from cluster.integrations.media import Media, attach_media, fetch_plan, select_media
 from cluster.integrations.policy_text import POLICY_VARIABLE, Sample, find_converter
@@ -57,6 +58,7 @@ MAX_ATTRIBUTE_BITS = 14_000
 SURROGATE = re.compile(r"[\ud800-\udfff]")
 PROMPT_END_TOKENS = 64
 """How much of the prompt that the policy saw is decoded to find its prefill."""
+_SET_POLICY = "set `policy` to a tokenizer with the same vocabulary"
 
 
 async def reward_func(args: Any, samples: Any, *, trainer_rewards: Any = None, **_: Any) -> Any:
@@ -102,7 +104,7 @@ def reward_func_of(
         shows_images = bool(plan and plan.image_judges)
 
         def read(sample: Any, own: Media) -> Any:
-            chat = _read_sample(args, name, sample)
+            chat = _read_sample(args, name, sample, client)
             return attach_media(chat, own, client) if shows_images else chat
 
         chats: list[Any] = await asyncio.to_thread(
@@ -125,6 +127,9 @@ def reward_func_of(
         if unsent and not shows_images:
             log_unseen_media(describe_unseen_media(plan, unsent))
         rewards = client.columns.select(results, failed)
+        if not name:
+            cause = "slime's token ids cannot be decoded without the policy's tokenizer"
+            await check_unmarked_async(client, chats, cause, _SET_POLICY)
         return rewards if batch is samples else rewards[0]
 
     return reward_cluster
@@ -158,14 +163,14 @@ def _is_plain(value: Any) -> bool:
     return value is None or isinstance(value, np.integer | np.bool_)
 
 
-def _read_sample(args: Any, policy: str | None, sample: Any) -> Sample:
+def _read_sample(args: Any, policy: str | None, sample: Any, service: HookService) -> Sample:
     converter = find_converter(policy)
     mask = list(sample.loss_mask or ())
     n_replies = sum(bool(a and not b) for a, b in pairwise(mask))
     if converter is None:
         if n_replies:
             cause = "slime's loss mask cannot be applied without the policy's tokenizer"
-            warn_about_replies(cause, "set `policy` to a tokenizer with the same vocabulary")
+            warn_about_replies(cause, _SET_POLICY)
         return build_conversation(sample.prompt, sample.response)
     is_text = isinstance(sample.prompt, str)
     prompt, messages = (sample.prompt, None) if is_text else ("", list(sample.prompt))
@@ -174,9 +179,15 @@ def _read_sample(args: Any, policy: str | None, sample: Any) -> Sample:
     if not ids or n_prompt < 0:
         return read_rollout(converter, prompt, sample.response, n_replies, messages)
     decode = _load_decoder(getattr(args, "hf_checkpoint", None), policy or "")
+    response = sample.response
     if 0 < n_prompt < len(ids):
         seen = decode(ids[max(n_prompt - PROMPT_END_TOKENS, 0) : n_prompt])
         prompt = _remove_unseen_prefill(converter, prompt, seen)
+        lacks_prefill = not is_text and seen.rstrip().endswith(THINK)
+        if lacks_prefill and fetch_answer_only(service):
+            prompt = decode(ids[:n_prompt])
+        if getattr(args, "rollout_skip_special_tokens", False) and fetch_answer_only(service):
+            response = decode(ids[n_prompt:])
     hides_replies = bool(mask) and not mask[0] and _has_environment(args, sample)
     if hides_replies:
         warn_about_replies(
@@ -184,7 +195,7 @@ def _read_sample(args: Any, policy: str | None, sample: Any) -> Sample:
             "do not pass --mask-offpolicy-in-partial-rollout",
         )
     elif not n_replies:
-        return read_rollout(converter, prompt, sample.response, 0, messages)
+        return read_rollout(converter, prompt, response, 0, messages)
     pieces = decode_by_author(decode, ids[n_prompt:], mask)
     return read_masked_rollout(converter, prompt, pieces, messages, hides_replies=hides_replies)
 

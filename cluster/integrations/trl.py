@@ -18,6 +18,7 @@ trl/experimental/online_dpo/online_dpo_trainer.py.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -30,9 +31,9 @@ from cluster.data.trainer_values import COMPLETION, PROMPT, TEXT
 from cluster.integrations.function_inputs import Offer, offer_columns, offer_to, score_with_offers
 from cluster.integrations.groups import failing_together, score_groups
 from cluster.integrations.progress import get_trainer_progress
-from cluster.integrations.samples import build_conversation, select_batch_fields
+from cluster.integrations.samples import select_batch_fields
 from cluster.integrations.service import HookService, build_call_options, hook_service
-from cluster.types import Conversation
+from cluster.integrations.trl_chats import build_chats, warn_without_ids
 
 
 def reward_cluster(
@@ -45,7 +46,10 @@ def reward_cluster(
     """
     options = build_call_options(None, None, *get_trainer_progress(columns))
     offers = partial(_list_offers, prompts, completions, columns)
-    results = hook_service().score(_build_chats(prompts, completions), offers=offers, **options)
+    score = hook_service().score
+    chats = build_chats(score, prompts, completions, columns)
+    results = score(chats, offers=offers, **options)
+    warn_without_ids(score, chats, columns)
     return rewards_of(results, unrouted=None)
 
 
@@ -74,7 +78,7 @@ class RewardFunc:
         self, prompts: Sequence[Any], completions: Sequence[Any], **columns: Any
     ) -> list[float | None]:
         with failing_together(self.group_size):
-            chats = _build_chats(prompts, completions)
+            chats = build_chats(self.score, prompts, completions, columns)
             rows = select_batch_fields(columns, self.fields, len(prompts))
             progress = get_trainer_progress(columns)._asdict()
         accepted = {name: value for name, value in progress.items() if _accepts(self.score, name)}
@@ -84,6 +88,7 @@ class RewardFunc:
             results = score_groups(self.score, chats, prompts, self.group_size, **options)
         else:
             results = score_with_offers(self.score, chats, **options)
+        warn_without_ids(self.score, chats, columns)
         return rewards_of(results, self.failed, unrouted=None, breaker=self.breaker)
 
 
@@ -138,9 +143,10 @@ async def _rewards_async(
 ) -> list[float | None]:
     service, failed, group_size, fields, component = settings
     with failing_together(group_size):
-        chats = _build_chats(prompts, completions)
         rows = select_batch_fields(columns, fields, len(prompts))
         client = service or hook_service()
+        build = partial(build_chats, client.score_async, prompts, completions, columns)
+        chats = build() if group_size else await asyncio.to_thread(build)
         progress = get_trainer_progress(columns)
     options = build_call_options(component, rows, *progress)
     offers = partial(_list_offers, prompts, completions, columns)
@@ -148,7 +154,9 @@ async def _rewards_async(
         results = score_groups(client.score, chats, prompts, group_size, offers=offers, **options)
     else:
         results = await client.score_async(chats, **offer_to(client.score_async, offers), **options)
-    return client.columns.select(results, failed, component, unrouted=None)
+    rewards = client.columns.select(results, failed, component, unrouted=None)
+    await asyncio.to_thread(warn_without_ids, client.score_async, chats, columns)
+    return rewards
 
 
 _rewards_async.__name__ = "reward_cluster"  # TRL logs a partial under the wrapped function's name
@@ -254,10 +262,3 @@ def _list_offers(
             offer[TEXT] = row[COMPLETION]
         offers.append(offer)
     return offers
-
-
-def _build_chats(prompts: Sequence[Any], completions: Sequence[Any]) -> list[Conversation]:
-    return [
-        build_conversation(prompt, answer)
-        for prompt, answer in zip(prompts, completions, strict=True)
-    ]

@@ -27,6 +27,7 @@ from typing import Any
 
 from cluster.data.failures import CircuitBreaker
 from cluster.data.results import rewards_of
+from cluster.integrations.answer_only import check_unmarked_async
 from cluster.integrations.samples import (
     add_tools,
     build_conversation,
@@ -64,6 +65,7 @@ def reward_func(
         tools = _get_tools(kwargs.get("state")) if send_tools else None
         chats = [add_tools(build_conversation(prompt, completion), tools)]
         results = await client.score_async(chats, **build_call_options(component, rows))
+        await _check_reasoning(client, chats)
         # Each call gets a new circuit breaker. An open one would raise an error, which a rubric
         # turns into a reward of 0 instead of the penalty `failed`.
         return rewards_of(results, failed, component, unrouted=0.0, breaker=CircuitBreaker(1))[0]
@@ -90,9 +92,18 @@ def group_reward_func(
         if send_tools and states:
             tools = map(_get_tools, states)
             chats = [add_tools(*pair) for pair in zip(chats, tools, strict=True)]
-        return await (service or hook_service()).rewards_async(chats, failed)
+        client = service or hook_service()
+        rewards = await client.rewards_async(chats, failed)
+        await _check_reasoning(client, chats)
+        return rewards
 
     return reward_cluster
+
+
+async def _check_reasoning(service: HookService, chats: Sequence[Any]) -> None:
+    cause = "a message from verifiers has neither reasoning tags nor `reasoning_content`"
+    remedy = "turn on the inference server's reasoning parser"
+    await check_unmarked_async(service, chats, cause, remedy)
 
 
 def _get_tools(state: Any) -> Any:
@@ -129,6 +140,7 @@ def trace_reward_func(
         data = getattr(getattr(trace, "task", None), "data", None)
         phase = find_marked_phase([select_fields(data, [MARK])])
         [reward] = await hook_service().rewards_async(chats, "raise", component, rows, phase=phase)
+        await _check_reasoning(hook_service(), chats)
         return 0.0 if reward is None else reward  # None: the route excludes the component.
 
     return reward_cluster

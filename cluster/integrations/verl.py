@@ -35,6 +35,7 @@ from cluster.data.results import Failed, catch_invalid
 from cluster.data.rollout import warn_about_replies
 from cluster.data.trainer_values import TEXT
 from cluster.errors import InvalidInput, RewardError
+from cluster.integrations.answer_only import check_unmarked, check_unmarked_async
 from cluster.integrations.function_inputs import Offer
 from cluster.integrations.media import fetch_plan
 from cluster.integrations.progress import get_verl_progress
@@ -53,6 +54,7 @@ logger = logging.getLogger(__name__)
 PROMPT_KEYS = ("prompt", "question")
 _MEDIA_TAG = re.compile("<(?:image|video|audio)>")
 _USE_THE_MANAGER = "use cluster.integrations.verl's RewardManager"
+_NO_TOKENS = "verl passes neither special tokens nor the template's `<think>` to reward functions"
 
 
 class ScoreDict(TypedDict):
@@ -123,7 +125,9 @@ async def compute_score(
     scores = list_placeholder_scores(chats, results, _MEDIA_TAG)
     if scores:
         await asyncio.to_thread(_warn_about_image_tag, service, scores)
-    return _build_score_dicts(service, results, failed, components)[0]
+    [output] = _build_score_dicts(service, results, failed, components)
+    await check_unmarked_async(service, chats, _NO_TOKENS, _USE_THE_MANAGER)
+    return output
 
 
 def compute_score_sync(*args: Any, **kwargs: Any) -> ScoreDict:
@@ -164,6 +168,7 @@ def compute_score_batch(
     scores = list_placeholder_scores(chats, results, _MEDIA_TAG)
     if scores:
         _warn_about_image_tag(service, scores)
+    check_unmarked(service, chats, _NO_TOKENS, _USE_THE_MANAGER)
     return _build_score_dicts(service, results, failed, components)
 
 

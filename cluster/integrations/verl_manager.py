@@ -8,15 +8,12 @@ verl/trainer/ppo/reward.py.
 from __future__ import annotations
 
 import asyncio
-import copy
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
-import numpy as np
-
-from cluster.data.converter import Converter, Reading
+from cluster.data.converter import Reading
 from cluster.data.media import PLACEHOLDER
 from cluster.data.results import catch_invalid
 from cluster.data.rollout import decode_by_author, read_masked_rollout, read_rollout
@@ -26,6 +23,7 @@ from cluster.errors import InvalidInput
 from cluster.integrations import verl_settings
 from cluster.integrations.call_merger import MAX_ITEMS
 from cluster.integrations.function_inputs import Offer, Results
+from cluster.integrations.policy_tokens import PolicyTokens
 from cluster.integrations.progress import get_verl_progress
 from cluster.integrations.samples import select_fields
 from cluster.integrations.service import build_call_options, hook_service
@@ -66,7 +64,7 @@ class RewardManager:
     """
 
     def __init__(self, config: Any, tokenizer: Any, compute_score: Any = None, **_: Any) -> None:
-        from cluster.engine.encoding.policy import build_policy_parser, find_stop_ids
+        from cluster.engine.encoding.policy import find_stop_ids
 
         adopt_driver_variables()
         settings = config["reward"].get("reward_kwargs") or {}
@@ -82,13 +80,11 @@ class RewardManager:
         policy = config.get("actor_rollout_ref") or {}
         model = policy.get("model") or {}
         self._max_tokens = (policy.get("rollout") or {}).get("response_length")
-        template = model.get("custom_chat_template")
-        if template:
-            tokenizer = copy.copy(tokenizer)
-            tokenizer.chat_template = template
-        self._tokenizer = tokenizer
         stop_ids = find_stop_ids(model.get("path") or tokenizer.name_or_path)
-        self._converter = Converter(build_policy_parser(tokenizer, stop_ids))
+        tokens = PolicyTokens(tokenizer, model.get("custom_chat_template"), stop_ids)
+        self._tokenizer = tokens.tokenizer
+        self._converter = tokens.converter
+        self._decode = tokens.decode
         # Generation goes on after a padding token, unless that is also the EOS.
         ending = set(stop_ids)
         ending.discard(tokenizer.pad_token_id)
@@ -203,10 +199,6 @@ class RewardManager:
             stops=stops,
             is_cut=is_cut,
         )
-
-    def _decode(self, ids: Sequence[int]) -> str:
-        array = np.asarray(ids, np.int64)  # Transformers would check each element of a list.
-        return str(self._tokenizer.decode(array, clean_up_tokenization_spaces=False))
 
     def _select_fields(self, columns: Mapping[str, Any]) -> dict[str, Any]:
         return select_fields(expand_verl_row(columns), self._fields)

@@ -1,0 +1,49 @@
+"""Decodes a policy's token ids with their special tokens, and reads them with its template."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import numpy as np
+
+from cluster.data.converter import Converter
+
+
+class PolicyTokens:
+    """A policy's tokenizer, and the converter for its text.
+
+    Args:
+        tokenizer: The trainer's tokenizer, which is not modified.
+        template: The chat template that the trainer uses instead of the tokenizer's, if any.
+        stop_ids: The ids that end generation, besides the tokenizer's EOS.
+    """
+
+    def __init__(self, tokenizer: Any, template: Any = None, stop_ids: Iterable[int] = ()) -> None:
+        from cluster.engine.encoding.policy import build_policy_parser
+
+        if template:
+            tokenizer = copy.copy(tokenizer)
+            tokenizer.chat_template = template
+        self.tokenizer = tokenizer
+        self.converter = Converter(build_policy_parser(tokenizer, stop_ids))
+
+    def decode(self, ids: Sequence[int]) -> str:
+        return decode_ids(self.tokenizer, ids)
+
+
+def decode_ids(tokenizer: Any, ids: Sequence[int]) -> str:
+    """Return the text of `ids` as the policy wrote it."""
+    array = np.asarray(ids, np.int64)  # Transformers would check each element of a list.
+    return str(tokenizer.decode(array, clean_up_tokenization_spaces=False))
+
+
+def restore_special_tokens(tokenizer: Any, ids: Sequence[int], text: str) -> str | None:
+    """Return `text` with its special tokens, or None if it was edited or parsed after decoding."""
+    array = np.asarray(ids, np.int64)
+    written = decode_ids(tokenizer, ids)
+    if text.strip() == written.strip():
+        return written
+    plain = tokenizer.decode(array, skip_special_tokens=True)
+    return written if text.strip() == plain.strip() else None

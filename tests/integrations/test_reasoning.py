@@ -1,0 +1,242 @@
+"""With `answer_only`, each hook rates the answer and substitutes cut-off reasoning, or warns."""
+
+import asyncio
+import copy
+from functools import cache, partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+from support.model_info import model_info
+from support.public_templates import answer
+from support.rollouts import ASKED, CALL, REASONING, RESULT, SOURCES, generate, make_tokenizer
+from trl.chat_template_utils import add_response_schema, parse_response
+
+from cluster import EngineConfig, HttpClient
+from cluster.engine.encoding.encoder import ChatEncoder
+from cluster.errors import NotReady
+from cluster.integrations import (
+    answer_only,
+    ms_swift,
+    nemo_rl,
+    openrlhf,
+    skyrl,
+    slime,
+    trl,
+    verifiers,
+    verl,
+)
+
+FAILED = -30.0
+OPENS = "qwen3_5_think"
+QUICK = (OPENS, "gemma4_v5", "muse_glimmer")
+WARNING = "reasoning may be rated as the answer"
+
+
+class Rollout:
+    """A response in every form that trainers have. It also stands in for TRL's trainer."""
+
+    def __init__(self, name, is_cut):
+        self.processing_class = self.tokenizer = make_tokenizer(name)
+        self.chat_template_kwargs = {"enable_thinking": True}
+        self.prompt, response, _ = generate(name, "reasoning")
+        self.prompt_ids = self.tokenizer.encode(self.prompt)
+        self.write(response[: response.index(" times.")] if is_cut else response)
+
+    def write(self, response):
+        self.written = response
+        self.ids = self.tokenizer.encode(response)
+        self.text = self.tokenizer.decode(self.ids, skip_special_tokens=True)
+
+    def log_metric(self, name, value):
+        pass
+
+
+def by_trl(one, hook=None, completion=None, prompt=(ASKED,)):
+    hook = hook or trl.reward_func(failed=FAILED)
+    completion = completion or [answer(one.text)]
+    rewards = hook([prompt], [completion], completion_ids=[one.ids], log_metric=one.log_metric)
+    return (asyncio.run(rewards) if asyncio.iscoroutine(rewards) else rewards)[0]
+
+
+def by_trl_parsed(one):
+    tokenizer = copy.copy(one.tokenizer)
+    try:
+        add_response_schema(tokenizer)
+    except ValueError:  # TRL has no parser for this template.
+        return by_trl(one)
+    return by_trl(one, completion=[parse_response(tokenizer, one.ids, one.prompt_ids)])
+
+
+def by_verl_manager(one):
+    batch = {"prompts": torch.tensor(one.prompt_ids), "responses": torch.tensor(one.ids)}
+    row = {"raw_prompt": [ASKED], "prompt_len": len(one.prompt_ids), "response_len": len(one.ids)}
+    item = SimpleNamespace(batch=batch, non_tensor_batch=row | {"__num_turns__": 2})
+    manager = verl.RewardManager({"reward": {"reward_kwargs": {"failed": FAILED}}}, one.tokenizer)
+    return asyncio.run(manager.run_single([item]))["reward_score"]
+
+
+def by_openrlhf(one):
+    hook = openrlhf.reward_func_of(failed=FAILED)
+    return hook([one.prompt + one.written], [one.prompt], [None])["rewards"].item()
+
+
+def by_slime(one, prompt=None, skips=False):
+    sample = SimpleNamespace(prompt=prompt or one.prompt, loss_mask=None, label=None, metadata={})
+    sample.response = one.text if skips else one.written
+    sample.tokens = one.prompt_ids + one.ids
+    sample.response_length = len(one.ids)
+    args = SimpleNamespace(rollout_skip_special_tokens=skips)
+    return asyncio.run(slime.reward_func_of(failed=FAILED)(args, sample))
+
+
+def by_nemo_rl(one):
+    log = [ASKED | {"content": one.prompt}, answer(one.text, token_ids=torch.tensor(one.ids))]
+    return nemo_rl.RewardModel({"failed": FAILED}).step([log], [{}]).rewards.item()
+
+
+def by_swift(one):
+    """ms-swift's `decode_generate_ids` adds the template's prefill, and drops only the stop."""
+    body, said, _ = one.written.partition("36.")
+    text = "<think>" * one.prompt.rstrip().endswith("<think>") + body + said
+    hook = type("Hook", (ms_swift.RewardCluster,), {"failed": FAILED})()
+    return hook([text], messages=[[ASKED, answer(text)]])[0]
+
+
+def by_skyrl(one):
+    environment = skyrl.environment(object)({"failed": FAILED})
+    environment.init([ASKED])
+    return environment.step(one.text)["reward"]
+
+
+def by_verl_function(one):
+    return verl.compute_score_sync("", one.text, None, {"prompt": [ASKED]}, failed=FAILED)["score"]
+
+
+EXACT = {
+    "TRL": by_trl,
+    "TRL, async": lambda one: by_trl(one, trl.async_reward_func(failed=FAILED)),
+    "TRL, parsed": by_trl_parsed,
+    "TRL, text": lambda one: by_trl(one, completion=one.text, prompt=one.prompt),
+    "verl's manager": by_verl_manager,
+}
+WITH_POLICY = {
+    "OpenRLHF": by_openrlhf,
+    "slime": by_slime,
+    "slime, messages": partial(by_slime, prompt=[ASKED]),
+    "slime, no special tokens": partial(by_slime, skips=True),
+    "NeMo-RL": by_nemo_rl,
+    "ms-swift": by_swift,
+}
+MAY_WARN = {
+    "online DPO": lambda one: trl.reward_func(failed=FAILED)([[ASKED]], [[answer(one.text)]])[0],
+    "verl's function": by_verl_function,
+    "SkyRL": by_skyrl,
+    "verifiers": lambda one: asyncio.run(verifiers.reward_func(FAILED)([ASKED], one.text)),
+    "ms-swift": by_swift,
+    "slime, messages": partial(by_slime, prompt=[ASKED]),
+}
+
+
+@cache
+def load_encoder(is_answer_only):
+    return ChatEncoder.load(EngineConfig(model="tiny", answer_only=is_answer_only))
+
+
+@pytest.fixture(autouse=True)
+def serve(url, scorer, caplog):
+    def serve(setting=True):
+        async def info():
+            return model_info(answer_only=setting)
+
+        scorer.encoder = load_encoder(setting is not False)
+        scorer.info = info
+        answer_only._services.clear()
+        answer_only._warned.clear()
+        caplog.clear()
+
+    serve()
+    return serve
+
+
+@pytest.mark.parametrize(
+    "names", [QUICK, pytest.param(sorted({*SOURCES} - {*QUICK}), marks=pytest.mark.slow)]
+)
+def test_each_hook_with_each_template(names, serve, reward, caplog, monkeypatch, tmp_path):
+    expected = pytest.approx([reward([ASKED, answer("36.")]), FAILED])
+    names = [name for name in names if generate(name, "reasoning")]
+    assert len(names) >= len(QUICK)
+    wrong = []
+    for name in names:
+        rollouts = [Rollout(name, is_cut) for is_cut in (False, True)]
+        make_tokenizer(name).save_pretrained(tmp_path / name)
+        for hooks, policy in ((EXACT, ""), (WITH_POLICY, tmp_path / name), (MAY_WARN, "")):
+            monkeypatch.setenv("REWARD_CLUSTER_POLICY", str(policy))
+            for label, hook in hooks.items():
+                serve()
+                found = [hook(one) for one in rollouts]
+                n_warnings = caplog.text.count(WARNING)
+                is_right = found == expected and not n_warnings
+                if not (is_right or (hooks is MAY_WARN and n_warnings == 1)):
+                    wrong.append(f"{name}, {label}: {found}, {n_warnings} warnings")
+    assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.parametrize("hook", [by_trl, by_skyrl, WITH_POLICY["slime, messages"]])
+def test_without_the_setting_the_trainers_text_is_rated(
+    hook, serve, reward, caplog, monkeypatch, tmp_path
+):
+    serve(False)
+    one = Rollout(OPENS, True)
+    one.tokenizer.save_pretrained(tmp_path)
+    monkeypatch.setenv("REWARD_CLUSTER_POLICY", str(tmp_path))
+    assert hook(one) == reward([ASKED, answer(one.text)])
+    assert WARNING not in caplog.text
+
+
+def test_trl_with_a_client_and_groups(url):
+    with HttpClient(url) as client:
+        hook = trl.reward_func(partial(client.score, priority=1), FAILED, group_size=1)
+        assert by_trl(Rollout(OPENS, True), hook) == FAILED
+
+
+def test_an_answer_is_not_penalized_if_thinking_is_off(reward):
+    one = Rollout(OPENS, True)
+    one.chat_template_kwargs = {"enable_thinking": False}
+    assert by_trl(one) == reward([ASKED, answer(one.text)])
+
+
+def test_a_completion_that_the_user_has_edited_is_rated_as_it_is(reward):
+    edited = [answer("Thirty-six.")]
+    assert by_trl(Rollout(OPENS, False), completion=edited) == reward([ASKED, *edited])
+
+
+def test_reasoning_that_is_cut_off_after_a_tool_call():
+    one = Rollout(OPENS, True)
+    whole = one.tokenizer.apply_chat_template(
+        [ASKED, CALL, RESULT], tokenize=False, add_generation_prompt=True
+    )
+    one.write(whole.removeprefix(one.prompt) + REASONING)
+    assert by_trl(one, completion=[CALL, RESULT, answer(REASONING)]) == FAILED
+
+
+def test_a_first_call_waits_for_the_model(scorer):
+    async def info():
+        if not scorer.asked:
+            raise NotReady("no replica")
+        return model_info(answer_only=True)
+
+    scorer.info = info
+    assert by_trl(Rollout(OPENS, True)) == FAILED
+
+
+def test_a_service_that_does_not_report_the_setting_gets_one_warning(serve, caplog):
+    serve(None)
+    for _ in range(2):
+        by_trl(Rollout(OPENS, True))
+    assert caplog.text.count("upgrade the service") == 1
+
+
+def test_nemo_rl_asks_for_the_policy(caplog):
+    by_nemo_rl(Rollout("mistral_medium_3_5", True))
+    assert "set REWARD_CLUSTER_POLICY" in caplog.text

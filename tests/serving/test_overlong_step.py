@@ -1,0 +1,55 @@
+"""A real service substitutes overlong chats in any order, and tells hooks about `answer_only`."""
+
+import asyncio
+import random
+
+import pytest
+from support.effects import QUALITY
+from support.serving import deployed
+
+from cluster.errors import TooLong
+from cluster.integrations.answer_only import fetch_answer_only
+from cluster.integrations.service import HookService
+
+pytestmark = [pytest.mark.ray, pytest.mark.slow]
+ENGINE = {"answer_only": True, "max_tokens": 64}
+OVERLONG = "It is 12. " * 50
+CUT_OFF = "<think>Hm"
+
+
+@pytest.fixture(scope="module", params=[-10, None], ids=["if_failed", "failed"])
+def url(request, ray_cluster, configure, http_port):
+    config = configure(rewards={"quality": QUALITY | {"if_failed": request.param}}, engine=ENGINE)
+    with deployed(config, "overlong", {}, route_prefix="/overlong"):
+        yield f"http://127.0.0.1:{http_port}/overlong"
+
+
+async def send_singly(service, texts):
+    calls = (service.rewards_async([("7 + 5?", text)], -10, "quality") for text in texts)
+    return [reward for [reward] in await asyncio.gather(*calls)]
+
+
+@pytest.mark.parametrize("order", ["last", "shuffled"])
+@pytest.mark.parametrize("route", ["http", "ray"])
+def test_a_first_step_of_which_a_quarter_is_overlong(url, monkeypatch, route, order):
+    monkeypatch.setenv("REWARD_CLUSTER_JOB", f"{route}-{order}")
+    texts = [f"It is {i % 64}." for i in range(5632)] + [CUT_OFF] * 512 + [OVERLONG] * 2048
+    if order == "shuffled":
+        random.Random(0).shuffle(texts)
+    service = HookService(url) if route == "http" else HookService(app="overlong")
+    rewards = asyncio.run(send_singly(service, texts))
+    assert [reward == -10 for reward in rewards] == [text in (CUT_OFF, OVERLONG) for text in texts]
+
+
+def test_a_limit_under_which_nothing_fits_raises(url, monkeypatch):
+    monkeypatch.setenv("REWARD_CLUSTER_JOB", "nothing")
+    with pytest.raises(TooLong, match="no substitute is used"):
+        asyncio.run(send_singly(HookService(url), [OVERLONG] * 256))
+
+
+def test_a_hook_learns_the_setting_of_another_application(url, configure):
+    assert fetch_answer_only(HookService(url)) is True
+    config = configure(rewards={"quality": {"app": "overlong"}})
+    with deployed(config, "front", {}, route_prefix="/front"):
+        assert fetch_answer_only(HookService(app="front")) is True
+        assert fetch_answer_only(HookService(url.replace("overlong", "front"))) is True
