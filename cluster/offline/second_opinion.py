@@ -150,6 +150,7 @@ def rescore_file(
                     group = value.get(GROUP_COLUMN, opinion.n_rows)
                     own_fields = [one.fields for one in each.recorded]
                     proposal.add(each.value, group, each.rewards, own_fields, scores)
+                    proposal.check_tags(each.query.conversations)
                 elif isinstance(row, Row) and has_recorded_ids(row.value):
                     value = _add_errors(opinion, row, [])
                     opinion.n_skipped += 1
