@@ -240,3 +240,12 @@ def test_a_service_that_does_not_report_the_setting_gets_one_warning(serve, capl
 def test_nemo_rl_asks_for_the_policy(caplog):
     by_nemo_rl(Rollout("mistral_medium_3_5", True))
     assert "set REWARD_CLUSTER_POLICY" in caplog.text
+
+
+def test_the_remedies_for_hooks_without_ids(caplog):
+    one = Rollout(OPENS, True)
+    assert trl.reward_func(failed=FAILED)([one.prompt], [one.text]) == [FAILED]
+    assert by_skyrl(Rollout("qwen3", True)) == FAILED
+    parsed = [answer("", reasoning_content=one.text)]
+    assert asyncio.run(verifiers.reward_func(FAILED)([ASKED], parsed)) == FAILED
+    assert WARNING not in caplog.text
