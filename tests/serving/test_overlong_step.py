@@ -49,7 +49,7 @@ def test_a_limit_under_which_nothing_fits_raises(url, monkeypatch):
 
 def test_a_hook_learns_the_setting_of_another_application(url, configure):
     assert fetch_answer_only(HookService(url)) is True
-    config = configure(rewards={"quality": {"app": "overlong"}})
+    config = configure(rewards={"own": {"model": True}, "quality": {"app": "overlong"}})
     with deployed(config, "front", {}, route_prefix="/front"):
         assert fetch_answer_only(HookService(app="front")) is True
         assert fetch_answer_only(HookService(url.replace("overlong", "front"))) is True

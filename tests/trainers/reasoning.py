@@ -6,7 +6,6 @@ import string
 
 import torch
 import yaml
-from support.jobs import list_processes
 from support.serve_command import Program
 from support.serving import until
 from trainers import reference, toy
@@ -85,7 +84,7 @@ class ReasoningRun(Run):
 
     def check_substitutes(self):
         # After a short run, the warning comes while the service stops.
-        until(lambda: not list_processes(self.folder))
+        until(lambda: "teaches brevity" in self.program.log)
         rows = self.check(compute_share)
         worst = max(abs(row["score"] - compute_share(row)) for row in rows) / 0.02
         n_cut = sum(row["output"] == ENDLESS * 16 for row in rows)
