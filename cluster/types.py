@@ -26,7 +26,7 @@ Phase = Literal["train", "eval"]
 MAX_STEP = 2**53 - 1
 """The highest training step, which is the largest integer that JSON represents exactly."""
 
-SCORING_VERSION = 7
+SCORING_VERSION = 8
 """The version of the scoring code. It increases when a release changes the reward of some input
 under the same model and settings. Data that was stored without a scoring version has version 1."""
 
