@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import math
 import time
@@ -56,7 +57,8 @@ class HttpBackend:
         self._logged_at = -math.inf
 
     def prepare(self) -> None:
-        """Do nothing, because the service tokenizes."""
+        """Keep a step's futures from making the collector rescan all imported modules."""
+        gc.freeze()
 
     async def score(
         self, conversations: Sequence[Any], options: CallOptions
